@@ -1,4 +1,7 @@
 //! Answers whether this node could start a service's tasks, before the leader accepts the service.
+//!
+//! netd sends the request to the runner's socket. The host is checked first (bind sources, and for a process
+//! its working directory, user and limits), and then the image, if the service has one.
 
 use std::path::Path;
 
@@ -17,6 +20,7 @@ use crate::{
 /// Bounds the threads that a hung file system or user database can hold.
 static THREADS: Semaphore = Semaphore::const_new(16);
 
+/// The two back ends that can run a task, each of which knows its own requirements.
 #[derive(Clone)]
 pub(crate) struct TaskChecker {
     pub(crate) processes: Processes,
@@ -24,19 +28,21 @@ pub(crate) struct TaskChecker {
 }
 
 impl TaskChecker {
+    /// Checks `task`. The verdict is `Unknown` if this node cannot tell, for example while Docker is down.
     pub(crate) async fn check(self, task: TaskCheck) -> CheckAnswer {
         if task.engine_only {
             let unfit = self.engine.unfitness().await;
             let verdict = unfit.map_or(CheckVerdict::Unknown, |why| CheckVerdict::Refused { why: why.into() });
             return verdict.into();
         }
+
         let permit = THREADS.acquire().await;
         let checked = tokio::task::spawn_blocking(move || {
             let _permit = permit;
-            host(&self.processes, &task).map(|()| task)
+            check_host(&self.processes, &task).map(|()| task)
         });
         match checked.await {
-            Ok(Ok(task)) if task.run.image.is_some() && !task.skip_image => image(&self.engine, &task).await,
+            Ok(Ok(task)) if task.run.image.is_some() && !task.skip_image => check_image(&self.engine, &task).await,
             Ok(Ok(_)) => CheckVerdict::Fits { image: None }.into(),
             Ok(Err(e)) => CheckVerdict::Refused { why: why(e.as_ref()) }.into(),
             Err(_) => CheckVerdict::Unknown.into(),
@@ -44,7 +50,7 @@ impl TaskChecker {
     }
 }
 
-async fn image(engine: &Engine, task: &TaskCheck) -> CheckAnswer {
+async fn check_image(engine: &Engine, task: &TaskCheck) -> CheckAnswer {
     let auth = task.registry_auth.as_ref().map(|auth| auth.0.as_slice());
     match engine
         .check(&task.run, &task.command, &task.env, auth, task.wants_platforms)
@@ -59,35 +65,42 @@ async fn image(engine: &Engine, task: &TaskCheck) -> CheckAnswer {
     }
 }
 
-fn host(processes: &Processes, task: &TaskCheck) -> anyhow::Result<()> {
+/// Fails if this host lacks something that the task needs. Blocks on the file system and the user database.
+fn check_host(processes: &Processes, task: &TaskCheck) -> anyhow::Result<()> {
     let binds = task.run.mounts.iter().filter(|mount| mount.kind == MountKind::Bind);
     // A template has its value only after placement.
     for source in binds.map(|mount| &mount.source).filter(|source| !source.contains("{{")) {
         std::fs::metadata(source)
             .with_context(|| format!("cannot mount {source}; hint: create it on the node, or use type=volume"))?;
     }
+
     if task.run.image.is_some() {
         return Ok(());
     }
-    workdir(&task.run)?;
+    check_workdir(&task.run)?;
     processes.check(task)
 }
 
-fn workdir(run: &RunSpec) -> anyhow::Result<()> {
+/// Fails if the working directory neither exists on the host nor could be supplied by a mount.
+fn check_workdir(run: &RunSpec) -> anyhow::Result<()> {
     let Some(workdir) = run.workdir.as_deref().map(Path::new) else {
         return Ok(());
     };
-    let mounts = run.mounts.iter().map(|mount| Path::new(&mount.target).to_owned());
-    let files = [("/run/secrets", &run.secrets), ("/", &run.configs)]
-        .into_iter()
-        .flat_map(|(folder, files)| {
-            files
-                .iter()
-                .map(move |file| Path::new(folder).join(file.target.as_ref().unwrap_or(&file.source)))
-        });
-    let mounted = mounts
-        .chain(files)
-        .any(|target| workdir.starts_with(&target) || target.starts_with(workdir));
+
+    let mut targets: Vec<_> = run
+        .mounts
+        .iter()
+        .map(|mount| Path::new(&mount.target).to_owned())
+        .collect();
+    for (base, files) in [("/run/secrets", &run.secrets), ("/", &run.configs)] {
+        for file in files {
+            targets.push(Path::new(base).join(file.target.as_ref().unwrap_or(&file.source)));
+        }
+    }
+    let mounted = targets
+        .iter()
+        .any(|target| workdir.starts_with(target) || target.starts_with(workdir));
+
     ensure!(
         mounted || workdir.is_dir(),
         "the working directory {} does not exist; hint: create it on the node, or mount a volume there",

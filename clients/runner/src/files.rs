@@ -1,4 +1,7 @@
-//! A task's own versions of `/etc/resolv.conf` and `/etc/hosts`.
+//! Writes a task's own versions of `/etc/resolv.conf` and `/etc/hosts`.
+//!
+//! The files live in the state directory, and are bind-mounted into the task. netd supplies the resolver's
+//! configuration and the host its hosts file; the service's settings are merged into both.
 
 use std::{
     fs, io,
@@ -32,42 +35,47 @@ pub(crate) struct Own {
 
 impl Files {
     /// Writes both. A task that has no host name or entries of its own sees the host's `/etc/hosts`.
-    pub(crate) fn write(self, from_netd: &str, own: &Own) -> Result<Files, ProcessError> {
-        put(&self.resolv_conf, &resolv_conf(from_netd, &own.run)).map_err(|source| ProcessError::Cover {
+    pub(crate) fn write(self, from_netd: &str, settings: &Own) -> Result<Files, ProcessError> {
+        put(&self.resolv_conf, &resolv_conf(from_netd, &settings.run)).map_err(|source| ProcessError::Cover {
             path: self.resolv_conf.clone(),
             over: "/etc/resolv.conf",
             source,
         })?;
-        let has = self.put_hosts(own).map_err(|source| ProcessError::Cover {
+        let has_hosts = self.write_hosts(settings).map_err(|source| ProcessError::Cover {
             path: self.hosts.clone().unwrap_or_default(),
             over: HOSTS,
             source,
         })?;
-        let hosts = self.hosts.filter(|_| has);
+        let hosts = if has_hosts { self.hosts } else { None };
         Ok(Files { hosts, ..self })
     }
 
     /// Updates a running task's hosts file from the host's.
-    pub(crate) fn follow(&self, own: &Own) {
-        if let Err(e) = self.put_hosts(own) {
+    pub(crate) fn follow(&self, settings: &Own) {
+        if let Err(e) = self.write_hosts(settings) {
             tracing::warn!(error = %e, "cannot bring {:?} up to date", self.hosts);
         }
     }
 
     /// Writes the hosts file. Returns whether the task has its own.
-    fn put_hosts(&self, own: &Own) -> io::Result<bool> {
-        let differs = own.hostname.is_some() || !own.run.hosts.is_empty();
-        let (Some(path), true, Ok(host)) = (&self.hosts, differs, fs::read(HOSTS)) else {
+    fn write_hosts(&self, settings: &Own) -> io::Result<bool> {
+        let differs = settings.hostname.is_some() || !settings.run.hosts.is_empty();
+        if !differs {
+            return Ok(false);
+        }
+        let (Some(path), Ok(host)) = (&self.hosts, fs::read(HOSTS)) else {
             return Ok(false);
         };
+
         let mut text = String::new();
-        for (name, addresses) in &own.run.hosts {
+        for (name, addresses) in &settings.run.hosts {
             text.extend(addresses.iter().map(|address| format!("{address}\t{name}\n")));
         }
         text += &String::from_utf8_lossy(&host);
-        if let Some(name) = &own.hostname {
-            text = hosts(name, &own.addresses, &text);
+        if let Some(name) = &settings.hostname {
+            text = hosts(name, &settings.addresses, &text);
         }
+
         put(path, &text)?;
         Ok(true)
     }
@@ -79,7 +87,9 @@ pub(crate) fn resolv_conf(from_netd: &str, run: &RunSpec) -> String {
     if run.dns_search.is_empty() && run.dns_options.is_empty() {
         return from_netd.to_owned();
     }
-    let (mut text, mut options) = (String::new(), Vec::new());
+
+    let mut text = String::new();
+    let mut options = Vec::new();
     for line in from_netd.lines() {
         match line.split_once(' ') {
             Some(("options", words)) => options.extend(words.split(' ')),
@@ -87,10 +97,12 @@ pub(crate) fn resolv_conf(from_netd: &str, run: &RunSpec) -> String {
             _ => text.extend([line, "\n"]),
         }
     }
-    for own in &run.dns_options {
-        options.retain(|option| option.split(':').next() != own.split(':').next());
-        options.push(own);
+
+    for added in &run.dns_options {
+        options.retain(|option| option.split(':').next() != added.split(':').next());
+        options.push(added);
     }
+
     let search = run
         .dns_search
         .iter()
@@ -113,13 +125,16 @@ pub(crate) fn put(path: &Path, text: &str) -> io::Result<()> {
     fs::set_permissions(path, fs::Permissions::from_mode(0o644))
 }
 
-/// hosts(5) of a task: its own name first, since the first line with a name counts, then the host's lines.
+/// Prepends the task's own name to the hosts(5) text `host`, since the first line with a name counts.
 fn hosts(name: &str, addresses: &[IpAddr], host: &str) -> String {
     let names = match name.split_once('.') {
         Some((short, _)) => format!("{name} {short}"),
         None => name.to_owned(),
     };
-    let own: String = addresses.iter().map(|a| format!("{a}\t{names}\n")).collect();
+    let own: String = addresses
+        .iter()
+        .map(|address| format!("{address}\t{names}\n"))
+        .collect();
     own + host
 }
 

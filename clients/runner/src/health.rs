@@ -1,4 +1,7 @@
 //! Runs health probes: HTTP or TCP inside the task's network namespace, or a command in all its namespaces.
+//!
+//! The task's state machine decides when to probe, and what a result means. A container's command goes through
+//! Docker; all other probes run from the host.
 
 use std::{
     fs::{self, File},
@@ -36,15 +39,15 @@ use crate::{
 };
 
 /// Maximum concurrent health commands; each occupies a thread. Time in the queue does not count towards the timeout.
-const COMMANDS: usize = 64;
+const MAX_CONCURRENT_COMMANDS: usize = 64;
 /// Bytes of a command's output to report.
-const TOLD: usize = 200;
+const MAX_OUTPUT_BYTES: usize = 200;
 /// Maximum length of an HTTP status line, in bytes.
-const STATUS_LINE: usize = 1024;
+const MAX_STATUS_LINE: usize = 1024;
 /// Poll interval for a command's output.
-const LISTEN: Duration = Duration::from_millis(10);
+const OUTPUT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long to wait for a command after SIGKILL.
-const KILLED: Duration = Duration::from_secs(2);
+const KILL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The target of a probe.
 #[derive(Debug, Clone)]
@@ -72,25 +75,27 @@ pub(crate) struct Checker {
 impl Default for Checker {
     fn default() -> Self {
         Checker {
-            commands: Arc::new(Semaphore::new(COMMANDS)),
+            commands: Arc::new(Semaphore::new(MAX_CONCURRENT_COMMANDS)),
         }
     }
 }
 
 impl Checker {
-    /// Runs one probe. The error describes the failure.
-    pub(crate) async fn ask(&self, health: &Health, at: CheckedTask) -> (Result<(), String>, ProbeRun) {
-        let (start_ms, limit) = (unix_ms(), Duration::from_millis(health.timeout_ms));
-        let (answer, exit_code, output) = match (&health.probe, &at.container) {
+    /// Runs one probe. Returns its verdict, whose error describes the failure, and an entry for the health log.
+    pub(crate) async fn ask(&self, health: &Health, task: CheckedTask) -> (Result<(), String>, ProbeRun) {
+        let start_ms = unix_ms();
+        let limit = Duration::from_millis(health.timeout_ms);
+        let (answer, exit_code, output) = match (&health.probe, &task.container) {
             (Probe::Command(words), Some((docker, name))) => {
                 let end = Box::pin(container::probe(docker, name, words, limit)).await;
                 (end.verdict(), end.exit_code, end.output)
             }
-            _ => match self.ask_from_host(health, at, limit).await {
+            _ => match self.probe_from_host(health, task, limit).await {
                 Ok(()) => (Ok(()), 0, String::new()),
                 Err(why) => (Err(why.clone()), 1, why),
             },
         };
+
         let run = ProbeRun {
             start_ms,
             end_ms: unix_ms(),
@@ -100,22 +105,22 @@ impl Checker {
         (answer, run)
     }
 
-    async fn ask_from_host(&self, health: &Health, at: CheckedTask, limit: Duration) -> Result<(), String> {
-        let late = || format!("no answer within {} s", limit.as_secs_f64());
+    async fn probe_from_host(&self, health: &Health, task: CheckedTask, limit: Duration) -> Result<(), String> {
+        let timed_out = || format!("no answer within {} s", limit.as_secs_f64());
         match &health.probe {
-            Probe::Tcp { port } => timeout(limit, connect(&at, *port))
+            Probe::Tcp { port } => timeout(limit, connect(&task, *port))
                 .await
-                .unwrap_or_else(|_| Err(late()))
+                .unwrap_or_else(|_| Err(timed_out()))
                 .map(drop),
-            Probe::Http { port, path } => timeout(limit, http(&at, *port, path))
+            Probe::Http { port, path } => timeout(limit, probe_http(&task, *port, path))
                 .await
-                .unwrap_or_else(|_| Err(late())),
+                .unwrap_or_else(|_| Err(timed_out())),
             Probe::Command(words) => {
                 let permit = self.commands.clone().acquire_owned().await;
                 let words = words.clone();
                 let ran = tokio::task::spawn_blocking(move || {
                     let _permit = permit;
-                    command(&words, &at, limit)
+                    probe_command(&words, &task, limit)
                 });
                 ran.await.unwrap_or_else(|e| Err(e.to_string()))
             }
@@ -124,11 +129,12 @@ impl Checker {
 }
 
 /// Connects to the first of the task's addresses that accepts. Only creating the socket needs the task's namespace.
-async fn connect(at: &CheckedTask, port: u16) -> Result<TcpStream, String> {
+async fn connect(task: &CheckedTask, port: u16) -> Result<TcpStream, String> {
     let mut first_error = None;
-    for ip in &at.addresses {
-        let (netns, v4) = (at.netns.clone(), ip.is_ipv4());
-        let made = tokio::task::spawn_blocking(move || socket(&netns, v4)).await;
+    for ip in &task.addresses {
+        let netns = task.netns.clone();
+        let v4 = ip.is_ipv4();
+        let made = tokio::task::spawn_blocking(move || create_socket_in(&netns, v4)).await;
         let socket = made.map_err(|e| e.to_string())??;
         let to = SocketAddr::new(*ip, port);
         match socket.connect(to).await {
@@ -141,7 +147,7 @@ async fn connect(at: &CheckedTask, port: u16) -> Result<TcpStream, String> {
     Err(first_error.unwrap_or_else(|| "it has no address".to_owned()))
 }
 
-fn socket(netns: &Path, v4: bool) -> Result<TcpSocket, String> {
+fn create_socket_in(netns: &Path, v4: bool) -> Result<TcpSocket, String> {
     let netns = Netns::open(netns).map_err(|e| why(&e))?;
     let make = || match v4 {
         true => TcpSocket::new_v4(),
@@ -152,8 +158,8 @@ fn socket(netns: &Path, v4: bool) -> Result<TcpSocket, String> {
         .map_err(|e| e.to_string())
 }
 
-async fn http(at: &CheckedTask, port: u16, path: &str) -> Result<(), String> {
-    let mut stream = connect(at, port).await?;
+async fn probe_http(task: &CheckedTask, port: u16, path: &str) -> Result<(), String> {
+    let mut stream = connect(task, port).await?;
     let host = stream.peer_addr().map_err(|e| e.to_string())?;
     let request = format!(
         "GET {path} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: netd-run\r\nAccept: */*\r\nConnection: close\r\n\r\n"
@@ -162,15 +168,17 @@ async fn http(at: &CheckedTask, port: u16, path: &str) -> Result<(), String> {
         .write_all(request.as_bytes())
         .await
         .map_err(|e| format!("{host}: {e}"))?;
+
     let mut line = Vec::new();
-    let mut buffer = [0; STATUS_LINE];
-    while !line.contains(&b'\n') && line.len() < STATUS_LINE {
+    let mut buffer = [0; MAX_STATUS_LINE];
+    while !line.contains(&b'\n') && line.len() < MAX_STATUS_LINE {
         let n = stream.read(&mut buffer).await.map_err(|e| format!("{host}: {e}"))?;
         if n == 0 {
             break;
         }
         line.extend_from_slice(buffer.get(..n).unwrap_or_default());
     }
+
     match status(&line) {
         Some(200..=399) => Ok(()),
         Some(code) => Err(format!("{path} answers {code}")),
@@ -182,41 +190,46 @@ async fn http(at: &CheckedTask, port: u16, path: &str) -> Result<(), String> {
 pub(crate) fn status(answer: &[u8]) -> Option<u16> {
     let line = answer.split(|b| *b == b'\n').next()?;
     let mut words = std::str::from_utf8(line).ok()?.split_ascii_whitespace();
-    words.next().filter(|w| w.starts_with("HTTP/1."))?;
-    words
-        .next()
-        .filter(|w| w.len() == 3)?
-        .parse()
-        .ok()
-        .filter(|c| *c >= 100)
+    let version = words.next()?;
+    let code = words.next()?;
+    if !version.starts_with("HTTP/1.") || code.len() != 3 {
+        return None;
+    }
+    code.parse().ok().filter(|code| *code >= 100)
 }
 
 /// Runs a command in the task's namespaces. Kills its process group on timeout.
-fn command(words: &[String], at: &CheckedTask, limit: Duration) -> Result<(), String> {
-    let (Some((pid, start)), Some(order)) = (at.leader, &at.order) else {
+fn probe_command(words: &[String], task: &CheckedTask, limit: Duration) -> Result<(), String> {
+    let (Some((pid, start)), Some(order)) = (task.leader, &task.order) else {
         return Err("its process is not known".into());
     };
     let leader = Process::find(pid, start).map_err(|e| why(&e))?;
     let leader = leader.ok_or("its process has ended")?;
-    let no_output = |e| format!("{}: {e}", at.output.display());
-    let mut said = CommandOutput::open(&at.output).map_err(no_output)?;
-    let output = || File::options().write(true).open(&at.output).map_err(no_output);
+
+    let no_output = |e| format!("{}: {e}", task.output.display());
+    let mut captured = CommandOutput::open(&task.output).map_err(no_output)?;
+    let output = || File::options().write(true).open(&task.output).map_err(no_output);
     let mut command = command_beside(order, &leader, words).map_err(|e| why(e.as_ref()))?;
     let mut process = Process::spawn(command.stdout(output()?).stderr(output()?)).map_err(|e| why(&e))?;
-    let end = Instant::now() + limit;
+
+    let deadline = Instant::now() + limit;
     let in_time = loop {
-        said.listen();
-        let left = end.saturating_duration_since(Instant::now());
-        if process.ended(left.min(LISTEN)).map_err(|e| why(&e))? {
+        captured.read_available();
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        if process
+            .ended(remaining.min(OUTPUT_POLL_INTERVAL))
+            .map_err(|e| why(&e))?
+        {
             break true;
         }
-        if left.is_zero() {
+        if remaining.is_zero() {
             break false;
         }
     };
+
     // Also kill background children, so that they do not pile up. The pid cannot be reused before it is reaped.
     process.signal(Signal::SIGKILL).map_err(|e| why(&e))?;
-    process.ended(KILLED).map_err(|e| why(&e))?;
+    process.ended(KILL_TIMEOUT).map_err(|e| why(&e))?;
     let status = process.reap();
     if !in_time {
         return Err(format!(
@@ -224,18 +237,19 @@ fn command(words: &[String], at: &CheckedTask, limit: Duration) -> Result<(), St
             limit.as_secs_f64()
         ));
     }
+
     let end = crate::process::ending(status);
-    match (end.succeeded(), said.last_line()) {
+    match (end.succeeded(), captured.last_line()) {
         (true, _) => Ok(()),
-        (false, said) if said.is_empty() => Err(end.how),
-        (false, said) => Err(format!("{}: {said}", end.how)),
+        (false, captured) if captured.is_empty() => Err(end.how),
+        (false, captured) => Err(format!("{}: {captured}", end.how)),
     }
 }
 
 /// Captures the tail of a command's output through a FIFO, so that it cannot fill the disk.
 struct CommandOutput {
     pipe: File,
-    kept: Vec<u8>,
+    tail: Vec<u8>,
 }
 
 impl CommandOutput {
@@ -251,26 +265,26 @@ impl CommandOutput {
             .write(true)
             .custom_flags(OFlag::O_NONBLOCK.bits())
             .open(path)?;
-        Ok(CommandOutput { pipe, kept: Vec::new() })
+        Ok(CommandOutput { pipe, tail: Vec::new() })
     }
 
     /// Reads the available output.
-    fn listen(&mut self) {
+    fn read_available(&mut self) {
         let mut buffer = [0; 4096];
         // Stop after a pipe's capacity, 64 KiB, so that a fast writer cannot hold us here.
         for _ in 0..16 {
             match self.pipe.read(&mut buffer) {
-                Ok(n) if n > 0 => self.kept.extend_from_slice(buffer.get(..n).unwrap_or_default()),
+                Ok(n) if n > 0 => self.tail.extend_from_slice(buffer.get(..n).unwrap_or_default()),
                 _ => break,
             }
         }
-        let more = self.kept.len().saturating_sub(TOLD);
-        self.kept.drain(..more);
+        let excess = self.tail.len().saturating_sub(MAX_OUTPUT_BYTES);
+        self.tail.drain(..excess);
     }
 
     fn last_line(mut self) -> String {
-        self.listen();
-        let text = String::from_utf8_lossy(&self.kept);
+        self.read_available();
+        let text = String::from_utf8_lossy(&self.tail);
         text.trim_end().lines().last().unwrap_or_default().trim().to_owned()
     }
 }

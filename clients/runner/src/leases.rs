@@ -1,4 +1,7 @@
-//! Reads the leases that netd leaves beside its socket. A file needs no answer from a netd that is dead or hangs.
+//! Reads the tasks' leases from the file that netd keeps beside its socket.
+//!
+//! A task with `--stop-when-cut-off` may run only while a leader has recently confirmed it. The file has the time
+//! of each last confirmation, in milliseconds since boot. Unlike a request, it works while netd is dead or hangs.
 
 use std::{
     collections::BTreeMap,
@@ -11,7 +14,7 @@ use model::{EndpointId, api::Leases};
 
 pub(crate) struct LeaseFile {
     path: PathBuf,
-    /// Logged once, not at every read.
+    /// The error of the last read, so that it is logged only once.
     problem: Option<String>,
 }
 
@@ -27,12 +30,14 @@ impl LeaseFile {
     pub(crate) fn ages(&mut self) -> BTreeMap<EndpointId, Duration> {
         // The clock is read last, so that a delay makes a lease older.
         let read = fs::read(&self.path).and_then(|json| ages(&json, &fs::read_to_string("/proc/uptime")?));
-        let problem = read
-            .as_ref()
-            .err()
-            .filter(|e| e.kind() != io::ErrorKind::NotFound)
-            .map(ToString::to_string);
-        if let Some(why) = problem.as_ref().filter(|_| problem != self.problem) {
+
+        let problem = match &read {
+            Err(e) if e.kind() != io::ErrorKind::NotFound => Some(e.to_string()),
+            _ => None,
+        };
+        if problem != self.problem
+            && let Some(why) = &problem
+        {
             tracing::warn!(
                 "cannot read {}, so tasks with --stop-when-cut-off stop: {why}",
                 self.path.display()
@@ -43,6 +48,7 @@ impl LeaseFile {
     }
 }
 
+/// Computes the leases' ages from the file's content and the text of `/proc/uptime`.
 pub(crate) fn ages(json: &[u8], uptime: &str) -> io::Result<BTreeMap<EndpointId, Duration>> {
     let Leases(confirmed) = serde_json::from_slice(json)?;
     let seconds = uptime
@@ -53,6 +59,7 @@ pub(crate) fn ages(json: &[u8], uptime: &str) -> io::Result<BTreeMap<EndpointId,
         .map_err(io::Error::other)?;
     // The kernel rounds down to hundredths.
     let now = Duration::try_from_secs_f64(seconds).map_err(io::Error::other)? + Duration::from_millis(10);
+
     // A time in the future is from an earlier boot.
     let age = |(id, ms)| Some((id, now.checked_sub(Duration::from_millis(ms))?));
     Ok(confirmed.into_iter().filter_map(age).collect())

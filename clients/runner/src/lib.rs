@@ -4,6 +4,15 @@
 //! A pure state machine decides for each task, and the supervisor executes its actions.
 //!
 //! Tasks outlive both netd-run and netd, which adopt them after a restart.
+//!
+//! | modules | job |
+//! |---|---|
+//! | `task`, `supervisor`, `messages` | the state machine, and the event loop that drives it |
+//! | `process`, `container`, `docker` | the two ways to run a task, and the client of Docker's API |
+//! | `record`, `run`, `files`, `secret_files`, `logs` | what is stored for each task |
+//! | `health`, `leases`, `data_guard` | whether a task works, may keep running, and may start on its data |
+//! | `netd`, `report`, `vitals` | requests, reports and heartbeats to netd |
+//! | `socket`, `check`, `exec`, `data`, `images` | requests from netd |
 
 mod check;
 mod container;
@@ -85,10 +94,10 @@ struct Cli {
     )]
     docker_socket: PathBuf,
     /// Give up the pull of an image after this long without progress.
-    #[arg(long, env = "NETD_RUN_PULL_TIMEOUT", default_value = "2m", value_parser = duration, value_name = "TIME")]
+    #[arg(long, env = "NETD_RUN_PULL_TIMEOUT", default_value = "2m", value_parser = parse_duration, value_name = "TIME")]
     pull_timeout: Duration,
     /// Remove a pushed image when no service has named it for this long.
-    #[arg(long, env = "NETD_RUN_KEEP_IMAGES", default_value = "24h", value_parser = duration, value_name = "TIME")]
+    #[arg(long, env = "NETD_RUN_KEEP_IMAGES", default_value = "24h", value_parser = parse_duration, value_name = "TIME")]
     keep_images: Duration,
     #[command(subcommand)]
     verb: Option<Verb>,
@@ -104,26 +113,29 @@ enum Verb {
     StopTasks,
 }
 
-fn duration(text: &str) -> Result<Duration, String> {
+fn parse_duration(text: &str) -> Result<Duration, String> {
     let ms = model::units::parse_time(text).filter(|ms| *ms > 0);
     ms.map(Duration::from_millis)
         .ok_or_else(|| format!("{text:?} is not a time; use {}", model::units::TIME_EXAMPLES))
 }
 
+/// Runs the program: as the daemon, as one of its subcommands, or as a task's init process.
 pub fn main() -> ExitCode {
     if let Some(code) = process::run_as_init() {
         return code;
     }
+
     kernel::nss::avoid_modules_if_static();
     netd_startup::man::answer::<Cli>("8");
     let cli = Cli::parse();
     netd_startup::log::init();
     netd_startup::panic::exit_on_panic(&[]);
+
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .context("cannot start the runtime; try: ulimit -n");
-    match runtime.and_then(|r| r.block_on(run(cli))) {
+    match runtime.and_then(|runtime| runtime.block_on(run(cli))) {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {
             tracing::error!("{}", process::why(e.as_ref()));
@@ -136,10 +148,12 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
     if let Some(Verb::SetupDocker(setup)) = &cli.verb {
         return setup.run(&cli.docker_socket).await;
     }
+
     let only_stops = matches!(cli.verb, Some(Verb::StopTasks));
     if only_stops {
         stop_request::send(&cli.socket).await?;
     }
+
     if let Err(e) = kernel::netns::open_many() {
         tracing::warn!("cannot raise the limit of open files, which bounds the number of tasks: {e}");
     }
@@ -159,14 +173,17 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
     let client = Client::new(&cli.socket);
     let leases = leases::LeaseFile::beside(&cli.socket);
     let mut supervisor = supervisor::Supervisor::new(client, leases, store.clone(), logs, engine, processes)?;
+
     if only_stops {
         // Tasks are left if no netd-run ran, or if it died meanwhile.
         supervisor.stop_adopted_tasks().await;
         return Ok(());
     }
+
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?;
     let mut stop_request = signal(SignalKind::user_defined1()).context("cannot listen for SIGUSR1")?;
+
     let vitals = vitals::Vitals::start(&cli.socket, store.clone(), checker.engine.docker().clone());
     tokio::spawn(images::remove_unused(
         checker.engine.docker().clone(),
@@ -175,6 +192,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
     ));
     let secrets = secret_files::SecretFiles::new(&cli.state_dir, Client::new(&cli.socket));
     tokio::spawn(socket::serve(cli.socket, checker, store, secrets));
+
     let stops_tasks = tokio::select! {
         _ = terminate.recv() => cli.stop_tasks,
         _ = interrupt.recv() => cli.stop_tasks,

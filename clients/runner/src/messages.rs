@@ -16,9 +16,11 @@ use crate::{
     task::{AttachFailure, ProcessEnd, TaskEvent},
 };
 
+/// An input to the supervisor's event loop. Slow work runs in background tasks, which send their results as these.
 pub(crate) enum SupervisorMessage {
     /// A starting task's secrets and configs are on the tmpfs.
     Prepared(EndpointId, Box<PreparedFiles>),
+    /// A start cannot go on, for now or for good.
     NotPrepared(EndpointId, PrepareError),
     /// The full set of assignments from netd.
     Assignments(Box<Assignments>),
@@ -28,7 +30,7 @@ pub(crate) enum SupervisorMessage {
     Attached(EndpointId, Result<Box<EndpointView>, AttachFailure>),
     /// The findings for a task that waits to start on its data.
     DataInspected(EndpointId, Box<Inspection>),
-    /// Answer to a start.
+    /// The result of starting a process task.
     Started(EndpointId, anyhow::Result<Process>),
     /// A task's main process has exited.
     Ended(EndpointId),
@@ -57,31 +59,32 @@ pub(crate) fn watch_process(id: EndpointId, process: &Process, sender: mpsc::Sen
     });
 }
 
-/// A node in no cluster.
-const NOWHERE: NodeId = NodeId(0);
+/// The id that netd reports while the node is in no cluster.
+const NO_CLUSTER: NodeId = NodeId(0);
 
 /// Forwards this node's assignments. Never resumes by revision: each line is the full set, and a recreated cluster
 /// could repeat a revision.
 pub(crate) async fn watch(netd: Client, sender: mpsc::Sender<SupervisorMessage>) {
-    let open = || netd.watch::<Assignments>("/v1/watch?resource=assignments&runner=netd-run", |_| None);
-    let mut watch = open();
+    let open_watch = || netd.watch::<Assignments>("/v1/watch?resource=assignments&runner=netd-run", |_| None);
+    let mut watch = open_watch();
+
     // Older netd releases also send "no cluster" during shutdown, when they accept no new connections. So stop the
     // tasks only if a second connection confirms it.
-    let mut left = false;
+    let mut saw_no_cluster = false;
     loop {
         let message = match watch.next().await {
             WatchEvent::Up => SupervisorMessage::Connected,
-            WatchEvent::Item(a) if a.node == NOWHERE && !left => {
-                left = true;
-                watch = open();
+            WatchEvent::Item(assignments) if assignments.node == NO_CLUSTER && !saw_no_cluster => {
+                saw_no_cluster = true;
+                watch = open_watch();
                 continue;
             }
-            WatchEvent::Item(a) => {
-                left = a.node == NOWHERE;
-                SupervisorMessage::Assignments(Box::new(a))
+            WatchEvent::Item(assignments) => {
+                saw_no_cluster = assignments.node == NO_CLUSTER;
+                SupervisorMessage::Assignments(Box::new(assignments))
             }
             WatchEvent::Down(e) => {
-                left = false;
+                saw_no_cluster = false;
                 tracing::warn!("the tasks keep running without netd: {}", e.message);
                 continue;
             }

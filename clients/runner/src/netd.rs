@@ -1,4 +1,5 @@
-//! Requests to netd about one task's endpoint.
+//! Asks netd to attach, drain and detach a task's *endpoint*: its network namespace, addresses and place in the
+//! load balancer. The supervisor makes these calls from background tasks.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,19 +14,20 @@ use tokio::{
 };
 
 /// Maximum concurrent requests, so that a thousand tasks do not flood netd.
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENT_REQUESTS: usize = 16;
 
 /// Longest time that netd may take to drain: acknowledgements and the service's drain timeout, a day at most.
-const DRAIN: Duration = Duration::from_secs(25 * 3600);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(25 * 3600);
 
 /// How long a drain is tried while netd is away: a restart of it takes less.
-const DRAIN_RETRY: Duration = Duration::from_secs(10);
+const DRAIN_RETRY_PERIOD: Duration = Duration::from_secs(10);
+const DRAIN_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// A netd client with limited concurrency.
 #[derive(Debug, Clone)]
 pub(crate) struct Netd {
     client: Client,
-    room: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 /// Serialises the requests for one endpoint, so that a slow attach cannot land after its detach.
@@ -35,7 +37,7 @@ impl Netd {
     pub(crate) fn new(client: Client) -> Self {
         Netd {
             client,
-            room: Arc::new(Semaphore::new(AT_ONCE)),
+            permits: Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)),
         }
     }
 
@@ -46,20 +48,21 @@ impl Netd {
         id: &EndpointId,
         body: &EndpointCreate,
     ) -> Result<EndpointView, ApiError> {
-        let _turn = turn.lock().await;
-        let _room = self.room.acquire().await;
+        let _guard = turn.lock().await;
+        let _permit = self.permits.acquire().await;
         self.client.put(&format!("/v1/endpoints/{id}"), body).await
     }
 
     pub(crate) async fn set_dns(&self, id: &EndpointId, body: &EndpointDns) -> Result<(), ApiError> {
-        let _room = self.room.acquire().await;
+        let _permit = self.permits.acquire().await;
         let path = format!("/v1/endpoints/{id}/dns");
         self.client.put::<EndpointView>(&path, body).await.map(drop)
     }
 
+    /// Removes the endpoint. A missing one is no error.
     pub(crate) async fn detach(&self, turn: Turn, id: &EndpointId) -> Result<(), ApiError> {
-        let _turn = turn.lock().await;
-        let _room = self.room.acquire().await;
+        let _guard = turn.lock().await;
+        let _permit = self.permits.acquire().await;
         let answer: Result<serde_json::Value, _> = self.client.delete(&format!("/v1/endpoints/{id}")).await;
         match answer {
             Ok(_) => Ok(()),
@@ -74,9 +77,10 @@ impl Netd {
     pub(crate) async fn drain(&self, turn: Turn, id: &EndpointId, timeout_ms: u64) {
         // Wait for a pending attach, but release the lock: a drain may take long.
         drop(turn.lock().await);
-        let client = self.client.clone().with_timeout(DRAIN);
+
+        let client = self.client.clone().with_timeout(DRAIN_TIMEOUT);
         let path = format!("/v1/endpoints/{id}/drain");
-        let end = Instant::now() + DRAIN_RETRY;
+        let retry_until = Instant::now() + DRAIN_RETRY_PERIOD;
         loop {
             let body = EndpointDrain {
                 timeout_ms: Some(timeout_ms),
@@ -87,8 +91,8 @@ impl Netd {
                     tracing::debug!("{id}: drained: {answer}");
                     return;
                 }
-                Err(e) if e.retryable && Instant::now() < end => {
-                    sleep(Duration::from_millis(200)).await;
+                Err(e) if e.retryable && Instant::now() < retry_until => {
+                    sleep(DRAIN_RETRY_DELAY).await;
                 }
                 Err(e) => {
                     tracing::warn!("{id}: stopped without a drain: {e}");

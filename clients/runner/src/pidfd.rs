@@ -5,6 +5,8 @@ use std::{io, os::fd::AsFd};
 use kernel::netns::Process;
 use tokio::io::{Interest, unix::AsyncFd};
 
+/// Returns a future that completes when `process` has exited, and that does not borrow it.
+///
 /// A pidfd is readable once its process has ended (pidfd_open(2)).
 #[expect(
     deprecated,

@@ -1,4 +1,7 @@
 //! Task records that survive a restart of netd-run, one file per task.
+//!
+//! Tasks keep running without netd-run, and the next one adopts them from these records. A record is written
+//! before its task starts, so that no task is ever started twice.
 
 use std::{
     collections::BTreeMap,
@@ -24,14 +27,14 @@ use crate::{
     task::TaskOrder,
 };
 
-/// In bytes. Command and environment together fit in a 1 MiB request.
-const MAX: u64 = 4 << 20;
+/// The largest record that is read. A task's command and environment together fit in a 1 MiB request.
+const MAX_RECORD_BYTES: u64 = 4 << 20;
 
 /// How long to wait for another netd-run to release the lock.
-const LOCK: Duration = Duration::from_secs(2);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The ending of an empty file that stands for a task between its first attach and its first record.
-const ATTACHING: &str = ".attaching";
+const ATTACH_NOTE_SUFFIX: &str = ".attaching";
 
 /// A task as it was last known.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,13 +76,14 @@ pub(crate) struct TaskRecord {
 }
 
 /// How long the node's problems name a record that was unreadable. Its task is replaced within seconds.
-const UNREADABLE_SHOWN: Duration = Duration::from_secs(300);
+const UNREADABLE_REPORT_PERIOD: Duration = Duration::from_secs(300);
 
 /// The failures of a [`RecordStore`], as lines for `netctl status`.
 #[derive(Debug, Default)]
 struct Problems {
     /// The tasks whose newest record or note could not be written.
     unwritten: BTreeMap<EndpointId, String>,
+    /// The tasks whose record could not be read, with the time of the first failure.
     unreadable: BTreeMap<EndpointId, (Instant, String)>,
 }
 
@@ -106,6 +110,7 @@ impl RecordStore {
                     folder.display()
                 )
             })?;
+
         let path = folder.join("lock");
         let file = fs::OpenOptions::new()
             .write(true)
@@ -120,6 +125,7 @@ impl RecordStore {
                 folder.display()
             )
         })?;
+
         Ok(RecordStore {
             // Docker mounts only absolute paths.
             folder: std::path::absolute(folder)?,
@@ -142,7 +148,7 @@ impl RecordStore {
         let recent = problems
             .unreadable
             .values()
-            .filter(|(at, _)| at.elapsed() < UNREADABLE_SHOWN);
+            .filter(|(at, _)| at.elapsed() < UNREADABLE_REPORT_PERIOD);
         problems
             .unwritten
             .values()
@@ -218,7 +224,7 @@ impl RecordStore {
             if path.extension().is_none_or(|e| e != "json") {
                 continue;
             }
-            match read(&path) {
+            match read_record(&path) {
                 Ok(record) => records.push(record),
                 // Its task has ended since the listing.
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {}
@@ -229,9 +235,10 @@ impl RecordStore {
     }
 
     fn attach_note(&self, id: &EndpointId) -> PathBuf {
-        self.folder.join(format!("{id}{ATTACHING}"))
+        self.folder.join(format!("{id}{ATTACH_NOTE_SUFFIX}"))
     }
 
+    /// Notes that the task is about to get an endpoint, so that the next netd-run can remove it after a crash.
     pub(crate) fn note_attach(&self, id: &EndpointId) -> anyhow::Result<()> {
         let path = self.attach_note(id);
         let written = fs::write(&path, "");
@@ -239,7 +246,7 @@ impl RecordStore {
         written.with_context(|| format!("cannot write {}", path.display()))
     }
 
-    /// Call it before the task starts, once its record is saved.
+    /// Removes the note of [`Self::note_attach`]. Call it before the task starts, once its record is saved.
     pub(crate) fn end_attach(&self, id: &EndpointId) {
         let _ = fs::remove_file(self.attach_note(id));
     }
@@ -248,13 +255,19 @@ impl RecordStore {
     pub(crate) fn interrupted_attaches(&self) -> Vec<EndpointId> {
         let files = fs::read_dir(&self.folder).into_iter().flatten().flatten();
         files
-            .filter_map(|file| file.file_name().to_str()?.strip_suffix(ATTACHING)?.parse().ok())
+            .filter_map(|file| {
+                file.file_name()
+                    .to_str()?
+                    .strip_suffix(ATTACH_NOTE_SUFFIX)?
+                    .parse()
+                    .ok()
+            })
             .filter(|id| !self.path(id).exists())
             .collect()
     }
 
     pub(crate) fn get(&self, id: &EndpointId) -> io::Result<TaskRecord> {
-        read(&self.path(id))
+        read_record(&self.path(id))
     }
 
     /// Writes a record atomically.
@@ -268,15 +281,15 @@ impl RecordStore {
     fn write_record(&self, record: &TaskRecord) -> io::Result<()> {
         let text = serde_json::to_vec(record)?;
         let id = &record.order.task.id;
-        let fresh = self.folder.join(format!("{id}.new"));
+        let temporary = self.folder.join(format!("{id}.new"));
         let mut file = fs::OpenOptions::new()
             .write(true)
             .create(true)
             .truncate(true)
             .mode(0o600)
-            .open(&fresh)?;
+            .open(&temporary)?;
         io::Write::write_all(&mut file, &text)?;
-        fs::rename(&fresh, self.path(id))
+        fs::rename(&temporary, self.path(id))
     }
 
     /// Writes a task's resolv.conf, in place: tasks that run see the file through a bind mount of it.
@@ -305,22 +318,23 @@ impl RecordStore {
     }
 }
 
-/// Retries briefly, because a killed netd-run holds its lock until the kernel has torn it down.
+/// Locks `file` exclusively. Retries briefly, because a killed netd-run holds its lock until the kernel has torn
+/// it down.
 fn lock(mut file: fs::File) -> nix::Result<Flock<fs::File>> {
-    let end = Instant::now() + LOCK;
+    let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
             Ok(lock) => return Ok(lock),
-            Err((back, nix::Error::EWOULDBLOCK)) if Instant::now() < end => file = back,
+            Err((back, nix::Error::EWOULDBLOCK)) if Instant::now() < deadline => file = back,
             Err((_, e)) => return Err(e),
         }
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
-fn read(path: &Path) -> io::Result<TaskRecord> {
+fn read_record(path: &Path) -> io::Result<TaskRecord> {
     let size = fs::metadata(path)?.len();
-    if size > MAX {
+    if size > MAX_RECORD_BYTES {
         return Err(io::Error::other(format!("it has {size} bytes")));
     }
     Ok(serde_json::from_slice(&fs::read(path)?)?)

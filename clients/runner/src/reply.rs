@@ -1,4 +1,4 @@
-//! The answer to a request of netd: one line of JSON.
+//! Writes responses on the socket on which netd sends requests to this runner.
 
 use std::io;
 
@@ -6,6 +6,7 @@ use model::{ApiError, api::RunnerAnswer};
 use serde::Serialize;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 
+/// Writes `result` as a [`RunnerAnswer`], on one line of JSON.
 pub(crate) async fn reply<T: Serialize>(
     stream: &mut (impl AsyncWrite + Unpin),
     result: Result<T, ApiError>,

@@ -17,44 +17,47 @@ use netd_util::IgnorePoison;
 use tokio::sync::Notify;
 
 /// Reports of one task that wait while netd is away; older ones are dropped.
-const KEPT: usize = 16;
+const MAX_QUEUED_REPORTS: usize = 16;
 
 /// Pause before a report is tried again.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Interval at which problems are repeated, since a restarted netd has forgotten them.
-const REPEAT: Duration = Duration::from_secs(5);
+const REPEAT_INTERVAL: Duration = Duration::from_secs(5);
 
-type Waiting = BTreeMap<EndpointId, VecDeque<TaskStatus>>;
+type Queues = BTreeMap<EndpointId, VecDeque<TaskStatus>>;
 
 /// One ordered queue of reports per task. The newest report is never dropped.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Reports {
-    waiting: Arc<Mutex<Waiting>>,
-    more: Arc<Notify>,
-    told: Arc<Notify>,
+    queues: Arc<Mutex<Queues>>,
+    /// Wakes the sender when a report is queued.
+    pushed: Arc<Notify>,
+    /// Wakes [`Reports::flushed`] when all queues are empty.
+    emptied: Arc<Notify>,
 }
 
 impl Reports {
     pub(crate) fn push(&self, id: EndpointId, status: TaskStatus) {
-        self.with(|w| {
-            let queue = w.entry(id).or_default();
-            if queue.len() == KEPT {
+        self.with_queues(|queues| {
+            let queue = queues.entry(id).or_default();
+            if queue.len() == MAX_QUEUED_REPORTS {
                 queue.pop_front();
             }
             queue.push_back(status);
         });
-        self.more.notify_one();
+        self.pushed.notify_one();
     }
 
     /// Sends reports forever.
     pub(crate) async fn run(self, netd: Client) {
         loop {
-            let Some((id, status)) = self.first() else {
-                self.told.notify_waiters();
-                self.more.notified().await;
+            let Some((id, status)) = self.peek_next() else {
+                self.emptied.notify_waiters();
+                self.pushed.notified().await;
                 continue;
             };
+
             let answer = with_reason(&netd, status.reason)
                 .put::<serde_json::Value>(&format!("/v1/tasks/{id}/status"), &status)
                 .await;
@@ -62,47 +65,51 @@ impl Reports {
                 Ok(_) => {}
                 Err(e) if e.retryable => {
                     tracing::debug!("{id}: not reported yet: {e}");
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                     continue;
                 }
                 Err(e) => tracing::debug!("{id}: netd rejected the report: {e}"),
             }
-            self.drop_told(&id, &status);
+            self.remove_sent(&id, &status);
         }
     }
 
     /// Waits until all reports are sent.
     pub(crate) async fn flushed(&self) {
         loop {
-            let told = self.told.notified();
-            if self.with(|w| w.is_empty()) {
+            let emptied = self.emptied.notified();
+            if self.with_queues(|queues| queues.is_empty()) {
                 return;
             }
-            told.await;
+            emptied.await;
         }
     }
 
-    fn first(&self) -> Option<(EndpointId, TaskStatus)> {
-        self.with(|w| w.iter().find_map(|(id, q)| q.front().map(|s| (id.clone(), s.clone()))))
+    fn peek_next(&self) -> Option<(EndpointId, TaskStatus)> {
+        self.with_queues(|queues| {
+            queues
+                .iter()
+                .find_map(|(id, queue)| queue.front().map(|status| (id.clone(), status.clone())))
+        })
     }
 
-    fn drop_told(&self, id: &EndpointId, status: &TaskStatus) {
-        self.with(|w| {
-            if let Some(queue) = w.get_mut(id) {
+    fn remove_sent(&self, id: &EndpointId, status: &TaskStatus) {
+        self.with_queues(|queues| {
+            if let Some(queue) = queues.get_mut(id) {
                 // The queue may have overflowed during the send, dropping this report already.
                 if queue.front() == Some(status) {
                     queue.pop_front();
                 }
                 if queue.is_empty() {
-                    w.remove(id);
+                    queues.remove(id);
                 }
             }
         });
     }
 
-    fn with<T>(&self, f: impl FnOnce(&mut Waiting) -> T) -> T {
+    fn with_queues<T>(&self, f: impl FnOnce(&mut Queues) -> T) -> T {
         // A panic under the lock would leave the queues consistent.
-        netd_sync::without_reentry("the waiting reports", || f(&mut self.waiting.lock().ignore_poison()))
+        netd_sync::without_reentry("the waiting reports", || f(&mut self.queues.lock().ignore_poison()))
     }
 }
 
@@ -121,9 +128,10 @@ pub(crate) async fn report_problems(netd: Client, mut problems: watch::Receiver<
     loop {
         tokio::select! {
             Ok(()) = problems.changed() => {}
-            () = tokio::time::sleep(REPEAT), if repeat => {}
+            () = tokio::time::sleep(REPEAT_INTERVAL), if repeat => {}
             else => return,
         }
+
         let status = RunnerStatus {
             problems: problems.borrow_and_update().clone(),
         };

@@ -1,7 +1,8 @@
 //! The secrets and configs of tasks, as files on a tmpfs that only root may enter.
 //!
 //! Each task has a folder there. It outlives netd-run and the task's restarts, which therefore need no manager.
-//! Only files with the id of a container's run are fetched for each start.
+//! The exception is a template that contains the id of the *run*, one start of a container. Such files are
+//! fetched anew for each start.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,25 +34,25 @@ use tokio::{
 
 /// Name of the tmpfs in the state folder.
 pub(crate) const FOLDER: &str = "secrets";
-/// Written last, so a folder without a valid one is incomplete.
+/// The file with a task's [`PreparedFiles`]. It is written last, so a folder without a valid one is incomplete.
 const MANIFEST: &str = "manifest";
 /// How long a start waits for a manager before it reports the delay and checks that it is still wanted.
-const PATIENCE: Duration = Duration::from_secs(2);
+const FETCH_RETRY_PERIOD: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Most requests in flight. A manager serves few for each node.
-const AT_ONCE: usize = 8;
+const MAX_CONCURRENT_FETCHES: usize = 8;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct PreparedFiles {
     /// A read-only bind mount for each file.
     pub(crate) mounts: Vec<Mount>,
-    /// The user and the group of each, as the task counts them.
+    /// The user and the group of each file, as ids inside the task.
     #[serde(default)]
     pub(crate) owners: BTreeMap<PathBuf, (u32, u32)>,
     pub(crate) registry_auth: Option<Payload>,
     /// See [`origin`].
     origin: Value,
-    /// The only run that they serve.
+    /// The only run for which the files are valid; `None` if they serve every run.
     #[serde(default)]
     run: Option<String>,
 }
@@ -66,7 +67,7 @@ pub(crate) struct PrepareError {
 pub(crate) struct SecretFiles {
     folder: PathBuf,
     client: Client,
-    room: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 /// The parts of an assignment that decide its files. A task may get a new generation and keep running.
@@ -85,7 +86,7 @@ impl SecretFiles {
         SecretFiles {
             folder: state_dir.join(FOLDER),
             client,
-            room: Arc::new(Semaphore::new(AT_ONCE)),
+            permits: Arc::new(Semaphore::new(MAX_CONCURRENT_FETCHES)),
         }
     }
 
@@ -94,9 +95,13 @@ impl SecretFiles {
         if task.run.secrets.is_empty() && task.run.configs.is_empty() && task.run.registry_secret.is_none() {
             return Ok(PreparedFiles::default());
         }
-        if let Some(kept) = self.kept(task).filter(|kept| kept.run.is_none() || kept.run == run) {
-            return Ok(kept);
+        if let Some(cached) = self
+            .cached(task)
+            .filter(|cached| cached.run.is_none() || cached.run == run)
+        {
+            return Ok(cached);
         }
+
         let (fetched, run) = match self.fetch(task, None).await {
             Ok(files) if files.per_run => (self.fetch(task, run.as_deref()).await, run),
             fetched => (fetched, None),
@@ -105,6 +110,7 @@ impl SecretFiles {
             why: format!("cannot fetch its secrets and configs: {e}"),
             retryable: e.retryable,
         })?;
+
         self.write(task, files, run).map_err(|e| {
             self.remove(&task.id);
             let why = format!(
@@ -115,32 +121,35 @@ impl SecretFiles {
         })
     }
 
-    fn kept(&self, task: &Assignment) -> Option<PreparedFiles> {
+    /// Returns the files of an earlier start, if they are complete and still match the assignment.
+    fn cached(&self, task: &Assignment) -> Option<PreparedFiles> {
         let manifest = fs::read(self.folder.join(task.id.as_str()).join(MANIFEST)).ok()?;
-        let kept: PreparedFiles = serde_json::from_slice(&manifest).ok()?;
-        let whole = kept.mounts.iter().all(|mount| Path::new(&mount.source).is_file());
-        (whole && kept.origin == origin(task)).then_some(kept)
+        let cached: PreparedFiles = serde_json::from_slice(&manifest).ok()?;
+        let is_complete = cached.mounts.iter().all(|mount| Path::new(&mount.source).is_file());
+        (is_complete && cached.origin == origin(task)).then_some(cached)
     }
 
     async fn fetch(&self, task: &Assignment, run: Option<&str>) -> Result<TaskFiles, ApiError> {
         let run = run.map(|id| format!("&run={id}")).unwrap_or_default();
         let path = format!("/v1/tasks/{}/files?generation={}{run}", task.id, task.generation);
-        let end = Instant::now() + PATIENCE;
-        let _room = self.room.acquire().await;
+        let deadline = Instant::now() + FETCH_RETRY_PERIOD;
+        let _permit = self.permits.acquire().await;
         loop {
             match self.client.get(&path).await {
-                Err(e) if e.retryable && Instant::now() < end => sleep(RETRY_DELAY).await,
+                Err(e) if e.retryable && Instant::now() < deadline => sleep(RETRY_DELAY).await,
                 answer => return answer,
             }
         }
     }
 
-    /// Touches only memory, so it runs on the runtime's thread. That also keeps two tasks from mounting at once.
+    /// Replaces the task's files. This touches only memory, so it runs on the runtime's only thread. That also
+    /// keeps two tasks from mounting the tmpfs at once.
     fn write(&self, task: &Assignment, fetched: TaskFiles, run: Option<String>) -> io::Result<PreparedFiles> {
-        self.mount()?;
+        self.ensure_tmpfs()?;
         self.remove(&task.id);
         let folder = self.folder.canonicalize()?.join(task.id.as_str());
         fs::create_dir(&folder)?;
+
         let mut mounts = Vec::new();
         let mut owners = BTreeMap::new();
         for (number, wanted) in fetched.files.into_iter().enumerate() {
@@ -158,6 +167,7 @@ impl SecretFiles {
                 ..Mount::default()
             });
         }
+
         let prepared = PreparedFiles {
             mounts,
             owners,
@@ -169,31 +179,35 @@ impl SecretFiles {
         Ok(prepared)
     }
 
-    /// Writes in place, since the task's mount holds the inode.
+    /// Replaces the content of the file that a running task sees at `path`. Writes in place, since the task's mount
+    /// holds the inode.
     pub(crate) fn rewrite(&self, id: &EndpointId, path: &str, content: &[u8]) -> io::Result<()> {
-        let kept: PreparedFiles = serde_json::from_slice(&fs::read(self.folder.join(id.as_str()).join(MANIFEST))?)?;
-        let mount = kept
+        let cached: PreparedFiles = serde_json::from_slice(&fs::read(self.folder.join(id.as_str()).join(MANIFEST))?)?;
+        let mount = cached
             .mounts
             .iter()
             .find(|mount| mount.target == path)
             .ok_or(io::ErrorKind::NotFound)?;
+
         let mut file = File::options().write(true).open(&mount.source)?;
         file.write_all(content)?;
         file.set_len(content.len() as u64)
     }
 
-    /// The tmpfs of `/run` would not do: it may be swapped out, and often forbids scripts.
-    fn mount(&self) -> io::Result<()> {
+    /// Mounts the tmpfs unless it is there. That of `/run` would not do: it may be swapped out, and often forbids
+    /// scripts.
+    fn ensure_tmpfs(&self) -> io::Result<()> {
         fs::create_dir_all(&self.folder)?;
         let mounted = fs::metadata(&self.folder)?.dev() != fs::metadata(self.folder.join(".."))?.dev();
         if mounted && statfs(&self.folder)?.filesystem_type() == TMPFS_MAGIC {
             return Ok(());
         }
+
         let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-        let with = |options: &str| mount(Some("netd-secrets"), &self.folder, Some("tmpfs"), flags, Some(options));
-        Ok(match with("mode=0700,noswap") {
+        let mount_with = |options: &str| mount(Some("netd-secrets"), &self.folder, Some("tmpfs"), flags, Some(options));
+        Ok(match mount_with("mode=0700,noswap") {
             // `noswap` came with Linux 6.4.
-            Err(Errno::EINVAL) => with("mode=0700"),
+            Err(Errno::EINVAL) => mount_with("mode=0700"),
             result => result,
         }?)
     }

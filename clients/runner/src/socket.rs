@@ -1,4 +1,7 @@
 //! The socket on which netd sends requests to this runner.
+//!
+//! Each connection carries one [`RunnerRequest`] as a line of JSON, and gets a line in response. Some requests,
+//! such as exec and transfers, then go on with a stream of their own.
 
 use std::{
     fs, io,
@@ -9,7 +12,7 @@ use std::{
 };
 
 use model::{
-    ApiError, Code,
+    ApiError, Code, EndpointId,
     api::{DeclaredVolumes, Done, MAX_RUNNER_LINE, RunnerRequest, runner_socket},
     spec::ServiceSpec,
 };
@@ -27,9 +30,9 @@ use crate::{
 /// More than netd opens. Further connections wait in the kernel's queue.
 const MAX_CONNECTIONS: usize = 1024;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-const RETRY: Duration = Duration::from_secs(5);
-/// In bytes, as for all files of a task.
-const MAX_SECRET: usize = 8 << 20;
+const LISTEN_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The same limit as for all files of a task together.
+const MAX_SECRET_BYTES: usize = 8 << 20;
 
 /// Listens beside `netd_socket` until the task is dropped.
 pub(crate) async fn serve(netd_socket: PathBuf, checker: TaskChecker, store: RecordStore, secrets: SecretFiles) {
@@ -37,15 +40,17 @@ pub(crate) async fn serve(netd_socket: PathBuf, checker: TaskChecker, store: Rec
         netd_socket.parent().unwrap_or(&netd_socket),
         ServiceSpec::DEFAULT_RUNNER,
     );
-    let room = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+
     loop {
         let accept_all = async {
             let listener = listen(&path)?;
-            while let Ok(permit) = room.clone().acquire_owned().await {
+            while let Ok(permit) = permits.clone().acquire_owned().await {
                 let (stream, _) = listener.accept().await?;
-                let answered = answer(BufReader::new(stream), checker.clone(), store.clone(), secrets.clone());
+                let connection =
+                    serve_connection(BufReader::new(stream), checker.clone(), store.clone(), secrets.clone());
                 tokio::spawn(async move {
-                    if let Err(e) = answered.await {
+                    if let Err(e) = connection.await {
                         tracing::debug!("a request of netd ended: {e}");
                     }
                     drop(permit);
@@ -59,7 +64,7 @@ pub(crate) async fn serve(netd_socket: PathBuf, checker: TaskChecker, store: Rec
                 path.display()
             );
         }
-        sleep(RETRY).await;
+        sleep(LISTEN_RETRY_DELAY).await;
     }
 }
 
@@ -68,6 +73,7 @@ fn listen(path: &Path) -> io::Result<UnixListener> {
         fs::create_dir_all(folder)?;
         fs::set_permissions(folder, fs::Permissions::from_mode(0o700))?;
     }
+
     // If the previous run's socket cannot be removed, `bind` fails.
     let _ = fs::remove_file(path);
     let listener = UnixListener::bind(path)?;
@@ -75,7 +81,7 @@ fn listen(path: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-async fn answer(
+async fn serve_connection(
     mut stream: BufReader<UnixStream>,
     checker: TaskChecker,
     store: RecordStore,
@@ -88,6 +94,7 @@ async fn answer(
         Ok(request) => request,
         Err(e) => return reply::<()>(&mut stream, Err(unknown_request(e))).await,
     };
+
     match request {
         RunnerRequest::Check(task) => reply(&mut stream, Ok(checker.check(*task).await)).await,
         RunnerRequest::Data { search } => {
@@ -122,21 +129,7 @@ async fn answer(
         RunnerRequest::SendImage { name } => Box::pin(images::send(checker.engine.docker(), &name, stream)).await,
         RunnerRequest::ReceiveImage { name } => Box::pin(images::receive(&checker.engine, &name, stream)).await,
         RunnerRequest::RewriteSecret { task, path, bytes } => {
-            reply(&mut stream, Ok(Done {})).await?;
-            if bytes > MAX_SECRET {
-                return Err(io::ErrorKind::FileTooLarge.into());
-            }
-            let mut content = vec![0; bytes];
-            timeout(REQUEST_TIMEOUT, stream.read_exact(&mut content)).await??;
-            let failed = |e| ApiError::new(Code::Unavailable, format!("cannot write {path} of {task}: {e}"), "");
-            reply(
-                &mut stream,
-                secrets
-                    .rewrite(&task, &path, &content)
-                    .map(|()| Done {})
-                    .map_err(failed),
-            )
-            .await
+            rewrite_secret(stream, &secrets, &task, &path, bytes).await
         }
         RunnerRequest::Exec { task, exec } => match exec::start(&store, checker.engine.docker(), &task, exec).await {
             Ok(session) => {
@@ -148,6 +141,29 @@ async fn answer(
             Err(e) => reply::<Done>(&mut stream, Err(e)).await,
         },
     }
+}
+
+/// Acknowledges the request, reads `length` bytes, and writes them to the task's secret at `path`.
+async fn rewrite_secret(
+    mut stream: BufReader<UnixStream>,
+    secrets: &SecretFiles,
+    task: &EndpointId,
+    path: &str,
+    length: usize,
+) -> io::Result<()> {
+    reply(&mut stream, Ok(Done {})).await?;
+    if length > MAX_SECRET_BYTES {
+        return Err(io::ErrorKind::FileTooLarge.into());
+    }
+
+    let mut content = vec![0; length];
+    timeout(REQUEST_TIMEOUT, stream.read_exact(&mut content)).await??;
+
+    let result = secrets
+        .rewrite(task, path, &content)
+        .map(|()| Done {})
+        .map_err(|e| ApiError::new(Code::Unavailable, format!("cannot write {path} of {task}: {e}"), ""));
+    reply(&mut stream, result).await
 }
 
 fn unknown_request(why: impl std::fmt::Display) -> ApiError {

@@ -16,7 +16,8 @@ use model::{
 };
 use serde_json::Value;
 
-/// An empty file beside a volume's `_data`. It survives a reboot, and Docker removes it with the volume.
+/// The *mark* that spares a volume when its container is removed: an empty file beside the volume's `_data`.
+/// It survives a reboot, and Docker removes it with the volume.
 const MARK: &str = "netd-keep";
 
 /// Labels of a volume with a derived name. They tell whose it is when no container has it.
@@ -74,7 +75,7 @@ pub(crate) fn with_kept_volumes(task: &Assignment) -> Cow<'_, Assignment> {
     Cow::Owned(named)
 }
 
-/// `None`: the volume at `target` ends with the task.
+/// Returns the name for the volume at `target`, or `None` if that volume ends with the task.
 fn volume_name(task: &Assignment, target: &str) -> Option<String> {
     if let Some(recorded) = task.details.unnamed_volumes.get(target) {
         return Some(recorded.name.clone());

@@ -1,4 +1,7 @@
-//! Shows netd that netd-run and Docker answer, and shows other nodes that the tasks run while netd is silent.
+//! Signs of life from netd-run.
+//!
+//! A heartbeat file tells the local netd that netd-run works, and whether Docker answers. While netd is down, a
+//! [`Witness`] tells other nodes in its place which of this node's tasks still run.
 
 use std::{
     path::{Path, PathBuf},
@@ -23,10 +26,10 @@ use crate::{
     record::{RecordStore, TaskRecord},
 };
 
-/// Between the pings of Docker, and the longest wait for one.
+/// The interval between pings of Docker, and the timeout of each.
 const PING_INTERVAL: Duration = Duration::from_secs(3);
-/// So many failed pings in a row outlast a restart of dockerd.
-const SILENT_AFTER: u32 = 3;
+/// Docker counts as silent after this many failed pings in a row, which outlast a restart of dockerd.
+const MAX_FAILED_PINGS: u32 = 3;
 
 pub(crate) struct Vitals {
     folder: PathBuf,
@@ -37,16 +40,22 @@ pub(crate) struct Vitals {
 impl Vitals {
     pub(crate) fn start(netd_socket: &Path, store: RecordStore, docker: Docker) -> Vitals {
         let folder = netd_socket.with_file_name("");
-        let witness = Witness::start(&folder, move || observe(&store))
+        let witness = Witness::start(&folder, move || describe_tasks(&store))
             .inspect_err(|e| tracing::warn!("cannot answer other nodes while netd is down: {e}"))
             .ok();
+
         let is_engine_silent = watch::Sender::new(false);
         let mut tasks = JoinSet::new();
-        tasks.spawn(beat(folder.clone(), witness.is_some(), is_engine_silent.subscribe()));
-        tasks.spawn(ping(docker, is_engine_silent));
+        tasks.spawn(write_heartbeats(
+            folder.clone(),
+            witness.is_some(),
+            is_engine_silent.subscribe(),
+        ));
+        tasks.spawn(ping_docker(docker, is_engine_silent));
         Vitals { folder, witness, tasks }
     }
 
+    /// Ends the heartbeat, and waits as long as the witness needs to announce its end.
     pub(crate) async fn stop(mut self) {
         self.tasks.shutdown().await;
         pulse::end::<RunnerPulse>(&self.folder);
@@ -54,14 +63,15 @@ impl Vitals {
     }
 }
 
-async fn beat(folder: PathBuf, is_witness: bool, is_engine_silent: watch::Receiver<bool>) {
+async fn write_heartbeats(folder: PathBuf, is_witness: bool, is_engine_silent: watch::Receiver<bool>) {
     for count in 0.. {
         let pulse = RunnerPulse {
             pid: std::process::id(),
             is_witness,
             is_engine_silent: *is_engine_silent.borrow(),
         };
-        // netd makes the folder. Without a pulse it promises other nodes nothing.
+        // The directory is missing until netd creates it. Without a heartbeat, netd merely does not tell other
+        // nodes to rely on the witness.
         if let Err(e) = pulse::beat(&folder, count, &pulse) {
             tracing::trace!("no pulse in {}: {e}", folder.display());
         }
@@ -69,7 +79,7 @@ async fn beat(folder: PathBuf, is_witness: bool, is_engine_silent: watch::Receiv
     }
 }
 
-async fn ping(docker: Docker, is_silent: watch::Sender<bool>) {
+async fn ping_docker(docker: Docker, is_silent: watch::Sender<bool>) {
     // `None` until the first answer: Docker may be absent, or take long to boot.
     let mut failures: Option<u32> = None;
     loop {
@@ -78,20 +88,21 @@ async fn ping(docker: Docker, is_silent: watch::Sender<bool>) {
             Err(DockerError::Away(_)) => failures.map(|count| count.saturating_add(1)),
             _ => Some(0),
         };
-        is_silent.send_replace(failures >= Some(SILENT_AFTER));
+        is_silent.send_replace(failures >= Some(MAX_FAILED_PINGS));
         sleep_until(next).await;
     }
 }
 
-/// A task that cannot be examined counts as running.
-fn observe(store: &RecordStore) -> Answer {
+/// Builds the witness's answer from the records. A task that cannot be examined counts as running.
+fn describe_tasks(store: &RecordStore) -> Answer {
     let Ok(records) = store.load() else {
         return Answer {
             has_tasks: true,
             ..Answer::default()
         };
     };
-    let (running, ended): (Vec<_>, Vec<_>) = records.iter().partition(|record| runs(record));
+
+    let (running, ended): (Vec<_>, Vec<_>) = records.iter().partition(|record| is_running(record));
     Answer {
         has_tasks: !running.is_empty() || ended.iter().any(|record| record.done.is_some()),
         is_last: false,
@@ -99,14 +110,12 @@ fn observe(store: &RecordStore) -> Answer {
     }
 }
 
-fn runs(record: &TaskRecord) -> bool {
-    match record
-        .process
-        .as_ref()
-        .map(|marks| Process::find(marks.pid, marks.start))
-    {
-        Some(Ok(process)) => process.is_some_and(|process| !process.is_stopped()),
-        Some(Err(_)) => true,
-        None => false,
+fn is_running(record: &TaskRecord) -> bool {
+    let Some(marks) = &record.process else {
+        return false;
+    };
+    match Process::find(marks.pid, marks.start) {
+        Ok(process) => process.is_some_and(|process| !process.is_stopped()),
+        Err(_) => true,
     }
 }

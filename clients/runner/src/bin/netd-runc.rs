@@ -2,6 +2,9 @@
 //!
 //! Docker calls it in place of runc, or containerd calls it through the link `containerd-shim-netd-v2`. It waits for
 //! nothing and asks no daemon, because dockerd may be blocked until it returns.
+//!
+//! The *bundle* is the container's directory, with its OCI `config.json`. The real runtime's `argv` is passed
+//! around and stored as text, with one argument on each line.
 
 use std::{
     collections::BTreeMap,
@@ -19,10 +22,10 @@ use serde_json::{Value, json};
 
 /// netd-run passes the namespace's path in the container's environment, since engine 20.10 has no annotations. Further
 /// lines are the words of the engine's default runtime, unless that is runc.
-const NETNS: &str = "NETD_NETNS=";
+const NETNS_VARIABLE: &str = "NETD_NETNS=";
 /// Docker adds interfaces of its own to this container's namespace.
-const DOCKER_NETWORKS: &str = "NETD_DOCKER_NETWORKS=1";
-/// The folder in a bundle where this program stands in for the shim's `runc`.
+const DOCKER_NETWORKS_VARIABLE: &str = "NETD_DOCKER_NETWORKS=1";
+/// The folder in a bundle where this program stands in for the shim's `prepare_as_runtime`.
 const SHIM_PATH: &str = "netd-bin";
 /// The file in a bundle with the runtime's words, a line each. Calls after `create` do not name the bundle.
 const RUNTIME_FILE: &str = "netd-runtime";
@@ -34,10 +37,11 @@ fn main() -> ExitCode {
     let name = PathBuf::from(args.next().unwrap_or_default());
     let args: Vec<OsString> = args.collect();
     let command = match name.file_name().and_then(|name| name.to_str()) {
-        Some("containerd-shim-netd-v2") => shim(&args),
+        Some("containerd-shim-netd-v2") => prepare_as_shim(&args),
         Some("runc") => runc_for_shim(),
-        _ => runc(&args),
+        _ => prepare_as_runtime(&args),
     };
+
     let message = match command {
         Ok(mut command) => {
             let error = command.args(&args).exec();
@@ -46,73 +50,84 @@ fn main() -> ExitCode {
         Err(e) => format!("netd-runc: {e:#}"),
     };
     eprintln!("{message}");
+
     // runc's caller reads the reason only from this file.
     if let Some(Ok(mut log)) =
-        option(&args, "--log").map(|path| fs::File::options().append(true).create(true).open(path))
+        path_option(&args, "--log").map(|path| fs::File::options().append(true).create(true).open(path))
     {
         let _ = writeln!(log, "{}", json!({"level": "error", "msg": message}));
     }
     ExitCode::FAILURE
 }
 
-fn option<'a>(args: &'a [OsString], name: &str) -> Option<&'a Path> {
+/// Returns the argument that follows the option `name`.
+fn path_option<'a>(args: &'a [OsString], name: &str) -> Option<&'a Path> {
     args.iter().skip_while(|arg| *arg != name).nth(1).map(Path::new)
 }
 
-fn runc(args: &[OsString]) -> anyhow::Result<Command> {
+/// Handles a call in place of runc. Returns the real runtime's command.
+fn prepare_as_runtime(args: &[OsString]) -> anyhow::Result<Command> {
     if args.iter().any(|arg| arg == "create") {
-        let bundle = option(args, "--bundle").unwrap_or(Path::new("."));
-        let (_, words) = rewrite(bundle)?;
-        fs::write(bundle.join(RUNTIME_FILE), &words)?;
-        return Ok(runtime(&words));
+        let bundle = path_option(args, "--bundle").unwrap_or(Path::new("."));
+        let (_, argv) = rewrite_config(bundle)?;
+        fs::write(bundle.join(RUNTIME_FILE), &argv)?;
+        return Ok(runtime_command(&argv));
     }
+
     // The shim keeps the runtime's log in the bundle.
-    let file = option(args, "--log").map(|log| log.with_file_name(RUNTIME_FILE));
-    let words = file.and_then(|file| fs::read_to_string(file).ok());
-    Ok(runtime(&words.unwrap_or_default()))
+    let file = path_option(args, "--log").map(|log| log.with_file_name(RUNTIME_FILE));
+    let argv = file.and_then(|file| fs::read_to_string(file).ok());
+    Ok(runtime_command(&argv.unwrap_or_default()))
 }
 
-fn runtime(words: &str) -> Command {
-    let mut words = words.lines();
-    let mut command = Command::new(words.next().unwrap_or("runc"));
-    command.args(words);
+fn runtime_command(argv: &str) -> Command {
+    let mut argv = argv.lines();
+    let mut command = Command::new(argv.next().unwrap_or("runc"));
+    command.args(argv);
     command
 }
 
-fn shim(args: &[OsString]) -> anyhow::Result<Command> {
+/// Handles a call in place of containerd's shim. Returns the real shim's command.
+///
+/// That shim always executes `runc`. If the container needs another command, a link to this program goes
+/// first in the shim's PATH.
+fn prepare_as_shim(args: &[OsString]) -> anyhow::Result<Command> {
     let mut command = Command::new("containerd-shim-runc-v2");
     let bundle = env::current_dir().unwrap_or_default();
     let folder = bundle.join(SHIM_PATH);
     if args.last().is_some_and(|verb| verb == "start") {
         // Docker passes no options to a shim that is chosen by name: neither the runtime nor the cgroup driver.
-        let (config, mut words) = rewrite(&bundle)?;
+        let (config, mut argv) = rewrite_config(&bundle)?;
         if uses_systemd(&config) {
-            words += "\n--systemd-cgroup";
+            argv += "\n--systemd-cgroup";
         }
-        if words != "runc" {
+        if argv != "runc" {
             fs::create_dir_all(&folder)?;
-            fs::write(bundle.join(RUNTIME_FILE), words)?;
+            fs::write(bundle.join(RUNTIME_FILE), argv)?;
             match symlink(env::current_exe()?, folder.join("runc")) {
                 Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {}
                 linked => linked?,
             }
         }
     }
+
     if folder.is_absolute() && folder.exists() {
         command.env("PATH", env::join_paths([folder].into_iter().chain(search_path()))?);
     }
     Ok(command)
 }
 
+/// Handles a call through the link of [`prepare_as_shim`]. Returns the real runtime's command.
 fn runc_for_shim() -> anyhow::Result<Command> {
     let (own, others): (Vec<_>, Vec<_>) = search_path().into_iter().partition(|f| f.ends_with(SHIM_PATH));
     let folder = own.first().context("it must not be installed under the name runc")?;
-    let words = match fs::read_to_string(folder.with_file_name(RUNTIME_FILE)) {
+    let argv = match fs::read_to_string(folder.with_file_name(RUNTIME_FILE)) {
         // Release 0.2 stood in for this reason only.
         Err(e) if e.kind() == io::ErrorKind::NotFound => "runc\n--systemd-cgroup".to_owned(),
-        words => words?,
+        argv => argv?,
     };
-    let mut command = runtime(&words);
+
+    let mut command = runtime_command(&argv);
     command.env("PATH", env::join_paths(others)?);
     Ok(command)
 }
@@ -127,19 +142,21 @@ fn uses_systemd(config: &Value) -> bool {
     !cgroup.starts_with('/') && cgroup.split(':').count() == 3
 }
 
-/// Returns the new configuration, and the words of the runtime.
-fn rewrite(bundle: &Path) -> anyhow::Result<(Value, String)> {
+/// Rewrites the bundle's `config.json`. Returns the new configuration, and the real runtime's `argv`.
+fn rewrite_config(bundle: &Path) -> anyhow::Result<(Value, String)> {
     let path = bundle.join("config.json");
     let text = fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
     let mut config = serde_json::from_slice(&text)?;
-    let (netns, words) = join_namespace(&mut config)?;
+    let (netns, argv) = join_namespace(&mut config)?;
+
     let chosen = match fs::read(netns.with_file_name(SUBMOUNTS_FILE)) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => BTreeMap::new(),
         text => serde_json::from_slice(&text?)?,
     };
-    protect_submounts(&mut config, &chosen, || knows_rro(&words))?;
+    protect_submounts(&mut config, &chosen, || supports_rro(&argv))?;
+
     fs::write(&path, config.to_string()).with_context(|| format!("cannot write {}", path.display()))?;
-    Ok((config, words))
+    Ok((config, argv))
 }
 
 /// Makes read-only binds read-only throughout. dockerd does so only from release 25 on, and only for runtimes that its
@@ -147,35 +164,23 @@ fn rewrite(bundle: &Path) -> anyhow::Result<(Value, String)> {
 fn protect_submounts(
     config: &mut Value,
     chosen: &BTreeMap<PathBuf, String>,
-    knows_rro: impl FnOnce() -> bool,
+    supports_rro: impl FnOnce() -> bool,
 ) -> anyhow::Result<()> {
-    let choice = |mount: &Value| {
-        chosen
-            .get(Path::new(mount["destination"].as_str()?))
-            .map(String::as_str)
-    };
-    let is_exposed = |mount: &&mut Value| {
-        let has = |option: &str| {
-            mount["options"]
-                .as_array()
-                .is_some_and(|all| all.iter().any(|o| o == option))
-        };
-        has("rbind")
-            && has("ro")
-            && choice(mount) != Some("writable")
-            && mount["source"]
-                .as_str()
-                .is_some_and(|source| Path::new(source).is_dir())
-    };
-    let exposed: Vec<_> = list(config, "/mounts")
-        .into_iter()
-        .flatten()
-        .filter(is_exposed)
+    let mounts = array_at(config, "/mounts").into_iter().flatten();
+    let exposed: Vec<_> = mounts
+        .filter(|mount| {
+            is_read_only_tree(mount) && chosen_access(mount, chosen) != Some("writable") && binds_directory(mount)
+        })
         .collect();
-    if !exposed.is_empty() && knows_rro() {
-        let options = exposed.into_iter().filter_map(|mount| mount["options"].as_array_mut());
-        options.for_each(|options| options.push("rro".into()));
-    } else if let Some(mount) = exposed.iter().find(|mount| choice(mount) == Some("readonly")) {
+
+    if !exposed.is_empty() && supports_rro() {
+        for options in exposed.into_iter().filter_map(|mount| mount["options"].as_array_mut()) {
+            options.push("rro".into());
+        }
+    } else if let Some(mount) = exposed
+        .iter()
+        .find(|mount| chosen_access(mount, chosen) == Some("readonly"))
+    {
         bail!(
             "the runtime cannot make the mounts below {} read-only; hint: upgrade to runc 1.1",
             mount["destination"]
@@ -184,32 +189,61 @@ fn protect_submounts(
     Ok(())
 }
 
-/// runc has the mount option `rro` from release 1.1 on.
-fn knows_rro(words: &str) -> bool {
-    let output = runtime(words).arg("features").output().map(|output| output.stdout);
-    let features: Value = serde_json::from_slice(&output.unwrap_or_default()).unwrap_or_default();
-    features["mountOptions"]
-        .as_array()
-        .is_some_and(|all| all.iter().any(|option| option == "rro"))
+/// Returns the entry of [`SUBMOUNTS_FILE`] for `mount`, if the service has made a choice.
+fn chosen_access<'a>(mount: &Value, chosen: &'a BTreeMap<PathBuf, String>) -> Option<&'a str> {
+    chosen
+        .get(Path::new(mount["destination"].as_str()?))
+        .map(String::as_str)
 }
 
-/// Returns the namespace's path, and the words of the runtime.
+fn is_read_only_tree(mount: &Value) -> bool {
+    array_contains(&mount["options"], "rbind") && array_contains(&mount["options"], "ro")
+}
+
+fn binds_directory(mount: &Value) -> bool {
+    mount["source"]
+        .as_str()
+        .is_some_and(|source| Path::new(source).is_dir())
+}
+
+fn array_contains(array: &Value, wanted: &str) -> bool {
+    array
+        .as_array()
+        .is_some_and(|items| items.iter().any(|item| item == wanted))
+}
+
+/// Asks the runtime whether it has the mount option `rro` (recursively read-only), as runc does from 1.1 on.
+fn supports_rro(argv: &str) -> bool {
+    let output = runtime_command(argv)
+        .arg("features")
+        .output()
+        .map(|output| output.stdout);
+    let features: Value = serde_json::from_slice(&output.unwrap_or_default()).unwrap_or_default();
+    array_contains(&features["mountOptions"], "rro")
+}
+
+/// Points `config` at the task's namespaces, and removes netd-run's variables from its environment.
+///
+/// Returns the network namespace's path, and the real runtime's `argv`.
 fn join_namespace(config: &mut Value) -> anyhow::Result<(PathBuf, String)> {
-    let env = list(config, "/process/env")?;
-    let path = |entry: &Value| Some(entry.as_str()?.strip_prefix(NETNS)?.to_owned());
+    let env = array_at(config, "/process/env")?;
+    let path = |entry: &Value| Some(entry.as_str()?.strip_prefix(NETNS_VARIABLE)?.to_owned());
     let netns = env.iter().find_map(path);
     let netns =
         netns.context("this runtime is only for netd's tasks; try: netctl service create NAME --image IMAGE")?;
-    let (netns, words) = netns.split_once('\n').unwrap_or((&netns, "runc"));
+    let (netns, argv) = netns.split_once('\n').unwrap_or((&netns, "runc"));
     ensure!(
         Path::new(netns).exists(),
         "Docker sees no network namespace at {netns}; hint: if the task has ended, its container cannot start again"
     );
-    let has_docker_networks = env.iter().any(|entry| entry == DOCKER_NETWORKS);
-    env.retain(|entry| path(entry).is_none() && entry != DOCKER_NETWORKS);
-    let namespaces = list(config, "/linux/namespaces")?;
+
+    let has_docker_networks = env.iter().any(|entry| entry == DOCKER_NETWORKS_VARIABLE);
+    env.retain(|entry| path(entry).is_none() && entry != DOCKER_NETWORKS_VARIABLE);
+
+    let namespaces = array_at(config, "/linux/namespaces")?;
     namespaces.retain(|namespace| namespace["type"] != "network");
     namespaces.push(json!({"type": "network", "path": netns}));
+
     if let Some(user) = namespaces.iter_mut().find(|namespace| namespace["type"] == "user") {
         let owner = fs::canonicalize(netns)?.with_extension("userns");
         ensure!(
@@ -218,16 +252,17 @@ fn join_namespace(config: &mut Value) -> anyhow::Result<(PathBuf, String)> {
         );
         user["path"] = json!(owner.to_string_lossy());
     }
+
     // This hook of engine 20.10 would switch IPv6 off in the namespace.
-    if let Ok(hooks) = list(config, "/hooks/prestart") {
+    if let Ok(hooks) = array_at(config, "/hooks/prestart") {
         hooks.retain(|hook| has_docker_networks || hook["args"][0] != "libnetwork-setkey");
     }
-    Ok((netns.into(), words.to_owned()))
+    Ok((netns.into(), argv.to_owned()))
 }
 
-fn list<'a>(config: &'a mut Value, pointer: &str) -> anyhow::Result<&'a mut Vec<Value>> {
-    let list = config.pointer_mut(pointer).and_then(Value::as_array_mut);
-    list.with_context(|| format!("config.json has no {pointer}"))
+fn array_at<'a>(config: &'a mut Value, pointer: &str) -> anyhow::Result<&'a mut Vec<Value>> {
+    let array_at = config.pointer_mut(pointer).and_then(Value::as_array_mut);
+    array_at.with_context(|| format!("config.json has no {pointer}"))
 }
 
 #[cfg(test)]

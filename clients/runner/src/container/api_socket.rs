@@ -1,4 +1,7 @@
-//! Gives a container that binds Docker's socket the one of netd-docker-api, which also knows the cluster.
+//! Replaces Docker's socket in a container by that of netd-docker-api, which also knows the cluster.
+//!
+//! The supervisor redirects such binds before the start. A bind keeps pointing at the old socket when
+//! netd-docker-api creates a new one, so the supervisor also renews the binds while the container runs.
 
 use std::{convert::Infallible, fs, future::pending, os::unix::fs::MetadataExt, path::Path};
 
@@ -10,27 +13,42 @@ use super::engine::{Engine, RETRY};
 
 const DOCKER_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 
-/// The binds of Docker's socket. One below a shared mount is left out, since it would cover the host's own file.
+/// Returns the binds of Docker's socket.
+///
+/// A bind below a shared mount is left out: a mount there would propagate, and cover the host's own socket.
 pub(crate) fn api_mounts(run: &RunSpec) -> Vec<Mount> {
-    let shared = |m: &&Mount| m.propagation.as_ref().is_some_and(|p| p.ends_with("shared"));
-    let resolved = |m: &Mount| m.target.replacen("/var/run", "/run", 1);
-    let reaches_host = |m: &Mount| {
-        let mut parents = run.mounts.iter().filter(shared);
-        parents.any(|parent| Path::new(&resolved(m)).starts_with(resolved(parent)))
-    };
-    let is_socket = |m: &Mount| m.kind == MountKind::Bind && DOCKER_SOCKETS.contains(&m.source.as_str());
     run.mounts
         .iter()
-        .filter(|m| is_socket(m) && !reaches_host(m))
+        .filter(|mount| binds_docker_socket(mount) && !is_below_shared_mount(mount, run))
         .cloned()
         .collect()
 }
 
+fn binds_docker_socket(mount: &Mount) -> bool {
+    mount.kind == MountKind::Bind && DOCKER_SOCKETS.contains(&mount.source.as_str())
+}
+
+fn is_below_shared_mount(mount: &Mount, run: &RunSpec) -> bool {
+    run.mounts.iter().any(|parent| {
+        let is_shared = parent.propagation.as_ref().is_some_and(|mode| mode.ends_with("shared"));
+        is_shared && Path::new(&resolve_target(mount)).starts_with(resolve_target(parent))
+    })
+}
+
+/// Returns the mount's target, assuming the usual link from `/var/run` to `/run`.
+fn resolve_target(mount: &Mount) -> String {
+    mount.target.replacen("/var/run", "/run", 1)
+}
+
 impl Engine {
+    /// Points the binds of Docker's socket at netd-docker-api's, if that exists.
     pub(crate) fn redirect_api_mounts(&self, run: &mut RunSpec) {
-        let (socket, mounts) = (&self.shared.api_socket, api_mounts(run));
-        for mount in run.mounts.iter_mut().filter(|m| mounts.contains(m) && socket.exists()) {
-            mount.source = socket.display().to_string();
+        let socket = &self.shared.api_socket;
+        let socket_mounts = api_mounts(run);
+        for mount in &mut run.mounts {
+            if socket_mounts.contains(mount) && socket.exists() {
+                mount.source = socket.display().to_string();
+            }
         }
     }
 
@@ -41,25 +59,34 @@ impl Engine {
         leader: Option<(u32, u64)>,
         mounts: Vec<Mount>,
     ) -> Infallible {
-        let Some(leader) = leader.filter(|_| !mounts.is_empty()) else {
-            return pending().await;
+        let leader = match leader {
+            Some(leader) if !mounts.is_empty() => leader,
+            _ => return pending().await,
         };
-        let (socket, mut bound) = (&self.shared.api_socket, None);
+
+        let socket = &self.shared.api_socket;
+        let mut bound_inode = None;
         loop {
             // The mount holds the old inode, so a new file cannot have its number.
-            let file = fs::metadata(socket).ok().map(|file| (file.dev(), file.ino()));
-            if file.is_some() && file != bound {
-                let (source, mounts) = (socket.clone(), mounts.clone());
-                let done = spawn_blocking(move || rebind_all(leader, &source, &mounts)).await;
-                let error = done.unwrap_or_else(|e| Err(e.into())).err();
-                bound = file.filter(|_| error.is_none());
-                let explain = |e| {
-                    format!(
-                        "cannot mount {} in {name}: {e}; try: docker stop {name}",
-                        socket.display()
-                    )
-                };
-                self.set_problem(name, error.map(explain));
+            let inode = fs::metadata(socket).ok().map(|file| (file.dev(), file.ino()));
+            if inode.is_some() && inode != bound_inode {
+                let source = socket.clone();
+                let mounts = mounts.clone();
+                let result = spawn_blocking(move || rebind_all(leader, &source, &mounts)).await;
+                match result.unwrap_or_else(|e| Err(e.into())) {
+                    Ok(()) => {
+                        bound_inode = inode;
+                        self.set_problem(name, None);
+                    }
+                    Err(e) => {
+                        bound_inode = None;
+                        let problem = format!(
+                            "cannot mount {} in {name}: {e}; try: docker stop {name}",
+                            socket.display()
+                        );
+                        self.set_problem(name, Some(problem));
+                    }
+                }
             }
             sleep(RETRY).await;
         }

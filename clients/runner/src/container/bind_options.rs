@@ -1,4 +1,7 @@
-//! Options of bind mounts that netd-run follows itself, since older engines lack them.
+//! Implements two options of bind mounts that older Docker engines lack.
+//!
+//! One creates a missing source. The other decides whether the mounts below a read-only bind (*submounts*) are
+//! read-only too. netd-runc, the wrapper around Docker's runtime, applies that choice.
 
 use std::{
     collections::BTreeMap,
@@ -13,9 +16,11 @@ use serde_json::Value;
 
 use super::userns::Remap;
 
-/// netd-runc reads this file beside the link to the namespace. An image could set a variable.
+/// The file from which netd-runc reads the choices. An environment variable would not do, because an image
+/// could set it.
 const SUBMOUNTS_FILE: &str = "submounts";
 
+/// Returns the access to submounts by target, for the binds that specify it.
 fn submounts(task: &Assignment) -> BTreeMap<&str, Submounts> {
     let binds = task.run.mounts.iter().zip(&task.details.bind_options);
     binds
@@ -23,7 +28,8 @@ fn submounts(task: &Assignment) -> BTreeMap<&str, Submounts> {
         .collect()
 }
 
-/// On the host's network a container starts without netd-runc.
+/// Whether the task needs Docker itself to make submounts read-only, which it can from release 25 on.
+/// That is so on the host's network, where a container starts without netd-runc.
 pub(super) fn needs_engine_25(task: &Assignment) -> bool {
     task.run.host_network && submounts(task).values().any(|access| *access == Submounts::ReadOnly)
 }
@@ -39,6 +45,7 @@ pub(super) fn prepare(task: &Assignment, folder: &Path, remap: Option<&Remap>) -
                 .with_context(|| format!("cannot create {}, the source of a bind", mount.source))?;
         }
     }
+
     let chosen = submounts(task);
     if !chosen.is_empty() {
         let path = folder.join(SUBMOUNTS_FILE);
@@ -47,7 +54,7 @@ pub(super) fn prepare(task: &Assignment, folder: &Path, remap: Option<&Remap>) -
     Ok(())
 }
 
-/// Completes the `Mounts` of a container.
+/// Adds the choices for submounts to the `Mounts` of a container's `HostConfig`.
 pub(super) fn tell_docker(task: &Assignment, mounts: &mut [Value]) {
     let chosen = submounts(task);
     for mount in mounts {

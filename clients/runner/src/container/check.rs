@@ -1,4 +1,7 @@
 //! Checks an image before its service is stored: that it exists, and has the command and the user.
+//!
+//! A mistake then fails the user's command at once, instead of every task later. The check also *pins* the
+//! image, by adding the registry's current digest to its tag.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,12 +23,13 @@ use super::{
 use crate::docker::{DockerError, Method, escape, within};
 
 /// Time for each half of a check: finding the image, and looking into it.
-const STEP: Duration = Duration::from_secs(4);
+const STEP_TIMEOUT: Duration = Duration::from_secs(4);
 /// Docker's search path for an image that sets none.
-const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// Most passed checks to remember.
-const REMEMBERED: usize = 256;
+const MAX_CACHED_CHECKS: usize = 256;
 
+/// The verdict of [`Engine::check`].
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum ImageCheck {
     /// `pinned` is the reference with its digest, if a registry has the image.
@@ -44,15 +48,47 @@ struct Needs {
     program: String,
     /// The program must be at one of these paths. Empty if a mount may supply it.
     paths: Vec<PathBuf>,
-    /// Each with its kind and the file that lists it.
-    accounts: Vec<(&'static str, &'static str, String)>,
+    accounts: Vec<Account>,
+}
+
+/// A user or group that the task names, and that the image must therefore define.
+#[derive(Debug, PartialEq, Eq)]
+struct Account {
+    /// "user" or "group".
+    kind: &'static str,
+    /// The file that must list it.
+    file: &'static str,
+    name: String,
+}
+
+impl Account {
+    fn user(name: &str) -> Account {
+        Account {
+            kind: "user",
+            file: "/etc/passwd",
+            name: name.to_owned(),
+        }
+    }
+
+    fn group(name: &str) -> Account {
+        Account {
+            kind: "group",
+            file: "/etc/group",
+            name: name.to_owned(),
+        }
+    }
 }
 
 impl Needs {
-    /// Returns `None` if neither the image nor the service has a command.
+    /// Combines the service's settings with the image's. Returns `None` if neither has a command.
     fn of(image: &ImageConfig, run: &RunSpec, command: &[String], env: &BTreeMap<String, String>) -> Option<Needs> {
         let entrypoint = run.entrypoint.as_ref().or(image.entrypoint.as_ref());
-        let default = image.cmd.as_ref().filter(|_| run.entrypoint.is_none());
+        // Overriding the entry point also drops the image's default command.
+        let default = if run.entrypoint.is_none() {
+            image.cmd.as_ref()
+        } else {
+            None
+        };
         let mut words = entrypoint
             .into_iter()
             .flatten()
@@ -60,12 +96,23 @@ impl Needs {
             .chain(default.into_iter().flatten());
         let program = words.find(|word| !word.is_empty())?.clone();
 
-        let images_path = image.env.iter().flatten().find_map(|v| v.strip_prefix("PATH="));
-        let search = env.get("PATH").map(String::as_str).or(images_path).unwrap_or(PATH);
+        let images_path = image
+            .env
+            .iter()
+            .flatten()
+            .find_map(|variable| variable.strip_prefix("PATH="));
+        let search = env
+            .get("PATH")
+            .map(String::as_str)
+            .or(images_path)
+            .unwrap_or(DEFAULT_PATH);
         let search = if program.contains('/') { "" } else { search };
         let workdir = Path::new("/").join(run.workdir.as_ref().unwrap_or(&image.working_dir));
         // Backwards, because most programs are in the last folders.
-        let mut paths: Vec<_> = search.rsplit(':').map(|f| workdir.join(f).join(&program)).collect();
+        let mut paths: Vec<_> = search
+            .rsplit(':')
+            .map(|directory| workdir.join(directory).join(&program))
+            .collect();
         if search.contains("{{") || paths.iter().any(|path| is_mounted(run, path)) {
             paths.clear();
         }
@@ -73,12 +120,13 @@ impl Needs {
         let user = run.user.as_ref().unwrap_or(&image.user);
         let (user, group) = user.split_once(':').unwrap_or((user, ""));
         let groups = run.groups.iter().map(String::as_str).chain([group]);
-        let accounts = [("user", "/etc/passwd", user)]
-            .into_iter()
-            .chain(groups.map(|group| ("group", "/etc/group", group)))
-            .filter(|(_, file, name)| !name.bytes().all(|b| b.is_ascii_digit()) && !is_mounted(run, Path::new(file)))
-            .map(|(kind, file, name)| (kind, file, name.to_owned()))
-            .collect();
+        let mut accounts = vec![Account::user(user)];
+        accounts.extend(groups.map(Account::group));
+        accounts.retain(|account| {
+            let is_numeric = account.name.bytes().all(|byte| byte.is_ascii_digit());
+            !is_numeric && !is_mounted(run, Path::new(account.file))
+        });
+
         Some(Needs {
             program,
             paths,
@@ -87,6 +135,7 @@ impl Needs {
     }
 }
 
+/// Whether a mount, secret or config covers `path`, so that the image need not have it.
 fn is_mounted(run: &RunSpec, path: &Path) -> bool {
     let files = [("/run/secrets", &run.secrets), ("/", &run.configs)];
     let is_file = files.iter().any(|(base, files)| {
@@ -98,7 +147,8 @@ fn is_mounted(run: &RunSpec, path: &Path) -> bool {
 }
 
 impl Engine {
-    /// Checks `run.image` on this node. An image whose pull takes long passes unseen.
+    /// Checks `run.image` on this node. Its contents pass unchecked if the pull takes too long, or if it is for
+    /// another platform.
     pub(crate) async fn check(
         &self,
         run: &RunSpec,
@@ -108,7 +158,7 @@ impl Engine {
         wants_platforms: bool,
     ) -> ImageCheck {
         let reference = run.image.as_deref().unwrap_or_default();
-        let found = match within(STEP, self.find(reference, auth, wants_platforms)).await {
+        let found = match within(STEP_TIMEOUT, self.resolve_image(reference, auth, wants_platforms)).await {
             Ok(found) => found,
             Err(_) if self.is_absent() => ImageCheck::Refused(NO_DOCKER.into()),
             Err(DockerError::Away(_)) => ImageCheck::Unknown,
@@ -116,12 +166,14 @@ impl Engine {
                 "cannot find the image {reference}: {e}; hint: check the name, or use docker login and --with-registry-auth, or --push for a local image"
             )),
         };
+
         let ImageCheck::Fits { pinned, platforms } = &found else {
             return found;
         };
         if wants_platforms && !runs_on(platforms, OS, ARCH) {
             return found;
         }
+
         let flaw = async {
             let image = match self
                 .image(pinned.as_deref().unwrap_or(reference), auth, Refresh::Never, drop)
@@ -130,14 +182,15 @@ impl Engine {
                 Err(DockerError::Refused { message, .. }) => return Some(message),
                 image => image.ok()?,
             };
-            let lack = self.lack(image, run, command, env).await.ok()??;
-            Some(format!("the image {reference} has no {lack}"))
+            let missing = self.find_missing(image, run, command, env).await.ok()??;
+            Some(format!("the image {reference} has no {missing}"))
         };
-        let flaw = timeout(STEP, flaw).await.ok().flatten();
+        let flaw = timeout(STEP_TIMEOUT, flaw).await.ok().flatten();
         flaw.map_or(found, ImageCheck::Refused)
     }
 
-    async fn find(
+    /// Finds the image on this node or in its registry, and learns its digest and platforms. Pulls nothing.
+    async fn resolve_image(
         &self,
         reference: &str,
         auth: Option<&[u8]>,
@@ -146,6 +199,7 @@ impl Engine {
         if let Err(why) = self.info().await?.runtime() {
             return Ok(ImageCheck::Refused(why.into()));
         }
+
         if model::pushed_image::digest(reference).is_some() {
             let fits = |image: Image| ImageCheck::Fits {
                 pinned: None,
@@ -153,10 +207,11 @@ impl Engine {
             };
             return Ok(self.local_image(reference).await?.map_or(ImageCheck::Unknown, fits));
         }
+
         let is_pinned = reference.contains('@');
         let answer = match self.local_image(reference).await? {
             _ if is_pinned && !wants_platforms => None,
-            _ if is_pinned => within(STEP / 2, self.pin(reference, auth)).await.ok(),
+            _ if is_pinned => within(STEP_TIMEOUT / 2, self.pin(reference, auth)).await.ok(),
             // It was built or imported here, and never pushed.
             Some(image) if !self.is_from_registry(&image).await => None,
             Some(_) => self.pin(reference, auth).await.ok(),
@@ -164,13 +219,13 @@ impl Engine {
         };
         let (pinned, platforms) = answer.unzip();
         Ok(ImageCheck::Fits {
-            pinned: pinned.filter(|_| !is_pinned),
+            pinned: if is_pinned { None } else { pinned },
             platforms: platforms.unwrap_or_default(),
         })
     }
 
     /// Names something that the task needs and the image lacks.
-    async fn lack(
+    async fn find_missing(
         &self,
         image: Image,
         run: &RunSpec,
@@ -184,28 +239,35 @@ impl Engine {
         if self.state().checked.contains(&key) {
             return Ok(None);
         }
+
         // Docker shows an image's files only through a container.
         let claim = self.unstarted_container(&image.id).await?;
         if !self.has_program(&claim.name, &needs.paths).await? {
             return Ok(Some(format!("command {}", needs.program)));
         }
-        for (kind, file, account) in &needs.accounts {
-            let archive = self.archive(Method::GET, &claim.name, file).await?;
+        for Account {
+            kind,
+            file,
+            name: account,
+        } in &needs.accounts
+        {
+            let archive = self.fetch_archive(Method::GET, &claim.name, file).await?;
             if !archive.is_some_and(|tar| may_list(&tar, account)) {
                 return Ok(Some(format!(
                     "{kind} {account}; hint: use a number, or a name from its {file}"
                 )));
             }
         }
+
         let checked = &mut self.state().checked;
-        if checked.len() == REMEMBERED {
+        if checked.len() == MAX_CACHED_CHECKS {
             checked.clear();
         }
         checked.insert(key);
         Ok(None)
     }
 
-    /// Docker can create one only from an image with all its layers.
+    /// Creates a container that is never started. This fails unless the image has all its layers.
     pub(crate) async fn unstarted_container(&self, image: &str) -> Result<Claim, DockerError> {
         let claim = self.claim_new("check");
         let labels = json!({OWNER_LABEL: self.shared.owner});
@@ -218,7 +280,7 @@ impl Engine {
     async fn has_program(&self, name: &str, paths: &[PathBuf]) -> Result<bool, DockerError> {
         for path in paths {
             if self
-                .archive(Method::HEAD, name, &path.to_string_lossy())
+                .fetch_archive(Method::HEAD, name, &path.to_string_lossy())
                 .await?
                 .is_some()
             {
@@ -229,7 +291,7 @@ impl Engine {
     }
 
     /// A container's file as a tar archive; `None` if there is no such file.
-    async fn archive(&self, method: Method, name: &str, file: &str) -> Result<Option<Vec<u8>>, DockerError> {
+    async fn fetch_archive(&self, method: Method, name: &str, file: &str) -> Result<Option<Vec<u8>>, DockerError> {
         let path = format!("/containers/{name}/archive?path={}", escape(file));
         match self.docker.stream(method, &path, &[]).await {
             Err(e) if e.is(404) => Ok(None),
@@ -279,6 +341,7 @@ mod tests {
         .unwrap();
         assert!(mounted.paths.is_empty() && mounted.accounts.is_empty());
         let accounts = needs(r#"{"user":"7:staff","groups":["8"]}"#, &[]).unwrap().accounts;
+        let accounts = Vec::from_iter(accounts.into_iter().map(|a| (a.kind, a.file, a.name)));
         assert_eq!(accounts, [("group", "/etc/group", "staff".to_owned())]);
     }
 }

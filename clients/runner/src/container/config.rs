@@ -1,4 +1,7 @@
 //! Translates a task into the body of `POST /containers/create`.
+//!
+//! Docker is told that the container has no network. netd-runc, the wrapper around Docker's runtime, then puts
+//! it into the namespace that netd has prepared. Only containers on the host's network do without netd-runc.
 
 use std::{
     collections::BTreeMap,
@@ -41,22 +44,16 @@ impl ContainerStart {
         self.chosen_hostname().unwrap_or_else(|| format!("{container_id:.12}"))
     }
 
-    /// `None` leaves it to Docker, which takes the container's short id.
+    /// Returns a valid host name for the task. `None` leaves it to Docker, which takes the container's short id.
     fn chosen_hostname(&self) -> Option<String> {
         let task = &self.order.task;
-        let default = || format!("{:.52}-{}", task.service.as_str(), task.slot);
-        let fit = |c: char| {
-            if c.is_ascii_alphanumeric() || "._".contains(c) {
-                c
-            } else {
-                '-'
-            }
+        let name = match &task.hostname {
+            Some(name) => name.clone(),
+            None if task.swarm_containers => return None,
+            None => format!("{:.52}-{}", task.service.as_str(), task.slot),
         };
-        let name = task
-            .hostname
-            .clone()
-            .or_else(|| (!task.swarm_containers).then(default))?;
-        Some(name.chars().map(fit).take(MAX_HOSTNAME).collect())
+        let name = name.replace(|c: char| !c.is_ascii_alphanumeric() && !"._".contains(c), "-");
+        Some(name.chars().take(MAX_HOSTNAME).collect())
     }
 
     /// The text of its `/etc/hosts`.
@@ -73,22 +70,29 @@ impl ContainerStart {
         text
     }
 
+    /// Builds the request's body. `owner` is the value of [`OWNER_LABEL`], and `folder` holds the container's files.
     pub(super) fn config(&self, info: &EngineInfo, owner: &str, folder: &Path) -> Value {
-        let (task, run) = (&self.order.task, &self.order.task.run);
+        let task = &self.order.task;
+        let run = &task.run;
         let mut env = self.order.environment();
         if !run.host_network {
-            // netd-runc reads and removes it. A second variable could come from an image, if a release did not set it.
+            // netd-runc reads and removes this variable. The runtime's command shares it, because an image could
+            // supply a separate variable wherever an older netd-run does not set that.
             let netns = own_files::netns_link(folder).display().to_string();
             let runtime = info.command_of(task.details.host_access.runtime.as_deref());
             let lines = [vec![netns.as_str()], runtime.unwrap_or_default()].concat();
             env.insert("NETD_NETNS".into(), lines.join("\n"));
         }
+
         let mut labels = run.container_labels.clone();
         labels.insert(OWNER_LABEL.into(), owner.into());
         labels.insert("netd.service".into(), task.service.to_string());
         labels.insert("netd.task".into(), task.id.to_string());
         labels.remove(HISTORY_LABEL);
-        labels.extend(task.swarm_containers.then(|| (HISTORY_LABEL.into(), String::new())));
+        if task.swarm_containers {
+            labels.insert(HISTORY_LABEL.into(), String::new());
+        }
+
         // One empty word clears the image's entry point.
         let cleared = vec![String::new()];
         // Docker takes a name without `=` as an order to unset it.
@@ -98,6 +102,7 @@ impl ContainerStart {
             .iter()
             .filter(|name| !env.contains_key(*name))
             .cloned();
+
         let mut config = json!({
             "Image": run.image,
             "Entrypoint": run.entrypoint.as_ref().map(|words| if words.is_empty() { &cleared } else { words }),
@@ -117,6 +122,7 @@ impl ContainerStart {
             "NetworkDisabled": true,
             "HostConfig": self.host_config(info, EtcFiles(folder)),
         });
+
         if run.host_network {
             self.use_host_network(&mut config);
         }
@@ -127,9 +133,11 @@ impl ContainerStart {
         config
     }
 
-    /// Docker's own runtime then starts it, with copies of the host's name and files.
+    /// Switches `config` to the host's network. Docker's own runtime then starts the container, with copies of
+    /// the host's name and files.
     fn use_host_network(&self, config: &mut Value) {
-        let (task, run) = (&self.order.task, &self.order.task.run);
+        let task = &self.order.task;
+        let run = &task.run;
         config["NetworkDisabled"] = json!(false);
         config["Hostname"] = json!(task.hostname.as_ref().and(self.chosen_hostname()));
         let hosts = run
@@ -146,7 +154,8 @@ impl ContainerStart {
     }
 
     fn host_config(&self, info: &EngineInfo, etc: EtcFiles<'_>) -> Value {
-        let (limits, run) = (self.order.task.limits, &self.order.task.run);
+        let limits = self.order.task.limits;
+        let run = &self.order.task.run;
         let ulimits = run.ulimits.iter();
         let ulimits = ulimits.map(|(name, limit)| json!({"Name": name, "Soft": limit.soft, "Hard": limit.hard}));
         let sysctls: BTreeMap<_, _> = run.sysctls.iter().filter(|(key, _)| !is_device_sysctl(key)).collect();
@@ -157,8 +166,9 @@ impl ContainerStart {
         let tmpfs: BTreeMap<_, _> = run
             .mounts
             .iter()
-            .filter_map(|m| Some((&m.target, self.tmpfs_options(m)?)))
+            .filter_map(|mount| Some((&mount.target, self.tmpfs_options(mount)?)))
             .collect();
+
         json!({
             "NetworkMode": "none",
             "Runtime": info.runtime().ok(),
@@ -181,31 +191,37 @@ impl ContainerStart {
         })
     }
 
-    /// `None` unless the mount needs the older form of a tmpfs. Only that takes an owner, and `exec` before engine 27.
-    fn tmpfs_options(&self, m: &Mount) -> Option<String> {
-        let owner = self.order.task.details.tmpfs_owners.get(&m.target);
-        if !m.exec && owner.is_none() {
+    /// Returns the options for `HostConfig.Tmpfs`, or `None` if the mount belongs in `HostConfig.Mounts`.
+    /// Only the former takes an owner, and `exec` before engine 27.
+    fn tmpfs_options(&self, mount: &Mount) -> Option<String> {
+        let owner = self.order.task.details.tmpfs_owners.get(&mount.target);
+        if !mount.exec && owner.is_none() {
             return None;
         }
-        let size = match m.size {
+        let size = match mount.size {
             0 => "50%".to_owned(),
             size => size.to_string(),
         };
-        let exec = if m.exec { "exec" } else { "noexec" };
-        let access = if m.read_only { "ro" } else { "rw" };
+        let exec = if mount.exec { "exec" } else { "noexec" };
+        let access = if mount.read_only { "ro" } else { "rw" };
         let owner = owner
             .map(|[uid, gid]| format!(",uid={uid},gid={gid}"))
             .unwrap_or_default();
         Some(format!(
             "{exec},{access},size={size},mode={:o}{owner}",
-            m.mode.unwrap_or(0o1777)
+            mount.mode.unwrap_or(0o1777)
         ))
     }
 
-    /// A VPN client may rewrite the file. With SELinux only one container can have it, and the others get copies.
+    /// Returns the file to bind at `/etc/resolv.conf`.
+    ///
+    /// Containers in one network namespace share it, since a VPN client among them may rewrite it. With SELinux
+    /// only one container can have a file, so the others get copies.
     pub(super) fn bound_resolv_conf(&self, info: &EngineInfo) -> &Path {
-        let shared = self.partners.network.as_ref().filter(|_| !info.has_selinux());
-        shared.map_or(&self.resolv_conf, |network| &network.resolv_conf)
+        match &self.partners.network {
+            Some(network) if !info.has_selinux() => &network.resolv_conf,
+            _ => &self.resolv_conf,
+        }
     }
 
     fn mounts(&self, etc: EtcFiles<'_>) -> Vec<Value> {
@@ -213,10 +229,11 @@ impl ContainerStart {
         let mut mounts: Vec<Value> = run
             .mounts
             .iter()
-            .filter(|m| self.tmpfs_options(m).is_none())
-            .map(mount)
+            .filter(|mount| self.tmpfs_options(mount).is_none())
+            .map(translate_mount)
             .collect();
         bind_options::tell_docker(&self.order.task, &mut mounts);
+
         let read_only = run.read_only;
         let files = [
             (etc.resolv_conf(), "/etc/resolv.conf"),
@@ -224,7 +241,12 @@ impl ContainerStart {
             (etc.hosts(), "/etc/hosts"),
         ];
         for (source, target) in files {
-            if !run.host_network && !run.mounts.iter().any(|m| Path::new(&m.target) == Path::new(target)) {
+            if !run.host_network
+                && !run
+                    .mounts
+                    .iter()
+                    .any(|mount| Path::new(&mount.target) == Path::new(target))
+            {
                 let source = source.to_string_lossy();
                 mounts.push(json!({"Type": "bind", "Source": source, "Target": target, "ReadOnly": read_only}));
             }
@@ -233,7 +255,8 @@ impl ContainerStart {
     }
 }
 
-/// Drivers that send the output elsewhere keep a readable copy.
+/// Returns the service's log driver, or else the engine's default. Only a default of `none` is replaced:
+/// drivers that send the output elsewhere still keep a readable copy.
 pub(super) fn log_driver<'a>(run: &'a RunSpec, info: &'a EngineInfo) -> &'a str {
     run.log_driver.as_deref().unwrap_or(match info.logging_driver.as_str() {
         "none" => "json-file",
@@ -241,14 +264,16 @@ pub(super) fn log_driver<'a>(run: &'a RunSpec, info: &'a EngineInfo) -> &'a str 
     })
 }
 
-/// Docker adds its own `log-opts` where these set nothing.
+/// Builds the `LogConfig`. Docker adds its own `log-opts` where this sets nothing.
 fn log_config(run: &RunSpec, info: &EngineInfo) -> Value {
-    let (driver, mut options) = (log_driver(run, info), run.log_options.clone());
+    let driver = log_driver(run, info);
+    let mut options = run.log_options.clone();
     let engine_sets = |key| {
         info.json_file_options
             .get()
             .is_some_and(|options| options.get(key).is_some())
     };
+
     if driver == "json-file" && !engine_sets("max-size") {
         // By default it grows without bound. With one file, a rotation drops lines that are not copied yet.
         options.entry("max-size".into()).or_insert_with(|| "16m".into());
@@ -259,20 +284,20 @@ fn log_config(run: &RunSpec, info: &EngineInfo) -> Value {
     json!({"Type": driver, "Config": options})
 }
 
-fn mount(m: &Mount) -> Value {
-    let (key, options) = match m.kind {
+fn translate_mount(mount: &Mount) -> Value {
+    let (key, options) = match mount.kind {
         MountKind::Bind => (
             "BindOptions",
-            json!({"Propagation": m.propagation, "NonRecursive": m.non_recursive}),
+            json!({"Propagation": mount.propagation, "NonRecursive": mount.non_recursive}),
         ),
-        MountKind::Tmpfs => ("TmpfsOptions", json!({"SizeBytes": m.size, "Mode": m.mode})),
+        MountKind::Tmpfs => ("TmpfsOptions", json!({"SizeBytes": mount.size, "Mode": mount.mode})),
         MountKind::Volume => {
-            let driver = json!({"Name": m.driver, "Options": m.driver_options});
+            let driver = json!({"Name": mount.driver, "Options": mount.driver_options});
             (
                 "VolumeOptions",
-                json!({"NoCopy": m.no_copy, "Labels": m.labels, "DriverConfig": driver, "Subpath": m.subpath}),
+                json!({"NoCopy": mount.no_copy, "Labels": mount.labels, "DriverConfig": driver, "Subpath": mount.subpath}),
             )
         }
     };
-    json!({"Type": m.kind, "Source": m.source, "Target": m.target, "ReadOnly": m.read_only, key: options})
+    json!({"Type": mount.kind, "Source": mount.source, "Target": mount.target, "ReadOnly": mount.read_only, key: options})
 }

@@ -1,4 +1,6 @@
 //! Describes the engine to netd: its version, labels, plug-ins, generic resources and runtimes, and the host's devices.
+//!
+//! The leader uses the description to place each task on a node that has what the task needs.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,10 +24,10 @@ use super::{
 };
 use crate::docker::within;
 
-/// As in Swarm. dockerd executes several programs for each answer.
-const INTERVAL: Duration = Duration::from_secs(20);
+/// The same interval as Swarm's. `GET /info` is costly, since dockerd executes several programs for it.
+const REPORT_INTERVAL: Duration = Duration::from_secs(20);
 /// Pause while dockerd or netd is away.
-const RETRY: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// A part of the answer to `GET /info`.
 #[derive(Default, Deserialize)]
@@ -39,7 +41,8 @@ struct Info {
 }
 
 impl Info {
-    fn description(self) -> (EngineDescription, DeviceWatch) {
+    /// Builds the description, and a watch that fires when the host's devices change. Blocks.
+    fn into_description(self) -> (EngineDescription, DeviceWatch) {
         let mut engine = EngineDescription::default();
         engine.runtimes = self.engine.task_runtimes().cloned().collect();
         engine.remaps_users = self.engine.remaps_users();
@@ -51,17 +54,19 @@ impl Info {
             .into_iter()
             .filter_map(|(kind, names)| Some((kind, names?)))
             .collect();
+
         for entry in self.generic_resources.iter().flatten() {
             let spec = entry.get("NamedResourceSpec").unwrap_or(&entry["DiscreteResourceSpec"]);
             let Some(kind) = spec["Kind"].as_str() else {
                 continue;
             };
+            // A discrete resource has a count as its value. A named one has its name, and counts once.
+            let count = spec["Value"].as_u64().unwrap_or(u64::from(spec["Value"].is_string()));
             let resource = engine.resources.entry(kind.to_owned()).or_default();
-            resource.count = resource
-                .count
-                .saturating_add(spec["Value"].as_u64().unwrap_or(u64::from(spec["Value"].is_string())));
+            resource.count = resource.count.saturating_add(count);
             resource.names.extend(spec["Value"].as_str().map(str::to_owned));
         }
+
         let watch = host_devices::describe(&mut engine, &self.engine.cdi_folders.unwrap_or_default());
         HostGpus::read(engine.cdi_devices.iter().cloned()).offer(&mut engine);
         (engine, watch)
@@ -69,32 +74,37 @@ impl Info {
 }
 
 impl Engine {
+    /// Returns `None` if Docker is not installed or does not answer.
     async fn describe(&self) -> Option<(EngineDescription, DeviceWatch)> {
         if !self.docker.is_installed() {
             return None;
         }
-        let info = within(INTERVAL, self.docker.get::<Info>("/info")).await.ok()?;
-        spawn_blocking(|| info.description()).await.ok()
+        let info = within(REPORT_INTERVAL, self.docker.get::<Info>("/info")).await.ok()?;
+        spawn_blocking(|| info.into_description()).await.ok()
     }
 
-    /// Runs for ever. It repeats an unchanged description, since a restarted netd has forgotten it.
+    /// Sends the description to netd, for ever. An unchanged one is repeated, since a restarted netd has
+    /// forgotten it.
     pub(crate) async fn report_description(self, netd: Client) {
-        let mut refusal = None;
+        let mut logged_refusal = None;
         loop {
             let Some((description, devices)) = self.describe().await else {
-                sleep(RETRY).await;
+                sleep(RETRY_DELAY).await;
                 continue;
             };
+
             let pause = match netd.put::<Done>("/v1/engine", &description).await {
-                Ok(_) => INTERVAL,
+                Ok(_) => REPORT_INTERVAL,
                 Err(e) if !e.retryable => {
-                    if refusal.replace(e.message.clone()).as_ref() != Some(&e.message) {
+                    if logged_refusal.as_ref() != Some(&e.message) {
+                        logged_refusal = Some(e.message.clone());
                         tracing::warn!("netd does not take the description of Docker's engine: {e}");
                     }
-                    INTERVAL
+                    REPORT_INTERVAL
                 }
-                _ => RETRY,
+                _ => RETRY_DELAY,
             };
+
             let _ = timeout(pause, devices.changed()).await;
         }
     }

@@ -1,5 +1,8 @@
 //! Connects a container to networks of the node's Docker, such as macvlan. Docker adds their interfaces to the task's
 //! namespace, beside netd's.
+//!
+//! A network that the cluster defines is created in the node's Docker when a task first needs it. A label on
+//! this local copy holds the cluster's id of the network.
 
 use model::api::{Assignment, DockerNetwork};
 use serde::de::IgnoredAny;
@@ -10,7 +13,7 @@ use super::engine::Engine;
 use crate::docker::{DockerError, Refusal, escape};
 
 /// Docker 20.10 lets concurrent requests create two networks of one name.
-static CREATING: Mutex<()> = Mutex::const_new(());
+static CREATE_LOCK: Mutex<()> = Mutex::const_new(());
 
 /// Puts the first network into the body of `POST /containers/create`. Older engines take only one there.
 pub(super) fn join_first(config: &mut Value, task: &Assignment) {
@@ -29,6 +32,7 @@ pub(super) fn join_first(config: &mut Value, task: &Assignment) {
 }
 
 impl Engine {
+    /// Connects a created container to the task's networks after the first.
     pub(super) async fn join_further(&self, container: &str, task: &Assignment) -> Result<(), DockerError> {
         for network in task.docker_networks.iter().skip(1) {
             let path = format!("/networks/{}/connect", escape(&network.name()));
@@ -42,10 +46,11 @@ impl Engine {
         Ok(())
     }
 
+    /// Creates the missing local copies of the task's networks. Docker's own `bridge` has no id, and needs none.
     pub(super) async fn create_networks(&self, task: &Assignment) -> Result<(), DockerError> {
         for network in task.docker_networks.iter().filter(|network| !network.id.is_empty()) {
-            let _alone = CREATING.lock().await;
-            self.create_network(network).await.map_err(|e| match e {
+            let _guard = CREATE_LOCK.lock().await;
+            self.ensure_network(network).await.map_err(|e| match e {
                 DockerError::Refused { message, .. } => refusal(format!(
                     "cannot create the network {} on this node: {message}",
                     network.name()
@@ -56,10 +61,11 @@ impl Engine {
         Ok(())
     }
 
-    async fn create_network(&self, network: &DockerNetwork) -> Result<(), DockerError> {
-        let all: Vec<Value> = self.docker.get("/networks").await?;
-        let named = |name: &str| all.iter().find(|local| local["Name"] == name);
-        if let Some(local) = named(&network.name()) {
+    /// Makes sure that Docker has a copy of `network`. Replaces that of an earlier network with the same name.
+    async fn ensure_network(&self, network: &DockerNetwork) -> Result<(), DockerError> {
+        let existing: Vec<Value> = self.docker.get("/networks").await?;
+        let find_by_name = |name: &str| existing.iter().find(|local| local["Name"] == name);
+        if let Some(local) = find_by_name(&network.name()) {
             match local["Labels"][DockerNetwork::LABEL].as_str() {
                 Some(id) if id == network.id => return Ok(()),
                 Some(_) => self.remove_network(local).await?,
@@ -71,30 +77,37 @@ impl Engine {
                 }
             }
         }
-        let missing = |name| {
-            refusal(format!(
-                "configuration network {name:?} does not exist; try: docker network create --config-only --subnet CIDR {name}"
-            ))
+
+        let config = match network.config_from() {
+            None => None,
+            Some(name) => match find_by_name(&name) {
+                Some(local) if local["ConfigOnly"] == true => Some(local),
+                _ => {
+                    return Err(refusal(format!(
+                        "configuration network {name:?} does not exist; try: docker network create --config-only --subnet CIDR {name}"
+                    )));
+                }
+            },
         };
-        let config = |name: String| {
-            named(&name)
-                .filter(|local| local["ConfigOnly"] == true)
-                .ok_or_else(|| missing(name))
-        };
-        let config = network.config_from().map(config).transpose()?;
-        if self.create_twin(network, config).await.is_ok() {
+        if self.create_local_copy(network, config).await.is_ok() {
             return Ok(());
         }
-        // A removed network may still hold the subnet or the parent device. Docker keeps those in use.
+
+        // The copy of a network that the cluster has removed may still hold the subnet or the parent device.
+        // Removing all our copies with this driver is safe, because Docker refuses for those in use.
         let driver = network.body(None)["Driver"].take();
-        let is_rival = |local: &&Value| local["Driver"] == driver && DockerNetwork::owner(local).is_some();
-        for rival in all.iter().filter(is_rival) {
-            let _ = self.remove_network(rival).await;
+        for local in &existing {
+            if local["Driver"] == driver && DockerNetwork::owner(local).is_some() {
+                let _ = self.remove_network(local).await;
+            }
         }
-        self.create_twin(network, config).await
+        self.create_local_copy(network, config).await
     }
 
-    async fn create_twin(&self, network: &DockerNetwork, config: Option<&Value>) -> Result<(), DockerError> {
+    /// Creates the network in Docker. `config` describes the config-only network with this node's settings.
+    ///
+    /// Engine 29 does not list the subnets of such a network. A temporary *probe* network then reveals them.
+    async fn create_local_copy(&self, network: &DockerNetwork, config: Option<&Value>) -> Result<(), DockerError> {
         let mut config = config.cloned();
         if let Some((name, body)) = config.as_ref().and_then(|config| network.probe(config)) {
             match self.docker.post::<IgnoredAny>("/networks/create", &body).await {
@@ -104,6 +117,7 @@ impl Engine {
             }
             self.docker.delete(&format!("/networks/{name}")).await?;
         }
+
         let body = network.body(config.as_ref());
         self.docker
             .post::<IgnoredAny>("/networks/create", &body)

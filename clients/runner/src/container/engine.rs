@@ -1,4 +1,7 @@
-//! The state that all containers of this node share.
+//! [`Engine`], the handle to Docker and to the state that all containers of this node share.
+//!
+//! The sibling modules add most of its methods. Whoever uses a container holds a [`Claim`] on its name. A
+//! background *sweep* removes unclaimed containers, except the *history*: a few ended ones for each task.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -32,9 +35,9 @@ pub(super) const RETRY: Duration = Duration::from_millis(500);
 /// How long Docker may be away before other nodes take the tasks that wait for it. Covers a boot or an upgrade.
 pub(super) const PATIENCE: Duration = Duration::from_secs(60);
 /// Most containers that start at once.
-const STARTS: usize = 16;
+const MAX_CONCURRENT_STARTS: usize = 16;
 /// Longest wait of the sweep for netd.
-const ASK_NETD: Duration = Duration::from_secs(2);
+const NETD_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A service's name and id.
 pub(super) type ServiceKey = (Name, String);
@@ -56,18 +59,25 @@ pub(super) struct Shared {
     pub(super) pull_timeout: Duration,
     /// The socket of netd-docker-api, which may be absent.
     pub(super) api_socket: PathBuf,
+    /// Holds a file with the health of each container, for netd-docker-api.
     pub(super) health_folder: PathBuf,
     pub(super) netd: Client,
+    /// The names of the paused containers.
     pub(super) paused: watch::Sender<Vec<String>>,
+    /// Limits the concurrent starts.
     pub(super) starts: Semaphore,
+    /// Wakes the sweep when a container may have become removable.
     pub(super) released: Notify,
     state: Mutex<EngineState>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct EngineState {
+    /// The cache of [`Engine::info`].
     pub(super) info: Option<EngineInfo>,
+    /// Whether Docker has ever answered this netd-run.
     pub(super) has_answered: bool,
+    /// When the current series of failed pings began.
     pub(super) away_since: Option<Instant>,
     /// Names of the containers in use, each with its current problem.
     pub(super) claimed: BTreeMap<String, Option<String>>,
@@ -75,7 +85,7 @@ pub(super) struct EngineState {
     pub(super) pulls: BTreeMap<String, Weak<tokio::sync::Mutex<Option<Instant>>>>,
     /// When any pull last received or unpacked data.
     pub(super) last_transfer: Option<Instant>,
-    /// `None` until an assignment names it.
+    /// The most containers to keep for each task; `None` until an assignment names it.
     pub(super) history_limit: Option<u64>,
     /// The services that have only ended containers here.
     pub(super) dormant: BTreeSet<ServiceKey>,
@@ -118,9 +128,9 @@ impl Engine {
             pull_timeout,
             api_socket: std::path::absolute(netd_socket.with_file_name("docker.sock"))?,
             health_folder: container_health_folder(netd_socket.parent().unwrap_or(netd_socket)),
-            netd: Client::new(netd_socket).with_timeout(ASK_NETD),
+            netd: Client::new(netd_socket).with_timeout(NETD_TIMEOUT),
             paused: watch::Sender::default(),
-            starts: Semaphore::new(STARTS),
+            starts: Semaphore::new(MAX_CONCURRENT_STARTS),
             released: Notify::new(),
             state: Mutex::default(),
         });
@@ -135,6 +145,7 @@ impl Engine {
         self.state().claimed.contains_key(name)
     }
 
+    /// Protects the container `name` from the sweep. It need not exist yet.
     pub(crate) fn claim(&self, name: String) -> Claim {
         self.state().claimed.insert(name.clone(), None);
         let engine = self.clone();
@@ -147,6 +158,7 @@ impl Engine {
         self.claim(format!("netd-{purpose}-{random:08x}"))
     }
 
+    /// Sets or clears the problem that is reported to netd for a claimed container.
     pub(super) fn set_problem(&self, name: &str, problem: Option<String>) {
         if let Some(known) = self.state().claimed.get_mut(name) {
             *known = problem;
@@ -162,11 +174,13 @@ impl Engine {
         self.shared.folder.join(name)
     }
 
-    /// Cached while the engine can run tasks, because it executes several programs for each answer.
+    /// Returns the engine's properties. They are cached while the engine can run tasks, because dockerd executes
+    /// several programs for each answer.
     pub(super) async fn info(&self) -> Result<EngineInfo, DockerError> {
         if let Some(info) = self.state().info.clone() {
             return Ok(info);
         }
+
         let info: EngineInfo = self.docker.for_any_release().get("/info").await?;
         let mut state = self.state();
         state.has_answered = true;
@@ -181,7 +195,8 @@ impl Engine {
 
     /// Removes a container with its unnamed volumes, except those that netd keeps. A missing one is no error.
     pub(super) async fn remove(&self, name: &str) -> Result<(), DockerError> {
-        let singly = match self.docker.get(&format!("/containers/{name}/json")).await {
+        // With `None`, Docker may remove all unnamed volumes itself.
+        let volumes_to_remove = match self.docker.get(&format!("/containers/{name}/json")).await {
             Ok(inspected) => {
                 forgotten::kill_processes(&inspected);
                 crate::unnamed_volumes::volumes_to_remove_singly(&inspected)
@@ -191,7 +206,7 @@ impl Engine {
             Err(DockerError::Refused { .. }) => Some(Vec::new()),
         };
 
-        let with_volumes = u8::from(singly.is_none());
+        let with_volumes = u8::from(volumes_to_remove.is_none());
         match self
             .docker
             .delete(&format!("/containers/{name}?force=1&v={with_volumes}"))
@@ -200,7 +215,8 @@ impl Engine {
             Err(e) if e.is(404) => {}
             removed => removed?,
         }
-        for volume in singly.unwrap_or_default() {
+
+        for volume in volumes_to_remove.unwrap_or_default() {
             if let Err(e) = self.docker.delete(&format!("/volumes/{volume}")).await {
                 tracing::warn!("the unnamed volume {volume} of {name} is not removed: {e}");
             }

@@ -1,4 +1,7 @@
-//! The engine's defaults for the resolvers of containers. Docker's API does not show them.
+//! Applies dockerd's default DNS settings (`dns`, `dns-search` and `dns-opts`) to containers.
+//!
+//! netd writes a task's resolv.conf, so Docker cannot apply them. Its API does not show them either, so they
+//! are read from dockerd's command line and daemon.json.
 
 use std::{fs, net::IpAddr, path::Path};
 
@@ -31,59 +34,71 @@ impl Engine {
         run: &RunSpec,
         view: &mut EndpointView,
     ) -> Result<(), ApiError> {
-        let (line, daemon_json) = self.dockerd_settings().await;
-        let engine = EngineDns::parse(&Vec::from_iter(line.split('\0')), &daemon_json);
-        let unless_set = |own: &[String], default| if own.is_empty() { default } else { Vec::new() };
-        let defaults = RunSpec {
-            dns_search: unless_set(&run.dns_search, engine.dns_search),
-            dns_options: unless_set(&run.dns_options, engine.dns_opts),
-            ..RunSpec::default()
-        };
+        let (command_line, daemon_json) = self.dockerd_settings().await;
+        let engine = EngineDns::parse(&Vec::from_iter(command_line.split('\0')), &daemon_json);
+
+        let mut defaults = RunSpec::default();
+        if run.dns_search.is_empty() {
+            defaults.dns_search = engine.dns_search;
+        }
+        if run.dns_options.is_empty() {
+            defaults.dns_options = engine.dns_opts;
+        }
         view.resolv_conf = files::resolv_conf(&view.resolv_conf, &defaults);
+
         if !run.dns.is_empty() {
             return Ok(());
         }
         let body = EndpointDns { servers: engine.dns };
-        let set = netd.set_dns(id, &body).await;
+        let result = netd.set_dns(id, &body).await;
         // An empty list only undoes an earlier one, which is not worth a failed start.
-        if body.servers.is_empty() { Ok(()) } else { set }
+        if body.servers.is_empty() { Ok(()) } else { result }
     }
 
     /// dockerd's command line, with a NUL after each word, and the text of its daemon.json.
     pub(super) async fn dockerd_settings(&self) -> (String, String) {
         let process = dockerd_pid(self.docker.socket()).await;
         let process = Path::new("/proc").join(process.map_or("self".to_owned(), |pid| pid.to_string()));
-        let line = fs::read_to_string(process.join("cmdline")).unwrap_or_default();
-        let words: Vec<&str> = line.split('\0').collect();
+        let command_line = fs::read_to_string(process.join("cmdline")).unwrap_or_default();
+
+        let words: Vec<&str> = command_line.split('\0').collect();
         let file = flag(&words, "--config-file").pop().unwrap_or(DAEMON_JSON.to_owned());
+        // Resolve the path as dockerd sees it.
         let path = match file.strip_prefix('/') {
             Some(absolute) => process.join("root").join(absolute),
             None => process.join("cwd").join(file),
         };
-        (line, fs::read_to_string(path).unwrap_or_default())
+        (command_line, fs::read_to_string(path).unwrap_or_default())
     }
 }
 
 impl EngineDns {
-    /// dockerd starts neither with a broken file, nor with one setting in both places.
+    /// Merges dockerd's arguments with its daemon.json. No errors or conflicts need handling: dockerd starts
+    /// neither with a broken file, nor with one setting in both places.
     pub(super) fn parse(words: &[&str], daemon_json: &str) -> EngineDns {
-        let mut all: EngineDns = serde_json::from_str(daemon_json).unwrap_or_default();
+        let mut settings: EngineDns = serde_json::from_str(daemon_json).unwrap_or_default();
         let servers = flag(words, "--dns").join(",");
-        all.dns
+        settings
+            .dns
             .extend(servers.split(',').filter_map(|ip| ip.parse::<IpAddr>().ok()));
-        all.dns_search.extend(flag(words, "--dns-search"));
-        all.dns_opts.extend(flag(words, "--dns-opt"));
-        all
+        settings.dns_search.extend(flag(words, "--dns-search"));
+        settings.dns_opts.extend(flag(words, "--dns-opt"));
+        settings
     }
 }
 
-/// The values of a flag that may be repeated.
+/// Returns every value of the flag `name`, given as `NAME VALUE` or `NAME=VALUE`.
 pub(super) fn flag(words: &[&str], name: &str) -> Vec<String> {
-    let value = |(at, word): (usize, &&str)| match word.strip_prefix(name)? {
-        "" => words.get(at + 1).map(|next| (*next).to_owned()),
-        rest => rest.strip_prefix('=').map(str::to_owned),
-    };
-    words.iter().enumerate().filter_map(value).collect()
+    let mut values = Vec::new();
+    for (index, word) in words.iter().enumerate() {
+        let value = match word.strip_prefix(name) {
+            Some("") => words.get(index + 1).copied(),
+            Some(rest) => rest.strip_prefix('='),
+            None => None,
+        };
+        values.extend(value.map(str::to_owned));
+    }
+    values
 }
 
 #[cfg(test)]

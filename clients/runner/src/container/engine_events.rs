@@ -1,4 +1,6 @@
 //! Follows the engine's events: pauses of containers, and reloads of its configuration.
+//!
+//! The supervisor takes a paused container out of load balancing. A reload invalidates the cached `GET /info`.
 
 use std::time::Duration;
 
@@ -12,10 +14,10 @@ use super::{
 };
 use crate::docker::{DockerError, Method, escape};
 
-const RECONNECT: Duration = Duration::from_secs(1);
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 impl Engine {
-    /// Runs for ever. Connects only to an engine that is in use.
+    /// Follows Docker's events for ever. Connects only while this netd-run uses the engine.
     pub(crate) async fn follow_events(self) {
         loop {
             let has_info = self.state().info.is_some();
@@ -23,10 +25,10 @@ impl Engine {
                 if let Err(e) = self.read_events().await {
                     tracing::debug!("Docker's events have ended: {e}");
                 }
-                // It may come back with other settings.
+                // dockerd may come back with other settings.
                 self.state().info = None;
             }
-            sleep(RECONNECT).await;
+            sleep(RECONNECT_DELAY).await;
         }
     }
 
@@ -35,11 +37,14 @@ impl Engine {
         self.shared.paused.subscribe()
     }
 
+    /// Handles the events of one connection, until it ends.
     async fn read_events(&self) -> Result<(), DockerError> {
         let filter = json!({"event": ["pause", "unpause", "reload"]});
         let path = format!("/events?filters={}", escape(&filter.to_string()));
         let mut events = self.docker.stream(Method::GET, &path, &[]).await?;
-        self.list_paused().await?;
+        // Listing after subscribing leaves no gap in which a pause could be missed.
+        self.refresh_paused().await?;
+
         while let Some(line) = events.line().await? {
             let event: Value = serde_json::from_slice(&line).unwrap_or_default();
             if event["Action"] == "reload" {
@@ -48,14 +53,16 @@ impl Engine {
                 let is_paused = event["Action"] == "pause" && self.state().claimed.contains_key(name);
                 self.shared.paused.send_modify(|names| {
                     names.retain(|other| other != name);
-                    names.extend(is_paused.then(|| name.to_owned()));
+                    if is_paused {
+                        names.push(name.to_owned());
+                    }
                 });
             }
         }
         Ok(())
     }
 
-    async fn list_paused(&self) -> Result<(), DockerError> {
+    async fn refresh_paused(&self) -> Result<(), DockerError> {
         let filter = json!({"label": [format!("{OWNER_LABEL}={}", self.shared.owner)], "status": ["paused"]});
         let path = format!("/containers/json?filters={}", escape(&filter.to_string()));
         let listed: Vec<Listed> = self.docker.get(&path).await?;

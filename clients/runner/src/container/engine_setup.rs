@@ -1,4 +1,7 @@
 //! `netd-run setup-docker`: makes netd-runc known to the engine, without restarting it.
+//!
+//! netd-runc is the wrapper around Docker's runtime that puts containers into netd's networks. Docker reaches it
+//! through a link in containerd's PATH (from release 23 on), or through an entry in daemon.json.
 
 use std::{
     fs,
@@ -26,7 +29,7 @@ use super::{
 use crate::docker::Docker;
 
 /// Time for dockerd to reload its configuration.
-const RELOAD: Duration = Duration::from_secs(15);
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct EngineSetup {
@@ -42,6 +45,7 @@ pub(crate) struct EngineSetup {
 }
 
 impl EngineSetup {
+    /// Installs the link, edits daemon.json if necessary, and verifies the result if Docker runs.
     pub(crate) async fn run(&self, socket: &Path) -> anyhow::Result<()> {
         let wrapper = std::env::current_exe()?.with_file_name("netd-runc");
         ensure!(
@@ -49,25 +53,28 @@ impl EngineSetup {
             "{} is missing; hint: install it beside netd-run",
             wrapper.display()
         );
+
         let docker = Docker::new(socket.to_owned());
         let running = docker.get::<EngineInfo>("/info").await.ok();
         let info = running.clone().unwrap_or_default();
-        let linked = match self.link(&wrapper) {
+        let linked = match self.install_link(&wrapper) {
             Ok(()) => true,
             Err(e) if e.kind() == io::ErrorKind::ReadOnlyFilesystem => false,
             Err(e) => return Err(e).context(format!("cannot link netd-runc into {}", self.bin_dir.display())),
         };
+
         // dockerd refuses to start with a setting both in a flag and in the file, so only missing ones are added.
-        let register = !is_known(&info, linked);
+        let register = !can_find_wrapper(&info, linked);
         let live_restore = self.live_restore && !info.live_restore_enabled;
         let pid = dockerd_pid(socket).await;
         if let Some(pid) = pid {
             check_flags(pid, &[("--add-runtime", register), ("--live-restore", live_restore)])?;
         }
         if register || live_restore {
-            let edited = self.edit(register.then_some(&*wrapper), live_restore);
+            let edited = self.edit_daemon_json(register.then_some(&*wrapper), live_restore);
             edited.with_context(|| format!("{} is left unchanged", self.daemon_json.display()))?;
         }
+
         if running.is_none() {
             println!(
                 "Docker does not answer at {}; it can run netd's tasks once it starts",
@@ -81,10 +88,11 @@ impl EngineSetup {
                 Signal::SIGHUP,
             )?;
         }
-        self.confirm(&docker, linked).await
+        self.wait_until_applied(&docker, linked).await
     }
 
-    fn link(&self, wrapper: &Path) -> io::Result<()> {
+    /// Creates or atomically replaces the link under which containerd finds `wrapper`.
+    fn install_link(&self, wrapper: &Path) -> io::Result<()> {
         let link = self.bin_dir.join(SHIM_PROGRAM);
         let new = link.with_extension(std::process::id().to_string());
         fs::create_dir_all(&self.bin_dir)?;
@@ -93,15 +101,16 @@ impl EngineSetup {
     }
 
     /// Replaces daemon.json atomically. Keeps its permissions, and a symbolic link to it.
-    fn edit(&self, wrapper: Option<&Path>, live_restore: bool) -> anyhow::Result<()> {
+    fn edit_daemon_json(&self, wrapper: Option<&Path>, live_restore: bool) -> anyhow::Result<()> {
         let path = fs::canonicalize(&self.daemon_json).unwrap_or_else(|_| self.daemon_json.clone());
         let old = match fs::read_to_string(&path) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => String::new(),
             text => text?,
         };
-        let Some(text) = merge(&old, wrapper, live_restore)? else {
+        let Some(text) = merge_settings(&old, wrapper, live_restore)? else {
             return Ok(());
         };
+
         path.parent().map(fs::create_dir_all).transpose()?;
         let new = path.with_extension("netd-new");
         let mut file = fs::File::create(&new)?;
@@ -115,6 +124,7 @@ impl EngineSetup {
         Ok(())
     }
 
+    /// Fails with a hint unless a trial container reaches netd-runc through `runtime`.
     async fn try_runtime(&self, docker: &Docker, runtime: &str) -> anyhow::Result<()> {
         let reached = reaches_wrapper(docker, runtime).await;
         match reached.context("netd's runtime is installed, but Docker cannot start a container to try it")? {
@@ -130,11 +140,12 @@ impl EngineSetup {
         }
     }
 
-    async fn confirm(&self, docker: &Docker, linked: bool) -> anyhow::Result<()> {
-        let deadline = Instant::now() + RELOAD;
+    /// Waits until dockerd shows the new settings, and then tries the runtime.
+    async fn wait_until_applied(&self, docker: &Docker, linked: bool) -> anyhow::Result<()> {
+        let deadline = Instant::now() + RELOAD_TIMEOUT;
         while Instant::now() < deadline {
             let info: EngineInfo = docker.get("/info").await?;
-            if is_known(&info, linked) && (info.live_restore_enabled || !self.live_restore) {
+            if can_find_wrapper(&info, linked) && (info.live_restore_enabled || !self.live_restore) {
                 self.try_runtime(docker, info.runtime().map_err(anyhow::Error::msg)?)
                     .await?;
                 println!("Docker can run netd's tasks");
@@ -153,19 +164,22 @@ impl EngineSetup {
 }
 
 /// Whether the engine has a way to netd-runc: the link, or an entry in daemon.json.
-fn is_known(info: &EngineInfo, linked: bool) -> bool {
+fn can_find_wrapper(info: &EngineInfo, linked: bool) -> bool {
     (linked && info.finds_shims()) || info.lists_runtime()
 }
 
-/// The process behind the socket. With socket activation that is systemd, so the pid file comes next.
+/// Finds the dockerd behind `socket`. With socket activation the peer is systemd, so the pid file is tried next.
 pub(super) async fn dockerd_pid(socket: &Path) -> Option<Pid> {
     let peer = UnixStream::connect(socket).await.ok()?.peer_cred().ok()?.pid();
-    let filed = fs::read_to_string(socket.with_extension("pid")).ok();
-    let mut pids = peer.into_iter().chain(filed.and_then(|text| text.trim().parse().ok()));
+    let pid_file = fs::read_to_string(socket.with_extension("pid")).ok();
+    let mut pids = peer
+        .into_iter()
+        .chain(pid_file.and_then(|text| text.trim().parse().ok()));
     let is_dockerd = |pid: &i32| fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"dockerd\n");
     pids.find(is_dockerd).map(Pid::from_raw)
 }
 
+/// Fails if dockerd runs with a flag whose setting must go into daemon.json, as the `bool` beside it says.
 fn check_flags(dockerd: Pid, settings: &[(&str, bool)]) -> anyhow::Result<()> {
     let line = fs::read_to_string(format!("/proc/{dockerd}/cmdline")).unwrap_or_default();
     match settings.iter().find(|(flag, needed)| *needed && line.contains(flag)) {
@@ -177,7 +191,7 @@ fn check_flags(dockerd: Pid, settings: &[(&str, bool)]) -> anyhow::Result<()> {
 }
 
 /// Returns the new text of daemon.json, or `None` if it has the settings already.
-fn merge(text: &str, wrapper: Option<&Path>, live_restore: bool) -> anyhow::Result<Option<String>> {
+fn merge_settings(text: &str, wrapper: Option<&Path>, live_restore: bool) -> anyhow::Result<Option<String>> {
     let text = if text.trim().is_empty() { "{}" } else { text };
     let old: Map<String, Value> = serde_json::from_str(text).context("it is not a JSON object")?;
     let mut new = old.clone();
@@ -198,7 +212,7 @@ mod tests {
 
     #[test]
     fn other_settings_stay_and_a_broken_file_is_refused() {
-        let add = |text: &str| merge(text, Some(Path::new("/w")), false);
+        let add = |text: &str| merge_settings(text, Some(Path::new("/w")), false);
         let text = add(r#"{"mtu":1400,"runtimes":{"gpu":{"path":"/g"}}}"#)
             .unwrap()
             .unwrap();

@@ -1,7 +1,8 @@
 //! A container's `/etc/hostname`, `/etc/hosts` and `/etc/resolv.conf`.
 //!
-//! Programs find their container's id in `/proc/self/mountinfo`, where these files come from `docker/containers/ID`.
-//! Docker wants the sources of binds before it tells the id. So the folder moves there later, and leaves a link behind.
+//! Some programs learn their container's id from `/proc/self/mountinfo`, where Docker's versions of these files
+//! have a source in `docker/containers/ID`. Ours need such a path too. But the sources must exist before Docker
+//! creates the container and reveals the id. So their directory moves there afterwards, and leaves a link behind.
 
 use std::{
     fs, io,
@@ -14,7 +15,7 @@ use crate::files;
 
 const ETC: &str = "etc";
 
-/// Holds the container's folder.
+/// The files of the container whose directory this wraps.
 #[derive(Clone, Copy)]
 pub(super) struct EtcFiles<'a>(pub(super) &'a Path);
 
@@ -27,7 +28,8 @@ impl EtcFiles<'_> {
         self.0.join(ETC).join("hosts")
     }
 
-    /// A link, which [`own_files::retire`] cuts: the file passes to the task's next container.
+    /// Returns the path to bind. It is a link, because the file passes to the task's next container, and
+    /// [`own_files::retire`] must then be able to disconnect this one.
     pub(super) fn resolv_conf(self) -> PathBuf {
         self.0.join("resolv.conf")
     }
@@ -39,11 +41,12 @@ impl EtcFiles<'_> {
         for path in [self.hostname(), self.hosts()] {
             fs::File::options().append(true).create(true).open(path)?;
         }
-        let second_name = etc.join("resolv.conf");
-        if !second_name.exists() {
-            fs::hard_link(resolv_conf, &second_name)?;
+
+        let hard_link_path = etc.join("resolv.conf");
+        if !hard_link_path.exists() {
+            fs::hard_link(resolv_conf, &hard_link_path)?;
         }
-        own_files::link(&second_name, &self.resolv_conf())
+        own_files::link(&hard_link_path, &self.resolv_conf())
     }
 
     /// Writes the texts, and moves the files to the folder of the container's `id`.
@@ -53,19 +56,24 @@ impl EtcFiles<'_> {
                 "Docker gave the container the invalid id {id:?}"
             )));
         }
+
         files::put(&self.hostname(), &format!("{hostname}\n"))?;
         files::put(&self.hosts(), hosts)?;
         // Release 0.3 may have created the container, with a bind of this file.
         if self.0.join("hosts").exists() {
             files::put(&self.0.join("hosts"), hosts)?;
         }
-        let (etc, all) = (self.0.join(ETC), state_dir.join("docker/containers"));
-        let (from, to) = (fs::canonicalize(&etc)?, all.join(id));
+
+        let etc = self.0.join(ETC);
+        let containers = state_dir.join("docker/containers");
+        let from = fs::canonicalize(&etc)?;
+        let to = containers.join(id);
         if from == to {
             return Ok(());
         }
-        fs::create_dir_all(all)?;
-        // An interrupted start may have left either.
+
+        fs::create_dir_all(containers)?;
+        // An interrupted start may have left the destination or the link.
         if to.exists() {
             fs::remove_dir_all(&to)?;
         }
@@ -76,7 +84,7 @@ impl EtcFiles<'_> {
         symlink(to, etc)
     }
 
-    /// Call it before the container's folder goes.
+    /// Removes the files. Call it while the container's directory, which has the link to them, still exists.
     pub(super) fn remove(self) -> io::Result<()> {
         fs::remove_dir_all(fs::canonicalize(self.0.join(ETC))?)
     }

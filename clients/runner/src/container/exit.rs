@@ -1,4 +1,7 @@
 //! Stops a container, and learns how it ended.
+//!
+//! Signals go straight to the container's first process, so a stop works while dockerd is down. The exit status
+//! can only come from Docker, since that process is not a child of netd-run.
 
 use std::time::Duration;
 
@@ -20,8 +23,9 @@ use crate::{
 };
 
 /// How long a task that was stopped waits for Docker to notice.
-const STOPPED: Duration = Duration::from_secs(2);
+const STOP_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The `State` in the response to `GET /containers/NAME/json`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(super) struct ContainerState {
@@ -35,12 +39,13 @@ pub(super) struct ContainerState {
     oom_killed: bool,
 }
 
+/// Waits until `stop` is set.
 pub(super) async fn stop_requested(stop: &watch::Receiver<bool>) {
     // A dropped sender means the same.
     let _ = stop.clone().wait_for(|stop| *stop).await;
 }
 
-fn failure(how: &str) -> ProcessEnd {
+fn end_without_status(how: &str) -> ProcessEnd {
     let how = how.to_owned();
     ProcessEnd {
         how,
@@ -62,25 +67,27 @@ impl Engine {
         if process.ended(Duration::ZERO).unwrap_or(false) {
             return;
         }
+
         // A frozen process acts on no signal.
         let is_paused = self.shared.paused.borrow().iter().any(|paused| paused == name);
         if is_paused {
-            let (docker, path) = (self.docker.clone(), format!("/containers/{name}/unpause"));
+            let docker = self.docker.clone();
+            let path = format!("/containers/{name}/unpause");
             tokio::spawn(async move {
                 if let Err(e) = docker.post::<()>(&path, &()).await {
                     tracing::warn!("{path} failed, and is tried again with SIGKILL: {e}");
                 }
             });
         }
+
         if let Some(signal) = parse_signal(signal) {
             // It may have exited just now.
             let _ = kill(Pid::from_raw(process.pid().cast_signed()), signal);
             return;
         }
-        let (docker, path) = (
-            self.docker.clone(),
-            format!("/containers/{name}/kill?signal={}", escape(signal)),
-        );
+
+        let docker = self.docker.clone();
+        let path = format!("/containers/{name}/kill?signal={}", escape(signal));
         tokio::spawn(async move {
             if let Err(e) = docker.post::<()>(&path, &()).await {
                 tracing::warn!("{path} failed, so SIGKILL follows after the grace period: {e}");
@@ -90,23 +97,24 @@ impl Engine {
 
     /// Describes the end of a container whose first process has exited.
     pub(crate) async fn ending(&self, name: &str, stop: &watch::Receiver<bool>) -> ProcessEnd {
-        let known = async {
+        let from_docker = async {
             loop {
                 match self.exit_status(name).await {
                     Ok(end) => return end,
-                    Err(e) if e.is(404) => return failure("its container was removed"),
+                    Err(e) if e.is(404) => return end_without_status("its container was removed"),
                     Err(_) => sleep(RETRY).await,
                 }
             }
         };
         let stopped = async {
             stop_requested(stop).await;
-            sleep(STOPPED).await;
+            sleep(STOP_STATUS_TIMEOUT).await;
         };
+
         tokio::select! {
-            end = known => end,
-            () = stopped => failure("stopped"),
-            () = sleep(PATIENCE) => failure("ended (Docker does not answer, so its exit status is not known)"),
+            end = from_docker => end,
+            () = stopped => end_without_status("stopped"),
+            () = sleep(PATIENCE) => end_without_status("ended (Docker does not answer, so its exit status is not known)"),
         }
     }
 
@@ -121,6 +129,7 @@ impl Engine {
                 reason: Some(TaskReason::ContainerExited),
             });
         }
+
         let state = self.container_state(name).await?;
         let (how, reason) = match state.status.as_str() {
             "removing" | "dead" => ("its container was removed".to_owned(), None),
@@ -132,6 +141,7 @@ impl Engine {
     }
 }
 
+/// Parses a signal such as `15`, `term` or `SIGTERM`. Returns `None` for a real-time or unknown one.
 pub(super) fn parse_signal(text: &str) -> Option<Signal> {
     match text.parse::<i32>() {
         Ok(number) => Signal::try_from(number).ok(),

@@ -11,12 +11,18 @@ use nix::{
 };
 use serde_json::Value;
 
-/// `inspected` is Docker's description of a container that is about to be removed.
+/// Hexadecimal digits in a container's full id. A shorter string could match the cgroups of other processes.
+const CONTAINER_ID_LENGTH: usize = 64;
+
+/// Kills the processes of a container, if Docker believes that it never started.
+///
+/// `inspected` is Docker's description of the container, which is about to be removed.
 pub(super) fn kill_processes(inspected: &Value) {
     let id = inspected["Id"].as_str().unwrap_or_default();
-    if inspected["State"]["Status"] != "created" || id.len() != 64 {
+    if inspected["State"]["Status"] != "created" || id.len() != CONTAINER_ID_LENGTH {
         return;
     }
+
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     for pid in entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()) {
         // Both cgroup drivers name the cgroup after the id.

@@ -8,6 +8,7 @@ use super::{
     log_position::{LogDecoder, LogPosition},
 };
 
+/// Runs each parser on the input, of which `text` is the lossy UTF-8 form. None may panic.
 pub(crate) fn open(bytes: &[u8], text: &str) {
     host_devices::cdi_names(bytes);
     if let Some(map) = IdMap::parse(text, "dockremap", 999) {
@@ -15,16 +16,24 @@ pub(crate) fn open(bytes: &[u8], text: &str) {
     }
     EngineDns::parse(&Vec::from_iter(text.split('\0')), text);
     exit::parse_signal(text);
+
     let (reference, rest) = text.split_once(' ').unwrap_or_default();
     image::cause(rest, reference);
     image::credentials(reference, Some(rest.as_bytes()));
+
+    // The decoded log must not depend on how the stream is cut into chunks.
     for tty in [false, true] {
-        let decode = |chunk_size| {
-            let mut decoder = LogDecoder::new(LogPosition::default(), tty);
-            let chunks = bytes.chunks(chunk_size).map(Some).chain([None]);
-            let output = Vec::from_iter(chunks.flat_map(|chunk| decoder.decode(chunk)));
-            (output, decoder.position.since())
-        };
-        assert_eq!(decode(usize::MAX), decode(bytes.len() / 7 + 1));
+        assert_eq!(
+            decode_log(bytes, tty, usize::MAX),
+            decode_log(bytes, tty, bytes.len() / 7 + 1)
+        );
     }
+}
+
+/// Returns the decoded output, and the time from which a later stream would resume.
+fn decode_log(bytes: &[u8], tty: bool, chunk_size: usize) -> (Vec<u8>, i64) {
+    let mut decoder = LogDecoder::new(LogPosition::default(), tty);
+    let chunks = bytes.chunks(chunk_size).map(Some).chain([None]);
+    let output = Vec::from_iter(chunks.flat_map(|chunk| decoder.decode(chunk)));
+    (output, decoder.position.since())
 }

@@ -1,4 +1,7 @@
-//! The host's GPUs, and the names under which every engine finds them.
+//! Discovers the host's GPUs, and translates requests for them into names that every Docker release accepts.
+//!
+//! There are two sources: NVIDIA's driver, and the files of the Container Device Interface (CDI), which name
+//! devices as in `nvidia.com/gpu=0`.
 
 use std::{collections::BTreeSet, fs};
 
@@ -18,80 +21,86 @@ const ALL: &str = "all";
 
 pub(super) struct HostGpus {
     /// The UUID of each GPU of NVIDIA's driver; `None` until that GPU is initialised.
-    of_driver: Vec<Option<String>>,
+    driver_uuids: Vec<Option<String>>,
     cdi_devices: BTreeSet<String>,
 }
 
 impl HostGpus {
+    /// Reads the GPUs of NVIDIA's driver, and adds the given CDI devices.
     pub(super) fn read(cdi_devices: impl Iterator<Item = String>) -> HostGpus {
-        let field =
-            |text: &str, key: &str| Some(text.lines().find_map(|line| line.strip_prefix(key))?.trim().to_owned());
-        let of_driver = entries(NVIDIA_DRIVER)
+        let driver_uuids = entries(NVIDIA_DRIVER)
             .map(|gpu| fs::read_to_string(gpu.path().join("information")).unwrap_or_default())
-            .filter(|text| field(text, "GPU Excluded:").as_deref() != Some("Yes"))
-            .map(|text| field(&text, "GPU UUID:").filter(|uuid| !uuid.contains('?')));
+            .filter(|text| read_field(text, "GPU Excluded:").as_deref() != Some("Yes"))
+            .map(|text| read_field(&text, "GPU UUID:").filter(|uuid| !uuid.contains('?')));
         HostGpus {
-            of_driver: of_driver.collect(),
+            driver_uuids: driver_uuids.collect(),
             cdi_devices: cdi_devices.collect(),
         }
     }
 
-    fn in_cdi(&self, vendor: &'static str) -> impl Iterator<Item = &str> {
+    fn cdi_names(&self, cdi_prefix: &'static str) -> impl Iterator<Item = &str> {
         self.cdi_devices
             .iter()
-            .filter_map(move |name| name.strip_prefix(vendor))
+            .filter_map(move |name| name.strip_prefix(cdi_prefix))
     }
 
-    /// As in Docker, NVIDIA wins on a host with both.
-    fn vendor(&self) -> &'static str {
-        match self.of_driver.is_empty() && self.in_cdi(NVIDIA_CDI).next().is_none() {
-            true => AMD_CDI,
-            false => NVIDIA_CDI,
-        }
+    /// Returns the CDI prefix of the host's GPU vendor. As in Docker, NVIDIA wins on a host with both.
+    fn cdi_prefix(&self) -> &'static str {
+        let has_nvidia = !self.driver_uuids.is_empty() || self.cdi_names(NVIDIA_CDI).next().is_some();
+        if has_nvidia { NVIDIA_CDI } else { AMD_CDI }
     }
 
     /// One name for each GPU.
     fn names(&self) -> Vec<String> {
-        if !self.of_driver.is_empty() {
-            return (0..self.of_driver.len()).map(|index| index.to_string()).collect();
+        if !self.driver_uuids.is_empty() {
+            return (0..self.driver_uuids.len()).map(|index| index.to_string()).collect();
         }
-        // A CDI file lists a GPU under several names. That of WSL has only `all`.
+
+        // A CDI file lists a GPU under several names, so take only the first form that occurs: index, UUID or
+        // `all`. The file of WSL has only `all`.
         let forms: [fn(&&str) -> bool; 3] = [
             |name| name.parse::<u32>().is_ok(),
             |name| name.starts_with("GPU-"),
             |name| *name == ALL,
         ];
-        let lists = forms.map(|form| Vec::from_iter(self.in_cdi(self.vendor()).filter(form).map(str::to_owned)));
+        let lists = forms.map(|form| Vec::from_iter(self.cdi_names(self.cdi_prefix()).filter(form).map(str::to_owned)));
         lists.into_iter().find(|names| !names.is_empty()).unwrap_or_default()
     }
 
-    /// GPUs that daemon.json lists take the place of these.
+    /// Adds the GPUs to `engine` as a generic resource, unless daemon.json defines that resource itself.
     pub(super) fn offer(self, engine: &mut EngineDescription) {
         let names = self.names();
         if names.is_empty() {
             return;
         }
-        engine.gpu_uuids = self.of_driver.into_iter().collect::<Option<_>>().unwrap_or_default();
+        engine.gpu_uuids = self.driver_uuids.into_iter().collect::<Option<_>>().unwrap_or_default();
         engine.gpu_uuids.sort();
-        let (kind, count) = (engine.gpu_kind().to_owned(), names.len() as u64);
+
+        let kind = engine.gpu_kind().to_owned();
+        let count = names.len() as u64;
         engine.resources.entry(kind).or_insert(GenericResource { count, names });
     }
 
-    /// Completes the start of a UUID. NVIDIA's hook does that too, but engine 29.2 prefers CDI, which does not.
+    /// Expands an unambiguous prefix of a UUID, and returns any other `id` unchanged.
+    ///
+    /// NVIDIA's hook does that too, but engine 29.2 prefers CDI, which does not.
     pub(super) fn whole_id<'a>(&'a self, id: &'a str) -> &'a str {
         let known = self
-            .of_driver
+            .driver_uuids
             .iter()
             .flatten()
             .map(String::as_str)
-            .chain(self.in_cdi(NVIDIA_CDI));
+            .chain(self.cdi_names(NVIDIA_CDI));
         let matching: BTreeSet<&str> = known.filter(|uuid| id.contains('-') && uuid.starts_with(id)).collect();
-        matching.first().copied().filter(|_| matching.len() == 1).unwrap_or(id)
+        match matching.first() {
+            Some(uuid) if matching.len() == 1 => uuid,
+            _ => id,
+        }
     }
 
     /// The CDI devices for a request of AMD's GPUs, if all exist. Only from 29.3 on does Docker look for them itself.
     pub(super) fn amd_devices(&self, request: &GpuRequest) -> Option<Vec<String>> {
-        let is_for_amd = request.driver == "amd" || (request.driver.is_empty() && self.vendor() == AMD_CDI);
+        let is_for_amd = request.driver == "amd" || (request.driver.is_empty() && self.cdi_prefix() == AMD_CDI);
         let ids = request
             .ids
             .iter()
@@ -102,6 +111,13 @@ impl HostGpus {
     }
 }
 
+/// Returns the value after `key` in a GPU's `information` file.
+fn read_field(text: &str, key: &str) -> Option<String> {
+    let value = text.lines().find_map(|line| line.strip_prefix(key))?;
+    Some(value.trim().to_owned())
+}
+
+/// Whether the request is `--gpus all`.
 pub(super) fn wants_all(request: &GpuRequest) -> bool {
     request.count.is_none() && request.ids.is_empty()
 }

@@ -1,4 +1,7 @@
 //! Decides which ended containers stay, for `docker logs`, `inspect` and `cp`.
+//!
+//! As in Swarm, each *slot* (replica number) of a service keeps its newest containers, up to a limit. They go
+//! when the service or the slot is removed. The sweep asks this module before it removes any container.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,6 +21,7 @@ pub(super) struct Candidate {
 }
 
 impl Candidate {
+    /// Returns `None` unless the labels mark a task's container with a history.
     pub(super) fn new(name: String, labels: &BTreeMap<String, String>, claimed: bool) -> Option<Candidate> {
         labels.get(HISTORY_LABEL)?;
         let (service, slot) = labels.get("netd.task")?.parse::<EndpointId>().ok()?.slot()?;
@@ -39,26 +43,30 @@ impl Engine {
         }
     }
 
-    /// The names of those that stay. `candidates` has the newest first.
+    /// Returns the names of the ended containers to keep. `candidates` must have the newest first.
     pub(super) async fn history(&self, candidates: &[Candidate]) -> BTreeSet<String> {
-        let services = |claimed| -> BTreeSet<ServiceKey> {
-            let some = candidates.iter().filter(|c| c.claimed == claimed);
-            some.map(|c| c.service.clone()).collect()
-        };
-        let last_slots = self.last_slots(services(false)).await;
+        let with_ended = services_of(candidates, false);
+        let with_claimed = services_of(candidates, true);
+        let dormant = &with_ended - &with_claimed;
+        let last_slots = self.last_slots(with_ended).await;
+
         let mut state = self.state();
-        state.dormant = &services(false) - &services(true);
+        state.dormant = dormant;
+        // The containers of a removed service go in this sweep, so it needs no further polling.
         state.dormant.retain(|service| last_slots.get(service) != Some(&None));
-        select(candidates, &last_slots, state.history_limit.unwrap_or(u64::MAX))
+        select_kept(candidates, &last_slots, state.history_limit.unwrap_or(u64::MAX))
     }
 
-    /// Whether a service that has only ended containers here is gone. No task's end would tell.
+    /// Whether a service that has only ended containers here was removed. This needs polling, because such a
+    /// removal ends no task on this node.
     pub(super) async fn has_orphans(&self) -> bool {
         let dormant = self.state().dormant.clone();
         self.last_slots(dormant).await.values().any(Option::is_none)
     }
 
-    /// The highest slot with a history; `None` for a removed service. Lacks the services for which netd gave no answer.
+    /// Asks netd for each service's highest slot that has a history.
+    ///
+    /// The value is `None` for a removed service. A service has no entry if netd did not answer.
     async fn last_slots(&self, services: BTreeSet<ServiceKey>) -> BTreeMap<ServiceKey, Option<u32>> {
         let mut found = BTreeMap::new();
         for (name, id) in services {
@@ -78,29 +86,51 @@ impl Engine {
     }
 }
 
-/// Slots that scaling has removed have no history. The extra slot of a start-first update has, if the update failed.
+/// Returns the services of the claimed candidates, or those of the unclaimed ones.
+fn services_of(candidates: &[Candidate], claimed: bool) -> BTreeSet<ServiceKey> {
+    candidates
+        .iter()
+        .filter(|candidate| candidate.claimed == claimed)
+        .map(|candidate| candidate.service.clone())
+        .collect()
+}
+
+/// Returns the highest slot that has a history.
+///
+/// Slots that scaling has removed have none. The extra slot of a start-first update has, if the update failed.
 fn last_slot(ServiceInfo { service, .. }: &ServiceInfo) -> u32 {
     let unfinished = service
         .rollout
         .as_ref()
-        .is_some_and(|r| r.state != RolloutState::Completed);
+        .is_some_and(|rollout| rollout.state != RolloutState::Completed);
     match unfinished || service.spec.mode == Mode::Global {
         true => u32::MAX,
         false => service.spec.replicas,
     }
 }
 
-fn select(candidates: &[Candidate], last_slots: &BTreeMap<ServiceKey, Option<u32>>, limit: u64) -> BTreeSet<String> {
-    let claimed = candidates.iter().filter(|c| c.claimed);
-    let mut counts: BTreeMap<_, u64> = claimed.map(|c| ((&c.service, c.slot), 1)).collect();
+/// Picks the newest ended containers of each slot. A claimed container counts towards the slot's `limit`.
+fn select_kept(
+    candidates: &[Candidate],
+    last_slots: &BTreeMap<ServiceKey, Option<u32>>,
+    limit: u64,
+) -> BTreeSet<String> {
+    let claimed = candidates.iter().filter(|candidate| candidate.claimed);
+    let mut counts: BTreeMap<_, u64> = claimed
+        .map(|candidate| ((&candidate.service, candidate.slot), 1))
+        .collect();
+
     let mut kept = BTreeSet::new();
-    for c in candidates.iter().filter(|c| !c.claimed) {
-        let in_use = counts.contains_key(&(&c.service, c.slot));
-        let last = last_slots.get(&c.service).copied().unwrap_or(Some(u32::MAX));
-        if last.is_some_and(|last| in_use || c.slot <= last) {
-            let count = counts.entry((&c.service, c.slot)).or_default();
+    for candidate in candidates.iter().filter(|candidate| !candidate.claimed) {
+        let in_use = counts.contains_key(&(&candidate.service, candidate.slot));
+        // Without an answer from netd, assume that the slot still exists.
+        let last = last_slots.get(&candidate.service).copied().unwrap_or(Some(u32::MAX));
+        if last.is_some_and(|last| in_use || candidate.slot <= last) {
+            let count = counts.entry((&candidate.service, candidate.slot)).or_default();
             *count += 1;
-            kept.extend((*count <= limit).then(|| c.name.clone()));
+            if *count <= limit {
+                kept.insert(candidate.name.clone());
+            }
         }
     }
     kept
@@ -122,7 +152,7 @@ mod tests {
         });
         for (answer, kept) in [(Some(Some(2)), "acd"), (Some(None), ""), (None, "acdf")] {
             let last_slots = answer.map(|last| (service.clone(), last)).into_iter().collect();
-            assert_eq!(String::from_iter(select(&candidates, &last_slots, 2)), kept);
+            assert_eq!(String::from_iter(select_kept(&candidates, &last_slots, 2)), kept);
         }
     }
 }

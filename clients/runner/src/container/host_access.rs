@@ -9,11 +9,15 @@ use super::{
     runtime::EngineInfo,
 };
 
+/// Adds the devices, GPUs, privileges and host namespaces of `access` to the `HostConfig` in `config`.
 pub(super) fn tell_docker(access: &HostAccess, info: &EngineInfo, config: &mut Value) {
     if access.is_empty() {
         return;
     }
-    let (mut paths, mut cdi_names) = (Vec::new(), Vec::new());
+
+    let mut paths = Vec::new();
+    // Names of the Container Device Interface, such as `nvidia.com/gpu=0`.
+    let mut cdi_names = Vec::new();
     for device in &access.devices {
         match device {
             HostDevice::Path {
@@ -26,13 +30,12 @@ pub(super) fn tell_docker(access: &HostAccess, info: &EngineInfo, config: &mut V
             HostDevice::Cdi(name) => cdi_names.push(name),
         }
     }
-    let cdi = (!cdi_names.is_empty()).then(|| json!({"Driver": "cdi", "DeviceIDs": cdi_names}));
-    let requests: Vec<_> = access
-        .gpus
-        .iter()
-        .map(|request| gpu_request(request, info))
-        .chain(cdi)
-        .collect();
+
+    let mut requests: Vec<_> = access.gpus.iter().map(|request| gpu_request(request, info)).collect();
+    if !cdi_names.is_empty() {
+        requests.push(json!({"Driver": "cdi", "DeviceIDs": cdi_names}));
+    }
+
     config["Devices"] = paths.into();
     config["DeviceRequests"] = (!requests.is_empty()).then_some(requests).into();
     config["Privileged"] = access.privileged.into();
@@ -41,12 +44,16 @@ pub(super) fn tell_docker(access: &HostAccess, info: &EngineInfo, config: &mut V
     config["IpcMode"] = json!(access.ipc);
 }
 
-/// Never passes on a count, for which Docker gives every container the first GPUs. The run has chosen `ids` for it.
+/// Builds Docker's `DeviceRequest`, for all GPUs (a `Count` of -1) or for those in `request.ids`.
+///
+/// A number of GPUs is never passed on, since Docker would give every container the first ones. The supervisor
+/// has already turned it into the ids of free GPUs.
 fn gpu_request(request: &GpuRequest, info: &EngineInfo) -> Value {
     let host = HostGpus::read(cdi_devices(info.cdi_folders.as_deref().unwrap_or_default()));
     if let Some(devices) = host.amd_devices(request) {
         return json!({"Driver": "cdi", "DeviceIDs": devices});
     }
+
     let ids: Vec<_> = request.ids.iter().map(|id| host.whole_id(id)).collect();
     let capabilities: Vec<_> = request.capabilities.iter().map(String::as_str).chain(["gpu"]).collect();
     let wants_all = gpus::wants_all(request);

@@ -1,4 +1,7 @@
 //! Lists the host's device nodes and CDI devices, and notices when they change.
+//!
+//! The lists are part of the engine's description, by which the leader places tasks that need a device. CDI is
+//! the Container Device Interface, whose JSON or YAML files define names such as `nvidia.com/gpu=0`.
 
 use std::{
     fs,
@@ -21,7 +24,8 @@ const SKIPPED: [&str; 6] = [
     "/dev/stdout",
     "/dev/stderr",
 ];
-/// These are large or change often, and each change would be a write to the cluster's log.
+/// Directories whose contents are not reported. They are large or change often, and each change would be a
+/// write to the cluster's log.
 const UNLISTED: [&str; 5] = [
     "/dev/pts",
     "/dev/char",
@@ -30,7 +34,7 @@ const UNLISTED: [&str; 5] = [
     "/dev/disk/by-diskseq",
 ];
 /// Time for udev to add a new device's links.
-const SETTLE: Duration = Duration::from_millis(500);
+const UDEV_SETTLE_TIME: Duration = Duration::from_millis(500);
 
 /// Watches the folders that were read. Without inotify, the next description finds the change.
 pub(super) struct DeviceWatch(Option<Inotify>);
@@ -38,8 +42,9 @@ pub(super) struct DeviceWatch(Option<Inotify>);
 /// Adds the host's devices to `engine`. It blocks.
 pub(super) fn describe(engine: &mut EngineDescription, cdi_folders: &[String]) -> DeviceWatch {
     let watch = DeviceWatch(Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK).ok());
-    add_nodes(&mut engine.devices, "/dev", &watch);
+    add_device_nodes(&mut engine.devices, "/dev", &watch);
     engine.devices.shrink_to(EngineDescription::MAX_BYTES / 4);
+
     for folder in cdi_folders {
         watch.add(folder, AddWatchFlags::IN_CLOSE_WRITE);
     }
@@ -48,31 +53,34 @@ pub(super) fn describe(engine: &mut EngineDescription, cdi_folders: &[String]) -
 }
 
 impl DeviceWatch {
-    fn add(&self, folder: &str, further: AddWatchFlags) {
-        let events = AddWatchFlags::IN_CREATE | AddWatchFlags::IN_DELETE | AddWatchFlags::IN_MOVE | further;
+    fn add(&self, folder: &str, extra_events: AddWatchFlags) {
+        let events = AddWatchFlags::IN_CREATE | AddWatchFlags::IN_DELETE | AddWatchFlags::IN_MOVE | extra_events;
         if let Some(inotify) = &self.0 {
             // A folder of CDI need not exist.
             let _ = inotify.add_watch(folder, events);
         }
     }
 
+    /// Waits for a change in a watched directory. Without inotify it never returns.
     #[allow(
         deprecated,
         reason = "its replacement is unsafe, and OwnedFd keeps the descriptor open"
     )]
     pub(super) async fn changed(self) {
         match self.0.and_then(|inotify| AsyncFd::new(OwnedFd::from(inotify)).ok()) {
-            Some(events) if events.readable().await.is_ok() => sleep(SETTLE).await,
+            Some(events) if events.readable().await.is_ok() => sleep(UDEV_SETTLE_TIME).await,
             _ => std::future::pending().await,
         }
     }
 }
 
+/// Lists a directory, skipping whatever cannot be read.
 pub(super) fn entries(folder: &str) -> impl Iterator<Item = fs::DirEntry> {
     fs::read_dir(folder).into_iter().flatten().flatten()
 }
 
-fn add_nodes(list: &mut DeviceList, folder: &str, watch: &DeviceWatch) {
+/// Adds the device nodes below `folder` to `list`, and the directories to `watch`.
+fn add_device_nodes(list: &mut DeviceList, folder: &str, watch: &DeviceWatch) {
     watch.add(folder, AddWatchFlags::empty());
     let is_device = |file: fs::Metadata| file.file_type().is_char_device() || file.file_type().is_block_device();
     let mut names = Vec::new();
@@ -81,8 +89,9 @@ fn add_nodes(list: &mut DeviceList, folder: &str, watch: &DeviceWatch) {
         match format!("{folder}/{name}").as_str() {
             path if SKIPPED.contains(&path) => {}
             path if UNLISTED.contains(&path) => list.leave_unlisted(path),
-            path if entry.file_type().is_ok_and(|kind| kind.is_dir()) => add_nodes(list, path, watch),
-            path => names.extend(fs::metadata(path).is_ok_and(is_device).then_some(name)),
+            path if entry.file_type().is_ok_and(|kind| kind.is_dir()) => add_device_nodes(list, path, watch),
+            path if fs::metadata(path).is_ok_and(is_device) => names.push(name),
+            _ => {}
         }
     }
     list.insert(folder, &names);
@@ -93,15 +102,18 @@ pub(super) fn cdi_devices(folders: &[String]) -> impl Iterator<Item = String> {
     files.filter_map(|file| read_cdi(&file.path())).flatten()
 }
 
-/// Engines before 28.2 use these files, but do not list their devices.
+/// Returns the devices of one CDI file. Engines before 28.2 use these files, but do not list their devices.
 fn read_cdi(file: &Path) -> Option<Vec<String>> {
-    file.extension()
-        .filter(|extension| *extension == "json" || *extension == "yaml")?;
+    let extension = file.extension()?;
+    if extension != "json" && extension != "yaml" {
+        return None;
+    }
     cdi_names(&fs::read(file).ok()?)
 }
 
+/// Parses a CDI file into names of the form `KIND=NAME`. Returns `None` if it is malformed.
 pub(super) fn cdi_names(bytes: &[u8]) -> Option<Vec<String>> {
-    // JSON is YAML, except for its tabs.
+    // Try JSON first: it may contain tabs, which YAML forbids.
     let json = model::text::decode(bytes).ok()?.parse::<Value>();
     let spec = json.or_else(|_| netd_compose::parse_yaml(bytes)).ok()?;
     let kind = spec["kind"].as_str()?;

@@ -1,4 +1,7 @@
-//! The address that `host-gateway` stands for in a container's `/etc/hosts`.
+//! Resolves the keyword `host-gateway` in a container's extra `/etc/hosts` entries.
+//!
+//! netd fills in the node's address. Docker would use its setting `host-gateway-ip`, or else the gateway of its
+//! default bridge. Programs of the host may listen only there, so Docker's choice is preferred.
 
 use std::{
     net::{IpAddr, Ipv4Addr},
@@ -11,50 +14,56 @@ use serde_json::Value;
 use super::{engine::Engine, engine_dns::flag};
 use crate::docker::within;
 
-const LIMIT: Duration = Duration::from_secs(10);
+const DOCKER_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Engine {
-    /// Uses Docker's addresses, on which the host's programs may listen alone. Without any, the node's address stays.
+    /// Replaces the node's address by Docker's gateways in each `host-gateway` entry, if Docker has any.
     pub(crate) async fn use_host_gateway(&self, task: &mut Assignment) {
         if task.details.gateway_hosts.is_empty() {
             return;
         }
-        let (line, daemon_json) = self.dockerd_settings().await;
-        let mut gateways = configured(&serde_json::from_str(&daemon_json).unwrap_or_default());
-        let flags = flag(&Vec::from_iter(line.split('\0')), "--host-gateway-ip");
+
+        let (command_line, daemon_json) = self.dockerd_settings().await;
+        let mut gateways = configured_gateways(&serde_json::from_str(&daemon_json).unwrap_or_default());
+        let flags = flag(&Vec::from_iter(command_line.split('\0')), "--host-gateway-ip");
         gateways.extend(flags.iter().filter_map(|text| text.parse::<IpAddr>().ok()));
         if gateways.is_empty() {
-            gateways = of_bridge(
-                &within(LIMIT, self.docker.get("/networks/bridge"))
-                    .await
-                    .unwrap_or_default(),
-            );
+            let bridge = within(DOCKER_TIMEOUT, self.docker.get("/networks/bridge")).await;
+            gateways = bridge_gateways(&bridge.unwrap_or_default());
         }
-        for name in task.details.gateway_hosts.iter().filter(|_| !gateways.is_empty()) {
+        if gateways.is_empty() {
+            return;
+        }
+
+        for name in &task.details.gateway_hosts {
             let addresses = task.run.hosts.entry(name.clone()).or_default();
+            // The last one is the node's address.
             addresses.pop();
             addresses.extend(&gateways);
         }
     }
 }
 
-fn configured(settings: &Value) -> Vec<IpAddr> {
-    let all = settings["host-gateway-ips"].as_array().into_iter().flatten();
-    let all = all.chain([&settings["host-gateway-ip"]]);
-    all.filter_map(|address| address.as_str()?.parse().ok()).collect()
+fn configured_gateways(settings: &Value) -> Vec<IpAddr> {
+    let addresses = settings["host-gateway-ips"].as_array().into_iter().flatten();
+    let addresses = addresses.chain([&settings["host-gateway-ip"]]);
+    addresses.filter_map(|address| address.as_str()?.parse().ok()).collect()
 }
 
-fn of_bridge(network: &Value) -> Vec<IpAddr> {
-    let gateway = |pool: &Value| match pool["Gateway"].as_str() {
+fn bridge_gateways(network: &Value) -> Vec<IpAddr> {
+    let pools = network["IPAM"]["Config"].as_array().into_iter().flatten();
+    pools.filter_map(pool_gateway).collect()
+}
+
+fn pool_gateway(pool: &Value) -> Option<IpAddr> {
+    match pool["Gateway"].as_str() {
         Some(address) => address.parse().ok(),
-        // After its very first start, Docker lists only the subnet.
+        // After its very first start, Docker lists only the subnet. The gateway is its first host.
         None => {
             let base: Ipv4Addr = pool["Subnet"].as_str()?.split_once('/')?.0.parse().ok()?;
             Some(Ipv4Addr::from_bits(base.to_bits() | 1).into())
         }
-    };
-    let pools = network["IPAM"]["Config"].as_array().into_iter().flatten();
-    pools.filter_map(gateway).collect()
+    }
 }
 
 #[cfg(test)]
@@ -68,13 +77,18 @@ mod tests {
         let texts = |all: Vec<IpAddr>| Vec::from_iter(all.iter().map(IpAddr::to_string)).join(" ");
         let pools = json!([{"Subnet": "172.17.0.0/16"}, {"Subnet": "fd00::/64", "Gateway": "fd00::9"}]);
         assert_eq!(
-            texts(of_bridge(&json!({"IPAM": {"Config": pools}}))),
+            texts(bridge_gateways(&json!({"IPAM": {"Config": pools}}))),
             "172.17.0.1 fd00::9"
         );
-        assert_eq!(texts(of_bridge(&Value::Null)), "");
-        assert_eq!(texts(configured(&json!({"host-gateway-ip": "192.0.2.1"}))), "192.0.2.1");
+        assert_eq!(texts(bridge_gateways(&Value::Null)), "");
         assert_eq!(
-            texts(configured(&json!({"host-gateway-ips": ["192.0.2.1", "fd00::1"]}))),
+            texts(configured_gateways(&json!({"host-gateway-ip": "192.0.2.1"}))),
+            "192.0.2.1"
+        );
+        assert_eq!(
+            texts(configured_gateways(
+                &json!({"host-gateway-ips": ["192.0.2.1", "fd00::1"]})
+            )),
             "192.0.2.1 fd00::1"
         );
     }

@@ -1,20 +1,25 @@
-//! The host's ids that `userns-remap` gives to containers.
+//! Maps a container's user and group ids to the host's, under Docker's `userns-remap`.
 
-/// Ranges as first id and length. A container counts through them from 0.
+/// Ranges of host ids, each as first id and length. A container's ids run through them in order, from 0.
 #[derive(Debug)]
 pub(super) struct IdMap(Vec<(u32, u32)>);
 
 impl IdMap {
     /// Reads subuid(5) or subgid(5) as dockerd does: the lines with the user's name, or else those with its number.
     pub(super) fn parse(text: &str, name: &str, uid: u32) -> Option<IdMap> {
-        let of = |owner: &str| {
-            let range = |line: &str| {
+        IdMap::parse_for_owner(text, name).or_else(|| IdMap::parse_for_owner(text, &uid.to_string()))
+    }
+
+    /// Collects the lines `OWNER:FIRST:LENGTH`. Returns `None` if `owner` has none.
+    fn parse_for_owner(text: &str, owner: &str) -> Option<IdMap> {
+        let ranges: Vec<_> = text
+            .lines()
+            .filter_map(|line| {
                 let (first, length) = line.trim().strip_prefix(owner)?.strip_prefix(':')?.split_once(':')?;
-                first.parse::<u32>().ok().zip(length.parse::<u32>().ok())
-            };
-            Some(IdMap(text.lines().filter_map(range).collect())).filter(|map| !map.0.is_empty())
-        };
-        of(name).or_else(|| of(&uid.to_string()))
+                Some((first.parse().ok()?, length.parse().ok()?))
+            })
+            .collect();
+        if ranges.is_empty() { None } else { Some(IdMap(ranges)) }
     }
 
     /// The text for `/proc/PID/uid_map`.
@@ -28,6 +33,7 @@ impl IdMap {
         text
     }
 
+    /// Translates a container's id into the host's. Returns `None` if it lies beyond the ranges.
     pub(super) fn on_host(&self, mut id: u32) -> Option<u32> {
         for &(first, length) in &self.0 {
             if id < length {

@@ -1,4 +1,7 @@
 //! Inspects and pulls images, and asks registries for their digests.
+//!
+//! [`Engine::image`] provides the image for a start or a check. A *pushed* image is one that netctl has uploaded
+//! to the cluster instead of a registry. It is never pulled: the leader has it copied to the node.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,22 +30,23 @@ use super::engine::Engine;
 use crate::docker::{Docker, DockerError, Method, Stream, escape, within};
 
 /// How long a registry may be silent before a start takes the node's copy. dockerd gives up on most after 15 s.
-const REFRESH_PATIENCE: Duration = Duration::from_secs(30);
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long a pull for [`declared_volumes`] may make no progress.
-const QUESTION_PATIENCE: Duration = Duration::from_secs(120);
+const VOLUME_QUERY_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// When a start pulls a tag that the node has.
+/// Whether a start pulls a tag again although the node has it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Refresh {
     Never,
-    /// Spares an image that was built or loaded here, and never pushed.
+    /// Only if the local image came from a registry, rather than being built or loaded here.
     IfPulled,
-    /// Swarm's way. It still spares such an image with a bare name, which nobody can push.
+    /// Also if it was built here, as in Swarm. A name without a slash is exempt, since nobody can push it.
     AlsoBuiltHere,
 }
 
 impl Refresh {
+    /// Whether to pull `reference` again. An id or a digest always names the same image, so it needs no pull.
     async fn applies(self, engine: &Engine, reference: &str, local: &Image) -> bool {
         let is_id = (reference.len() >= 12 && local.id.contains(reference)) || reference.starts_with("sha256:");
         match self {
@@ -114,51 +118,57 @@ impl ImageConfig {
 }
 
 /// Splits a reference into its repository and its digest or tag. Without either, Docker would pull all tags.
-fn split(reference: &str) -> (&str, &str) {
+fn split_reference(reference: &str) -> (&str, &str) {
     if let Some((tagged, digest)) = reference.split_once('@') {
-        return (split(tagged).0, digest);
+        return (split_reference(tagged).0, digest);
     }
     let tagged = reference.rsplit_once(':').filter(|(_, tag)| !tag.contains('/'));
     tagged.unwrap_or((reference, "latest"))
 }
 
-/// Withholds credentials that name another registry. A service keeps its secret when its image changes.
+/// Returns `auth` unless it names another registry. A service keeps its credentials when its image changes.
 pub(super) fn credentials<'a>(reference: &str, auth: Option<&'a [u8]>) -> Option<&'a [u8]> {
     let fields: Value = serde_json::from_slice(auth?).ok()?;
     let address = fields["serveraddress"].as_str().unwrap_or_default();
-    auth.filter(|_| address.is_empty() || server(address) == registry(reference))
+    let is_for_registry = address.is_empty() || server(address) == registry(reference);
+    if is_for_registry { auth } else { None }
 }
 
-fn failed(message: String) -> DockerError {
+fn pull_error(message: String) -> DockerError {
     DockerError::Refused { status: 500, message }
 }
 
-fn stalled(limit: Duration) -> DockerError {
-    failed(format!("no progress for {} s", limit.as_secs()))
+fn stall_error(limit: Duration) -> DockerError {
+    pull_error(format!("no progress for {} s", limit.as_secs()))
 }
 
 /// Drops the context that precedes the cause of a failed pull. A task's message has room for 300 characters.
 pub(super) fn cause(message: &str, reference: &str) -> String {
-    let (repository, version) = split(reference);
-    let is_context = |part: &str| {
-        let starts = [
-            "failed to ",
-            "Head \"",
-            "Get \"",
-            "httpReadSeeker",
-            "failed open",
-            "unknown",
-        ];
-        starts.iter().any(|start| part.starts_with(start)) || (part.contains(repository) && !part.contains(' '))
-    };
+    let (repository, version) = split_reference(reference);
     let mut rest = message;
-    while let Some((_, after)) = rest.split_once(": ").filter(|(part, _)| is_context(part)) {
+    while let Some((part, after)) = rest.split_once(": ")
+        && is_error_context(part, repository)
+    {
         rest = after;
     }
+    // Shorten a digest to `sha256:` and 12 digits.
     rest.replace(version, &format!("{version:.19}"))
 }
 
-async fn inspect(docker: &Docker, reference: &str) -> Result<Option<Image>, DockerError> {
+/// Whether a part of dockerd's error message only names the failed step or the image.
+fn is_error_context(part: &str, repository: &str) -> bool {
+    const PREFIXES: [&str; 6] = [
+        "failed to ",
+        "Head \"",
+        "Get \"",
+        "httpReadSeeker",
+        "failed open",
+        "unknown",
+    ];
+    PREFIXES.iter().any(|prefix| part.starts_with(prefix)) || (part.contains(repository) && !part.contains(' '))
+}
+
+async fn inspect_image(docker: &Docker, reference: &str) -> Result<Option<Image>, DockerError> {
     match docker.get(&format!("/images/{}/json", escape(reference))).await {
         Err(e) if e.is(404) => Ok(None),
         image => image,
@@ -172,9 +182,9 @@ async fn ask_registry(docker: &Docker, method: Method, path: &str, auth: Option<
 
 async fn begin_pull(docker: &Docker, reference: &str, auth: Option<&[u8]>) -> Result<Stream, DockerError> {
     if reference.starts_with(pushed_image::PREFIX) {
-        return Err(failed("this node has no copy of it".into()));
+        return Err(pull_error("this node has no copy of it".into()));
     }
-    let (repository, version) = split(reference);
+    let (repository, version) = split_reference(reference);
     let path = format!(
         "/images/create?fromImage={}&tag={}",
         escape(repository),
@@ -185,19 +195,25 @@ async fn begin_pull(docker: &Docker, reference: &str, auth: Option<&[u8]>) -> Re
 
 /// The paths of an image's `VOLUME`s. Pulls the image only if this node lacks it.
 pub(crate) async fn declared_volumes(docker: &Docker, question: &ImageQuestion) -> Result<BTreeSet<String>, String> {
-    let (reference, name) = (&question.image, without_digest(&question.image));
+    let reference = &question.image;
+    let name = without_digest(reference);
     let image = async {
-        if let Some(image) = inspect(docker, reference).await? {
+        if let Some(image) = inspect_image(docker, reference).await? {
             return Ok(image);
         }
+
         let auth = question.registry_auth.as_ref().map(|auth| auth.0.as_slice());
-        let mut lines = within(QUESTION_PATIENCE, begin_pull(docker, reference, auth)).await?;
-        let mut layers = Layers::default();
-        while within(QUESTION_PATIENCE, layers.advance(&mut lines)).await?.is_some() {}
-        inspect(docker, reference)
+        let mut lines = within(VOLUME_QUERY_TIMEOUT, begin_pull(docker, reference, auth)).await?;
+        let mut layers = PullProgress::default();
+        while within(VOLUME_QUERY_TIMEOUT, layers.advance(&mut lines))
             .await?
-            .ok_or_else(|| failed("it is missing after its pull".into()))
+            .is_some()
+        {}
+        inspect_image(docker, reference)
+            .await?
+            .ok_or_else(|| pull_error("it is missing after its pull".into()))
     };
+
     let image = image
         .await
         .map_err(|e| format!("cannot read the image {name}: {}", cause(&e.to_string(), reference)))?;
@@ -207,7 +223,7 @@ pub(crate) async fn declared_volumes(docker: &Docker, question: &ImageQuestion) 
 
 impl Engine {
     pub(super) async fn local_image(&self, reference: &str) -> Result<Option<Image>, DockerError> {
-        inspect(&self.docker, reference).await
+        inspect_image(&self.docker, reference).await
     }
 
     /// Returns the image, pulled if this node lacks it or by `refresh`. Calls `progress` with messages for the user.
@@ -221,42 +237,51 @@ impl Engine {
         if pushed_image::digest(reference).is_some() {
             return self.await_copy(reference, progress).await;
         }
-        let (asked, name) = (Instant::now(), without_digest(reference));
+
+        let requested_at = Instant::now();
+        let name = without_digest(reference);
         match self.local_image(reference).await? {
             Some(image) if !refresh.applies(self, reference, &image).await => return Ok(image),
             Some(_) => {}
             None => progress(format!("{PULLING} {name}")),
         }
-        // Registries count pulls, so the tasks of a node share one.
+
+        // Registries count pulls, so the tasks of a node share one. Any pull that began after this request will do.
         let lock = self.pull_lock(reference);
         let mut last_pull = lock.lock().await;
         let local = match self.local_image(reference).await? {
-            Some(image) if *last_pull >= Some(asked) || !refresh.applies(self, reference, &image).await => {
+            Some(image) if *last_pull >= Some(requested_at) || !refresh.applies(self, reference, &image).await => {
                 return Ok(image);
             }
             local => local,
         };
+
         let began = Instant::now();
         let pulled = self.pull(reference, auth, local.is_some(), |bytes| {
             progress(format!("{PULLING} {name}: {bytes}"))
         });
         let pulled = pulled.await;
         *last_pull = Some(began);
+
         match (pulled, local) {
             (Err(DockerError::Refused { message, .. }), Some(local)) => {
                 tracing::warn!("cannot pull {name}, so this node's copy runs: {message}");
                 return Ok(local);
             }
             (Err(DockerError::Refused { message, .. }), None) => {
-                return Err(failed(format!("{} (cannot pull {name})", cause(&message, reference))));
+                return Err(pull_error(format!(
+                    "{} (cannot pull {name})",
+                    cause(&message, reference)
+                )));
             }
             (pulled, _) => pulled?,
         }
+
         let image = self.local_image(reference).await?;
-        image.ok_or_else(|| failed(format!("the image {name} is missing after its pull")))
+        image.ok_or_else(|| pull_error(format!("the image {name} is missing after its pull")))
     }
 
-    /// No registry has a pushed image. The leader sends it.
+    /// Waits until the leader has had a pushed image copied to this node.
     async fn await_copy(&self, reference: &str, progress: impl Fn(String)) -> Result<Image, DockerError> {
         if let Some(image) = self.local_image(reference).await? {
             return Ok(image);
@@ -282,13 +307,15 @@ impl Engine {
             .json()
             .await?;
         let digest = answer["Descriptor"]["digest"].as_str();
-        let digest = digest.ok_or_else(|| failed("the registry names no digest".into()))?;
-        let (repository, tag) = split(reference);
+        let digest = digest.ok_or_else(|| pull_error("the registry names no digest".into()))?;
+
+        let (repository, tag) = split_reference(reference);
         let listed = answer["Platforms"].as_array().into_iter().flatten();
         let platforms = listed.filter_map(|entry| platform(entry["os"].as_str()?, entry["architecture"].as_str()?));
         Ok((format!("{repository}:{tag}@{digest}"), platforms.collect()))
     }
 
+    /// Returns the lock that serialises the pulls of `reference`. It holds the start of the last one.
     fn pull_lock(&self, reference: &str) -> Arc<Mutex<Option<Instant>>> {
         let pulls = &mut self.state().pulls;
         pulls.retain(|_, lock| lock.strong_count() > 0);
@@ -297,6 +324,7 @@ impl Engine {
         lock
     }
 
+    /// Pulls an image. With `has_copy` the node can do without, so it gives up sooner on a silent registry.
     async fn pull(
         &self,
         reference: &str,
@@ -305,15 +333,16 @@ impl Engine {
         progress: impl Fn(String),
     ) -> Result<(), DockerError> {
         let limit = match has_copy {
-            true => self.shared.pull_timeout.min(REFRESH_PATIENCE),
+            true => self.shared.pull_timeout.min(REFRESH_TIMEOUT),
             false => self.shared.pull_timeout,
         };
-        // The answer begins with the manifest, which waits in no queue.
+        // The response begins with the manifest, which does not queue behind the layers of other pulls.
         let opened = begin_pull(&self.docker, reference, auth);
-        let mut lines = timeout(limit, opened).await.map_err(|_| stalled(limit))??;
-        let mut layers = Layers::default();
-        while let Some(transfers) = self.unless_stalled(layers.advance(&mut lines)).await? {
-            if transfers {
+        let mut lines = timeout(limit, opened).await.map_err(|_| stall_error(limit))??;
+
+        let mut layers = PullProgress::default();
+        while let Some(data_moved) = self.with_stall_timeout(layers.advance(&mut lines)).await? {
+            if data_moved {
                 self.state().last_transfer = Some(Instant::now());
             }
             if !has_copy || !layers.downloaded.is_empty() {
@@ -323,43 +352,52 @@ impl Engine {
         Ok(())
     }
 
-    /// dockerd downloads three layers at a time, so the progress of the other pulls counts too.
-    async fn unless_stalled<T>(&self, step: impl Future<Output = Result<T, DockerError>>) -> Result<T, DockerError> {
-        let (limit, mut since) = (self.shared.pull_timeout, Instant::now());
+    /// Awaits `step`, and fails once no pull of this node has made progress for the pull timeout.
+    ///
+    /// dockerd downloads three layers at a time, so this pull may merely be waiting for the others.
+    async fn with_stall_timeout<T>(
+        &self,
+        step: impl Future<Output = Result<T, DockerError>>,
+    ) -> Result<T, DockerError> {
+        let limit = self.shared.pull_timeout;
+        let mut since = Instant::now();
         let mut step = std::pin::pin!(step);
         loop {
             if let Ok(result) = timeout_at(since + limit, &mut step).await {
                 return result;
             }
             let later = self.state().last_transfer.filter(|at| *at > since);
-            since = later.ok_or_else(|| stalled(limit))?;
+            since = later.ok_or_else(|| stall_error(limit))?;
         }
     }
 }
 
 /// The progress of a pull, by layer.
 #[derive(Default)]
-struct Layers {
+struct PullProgress {
     last_line: BTreeMap<String, Value>,
     downloaded: BTreeMap<String, u64>,
 }
 
-impl Layers {
-    /// Reads up to a line with news, since some engines repeat their lines. Returns whether data moved; `None` at the end.
+impl PullProgress {
+    /// Reads progress lines until one differs from its layer's last, since some engines repeat their lines.
+    ///
+    /// Returns whether that line reports moving data, or `None` at the end of the pull.
     async fn advance(&mut self, lines: &mut Stream) -> Result<Option<bool>, DockerError> {
         while let Some(line) = lines.line().await? {
             let line: Value = serde_json::from_slice(&line).unwrap_or_default();
             if let Some(error) = line["errorDetail"]["message"].as_str() {
-                return Err(failed(error.to_owned()));
+                return Err(pull_error(error.to_owned()));
             }
+
             let layer = line["id"].as_str().unwrap_or_default().to_owned();
             if line["status"] == "Downloading" {
                 let bytes = line["progressDetail"]["current"].as_u64();
                 self.downloaded.insert(layer.clone(), bytes.unwrap_or_default());
             }
-            let transfers = line["status"] == "Downloading" || line["status"] == "Extracting";
+            let data_moved = line["status"] == "Downloading" || line["status"] == "Extracting";
             if self.last_line.insert(layer, line.clone()) != Some(line) {
-                return Ok(Some(transfers));
+                return Ok(Some(data_moved));
             }
         }
         Ok(None)
@@ -429,7 +467,7 @@ mod tests {
         let engine = Engine::new(Docker::new(socket), &folder, limit, &folder.join("netd.sock")).unwrap();
         let pull = |image| engine.pull(image, None, false, drop);
         let ends = tokio::join!(pull("slow"), pull("queued"), pull("stuck"));
-        assert_eq!(ends, (Ok(()), Ok(()), Err(stalled(limit))));
+        assert_eq!(ends, (Ok(()), Ok(()), Err(stall_error(limit))));
         std::fs::remove_dir_all(folder).unwrap();
     }
 
@@ -442,10 +480,10 @@ mod tests {
 
     #[test]
     fn a_pull_names_exactly_one_version() {
-        assert_eq!(split("nginx"), ("nginx", "latest"));
-        assert_eq!(split("host:5000/a"), ("host:5000/a", "latest"));
-        assert_eq!(split("host:5000/a:1"), ("host:5000/a", "1"));
-        assert_eq!(split("a:1@sha256:ff"), ("a", "sha256:ff"));
+        assert_eq!(split_reference("nginx"), ("nginx", "latest"));
+        assert_eq!(split_reference("host:5000/a"), ("host:5000/a", "latest"));
+        assert_eq!(split_reference("host:5000/a:1"), ("host:5000/a", "1"));
+        assert_eq!(split_reference("a:1@sha256:ff"), ("a", "sha256:ff"));
     }
 
     #[test]

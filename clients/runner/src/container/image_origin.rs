@@ -10,18 +10,20 @@ use tokio::{process::Command, time::timeout};
 
 use super::{engine::Engine, image::Image};
 
-/// The registry's host follows.
+/// The prefix of that label. The registry's host follows it.
 const SOURCE_LABEL: &str = "containerd.io/distribution.source.";
 const CTR_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Engine {
-    /// Whether this node has pulled or pushed the image. In doubt it has, so that tasks follow their tag.
+    /// Whether this node has pulled or pushed the image. Returns `true` if that is unknown, so that tasks keep
+    /// following their tag.
     pub(super) async fn is_from_registry(&self, image: &Image) -> bool {
         let digests = image.repo_digests.as_deref().unwrap_or_default();
         // Only containerd's store takes the manifest's digest for the id.
         if !digests.iter().any(|digest| digest.ends_with(&image.id)) {
             return !digests.is_empty();
         }
+
         self.has_source_label(&image.id).await.unwrap_or_else(|e| {
             tracing::warn!(
                 "cannot tell whether the image {:.19} was built here, so its registry is asked: {e:#}",
@@ -31,6 +33,7 @@ impl Engine {
         })
     }
 
+    /// Asks containerd whether the manifest with this digest has a [`SOURCE_LABEL`].
     async fn has_source_label(&self, digest: &str) -> anyhow::Result<bool> {
         let containerd = self.info().await?.containerd;
         let namespace = containerd["Namespaces"]["Containers"].as_str().unwrap_or("moby");
@@ -39,6 +42,7 @@ impl Engine {
             .args(["--namespace", namespace, "content", "ls", &format!("digest=={digest}")])
             .stdin(Stdio::null())
             .kill_on_drop(true);
+
         let output = timeout(CTR_TIMEOUT, ctr.output())
             .await
             .context("containerd does not answer")?;
@@ -48,6 +52,7 @@ impl Engine {
             "{}",
             String::from_utf8_lossy(&output.stderr).trim()
         );
+
         let table = String::from_utf8_lossy(&output.stdout);
         let row = table.lines().find(|row| row.starts_with(digest));
         Ok(row.context("containerd does not list it")?.contains(SOURCE_LABEL))

@@ -1,4 +1,9 @@
-//! Starts a container. Every step may be repeated, because the container's name is fixed beforehand.
+//! Starts a task's container: checks the engine, gets the image, writes the container's files, creates it and
+//! starts it.
+//!
+//! The supervisor calls [`Engine::launch`], and chooses the container's name beforehand. Every step may therefore
+//! be repeated after a failure of Docker or a restart of netd-run, without producing a second container.
+//! netd-runc is the wrapper around Docker's runtime that puts the container into its network namespace.
 
 use std::{collections::BTreeMap, fs, io, time::Duration};
 
@@ -56,6 +61,7 @@ impl ContainerRecord {
     }
 }
 
+/// A container that has been started.
 pub(crate) struct Launched {
     pub(crate) record: ContainerRecord,
     pub(crate) container_id: String,
@@ -93,13 +99,13 @@ impl From<DockerError> for StartError {
             _ if error.is_caused_by(Refusal::NoContainerd) => {
                 StartError::Away(format!("containerd does not answer: {text}"))
             }
-            _ => StartError::Failed(cause(&text).to_owned()),
+            _ => StartError::Failed(strip_runtime_context(&text).to_owned()),
         }
     }
 }
 
 /// Strips the context that each layer between Docker and runc adds.
-fn cause(message: &str) -> &str {
+fn strip_runtime_context(message: &str) -> &str {
     let layers = [
         "OCI runtime create failed: ",
         "unable to start container process: ",
@@ -111,7 +117,29 @@ fn cause(message: &str) -> &str {
     })
 }
 
-/// Only the image tells which further volumes the container needs.
+/// Fails if this engine lacks a runtime or a feature that the task needs.
+fn check_engine(info: &EngineInfo, start: &ContainerStart) -> Result<(), StartError> {
+    let task = &start.order.task;
+    info.runtime().map_err(StartError::Unfit)?;
+    if info.command_of(task.details.host_access.runtime.as_deref()).is_none() {
+        return Err(StartError::Unfit(NO_RUNTIME));
+    }
+
+    // An older engine would mount the whole volume.
+    if info.major() < 26 && task.run.mounts.iter().any(|mount| mount.subpath.is_some()) {
+        return Err(StartError::Unfit(
+            "volume-subpath needs Docker 26; hint: upgrade Docker on this node",
+        ));
+    }
+    if info.major() < 25 && bind_options::needs_engine_25(task) {
+        return Err(StartError::Unfit(
+            "bind-recursive=readonly on the host's network needs Docker 25; hint: upgrade Docker on this node",
+        ));
+    }
+    Ok(())
+}
+
+/// Returns `start` with a name for each unnamed volume that must outlive the task, including the image's `VOLUME`s.
 fn with_named_volumes(start: &ContainerStart, image: &Image) -> ContainerStart {
     let declared = image
         .config
@@ -132,8 +160,10 @@ impl Engine {
         stop: &watch::Receiver<bool>,
         delay: &watch::Sender<Delay>,
     ) -> Result<Launched, String> {
-        self.write_files(name, start).map_err(|e| self.unwritable(name, &e))?;
+        self.write_files(name, start)
+            .map_err(|e| self.describe_write_error(name, &e))?;
         interface_sysctls::set(start).map_err(|e| process::why(e.as_ref()))?;
+
         let mut away_since = self.state().away_since;
         loop {
             let (why, move_away) = match self.try_launch(name, start, stop, delay).await {
@@ -147,6 +177,7 @@ impl Engine {
                     (why.to_owned(), true)
                 }
             };
+
             self.state().info = None;
             delay.send_replace(Delay {
                 why,
@@ -173,7 +204,7 @@ impl Engine {
         Some(netns)
     }
 
-    fn unwritable(&self, name: &str, error: &io::Error) -> String {
+    fn describe_write_error(&self, name: &str, error: &io::Error) -> String {
         format!("cannot write to {}: {error}", self.folder(name).display())
     }
 
@@ -196,13 +227,19 @@ impl Engine {
         stop: &watch::Receiver<bool>,
         delay: &watch::Sender<Delay>,
     ) -> Result<Launched, StartError> {
-        let prepared = async { (self.prepare(start, delay).await, self.shared.starts.acquire().await) };
-        let (prepared, _turn) = tokio::select! {
+        let prepared = async {
+            (
+                self.prepare_image(start, delay).await,
+                self.shared.starts.acquire().await,
+            )
+        };
+        let (prepared, _permit) = tokio::select! {
             prepared = prepared => prepared,
             () = stop_requested(stop) => return Err(StartError::Failed(CANCELLED.into())),
         };
         let (info, image) = prepared?;
         let start = &with_named_volumes(start, &image);
+
         // No cancelling from here on: Docker would go on, and run the container beside its successor.
         self.create_and_start(name, start, &info).await?;
         let ContainerState { pid, inspected, .. } = self.container_state(name).await?;
@@ -210,12 +247,15 @@ impl Engine {
             let why = "the container is outside its task's network; hint: run netd-run in the host's PID namespace";
             return Err(StartError::Failed(why.into()));
         }
-        let (run, image) = (&start.order.task.run, image.config.unwrap_or_default());
+
+        let run = &start.order.task.run;
+        let image = image.config.unwrap_or_default();
         let check = image.health();
         if start.order.task.swarm_containers {
             // The slot's oldest container may now exceed the history.
             self.shared.released.notify_one();
         }
+
         Ok(Launched {
             container_id: inspected["Id"].as_str().unwrap_or_default().to_owned(),
             log_attributes: log_options::attributes(&inspected),
@@ -223,37 +263,26 @@ impl Engine {
             record: ContainerRecord {
                 name: name.to_owned(),
                 partners: start.partners.clone(),
-                health: check.with_defaults().filter(|_| !run.no_healthcheck),
+                health: if run.no_healthcheck {
+                    None
+                } else {
+                    check.with_defaults()
+                },
                 start_interval_ms: check.start_interval_ms,
                 stop_signal: run.stop_signal.clone().or(image.stop_signal),
             },
         })
     }
 
-    async fn prepare(
+    /// Checks the engine and gets the image. This is the part of a start that may be cancelled.
+    async fn prepare_image(
         &self,
         start: &ContainerStart,
         delay: &watch::Sender<Delay>,
     ) -> Result<(EngineInfo, Image), StartError> {
         let info = self.info().await?;
-        info.runtime().map_err(StartError::Unfit)?;
-        if info
-            .command_of(start.order.task.details.host_access.runtime.as_deref())
-            .is_none()
-        {
-            return Err(StartError::Unfit(NO_RUNTIME));
-        }
-        // An older engine would mount the whole volume.
-        if info.major() < 26 && start.order.task.run.mounts.iter().any(|m| m.subpath.is_some()) {
-            return Err(StartError::Unfit(
-                "volume-subpath needs Docker 26; hint: upgrade Docker on this node",
-            ));
-        }
-        if info.major() < 25 && bind_options::needs_engine_25(&start.order.task) {
-            return Err(StartError::Unfit(
-                "bind-recursive=readonly on the host's network needs Docker 25; hint: upgrade Docker on this node",
-            ));
-        }
+        check_engine(&info, start)?;
+
         let reference = start.order.task.run.image.as_deref().unwrap_or_default();
         let reason = pushed_image::digest(reference).map(|_| TaskReason::AwaitsPushedImage);
         let progress = |why| {
@@ -271,10 +300,11 @@ impl Engine {
         if log_driver(&start.order.task.run, &info) == "json-file" {
             self.learn_log_options(&info, &image.id).await?;
         }
+
         let task = &start.order.task;
         let has_kept_volumes = task.details.keeps_unnamed_volumes || !task.details.unnamed_volumes.is_empty();
         if has_kept_volumes || written_mounts(&task.run).next().is_some() {
-            // A failure is none of this task, so it must not count towards the restart policy.
+            // This task is not at fault if that fails, so it must not count towards the restart policy.
             self.remove_strays().await.map_err(|e| match e {
                 DockerError::Away(_) => e.into(),
                 refusal => StartError::Away(format!("cannot remove a container that runs without a task: {refusal}")),
@@ -283,6 +313,7 @@ impl Engine {
         Ok((info, image))
     }
 
+    /// Gives the container's files their owners, translated for `userns-remap`, and creates missing bind sources.
     async fn prepare_binds(&self, name: &str, start: &ContainerStart, info: &EngineInfo) -> anyhow::Result<()> {
         let folder = self.folder(name);
         let remap = if info.remaps_users() { self.remap().await? } else { None };
@@ -291,6 +322,7 @@ impl Engine {
             remap.chown(&EtcFiles(&folder).hosts(), (0, 0))?;
             remap.chown(&start.resolv_conf, (0, 0))?;
         }
+
         for (path, &(uid, gid)) in &start.owners {
             match &remap {
                 Some(remap) => remap.chown(path, (uid, gid))?,
@@ -302,16 +334,19 @@ impl Engine {
     }
 
     async fn create_and_start(&self, name: &str, start: &ContainerStart, info: &EngineInfo) -> Result<(), StartError> {
-        let (owner, folder) = (&self.shared.owner, self.folder(name));
+        let owner = &self.shared.owner;
+        let folder = self.folder(name);
         EtcFiles(&folder)
             .create(start.bound_resolv_conf(info))
-            .map_err(|e| StartError::Failed(self.unwritable(name, &e)))?;
+            .map_err(|e| StartError::Failed(self.describe_write_error(name, &e)))?;
         self.prepare_binds(name, start, info)
             .await
             .map_err(|e| StartError::Failed(process::why(e.as_ref())))?;
+
         let mut config = start.config(info, owner, &folder);
         own_files::redirect(&mut config["HostConfig"], owner.as_ref(), &folder, info.has_selinux())
-            .map_err(|e| StartError::Failed(self.unwritable(name, &e)))?;
+            .map_err(|e| StartError::Failed(self.describe_write_error(name, &e)))?;
+
         let path = format!("/containers/create?name={name}");
         self.create_networks(&start.order.task).await?;
         match self
@@ -329,11 +364,12 @@ impl Engine {
         }
     }
 
+    /// Writes the files in `/etc` that depend on the container's id.
     fn complete_etc(&self, name: &str, start: &ContainerStart, container: &Value) -> Result<(), StartError> {
         let id = container["Id"].as_str().unwrap_or_default();
         EtcFiles(&self.folder(name))
             .complete(self.shared.owner.as_ref(), id, &start.hostname(id), &start.hosts(id))
-            .map_err(|e| StartError::Failed(self.unwritable(name, &e)))
+            .map_err(|e| StartError::Failed(self.describe_write_error(name, &e)))
     }
 
     async fn start(&self, name: &str, start: &ContainerStart) -> Result<(), DockerError> {
@@ -350,6 +386,7 @@ impl Engine {
         if state.status != "created" {
             return Ok(());
         }
+
         self.complete_etc(name, start, &state.inspected)?;
         match self.start(name, start).await {
             // containerd may hold remains of that try under the container's id. This is no failure of the task.

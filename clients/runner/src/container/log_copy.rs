@@ -1,4 +1,7 @@
 //! Copies a container's output from Docker to its task's log, each message once.
+//!
+//! A [`Cursor`] on disk records how far the copy has come, so that it resumes after a restart of netd-run or
+//! dockerd. Each append is announced in the cursor first, so a crash in between neither loses nor repeats output.
 
 use std::{
     convert::Infallible,
@@ -21,7 +24,9 @@ use super::{
 use crate::docker::{DockerError, Method};
 
 /// Time for the last output of a container that has ended.
-const LAST_OUTPUT: Duration = Duration::from_secs(5);
+const FINAL_COPY_TIMEOUT: Duration = Duration::from_secs(5);
+/// A cursor's file is padded to a multiple of this many bytes.
+const CURSOR_BLOCK: usize = 4096;
 
 /// The progress of the copy, as a file in the container's folder.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -34,6 +39,7 @@ struct Cursor {
 }
 
 impl Cursor {
+    /// Reads the cursor. An interrupted append counts as done if the log has grown.
     fn load(path: &Path) -> Option<Cursor> {
         let mut cursor: Cursor = serde_json::from_slice(&fs::read(path).ok()?).ok()?;
         if let Some((length, position)) = cursor.appending.take()
@@ -44,25 +50,28 @@ impl Cursor {
         Some(cursor)
     }
 
-    /// One write of a fixed size: it survives kill -9, and needs no new space.
+    /// Overwrites the file with one write of a fixed size, which survives kill -9 and needs no new disk space.
     fn save(&self, path: &Path) -> io::Result<()> {
         let mut text = serde_json::to_vec(self)?;
-        text.resize(text.len().next_multiple_of(4096), b' ');
+        text.resize(text.len().next_multiple_of(CURSOR_BLOCK), b' ');
         let file = File::options().write(true).create(true).truncate(false).open(path)?;
         file.write_all_at(&text, 0)
     }
 
+    /// Appends `output` to the log and advances to `position`. `path` is the cursor's own file.
     fn append(&mut self, path: &Path, output: &[u8], position: LogPosition) -> io::Result<()> {
         let mut log = File::options().append(true).create(true).open(&self.log)?;
         let length = log.metadata()?.len();
         self.appending = Some((length, position));
         self.save(path)?;
+
         let written = log.write_all(output);
         match written {
             Ok(()) => self.position = position,
             // A full disk may have taken a part.
             Err(_) => log.set_len(length.min(log.metadata()?.len()))?,
         }
+
         self.appending = None;
         self.save(path).and(written)
     }
@@ -73,6 +82,7 @@ impl Engine {
         self.folder(name).join("log-cursor")
     }
 
+    /// Creates the container's cursor, unless it has one. Without a cursor nothing is copied.
     pub(super) fn begin_log(&self, name: &str, log: &Path, tty: bool) -> io::Result<()> {
         let path = self.cursor_path(name);
         let new = || Cursor {
@@ -83,7 +93,7 @@ impl Engine {
         Cursor::load(&path).unwrap_or_else(new).save(&path)
     }
 
-    /// Copies the output until it is dropped.
+    /// Copies the output until this future is dropped, reconnecting to Docker as needed.
     pub(crate) async fn follow_log(&self, name: &str) -> Infallible {
         loop {
             if let Err(e) = self.copy_log(name, true).await
@@ -97,7 +107,7 @@ impl Engine {
 
     /// Copies the rest of the output. After a success, further calls do nothing.
     pub(crate) async fn finish_log(&self, name: &str) {
-        if let Ok(Ok(())) = timeout(LAST_OUTPUT, self.copy_log(name, false)).await {
+        if let Ok(Ok(())) = timeout(FINAL_COPY_TIMEOUT, self.copy_log(name, false)).await {
             let _ = fs::remove_file(self.cursor_path(name));
         }
     }
@@ -107,6 +117,7 @@ impl Engine {
         let Some(mut cursor) = Cursor::load(&path) else {
             return Ok(());
         };
+
         let since = cursor.position.since();
         let query = format!("/containers/{name}/logs?stdout=1&stderr=1&timestamps=1&follow={follow}&since={since}");
         let mut stream = match self.docker.stream(Method::GET, &query, &[]).await {
@@ -120,6 +131,7 @@ impl Engine {
             }
             stream => stream?,
         };
+
         let mut decoder = LogDecoder::new(cursor.position, cursor.tty);
         loop {
             let chunk = stream.chunk().await?;

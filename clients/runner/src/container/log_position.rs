@@ -1,4 +1,7 @@
 //! Decodes Docker's log stream, and skips the messages that an earlier stream delivered.
+//!
+//! Docker can resume a log only from a time, so a new stream overlaps the last one. Each message begins with a
+//! timestamp, which [`LogDecoder`] compares with the saved [`LogPosition`] and then strips.
 
 use model::stamps::STDERR_MARK;
 use serde::{Deserialize, Serialize};
@@ -6,30 +9,38 @@ use serde::{Deserialize, Serialize};
 use crate::docker::split_frame;
 
 /// Docker splits longer lines into messages of this many bytes (`daemon/logger/copier.go` of moby).
-const MESSAGE: usize = 16 * 1024;
+const MAX_MESSAGE_BYTES: usize = 16 * 1024;
 /// By how many seconds the messages of stdout and stderr may be out of order.
-const DISORDER_S: i64 = 5;
-const NANOS: i64 = 1_000_000_000;
+const MAX_REORDER_SECS: i64 = 5;
+const NANOS_PER_SEC: i64 = 1_000_000_000;
+/// How far into a line to look for the space that ends its timestamp.
+const MAX_TIMESTAMP_BYTES: usize = 40;
+/// The number of 1970-01-01, if 0000-03-01 is day 1.
+const DAYS_TO_UNIX_EPOCH: i64 = 719_469;
+/// Docker's numbers of the two streams.
+const STDOUT: u8 = 1;
+const STDERR: u8 = 2;
 
 /// A message's time in nanoseconds since 1970, and its number among the messages of that time.
-type Mark = (i64, u32);
+type MessageId = (i64, u32);
 
 /// The last copied messages of stdout and of stderr. Docker stamps the two independently.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct LogPosition([Mark; 2]);
+pub(super) struct LogPosition([MessageId; 2]);
 
 impl LogPosition {
     /// The time from which to ask for messages, in seconds since 1970.
     pub(super) fn since(self) -> i64 {
         let [(stdout, _), (stderr, _)] = self.0;
-        (stdout.max(stderr) / NANOS - DISORDER_S).max(0)
+        (stdout.max(stderr) / NANOS_PER_SEC - MAX_REORDER_SECS).max(0)
     }
 }
 
+/// Decodes one stream. Its arrays have an entry for stdout and one for stderr.
 pub(super) struct LogDecoder {
     pub(super) position: LogPosition,
     tty: bool,
-    read: [Mark; 2],
+    last_read: [MessageId; 2],
     /// After the first new message all count as new, even if the clock is set back.
     caught_up: [bool; 2],
     unread: Vec<u8>,
@@ -40,7 +51,7 @@ impl LogDecoder {
         LogDecoder {
             position,
             tty,
-            read: Default::default(),
+            last_read: Default::default(),
             caught_up: [false; 2],
             unread: Vec::new(),
         }
@@ -50,22 +61,26 @@ impl LogDecoder {
     pub(super) fn decode(&mut self, chunk: Option<&[u8]>) -> Vec<u8> {
         let mut bytes = std::mem::take(&mut self.unread);
         bytes.extend_from_slice(chunk.unwrap_or_default());
-        let (mut rest, mut output) = (bytes.as_slice(), Vec::new());
+
+        let mut rest = bytes.as_slice();
+        let mut output = Vec::new();
         let split = if self.tty { split_line } else { split_frame };
         while let Some((stream, message)) = split(&mut rest) {
             let text = self.accept(stream, message).unwrap_or_default();
-            match text.strip_suffix(b"\n").filter(|_| stream == 2) {
-                Some(line) => output.extend(
-                    line.strip_suffix(b"\r")
-                        .unwrap_or(line)
-                        .iter()
-                        .chain(&[STDERR_MARK, b'\n']),
-                ),
-                None => output.extend_from_slice(text),
+            if stream == STDERR
+                && let Some(line) = text.strip_suffix(b"\n")
+            {
+                // Both streams share one file, in which a mark ends each line of stderr.
+                output.extend_from_slice(line.strip_suffix(b"\r").unwrap_or(line));
+                output.extend([STDERR_MARK, b'\n']);
+            } else {
+                output.extend_from_slice(text);
             }
         }
+
+        // A terminal's last message may lack its newline.
         if self.tty && chunk.is_none() {
-            output.extend_from_slice(self.accept(1, rest).unwrap_or_default());
+            output.extend_from_slice(self.accept(STDOUT, rest).unwrap_or_default());
         }
         self.unread = rest.to_vec();
         output
@@ -73,30 +88,39 @@ impl LogDecoder {
 
     /// Returns a message's text if it is new.
     fn accept<'a>(&mut self, stream: u8, message: &'a [u8]) -> Option<&'a [u8]> {
-        let stream = usize::from(stream == 2);
+        let stream = usize::from(stream == STDERR);
         let stamp = message.split(|b| *b == b' ').next()?;
         let stamped = str::from_utf8(stamp).ok().and_then(parse_time);
-        let (last, number) = self.read[stream];
+
+        let (last, number) = self.last_read[stream];
         let time = stamped.unwrap_or(last);
-        let mark = (time, if time == last { number.saturating_add(1) } else { 0 });
-        self.read[stream] = mark;
-        self.caught_up[stream] |= mark > self.position.0[stream];
+        let id = (time, if time == last { number.saturating_add(1) } else { 0 });
+        self.last_read[stream] = id;
+
+        self.caught_up[stream] |= id > self.position.0[stream];
         if !self.caught_up[stream] {
             return None;
         }
-        self.position.0[stream] = mark;
+        self.position.0[stream] = id;
         message.get(stamped.map_or(0, |_| stamp.len() + 1)..)
     }
 }
 
-/// A terminal's messages come without frames.
+/// Takes one complete message off the front of a terminal's output, which has no frames.
 fn split_line<'a>(bytes: &mut &'a [u8]) -> Option<(u8, &'a [u8])> {
-    let longest = bytes.iter().take(40).position(|b| *b == b' ').unwrap_or(0) + 1 + MESSAGE;
+    let longest = bytes
+        .iter()
+        .take(MAX_TIMESTAMP_BYTES)
+        .position(|b| *b == b' ')
+        .unwrap_or(0)
+        + 1
+        + MAX_MESSAGE_BYTES;
     let newline = bytes.iter().take(longest).position(|b| *b == b'\n');
-    Some((1, bytes.split_off(..newline.map_or(longest, |at| at + 1))?))
+    Some((STDOUT, bytes.split_off(..newline.map_or(longest, |at| at + 1))?))
 }
 
-/// Parses RFC 3339 with nine decimals into nanoseconds since 1970.
+/// Parses a time such as `2024-05-17T09:30:00.000000000+02:00` into nanoseconds since 1970.
+/// With nine decimals, each field has a fixed offset.
 fn parse_time(text: &str) -> Option<i64> {
     let number = |from: usize, to: usize| text.get(from..to)?.parse::<i64>().ok();
     let zone_minutes = match text.get(29..30)? {
@@ -104,13 +128,17 @@ fn parse_time(text: &str) -> Option<i64> {
         "+" => number(30, 32)? * 60 + number(33, 35)?,
         _ => -number(30, 32)? * 60 - number(33, 35)?,
     };
-    // Years begin in March here, which puts the leap day last.
+
+    // Years begin in March here, which puts the leap day last. Every five months then have 153 days.
     let months = number(0, 4)? * 12 + number(5, 7)? - 3;
-    let (year, month) = (months / 12, months % 12);
-    let days = year * 365 + year / 4 - year / 100 + year / 400 + (153 * month + 2) / 5 + number(8, 10)? - 719_469;
+    let year = months / 12;
+    let days_before_year = year * 365 + year / 4 - year / 100 + year / 400;
+    let days_before_month = (153 * (months % 12) + 2) / 5;
+    let days = days_before_year + days_before_month + number(8, 10)? - DAYS_TO_UNIX_EPOCH;
+
     let minutes = (days * 24 + number(11, 13)?) * 60 + number(14, 16)? - zone_minutes;
     (minutes * 60 + number(17, 19)?)
-        .checked_mul(NANOS)?
+        .checked_mul(NANOS_PER_SEC)?
         .checked_add(number(20, 29)?)
 }
 
@@ -124,10 +152,10 @@ mod tests {
 
     #[test]
     fn times() {
-        assert_eq!(parse_time("1970-01-01T00:00:01.000000002Z"), Some(NANOS + 2));
+        assert_eq!(parse_time("1970-01-01T00:00:01.000000002Z"), Some(NANOS_PER_SEC + 2));
         assert_eq!(
             parse_time("2024-02-29T13:30:00.000000000+01:30"),
-            Some(1_709_208_000 * NANOS)
+            Some(1_709_208_000 * NANOS_PER_SEC)
         );
         assert_eq!(parse_time("Error"), None);
     }
@@ -151,7 +179,7 @@ mod tests {
 
     #[test]
     fn a_terminals_long_and_unfinished_lines_stay_whole() {
-        let long = "x".repeat(MESSAGE);
+        let long = "x".repeat(MAX_MESSAGE_BYTES);
         let stream = [message(1, &long), message(1, "y\r\n"), message(2, "$ ")].concat();
         let mut decoder = LogDecoder::new(LogPosition::default(), true);
         let output = [decoder.decode(Some(stream.as_bytes())), decoder.decode(None)].concat();

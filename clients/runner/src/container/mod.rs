@@ -2,6 +2,10 @@
 //!
 //! Docker creates containers, stores their output and knows their exit status. netd-run watches and signals their first
 //! process itself, so neither traffic nor a stop depends on dockerd.
+//!
+//! [`Engine`] is the entry point, and most modules add methods to it. A container's life runs through [`image`],
+//! [`config`] and [`launch`], then [`log_copy`] and [`mod@probe`], and ends in [`exit`], [`history`] and [`sweep`].
+//! [`runtime`], [`description`] and [`engine_setup`] concern Docker itself.
 
 mod api_socket;
 mod bind_options;

@@ -1,7 +1,8 @@
 //! Binds netd-run's own files into a container through links in the container's folder.
 //!
-//! A task's namespace, resolv.conf and secrets pass to its next container, or go. An ended container must not reach
-//! them any more, but `docker cp` fails unless the source of each of its binds exists.
+//! When a container ends, its task's namespace, resolv.conf and secrets pass to the next container or are deleted.
+//! The ended container may stay for inspection, and must not reach them any more. But `docker cp` fails unless the
+//! source of each bind exists. With links in between, [`retire`] can put empty files in their place.
 
 use std::{
     fs, io,
@@ -11,10 +12,12 @@ use std::{
 
 use serde_json::{Value, json};
 
+/// Returns the path of the link through which netd-runc finds the container's network namespace.
 pub(super) fn netns_link(folder: &Path) -> PathBuf {
     folder.join("netns")
 }
 
+/// Creates a symbolic link, unless it exists.
 pub(super) fn link(target: &Path, link: &Path) -> io::Result<()> {
     match symlink(target, link) {
         // An interrupted start has made it.
@@ -25,19 +28,20 @@ pub(super) fn link(target: &Path, link: &Path) -> io::Result<()> {
 
 /// Makes each bind of a file below `state_dir` go through `folder`. With `selinux`, Docker relabels those files.
 pub(super) fn redirect(host_config: &mut Value, state_dir: &Path, folder: &Path, selinux: bool) -> io::Result<()> {
-    let is_own = |path: &&Path| fs::canonicalize(path).is_ok_and(|real| real.starts_with(state_dir) && real.is_file());
-    let (mut mounts, mut binds) = (Vec::new(), Vec::new());
+    let mut mounts = Vec::new();
+    let mut binds = Vec::new();
     for (number, mount) in host_config["Mounts"].as_array().into_iter().flatten().enumerate() {
-        let source = mount["Source"].as_str().filter(|_| mount["Type"] == "bind");
-        let Some(file) = source.map(Path::new).filter(is_own) else {
+        let Some(file) = own_bind_source(mount, state_dir) else {
             mounts.push(mount.clone());
             continue;
         };
+
         let mut source = file.to_owned();
         if !file.starts_with(folder) {
             source = folder.join(format!("bind-{number}"));
             link(file, &source)?;
         }
+
         let mut mount = mount.clone();
         mount["Source"] = json!(source.to_string_lossy());
         match selinux {
@@ -45,12 +49,24 @@ pub(super) fn redirect(host_config: &mut Value, state_dir: &Path, folder: &Path,
             false => mounts.push(mount),
         }
     }
+
     host_config["Mounts"] = mounts.into();
     host_config["Binds"] = binds.into();
     Ok(())
 }
 
-/// Only this older form of a bind takes `Z`, which gives the file the container's private label.
+/// Returns the source of `mount` if it binds a regular file below `state_dir`.
+fn own_bind_source<'a>(mount: &'a Value, state_dir: &Path) -> Option<&'a Path> {
+    if mount["Type"] != "bind" {
+        return None;
+    }
+    let source = Path::new(mount["Source"].as_str()?);
+    let real = fs::canonicalize(source).ok()?;
+    (real.starts_with(state_dir) && real.is_file()).then_some(source)
+}
+
+/// Formats `mount` for `HostConfig.Binds`. Only that older form takes `Z`, which gives the file the container's
+/// private SELinux label.
 fn relabelling_bind(mount: &Value) -> io::Result<String> {
     let [source, target] = ["Source", "Target"].map(|key| mount[key].as_str().unwrap_or_default());
     if source.contains(':') || target.contains(':') {
@@ -61,17 +77,22 @@ fn relabelling_bind(mount: &Value) -> io::Result<String> {
     Ok(format!("{source}:{target}:{access},Z"))
 }
 
-/// Cuts an ended container off: empty files replace its links, and whatever a reboot has removed.
-pub(super) fn retire<'a>(folder: &Path, sources: impl Iterator<Item = &'a Path>) -> io::Result<()> {
-    let remove = |path: &Path| match fs::remove_file(path) {
+fn remove_if_exists(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
-    };
+        result => result,
+    }
+}
+
+/// Disconnects an ended container from its task's files. Of its binds' `sources`, empty files replace the links
+/// in `folder`, and whatever a reboot has removed there.
+pub(super) fn retire<'a>(folder: &Path, sources: impl Iterator<Item = &'a Path>) -> io::Result<()> {
     fs::create_dir_all(folder)?;
-    remove(&netns_link(folder))?;
+    remove_if_exists(&netns_link(folder))?;
+
     for source in sources.filter(|source| source.starts_with(folder)) {
         if !fs::symlink_metadata(source).is_ok_and(|file| file.is_file()) {
-            remove(source)?;
+            remove_if_exists(source)?;
             fs::create_dir_all(source.parent().unwrap_or(folder))?;
             fs::write(source, "")?;
         }

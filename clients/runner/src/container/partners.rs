@@ -1,4 +1,5 @@
-//! The containers of other services whose namespaces a container joins.
+//! A container's *partners*: the containers of other services whose network, PID or IPC namespace it joins, as
+//! with Compose's `network_mode: service:NAME`. The supervisor chooses them at each start.
 
 use std::{collections::BTreeMap, net::IpAddr, path::PathBuf};
 
@@ -6,15 +7,17 @@ use model::{Name, spec::JoinedNamespaces};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+/// The partners of one container. They are stored in its task's record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Partners {
-    /// Their names, by service.
+    /// The partners' container names, by service.
     pub(crate) containers: BTreeMap<Name, String>,
-    /// Replaces the task's own network.
+    /// A partner's network, if it replaces the task's own.
     pub(crate) network: Option<TaskNetwork>,
 }
 
+/// A task's network namespace, with its addresses and its resolver's configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TaskNetwork {
     pub(crate) netns: PathBuf,
@@ -23,7 +26,7 @@ pub(crate) struct TaskNetwork {
 }
 
 impl Partners {
-    /// Completes a `HostConfig`. The network is netd-runc's job.
+    /// Sets the PID and IPC namespaces in a `HostConfig`. netd-runc, the runtime's wrapper, joins the network.
     pub(super) fn tell_docker(&self, joins: &JoinedNamespaces, config: &mut Value) {
         for (key, service) in [("PidMode", &joins.pid), ("IpcMode", &joins.ipc)] {
             if let Some(name) = service.as_ref().and_then(|service| self.containers.get(service)) {

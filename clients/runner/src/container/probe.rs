@@ -1,4 +1,6 @@
-//! Runs a health command inside a container.
+//! Runs a health command inside a container, through Docker's exec.
+//!
+//! A failure of Docker must not count against the task. Such a probe is repeated until it has a result.
 
 use std::time::Duration;
 
@@ -9,14 +11,16 @@ use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use super::engine::RETRY;
-use crate::docker::{Docker, Hijacked, read_frame};
+use crate::docker::{Docker, Hijacked, is_runtime_refusal, read_frame};
 
-/// Bytes of the command's output to report.
-const TAIL: usize = 200;
+/// How much of the end of the command's output is kept.
+const MAX_OUTPUT_BYTES: usize = 4096;
+/// How much of its last line goes into the task's message.
+const MAX_REASON_BYTES: usize = 200;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Exec {
+struct ExecState {
     exit_code: Option<i32>,
     /// 0 if the command has not started.
     pid: u32,
@@ -35,9 +39,10 @@ impl ProbeEnd {
         ProbeEnd { exit_code: -1, output }
     }
 
+    /// Returns `Ok` for exit status 0, and otherwise a short reason for the user.
     pub(crate) fn verdict(&self) -> Result<(), String> {
         let line = self.output.trim_end().lines().last().unwrap_or_default().trim();
-        match (self.exit_code, &line[..line.floor_char_boundary(TAIL)]) {
+        match (self.exit_code, &line[..line.floor_char_boundary(MAX_REASON_BYTES)]) {
             (0, _) => Ok(()),
             (-1, why) => Err(why.to_owned()),
             (code, "") => Err(format!("exit status {code}")),
@@ -46,7 +51,9 @@ impl ProbeEnd {
     }
 }
 
-/// Waits while dockerd or containerd is away or the container is paused, so the task keeps its last health.
+/// Runs `command` in the container `name`, and kills it after `limit`.
+///
+/// Waits while dockerd or containerd is down or the container is paused, so the task keeps its last health.
 pub(crate) async fn probe(docker: &Docker, name: &str, command: &[String], limit: Duration) -> ProbeEnd {
     loop {
         match try_probe(docker, name, command, limit).await {
@@ -56,6 +63,7 @@ pub(crate) async fn probe(docker: &Docker, name: &str, command: &[String], limit
     }
 }
 
+/// Makes one attempt. Returns `None` if its outcome says nothing about the container.
 async fn try_probe(docker: &Docker, name: &str, command: &[String], limit: Duration) -> Option<ProbeEnd> {
     let body = json!({"Cmd": command, "AttachStdout": true, "AttachStderr": true});
     let created: Value = match docker.post(&format!("/containers/{name}/exec"), &body).await {
@@ -63,21 +71,24 @@ async fn try_probe(docker: &Docker, name: &str, command: &[String], limit: Durat
         Err(e) if e.is(400) => return Some(ProbeEnd::failed(e.to_string())),
         created => created.ok()?,
     };
+
     let path = format!("/exec/{}", created["Id"].as_str()?);
     let mut output = docker.hijack(&format!("{path}/start"), &json!({})).await.ok()?;
-    let mut reading = std::pin::pin!(last_output(&mut output));
+    let mut reading = std::pin::pin!(read_output_tail(&mut output));
     loop {
+        // `None` if the command's output is still open after `limit`.
         let output = timeout(limit, &mut reading).await.ok();
-        let exec: Exec = docker.get(&format!("{path}/json")).await.ok()?;
+        let exec: ExecState = docker.get(&format!("{path}/json")).await.ok()?;
         return match (exec.exit_code, output) {
             // It did not start. Only runc's refusal says something about the container.
-            (Some(code), output) if code != 0 && exec.pid == 0 => output
-                .filter(|text| text.contains("container process"))
-                .map(ProbeEnd::failed),
+            (Some(code), output) if code != 0 && exec.pid == 0 => {
+                output.filter(|text| is_runtime_refusal(text)).map(ProbeEnd::failed)
+            }
             (Some(exit_code), output) => {
                 let output = output.unwrap_or_default();
                 Some(ProbeEnd { exit_code, output })
             }
+            // The output has ended, but Docker knows no exit status.
             (None, Some(_)) => None,
             // The time went to Docker, not to the command.
             (None, None) if exec.pid == 0 => continue,
@@ -92,11 +103,11 @@ async fn try_probe(docker: &Docker, name: &str, command: &[String], limit: Durat
     }
 }
 
-async fn last_output(output: &mut Hijacked) -> String {
+async fn read_output_tail(output: &mut Hijacked) -> String {
     let mut tail = Vec::new();
     while let Ok(Some((_, data))) = read_frame(output).await {
         tail.extend(data);
-        tail.drain(..tail.len().saturating_sub(4096));
+        tail.drain(..tail.len().saturating_sub(MAX_OUTPUT_BYTES));
     }
     String::from_utf8_lossy(&tail).into_owned()
 }

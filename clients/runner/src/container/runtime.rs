@@ -1,4 +1,7 @@
 //! The engine's properties, and the name under which it finds netd-runc.
+//!
+//! netd-runc is the wrapper around the OCI runtime that puts a container into its task's network namespace.
+//! Docker reaches it either as a runtime in daemon.json, or as a shim that containerd finds in its PATH.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -44,7 +47,7 @@ struct Runtime {
 }
 
 impl EngineInfo {
-    /// From release 23 on, Docker takes a shim that daemon.json does not list.
+    /// Whether Docker accepts a shim that daemon.json does not list.
     pub(super) fn finds_shims(&self) -> bool {
         self.major() >= 23
     }
@@ -55,7 +58,8 @@ impl EngineInfo {
         major.parse().unwrap_or(0)
     }
 
-    /// Docker refuses a limit above its CPUs, which could never be reached anyway.
+    /// Caps a limit, in thousandths of a CPU, at the host's CPUs. Docker refuses a higher one, which could never be
+    /// reached anyway.
     pub(super) fn cpu_limit_milli(&self, wanted: u64) -> u64 {
         match self.cpus {
             0 => wanted,
@@ -63,26 +67,35 @@ impl EngineInfo {
         }
     }
 
+    /// Whether daemon.json lists netd-runc.
     pub(super) fn lists_runtime(&self) -> bool {
         self.runtimes.contains_key(RUNTIME)
     }
 
     pub(super) fn remaps_users(&self) -> bool {
-        self.security_options.iter().flatten().any(|o| o == "name=userns")
+        self.security_options
+            .iter()
+            .flatten()
+            .any(|option| option == "name=userns")
     }
 
     pub(super) fn has_selinux(&self) -> bool {
-        self.security_options.iter().flatten().any(|o| o == "name=selinux")
+        self.security_options
+            .iter()
+            .flatten()
+            .any(|option| option == "name=selinux")
     }
 
-    /// The command of a runtime, or else of `default-runtime`, for netd-runc to execute; empty for runc. `None` for an
-    /// unknown one or a shim of containerd.
+    /// Returns the command that netd-runc must execute for the runtime `name`, or else for `default-runtime`.
+    ///
+    /// It is empty for plain runc. Returns `None` for an unknown runtime or a shim of containerd.
     pub(super) fn command_of(&self, name: Option<&str>) -> Option<Vec<&str>> {
         let name = name.unwrap_or(&self.default_runtime);
         if ["", "runc", "io.containerd.runc.v2", RUNTIME, SHIM].contains(&name) {
             return Some(Vec::new());
         }
-        let runtime = self.runtimes.get(name).filter(|r| !r.path.is_empty())?;
+
+        let runtime = self.runtimes.get(name).filter(|runtime| !runtime.path.is_empty())?;
         let words = [&runtime.path].into_iter().chain(runtime.runtime_args.iter().flatten());
         Some(words.map(String::as_str).collect())
     }
@@ -97,7 +110,7 @@ impl EngineInfo {
     /// The runtime to ask for, or the reason why this engine cannot run tasks.
     pub(super) fn runtime(&self) -> Result<&'static str, &'static str> {
         let mut options = self.security_options.iter().flatten();
-        if options.any(|o| o == "name=rootless") {
+        if options.any(|option| option == "name=rootless") {
             Err("Docker runs rootless on this node, so containers cannot join netd's networks")
         } else if self.command_of(None).is_none() {
             Err(

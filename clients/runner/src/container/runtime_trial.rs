@@ -1,4 +1,6 @@
-//! Tries whether the engine reaches netd-runc. Only the start of a container shows that.
+//! Tests whether Docker can execute netd-runc, the wrapper around its runtime that netd's tasks need.
+//!
+//! Only the start of a container shows that. `netd-run setup-docker` and netd's check of the engine use this.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -15,17 +17,23 @@ use crate::docker::{Docker, DockerError, Refusal};
 const EMPTY_ARCHIVE: &[u8] = &[0; 1024];
 
 impl Engine {
-    /// The reason why this engine cannot run tasks. `None` also if it does not answer.
+    /// Returns why this engine cannot run tasks, or `None` if it can or does not answer.
     pub(crate) async fn unfitness(&self) -> Option<&'static str> {
         let info: EngineInfo = self.docker.get("/info").await.ok()?;
         match info.runtime() {
-            Ok(runtime) => (!reaches_wrapper(&self.docker, runtime).await.ok()?).then_some(NO_WRAPPER),
+            Ok(runtime) => match reaches_wrapper(&self.docker, runtime).await {
+                Ok(false) => Some(NO_WRAPPER),
+                Ok(true) | Err(_) => None,
+            },
             Err(why) => Some(why),
         }
     }
 }
 
-/// Uses an empty image, and removes it again. Nothing runs, since netd-runc refuses the container.
+/// Whether `runtime` leads to netd-runc.
+///
+/// Starts a container of an empty image, and removes both again. netd-runc refuses a container that is no task,
+/// so that refusal is the sign of success.
 pub(super) async fn reaches_wrapper(docker: &Docker, runtime: &str) -> Result<bool, DockerError> {
     let name = format!("netd-trial-{:08x}", RandomState::new().hash_one(runtime) >> 32);
     let start = async {
@@ -39,10 +47,12 @@ pub(super) async fn reaches_wrapper(docker: &Docker, runtime: &str) -> Result<bo
         docker.post::<()>(&format!("/containers/{name}/start"), &()).await
     };
     let started = start.await;
+
     for path in [format!("/containers/{name}?force=1"), format!("/images/{name}?force=1")] {
         // A step above may have failed, and made nothing.
         let _ = docker.delete(&path).await;
     }
+
     match started {
         Err(e) if e.is_caused_by(Refusal::NotATask) => Ok(true),
         Err(e) if !e.is_caused_by(Refusal::NoWrapper) => Err(e),

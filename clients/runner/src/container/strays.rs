@@ -12,6 +12,7 @@ use super::{
 use crate::docker::{DockerError, escape};
 
 impl Engine {
+    /// Removes this netd-run's running or paused containers that no task claims.
     pub(super) async fn remove_strays(&self) -> Result<(), DockerError> {
         let filter = json!({
             "label": [format!("{OWNER_LABEL}={}", self.shared.owner)],

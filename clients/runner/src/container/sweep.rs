@@ -1,4 +1,7 @@
 //! Removes the containers that no task claims and no history keeps, and watches whether the engine answers.
+//!
+//! A task *claims* its container's name for as long as it uses it, and dropping the claim triggers a sweep. The
+//! *history* consists of the few ended containers that stay for `docker logs` and the like.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,10 +26,11 @@ use crate::docker::{DockerError, Method, escape, within};
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay of a second sweep, which finds a container whose creation Docker finished after we had given up.
-const SWEEP_AGAIN: Duration = Duration::from_secs(30);
+const RESWEEP_DELAY: Duration = Duration::from_secs(30);
 /// Interval at which netd is asked about the services that have only ended containers here.
-const ORPHANS: Duration = Duration::from_secs(4);
+const ORPHAN_CHECK_INTERVAL: Duration = Duration::from_secs(4);
 
+/// An entry in the response to `GET /containers/json`.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Listed {
@@ -44,54 +48,66 @@ struct ListedMount {
 }
 
 impl Listed {
-    /// A task's container has the name that its label gives.
+    /// Returns the container's name if it is a task's, which is so if Swarm's label has that same name.
     pub(super) fn task_name(&self) -> Option<String> {
         let name = self.labels.as_ref()?.get("com.docker.swarm.task.name")?;
         let named = !name.contains('/') && self.names.as_ref()?.contains(&format!("/{name}"));
         named.then(|| name.clone())
     }
+
+    /// Returns `None` unless this is a task's container that counts towards a history.
+    fn history_candidate(&self, claimed: &BTreeSet<String>) -> Option<Candidate> {
+        let name = self.task_name()?;
+        let is_claimed = claimed.contains(&name);
+        if !is_claimed && self.state != "exited" {
+            return None;
+        }
+        Candidate::new(name, self.labels.as_ref()?, is_claimed)
+    }
 }
 
 impl Engine {
-    /// Runs for ever, and publishes the current problems, with `other_problems`. Call it once the adopted containers
-    /// are claimed.
+    /// Pings Docker and sweeps, for ever. Publishes the current problems, together with `other_problems`.
+    /// Call it only once the adopted containers are claimed.
     ///
     /// Without containers it leaves Docker alone after the first sweep.
     pub(crate) async fn tend(self, problems: watch::Sender<Vec<String>>, other_problems: impl Fn() -> Vec<String>) {
-        let (mut dirty, mut again) = (true, None);
-        let mut asked = Instant::now();
+        let mut needs_sweep = true;
+        let mut resweep_at = None;
+        let mut orphans_checked_at = Instant::now();
         loop {
-            if !dirty && asked.elapsed() >= ORPHANS {
-                (dirty, asked) = (self.has_orphans().await, Instant::now());
+            if !needs_sweep && orphans_checked_at.elapsed() >= ORPHAN_CHECK_INTERVAL {
+                needs_sweep = self.has_orphans().await;
+                orphans_checked_at = Instant::now();
             }
-            dirty |= again.take_if(|at| *at <= Instant::now()).is_some();
+            needs_sweep |= resweep_at.take_if(|at| *at <= Instant::now()).is_some();
+
             let in_use = !self.state().claimed.is_empty();
-            let mut found = Vec::new();
-            if dirty || in_use {
+            let mut current_problems = Vec::new();
+            if needs_sweep || in_use {
                 match self.ping().await {
-                    Ok(()) if dirty => {
-                        found.extend(
-                            self.sweep()
-                                .await
-                                .err()
-                                .map(|e| format!("cannot remove an old container: {e}")),
-                        );
-                        dirty = !found.is_empty();
-                    }
+                    Ok(()) if needs_sweep => match self.sweep().await {
+                        Ok(()) => needs_sweep = false,
+                        Err(e) => current_problems.push(format!("cannot remove an old container: {e}")),
+                    },
                     Err(e) if in_use && !self.is_absent() => {
-                        found.push(format!("{e}, so no container starts; try: systemctl status docker"));
+                        current_problems.push(format!("{e}, so no container starts; try: systemctl status docker"));
                     }
                     _ => {}
                 }
             }
-            found.extend(self.state().claimed.values().flatten().next().cloned());
-            found.extend(other_problems());
-            if *problems.borrow() != found {
-                found.iter().for_each(|problem| tracing::warn!("{problem}"));
-                problems.send_replace(found);
+
+            // Of the containers' own problems, only the first is reported.
+            current_problems.extend(self.state().claimed.values().flatten().next().cloned());
+            current_problems.extend(other_problems());
+            if *problems.borrow() != current_problems {
+                current_problems.iter().for_each(|problem| tracing::warn!("{problem}"));
+                problems.send_replace(current_problems);
             }
+
             if timeout(PING_INTERVAL, self.shared.released.notified()).await.is_ok() {
-                (dirty, again) = (true, Some(Instant::now() + SWEEP_AGAIN));
+                needs_sweep = true;
+                resweep_at = Some(Instant::now() + RESWEEP_DELAY);
             }
         }
     }
@@ -100,7 +116,8 @@ impl Engine {
         let answer = within(PING_TIMEOUT, self.docker.stream(Method::GET, "/_ping", &[])).await;
         let mut state = self.state();
         if answer.is_ok() {
-            (state.has_answered, state.away_since) = (true, None);
+            state.has_answered = true;
+            state.away_since = None;
         } else {
             // It may come back as another release.
             state.info = None;
@@ -117,7 +134,7 @@ impl Engine {
         let mut claimed: BTreeSet<String> = self.state().claimed.keys().cloned().collect();
         let mut listed: Vec<Listed> = self.docker.get(&path).await?;
         for container in &mut listed {
-            // The list learns of an end a moment after `wait`.
+            // Docker's list may still show a container as running just after `wait` has returned.
             if container.state == "running"
                 && let Some(name) = container.task_name().filter(|name| !claimed.contains(name))
                 && let Ok(state) = self.container_state(&name).await
@@ -125,14 +142,17 @@ impl Engine {
                 container.state = state.status;
             }
         }
+
         // The label alone proves nothing: an image from `docker commit` passes it on to other people's containers.
-        let names = listed.iter().flat_map(|c| c.names.iter().flatten());
+        let names = listed.iter().flat_map(|container| container.names.iter().flatten());
         let mut names: BTreeSet<String> = names.filter_map(|name| own_name(name)).map(str::to_owned).collect();
         names.extend(listed.iter().filter_map(Listed::task_name));
         let folders = fs::read_dir(&self.shared.folder).into_iter().flatten().flatten();
         names.extend(folders.filter_map(|folder| folder.file_name().into_string().ok()));
+        // Tasks may have claimed further names during the calls above.
         claimed.extend(self.state().claimed.keys().cloned());
         names.retain(|name| !claimed.contains(name));
+
         let kept = self.keep_history(&listed, &claimed).await;
         let mut result = Ok(());
         for name in names {
@@ -155,17 +175,12 @@ impl Engine {
 
     /// Returns the names of the ended containers that stay. Docker lists the newest first.
     async fn keep_history(&self, listed: &[Listed], claimed: &BTreeSet<String>) -> BTreeSet<String> {
-        let candidate = |container: &Listed| {
-            let name = container.task_name()?;
-            let is_claimed = claimed.contains(&name);
-            let labels = container
-                .labels
-                .as_ref()
-                .filter(|_| is_claimed || container.state == "exited")?;
-            Candidate::new(name, labels, is_claimed)
-        };
-        let candidates: Vec<Candidate> = listed.iter().filter_map(candidate).collect();
+        let candidates: Vec<Candidate> = listed
+            .iter()
+            .filter_map(|container| container.history_candidate(claimed))
+            .collect();
         let mut kept = self.history(&candidates).await;
+
         for container in listed {
             let Some(name) = container.task_name().filter(|name| kept.contains(name)) else {
                 continue;

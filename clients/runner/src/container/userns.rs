@@ -1,7 +1,7 @@
 //! Tasks on an engine with `userns-remap`.
 //!
-//! A container has rights only in a network namespace that its user namespace owns. So netd-run creates both, netd
-//! attaches the one, and netd-runc joins both.
+//! A container has rights only in a network namespace that its user namespace owns. So netd-run creates both
+//! namespaces. netd then attaches the network namespace, and netd-runc, the runtime's wrapper, joins both.
 
 use std::{
     fs, io,
@@ -19,10 +19,11 @@ use super::{Engine, engine_dns::flag, id_map::IdMap};
 use crate::netd::{Netd, Turn};
 
 /// netd-runc finds the user namespace beside the network namespace, by this extension.
-const USERNS: &str = "userns";
-/// The extension of the file with the maps that they were made with.
-const MAPS: &str = "idmaps";
+const USERNS_EXTENSION: &str = "userns";
+/// The extension of the file that records the id maps of a task's user namespace.
+const MAPS_EXTENSION: &str = "idmaps";
 
+/// The mapping of a container's users and groups to the host's.
 #[derive(Debug)]
 pub(super) struct Remap {
     users: IdMap,
@@ -30,7 +31,8 @@ pub(super) struct Remap {
 }
 
 impl Remap {
-    /// Takes dockerd's value: `default`, `USER` or `USER:GROUP`. Both files go by the user.
+    /// Reads the ranges for dockerd's `setting`: `default`, `USER` or `USER:GROUP`. The ranges of groups are
+    /// looked up by the user too.
     fn read(setting: &str) -> anyhow::Result<Remap> {
         let name = match setting.split(':').next() {
             Some("default") | None => "dockremap",
@@ -40,14 +42,15 @@ impl Remap {
             .parse()
             .map_or_else(|_| User::from_name(name), |uid| User::from_uid(Uid::from_raw(uid)))?;
         let user = user.with_context(|| format!("there is no user {name}"))?;
-        let map = |file: &str| {
+
+        let read_map = |file: &str| {
             let text = fs::read_to_string(file).with_context(|| format!("cannot read {file}"))?;
             IdMap::parse(&text, &user.name, user.uid.as_raw())
                 .with_context(|| format!("{file} has no range for {name}"))
         };
         Ok(Remap {
-            users: map("/etc/subuid")?,
-            groups: map("/etc/subgid")?,
+            users: read_map("/etc/subuid")?,
+            groups: read_map("/etc/subgid")?,
         })
     }
 
@@ -61,12 +64,16 @@ impl Remap {
 }
 
 impl Engine {
-    /// Docker's API does not show the ranges, and tasks are attached while dockerd is away too.
+    /// Returns dockerd's mapping, or `None` if it does not remap users.
+    ///
+    /// This reads dockerd's settings, because its API does not show the ranges, and because tasks are attached
+    /// while dockerd is down too.
     pub(super) async fn remap(&self) -> anyhow::Result<Option<Remap>> {
         let (line, daemon_json) = self.dockerd_settings().await;
         let file: Value = serde_json::from_str(&daemon_json).unwrap_or_default();
-        let flag = flag(&Vec::from_iter(line.split('\0')), "--userns-remap").pop();
-        let setting = flag.as_deref().or(file["userns-remap"].as_str());
+        let from_flag = flag(&Vec::from_iter(line.split('\0')), "--userns-remap").pop();
+        let setting = from_flag.as_deref().or(file["userns-remap"].as_str());
+
         // dockerd does not remap to root.
         let setting = setting.filter(|text| !matches!(text.split(':').next(), Some("" | "0" | "root")));
         setting
@@ -90,30 +97,36 @@ impl Engine {
         let Some(remap) = self.remap().await? else {
             return Ok(());
         };
+
         let path = self.netns_path(id);
         let [users, groups] = [remap.users, remap.groups].map(|map| map.to_kernel());
         let maps = format!("{users}\n{groups}");
-        if self.own_netns(id).is_some() && fs::read_to_string(path.with_extension(MAPS)).is_ok_and(|had| had == maps) {
+        if self.own_netns(id).is_some()
+            && fs::read_to_string(path.with_extension(MAPS_EXTENSION)).is_ok_and(|stored| stored == maps)
+        {
             return Ok(());
         }
+
         // The task may have an endpoint from before the engine got this setting.
         netd.detach(turn, id).await?;
         self.remove_namespaces(id)?;
+
         let create = move || {
-            fs::write(path.with_extension(MAPS), maps)?;
-            netns::create_user_owned(&path, &path.with_extension(USERNS), &users, &groups)
+            fs::write(path.with_extension(MAPS_EXTENSION), maps)?;
+            netns::create_user_owned(&path, &path.with_extension(USERNS_EXTENSION), &users, &groups)
         };
         let created = tokio::task::spawn_blocking(create).await?;
         created.context("cannot create a user namespace for Docker's userns-remap")
     }
 
+    /// Removes the namespaces that netd-run has created for a task, if any.
     pub(crate) fn remove_namespaces(&self, id: &EndpointId) -> Result<(), NetnsError> {
         let path = self.netns_path(id);
-        // That file comes first and goes last.
-        if path.with_extension(MAPS).exists() {
+        // The file of maps is created first and removed last, so it exists whenever a namespace does.
+        if path.with_extension(MAPS_EXTENSION).exists() {
             netns::remove(&path)?;
-            netns::remove(&path.with_extension(USERNS))?;
-            let _ = fs::remove_file(path.with_extension(MAPS));
+            netns::remove(&path.with_extension(USERNS_EXTENSION))?;
+            let _ = fs::remove_file(path.with_extension(MAPS_EXTENSION));
         }
         Ok(())
     }
@@ -123,7 +136,7 @@ impl Engine {
         let entries = fs::read_dir(&self.shared.owner).into_iter().flatten().flatten();
         let paths = entries
             .map(|entry| entry.path())
-            .filter(|path| path.extension().is_some_and(|e| e == MAPS));
+            .filter(|path| path.extension().is_some_and(|e| e == MAPS_EXTENSION));
         for id in paths.filter_map(|path| path.file_stem()?.to_str()?.parse::<EndpointId>().ok()) {
             if !is_known(&id)
                 && let Err(e) = self.remove_namespaces(&id)

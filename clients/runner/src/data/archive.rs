@@ -1,4 +1,7 @@
-//! A folder as [frames](archive_frame) of an archive, which GNU tar writes and reads.
+//! Packs and unpacks a volume's directory with GNU tar, for a move to another node.
+//!
+//! The archive travels in [frames](archive_frame), each a big-endian length and that many bytes. An empty frame
+//! is a heartbeat. The length [`END`] is followed by a line of JSON with the directory's digest, or an error.
 
 use std::{os::fd::AsFd, path::Path, process::Stdio, time::Duration};
 
@@ -17,10 +20,14 @@ use tokio::{
 
 use super::digest;
 
-/// How often a side that has nothing to say shows that it lives.
+/// Size of a frame's length field.
+const HEADER_BYTES: usize = size_of::<u32>();
+/// Most bytes of tar's error output to report.
+const MAX_TAR_MESSAGE: u64 = 1000;
+/// How often a side with nothing to send shows that it is alive.
 pub(super) const HEARTBEAT: Duration = Duration::from_secs(5);
 
-fn tar() -> Command {
+fn tar_command() -> Command {
     let mut tar = Command::new("tar");
     tar.env_remove("TAR_OPTIONS")
         .env("LC_ALL", "C")
@@ -30,9 +37,11 @@ fn tar() -> Command {
     tar
 }
 
+/// Returns a tar command with the options that packing and unpacking share.
+///
 /// Access control lists travel as extended attributes. `--acls` would translate their ids through the hosts' names.
 fn tar_in(folder: &Path) -> Command {
-    let mut tar = tar();
+    let mut tar = tar_command();
     tar.current_dir(folder)
         .args([
             "--file=-",
@@ -47,7 +56,7 @@ fn tar_in(folder: &Path) -> Command {
 }
 
 pub(super) async fn check_tar() -> anyhow::Result<()> {
-    let version = tar().arg("--version").output().await;
+    let version = tar_command().arg("--version").output().await;
     ensure!(
         version.is_ok_and(|version| version.stdout.starts_with(b"tar (GNU tar)")),
         "GNU tar is missing; install the package tar"
@@ -55,28 +64,31 @@ pub(super) async fn check_tar() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// tar only warns of an attribute that it loses, or of an absolute path. So any word of it is a failure.
-async fn outcome(mut tar: Child) -> anyhow::Result<()> {
-    let mut said = Vec::new();
+/// Waits for tar to exit. Any error output counts as a failure, because tar merely warns when it loses an
+/// attribute or meets an absolute path.
+async fn wait_for_tar(mut tar: Child) -> anyhow::Result<()> {
+    let mut first_line = Vec::new();
     let stderr = tar.stderr.take().context("tar has no error output")?;
-    tokio::io::BufReader::new(stderr.take(1000))
-        .read_until(b'\n', &mut said)
+    tokio::io::BufReader::new(stderr.take(MAX_TAR_MESSAGE))
+        .read_until(b'\n', &mut first_line)
         .await?;
-    if !said.is_empty() {
+    if !first_line.is_empty() {
         tar.kill().await?;
-        bail!("{}", String::from_utf8_lossy(&said).trim());
+        bail!("{}", String::from_utf8_lossy(&first_line).trim());
     }
+
     let status = tar.wait().await?;
     ensure!(status.success(), "tar ended with {status}");
     Ok(())
 }
 
 /// A pipe of the default size works too, but switches between the processes more often.
-fn widen(pipe: impl AsFd) {
+fn enlarge_pipe(pipe: impl AsFd) {
     let _ = fcntl(pipe, FcntlArg::F_SETPIPE_SZ(1 << 20));
 }
 
-/// Writes whole frames, and returns the folder's digest. The caller writes the end.
+/// Writes `folder` as frames, and returns its digest. The caller writes [`END`], which it can do after a failure
+/// of tar too, since only whole frames are written.
 pub(super) async fn pack(folder: &Path, out: &mut (impl AsyncWrite + Unpin)) -> anyhow::Result<String> {
     let mut tar = tar_in(folder)
         .args(["--create", "--format=posix", "--sparse", "."])
@@ -84,25 +96,31 @@ pub(super) async fn pack(folder: &Path, out: &mut (impl AsyncWrite + Unpin)) -> 
         .spawn()
         .context("cannot start tar")?;
     let mut archive = tar.stdout.take().context("tar has no output")?;
-    widen(&archive);
-    let mut work = std::pin::pin!(async { tokio::try_join!(outcome(tar), digest::of(folder)) });
-    let (mut frame, mut is_read, mut digest) = (vec![0; 4 + archive_frame::MAX], false, None);
+    enlarge_pipe(&archive);
+
+    let mut work = std::pin::pin!(async { tokio::try_join!(wait_for_tar(tar), digest::of(folder)) });
+    let mut frame = vec![0; HEADER_BYTES + archive_frame::MAX];
+    let mut at_eof = false;
+    let mut digest = None;
     loop {
-        if let Some(digest) = digest.take_if(|_| is_read) {
+        if at_eof && let Some(digest) = digest {
             return Ok(digest);
         }
+
+        // Unless tar has output, an empty frame goes out.
         let mut length = 0;
         tokio::select! {
             biased;
             done = &mut work, if digest.is_none() => digest = Some(done?.1),
-            read = archive.read(&mut frame[4..]), if !is_read => {
+            read = archive.read(&mut frame[HEADER_BYTES..]), if !at_eof => {
                 length = read?;
-                is_read = length == 0;
+                at_eof = length == 0;
             }
             () = tokio::time::sleep(HEARTBEAT) => {}
         }
-        frame[..4].copy_from_slice(&(length as u32).to_be_bytes());
-        out.write_all(&frame[..4 + length]).await?;
+
+        frame[..HEADER_BYTES].copy_from_slice(&(length as u32).to_be_bytes());
+        out.write_all(&frame[..HEADER_BYTES + length]).await?;
     }
 }
 
@@ -118,7 +136,8 @@ pub(super) async fn unpack(folder: &Path, frames: &mut (impl AsyncBufRead + Unpi
         .spawn()
         .context("cannot start tar")?;
     let mut archive = tar.stdin.take().context("tar has no input")?;
-    widen(&archive);
+    enlarge_pipe(&archive);
+
     let feed = async move {
         let mut buffer = vec![0; archive_frame::MAX];
         loop {
@@ -126,14 +145,14 @@ pub(super) async fn unpack(folder: &Path, frames: &mut (impl AsyncBufRead + Unpi
                 .await
                 .context("the source has fallen silent")?;
             match frame.context("the copy broke off")? {
-                // If tar has ended early, its own words or the digest tell why.
+                // If tar has exited early, its message or the digest reports the failure.
                 Frame::Bytes(length) => _ = archive.write_all(&buffer[..length]).await,
                 Frame::End(RunnerAnswer::Ok(digest)) => return Ok(digest),
                 Frame::End(RunnerAnswer::Error(e)) => bail!("the source has failed: {}", e.message),
             }
         }
     };
-    Ok(tokio::try_join!(feed, outcome(tar))?.0)
+    Ok(tokio::try_join!(feed, wait_for_tar(tar))?.0)
 }
 
 /// A new folder inherits the default access control list of its parent, and would pass it on to every unpacked file.
@@ -148,7 +167,9 @@ fn remove_inherited_acls(folder: &Path) -> anyhow::Result<()> {
 }
 
 pub(crate) enum Frame {
+    /// This many bytes of the archive are in the caller's buffer.
     Bytes(usize),
+    /// The sender's digest, or its error.
     End(RunnerAnswer<String>),
 }
 
@@ -165,7 +186,8 @@ pub(crate) async fn read_frame(frames: &mut (impl AsyncBufRead + Unpin), buffer:
     Ok(Frame::Bytes(frames.read_exact(frame).await?))
 }
 
-/// A socket that is closed with unread bytes may lose its last answer.
+/// Reads and drops the remaining input, for a limited time. Closing a socket with unread bytes could lose the
+/// last response.
 pub(super) async fn discard(frames: &mut (impl AsyncBufRead + Unpin)) {
     let _ = timeout(HEARTBEAT, copy(frames, &mut sink())).await;
 }

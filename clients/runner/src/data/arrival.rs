@@ -1,4 +1,7 @@
-//! Puts a received copy in its place. The volume's folder has the whole copy or nothing of it, also after a power cut.
+//! Installs the copy of a volume that another node has sent.
+//!
+//! The copy is unpacked and verified in a staging directory, and then renamed into place. So the volume has
+//! the whole copy or nothing of it, also after a power cut.
 
 use std::{
     fs::{self, File},
@@ -12,20 +15,24 @@ use tokio::{io::AsyncBufRead, task::spawn_blocking};
 
 use super::{archive, digest, disk};
 
-/// In the staging folder: the copy on its way in, the files on their way out, and the digest of the last copy.
+/// In the staging directory: the copy that is being received.
 const NEW: &str = "new";
+/// In the staging directory: the files that are being replaced or removed.
 const OLD: &str = "old";
+/// In the staging directory: the digest of the last installed copy.
 const DIGEST: &str = "digest";
 
+/// The destination of a moved volume.
 #[derive(Clone)]
 pub(super) struct Arrival {
+    /// The volume's directory.
     pub(super) folder: PathBuf,
-    /// On the same file system, and for root alone.
+    /// A directory on the same file system, which only root may enter.
     pub(super) staging: PathBuf,
 }
 
 impl Arrival {
-    /// Returns the digest of the copy, which is verified and on the disk.
+    /// Unpacks `frames` into the staging directory, verifies the copy and flushes it to disk. Returns its digest.
     pub(super) async fn stage(&self, frames: &mut (impl AsyncBufRead + Unpin)) -> anyhow::Result<String> {
         self.clear().await?;
         let new = self.staging.join(NEW);
@@ -34,21 +41,27 @@ impl Arrival {
             .mode(0o700)
             .create(&new)
             .with_context(|| format!("cannot create {}", new.display()))?;
+
         // The files must not inherit this host's access control lists.
         for name in ["system.posix_acl_default", "system.posix_acl_access"] {
             let _ = rustix::fs::removexattr(&new, name);
         }
+
         // syncfs reports the failed writes since its descriptor was opened.
         let disk = File::open(&new)?;
         let sent = archive::unpack(&new, frames).await?;
         let synced = spawn_blocking(|| rustix::fs::syncfs(disk));
-        let got = digest::of(&new).await?;
+        let received = digest::of(&new).await?;
         synced.await?.context("cannot write the copy to the disk")?;
-        ensure!(got == sent, "the copy has {got}, but the source has {sent:.80}");
-        Ok(got)
+
+        ensure!(
+            received == sent,
+            "the copy has {received}, but the source has {sent:.80}"
+        );
+        Ok(received)
     }
 
-    /// Only the untouched copy of an interrupted move may be replaced.
+    /// Fails unless the volume is empty, or is the untouched copy that an interrupted move has left.
     pub(super) async fn check_replaceable(&self) -> anyhow::Result<()> {
         if disk::examine(&self.folder)?.is_some_and(|store| !store.empty) {
             let received = fs::read_to_string(self.staging.join(DIGEST)).ok();
@@ -61,10 +74,11 @@ impl Arrival {
         Ok(())
     }
 
+    /// Replaces the volume by the staged copy, and records `digest` for [`Self::check_replaceable`].
     pub(super) async fn install(&self, digest: String) -> anyhow::Result<()> {
         let Arrival { folder, staging } = self.clone();
         let installed = spawn_blocking(move || {
-            unless_absent(fs::rename(&folder, staging.join(OLD)))?;
+            ignore_not_found(fs::rename(&folder, staging.join(OLD)))?;
             let mut file = File::create(staging.join(DIGEST))?;
             file.write_all(digest.as_bytes())?;
             file.sync_all()?;
@@ -76,30 +90,30 @@ impl Arrival {
             .with_context(|| format!("cannot put the copy at {}", self.folder.display()))
     }
 
-    /// Frees the room of what is not in the volume.
+    /// Deletes the staged copy and the replaced files.
     pub(super) async fn clear(&self) -> anyhow::Result<()> {
-        remove(&self.staging.join(NEW)).await?;
-        remove(&self.staging.join(OLD)).await
+        remove_tree(&self.staging.join(NEW)).await?;
+        remove_tree(&self.staging.join(OLD)).await
     }
 
-    /// The name is free at once, so no task finds half of the files.
+    /// Deletes the volume. It is renamed first, so that no task finds half of its files.
     pub(super) async fn remove_volume(&self) -> anyhow::Result<()> {
         self.clear().await?;
         // A full disk may have no room for the staging folder.
         if fs::create_dir_all(&self.staging).is_ok() {
-            unless_absent(fs::rename(&self.folder, self.staging.join(OLD)))?;
+            ignore_not_found(fs::rename(&self.folder, self.staging.join(OLD)))?;
         }
-        remove(&self.folder).await?;
-        remove(&self.staging).await
+        remove_tree(&self.folder).await?;
+        remove_tree(&self.staging).await
     }
 }
 
-async fn remove(folder: &Path) -> anyhow::Result<()> {
-    unless_absent(tokio::fs::remove_dir_all(folder).await)
+async fn remove_tree(folder: &Path) -> anyhow::Result<()> {
+    ignore_not_found(tokio::fs::remove_dir_all(folder).await)
         .with_context(|| format!("cannot remove {}", folder.display()))
 }
 
-fn unless_absent(result: io::Result<()>) -> io::Result<()> {
+fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(e) if e.kind() == ErrorKind::NotFound => Ok(()),
         other => other,

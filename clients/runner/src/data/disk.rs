@@ -1,4 +1,6 @@
-//! Looks at a folder or file of the host.
+//! Examines a volume or the source of a bind on the host: its real path, whether it is empty, and its size.
+//!
+//! All of these functions block.
 
 use std::{
     collections::BTreeSet,
@@ -15,7 +17,7 @@ use model::api::DataStore;
 /// The unit of `st_blocks`, in bytes: stat(2).
 const BLOCK: u64 = 512;
 
-/// `None` if it does not exist.
+/// Resolves `path` and checks whether it is empty. Returns `None` if it does not exist.
 pub(super) fn examine(path: &Path) -> anyhow::Result<Option<DataStore>> {
     let read = || -> io::Result<DataStore> {
         Ok(DataStore {
@@ -41,6 +43,7 @@ pub(super) fn examine_bind_source(path: &Path) -> anyhow::Result<Option<DataStor
     Ok(Some(store))
 }
 
+/// Whether `path` holds no data of this node: it is a socket, pipe or device, or lies on a network file system.
 fn is_external(path: &Path) -> io::Result<bool> {
     let metadata = fs::metadata(path)?;
     if !metadata.is_dir() && !metadata.is_file() {
@@ -54,8 +57,9 @@ fn is_empty(path: &Path) -> io::Result<bool> {
     if !metadata.is_dir() {
         return Ok(metadata.len() == 0);
     }
+
     for entry in fs::read_dir(path)? {
-        // Each new ext4 file system has it.
+        // A new ext4 file system has this directory, and still counts as empty.
         if entry?.file_name() != "lost+found" {
             return Ok(false);
         }
@@ -66,8 +70,9 @@ fn is_empty(path: &Path) -> io::Result<bool> {
 /// The space on disk, as `du` counts it. `None` if that takes until after the deadline.
 pub(super) fn size(folder: &Path, deadline: Instant) -> Option<u64> {
     let mut blocks = fs::metadata(folder).ok()?.blocks();
-    let mut linked = BTreeSet::new();
+    let mut counted_inodes = BTreeSet::new();
     let mut folders = vec![folder.to_owned()];
+
     while let Some(folder) = folders.pop() {
         // The volume's users may remove files meanwhile.
         for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
@@ -77,7 +82,7 @@ pub(super) fn size(folder: &Path, deadline: Instant) -> Option<u64> {
             let Ok(metadata) = entry.metadata() else { continue };
             if metadata.is_dir() {
                 folders.push(entry.path());
-            } else if metadata.nlink() > 1 && !linked.insert((metadata.dev(), metadata.ino())) {
+            } else if metadata.nlink() > 1 && !counted_inodes.insert((metadata.dev(), metadata.ino())) {
                 continue;
             }
             blocks += metadata.blocks();

@@ -1,4 +1,6 @@
-//! Docker's volumes, and the mounts of all its containers.
+//! Reads Docker's volumes, and the mounts of all its containers, including those that netd does not run.
+//!
+//! The sibling modules use this to tell who uses a volume before it is moved or removed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,6 +17,7 @@ use crate::{
     docker::{Docker, DockerError, escape},
 };
 
+/// A snapshot of Docker's volumes and mounts.
 #[derive(Default)]
 pub(super) struct Contents {
     pub(super) volumes: Vec<Volume>,
@@ -59,6 +62,8 @@ impl Volume {
         self.option("type") == "tmpfs"
     }
 
+    /// Returns the host's directory with the volume's files, or `None` for a remote volume or a mounted device.
+    ///
     /// Docker mounts a `device` only while a container runs, so the mount point says nothing about its files.
     pub(super) fn folder(&self) -> Option<&Path> {
         let is_bind = self.option("o").split(',').any(|flag| matches!(flag, "bind" | "rbind"));
@@ -90,10 +95,12 @@ struct Mount {
     writable: bool,
 }
 
+/// Takes the snapshot. It is empty on a host without Docker.
 pub(super) async fn read(engine: &Engine) -> Result<Contents, DockerError> {
     if engine.is_absent() {
         return Ok(Contents::default());
     }
+
     let docker = engine.docker();
     let volumes = docker.get::<VolumeList>("/volumes").await?.volumes.unwrap_or_default();
     let folders = BTreeMap::from_iter(
@@ -101,13 +108,18 @@ pub(super) async fn read(engine: &Engine) -> Result<Contents, DockerError> {
             .iter()
             .filter_map(|volume| Some((&volume.name, volume.folder()?))),
     );
+
     let mut mounts = Vec::new();
     for mut container in docker.get::<Vec<Container>>("/containers/json?all=1").await? {
-        let Some(own) = container.mounts.take().filter(|own| !own.is_empty()) else {
+        let Some(container_mounts) = container
+            .mounts
+            .take()
+            .filter(|container_mounts| !container_mounts.is_empty())
+        else {
             continue;
         };
-        let user = user(docker, &container).await?;
-        for mount in own {
+        let user = describe_user(docker, &container).await?;
+        for mount in container_mounts {
             let path = match &mount.name {
                 Some(volume) => folders.get(volume).map(PathBuf::from),
                 None => mount.source.filter(|source| source.is_absolute()),
@@ -137,6 +149,7 @@ pub(super) async fn image_volumes(
     if engine.is_absent() {
         return Ok(found);
     }
+
     for image in images {
         let inspected = match engine
             .docker()
@@ -152,7 +165,8 @@ pub(super) async fn image_volumes(
     Ok(found)
 }
 
-async fn user(docker: &Docker, container: &Container) -> Result<DataUser, DockerError> {
+/// Describes a container as a user of data. A task's container goes by the task's id.
+async fn describe_user(docker: &Docker, container: &Container) -> Result<DataUser, DockerError> {
     let label = |key: &str| container.labels.as_ref()?.get(key).cloned();
     // Each link to the container adds a name with a second slash.
     let mut names = container
@@ -161,6 +175,7 @@ async fn user(docker: &Docker, container: &Container) -> Result<DataUser, Docker
         .flatten()
         .filter_map(|name| name.strip_prefix('/'));
     let name = names.find(|name| !name.contains('/')).unwrap_or(&container.id);
+
     let mut user = DataUser {
         name: name.to_owned(),
         project: label(netd_compose::PROJECT_LABEL),
@@ -168,9 +183,10 @@ async fn user(docker: &Docker, container: &Container) -> Result<DataUser, Docker
         running: matches!(container.state.as_str(), "running" | "paused" | "restarting"),
         ..DataUser::default()
     };
+
     // The labels alone prove nothing: an image from `docker commit` passes them on.
     let has_task_name = name.starts_with("netd-") || label("com.docker.swarm.task.name").as_deref() == Some(name);
-    if let Some(task) = label("netd.task").filter(|_| has_task_name) {
+    if has_task_name && let Some(task) = label("netd.task") {
         user.name = task;
         user.service = label("netd.service").and_then(|service| service.parse().ok());
     } else if !user.running {

@@ -75,17 +75,16 @@ fn running_mounts<'a>(contents: &'a Contents, id: &'a EndpointId) -> impl Iterat
     of_tasks.filter(move |mount| mount.user.running && mount.user.name == id.as_str())
 }
 
+/// Marks the unnamed volumes of a task's running container. Returns their names by target.
 fn keep_of_container(contents: &Contents, task: &Assignment) -> anyhow::Result<BTreeMap<String, String>> {
     let mut kept = BTreeMap::new();
     for mount in running_mounts(contents, &task.id) {
         let target = normalize_target(&mount.user.target);
-        let Some(name) = mount
-            .volume
-            .as_ref()
-            .filter(|_| is_unnamed_data(&task.run.mounts, &target))
-        else {
+        let Some(name) = &mount.volume else { continue };
+        if !is_unnamed_data(&task.run.mounts, &target) {
             continue;
-        };
+        }
+
         if is_random_name(name) {
             mark_volume(contents, name)
                 .with_context(|| format!("cannot keep the unnamed volume of {} at {target}", task.id))?;
@@ -108,7 +107,7 @@ fn mark_volume(contents: &Contents, name: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// For a task that has ended, or is between two containers.
+/// Finds the kept volumes of a task that has ended or is between two containers. Returns their names by target.
 fn find_by_labels(contents: &Contents, id: &EndpointId) -> BTreeMap<String, String> {
     let mut found = BTreeMap::new();
     for volume in &contents.volumes {
@@ -122,6 +121,7 @@ fn find_by_labels(contents: &Contents, id: &EndpointId) -> BTreeMap<String, Stri
     found
 }
 
+/// Renames the unnamed volumes of a process task. Returns their new names by target.
 fn keep_of_process(processes: &Processes, task: &Assignment) -> anyhow::Result<BTreeMap<String, String>> {
     let mut kept = BTreeMap::new();
     for (position, mount) in task.run.mounts.iter().enumerate() {

@@ -1,6 +1,8 @@
-//! Answers which volumes and paths this node has, and who uses them.
+//! Serves netd's requests about the data on this node: Docker's volumes, those of process tasks, and host paths.
 //!
-//! A part that cannot be read fails the whole answer, since a missing entry means that the data is not here.
+//! [`find`] reports which of them exist and who uses them. A part that cannot be read fails the whole response,
+//! since a missing entry means that the data is not here. [`Volume`] moves or removes a volume, and [`keep`] makes
+//! unnamed volumes outlive their tasks.
 
 pub(crate) mod archive;
 mod arrival;
@@ -33,7 +35,10 @@ use crate::{
 };
 
 /// Time for measuring all volumes of one request. netd waits twice as long.
-const MEASURING: Duration = Duration::from_secs(5);
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Bytes of a response's line that are reserved for the JSON around the data.
+const RESPONSE_OVERHEAD: usize = 16;
 
 /// Bounds the threads that a hung file system can hold.
 static THREADS: Semaphore = Semaphore::const_new(8);
@@ -42,11 +47,14 @@ static THREADS: Semaphore = Semaphore::const_new(8);
 struct Mounted {
     /// The name, if it is a volume of Docker.
     volume: Option<String>,
+    /// The source on the host, if it has one.
     path: Option<PathBuf>,
+    /// The container's id; `None` for a process task.
     container: Option<String>,
     user: DataUser,
 }
 
+/// Returns the volumes and paths that match `search`, with their users.
 pub(crate) async fn find(
     engine: &Engine,
     processes: &Processes,
@@ -56,6 +64,7 @@ pub(crate) async fn find(
     let contents = tokio::try_join!(engine::read(engine), engine::image_volumes(engine, &search.images));
     let (contents, images) =
         contents.map_err(|e| ApiError::new(Code::Unavailable, e.to_string(), "systemctl status docker"))?;
+
     let folder = processes.volume_folder();
     let permit = THREADS.acquire().await;
     let found = tokio::task::spawn_blocking(move || {
@@ -80,60 +89,68 @@ fn find_on_disk(
             *path = real;
         }
     }
+
     let is_asked = |name: &str| search.volumes.iter().any(|pattern| DataSearch::matches(pattern, name));
     let mut data = NodeData::default();
     for volume in contents.volumes {
-        let mut own = mounts
-            .iter()
-            .filter(|mount| mount.volume.as_ref() == Some(&volume.name));
-        if is_asked(&volume.name) || own.any(|mount| search.project.is_some() && mount.user.project == search.project) {
-            let mut store = volume
-                .folder()
-                .map(disk::examine)
-                .transpose()?
-                .flatten()
-                .unwrap_or_default();
-            store.empty |= volume.is_in_memory() || (volume.folder().is_some() && store.path.is_none());
-            store.remote = volume.is_remote();
+        let is_of_project = search.project.is_some()
+            && mounts
+                .iter()
+                .any(|mount| mount.volume.as_ref() == Some(&volume.name) && mount.user.project == search.project);
+        if is_asked(&volume.name) || is_of_project {
+            let mut store = examine_docker_volume(&volume)?;
             add_users(&mut store, Some(&volume.name), &mounts);
             data.volumes.insert(volume.name, store);
         }
     }
-    let names = process_volumes(volume_folder).with_context(|| format!("cannot list {}", volume_folder.display()))?;
+
+    let names =
+        list_process_volumes(volume_folder).with_context(|| format!("cannot list {}", volume_folder.display()))?;
     for name in names.into_iter().filter(|name| is_asked(name)) {
-        data.process_volumes
-            .extend(disk::examine(&volume_folder.join(&name))?.map(|store| (name, store)));
+        if let Some(store) = disk::examine(&volume_folder.join(&name))? {
+            data.process_volumes.insert(name, store);
+        }
     }
     for path in &search.paths {
-        data.paths
-            .extend(disk::examine_bind_source(Path::new(path))?.map(|store| (path.clone(), store)));
+        if let Some(store) = disk::examine_bind_source(Path::new(path))? {
+            data.paths.insert(path.clone(), store);
+        }
     }
     for store in data.process_volumes.values_mut().chain(data.paths.values_mut()) {
         add_users(store, None, &mounts);
     }
+
     if search.sizes {
-        measure(&mut data);
+        measure_sizes(&mut data);
     }
-    // The rest of the line is the wrapper of the answer.
     ensure!(
-        serde_json::to_vec(&data)?.len() + 16 < MAX_RUNNER_LINE,
+        serde_json::to_vec(&data)?.len() + RESPONSE_OVERHEAD < MAX_RUNNER_LINE,
         "{} volumes are too many for one answer; try: netctl volume inspect NAME",
         data.volumes.len() + data.process_volumes.len()
     );
     Ok(data)
 }
 
-fn process_volumes(folder: &Path) -> io::Result<Vec<String>> {
+fn examine_docker_volume(volume: &engine::Volume) -> anyhow::Result<DataStore> {
+    let mut store = match volume.folder() {
+        Some(folder) => disk::examine(folder)?.unwrap_or_default(),
+        None => DataStore::default(),
+    };
+    let is_missing = volume.folder().is_some() && store.path.is_none();
+    store.empty |= volume.is_in_memory() || is_missing;
+    store.remote = volume.is_remote();
+    Ok(store)
+}
+
+fn list_process_volumes(folder: &Path) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     if folder.try_exists()? {
         for entry in fs::read_dir(folder)? {
-            names.extend(
-                entry?
-                    .file_name()
-                    .into_string()
-                    .ok()
-                    .filter(|name| !name.starts_with('.')),
-            );
+            if let Ok(name) = entry?.file_name().into_string()
+                && !name.starts_with('.')
+            {
+                names.push(name);
+            }
         }
     }
     Ok(names)
@@ -177,6 +194,7 @@ fn mounts_of_processes(records: &RecordStore, volume_folder: &Path) -> anyhow::R
     Ok(mounts)
 }
 
+/// Adds the users of `store`: those that mount it, and, as `nested`, those that mount a path above or below it.
 fn add_users(store: &mut DataStore, volume: Option<&str>, mounts: &[Mounted]) {
     for mount in mounts {
         let paths = store.path.as_deref().map(Path::new).zip(mount.path.as_deref());
@@ -190,15 +208,19 @@ fn add_users(store: &mut DataStore, volume: Option<&str>, mounts: &[Mounted]) {
     }
 }
 
+/// Fills in the sizes of as many volumes as time allows.
+///
 /// Each volume first gets an equal share of half the time, so that a huge one does not hide the others' sizes.
-fn measure(data: &mut NodeData) {
-    let end = Instant::now() + MEASURING;
+/// A second round spends the rest on the unfinished ones.
+fn measure_sizes(data: &mut NodeData) {
+    let end = Instant::now() + MEASURE_TIMEOUT;
     let mut stores = Vec::from_iter(data.volumes.values_mut().chain(data.process_volumes.values_mut()));
     let share = match stores.len() {
-        0 | 1 => MEASURING,
-        count => MEASURING.div_f64(2.0 * count as f64),
+        0 | 1 => MEASURE_TIMEOUT,
+        count => MEASURE_TIMEOUT.div_f64(2.0 * count as f64),
     };
-    for time in [share, MEASURING] {
+
+    for time in [share, MEASURE_TIMEOUT] {
         for store in stores.iter_mut().filter(|store| store.bytes.is_none()) {
             let deadline = end.min(Instant::now() + time);
             store.bytes = store

@@ -13,7 +13,7 @@ const SHARED_TYPES: [&str; 21] = [
     "fuse.seaweedfs", "fuse.mfs", "fuse.moosefs",
 ];
 
-/// `path` must be canonical.
+/// Whether `path`, which must be canonical, lies on one of the [`SHARED_TYPES`].
 pub(super) fn is_shared(path: &Path) -> io::Result<bool> {
     let table = fs::read("/proc/self/mountinfo")?;
     let table = String::from_utf8_lossy(&table);
@@ -23,6 +23,7 @@ pub(super) fn is_shared(path: &Path) -> io::Result<bool> {
 /// The type of the deepest mount that contains `path`. Of several at one place, the last one covers the others.
 fn file_system_type<'a>(table: &'a str, path: &Path) -> Option<&'a str> {
     let mounts = table.lines().filter_map(|line| {
+        // The mount point is the fifth field, and the type follows the separator.
         let (mount, file_system) = line.split_once(" - ")?;
         Some((unescape(mount.split(' ').nth(4)?), file_system.split(' ').next()?))
     });

@@ -1,4 +1,7 @@
-//! This node's part in the move or the removal of one volume.
+//! This node's part in the move or the removal of one volume, which netd requests over the runner's socket.
+//!
+//! In a move, the source sends the volume as an archive, and the destination receives and installs it. Each side
+//! checks before and after the copy that nothing uses the volume.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,6 +31,7 @@ use crate::{container::Engine, process::why, record::RecordStore};
 /// The volumes that a request is changing.
 static LOCKED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
+/// Holds a volume's name in [`LOCKED`].
 struct Lock(String);
 
 impl Drop for Lock {
@@ -36,8 +40,10 @@ impl Drop for Lock {
     }
 }
 
+/// The volume that a request names.
 pub(crate) struct Volume {
     pub(crate) name: String,
+    /// Whether it is Docker's volume of that name, or else that of process tasks.
     pub(crate) of_docker: bool,
     pub(crate) engine: Engine,
     /// The folder with the volumes of process tasks.
@@ -45,29 +51,31 @@ pub(crate) struct Volume {
     pub(crate) records: RecordStore,
 }
 
-fn refusal(e: anyhow::Error) -> ApiError {
+fn to_api_error(e: anyhow::Error) -> ApiError {
     e.downcast()
         .unwrap_or_else(|e| ApiError::new(Code::Conflict, why(e.as_ref()), "netctl volume ls"))
 }
 
 impl Volume {
+    /// Performs `action`, and writes the responses to `stream`.
     pub(crate) async fn serve(self, action: VolumeAction, mut stream: BufReader<UnixStream>) -> io::Result<()> {
         if let Err(e) = model::api::check_volume_name(&self.name) {
             return reply::<Done>(&mut stream, Err(e)).await;
         }
+
         match action {
-            VolumeAction::Examine => reply(&mut stream, self.examine().await.map_err(refusal)).await,
+            VolumeAction::Examine => reply(&mut stream, self.examine().await.map_err(to_api_error)).await,
             VolumeAction::Remove => {
                 let removed = with_heartbeat(&mut stream, self.remove()).await;
                 reply(&mut stream, removed).await
             }
             VolumeAction::Send => self.send(&mut stream).await,
             VolumeAction::Receive { labels } => {
-                let (_lock, arrival) = match self.prepare(&labels).await {
+                let (_lock, arrival) = match self.prepare_receive(&labels).await {
                     Ok(prepared) => prepared,
-                    Err(e) => return reply::<Done>(&mut stream, Err(refusal(e))).await,
+                    Err(e) => return reply::<Done>(&mut stream, Err(to_api_error(e))).await,
                 };
-                // No frame comes before this answer, so the buffer is empty.
+                // The sender waits for this response, so `into_inner` drops no buffered frame.
                 reply(&mut stream, Ok(Done {})).await?;
                 let (frames, mut answers) = stream.into_inner().into_split();
                 let mut frames = BufReader::new(frames);
@@ -79,49 +87,51 @@ impl Volume {
         }
     }
 
-    async fn in_docker(&self) -> anyhow::Result<Option<engine::Volume>> {
+    async fn inspect_in_docker(&self) -> anyhow::Result<Option<engine::Volume>> {
         match self.engine.docker().get(&format!("/volumes/{}", self.name)).await {
             Err(e) if e.is(404) => Ok(None),
             volume => Ok(Some(volume?)),
         }
     }
 
+    /// Returns the volume's directory, or `None` if Docker lacks the volume or it has no local directory.
     async fn folder(&self) -> anyhow::Result<Option<PathBuf>> {
         if !self.of_docker {
             return Ok(Some(self.volume_folder.join(&self.name)));
         }
         Ok(self
-            .in_docker()
+            .inspect_in_docker()
             .await?
             .and_then(|volume| volume.folder().map(PathBuf::from)))
     }
 
-    /// A mount of a folder above the volume does not count. Monitors and backup programs have those.
+    /// Returns the mounts of the volume or of a path inside it.
+    ///
+    /// A mount of a directory above the volume does not count. Monitors and backup programs have those.
     async fn mounts(&self) -> anyhow::Result<Vec<Mounted>> {
         let folder = self.folder().await?;
-        let mut all = engine::read(&self.engine).await?.mounts;
-        all.extend(mounts_of_processes(&self.records, &self.volume_folder)?);
-        let name = Some(self.name.clone()).filter(|_| self.of_docker);
-        let own = tokio::task::spawn_blocking(move || {
-            let real = |path: &Option<PathBuf>| path.as_ref()?.canonicalize().ok();
-            let folder = real(&folder);
-            let is_inside = |mount: &Mounted| {
-                real(&mount.path)
-                    .zip(folder.as_ref())
-                    .is_some_and(|(path, folder)| path.starts_with(folder))
-            };
-            all.retain(|mount| (name.is_some() && mount.volume == name) || is_inside(mount));
-            all
+        let mut mounts = engine::read(&self.engine).await?.mounts;
+        mounts.extend(mounts_of_processes(&self.records, &self.volume_folder)?);
+
+        let docker_name = self.of_docker.then(|| self.name.clone());
+        let matching = tokio::task::spawn_blocking(move || {
+            let folder = folder.and_then(|folder| folder.canonicalize().ok());
+            mounts.retain(|mount| {
+                let is_by_name = docker_name.is_some() && mount.volume == docker_name;
+                is_by_name || is_inside(mount, folder.as_deref())
+            });
+            mounts
         });
-        Ok(own.await?)
+        Ok(matching.await?)
     }
 
-    fn refuse_strangers(&self, mounts: &[Mounted]) -> Result<(), ApiError> {
-        let mut strangers = mounts
+    /// Fails if a container that is no task of netd uses the volume, or will when Docker restarts.
+    fn refuse_foreign_users(&self, mounts: &[Mounted]) -> Result<(), ApiError> {
+        let mut foreign_users = mounts
             .iter()
             .map(|mount| &mount.user)
             .filter(|user| user.service.is_none());
-        let Some(user) = strangers.find(|user| user.running || user.starts_again) else {
+        let Some(user) = foreign_users.find(|user| user.running || user.starts_again) else {
             return Ok(());
         };
         let (uses, verb) = if user.running {
@@ -140,7 +150,7 @@ impl Volume {
         ))
     }
 
-    /// Returns the mounts of stopped containers.
+    /// Fails if any task or container uses the volume. Returns the remaining mounts, whose users are stopped.
     async fn check_unused(&self) -> anyhow::Result<Vec<Mounted>> {
         // A task between two containers has a record, but no mount.
         let records = self.records.load()?;
@@ -148,25 +158,26 @@ impl Volume {
             .iter()
             .filter(|record| record.done.is_none())
             .map(|record| &record.order.task);
-        let ordered = tasks.find(|task| {
+        let assigned = tasks.find(|task| {
             task.run.image.is_some() == self.of_docker
                 && crate::unnamed_volumes::named_mounts(task, [])
                     .iter()
                     .any(|mount| mount.kind == MountKind::Volume && mount.source == self.name)
         });
+
         let mounts = self.mounts().await?;
-        self.refuse_strangers(&mounts)?;
+        self.refuse_foreign_users(&mounts)?;
         let running = mounts
             .iter()
             .find(|mount| mount.user.running)
             .map(|mount| mount.user.name.clone());
-        match running.or(ordered.map(|task| task.id.to_string())) {
-            Some(task) => Err(self.in_use(&task).into()),
+        match running.or(assigned.map(|task| task.id.to_string())) {
+            Some(task) => Err(self.in_use_error(&task).into()),
             None => Ok(mounts),
         }
     }
 
-    fn in_use(&self, by: &str) -> ApiError {
+    fn in_use_error(&self, by: &str) -> ApiError {
         ApiError::new(
             Code::Conflict,
             format!("{by} still uses the volume {}", self.name),
@@ -177,17 +188,21 @@ impl Volume {
 
     fn lock(&self) -> Result<Lock, ApiError> {
         let is_new = LOCKED.lock().ignore_poison().insert(self.name.clone());
-        is_new
-            .then(|| Lock(self.name.clone()))
-            .ok_or_else(|| self.in_use("an earlier move or removal"))
+        if !is_new {
+            return Err(self.in_use_error("an earlier move or removal"));
+        }
+        Ok(Lock(self.name.clone()))
     }
 
+    /// Checks that this node can take part in a move, and returns the volume's labels and the free disk space.
     async fn examine(&self) -> anyhow::Result<VolumeFacts> {
         archive::check_tar().await?;
-        self.refuse_strangers(&self.mounts().await?)?;
-        let (mut facts, mut root) = (VolumeFacts::default(), self.volume_folder.clone());
+        self.refuse_foreign_users(&self.mounts().await?)?;
+
+        let mut facts = VolumeFacts::default();
+        let mut root = self.volume_folder.clone();
         if self.of_docker {
-            if let Some(volume) = self.in_docker().await? {
+            if let Some(volume) = self.inspect_in_docker().await? {
                 ensure!(
                     volume.is_plain(),
                     "the volume {} has a driver or options of its own, so netd cannot copy it",
@@ -201,11 +216,12 @@ impl Volume {
                 .as_array()
                 .is_some_and(|all| all.contains(&json!("name=userns")))
             {
-                // Docker names the folder after these ids.
+                // Under userns-remap, Docker names its data directory after the host's ids for root.
                 facts.remapped_root = data_root.file_name().map(|ids| ids.display().to_string());
             }
             root = data_root.join("volumes");
         }
+
         let disk = root.ancestors().find_map(|folder| rustix::fs::statvfs(folder).ok());
         let disk = disk.with_context(|| format!("cannot measure the disk of {}", root.display()))?;
         facts.free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
@@ -222,15 +238,16 @@ impl Volume {
         };
         let folder = match ready.await {
             Ok(folder) => folder,
-            Err(e) => return reply::<Done>(stream, Err(refusal(e))).await,
+            Err(e) => return reply::<Done>(stream, Err(to_api_error(e))).await,
         };
         reply(stream, Ok(Done {})).await?;
+
         let sent = async {
             let digest = archive::pack(&folder, stream).await?;
             self.check_unused().await?;
             Ok(digest)
         };
-        let sent = sent.await.map_err(refusal);
+        let sent = sent.await.map_err(to_api_error);
         stream.write_u32(archive_frame::END).await?;
         reply(stream, sent).await
     }
@@ -245,14 +262,16 @@ impl Volume {
         Ok(Arrival { folder, staging })
     }
 
-    async fn prepare(&self, labels: &BTreeMap<String, String>) -> anyhow::Result<(Lock, Arrival)> {
+    async fn prepare_receive(&self, labels: &BTreeMap<String, String>) -> anyhow::Result<(Lock, Arrival)> {
         let lock = self.lock()?;
         self.examine().await?;
         self.check_unused().await?;
+
         if self.of_docker {
             let volume = json!({"Name": self.name, "Labels": labels});
             self.engine.docker().post::<Value>("/volumes/create", &volume).await?;
         }
+
         let arrival = self.arrival().await?;
         ensure!(
             !arrival.folder.is_symlink(),
@@ -278,6 +297,7 @@ impl Volume {
         if !self.of_docker {
             return self.arrival().await?.remove_volume().await;
         }
+
         stopped.retain(|mount| mount.volume.as_ref() == Some(&self.name));
         if let Some(Mounted { user, .. }) = stopped.iter().find(|mount| mount.user.service.is_none()) {
             let message = format!("the stopped container {} has the volume {}", user.name, self.name);
@@ -287,6 +307,8 @@ impl Volume {
                 format!("on that node: docker rm {}", user.name)
             ));
         }
+
+        // Docker removes no volume that a container has, so the containers of ended tasks go first.
         let ended_tasks = Vec::from_iter(
             stopped
                 .into_iter()
@@ -302,7 +324,15 @@ impl Volume {
     }
 }
 
-/// Writes empty lines meanwhile. The work goes on to its end if nobody reads them.
+/// Whether the source of `mount` resolves to a path in the canonical directory `folder`.
+fn is_inside(mount: &Mounted, folder: Option<&Path>) -> bool {
+    let source = mount.path.as_ref().and_then(|path| path.canonicalize().ok());
+    source
+        .zip(folder)
+        .is_some_and(|(source, folder)| source.starts_with(folder))
+}
+
+/// Runs `work`, and writes empty lines to `out` as a sign of life. The work is finished even if nobody reads them.
 async fn with_heartbeat(
     out: &mut (impl AsyncWrite + Unpin),
     work: impl Future<Output = anyhow::Result<()>>,
@@ -310,7 +340,7 @@ async fn with_heartbeat(
     let mut work = Box::pin(work);
     loop {
         match timeout(archive::HEARTBEAT, &mut work).await {
-            Ok(done) => return done.map(|()| Done {}).map_err(refusal),
+            Ok(done) => return done.map(|()| Done {}).map_err(to_api_error),
             Err(_) => _ = out.write_all(b"\n").await,
         }
     }

@@ -1,4 +1,7 @@
-//! Answers the questions of the rules, from the host's file systems, from Docker and from netd.
+//! Gathers the facts that the data guard's [rules](super::rules) need, from the file system, Docker and netd.
+//!
+//! The guard keeps two tasks from writing to the same files. It must know where the sources of their mounts really
+//! lead, and whether a stopping task's service still exists. A source is *as spelled* before that resolution.
 
 use std::{
     collections::BTreeMap,
@@ -79,7 +82,8 @@ pub(crate) async fn inspect(
     inspection
 }
 
-/// Without an answer the service counts as removed. That only delays a start until its stopping task has ended.
+/// Asks netd whether a service still exists. Without an answer it counts as removed, which only delays a start
+/// until the service's stopping task has ended.
 async fn service_exists(netd: &Client, (name, identity): &ServiceKey) -> bool {
     let path = format!("/v1/services/{name}");
     match timeout(TIMEOUT, netd.get::<ServiceInfo>(&path)).await {
@@ -107,8 +111,9 @@ async fn locate_volume(engine: &Engine, volume: &DockerVolume) -> Result<Locatio
     Ok(location)
 }
 
-/// A path on a hung file system keeps its spelling. It must not hold up tasks whose data is elsewhere, and a task
-/// whose data is there cannot start anyway.
+/// Runs [`resolve_path`] on a thread, and returns `location` unchanged if that takes too long.
+///
+/// A hung file system must not hold up tasks whose data is elsewhere. A task whose data is there cannot start anyway.
 async fn resolve_with_timeout(location: Location) -> Location {
     if location.path.is_none() {
         return location;

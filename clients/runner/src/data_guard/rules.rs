@@ -1,4 +1,5 @@
-//! Decides whether a task may start on its data. Pure.
+//! Decides whether a task may start on its volumes and binds, so that two programs do not corrupt the same
+//! files. This module does no I/O.
 //!
 //! A task waits in two cases:
 //!
@@ -167,11 +168,13 @@ pub(crate) fn find_conflict(candidate: &Writer<'_>, writers: &[Writer<'_>], find
         })
 }
 
-/// The lower value comes first. The order is total, so two copies never wait for each other.
+/// Returns the key by which upcoming copies take turns: the incumbent first, then the older service.
+/// The order is total, so two copies never wait for each other.
 fn precedence<'a>(writer: &Writer<'a>) -> (bool, (u64, u32), &'a Name) {
     (!writer.is_incumbent, creation(writer.task), &writer.task.service)
 }
 
+/// Returns the creation time and the index of the task's service.
 fn creation(task: &Assignment) -> (u64, u32) {
     let description = task.details.data_writer.as_deref();
     description.map_or((0, 0), |writer| (writer.created_ms, writer.index))
@@ -228,26 +231,28 @@ fn compare_copies(task: &Assignment, other: &Assignment, findings: &Findings) ->
 }
 
 /// Checks everything that makes two tasks copies, except where their sources lead.
-fn may_be_copies(one: &Assignment, other: &Assignment) -> bool {
+fn may_be_copies(task: &Assignment, other: &Assignment) -> bool {
     // A netd before 0.5 describes no writer. Its pairs have run together, and must keep starting.
-    let (Some(ours), Some(theirs)) = (&one.details.data_writer, &other.details.data_writer) else {
+    let (Some(ours), Some(theirs)) = (&task.details.data_writer, &other.details.data_writer) else {
         return false;
     };
-    // Only release 0.5 notes a rename, so such a pair is newer than the upgrade, whatever a late node has listed.
-    let is_rename = replaces(one, other) || replaces(other, one);
+
+    // Pairs from before the upgrade to 0.5 are exempt. Only 0.5 records renames, so a renamed pair is newer,
+    // even if a node that was upgraded late lists it as older.
+    let is_rename = replaces(task, other) || replaces(other, task);
     let is_older_pair = ours.is_older_sharer && theirs.is_older_sharer && !is_rename;
-    if allows(ours, &other.service) || allows(theirs, &one.service) || is_older_pair {
+    if allows(ours, &other.service) || allows(theirs, &task.service) || is_older_pair {
         return false;
     }
 
-    let our_program = Program::new(&one.run, &one.command);
+    let our_program = Program::new(&task.run, &task.command);
     let their_program = Program::new(&other.run, &other.command);
     let is_same_program = if is_rename {
         our_program.survives_rename_as(&their_program)
     } else {
         our_program == their_program && ours.environment == theirs.environment
     };
-    is_same_program && data_sharing::may_write_same_files(&one.run, &other.run)
+    is_same_program && data_sharing::may_write_same_files(&task.run, &other.run)
 }
 
 fn allows(writer: &DataWriter, other: &Name) -> bool {
@@ -259,7 +264,7 @@ fn replaces(task: &Assignment, other: &Assignment) -> bool {
     description.is_some_and(|writer| writer.replaces.contains(&other.service))
 }
 
-/// The replicas of one service share their data on purpose.
+/// Returns the writers of other services. The replicas of one service share their data on purpose.
 fn of_other_services<'w, 'a>(task: &'w Assignment, writers: &'w [Writer<'a>]) -> impl Iterator<Item = &'w Writer<'a>> {
     writers
         .iter()

@@ -1,4 +1,7 @@
-//! The source of a mount as a service spells it, and the files that it stands for on this node. Pure.
+//! Identifies the files behind a mount, so that the data guard can tell whether two tasks write to the same ones.
+//!
+//! A [`Source`] is what a service specifies. A [`Location`] is what that stands for on this node: different
+//! sources may lead to the same files. This module does no I/O.
 
 use std::{
     collections::BTreeMap,
@@ -80,7 +83,8 @@ impl Location {
         location
     }
 
-    /// A renamed stack gives its volumes new names, but their options still lead to the same directory or export.
+    /// Adds the directory, export or device that the volume's options name. A renamed stack gives its volumes new
+    /// names, but their options still lead to the same files.
     fn add_device(&mut self, volume: &DockerVolume) {
         let option = |key: &str| volume.options.get(key).map_or("", String::as_str);
         let device = option("device");
@@ -94,7 +98,11 @@ impl Location {
         } else {
             // NFS takes `addr=SERVER` with `:/EXPORT`, or `SERVER:/EXPORT` alone.
             let address = flags.iter().find_map(|flag| flag.strip_prefix("addr="));
-            let server = address.filter(|_| device.starts_with(':')).unwrap_or_default();
+            let server = if device.starts_with(':') {
+                address.unwrap_or_default()
+            } else {
+                ""
+            };
             self.device = Some(Path::new(&format!("{server}{device}")).join(&volume.subpath));
         }
     }

@@ -1,4 +1,7 @@
 //! A client of the Docker engine's API. Each call has its own connection, so dropping a call cancels it.
+//!
+//! Requests name the API version of the oldest supported engine, and are repeated with a newer version if the
+//! engine refuses that.
 
 mod piped_body;
 mod refusal;
@@ -22,19 +25,19 @@ use hyper_util::rt::TokioIo;
 use kernel::socket_activation::SocketActivation;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use piped_body::PipedBody;
-pub(crate) use refusal::{Refusal, SHIM_PROGRAM};
+pub(crate) use refusal::{Refusal, SHIM_PROGRAM, image_load_error, is_missing_program, is_runtime_refusal};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 pub(crate) use stream::{Stream, read_frame, split_frame};
 use tokio::{io::DuplexStream, net::UnixStream, time::timeout};
 
 /// The newest API of engine 20.10.
-const API: &str = "/v1.41";
+const BASE_API: &str = "/v1.41";
 /// Engine 29 refuses older APIs than this one.
 const NEWER_API: &str = "/v1.44";
 /// The first API that mounts a folder of a volume.
 const SUBPATH_API: &str = "/v1.45";
 /// Longest duration of a call that is no stream.
-const CALL: Duration = Duration::from_secs(120);
+const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// The bytes that [`escape`] encodes: all but those of an image reference.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
@@ -51,10 +54,8 @@ pub(crate) type Hijacked = TokioIo<Upgraded>;
 pub(crate) enum DockerError {
     /// No complete answer came. The call may or may not have taken effect.
     Away(String),
-    Refused {
-        status: u16,
-        message: String,
-    },
+    /// Docker answered with this HTTP error.
+    Refused { status: u16, message: String },
 }
 
 impl DockerError {
@@ -99,7 +100,7 @@ impl Docker {
         Docker {
             activation: Arc::new(SocketActivation::new(&socket, "dockerd")),
             socket: socket.into(),
-            api: API,
+            api: BASE_API,
         }
     }
 
@@ -107,7 +108,7 @@ impl Docker {
     /// read-only too.
     pub(crate) fn for_release(&self, major: u32) -> Docker {
         let api = match major {
-            ..25 => API,
+            ..25 => BASE_API,
             25 => NEWER_API,
             _ => SUBPATH_API,
         };
@@ -136,9 +137,9 @@ impl Docker {
         self.call(Method::GET, path, Bytes::new()).await
     }
 
-    /// `()` stands for an empty body, in both directions.
+    /// Posts `body` as JSON and decodes the response. `()` stands for an empty body, in both directions.
     pub(crate) async fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T, DockerError> {
-        self.call(Method::POST, path, encode(body)?).await
+        self.call(Method::POST, path, encode_body(body)?).await
     }
 
     pub(crate) async fn delete(&self, path: &str) -> Result<(), DockerError> {
@@ -153,10 +154,11 @@ impl Docker {
                 .bytes()
                 .await
         };
-        within(CALL, call).await.map(drop)
+        within(CALL_TIMEOUT, call).await.map(drop)
     }
 
-    /// Posts all that comes out of a pipe, without a time limit. It names no API, since it cannot try a second one.
+    /// Posts all that comes out of a pipe, without a time limit. It names no API version, since the body could not
+    /// be sent again with another.
     pub(crate) async fn post_pipe(&self, path: &str, pipe: DuplexStream) -> Result<Stream, DockerError> {
         let head = Request::post(path)
             .header("host", "docker")
@@ -168,7 +170,11 @@ impl Docker {
     /// Posts `body`, and takes over the connection.
     pub(crate) async fn hijack(&self, path: &str, body: &impl Serialize) -> Result<Hijacked, DockerError> {
         let headers = [("connection", "Upgrade"), ("upgrade", "tcp")];
-        let response = within(CALL, self.send(Method::POST, path, &headers, encode(body)?)).await?;
+        let response = within(
+            CALL_TIMEOUT,
+            self.send(Method::POST, path, &headers, encode_body(body)?),
+        )
+        .await?;
         hyper::upgrade::on(response).await.map(TokioIo::new).map_err(away)
     }
 
@@ -184,9 +190,10 @@ impl Docker {
 
     async fn call<T: DeserializeOwned>(&self, method: Method, path: &str, body: Bytes) -> Result<T, DockerError> {
         let call = async { Stream::new(self.send(method, path, &[], body).await?).json().await };
-        within(CALL, call).await
+        within(CALL_TIMEOUT, call).await
     }
 
+    /// Sends a request, and repeats it with [`NEWER_API`] if the engine finds the version too old.
     async fn send(
         &self,
         method: Method,
@@ -195,11 +202,17 @@ impl Docker {
         body: Bytes,
     ) -> Result<Response<Incoming>, DockerError> {
         let request = |api| {
-            let head = Request::builder().method(&method).uri(format!("{api}{path}"));
-            let common = [("host", "docker"), ("content-type", "application/json")];
-            let head = common.iter().chain(headers).fold(head, |h, (k, v)| h.header(*k, *v));
+            let mut head = Request::builder()
+                .method(&method)
+                .uri(format!("{api}{path}"))
+                .header("host", "docker")
+                .header("content-type", "application/json");
+            for (name, value) in headers {
+                head = head.header(*name, *value);
+            }
             head.body(Either::Left(Full::new(body.clone()))).map_err(bad_request)
         };
+
         match Box::pin(self.exchange(request(self.api)?)).await {
             // The answer to HEAD has no message.
             Err(e) if e.is(400) && (method == Method::HEAD || e.is_caused_by(Refusal::ApiTooOld)) => {
@@ -209,15 +222,17 @@ impl Docker {
         }
     }
 
+    /// Sends `request` on a new connection. An error status becomes [`DockerError::Refused`].
     async fn exchange(
         &self,
         request: Request<Either<Full<Bytes>, PipedBody>>,
     ) -> Result<Response<Incoming>, DockerError> {
         #[derive(Deserialize)]
-        struct Refusal {
+        struct ErrorBody {
             message: String,
         }
-        // A connection would start it again through docker.socket.
+
+        // A connection would start a stopped dockerd again, through systemd's docker.socket.
         if self.activation.was_stopped() {
             return Err(away("it was stopped"));
         }
@@ -226,14 +241,16 @@ impl Docker {
         let handshake = hyper::client::conn::http1::handshake(TokioIo::new(socket));
         let (mut sender, connection) = handshake.await.map_err(away)?;
         tokio::spawn(connection.with_upgrades());
+
         let response = sender.send_request(request).await.map_err(away)?;
         let status = response.status().as_u16();
         // 304: the container is in the requested state already.
         if status < 300 || status == 304 {
             return Ok(response);
         }
+
         let body = Stream::new(response).bytes().await?;
-        let message = match serde_json::from_slice::<Refusal>(&body) {
+        let message = match serde_json::from_slice::<ErrorBody>(&body) {
             Ok(refusal) => refusal.message,
             Err(_) => format!("Docker answers {status} {}", String::from_utf8_lossy(&body)),
         };
@@ -249,7 +266,7 @@ fn bad_request(why: impl fmt::Display) -> DockerError {
     }
 }
 
-fn encode(body: &impl Serialize) -> Result<Bytes, DockerError> {
+fn encode_body(body: &impl Serialize) -> Result<Bytes, DockerError> {
     let json = serde_json::to_vec(body).map_err(bad_request)?;
     Ok(if json == b"null" { Bytes::new() } else { json.into() })
 }

@@ -9,6 +9,9 @@ use std::{
 use hyper::body::{Body, Bytes, Frame};
 use tokio::io::{AsyncRead, DuplexStream, ReadBuf};
 
+const CHUNK_BYTES: usize = 128 << 10;
+
+/// Streams whatever is written to the other end of a pipe, until that end is closed.
 pub(super) struct PipedBody {
     pipe: DuplexStream,
     buffer: Vec<u8>,
@@ -18,7 +21,7 @@ impl PipedBody {
     pub(super) fn new(pipe: DuplexStream) -> PipedBody {
         PipedBody {
             pipe,
-            buffer: vec![0; 128 << 10],
+            buffer: vec![0; CHUNK_BYTES],
         }
     }
 }
@@ -31,7 +34,10 @@ impl Body for PipedBody {
         let PipedBody { pipe, buffer } = self.get_mut();
         let mut buffer = ReadBuf::new(buffer);
         ready!(Pin::new(pipe).poll_read(cx, &mut buffer))?;
-        let piece = Bytes::copy_from_slice(buffer.filled());
-        Poll::Ready((!piece.is_empty()).then(|| Ok(Frame::data(piece))))
+
+        if buffer.filled().is_empty() {
+            return Poll::Ready(None);
+        }
+        Poll::Ready(Some(Ok(Frame::data(Bytes::copy_from_slice(buffer.filled())))))
     }
 }

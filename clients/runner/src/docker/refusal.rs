@@ -1,4 +1,8 @@
 //! Classifies the errors that dockerd tells apart only by their text.
+//!
+//! Callers decide by the results of these functions, so a reworded message of Docker needs a change only here.
+
+use serde_json::Value;
 
 use super::DockerError;
 
@@ -35,6 +39,25 @@ impl DockerError {
             Refusal::NoContainerd => lacks_containerd(message),
         }
     }
+}
+
+/// Whether the output of an exec that did not start is the runtime's refusal of the command, rather than a
+/// failure of Docker.
+pub(crate) fn is_runtime_refusal(output: &str) -> bool {
+    output.contains("container process")
+}
+
+/// Whether the output of an exec that did not start says that its program is missing.
+pub(crate) fn is_missing_program(output: &str) -> bool {
+    // A missing working directory is "no such file" too.
+    output.contains("executable file not found") || (output.contains("no such file") && !output.contains("chdir"))
+}
+
+/// Returns the error in a line of the response to `POST /images/load`, if it has one.
+pub(crate) fn image_load_error(line: &Value) -> Option<&str> {
+    // A failure to unpack the image comes as ordinary output.
+    let unpack_error = line["stream"].as_str().filter(|text| text.starts_with("Error"));
+    line["errorDetail"]["message"].as_str().or(unpack_error)
 }
 
 fn lacks_wrapper(message: &str) -> bool {

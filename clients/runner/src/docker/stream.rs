@@ -1,4 +1,4 @@
-//! Bodies of the engine's answers, and the frames in which it sends a process's output.
+//! Reads the bodies of Docker's responses, and the frames in which it multiplexes a process's stdout and stderr.
 
 use std::io;
 
@@ -10,7 +10,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use super::{DockerError, away};
 
 /// Most bytes of an answer, a line or a frame.
-const MAX: usize = 32 << 20;
+const MAX_BYTES: usize = 32 << 20;
 
 /// The body of an answer.
 pub(crate) struct Stream {
@@ -28,8 +28,10 @@ impl Stream {
 
     /// The next bytes, or `None` at the end.
     pub(crate) async fn chunk(&mut self) -> Result<Option<Vec<u8>>, DockerError> {
-        let more = !self.unread.is_empty() || self.fill().await?;
-        Ok(more.then(|| std::mem::take(&mut self.unread)))
+        if self.unread.is_empty() && !self.fill().await? {
+            return Ok(None);
+        }
+        Ok(Some(std::mem::take(&mut self.unread)))
     }
 
     /// The next complete line, or `None` at the end.
@@ -49,16 +51,17 @@ impl Stream {
         Ok(self.unread)
     }
 
-    /// An empty body counts as `null`.
+    /// Decodes the whole body as JSON. An empty body counts as `null`.
     pub(crate) async fn json<T: DeserializeOwned>(self) -> Result<T, DockerError> {
         let bytes = self.bytes().await?;
         let json: &[u8] = if bytes.is_empty() { b"null" } else { &bytes };
         serde_json::from_slice(json).map_err(|e| away(format!("unreadable answer: {e}")))
     }
 
+    /// Buffers the next part of the body. Returns `false` at its end.
     async fn fill(&mut self) -> Result<bool, DockerError> {
-        if self.unread.len() > MAX {
-            return Err(away(format!("an answer exceeds {MAX} bytes")));
+        if self.unread.len() > MAX_BYTES {
+            return Err(away(format!("an answer exceeds {MAX_BYTES} bytes")));
         }
         let Some(frame) = self.body.frame().await else {
             return Ok(false);
@@ -71,14 +74,14 @@ impl Stream {
 }
 
 /// The stream (1: stdout, 2: stderr) and the length. See `pkg/stdcopy` of moby.
-fn frame_header([stream, _, _, _, length @ ..]: [u8; 8]) -> (u8, usize) {
+fn parse_frame_header([stream, _, _, _, length @ ..]: [u8; 8]) -> (u8, usize) {
     (stream, u32::from_be_bytes(length) as usize)
 }
 
 /// Takes a frame off the front of `bytes`, if it is complete.
 pub(crate) fn split_frame<'a>(bytes: &mut &'a [u8]) -> Option<(u8, &'a [u8])> {
     let (header, rest) = bytes.split_first_chunk()?;
-    let (stream, length) = frame_header(*header);
+    let (stream, length) = parse_frame_header(*header);
     let (data, rest) = rest.split_at_checked(length)?;
     *bytes = rest;
     Some((stream, data))
@@ -91,8 +94,9 @@ pub(crate) async fn read_frame(from: &mut (impl AsyncRead + Unpin)) -> io::Resul
         Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
         read => read?,
     };
-    let (stream, length) = frame_header(header);
-    if length > MAX {
+
+    let (stream, length) = parse_frame_header(header);
+    if length > MAX_BYTES {
         return Err(io::Error::other(format!("Docker sent a frame of {length} bytes")));
     }
     let mut data = vec![0; length];

@@ -1,4 +1,4 @@
-//! A command in a task's container, through Docker's exec.
+//! Runs a client's command in a task's container through Docker's exec, and relays its input and output.
 
 use std::{future::pending, io, time::Duration};
 
@@ -15,10 +15,13 @@ use super::session::{Input, NOT_EXECUTABLE, NOT_FOUND, Output, Session, TERMINAL
 use crate::docker::{self, Docker, DockerError, Hijacked};
 
 /// Docker has no call that waits for an exec. The pause between two polls grows to this.
-const MAX_POLL: Duration = Duration::from_millis(500);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
+const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// After each silence this long, Docker is asked whether it still knows the command.
-const SILENCE: Duration = Duration::from_secs(2);
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Docker's number of the standard output stream.
+const STDOUT: u8 = 1;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -40,6 +43,7 @@ struct DockerExec {
     terminal: bool,
 }
 
+/// Starts `exec` in `container`, whose first process is `task`.
 pub(super) async fn start(
     docker: &Docker,
     container: &str,
@@ -57,6 +61,7 @@ pub(super) async fn start(
         Err(DockerError::Refused { status: 400, message }) => return Ok(Session::failed(NOT_EXECUTABLE, &message)),
         created => created?,
     };
+
     let mut stream = docker
         .hijack(&format!("/exec/{id}/start"), &json!({ "Tty": terminal }))
         .await?;
@@ -68,53 +73,62 @@ pub(super) async fn start(
     if let Some(size) = exec.tty {
         command.resize(size).await;
     }
+
     let started = command.poll(|state| (state.pid != 0 || state.exit_code.is_some()).then_some(state.pid));
     let pid = docker::within(START_TIMEOUT, started).await?;
     if pid == 0 {
         let (_, why) = command.read(&mut stream).await.ok().flatten().unwrap_or_default();
         return Ok(not_started(&String::from_utf8_lossy(&why)));
     }
-    // The id may already belong to another process.
-    let netns = |pid| Netns::of_process(pid).ok().map(|netns| netns.id());
-    let leader = Process::open(pid)
-        .ok()
-        .flatten()
-        .filter(|_| netns(pid) == netns(task.pid()));
+
+    let leader = open_in_netns_of(task, pid);
     Ok(Session::new(leader, |input, output| {
         command.relay(stream, input, output)
     }))
 }
 
-/// Docker prints the reason as the command's output, and 20.10 gives the status 126 for all of them.
+/// Opens the process `pid` if it shares the network namespace of `task`. The command may have exited, and its
+/// pid may already belong to an unrelated process.
+fn open_in_netns_of(task: &Process, pid: u32) -> Option<Process> {
+    let process = Process::open(pid).ok()??;
+    let netns_of = |pid| Netns::of_process(pid).ok().map(|netns| netns.id());
+    (netns_of(pid) == netns_of(task.pid())).then_some(process)
+}
+
+/// Returns the session of a command that did not start. Its status is derived from the reason that Docker prints
+/// as the output, since engine 20.10 reports 126 for every reason.
 fn not_started(why: &str) -> Session {
-    let missing = why.contains("executable file not found") || why.contains("no such file") && !why.contains("chdir");
+    let missing = docker::is_missing_program(why);
     Session::failed(if missing { NOT_FOUND } else { NOT_EXECUTABLE }, why)
 }
 
 impl DockerExec {
+    /// Polls the command's state until `done` returns a value.
     async fn poll<T>(&self, done: impl Fn(ExecState) -> Option<T>) -> Result<T, DockerError> {
-        let mut pause = Duration::from_millis(5);
+        let mut pause = FIRST_POLL_INTERVAL;
         loop {
             let state = self.docker.get(&format!("/exec/{}/json", self.id)).await?;
             if let Some(result) = done(state) {
                 return Ok(result);
             }
             sleep(pause).await;
-            pause = (pause * 5 / 4).min(MAX_POLL);
+            pause = (pause * 5 / 4).min(MAX_POLL_INTERVAL);
         }
     }
 
+    /// Returns once Docker no longer knows the command.
+    ///
     /// Docker 20.10 leaves the stream open if it removes the container before it has handled the command's end.
-    async fn forgotten(&self) {
+    async fn wait_until_forgotten(&self) {
         loop {
-            sleep(SILENCE).await;
+            sleep(IDLE_CHECK_INTERVAL).await;
             if self.poll(Some).await.is_err_and(|e| e.is(404)) {
                 return;
             }
         }
     }
 
-    /// Docker waits for the command's start, and refuses after its end.
+    /// Resizes the terminal. Docker waits for the command's start, and refuses after its end, which is harmless.
     async fn resize(&self, TerminalSize { rows, columns }: TerminalSize) {
         let path = format!("/exec/{}/resize?h={rows}&w={columns}", self.id);
         let _: Result<(), _> = self.docker.post(&path, &()).await;
@@ -126,7 +140,7 @@ impl DockerExec {
             return docker::read_frame(from).await;
         }
         let mut bytes = Vec::with_capacity(ExecFrame::MAX_PAYLOAD);
-        Ok((from.read_buf(&mut bytes).await? > 0).then_some((1, bytes)))
+        Ok((from.read_buf(&mut bytes).await? > 0).then_some((STDOUT, bytes)))
     }
 
     async fn relay(self, stream: Hijacked, input: Input, output: Output) -> anyhow::Result<u8> {
@@ -143,7 +157,7 @@ impl DockerExec {
             let read = tokio::select! {
                 biased;
                 read = self.read(&mut from) => read,
-                () = self.forgotten() => anyhow::bail!("the task's container was removed before the command ended"),
+                () = self.wait_until_forgotten() => anyhow::bail!("the task's container was removed before the command ended"),
             };
             let (number, bytes) = match read {
                 Ok(Some(read)) => read,
@@ -151,7 +165,8 @@ impl DockerExec {
                 Err(e) if e.kind() != io::ErrorKind::ConnectionReset => return Err(e.into()),
                 _ => return Ok(()),
             };
-            let frame = if number == 1 {
+
+            let frame = if number == STDOUT {
                 ExecFrame::Stdout
             } else {
                 ExecFrame::Stderr
@@ -162,7 +177,7 @@ impl DockerExec {
         }
     }
 
-    /// Ignores errors: a command need not read its input.
+    /// Forwards the client's input, where an empty frame means EOF. Ignores errors: a command need not read its input.
     async fn copy_input(&self, mut input: Input, mut to: impl AsyncWrite + Unpin) {
         while let Some(frame) = input.recv().await {
             match frame {
@@ -201,7 +216,11 @@ mod tests {
             terminal: false,
         };
         let (silent, _open) = tokio::io::duplex(1);
-        let ended = timeout(SILENCE * 10, command.copy_output(silent, mpsc::channel(1).0)).await;
+        let ended = timeout(
+            IDLE_CHECK_INTERVAL * 10,
+            command.copy_output(silent, mpsc::channel(1).0),
+        )
+        .await;
         std::fs::remove_file(socket).unwrap();
         assert!(ended.unwrap().unwrap_err().to_string().contains("was removed"));
     }

@@ -1,4 +1,7 @@
-//! Runs a client's command inside a running task.
+//! Runs a client's command inside a running task, like `docker exec`.
+//!
+//! netd forwards the request to the runner's socket. [`container`] and [`process`] start the command for the two
+//! kinds of task, and a [`Session`] connects it to the client.
 
 mod container;
 mod process;
@@ -14,6 +17,8 @@ use crate::{
 
 use session::Session;
 
+/// Starts `exec` in `task`.
+///
 /// A command that cannot be executed is no error here: its session reports that as a shell would.
 pub(crate) async fn start(
     store: &RecordStore,
@@ -22,10 +27,11 @@ pub(crate) async fn start(
     mut exec: Exec,
 ) -> Result<Session, ApiError> {
     exec.check()?;
-    let (record, leader) = running(store, task).ok_or_else(|| not_running(task))?;
+    let (record, leader) = find_running(store, task).ok_or_else(|| not_running(task))?;
     if exec.tty.is_some() && !record.order.task.env.contains_key("TERM") {
         exec.env.entry("TERM".to_owned()).or_insert_with(|| "xterm".to_owned());
     }
+
     let started = match &record.container {
         Some(container) => match container::start(docker, &container.name, &leader, &exec).await {
             Err(e) if e.is(404) => return Err(not_running(task)),
@@ -36,6 +42,7 @@ pub(crate) async fn start(
             .unwrap_or_else(|e| Err(e.into()))
             .map_err(|e| (e.to_string(), "on its node: journalctl -u netd-run")),
     };
+
     started.map_err(|(why, hint)| {
         ApiError::new(
             Code::Unavailable,
@@ -45,7 +52,8 @@ pub(crate) async fn start(
     })
 }
 
-fn running(store: &RecordStore, task: &EndpointId) -> Option<(TaskRecord, Process)> {
+/// Returns the task's record and main process, or `None` if it does not run.
+fn find_running(store: &RecordStore, task: &EndpointId) -> Option<(TaskRecord, Process)> {
     let record = store.get(task).ok()?;
     let leader = crate::process::find(Some(record.process.as_ref()?), &record.netns, task)?;
     Some((record, leader))

@@ -1,4 +1,4 @@
-//! A command beside a task's process, on pipes or on a pseudo-terminal.
+//! Runs a client's command in the namespaces of a process task, on pipes or on a pseudo-terminal.
 
 use std::{
     fs::{self, File},
@@ -43,7 +43,7 @@ struct Streams {
     terminal: Option<OwnedFd>,
 }
 
-/// Blocks.
+/// Starts `exec` with the settings of `order`, in the namespaces of the process `task`. Blocks.
 pub(super) fn start(mut order: TaskOrder, task: &Process, exec: &Exec) -> io::Result<Session> {
     let run = &mut order.task.run;
     run.user = exec.user.clone().or(run.user.take());
@@ -53,6 +53,7 @@ pub(super) fn start(mut order: TaskOrder, task: &Process, exec: &Exec) -> io::Re
         Err(e) => return Ok(Session::failed(NOT_EXECUTABLE, &process::why(e.as_ref()))),
     };
     command.envs(&exec.env);
+
     let streams = match exec.tty {
         Some(size) => Streams::terminal(&mut command, size)?,
         None => Streams::pipes(&mut command, exec.stdin)?,
@@ -62,6 +63,7 @@ pub(super) fn start(mut order: TaskOrder, task: &Process, exec: &Exec) -> io::Re
         Ok(child) => child,
         Err(e) => return Ok(not_started(&order, task, &program, &e)),
     };
+
     let pid = child.id().unwrap_or_default();
     if let (Some(terminal), Ok(process)) = (&streams.terminal, fs::metadata(format!("/proc/{pid}"))) {
         // Only programs that open their terminal by name need this.
@@ -72,12 +74,14 @@ pub(super) fn start(mut order: TaskOrder, task: &Process, exec: &Exec) -> io::Re
     }))
 }
 
-/// The error's number does not say whether chdir(2) or execve(2) failed.
+/// Returns the session of a command that could not be spawned. The error's number does not say whether chdir(2)
+/// or execve(2) failed, so this checks the working directory.
 fn not_started(order: &TaskOrder, task: &Process, program: &str, e: &io::Error) -> Session {
     let workdir = order.task.run.workdir.as_deref().unwrap_or("/");
     if !Path::new(&format!("/proc/{}/root{workdir}", task.pid())).is_dir() {
         return Session::failed(NOT_EXECUTABLE, &format!("{} has no directory {workdir}", order.task.id));
     }
+
     let status = if e.kind() == ErrorKind::NotFound {
         NOT_FOUND
     } else {
@@ -88,16 +92,19 @@ fn not_started(order: &TaskOrder, task: &Process, program: &str, e: &io::Error) 
 
 impl Streams {
     fn pipes(command: &mut Command, with_input: bool) -> io::Result<Streams> {
-        let (stdin, stdout, stderr) = (io::pipe()?, io::pipe()?, io::pipe()?);
-        for (pipe, _) in [&stdin, &stdout, &stderr] {
+        let (stdin_reader, stdin_writer) = io::pipe()?;
+        let (stdout_reader, stdout_writer) = io::pipe()?;
+        let (stderr_reader, stderr_writer) = io::pipe()?;
+        for pipe in [&stdin_reader, &stdout_reader, &stderr_reader] {
             // Lets the task's user open /dev/stdout and the like. A pipe has no path that others could use.
             fchmod(pipe, Mode::from_bits_truncate(0o666))?;
         }
-        command.stdin(stdin.0).stdout(stdout.1).stderr(stderr.1);
+
+        command.stdin(stdin_reader).stdout(stdout_writer).stderr(stderr_writer);
         Ok(Streams {
-            stdin: with_input.then_some(Sender::from_owned_fd(stdin.1.into())?),
-            stdout: Receiver::from_owned_fd(stdout.0.into())?,
-            stderr: Some(Receiver::from_owned_fd(stderr.0.into())?),
+            stdin: with_input.then_some(Sender::from_owned_fd(stdin_writer.into())?),
+            stdout: Receiver::from_owned_fd(stdout_reader.into())?,
+            stderr: Some(Receiver::from_owned_fd(stderr_reader.into())?),
             terminal: None,
         })
     }
@@ -116,7 +123,9 @@ impl Streams {
     }
 }
 
+/// Copies input and output until the command exits. Returns its status as a shell would: 128 + N after signal N.
 async fn relay(mut child: Child, streams: Streams, input: Input, output: Output) -> anyhow::Result<u8> {
+    // Dropping this sender tells both copies that the command has exited.
     let exited = watch::Sender::new(());
     let stdout = copy_output(Some(streams.stdout), ExecFrame::Stdout, &output, exited.subscribe());
     let stderr = copy_output(streams.stderr, ExecFrame::Stderr, &output, exited.subscribe());
@@ -128,10 +137,12 @@ async fn relay(mut child: Child, streams: Streams, input: Input, output: Output)
         drop(exited);
         Ok(status.code().unwrap_or(128 + status.signal().unwrap_or_default()))
     };
+
     let (status, (), ()) = tokio::try_join!(wait, stdout, stderr)?;
     Ok(u8::try_from(status)?)
 }
 
+/// Forwards the client's input, where an empty frame means EOF. Discards it once stdin is closed.
 async fn copy_input(mut input: Input, mut stdin: Option<Sender>, terminal: bool) {
     while let Some(frame) = input.recv().await {
         let Some(to) = &mut stdin else { continue };
@@ -141,11 +152,14 @@ async fn copy_input(mut input: Input, mut stdin: Option<Sender>, terminal: bool)
             ExecFrame::Resize(size) if terminal => pty::resize(to.as_fd(), size).is_ok(),
             _ => true,
         };
-        stdin.take_if(|_| !open);
+        if !open {
+            stdin = None;
+        }
     }
 }
 
-/// Does not wait for background processes that keep the stream open after the command has exited.
+/// Forwards one output stream. After the command's exit it takes only what is buffered, since background
+/// processes may keep the stream open.
 async fn copy_output(
     from: Option<Receiver>,
     frame: fn(Vec<u8>) -> ExecFrame,
@@ -163,6 +177,7 @@ async fn copy_output(
         let Ok(length @ 1..) = read else { return Ok(()) };
         output.send(frame(buffer[..length].to_vec())).await?;
     }
+
     let mut remainder = io::Read::take(File::from(from.into_nonblocking_fd()?), MAX_REMAINDER);
     while let Ok(length @ 1..) = io::Read::read(&mut remainder, &mut buffer) {
         output.send(frame(buffer[..length].to_vec())).await?;
@@ -170,7 +185,8 @@ async fn copy_output(
     Ok(())
 }
 
-/// tokio's own `read` takes a short read for an empty pipe. A terminal gives short reads while it holds more.
+/// Reads from a pipe or terminal. tokio's own `read` would stall: it takes a short read for an empty pipe, but a
+/// terminal gives short reads while it holds more.
 async fn read(from: &Receiver, buffer: &mut [u8]) -> io::Result<usize> {
     loop {
         from.readable().await?;

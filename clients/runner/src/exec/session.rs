@@ -23,9 +23,9 @@ pub(super) const NOT_FOUND: u8 = 127;
 pub(super) const TERMINAL_EOF: &[u8] = b"\x04";
 
 /// Frames that wait in each direction.
-const QUEUE: usize = 2;
+const QUEUE_FRAMES: usize = 2;
 /// Interval of pings while the command takes no input.
-const PING: Duration = Duration::from_millis(250);
+const PING_INTERVAL: Duration = Duration::from_millis(250);
 /// Time between SIGHUP and SIGKILL.
 const HANGUP_GRACE: Duration = Duration::from_secs(2);
 
@@ -34,9 +34,11 @@ pub(super) type Output = mpsc::Sender<ExecFrame>;
 
 /// A command that has been started.
 pub(crate) struct Session {
+    /// The command's process, which leads a session of its own; `None` if it did not start or has exited.
     leader: Option<Process>,
     command: Pin<Box<dyn Future<Output = anyhow::Result<u8>> + Send>>,
     to_command: mpsc::Sender<ExecFrame>,
+    /// Sends into `from_command`, for pings and the exit status.
     output: Output,
     from_command: mpsc::Receiver<ExecFrame>,
 }
@@ -47,7 +49,8 @@ impl Session {
     where
         F: Future<Output = anyhow::Result<u8>> + Send + 'static,
     {
-        let ((to_command, input), (output, from_command)) = (mpsc::channel(QUEUE), mpsc::channel(QUEUE));
+        let (to_command, input) = mpsc::channel(QUEUE_FRAMES);
+        let (output, from_command) = mpsc::channel(QUEUE_FRAMES);
         Session {
             leader,
             command: Box::pin(run(input, output.clone())),
@@ -57,6 +60,7 @@ impl Session {
         }
     }
 
+    /// Returns a session that only prints `why` and exits with `status`.
     pub(super) fn failed(status: u8, why: &str) -> Session {
         let message = format!("{:.1000}\r\n", why.trim_end());
         Session::new(None, move |_, output| async move {
@@ -65,7 +69,7 @@ impl Session {
         })
     }
 
-    /// Returns when the client has closed the connection.
+    /// Relays frames until the client has closed the connection, and then ends the command if it still runs.
     pub(crate) async fn serve(mut self, client: impl AsyncRead + AsyncWrite) {
         let (from, to) = tokio::io::split(client);
         let run = async {
@@ -77,26 +81,29 @@ impl Session {
             let _ = self.output.send(last).await;
             pending().await
         };
+
         tokio::select! {
             () = run => {}
-            _ = receive(from, &self.to_command, &self.output) => {}
-            Err(_) = send(to, &mut self.from_command) => {}
+            _ = forward_input(from, &self.to_command, &self.output) => {}
+            Err(_) = forward_output(to, &mut self.from_command) => {}
         }
+
         if let Some(leader) = self.leader {
             let _ = tokio::task::spawn_blocking(move || hang_up(&leader)).await;
         }
     }
 }
 
-async fn receive(
+async fn forward_input(
     mut from: impl AsyncRead + Unpin,
     to_command: &mpsc::Sender<ExecFrame>,
     output: &Output,
 ) -> io::Result<()> {
     loop {
         let frame = read_frame(&mut from).await?;
-        // The end of the stream would wait behind the unread input. Only a write shows that the client is gone.
-        while timeout(PING, to_command.reserve()).await.is_err() {
+        // While the command takes no input, we do not read and so cannot see the client's EOF. A failed ping
+        // reveals that the client is gone.
+        while timeout(PING_INTERVAL, to_command.reserve()).await.is_err() {
             let _ = output.try_send(ExecFrame::Ping);
         }
         // Input after the command's end is dropped.
@@ -104,7 +111,7 @@ async fn receive(
     }
 }
 
-async fn send(mut to: impl AsyncWrite + Unpin, frames: &mut mpsc::Receiver<ExecFrame>) -> io::Result<()> {
+async fn forward_output(mut to: impl AsyncWrite + Unpin, frames: &mut mpsc::Receiver<ExecFrame>) -> io::Result<()> {
     while let Some(frame) = frames.recv().await {
         write_frame(&mut to, &frame).await?;
         if matches!(frame, ExecFrame::Exit(_) | ExecFrame::Error(_)) {
@@ -123,7 +130,8 @@ fn hang_up(leader: &Process) {
     }
 }
 
-/// An interactive shell puts each job into a process group of its own.
+/// Signals every process in the session of `leader`. Its process group would not do, because an interactive
+/// shell puts each job into a group of its own.
 fn signal_session(leader: &Process, signal: Signal) {
     let session = Pid::from_raw(leader.pid().cast_signed());
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();

@@ -1,4 +1,5 @@
-//! Asks Docker which images it has, and which the tasks run.
+//! Reports this node's images to netd: the *pushed* ones, which netctl has uploaded to the cluster without a
+//! registry, and those that the tasks run.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,6 +16,7 @@ use crate::{
     docker::{Docker, DockerError, escape},
 };
 
+/// An entry in the response to `GET /images/json`.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(super) struct Listed {
@@ -22,6 +24,7 @@ pub(super) struct Listed {
     pub(super) repo_tags: Option<Vec<String>>,
 }
 
+/// The response to `GET /images/NAME/json`.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(super) struct Inspected {
@@ -49,6 +52,7 @@ struct Container {
     labels: Option<BTreeMap<String, String>>,
 }
 
+/// Returns `None` if Docker lacks the image.
 pub(super) async fn inspect(docker: &Docker, image: &str) -> Result<Option<Inspected>, DockerError> {
     match docker.get(&format!("/images/{}/json", escape(image))).await {
         Err(e) if e.is(404) => Ok(None),
@@ -70,9 +74,10 @@ pub(crate) async fn list(engine: &Engine) -> Result<NodeImages, ApiError> {
     if engine.is_absent() {
         return Ok(NodeImages::default());
     }
-    let both = tokio::try_join!(pushed(engine.docker()), running(engine));
+
+    let lists = tokio::try_join!(list_pushed(engine.docker()), list_running(engine));
     let (pushed, running) =
-        both.map_err(|e| ApiError::new(Code::Unavailable, e.to_string(), "systemctl status docker"))?;
+        lists.map_err(|e| ApiError::new(Code::Unavailable, e.to_string(), "systemctl status docker"))?;
     Ok(NodeImages {
         has_docker: true,
         pushed,
@@ -80,14 +85,14 @@ pub(crate) async fn list(engine: &Engine) -> Result<NodeImages, ApiError> {
     })
 }
 
-async fn pushed(docker: &Docker) -> Result<BTreeMap<String, ImageFacts>, DockerError> {
-    let mut all = BTreeMap::new();
+async fn list_pushed(docker: &Docker) -> Result<BTreeMap<String, ImageFacts>, DockerError> {
+    let mut images = BTreeMap::new();
     for tag in own_tags(docker).await? {
         if pushed_image::digest(&tag).is_some()
             && let Some(image) = inspect(docker, &tag).await?
         {
             let platform = format!("{}/{}", image.os, image.architecture);
-            all.insert(
+            images.insert(
                 tag,
                 ImageFacts {
                     platform,
@@ -97,23 +102,27 @@ async fn pushed(docker: &Docker) -> Result<BTreeMap<String, ImageFacts>, DockerE
             );
         }
     }
-    Ok(all)
+    Ok(images)
 }
 
-async fn running(engine: &Engine) -> Result<BTreeMap<String, BTreeSet<String>>, DockerError> {
-    let mut users = BTreeMap::<String, Vec<String>>::new();
+/// Returns, by service, the [`checksum`]s of the images that its tasks run here.
+///
+/// Only images named by a plain tag count, since only those can differ between nodes.
+async fn list_running(engine: &Engine) -> Result<BTreeMap<String, BTreeSet<String>>, DockerError> {
+    let mut services_by_image = BTreeMap::<String, Vec<String>>::new();
     for container in engine.docker().get::<Vec<Container>>("/containers/json").await? {
         let label = |key: &str| container.labels.as_ref()?.get(&format!("com.docker.swarm.{key}"));
         let is_tag = !container.image.contains('@') && !container.image.starts_with(pushed_image::PREFIX);
         if is_tag && label("task.name").is_some_and(|name| engine.is_claimed(name)) {
-            users
+            services_by_image
                 .entry(container.image_id.clone())
                 .or_default()
                 .extend(label("service.name").map(|name| name.to_lowercase()));
         }
     }
+
     let mut running = BTreeMap::<_, BTreeSet<_>>::new();
-    for (id, services) in users {
+    for (id, services) in services_by_image {
         let Some(image) = inspect(engine.docker(), &id).await? else {
             continue;
         };
@@ -124,7 +133,7 @@ async fn running(engine: &Engine) -> Result<BTreeMap<String, BTreeSet<String>>, 
     Ok(running)
 }
 
-/// An image's id depends on Docker's store. Its files, command and environment do not.
+/// Hashes an image's layers, command and environment. Unlike its id, these do not depend on Docker's image store.
 fn checksum(image: &Inspected) -> String {
     let lists = ["Entrypoint", "Cmd", "Env"].map(|key| image.config[key].as_array().cloned().unwrap_or_default());
     netd_images::sha256(json!([image.root.layers, lists]).to_string().as_bytes())

@@ -1,4 +1,7 @@
-//! Pushed images in this node's Docker: lists, sends, receives and removes them.
+//! Lists, sends, receives and removes the *pushed* images in this node's Docker.
+//!
+//! netctl uploads such an image to the cluster without a registry, and the leader has it copied between nodes.
+//! Its name contains its digest. docs/design/images.md has the design.
 
 mod inventory;
 mod receive;

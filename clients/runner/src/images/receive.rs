@@ -1,4 +1,8 @@
-//! Receives an image. It gets its name only after Docker has made a container of it.
+//! Receives a pushed image from netctl or another node, and loads it into Docker.
+//!
+//! The sender first sends the image's config. This node responds with the number of leading layers that it has,
+//! and gets only the rest. The image is loaded under a temporary tag, and gets its name only after Docker has
+//! created a container of it. Docker has two image stores, the *classic* one and containerd's.
 
 use std::{
     hash::{BuildHasher, RandomState},
@@ -25,9 +29,12 @@ use super::{
 };
 use crate::{
     container::Engine,
-    docker::{Docker, escape},
+    docker::{Docker, escape, image_load_error},
     reply::reply,
 };
+
+/// Capacity of the pipe that carries the archive to Docker.
+const PIPE_BYTES: usize = 256 << 10;
 
 /// The layers that this node has already.
 #[derive(Default)]
@@ -39,6 +46,7 @@ struct Base {
     is_whole: bool,
 }
 
+/// Serves one transfer of the image `name`.
 pub(crate) async fn receive(engine: &Engine, name: &str, stream: BufReader<UnixStream>) -> io::Result<()> {
     let (mut from, mut answers) = tokio::io::split(stream);
     let steps = async {
@@ -47,28 +55,32 @@ pub(crate) async fn receive(engine: &Engine, name: &str, stream: BufReader<UnixS
         let info: Value = at_work(&mut answers, engine.docker().get("/info")).await??;
         let is_classic = !info["DriverStatus"].to_string().contains("io.containerd.snapshotter");
         reply(&mut answers, Ok(Done {})).await?;
+
         let config = transfer::read_config(&mut from, digest).await?;
         let base = at_work(&mut answers, find_base(engine.docker(), name, &config, is_classic)).await??;
         reply(&mut answers, Ok(base.layers)).await?;
+
         if !base.is_whole {
             // containerd's store keeps the tag of an image whose layers it has refused.
-            let unchecked = format!("{}incoming:{}", pushed_image::PREFIX, RandomState::new().hash_one(name));
+            let temporary_tag = format!("{}incoming:{}", pushed_image::PREFIX, RandomState::new().hash_one(name));
             let loaded = at_work(&mut answers, async {
-                let bytes = load(engine.docker(), &config, base, &unchecked, &mut from).await?;
-                accept(engine, &unchecked, name).await.map(|()| bytes)
+                let bytes = load(engine.docker(), &config, base, &temporary_tag, &mut from).await?;
+                verify_and_tag(engine, &temporary_tag, name).await.map(|()| bytes)
             })
             .await;
-            // `remove_unused` takes what this leaves.
-            let _ = engine.docker().delete(&format!("/images/{unchecked}")).await;
+            // If this fails, `remove_unused` removes the tag later.
+            let _ = engine.docker().delete(&format!("/images/{temporary_tag}")).await;
             let bytes = loaded??;
             tracing::info!("received {bytes} bytes of layers for {name}");
         }
         anyhow::Ok(Done {})
     };
+
     let result = steps.await.map_err(failed);
     reply(&mut answers, result).await
 }
 
+/// Finds the local image that shares the most leading layers with `config`.
 async fn find_base(docker: &Docker, name: &str, config: &Config, is_classic: bool) -> anyhow::Result<Base> {
     if inspect(docker, name)
         .await?
@@ -80,23 +92,32 @@ async fn find_base(docker: &Docker, name: &str, config: &Config, is_classic: boo
             is_whole: true,
         });
     }
-    let (mut layers, mut best) = (0, None);
+
+    let mut layers = 0;
+    let mut best = None;
     for Listed { id, repo_tags } in docker.get::<Vec<Listed>>("/images/json").await? {
-        let is_unchecked = repo_tags
+        let is_temporary = repo_tags
             .iter()
             .flatten()
             .any(|tag| tag.starts_with(pushed_image::PREFIX) && pushed_image::digest(tag).is_none());
-        let image = inspect(docker, &id).await.ok().flatten().filter(|_| !is_unchecked);
-        let shared = image.map_or(0, |image| config.shared_with(&image.root.layers));
+        let shared = match inspect(docker, &id).await {
+            Ok(Some(image)) if !is_temporary => config.shared_with(&image.root.layers),
+            _ => 0,
+        };
         if shared > layers {
-            (layers, best) = (shared, Some(id));
+            layers = shared;
+            best = Some(id);
         }
     }
-    let Some(id) = best.filter(|_| !is_classic) else {
-        return Ok(Base {
-            layers,
-            ..Base::default()
-        });
+
+    let id = match best {
+        Some(id) if !is_classic => id,
+        _ => {
+            return Ok(Base {
+                layers,
+                ..Base::default()
+            });
+        }
     };
     Ok(match save(docker, &id).await {
         Ok(archive) => Base {
@@ -111,7 +132,8 @@ async fn find_base(docker: &Docker, name: &str, config: &Config, is_classic: boo
     })
 }
 
-/// Docker compares each layer with the digest in the config. Returns the bytes of the layers that came from the sender.
+/// Streams an archive of the received and the local layers into Docker, which compares each layer with the digest
+/// in the config. Returns the size of the received layers.
 async fn load(
     docker: &Docker,
     config: &Config,
@@ -119,33 +141,35 @@ async fn load(
     tag: &str,
     from: &mut (impl AsyncRead + Unpin),
 ) -> anyhow::Result<u64> {
-    let (pipe, body) = tokio::io::duplex(256 << 10);
+    let (pipe, body) = tokio::io::duplex(PIPE_BYTES);
     let write = async {
-        let (mut archive, mut received) = (LoadWriter(pipe), 0);
+        let mut archive = LoadWriter(pipe);
+        let mut received = 0;
         for index in base.layers..config.layers.len() {
             let bytes = transfer::read_layer_length(from).await?;
             archive.layer(index, bytes, &mut *from).await?;
             received += bytes;
         }
-        if let Some(own) = &mut base.content {
+        if let Some(local) = &mut base.content {
             for index in 0..base.layers {
-                let (bytes, content) = own.layer(index)?;
+                let (bytes, content) = local.layer(index)?;
                 archive.layer(index, bytes, content).await?;
             }
         }
         archive.finish(config, tag).await.map(|()| received)
     };
+
     let mut loaded = std::pin::pin!(async {
         let mut lines = docker.post_pipe("/images/load?quiet=1", body).await?;
         while let Some(line) = lines.line().await? {
             let line: Value = serde_json::from_slice(&line).unwrap_or_default();
-            let unpacking = line["stream"].as_str().filter(|text| text.starts_with("Error"));
-            if let Some(why) = line["errorDetail"]["message"].as_str().or(unpacking) {
+            if let Some(why) = image_load_error(&line) {
                 bail!("Docker cannot load it: {}", why.trim());
             }
         }
         Ok(())
     });
+
     let written = tokio::select! {
         biased;
         written = write => written,
@@ -164,12 +188,12 @@ async fn load(
     written.context("the transfer broke off")
 }
 
-async fn accept(engine: &Engine, unchecked: &str, name: &str) -> anyhow::Result<()> {
+async fn verify_and_tag(engine: &Engine, temporary_tag: &str, name: &str) -> anyhow::Result<()> {
     engine
-        .unstarted_container(unchecked)
+        .unstarted_container(temporary_tag)
         .await
         .context("Docker cannot use it")?;
     let (repository, tag) = name.rsplit_once(':').unwrap_or_default();
-    let path = format!("/images/{unchecked}/tag?repo={}&tag={tag}", escape(repository));
+    let path = format!("/images/{temporary_tag}/tag?repo={}&tag={tag}", escape(repository));
     Ok(engine.docker().post(&path, &()).await?)
 }

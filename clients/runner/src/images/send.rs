@@ -1,4 +1,7 @@
-//! Sends an image to another node.
+//! Sends a pushed image to another node, when netd requests it.
+//!
+//! Docker exports only whole images. So the archive goes to a temporary file first, from which the layers that
+//! the receiver lacks are sent.
 
 use std::{io, time::Duration};
 
@@ -15,26 +18,31 @@ use crate::{
     reply::reply,
 };
 
-/// The classic store is silent until it has written the whole image to its disk.
+/// How long Docker may be silent during an export or a load. Its classic image store sends nothing until it has
+/// written the whole image to its disk.
 pub(super) const DOCKER_PATIENCE: Duration = Duration::from_secs(1800);
 
 pub(super) fn failed(error: anyhow::Error) -> ApiError {
     ApiError::new(Code::Unavailable, format!("{error:#}"), "")
 }
 
+/// Exports an image to a temporary file, as `docker save` does.
 pub(super) async fn save(docker: &Docker, image: &str) -> anyhow::Result<Archive> {
-    const SPOOLING: &str = "cannot write the archive to /var/tmp or $TMPDIR";
+    const SPOOL_ERROR: &str = "cannot write the archive to /var/tmp or $TMPDIR";
     let mut file = BufWriter::with_capacity(1 << 20, tokio::fs::File::from_std(spool_file()?));
+
     let path = format!("/images/{}/get", escape(image));
     let mut archive = within(DOCKER_PATIENCE, docker.stream(Method::GET, &path, &[])).await?;
     while let Some(chunk) = within(DOCKER_PATIENCE, archive.chunk()).await? {
-        file.write_all(&chunk).await.context(SPOOLING)?;
+        file.write_all(&chunk).await.context(SPOOL_ERROR)?;
     }
-    file.flush().await.context(SPOOLING)?;
+    file.flush().await.context(SPOOL_ERROR)?;
+
     let file = file.into_inner().into_std().await;
     Ok(tokio::task::spawn_blocking(|| Archive::open(file)).await??)
 }
 
+/// Serves one transfer of the image `name`.
 pub(crate) async fn send(docker: &Docker, name: &str, mut stream: BufReader<UnixStream>) -> io::Result<()> {
     let saved = async {
         pushed_image::require_digest(name)?;
@@ -45,6 +53,7 @@ pub(crate) async fn send(docker: &Docker, name: &str, mut stream: BufReader<Unix
         Err(e) => return reply::<Done>(&mut stream, Err(e)).await,
     };
     reply(&mut stream, Ok(Done {})).await?;
+
     let (answers, to) = tokio::io::split(stream);
     let sent = transfer::send(&mut archive, BufReader::new(answers), to, |_, _| {}).await;
     sent.map(drop).map_err(io::Error::other)

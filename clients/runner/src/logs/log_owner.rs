@@ -1,4 +1,7 @@
 //! Separates the logs of successive services with the same name.
+//!
+//! A log is named after its task, such as `web.1`. If a service is removed and created again, its tasks must not
+//! show the old output. So a file beside each log records the identity of the service that wrote it.
 
 use std::{fs, io, path::PathBuf};
 
@@ -10,21 +13,23 @@ impl Logs {
     /// Records which service owns a task's log. If an earlier service did, renames its files to `<id>.earlier.log` and
     /// returns `true`. Those are only for manual reading, and are swept like any old log.
     pub(super) fn take_over(&self, id: &EndpointId, service: &str) -> io::Result<bool> {
-        let mark = self.mark(id);
-        let had = there(fs::read_to_string(&mark))?;
-        if service.is_empty() || had.as_deref() == Some(service) {
+        let owner_file = self.mark(id);
+        let previous_owner = there(fs::read_to_string(&owner_file))?;
+        if service.is_empty() || previous_owner.as_deref() == Some(service) {
             return Ok(false);
         }
-        let aside = match (&had, format!("{id}.earlier").parse::<EndpointId>()) {
-            (Some(_), Ok(aside)) => aside,
+
+        let archive_id = match (&previous_owner, format!("{id}.earlier").parse::<EndpointId>()) {
+            (Some(_), Ok(archive_id)) => archive_id,
             // An unmarked log may be this service's, from before an upgrade.
-            _ => return fs::write(mark, service).map(|()| false),
+            _ => return fs::write(owner_file, service).map(|()| false),
         };
-        for (from, to) in self.files(id).into_iter().zip(self.files(&aside)) {
+
+        for (from, to) in self.files(id).into_iter().zip(self.files(&archive_id)) {
             there(fs::remove_file(&to))?;
             there(fs::rename(from, to))?;
         }
-        fs::write(mark, service)?;
+        fs::write(owner_file, service)?;
         Ok(true)
     }
 

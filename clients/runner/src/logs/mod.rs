@@ -28,7 +28,7 @@ pub(crate) struct Logs(Arc<Inner>);
 struct Inner {
     folder: PathBuf,
     /// The last seen length of each current task's log. Hold this lock to change a log or its timestamps.
-    known: Mutex<Known>,
+    lengths: Mutex<Known>,
 }
 
 type Known = BTreeMap<EndpointId, u64>;
@@ -44,7 +44,7 @@ impl Logs {
         })?;
         let logs = Logs(Arc::new(Inner {
             folder: folder.to_owned(),
-            known: Mutex::default(),
+            lengths: Mutex::default(),
         }));
         if let Err(e) = watch::start(&logs) {
             tracing::warn!(
@@ -61,16 +61,18 @@ impl Logs {
         self.0.folder.join(format!("{id}.log"))
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
+    fn lengths(&self) -> MutexGuard<'_, Known> {
         // After a panic under the lock, the lengths would simply be read again.
-        self.0.known.lock().ignore_poison()
+        self.0.lengths.lock().ignore_poison()
     }
 
     /// Starts tracking the log of a new or adopted task.
     pub(crate) fn begin(&self, id: &EndpointId) {
-        let mut known = self.known();
+        let mut lengths = self.lengths();
         match times::begin(&self.path(id)) {
-            Ok(length) => drop(known.insert(id.clone(), length)),
+            Ok(length) => {
+                lengths.insert(id.clone(), length);
+            }
             Err(e) => tracing::warn!("{id}: its log has no timestamps: {e}"),
         }
     }
@@ -78,10 +80,12 @@ impl Logs {
     /// Like [`Logs::begin`], for a new task. First sets aside the log of an earlier service with the same name.
     pub(crate) fn begin_for(&self, id: &EndpointId, service: &str) {
         {
-            let mut known = self.known();
+            let mut lengths = self.lengths();
             match self.take_over(id, service) {
                 Ok(false) => {}
-                Ok(true) => drop(known.remove(id)),
+                Ok(true) => {
+                    lengths.remove(id);
+                }
                 Err(e) => tracing::warn!("{id}: its log may begin with lines of an earlier service of that name: {e}"),
             }
         }
@@ -90,37 +94,38 @@ impl Logs {
 
     /// Stops tracking the log of a task that is gone.
     pub(crate) fn end(&self, id: &EndpointId) {
-        let mut known = self.known();
-        self.stamp_growth(&mut known, id);
-        known.remove(id);
+        let mut lengths = self.lengths();
+        self.stamp_growth(&mut lengths, id);
+        lengths.remove(id);
     }
 
     /// Records a log's current length.
     fn see(&self, id: &EndpointId) {
-        self.stamp_growth(&mut self.known(), id);
+        self.stamp_growth(&mut self.lengths(), id);
     }
 
     fn see_all(&self) {
-        let mut known = self.known();
-        let ids: Vec<EndpointId> = known.keys().cloned().collect();
-        ids.iter().for_each(|id| self.stamp_growth(&mut known, id));
+        let mut lengths = self.lengths();
+        let ids: Vec<EndpointId> = lengths.keys().cloned().collect();
+        ids.iter().for_each(|id| self.stamp_growth(&mut lengths, id));
     }
 
-    fn stamp_growth(&self, known: &mut Known, id: &EndpointId) {
-        let Some(length) = known.get_mut(id) else { return };
+    /// Records a timestamp if a tracked log's length has changed.
+    fn stamp_growth(&self, lengths: &mut Known, id: &EndpointId) {
+        let Some(length) = lengths.get_mut(id) else { return };
         match times::see(&self.path(id), *length) {
-            Ok(now) => *length = now,
+            Ok(new_length) => *length = new_length,
             Err(e) => tracing::debug!("{id}: cannot save a log timestamp: {e}"),
         }
     }
 
     /// Rotates a log that is too large.
     pub(crate) fn trim(&self, id: &EndpointId) {
-        let mut known = self.known();
-        self.stamp_growth(&mut known, id);
+        let mut lengths = self.lengths();
+        self.stamp_growth(&mut lengths, id);
         match rotation::trim(&self.path(id), rotation::MAX) {
-            Ok(cut) => {
-                if let Some(length) = known.get_mut(id).filter(|_| cut) {
+            Ok(rotated) => {
+                if rotated && let Some(length) = lengths.get_mut(id) {
                     *length = 0;
                 }
             }
@@ -145,16 +150,16 @@ impl Logs {
 /// Maps "not found" to `None`.
 fn there<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
-        Ok(v) => Ok(Some(v)),
+        Ok(value) => Ok(Some(value)),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(e) => Err(e),
     }
 }
 
 /// Appends a suffix to a file name.
-fn beside(path: &Path, end: &str) -> PathBuf {
+fn beside(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
-    name.push(end);
+    name.push(suffix);
     name.into()
 }
 

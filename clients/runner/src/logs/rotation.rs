@@ -1,4 +1,6 @@
 //! Rotates a log while its task keeps writing.
+//!
+//! Each log has a timestamp file, which maps its lengths to times, and which is rotated with it.
 
 use std::{fs, io, path::Path};
 
@@ -26,34 +28,39 @@ pub(super) const MAX: Max = Max {
 /// Readers detect a rotation by the copy, which appears atomically just before the truncation. The timestamps move a
 /// moment earlier, so a reader in between sees none.
 pub(super) fn trim(log: &Path, max: Max) -> io::Result<bool> {
-    let Some(now) = there(fs::metadata(log))? else {
+    let Some(metadata) = there(fs::metadata(log))? else {
         return Ok(false);
     };
-    let path = times::path(log)?;
-    let stamped = there(fs::metadata(&path))?.map_or(0, |m| m.len());
-    if now.len() <= max.log && stamped <= max.times {
+    let times_path = times::path(log)?;
+    let times_length = there(fs::metadata(&times_path))?.map_or(0, |times| times.len());
+    if metadata.len() <= max.log && times_length <= max.times {
         return Ok(false);
     }
-    let new = beside(log, ".new");
-    fs::copy(log, &new)?;
-    let copy = fs::metadata(&new)?;
-    let cut = stamps::changed_ns(&copy);
-    let last = stamps::Stamp {
+
+    let temporary_log = beside(log, ".new");
+    fs::copy(log, &temporary_log)?;
+    let copy = fs::metadata(&temporary_log)?;
+    // The copy's time identifies this rotation in the headers of both timestamp files.
+    let rotation_id = stamps::changed_ns(&copy);
+    let final_stamp = stamps::Stamp {
         length: copy.len(),
         ..times::stamp(&fs::metadata(log)?)
     };
-    let mut former = there(fs::read(&path))?.unwrap_or_default();
-    let head = stamps::header(cut);
-    match former.get_mut(..head.len()) {
-        Some(old) => old.copy_from_slice(&head),
-        None => former = head.to_vec(),
+
+    // The old timestamps go with the copy, and get a final stamp that covers all of it.
+    let mut rotated_times = there(fs::read(&times_path))?.unwrap_or_default();
+    let header = stamps::header(rotation_id);
+    match rotated_times.get_mut(..header.len()) {
+        Some(old) => old.copy_from_slice(&header),
+        None => rotated_times = header.to_vec(),
     }
-    former.extend(last.encode());
-    let former_new = beside(&path, ".1.new");
-    fs::write(&former_new, former)?;
-    fs::rename(former_new, stamps::aside(&path))?;
-    times::fresh(&path, cut, None)?;
-    fs::rename(new, stamps::aside(log))?;
+    rotated_times.extend(final_stamp.encode());
+    let temporary_times = beside(&times_path, ".1.new");
+    fs::write(&temporary_times, rotated_times)?;
+    fs::rename(temporary_times, stamps::aside(&times_path))?;
+
+    times::fresh(&times_path, rotation_id, None)?;
+    fs::rename(temporary_log, stamps::aside(log))?;
     fs::OpenOptions::new().write(true).open(log)?.set_len(0)?;
     Ok(true)
 }

@@ -1,9 +1,10 @@
 //! Deletes the logs of tasks that are gone.
+//!
+//! Such a log stays for a while, so that a user can still read why its task ended.
 
 use std::{
     collections::BTreeSet,
-    fs::{self, Metadata},
-    io,
+    fs, io,
     time::{Duration, SystemTime},
 };
 
@@ -12,55 +13,65 @@ use model::{EndpointId, stamps};
 use super::{Known, Logs, beside, there};
 
 /// How long the log of a task that is gone is kept after its last line.
-const KEEP: Duration = Duration::from_secs(24 * 3600);
+const MAX_AGE: Duration = Duration::from_secs(24 * 3600);
 /// Limit of their total size, in bytes. The oldest are deleted first.
-const KEEP_SIZE: u64 = 256 << 20;
+const MAX_TOTAL_BYTES: u64 = 256 << 20;
+
+/// The log of a task that is gone. It sorts by age, oldest first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct OrphanedLog {
+    last_write: SystemTime,
+    bytes: u64,
+    id: EndpointId,
+}
 
 impl Logs {
-    /// Removes logs of tasks that are neither `living` nor tracked. Files without a timestamp file are not ours and
-    /// stay.
+    /// Deletes expired logs of tasks that are neither `living` nor tracked, and returns how many. Files without
+    /// a timestamp file are not ours, and stay.
     pub(super) fn sweep(&self, living: &BTreeSet<EndpointId>) -> io::Result<usize> {
-        self.sweep_to(living, SystemTime::now(), KEEP_SIZE)
+        self.sweep_to(living, SystemTime::now(), MAX_TOTAL_BYTES)
     }
 
-    pub(super) fn sweep_to(&self, living: &BTreeSet<EndpointId>, now: SystemTime, room: u64) -> io::Result<usize> {
-        let known = self.known();
-        let mut left: Vec<(SystemTime, u64, EndpointId)> = Vec::new();
+    pub(super) fn sweep_to(&self, living: &BTreeSet<EndpointId>, now: SystemTime, max_bytes: u64) -> io::Result<usize> {
+        let lengths = self.lengths();
+        let mut orphans = Vec::new();
         for entry in fs::read_dir(self.0.folder.join(stamps::FOLDER))? {
             let name = entry?.file_name();
-            let id = name.to_str().and_then(|n| n.strip_suffix(".log")?.parse().ok());
-            if let Some(id) = id.filter(|id| !living.contains(id) && !known.contains_key(id)) {
-                let (written, size) = self.left(&id)?;
-                left.push((written, size, id));
+            let id = name.to_str().and_then(|name| name.strip_suffix(".log")?.parse().ok());
+            if let Some(id) = id.filter(|id| !living.contains(id) && !lengths.contains_key(id)) {
+                orphans.push(self.measure(id)?);
             }
         }
-        left.sort_by(|a, b| b.cmp(a));
-        let (mut kept, mut swept) = (0u64, 0);
-        for (written, size, id) in left {
-            kept = kept.saturating_add(size);
-            let age = now.duration_since(written).unwrap_or_default();
-            if age > KEEP || kept > room {
-                self.remove(&known, &id)?;
-                swept += 1;
+
+        // The newest logs get the space first.
+        orphans.sort_by(|a, b| b.cmp(a));
+        let mut total_bytes = 0u64;
+        let mut deleted = 0;
+        for log in orphans {
+            total_bytes = total_bytes.saturating_add(log.bytes);
+            let age = now.duration_since(log.last_write).unwrap_or_default();
+            if age > MAX_AGE || total_bytes > max_bytes {
+                self.remove(&lengths, &log.id)?;
+                deleted += 1;
             }
         }
-        Ok(swept)
+        Ok(deleted)
     }
 
-    /// The time of the last line, and the total size in bytes.
-    fn left(&self, id: &EndpointId) -> io::Result<(SystemTime, u64)> {
-        let (mut written, mut size) = (SystemTime::UNIX_EPOCH, 0);
-        for path in self.files(id) {
-            if let Some(m) = there(fs::metadata(path))? {
-                written = written.max(m.modified()?);
-                size += Metadata::len(&m);
+    fn measure(&self, id: EndpointId) -> io::Result<OrphanedLog> {
+        let mut last_write = SystemTime::UNIX_EPOCH;
+        let mut bytes = 0;
+        for path in self.files(&id) {
+            if let Some(metadata) = there(fs::metadata(path))? {
+                last_write = last_write.max(metadata.modified()?);
+                bytes += metadata.len();
             }
         }
-        Ok((written, size))
+        Ok(OrphanedLog { last_write, bytes, id })
     }
 
-    /// Takes the locked `Known`, so that no task starts writing meanwhile.
-    fn remove(&self, _known: &Known, id: &EndpointId) -> io::Result<()> {
+    /// Deletes a log's files. The caller must hold the lock on the lengths, so that no task starts writing meanwhile.
+    fn remove(&self, _lengths: &Known, id: &EndpointId) -> io::Result<()> {
         for path in self.files(id) {
             there(fs::remove_file(path))?;
         }
@@ -70,9 +81,10 @@ impl Logs {
     /// All files of a log. The timestamp file comes last, because the sweep finds leftovers by it.
     pub(super) fn files(&self, id: &EndpointId) -> Vec<std::path::PathBuf> {
         let times = self.0.folder.join(stamps::FOLDER);
-        let ends = [".new", ".1", ""];
-        let both = [self.path(id), times.join(format!("{id}.log"))].into_iter();
-        let both = both.flat_map(|path| ends.map(|end| beside(&path, end)));
-        [self.mark(id)].into_iter().chain(both).collect()
+        let mut files = vec![self.mark(id)];
+        for path in [self.path(id), times.join(format!("{id}.log"))] {
+            files.extend([".new", ".1", ""].map(|suffix| beside(&path, suffix)));
+        }
+        files
     }
 }

@@ -132,7 +132,7 @@ fn a_long_log_is_cut_while_it_is_written_and_its_times_with_it() {
     assert!(!rotation::trim(&f.log(), max(5, 1000)).unwrap());
     task.write_all(b"6").unwrap();
     f.seen(6);
-    let known = logs.known();
+    let known = logs.lengths();
     assert!(rotation::trim(&f.log(), max(5, 1000)).unwrap());
     task.write_all(b"7").unwrap();
     assert_eq!(fs::read(aside(&f.log())).unwrap(), b"123456");

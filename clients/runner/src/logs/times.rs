@@ -1,4 +1,7 @@
 //! Records a log's length over time, from which lines get their timestamps.
+//!
+//! Tasks write their logs directly, so netd-run cannot prefix lines with times. Instead each log has a timestamp
+//! file: a header that identifies the last rotation, and a [`Stamp`] (length and time) for each observed growth.
 
 use std::{
     fs::{self, OpenOptions},
@@ -18,43 +21,51 @@ pub(super) fn path(log: &Path) -> io::Result<PathBuf> {
 /// Resumes timestamping and returns the log's length. Content written unobserved gets the time of the last write, or
 /// none if the log had no timestamps.
 pub(super) fn begin(log: &Path) -> io::Result<u64> {
-    let (path, cut) = (path(log)?, stamps::cut_of(log)?);
-    let now = there(fs::metadata(log))?;
-    let length = now.as_ref().map_or(0, fs::Metadata::len);
-    let last = match Times::open(&path, cut)? {
-        Some(times) => Some(times.last()?.map_or(0, |s| s.length)),
+    let path = path(log)?;
+    let rotation_id = stamps::cut_of(log)?;
+    let metadata = there(fs::metadata(log))?;
+    let length = metadata.as_ref().map_or(0, fs::Metadata::len);
+    let stamped_length = match Times::open(&path, rotation_id)? {
+        Some(times) => Some(times.last()?.map_or(0, |stamp| stamp.length)),
         None => None,
     };
-    match (last, now) {
-        (Some(last), _) if last == length => {}
-        (Some(last), Some(now)) if last < length => append(&path, stamp(&now))?,
+
+    match (stamped_length, metadata) {
+        (Some(stamped_length), _) if stamped_length == length => {}
+        (Some(stamped_length), Some(metadata)) if stamped_length < length => append(&path, stamp(&metadata))?,
         _ => {
             let unknown = Stamp { length, at_ms: 0 };
-            fresh(&path, cut, (length > 0).then_some(unknown))?;
+            fresh(&path, rotation_id, (length > 0).then_some(unknown))?;
         }
     }
     Ok(length)
 }
 
-/// Appends a stamp if the log's length differs from `known`. Returns the length.
-pub(super) fn see(log: &Path, known: u64) -> io::Result<u64> {
-    let Some(now) = there(fs::metadata(log))? else {
-        return Ok(known);
+/// Appends a stamp if the log's length differs from `last_length`. Returns the length.
+pub(super) fn see(log: &Path, last_length: u64) -> io::Result<u64> {
+    let Some(metadata) = there(fs::metadata(log))? else {
+        return Ok(last_length);
     };
-    let length = now.len();
-    if length > known {
-        match there(append(&path(log)?, stamp(&now)))? {
-            Some(()) => {}
-            None => drop(begin(log)?),
+
+    let length = metadata.len();
+    if length > last_length {
+        let appended = there(append(&path(log)?, stamp(&metadata)))?;
+        if appended.is_none() {
+            // Somebody has removed the timestamp file.
+            begin(log)?;
         }
-    } else if length < known {
-        // Somebody has emptied it.
-        fresh(&path(log)?, stamps::cut_of(log)?, (length > 0).then(|| stamp(&now)))?;
+    } else if length < last_length {
+        // Somebody has truncated the log, so its stamps no longer apply.
+        fresh(
+            &path(log)?,
+            stamps::cut_of(log)?,
+            (length > 0).then(|| stamp(&metadata)),
+        )?;
     }
     Ok(length)
 }
 
-/// Uses the modification time, so that a late check still records the right time.
+/// Returns the stamp for a log's current state. It has the modification time, so a late check is still right.
 pub(super) fn stamp(log: &fs::Metadata) -> Stamp {
     Stamp {
         length: log.len(),
@@ -63,8 +74,8 @@ pub(super) fn stamp(log: &fs::Metadata) -> Stamp {
 }
 
 /// Atomically starts a new timestamp file.
-pub(super) fn fresh(path: &Path, cut: u64, first: Option<Stamp>) -> io::Result<()> {
-    let mut bytes = stamps::header(cut).to_vec();
+pub(super) fn fresh(path: &Path, rotation_id: u64, first: Option<Stamp>) -> io::Result<()> {
+    let mut bytes = stamps::header(rotation_id).to_vec();
     bytes.extend(first.into_iter().flat_map(Stamp::encode));
     let new = beside(path, ".new");
     fs::write(&new, bytes)?;
@@ -74,10 +85,10 @@ pub(super) fn fresh(path: &Path, cut: u64, first: Option<Stamp>) -> io::Result<(
 fn append(path: &Path, stamp: Stamp) -> io::Result<()> {
     let mut file = OpenOptions::new().append(true).open(path)?;
     let length = file.metadata()?.len();
-    let half = length.saturating_sub(HEADER) % RECORD;
-    if half != 0 {
+    let partial_bytes = length.saturating_sub(HEADER) % RECORD;
+    if partial_bytes != 0 {
         // Drop a partial record left by a crash or a full disk.
-        file.set_len(length - half)?;
+        file.set_len(length - partial_bytes)?;
     }
     file.write_all(&stamp.encode())
 }

@@ -1,4 +1,6 @@
-//! netd-run as a task's init process, which also holds its terminal. So the terminal outlives the daemon.
+//! Runs netd-run's own executable as the init process of a task with `--init` or `--tty`.
+//!
+//! That process, not the daemon, holds the task's terminal. So the terminal survives a restart of the daemon.
 
 use std::{
     io,
@@ -8,12 +10,18 @@ use std::{
 
 use model::api::Assignment;
 
-/// Works after an upgrade has replaced the file, and for users who cannot reach its folder.
+/// This path works after an upgrade has replaced the file, and for users who cannot reach its directory.
 const THIS_PROGRAM: &str = "/proc/self/exe";
+/// The first argument of an init process, without and with a terminal.
 const INIT: &str = "task-init";
 const TERMINAL: &str = "task-terminal";
 
-/// The words that start a task.
+/// Exit statuses of a shell (POSIX, Shell Command Language 2.8.2).
+const NOT_EXECUTABLE: i32 = 126;
+const NOT_FOUND: i32 = 127;
+const SIGNAL_STATUS_BASE: i32 = 128;
+
+/// Returns the task's command line, behind the init process if it needs one.
 pub(super) fn command(task: &Assignment) -> impl Iterator<Item = &str> {
     let role = if task.run.tty { TERMINAL } else { INIT };
     let init = (task.run.init || task.run.tty).then_some([THIS_PROGRAM, role]);
@@ -22,18 +30,25 @@ pub(super) fn command(task: &Assignment) -> impl Iterator<Item = &str> {
         .chain(task.command.iter().map(String::as_str))
 }
 
-/// Returns `None` unless this process was started as an init. Exit codes are those of a shell.
+/// Runs the task's command to its end, if this process was started as an init. Otherwise returns `None`.
 pub(crate) fn run_as_init() -> Option<ExitCode> {
-    let mut words = std::env::args_os().skip(1);
-    let role = words.next().filter(|role| role == INIT || role == TERMINAL)?;
-    let program = words.next()?;
+    let mut args = std::env::args_os().skip(1);
+    let role = args.next().filter(|role| role == INIT || role == TERMINAL)?;
+    let program = args.next()?;
     let mut command = Command::new(&program);
-    command.args(words);
+    command.args(args);
+
     let code = match kernel::isolation::init::run(command, role == TERMINAL) {
-        Ok(status) => status.code().unwrap_or(128 + status.signal().unwrap_or_default()),
+        Ok(status) => status
+            .code()
+            .unwrap_or(SIGNAL_STATUS_BASE + status.signal().unwrap_or_default()),
         Err(e) => {
             eprintln!("netd-run: cannot run {}: {e}", program.display());
-            if e.kind() == io::ErrorKind::NotFound { 127 } else { 126 }
+            if e.kind() == io::ErrorKind::NotFound {
+                NOT_FOUND
+            } else {
+                NOT_EXECUTABLE
+            }
         }
     };
     Some(ExitCode::from(code as u8))

@@ -1,4 +1,7 @@
 //! Starts, finds and kills the processes of tasks.
+//!
+//! A service without an image runs as plain processes of the host, which [`Processes`] starts. They outlive
+//! netd-run, so the functions here find them again through `/proc`.
 
 mod init;
 mod privileges;
@@ -39,32 +42,36 @@ pub(crate) struct ProcessMarks {
 
 /// Formats an error and its causes on one line, with the hint last.
 pub(crate) fn why(e: &dyn std::error::Error) -> String {
-    let (mut whats, mut hints) = (Vec::new(), String::new());
+    let mut messages = Vec::new();
+    let mut hints = String::new();
     let mut next = Some(e);
     while let Some(e) = next {
         let text = e.to_string();
-        let (what, _) = model::hint::split(&text);
-        whats.push(what.to_owned());
-        hints.push_str(text.get(what.len()..).unwrap_or_default());
+        let (message, _) = model::hint::split(&text);
+        messages.push(message.to_owned());
+        hints.push_str(text.get(message.len()..).unwrap_or_default());
         next = e.source();
     }
-    whats.join(": ") + &hints
+    messages.join(": ") + &hints
 }
 
 /// Finds a process started by a previous netd-run. Uses `marks`, or else looks for the task's session leader in the
 /// namespace, in case netd-run died before recording it.
 pub(crate) fn find(marks: Option<&ProcessMarks>, netns: &Path, id: &EndpointId) -> Option<Process> {
-    if let Some(m) = marks {
-        if boot_id().ok().as_ref() != Some(&m.boot) {
+    if let Some(marks) = marks {
+        if boot_id().ok().as_ref() != Some(&marks.boot) {
             return None;
         }
-        return Process::find(m.pid, m.start).unwrap_or_else(|e| {
+        return Process::find(marks.pid, marks.start).unwrap_or_else(|e| {
             tracing::warn!("{id}: {}", why(&e));
             None
         });
     }
+
     let netns = Netns::open(netns).ok()?.id();
-    let leader = members(netns, id, None).into_iter().find(|m| m.session == m.pid)?;
+    let leader = members(netns, id, None)
+        .into_iter()
+        .find(|member| member.session == member.pid)?;
     Process::find(leader.pid, leader.start).ok().flatten()
 }
 
@@ -93,41 +100,49 @@ pub(crate) fn members(netns: NetnsId, id: &EndpointId, session: Option<u32>) -> 
     let pids = list
         .flatten()
         .filter_map(|e| e.file_name().to_str()?.parse::<u32>().ok());
-    pids.filter_map(|pid| member(pid, netns, id, session)).collect()
+    pids.filter_map(|pid| examine_process(pid, netns, id, session))
+        .collect()
 }
 
-fn member(pid: u32, netns: NetnsId, id: &EndpointId, session: Option<u32>) -> Option<Member> {
+fn examine_process(pid: u32, netns: NetnsId, id: &EndpointId, session: Option<u32>) -> Option<Member> {
     // One system call rules out most processes.
     let link = fs::read_link(format!("/proc/{pid}/ns/net")).ok()?;
     if link.as_os_str().as_bytes() != format!("net:[{}]", netns.inode).as_bytes() {
         return None;
     }
+
     let stat = Stat::read(pid).ok()?;
     if stat.dead {
         return None;
     }
-    let mark = format!("NETD_TASK={id}");
-    let named = || {
-        let env = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-        env.split(|b| *b == 0).any(|v| v == mark.as_bytes())
-    };
-    (session == Some(stat.session) || named()).then_some(Member {
+
+    let belongs_to_task = session == Some(stat.session) || has_task_variable(pid, id);
+    belongs_to_task.then_some(Member {
         pid,
         session: stat.session,
         start: stat.start,
     })
 }
 
-/// SIGKILL to each.
+fn has_task_variable(pid: u32, id: &EndpointId) -> bool {
+    let expected = format!("NETD_TASK={id}");
+    let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+    environment
+        .split(|byte| *byte == 0)
+        .any(|variable| variable == expected.as_bytes())
+}
+
+/// Sends SIGKILL to each process.
 pub(crate) fn kill_all(members: &[Member]) {
-    for m in members {
-        if let Ok(pid) = i32::try_from(m.pid) {
+    for member in members {
+        if let Ok(pid) = i32::try_from(member.pid) {
             // It may have exited already. The next check finds any survivors.
             let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
         }
     }
 }
 
+/// The needed fields of `/proc/PID/stat`.
 pub(crate) struct Stat {
     dead: bool,
     session: u32,
@@ -156,7 +171,8 @@ impl Stat {
     }
 }
 
-/// An unknown exit status counts as a failure: a needless restart is better than a missing one.
+/// Describes how a process ended. An unknown status counts as a failure: a needless restart is better than a
+/// missing one.
 pub(crate) fn ending(status: Option<ExitStatus>) -> ProcessEnd {
     let Some(status) = status else {
         let how = "ended (it was started by an earlier netd-run, so its exit status is not known)".into();
@@ -166,6 +182,7 @@ pub(crate) fn ending(status: Option<ExitStatus>) -> ProcessEnd {
             reason: None,
         };
     };
+
     let number = status.signal().unwrap_or_default();
     let how = match (status.code(), Signal::try_from(number)) {
         (Some(code), _) => format!("{EXIT_STATUS} {code}"),

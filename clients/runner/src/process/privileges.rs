@@ -7,6 +7,7 @@ use kernel::isolation::{Capabilities, Credentials, Privileges, own_capabilities}
 use model::spec::{RunSpec, Ulimit, linux};
 use nix::unistd::{Gid, Group, Uid, User, getgrouplist};
 
+/// Returns the privileges to start a process task with. Whatever `run` does not set is inherited from netd-run.
 pub(super) fn resolve(run: &RunSpec) -> anyhow::Result<Privileges> {
     let has_user = run.user.is_some() || !run.groups.is_empty();
     let has_capabilities = !run.cap_add.is_empty() || !run.cap_drop.is_empty();
@@ -14,7 +15,7 @@ pub(super) fn resolve(run: &RunSpec) -> anyhow::Result<Privileges> {
         rlimits: run
             .ulimits
             .iter()
-            .map(|(name, limit)| rlimit(name, *limit))
+            .map(|(name, limit)| resolve_rlimit(name, *limit))
             .collect::<Result<_, _>>()?,
         credentials: has_user.then(|| credentials(run)).transpose()?,
         capabilities: has_capabilities
@@ -24,38 +25,40 @@ pub(super) fn resolve(run: &RunSpec) -> anyhow::Result<Privileges> {
     })
 }
 
-/// `None` for a task that names no user.
+/// Returns the home directory of the task's user, or `None` if it names no user or an unknown one.
 pub(super) fn home(run: &RunSpec) -> Option<PathBuf> {
-    let (_, entry) = user(run.user.as_ref()?.split(':').next()?).ok()?;
+    let (_, entry) = look_up_user(run.user.as_ref()?.split(':').next()?).ok()?;
     Some(entry.map_or_else(|| "/".into(), |entry| entry.dir))
 }
 
+/// Resolves `USER[:GROUP]` and the additional groups.
 fn credentials(run: &RunSpec) -> anyhow::Result<Credentials> {
     let mut names = run.user.as_deref().unwrap_or("0").splitn(2, ':');
-    let (uid, entry) = user(names.next().unwrap_or_default())?;
+    let (uid, entry) = look_up_user(names.next().unwrap_or_default())?;
     let (gid, mut groups) = match (names.next(), entry) {
-        (Some(name), _) => (group(name)?, Vec::new()),
+        (Some(name), _) => (look_up_group(name)?, Vec::new()),
         (None, Some(entry)) => (entry.gid, getgrouplist(&CString::new(entry.name)?, entry.gid)?),
-        // Docker takes group 0, which here would open files of the host.
+        // For a uid without an entry Docker takes group 0, which here would give access to files of the host.
         (None, None) => (Gid::from_raw(uid.as_raw()), Vec::new()),
     };
+
     groups.push(gid);
     for name in &run.groups {
-        groups.push(group(name)?);
+        groups.push(look_up_group(name)?);
     }
     groups.sort_by_key(|gid| gid.as_raw());
     groups.dedup();
     Ok(Credentials { uid, gid, groups })
 }
 
-/// The kernel takes the highest number for "unchanged".
-fn number(name: &str) -> Option<u32> {
+/// Parses a numeric id. Rejects the highest one, which the kernel takes for "leave unchanged".
+fn parse_id(name: &str) -> Option<u32> {
     name.parse().ok().filter(|id| *id != u32::MAX)
 }
 
-fn user(name: &str) -> anyhow::Result<(Uid, Option<User>)> {
+fn look_up_user(name: &str) -> anyhow::Result<(Uid, Option<User>)> {
     let failed = || format!("cannot look up the user {name}");
-    if let Some(uid) = number(name).map(Uid::from_raw) {
+    if let Some(uid) = parse_id(name).map(Uid::from_raw) {
         return Ok((uid, User::from_uid(uid).with_context(failed)?));
     }
     let entry = User::from_name(name).with_context(failed)?;
@@ -64,8 +67,8 @@ fn user(name: &str) -> anyhow::Result<(Uid, Option<User>)> {
     Ok((entry.uid, Some(entry)))
 }
 
-fn group(name: &str) -> anyhow::Result<Gid> {
-    if let Some(gid) = number(name) {
+fn look_up_group(name: &str) -> anyhow::Result<Gid> {
+    if let Some(gid) = parse_id(name) {
         return Ok(Gid::from_raw(gid));
     }
     let entry = Group::from_name(name).with_context(|| format!("cannot look up the group {name}"))?;
@@ -73,36 +76,52 @@ fn group(name: &str) -> anyhow::Result<Gid> {
     gid.with_context(|| format!("there is no group {name}; hint: create it on the node, or give a number"))
 }
 
-/// Docker's order of precedence, with `own` as the default set.
-fn capabilities(run: &RunSpec, own: u64) -> anyhow::Result<Capabilities> {
-    let bit = |name: &String| linux::capability_number(name).map_or(0, |number| 1u64 << number);
-    let set = |names: &[String]| names.iter().fold(0, |set, name| set | bit(name));
-    let all = |names: &[String]| names.iter().any(|name| name.eq_ignore_ascii_case("ALL"));
+/// Applies `cap_add` and `cap_drop` in Docker's order of precedence. `available`, the set of netd-run itself,
+/// is the default.
+fn capabilities(run: &RunSpec, available: u64) -> anyhow::Result<Capabilities> {
     for name in &run.cap_add {
         ensure!(
-            bit(name) & !own == 0,
+            capability_bit(name) & !available == 0,
             "netd-run itself lacks {name}; hint: leave it out"
         );
     }
-    let (added, left) = (set(&run.cap_add), own & !set(&run.cap_drop));
-    let (bounding, ambient) = match (all(&run.cap_add), all(&run.cap_drop)) {
-        (true, _) => (left, left),
+
+    let added = capability_set(&run.cap_add);
+    let remaining = available & !capability_set(&run.cap_drop);
+    let (bounding, ambient) = match (includes_all(&run.cap_add), includes_all(&run.cap_drop)) {
+        (true, _) => (remaining, remaining),
         (false, true) => (added, added),
-        (false, false) => (left | added, added),
+        (false, false) => (remaining | added, added),
     };
     Ok(Capabilities { bounding, ambient })
 }
 
-fn rlimit(name: &str, limit: Ulimit) -> anyhow::Result<(u8, u64, u64)> {
+/// Returns 0 for a name that is no single capability, such as `ALL`.
+fn capability_bit(name: &str) -> u64 {
+    linux::capability_number(name).map_or(0, |number| 1u64 << number)
+}
+
+fn capability_set(names: &[String]) -> u64 {
+    names.iter().fold(0, |set, name| set | capability_bit(name))
+}
+
+fn includes_all(names: &[String]) -> bool {
+    names.iter().any(|name| name.eq_ignore_ascii_case("ALL"))
+}
+
+/// Returns the resource's number, and its soft and hard limits.
+fn resolve_rlimit(name: &str, limit: Ulimit) -> anyhow::Result<(u8, u64, u64)> {
     let resource = linux::ulimit_number(name).with_context(|| format!("{name} is not a ulimit"))?;
     // -1 becomes RLIM_INFINITY.
-    let (soft, hard) = (limit.soft.cast_unsigned(), limit.hard.cast_unsigned());
+    let soft = limit.soft.cast_unsigned();
+    let hard = limit.hard.cast_unsigned();
+
     if name == "nofile"
-        && let Some(most) = kernel::sysctl::read("fs/nr_open")?
+        && let Some(max) = kernel::sysctl::read("fs/nr_open")?
     {
         ensure!(
-            hard <= most.parse()?,
-            "the ulimit nofile={} is above fs.nr_open; hint: use {most} at most",
+            hard <= max.parse()?,
+            "the ulimit nofile={} is above fs.nr_open; hint: use {max} at most",
             limit.hard
         );
     }

@@ -1,4 +1,7 @@
-//! Starts process tasks and commands beside them, and releases their cgroups and volumes.
+//! Starts *process tasks*, those without an image, and releases their cgroups and volumes afterwards.
+//!
+//! This module translates a service's settings into an [`Isolation`], which the `kernel` package applies.
+//! [`command_beside`] prepares further commands in a running task, for health checks and exec.
 
 use std::{
     collections::BTreeSet,
@@ -30,7 +33,7 @@ use crate::{
 };
 
 /// Where commands are looked for when the service's environment has no PATH.
-const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ProcessFlags {
@@ -52,21 +55,21 @@ pub(crate) struct ProcessFlags {
 pub(crate) struct Processes {
     volumes: Volumes,
     parent_cgroup: Option<String>,
-    /// Starts the names of this runner's cgroups. Several runners may share a parent.
-    prefix: String,
+    /// The start of this runner's cgroup names. Several runners may share a parent.
+    cgroup_prefix: String,
     /// Holds the secrets of all tasks.
     secrets: PathBuf,
 }
 
 impl Processes {
     pub(crate) fn new(flags: ProcessFlags, state_dir: &Path, secrets: PathBuf) -> anyhow::Result<Processes> {
-        // It must be hidden even from tasks that start before the first secret.
+        // Create it now, so that it can be hidden even from tasks that start before the first secret.
         std::fs::create_dir_all(&secrets).with_context(|| format!("cannot create {}", secrets.display()))?;
         let state = state_dir.metadata()?;
         Ok(Processes {
             volumes: Volumes(flags.volume_dir),
             parent_cgroup: flags.cgroup,
-            prefix: format!("netd-{:x}-{:x}-", state.dev(), state.ino()),
+            cgroup_prefix: format!("netd-{:x}-{:x}-", state.dev(), state.ino()),
             secrets,
         })
     }
@@ -85,7 +88,7 @@ impl Processes {
             program: &words.next().unwrap_or_default(),
             args: &words.collect::<Vec<_>>(),
             env: &environment(order),
-            isolation: &self.isolation(task)?,
+            isolation: &self.prepare_isolation(task)?,
             stdout: log,
             stderr: log,
             resolv_conf: Some(&files.resolv_conf),
@@ -95,7 +98,7 @@ impl Processes {
         Ok(spawn.start(&Netns::open(netns)?)?)
     }
 
-    /// Adds to a failure that the task ran out of memory.
+    /// Adds "out of memory" to the description of a failure, if the task's cgroup shows that.
     pub(crate) fn explain(&self, id: &EndpointId, mut end: ProcessEnd) -> ProcessEnd {
         if !end.succeeded() && self.cgroup(id.as_str()).ran_out_of_memory() {
             end.how = format!("out of memory: {}", end.how);
@@ -108,9 +111,9 @@ impl Processes {
         self.volumes.0.clone()
     }
 
-    /// Makes the anonymous volume of a task's mount number `at` a named one. Returns whether that exists now.
-    pub(crate) fn name_volume(&self, task: &EndpointId, at: usize, name: &str) -> anyhow::Result<bool> {
-        self.volumes.give_name(task, at, name)
+    /// Makes the anonymous volume of a task's mount number `index` a named one. Returns whether that exists now.
+    pub(crate) fn name_volume(&self, task: &EndpointId, index: usize, name: &str) -> anyhow::Result<bool> {
+        self.volumes.give_name(task, index, name)
     }
 
     /// Removes the cgroup and the anonymous volumes of a task that has ended.
@@ -123,12 +126,12 @@ impl Processes {
     /// Releases what a crash or a reboot left of other tasks than `known`.
     pub(crate) fn sweep<'a>(&self, known: impl Iterator<Item = &'a EndpointId>) {
         let cgroups = self.parent().children();
-        let own = cgroups.iter().filter_map(|name| name.strip_prefix(&self.prefix));
-        let mut left: BTreeSet<String> = own.map(str::to_owned).chain(self.volumes.owners()).collect();
+        let own = cgroups.iter().filter_map(|name| name.strip_prefix(&self.cgroup_prefix));
+        let mut orphans: BTreeSet<String> = own.map(str::to_owned).chain(self.volumes.owners()).collect();
         for id in known {
-            left.remove(id.as_str());
+            orphans.remove(id.as_str());
         }
-        left.iter().for_each(|id| self.release(id));
+        orphans.iter().for_each(|id| self.release(id));
     }
 
     fn parent(&self) -> Cgroup {
@@ -137,20 +140,30 @@ impl Processes {
     }
 
     fn cgroup(&self, id: &str) -> Cgroup {
-        self.parent().child(&format!("{}{id}", self.prefix))
+        self.parent().child(&format!("{}{id}", self.cgroup_prefix))
     }
 
-    fn isolation(&self, task: &Assignment) -> anyhow::Result<Isolation> {
-        let (run, privileges) = (&*task.run, privileges::resolve(&task.run)?);
+    /// Creates the task's volumes and cgroup, and describes its sandbox.
+    fn prepare_isolation(&self, task: &Assignment) -> anyhow::Result<Isolation> {
+        let run = &*task.run;
+        let privileges = privileges::resolve(run)?;
+
         // Each start gets empty anonymous volumes, as a new container does.
         self.volumes.remove(task.id.as_str())?;
-        let mount = |(at, mount)| self.mount(&task.id, at, mount, privileges.credentials.as_ref());
-        let mounts = crate::unnamed_volumes::named_mounts(task, []);
-        let list = mounts.iter().enumerate().map(mount).collect::<Result<_, _>>()?;
+        let mut list = Vec::new();
+        for (index, mount) in crate::unnamed_volumes::named_mounts(task, []).iter().enumerate() {
+            list.push(self.prepare_mount(&task.id, index, mount, privileges.credentials.as_ref())?);
+        }
+
         // As with Docker, any user may listen on any port of the task's own namespace.
-        let restricted = run.user.is_some() || !run.cap_drop.is_empty();
-        let low_ports = restricted.then(|| ("net/ipv4/ip_unprivileged_port_start".into(), "0".into()));
-        let given = [Namespace::Network, Namespace::Ipc, Namespace::Uts].map(|kind| sysctls(run, kind));
+        let mut all_sysctls = Vec::new();
+        if run.user.is_some() || !run.cap_drop.is_empty() {
+            all_sysctls.push(("net/ipv4/ip_unprivileged_port_start".into(), "0".into()));
+        }
+        for kind in [Namespace::Network, Namespace::Ipc, Namespace::Uts] {
+            all_sysctls.extend(sysctls(run, kind));
+        }
+
         Ok(Isolation {
             mounts: Mounts {
                 list,
@@ -158,28 +171,28 @@ impl Processes {
                 hidden: Some(self.secrets.clone()),
             },
             own_ipc: !sysctls(run, Namespace::Ipc).is_empty(),
-            sysctls: low_ports.into_iter().chain(given.concat()).collect(),
+            sysctls: all_sysctls,
             cgroup: self
                 .parent()
-                .create(&format!("{}{}", self.prefix, task.id), task.limits)?,
+                .create(&format!("{}{}", self.cgroup_prefix, task.id), task.limits)?,
             privileges,
             workdir: run.workdir.as_ref().map(PathBuf::from),
         })
     }
 
-    fn mount(
+    fn prepare_mount(
         &self,
         id: &EndpointId,
-        at: usize,
+        index: usize,
         mount: &spec::Mount,
         owner: Option<&Credentials>,
     ) -> anyhow::Result<Mount> {
         let source = match mount.kind {
             MountKind::Bind => MountSource::Bind {
                 path: PathBuf::from(&mount.source),
-                slave: mount.propagation.as_ref().is_some_and(|p| p.ends_with("slave")),
+                slave: mount.propagation.as_ref().is_some_and(|mode| mode.ends_with("slave")),
             },
-            MountKind::Volume => MountSource::Volume(self.volumes.ensure(&mount.source, id, at, owner)?),
+            MountKind::Volume => MountSource::Volume(self.volumes.ensure(&mount.source, id, index, owner)?),
             MountKind::Tmpfs => MountSource::Tmpfs {
                 size: mount.size,
                 mode: mount.mode.unwrap_or(0o1777),
@@ -205,6 +218,7 @@ pub(crate) fn command_beside(order: &TaskOrder, leader: &Process, words: &[Strin
         workdir: order.task.run.workdir.as_ref().map(PathBuf::from),
         ..Isolation::default()
     };
+
     let mut command = leader.command_beside(program.as_ref(), &isolation)?;
     command.args(args).envs(environment(order));
     Ok(command)
@@ -214,7 +228,7 @@ pub(crate) fn command_beside(order: &TaskOrder, leader: &Process, words: &[Strin
 fn environment(order: &TaskOrder) -> Vec<(OsString, OsString)> {
     let task = &order.task;
     let mut env = order.environment();
-    env.entry("PATH".into()).or_insert_with(|| PATH.into());
+    env.entry("PATH".into()).or_insert_with(|| DEFAULT_PATH.into());
     if let Some(home) = privileges::home(&task.run) {
         env.entry("HOME".into()).or_insert_with(|| home.display().to_string());
     }

@@ -1,4 +1,7 @@
-//! The volumes of process tasks: a folder for each name, and for each task with anonymous ones.
+//! Manages the volumes of process tasks, which have no image and do not use Docker.
+//!
+//! A named volume is the directory `ROOT/NAME`. An anonymous one is `ROOT/.tasks/TASK/INDEX`, after the index of
+//! its mount, and is removed when the task ends.
 
 use std::{
     fs, io,
@@ -11,24 +14,25 @@ use kernel::isolation::Credentials;
 use model::EndpointId;
 use netd_util::clock::unix_nanos;
 
-/// No volume's name starts with a dot.
+/// The directory of the anonymous volumes. It cannot collide, since no volume's name starts with a dot.
 const ANONYMOUS: &str = ".tasks";
 
-/// The directory of a task's mount number `at` while it has no name. `root` holds all volumes.
-pub(crate) fn anonymous_volume(root: &Path, task: &EndpointId, at: usize) -> PathBuf {
-    root.join(format!("{ANONYMOUS}/{task}/{at}"))
+/// The directory of a task's mount number `index` while it has no name. `root` holds all volumes.
+pub(crate) fn anonymous_volume(root: &Path, task: &EndpointId, index: usize) -> PathBuf {
+    root.join(format!("{ANONYMOUS}/{task}/{index}"))
 }
 
+/// The volumes below a root directory.
 #[derive(Debug, Clone)]
 pub(super) struct Volumes(pub(super) PathBuf);
 
 impl Volumes {
-    /// The folder of a task's mount number `at`. A new one belongs to `owner`.
+    /// Returns a volume's directory, and creates it for `owner` if necessary. An empty `name` means anonymous.
     pub(super) fn ensure(
         &self,
         name: &str,
         task: &EndpointId,
-        at: usize,
+        index: usize,
         owner: Option<&Credentials>,
     ) -> anyhow::Result<PathBuf> {
         // A template may have put anything into the name.
@@ -36,14 +40,20 @@ impl Volumes {
             !name.contains('/') && !name.starts_with('.'),
             "{name:?} is not the name of a volume"
         );
+
         let folder = match name {
-            "" => anonymous_volume(&self.0, task, at),
+            "" => anonymous_volume(&self.0, task, index),
             _ => self.0.join(name),
         };
+
         let create = || {
             fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
             fs::create_dir_all(&folder)?;
-            chown(&folder, owner.map(|o| o.uid.as_raw()), owner.map(|o| o.gid.as_raw()))
+            chown(
+                &folder,
+                owner.map(|owner| owner.uid.as_raw()),
+                owner.map(|owner| owner.gid.as_raw()),
+            )
         };
         // An empty volume counts as new, as with Docker. That also completes an interrupted creation.
         if !fs::read_dir(&folder).is_ok_and(|mut entries| entries.next().is_some()) {
@@ -52,12 +62,12 @@ impl Volumes {
         Ok(folder)
     }
 
-    /// Turns the anonymous volume of a task's mount number `at` into the volume `name`. Returns whether that exists now.
-    pub(super) fn give_name(&self, task: &EndpointId, at: usize, name: &str) -> anyhow::Result<bool> {
-        let anonymous = anonymous_volume(&self.0, task, at);
+    /// Turns an anonymous volume into the volume `name`. Returns whether that exists afterwards.
+    pub(super) fn give_name(&self, task: &EndpointId, index: usize, name: &str) -> anyhow::Result<bool> {
+        let anonymous = anonymous_volume(&self.0, task, index);
         let named = self.0.join(name);
         if anonymous.try_exists()? {
-            // rename(2) replaces no directory with files, such as the volume of an earlier service of this name.
+            // This cannot destroy an earlier service's volume: rename(2) replaces no directory that has files.
             fs::rename(&anonymous, &named).with_context(|| format!("cannot rename it to {}", named.display()))?;
             fs::File::open(&self.0)?.sync_all()?;
         }
@@ -76,14 +86,12 @@ impl Volumes {
         if !folder.exists() {
             return Ok(());
         }
-        let removed = folder.with_file_name(format!(".{}", unix_nanos()));
-        fs::rename(folder, &removed)?;
+
+        let trash = folder.with_file_name(format!(".{}", unix_nanos()));
+        fs::rename(folder, &trash)?;
         tokio::task::spawn_blocking(move || {
-            if let Err(e) = fs::remove_dir_all(&removed) {
-                tracing::warn!(
-                    "cannot remove {}; the next netd-run tries again: {e}",
-                    removed.display()
-                );
+            if let Err(e) = fs::remove_dir_all(&trash) {
+                tracing::warn!("cannot remove {}; the next netd-run tries again: {e}", trash.display());
             }
         });
         Ok(())

@@ -1,11 +1,14 @@
-//! Executes one action of a task's state machine.
+//! Executes the actions that a task's state machine returns.
+//!
+//! The event loop must not wait. So slow work is spawned, and sends its result back as a [`SupervisorMessage`].
+//! A start has three steps: it records the task, fetches its secrets and configs, and launches it.
 
 use std::time::Duration;
 
 use kernel::netns::Netns;
 use model::{
     EndpointId,
-    api::{TaskState, TaskStatus},
+    api::{EndpointCreate, TaskState, TaskStatus},
     spec::Health,
 };
 
@@ -20,114 +23,26 @@ use crate::{
 };
 
 /// Pause of a start that waits for another task of this node.
-const RETRY: Duration = Duration::from_millis(250);
+const START_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 impl Supervisor {
     pub(super) fn act(&mut self, id: &EndpointId, action: TaskAction) {
         let Some(slot) = self.slots.get_mut(id) else {
             return;
         };
-        let sender = self.sender.clone();
-        let netd = self.netd.clone();
-        let (id, turn) = (id.clone(), slot.turn.clone());
+
         match action {
-            TaskAction::Attach(mut body) => {
-                // A slot without a record is detached first, so its processes are gone by now.
-                slot.has_unreadable_record = false;
-                if slot.order.is_none()
-                    && let Err(e) = self.store.note_attach(&id)
-                {
-                    // Without the note, a restart of netd-run would leave the endpoint behind.
-                    return self.feed(&id, TaskEvent::NotAttached(AttachFailure::local(format!("{e:#}"))));
-                }
-                let engine = self.engine.clone();
-                let run = slot
-                    .task
-                    .current_run()
-                    .filter(|run| run.image.is_some() && !run.host_network)
-                    .cloned();
-                let awaits_container = run.is_some() && slot.container.is_none();
-                tokio::spawn(async move {
-                    if awaits_container && let Err(e) = engine.prepare_namespaces(&netd, turn.clone(), &id).await {
-                        let failure = AttachFailure::local(format!("{e:#}"));
-                        return send(&sender, SupervisorMessage::Attached(id, Err(failure))).await;
-                    }
-                    body.netns = engine.own_netns(&id);
-                    let mut answer = netd.attach(turn, &id, &body).await;
-                    if let (Ok(view), Some(run)) = (&mut answer, run)
-                        && let Err(e) = engine.apply_dns(&netd, &id, &run, view).await
-                    {
-                        answer = Err(e);
-                    }
-                    let answer = answer.map(Box::new).map_err(AttachFailure::from);
-                    send(&sender, SupervisorMessage::Attached(id, answer)).await;
-                });
-            }
-            TaskAction::CheckData => self.check_data(&id, Inspection::default()),
-            TaskAction::Start { order, restarts } => self.start(id, *order, restarts),
-            TaskAction::Drain { timeout_ms } => {
-                let task = id.clone();
-                slot.drain = Some(tokio::spawn(async move {
-                    netd.drain(turn, &task, timeout_ms).await;
-                    send(&sender, SupervisorMessage::Task(task, TaskEvent::Drained)).await;
-                }));
-                slot.draining = true;
-                self.save_running(&id);
-            }
+            TaskAction::Attach(body) => self.attach(id.clone(), body),
+            TaskAction::CheckData => self.check_data(id, Inspection::default()),
+            TaskAction::Start { order, restarts } => self.start(id.clone(), *order, restarts),
+            TaskAction::Drain { timeout_ms } => self.drain(id, timeout_ms),
             TaskAction::Terminate if slot.container.is_some() => slot.signal_container(&self.engine, None),
             TaskAction::Kill if slot.container.is_some() => slot.signal_container(&self.engine, Some("SIGKILL")),
             TaskAction::Terminate => slot.terminate_processes(),
             TaskAction::Kill => slot.kill_processes(),
-            TaskAction::Detach => {
-                self.secrets.remove(&id);
-                slot.drop_container(&self.engine);
-                if let Some(drain) = slot.drain.take() {
-                    drain.abort();
-                }
-                let engine = self.engine.clone();
-                let client = self.client.clone();
-                let has_unreadable_record = slot.has_unreadable_record;
-                tokio::spawn(async move {
-                    if has_unreadable_record && let Err(e) = kill_unrecorded_processes(&client, &id).await {
-                        return send(&sender, SupervisorMessage::Task(id, TaskEvent::NotDetached(e.message))).await;
-                    }
-                    let event = match netd.detach(turn, &id).await {
-                        Ok(()) => match engine.remove_namespaces(&id) {
-                            Ok(()) => TaskEvent::Detached,
-                            Err(e) => TaskEvent::NotDetached(e.to_string()),
-                        },
-                        Err(e) => {
-                            tracing::warn!("{id}: not detached: {e}");
-                            TaskEvent::NotDetached(e.message)
-                        }
-                    };
-                    send(&sender, SupervisorMessage::Task(id, event)).await;
-                });
-            }
-            TaskAction::Report(mut status) => {
-                // No report leaves a node that is cut off.
-                if slot.task.awaits_lease() || slot.task.is_interrupted() {
-                    tracing::info!(task = %id, "{id}: {}", status.message);
-                }
-                slot.identify(&mut status);
-                if let (TaskState::Shutdown, Some(problem)) = (status.state, &self.handover_problem) {
-                    status.message.clone_from(problem);
-                }
-                status.log = Some(self.logs.path(&id).display().to_string());
-                if status.at == 0 {
-                    status.at = slot.since(status.state, status.restarts);
-                }
-                // The next run learns of a pause from Docker.
-                let changed = slot.health != status.health && !slot.task.is_paused();
-                if changed {
-                    slot.health = status.health;
-                }
-                self.reports.push(id.clone(), status);
-                if changed {
-                    self.save_running(&id);
-                }
-            }
-            TaskAction::Probe { number, health } => self.probe(id, number, *health),
+            TaskAction::Detach => self.detach(id.clone()),
+            TaskAction::Report(status) => self.report(id, status),
+            TaskAction::Probe { number, health } => self.probe(id.clone(), number, *health),
             TaskAction::Remember { recent, done } => {
                 slot.drop_container(&self.engine);
                 slot.recent = recent;
@@ -135,14 +50,141 @@ impl Supervisor {
                     at: slot.since(done.state, done.restarts),
                     ..done
                 });
-                self.save(&id, None);
+                self.save(id, None);
             }
             TaskAction::Forget => {
                 self.processes.release(id.as_str());
-                self.store.forget(&id);
-                self.logs.end(&id);
-                self.slots.remove(&id);
+                self.store.forget(id);
+                self.logs.end(id);
+                self.slots.remove(id);
             }
+        }
+    }
+
+    /// Asks netd for the task's endpoint. For a container, also follows Docker's `userns-remap` and DNS settings.
+    fn attach(&mut self, id: EndpointId, mut body: EndpointCreate) {
+        let Some(slot) = self.slots.get_mut(&id) else {
+            return;
+        };
+
+        // A slot without a record is detached first, so its processes are gone by now.
+        slot.has_unreadable_record = false;
+        if slot.order.is_none()
+            && let Err(e) = self.store.note_attach(&id)
+        {
+            // Without the note, a restart of netd-run would leave the endpoint behind.
+            return self.feed(&id, TaskEvent::NotAttached(AttachFailure::local(format!("{e:#}"))));
+        }
+
+        let sender = self.sender.clone();
+        let netd = self.netd.clone();
+        let turn = slot.turn.clone();
+        let engine = self.engine.clone();
+        let run = slot
+            .task
+            .current_run()
+            .filter(|run| run.image.is_some() && !run.host_network)
+            .cloned();
+        let awaits_container = run.is_some() && slot.container.is_none();
+        tokio::spawn(async move {
+            if awaits_container && let Err(e) = engine.prepare_namespaces(&netd, turn.clone(), &id).await {
+                let failure = AttachFailure::local(format!("{e:#}"));
+                return send(&sender, SupervisorMessage::Attached(id, Err(failure))).await;
+            }
+
+            body.netns = engine.own_netns(&id);
+            let mut answer = netd.attach(turn, &id, &body).await;
+            if let (Ok(view), Some(run)) = (&mut answer, run)
+                && let Err(e) = engine.apply_dns(&netd, &id, &run, view).await
+            {
+                answer = Err(e);
+            }
+            let answer = answer.map(Box::new).map_err(AttachFailure::from);
+            send(&sender, SupervisorMessage::Attached(id, answer)).await;
+        });
+    }
+
+    fn drain(&mut self, id: &EndpointId, timeout_ms: u64) {
+        let Some(slot) = self.slots.get_mut(id) else {
+            return;
+        };
+
+        let sender = self.sender.clone();
+        let netd = self.netd.clone();
+        let turn = slot.turn.clone();
+        let task = id.clone();
+        slot.drain = Some(tokio::spawn(async move {
+            netd.drain(turn, &task, timeout_ms).await;
+            send(&sender, SupervisorMessage::Task(task, TaskEvent::Drained)).await;
+        }));
+        slot.draining = true;
+        self.save_running(id);
+    }
+
+    /// Releases the task's secrets, container, endpoint and namespaces.
+    fn detach(&mut self, id: EndpointId) {
+        let Some(slot) = self.slots.get_mut(&id) else {
+            return;
+        };
+
+        self.secrets.remove(&id);
+        slot.drop_container(&self.engine);
+        if let Some(drain) = slot.drain.take() {
+            drain.abort();
+        }
+
+        let sender = self.sender.clone();
+        let netd = self.netd.clone();
+        let turn = slot.turn.clone();
+        let engine = self.engine.clone();
+        let client = self.client.clone();
+        let has_unreadable_record = slot.has_unreadable_record;
+        tokio::spawn(async move {
+            if has_unreadable_record && let Err(e) = kill_unrecorded_processes(&client, &id).await {
+                return send(&sender, SupervisorMessage::Task(id, TaskEvent::NotDetached(e.message))).await;
+            }
+            let event = match netd.detach(turn, &id).await {
+                Ok(()) => match engine.remove_namespaces(&id) {
+                    Ok(()) => TaskEvent::Detached,
+                    Err(e) => TaskEvent::NotDetached(e.to_string()),
+                },
+                Err(e) => {
+                    tracing::warn!("{id}: not detached: {e}");
+                    TaskEvent::NotDetached(e.message)
+                }
+            };
+            send(&sender, SupervisorMessage::Task(id, event)).await;
+        });
+    }
+
+    /// Completes `status` with what only the supervisor knows, and queues it for netd.
+    fn report(&mut self, id: &EndpointId, mut status: TaskStatus) {
+        let Some(slot) = self.slots.get_mut(id) else {
+            return;
+        };
+
+        // A node that is cut off cannot deliver its reports, so log these too.
+        if slot.task.awaits_lease() || slot.task.is_interrupted() {
+            tracing::info!(task = %id, "{id}: {}", status.message);
+        }
+
+        slot.identify(&mut status);
+        if let (TaskState::Shutdown, Some(problem)) = (status.state, &self.handover_problem) {
+            status.message.clone_from(problem);
+        }
+        status.log = Some(self.logs.path(id).display().to_string());
+        if status.at == 0 {
+            status.at = slot.since(status.state, status.restarts);
+        }
+
+        // The health of a paused task is not recorded: the next netd-run learns of a pause from Docker.
+        let health_changed = slot.health != status.health && !slot.task.is_paused();
+        if health_changed {
+            slot.health = status.health;
+        }
+        self.reports.push(id.clone(), status);
+        if health_changed {
+            self.save_running(id);
         }
     }
 
@@ -151,20 +193,22 @@ impl Supervisor {
             return;
         };
         let network = slot.network(&self.store);
-        let at = CheckedTask {
+        let target = CheckedTask {
             netns: network.netns,
             addresses: network.addresses,
-            leader: slot.process.as_ref().map(|p| (p.pid(), p.start())),
+            leader: slot.process.as_ref().map(|process| (process.pid(), process.start())),
             order: slot.order.clone(),
             container: slot
                 .container
                 .as_ref()
-                .map(|c| (self.engine.docker().clone(), c.record.name.clone())),
+                .map(|container| (self.engine.docker().clone(), container.record.name.clone())),
             output: self.store.health_output(&id),
         };
-        let (checker, sender) = (self.checker.clone(), self.sender.clone());
+
+        let checker = self.checker.clone();
+        let sender = self.sender.clone();
         slot.probe = Some(tokio::spawn(async move {
-            let (answer, run) = checker.ask(&health, at).await;
+            let (answer, run) = checker.ask(&health, target).await;
             let event = TaskEvent::Probed { number, answer };
             send(&sender, SupervisorMessage::Probed(id, event, run)).await;
         }));
@@ -174,6 +218,7 @@ impl Supervisor {
         let Some(slot) = self.slots.get_mut(&id) else {
             return;
         };
+
         if let Some(sweep) = slot.sweep.take() {
             sweep.abort();
         }
@@ -182,19 +227,21 @@ impl Supervisor {
         slot.restarts = restarts;
         slot.done = None;
         slot.draining = false;
-        slot.netns_id = Netns::open(&slot.netns).ok().map(|n| n.id());
+        slot.netns_id = Netns::open(&slot.netns).ok().map(|netns| netns.id());
         slot.session = None;
+
         let text = files::resolv_conf(&slot.resolv_conf, &order.task.run);
         if let Err(e) = self.store.save_resolv_conf(&id, &text) {
             return self.reject_start(id, format!("cannot write its resolv.conf: {e}"));
         }
+
         // Save first, so that after a crash the next run searches for the process or container. Without the record it
         // would start the task a second time.
         if let Err(e) = self.try_save(&id, None) {
             return self.reject_start(id, format!("cannot write its record: {e}"));
         }
         self.store.end_attach(&id);
-        self.prepare(id, order);
+        self.fetch_files(id, order);
     }
 
     fn reject_start(&self, id: EndpointId, why: String) {
@@ -202,8 +249,9 @@ impl Supervisor {
         tokio::spawn(async move { send(&sender, SupervisorMessage::Task(id, TaskEvent::NotStarted(why))).await });
     }
 
-    fn prepare(&self, id: EndpointId, order: TaskOrder) {
-        let (secrets, sender) = (self.secrets.clone(), self.sender.clone());
+    fn fetch_files(&self, id: EndpointId, order: TaskOrder) {
+        let secrets = self.secrets.clone();
+        let sender = self.sender.clone();
         let run = self.slots.get(&id).and_then(|slot| slot.run.as_ref());
         let run = run.map(|run| run.details.id.clone());
         tokio::spawn(async move {
@@ -217,15 +265,17 @@ impl Supervisor {
 
     /// Tries a start again soon, without counting an attempt.
     pub(super) fn delay_start(&self, id: &EndpointId, why: String) {
-        let (id, sender) = (id.clone(), self.sender.clone());
+        let id = id.clone();
+        let sender = self.sender.clone();
         tokio::spawn(async move {
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(START_RETRY_DELAY).await;
             let error = PrepareError { why, retryable: true };
             send(&sender, SupervisorMessage::NotPrepared(id, error)).await;
         });
     }
 
-    /// An absent manager is no failure of the task, so it must not count against the restart policy.
+    /// Retries or fails a start that could not be prepared. A retryable error, such as an absent manager, is no
+    /// fault of the task, so it does not count against the restart policy.
     pub(super) fn not_prepared(&mut self, id: EndpointId, error: PrepareError) {
         let PrepareError { why, retryable } = error;
         let waiting = self
@@ -243,7 +293,7 @@ impl Supervisor {
                 move_away: false,
             },
         );
-        self.prepare(id, order);
+        self.fetch_files(id, order);
     }
 
     /// Continues a start once the task's secrets and configs are there.
@@ -257,6 +307,7 @@ impl Supervisor {
         if self.slots.get(&id).is_some_and(|slot| slot.task.is_interrupted()) {
             return self.feed(&id, TaskEvent::NotStarted("the start was cancelled".into()));
         }
+
         let partners = match self.find_partners(&order.task) {
             Ok(partners) => partners,
             Err(error) if error.retryable => return self.delay_start(&id, error.why),
@@ -265,6 +316,7 @@ impl Supervisor {
         if !self.claim_resources(&id, &order.task) {
             return;
         }
+
         order.task.run.mounts.append(&mut files.mounts);
         match order.task.run.image {
             Some(_) => self.start_container(id, order, files, partners),

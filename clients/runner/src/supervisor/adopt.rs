@@ -1,4 +1,7 @@
-//! Records tasks, and adopts them from the records of the previous run.
+//! Saves each task's record, and adopts the tasks of the previous netd-run from their records.
+//!
+//! Tasks keep running while netd-run restarts. To *adopt* one is to find its process again, and to rebuild its
+//! state machine and the watchers of its exit.
 
 use std::{io, path::Path, time::Duration};
 
@@ -11,7 +14,7 @@ use netd_client::Client;
 
 use super::{
     Supervisor,
-    slot::{Container, TaskSlot},
+    slot::{Container, StateEntry, TaskSlot},
 };
 use crate::{
     process::{self, ProcessMarks},
@@ -23,6 +26,7 @@ use crate::{
 const KILL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Supervisor {
+    /// Returns what identifies `process` in a record.
     pub(super) fn marks(&self, process: &Process) -> ProcessMarks {
         ProcessMarks {
             pid: process.pid(),
@@ -35,7 +39,7 @@ impl Supervisor {
     pub(super) fn adopt(&mut self, record: TaskRecord) {
         let id = record.order.task.id.clone();
         let is_container = record.order.task.run.image.is_some();
-        let found = match &record.process {
+        let running_process = match &record.process {
             // The next start finds the container by its name.
             None if is_container => None,
             marks => process::find(marks.as_ref(), &record.netns, &id),
@@ -43,10 +47,11 @@ impl Supervisor {
         let pid = match record.container {
             // A container counts as running until Docker has given its exit status.
             Some(_) => record.process.as_ref().map(|marks| marks.pid),
-            None => found.as_ref().map(Process::pid),
+            None => running_process.as_ref().map(Process::pid),
         };
-        let netns_id = Netns::open(&record.netns).ok().map(|n| n.id());
-        let found_so = Leftover {
+
+        let netns_id = Netns::open(&record.netns).ok().map(|netns| netns.id());
+        let leftover = Leftover {
             order: record.order.clone(),
             pid,
             restarts: record.restarts,
@@ -54,14 +59,15 @@ impl Supervisor {
             attached: netns_id.is_some(),
             health: record.health,
             draining: record.draining,
-            image_check: record.container.as_ref().and_then(|c| c.image_check()),
-            done: record.done.clone().filter(|_| pid.is_none()),
+            image_check: record.container.as_ref().and_then(|container| container.image_check()),
+            done: if pid.is_none() { record.done.clone() } else { None },
         };
-        let mut slot = TaskSlot::new(Task::found(self.now(), found_so));
-        // A reboot, which takes the namespace too, is no failure of the task.
+        let mut slot = TaskSlot::new(Task::found(self.now(), leftover));
+        // A recorded process is gone. That counts as a failure, unless a reboot has taken the namespace too.
         if pid.is_none() && record.process.is_some() && netns_id.is_some() {
             slot.task.lose_exit_status();
         }
+
         slot.data_check.is_incumbent = true;
         slot.netns_id = netns_id;
         slot.netns.clone_from(&record.netns);
@@ -75,26 +81,33 @@ impl Supervisor {
         slot.health = record.health;
         slot.done.clone_from(&record.done);
         if record.since > 0 {
-            slot.since = (TaskState::Running, record.restarts, record.since);
+            slot.state_entry = StateEntry {
+                state: TaskState::Running,
+                restarts: record.restarts,
+                at: record.since,
+            };
         }
         slot.order = Some(record.order);
-        slot.session = pid.or(record.process.as_ref().map(|m| m.pid));
+        slot.session = pid.or(record.process.as_ref().map(|marks| marks.pid));
         slot.container = record
             .container
-            .map(|c| Container::new(self.engine.claim(c.name.clone()), c));
-        match &found {
-            Some(p) => tracing::info!(task = %id, pid = p.pid(), "{id}: found running"),
+            .map(|container| Container::new(self.engine.claim(container.name.clone()), container));
+
+        match &running_process {
+            Some(process) => tracing::info!(task = %id, pid = process.pid(), "{id}: found running"),
             None => tracing::info!(task = %id, "{id}: ended while netd-run was not running"),
         }
         if pid.is_some() {
             self.logs.begin(&id);
         }
-        let marks = found.as_ref().map(|p| self.marks(p));
-        slot.process = found;
+
+        let marks = running_process.as_ref().map(|process| self.marks(process));
+        slot.process = running_process;
         self.slots.insert(id.clone(), slot);
         if marks.is_some() && record.process.is_none() {
             self.save(&id, marks);
         }
+
         if !is_container {
             self.adopt_processes(&id);
         } else if pid.is_some() {
@@ -116,7 +129,7 @@ impl Supervisor {
         }
     }
 
-    /// A failure shows among the node's problems, until a later save succeeds.
+    /// Writes a task's record. A failure shows among the node's problems, until a later save succeeds.
     pub(super) fn save(&self, id: &EndpointId, process: Option<ProcessMarks>) {
         if let Err(e) = self.try_save(id, process) {
             tracing::error!("{id}: cannot be recorded, a restart of netd-run may lose it: {e}");
@@ -130,19 +143,20 @@ impl Supervisor {
         let Some(order) = slot.order.clone() else {
             return Ok(());
         };
+
         let record = TaskRecord {
             order,
             netns: slot.netns.clone(),
             resolv_conf: slot.resolv_conf.clone(),
             process,
-            container: slot.container.as_ref().map(|c| c.record.clone()),
+            container: slot.container.as_ref().map(|container| container.record.clone()),
             run: slot.run.clone(),
             restarts: slot.restarts,
             recent: slot.recent,
             addresses: slot.addresses.clone(),
             health: slot.health,
-            since: match slot.since {
-                (TaskState::Running, _, at) => at,
+            since: match slot.state_entry.state {
+                TaskState::Running => slot.state_entry.at,
                 _ => 0,
             },
             draining: slot.draining,

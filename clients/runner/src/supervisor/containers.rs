@@ -1,4 +1,7 @@
-//! The supervisor's steps for tasks that are containers.
+//! Starts, watches and signals the tasks that are Docker containers.
+//!
+//! The calls to the [`Engine`] run in background tasks. Their results come back to the supervisor as the messages
+//! `Launched` and `ContainerEnded`, which this module turns into events of the task's state machine.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -20,13 +23,13 @@ use crate::{
 };
 
 /// Least time between two reports of a slow start, since each travels to the managers.
-const DELAYS_APART: Duration = Duration::from_secs(1);
+const DELAY_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 impl TaskSlot {
     /// Chooses the container for a start. A start that the previous run began keeps its container.
     pub(super) fn name_container(&mut self, engine: &Engine, order: &TaskOrder) {
         let name = self.run.as_ref().map(|run| run.container_name(&order.task));
-        if self.container.as_ref().map(|c| &c.record.name) != name.as_ref() {
+        if self.container.as_ref().map(|container| &container.record.name) != name.as_ref() {
             self.container = name.map(|name| Container::new(engine.claim(name), ContainerRecord::default()));
         }
     }
@@ -41,19 +44,23 @@ impl TaskSlot {
             let signal = signal.or(record.stop_signal.as_deref());
             engine.signal(&record.name, process, signal.unwrap_or("SIGTERM"));
         } else if self.task.is_interrupted() {
-            self.kill_unseen(engine, &record.name);
+            self.kill_unconfirmed(engine, &record.name);
         }
     }
 
-    /// Other nodes take the end of a task with a lease for certain.
+    /// Releases the container to the sweep. If the task needs a lease, its processes are killed at once, because
+    /// other nodes rely on its end when they start its successor.
     pub(super) fn drop_container(&mut self, engine: &Engine) {
-        if let Some(container) = self.container.take().filter(|_| self.task.needs_lease()) {
-            self.kill_unseen(engine, &container.record.name);
+        if let Some(container) = self.container.take()
+            && self.task.needs_lease()
+        {
+            self.kill_unconfirmed(engine, &container.record.name);
         }
     }
 
-    /// A dockerd that hangs or dies may have started a container without saying so, or may start it later.
-    fn kill_unseen(&self, engine: &Engine, name: &str) {
+    /// Kills a container whose start Docker has not confirmed, and prevents a later start. A dockerd that hangs or
+    /// dies may have started it without saying so, or may yet do that.
+    fn kill_unconfirmed(&self, engine: &Engine, name: &str) {
         if let Some(netns) = engine.forbid_start(name).or(self.netns_id) {
             process::kill_all(&process::members(netns, self.task.id(), None));
         }
@@ -68,18 +75,14 @@ impl Supervisor {
         files: PreparedFiles,
         partners: Partners,
     ) {
-        let Some(
-            slot @ TaskSlot {
-                container: Some(container),
-                run: Some(run),
-                ..
-            },
-        ) = self.slots.get(&id)
-        else {
+        let Some(slot) = self.slots.get(&id) else {
             return;
         };
-        let (name, stop) = (container.record.name.clone(), container.stop.subscribe());
-        let (logs, task, identity) = (self.logs.clone(), id.clone(), order.task.identity.clone());
+        let (Some(container), Some(run)) = (&slot.container, &slot.run) else {
+            return;
+        };
+
+        let identity = order.task.identity.clone();
         run.complete(&mut order.task);
         self.engine.redirect_api_mounts(&mut order.task.run);
         let network = partners.network.clone().unwrap_or_else(|| slot.network(&self.store));
@@ -93,7 +96,13 @@ impl Supervisor {
             owners: files.owners,
             auth: files.registry_auth.map(|auth| auth.0),
         };
-        let (engine, sender) = (self.engine.clone(), self.sender.clone());
+
+        let name = container.record.name.clone();
+        let stop = container.stop.subscribe();
+        let logs = self.logs.clone();
+        let task = id.clone();
+        let engine = self.engine.clone();
+        let sender = self.sender.clone();
         tokio::spawn(async move {
             let _ = tokio::task::spawn_blocking(move || logs.begin_for(&task, &identity)).await;
             engine.use_host_gateway(&mut start.order.task).await;
@@ -110,8 +119,8 @@ impl Supervisor {
         let marks = launched
             .as_ref()
             .ok()
-            .and_then(|l| l.process.as_ref())
-            .map(|p| self.marks(p));
+            .and_then(|launched| launched.process.as_ref())
+            .map(|process| self.marks(process));
         let Some(slot) = self.slots.get_mut(id) else {
             return;
         };
@@ -128,7 +137,9 @@ impl Supervisor {
                 return self.feed(id, TaskEvent::NotStarted(why));
             }
         };
-        let (pid, check) = (process.as_ref().map_or(0, Process::pid), record.image_check());
+
+        let pid = process.as_ref().map_or(0, Process::pid);
+        let check = record.image_check();
         tracing::info!(task = %id, pid, container = record.name, "{id}: started");
         if let Some(container) = &mut slot.container {
             container.record = record;
@@ -141,6 +152,7 @@ impl Supervisor {
         slot.process = process;
         slot.since(TaskState::Running, slot.restarts);
         self.save(id, marks);
+
         self.feed(id, TaskEvent::ImageCheck(check.map(Box::new)));
         self.feed(id, TaskEvent::Started { pid });
         self.follow_container(id);
@@ -149,20 +161,26 @@ impl Supervisor {
 
     /// Copies a started container's output until it ends, and then reports how it ended.
     pub(super) fn follow_container(&self, id: &EndpointId) {
-        let Some(
-            slot @ TaskSlot {
-                container: Some(container),
-                ..
-            },
-        ) = self.slots.get(id)
-        else {
+        let Some(slot) = self.slots.get(id) else {
             return;
         };
-        let (name, stop) = (container.record.name.clone(), container.stop.subscribe());
-        let leader = slot.process.as_ref().map(|p| (p.pid(), p.start()));
-        let sockets = slot.order.as_ref().map(|o| api_mounts(&o.task.run)).unwrap_or_default();
+        let Some(container) = &slot.container else {
+            return;
+        };
+
+        let name = container.record.name.clone();
+        let stop = container.stop.subscribe();
+        let leader = slot.process.as_ref().map(|process| (process.pid(), process.start()));
+        let sockets = slot
+            .order
+            .as_ref()
+            .map(|order| api_mounts(&order.task.run))
+            .unwrap_or_default();
         let exit = slot.process.as_ref().map(pidfd::exit);
-        let (id, engine, sender) = (id.clone(), self.engine.clone(), self.sender.clone());
+        let id = id.clone();
+        let engine = self.engine.clone();
+        let sender = self.sender.clone();
+
         tokio::spawn(async move {
             let ended = async {
                 if let Some(exit) = exit
@@ -190,14 +208,18 @@ impl Supervisor {
             run.details.exit_code = end.code;
         }
         self.feed(id, TaskEvent::Exited(end));
+
         let Some(slot) = self.slots.get_mut(id) else {
             return;
         };
-        (slot.process, slot.container) = (None, None);
+        slot.process = None;
+        slot.container = None;
         if let Some(probe) = slot.probe.take() {
             probe.abort();
         }
-        // The kernel ends a PID namespace's other processes before its first one. With `--pid host`, containerd does.
+
+        // No process is left: the kernel ends a PID namespace's other processes before its first one. With
+        // `--pid host`, containerd does.
         self.feed(id, TaskEvent::Empty);
     }
 }
@@ -216,7 +238,7 @@ async fn report_delays(
             )
             .await;
         }
-        sleep(DELAYS_APART).await;
+        sleep(DELAY_REPORT_INTERVAL).await;
     }
 }
 

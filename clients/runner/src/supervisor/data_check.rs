@@ -1,4 +1,4 @@
-//! Runs the data guard for a task that is about to start.
+//! Runs the [data guard](data_guard), which keeps a task from starting on files that a rival task writes to.
 //!
 //! Looking at the host takes time, during which other tasks start and stop. So the inspection only collects findings.
 //! The decision uses the tasks as they are when the findings arrive, and the task begins its start in the same step.
@@ -24,7 +24,7 @@ impl TaskSlot {
     fn writers(&self) -> impl Iterator<Item = Writer<'_>> {
         let assigned = self.task.assigned().map(|order| &order.task);
 
-        // An adopted start has a container, which Docker may have started, before it reaches the phase of a start.
+        // Docker may have started an adopted container although its state machine has not reached `Starting` yet.
         let is_active = self.task.may_have_processes() || self.container.is_some();
         let active = self.task.current().filter(|_| is_active).map(|order| {
             let is_assigned = assigned.is_some_and(|next| next.identity == order.task.identity);
@@ -138,7 +138,8 @@ impl Supervisor {
         self.feed(id, TaskEvent::DataChecked(Ok(())));
     }
 
-    /// Two volumes with different names may be one directory, and only Docker knows.
+    /// Delays the start until Docker describes the volumes. Two with different names may be one directory, and
+    /// only Docker knows.
     fn wait_for_docker(&mut self, id: &EndpointId, error: &DockerError) {
         let now = self.now();
         let Some(slot) = self.slots.get_mut(id) else {

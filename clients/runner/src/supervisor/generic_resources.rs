@@ -1,4 +1,7 @@
 //! Gives each container named generic resources, such as GPUs, that no other container of this node has.
+//!
+//! The leader only counts these resources when it places a task. The choice of names is made here, at the start,
+//! and is stored with the container's run.
 
 use std::collections::BTreeMap;
 
@@ -7,14 +10,16 @@ use model::{EndpointId, api::Assignment};
 use super::Supervisor;
 
 impl Supervisor {
-    /// Returns `false` if the start must wait, because a stopping task still has the resources. It is then tried again.
+    /// Reserves the task's resources. Returns `false` if a stopping task still has them, and schedules another try
+    /// of the start.
     pub(super) fn claim_resources(&mut self, id: &EndpointId, task: &Assignment) -> bool {
         let run = self.slots.get(id).and_then(|slot| slot.run.as_ref());
         // A start that the previous netd-run began keeps its choice.
         if task.details.resources.is_empty() || run.is_some_and(|run| !run.resources.is_empty()) {
             return true;
         }
-        match self.free_resources(task) {
+
+        match self.choose_resources(task) {
             Ok(chosen) => {
                 if let Some(run) = self.slots.get_mut(id).and_then(|slot| slot.run.as_mut()) {
                     run.resources = chosen;
@@ -29,23 +34,26 @@ impl Supervisor {
         }
     }
 
-    /// The values of the task's variables by kind: names, or one number.
-    fn free_resources(&self, task: &Assignment) -> Result<BTreeMap<String, Vec<String>>, String> {
+    /// Returns free names for each kind of resource, or just the count for a kind without names. The error says
+    /// what the task waits for.
+    fn choose_resources(&self, task: &Assignment) -> Result<BTreeMap<String, Vec<String>>, String> {
         let holders = self.slots.values().filter(|slot| slot.container.is_some());
         let runs = holders.filter_map(|slot| slot.run.as_ref());
+
         let mut chosen = BTreeMap::new();
         for (kind, wanted) in &task.details.resources {
             if wanted.names.is_empty() && task.details.gpu_kind.as_ref() != Some(kind) {
                 chosen.insert(kind.clone(), vec![wanted.count.to_string()]);
                 continue;
             }
-            let held: Vec<_> = runs
+
+            let in_use: Vec<_> = runs
                 .clone()
                 .filter_map(|run| run.resources.get(kind))
                 .flatten()
                 .collect();
             let count = usize::try_from(wanted.count).unwrap_or(usize::MAX);
-            let free = wanted.names.iter().filter(|name| !held.contains(name));
+            let free = wanted.names.iter().filter(|name| !in_use.contains(name));
             let names: Vec<_> = free.take(count).cloned().collect();
             if names.len() < count {
                 return Err(format!(

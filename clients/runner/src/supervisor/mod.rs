@@ -1,4 +1,10 @@
-//! Executes the actions of the tasks' state machines, and feeds the results back as events.
+//! The event loop of netd-run.
+//!
+//! The [`Supervisor`] keeps a [`TaskSlot`] for each task, with its state machine and its resources. It turns netd's
+//! assignments, timers and the results of background work into events, feeds them to the state machines, and
+//! executes the actions that they return. Times are durations since the supervisor's start.
+//!
+//! A *lease* is a leader's recent confirmation of a task, without which one with `--stop-when-cut-off` must stop.
 
 mod actions;
 mod adopt;
@@ -19,7 +25,6 @@ use std::{
 };
 
 use anyhow::Context as _;
-use kernel::netns::Process;
 use model::{
     EndpointId, NodeId,
     api::{Assignments, EndpointView, ProbeRun},
@@ -47,12 +52,13 @@ use crate::{
 };
 
 /// Capacity of the message queue. Senders wait when it is full.
-const QUEUE: usize = 1024;
+const INBOX_CAPACITY: usize = 1024;
 
 /// Interval of log rotation, log sweeping and `/etc/hosts` updates.
-const TEND: Duration = Duration::from_secs(30);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Interval at which leases are read. It must be well below the margin of a fence, 1 s.
+/// Interval at which leases are read. It must be well below 1 s, the margin that a task's successor waits after
+/// the task should have stopped.
 const READ_LEASES: Duration = Duration::from_millis(250);
 
 /// Runs the tasks of a node.
@@ -64,6 +70,7 @@ pub(crate) struct Supervisor {
     logs: Logs,
     engine: Engine,
     processes: Processes,
+    /// The kernel's boot id.
     boot: String,
     slots: BTreeMap<EndpointId, TaskSlot>,
     reports: Reports,
@@ -72,10 +79,12 @@ pub(crate) struct Supervisor {
     inbox: mpsc::Receiver<SupervisorMessage>,
     started: Instant,
     leases: LeaseFile,
+    /// When to read the leases next.
     leases_due: Duration,
     /// netd may have restarted and forgotten the reports, so resend them after the next assignments.
     reconnected: bool,
-    /// Why this host kept a floating address at its shutdown. The tasks' last reports carry it, since they outlive the host.
+    /// Why this host kept a floating address at its shutdown. The tasks' last reports carry it, since they outlive
+    /// the host.
     handover_problem: Option<String>,
 }
 
@@ -89,7 +98,7 @@ impl Supervisor {
         engine: Engine,
         processes: Processes,
     ) -> anyhow::Result<Self> {
-        let (sender, inbox) = mpsc::channel(QUEUE);
+        let (sender, inbox) = mpsc::channel(INBOX_CAPACITY);
         let boot = kernel::netns::boot_id().context("cannot read the machine's boot id from /proc")?;
         let mut supervisor = Supervisor {
             netd: Netd::new(client.clone()),
@@ -111,6 +120,7 @@ impl Supervisor {
             reconnected: true,
             handover_problem: None,
         };
+
         for record in supervisor.store.load()? {
             supervisor.adopt(record);
         }
@@ -126,7 +136,7 @@ impl Supervisor {
         Ok(supervisor)
     }
 
-    /// Runs for ever.
+    /// Spawns the background tasks, and runs the event loop for ever.
     pub(crate) async fn run(&mut self) {
         tokio::spawn(watch(self.client.clone(), self.sender.clone()));
         tokio::spawn(self.reports.clone().run(self.client.clone()));
@@ -136,12 +146,13 @@ impl Supervisor {
         tokio::spawn(self.engine.clone().tend(problems, move || store.problems()));
         tokio::spawn(self.engine.clone().report_description(self.client.clone()));
         tokio::spawn(self.engine.clone().follow_events());
-        let mut tend = tokio::time::interval(TEND);
+
+        let mut maintenance = tokio::time::interval(MAINTENANCE_INTERVAL);
         loop {
             tokio::select! {
-                _ = tend.tick() => {
-                    self.tend_logs();
-                    self.tend_files();
+                _ = maintenance.tick() => {
+                    self.maintain_logs();
+                    self.maintain_files();
                 }
                 () = self.step() => {}
             }
@@ -160,16 +171,17 @@ impl Supervisor {
         let leases_due = self
             .slots
             .values()
-            .any(|s| s.task.needs_lease())
+            .any(|slot| slot.task.needs_lease())
             .then_some(self.leases_due);
         // A flood of messages must not keep a task alive beyond its lease.
         if leases_due.is_some_and(|at| at <= self.now()) {
             return None;
         }
+
         let timer = self
             .slots
             .values()
-            .filter_map(|s| s.task.next_timer())
+            .filter_map(|slot| slot.task.next_timer())
             .chain(leases_due)
             .min()
             .map(|at| self.started + at);
@@ -191,54 +203,58 @@ impl Supervisor {
         if leased.is_empty() {
             return;
         }
+
         let mut ages = self.leases.ages();
         for id in leased {
             self.feed(&id, TaskEvent::Lease { age: ages.remove(&id) });
         }
     }
 
+    /// Fires the timers that are due.
     fn tick(&mut self) {
         if self.leases_due <= self.now() {
             self.read_leases();
         }
+
         let now = self.now();
         let due: Vec<EndpointId> = self
             .slots
             .values()
-            .filter(|s| s.task.next_timer().is_some_and(|at| at <= now))
-            .map(|s| s.task.id().clone())
+            .filter(|slot| slot.task.next_timer().is_some_and(|at| at <= now))
+            .map(|slot| slot.task.id().clone())
             .collect();
         for id in due {
             self.feed(&id, TaskEvent::Tick);
         }
     }
 
-    fn tend_logs(&self) {
+    fn maintain_logs(&self) {
         let logs = self.logs.clone();
         let living: BTreeSet<EndpointId> = self.slots.keys().cloned().collect();
         tokio::task::spawn_blocking(move || logs.tend(&living));
     }
 
     /// Updates the tasks' copies of host files, and removes leftover secrets and namespaces.
-    fn tend_files(&self) {
-        let unfinished = self.slots.iter().filter(|(_, s)| s.done.is_none());
+    fn maintain_files(&self) {
+        let unfinished = self.slots.iter().filter(|(_, slot)| slot.done.is_none());
         self.secrets.sweep(&unfinished.map(|(id, _)| id).collect());
         self.engine.sweep_namespaces(|id| self.slots.contains_key(id));
+
         let running = self
             .slots
             .iter()
-            .filter(|(_, s)| s.process.is_some() && s.container.is_none());
-        let all: Vec<_> = running.map(|(id, s)| (self.store.files(id), s.own())).collect();
-        tokio::task::spawn_blocking(move || all.iter().for_each(|(files, own)| files.follow(own)));
+            .filter(|(_, slot)| slot.process.is_some() && slot.container.is_none());
+        let hosts_files: Vec<_> = running.map(|(id, slot)| (self.store.files(id), slot.own())).collect();
+        tokio::task::spawn_blocking(move || hosts_files.iter().for_each(|(files, own)| files.follow(own)));
     }
 
     fn take(&mut self, message: SupervisorMessage) {
         match message {
-            SupervisorMessage::Assignments(a) => self.assigned(*a),
+            SupervisorMessage::Assignments(assignments) => self.apply_assignments(*assignments),
             SupervisorMessage::Connected => self.reconnected = true,
             SupervisorMessage::Prepared(id, files) => self.launch(id, *files),
             SupervisorMessage::NotPrepared(id, error) => self.not_prepared(id, error),
-            SupervisorMessage::Attached(id, Ok(view)) => self.attached(&id, &view),
+            SupervisorMessage::Attached(id, Ok(view)) => self.on_attached(&id, &view),
             SupervisorMessage::Attached(id, Err(why)) => self.feed(&id, TaskEvent::NotAttached(why)),
             SupervisorMessage::DataInspected(id, inspection) => self.check_data(&id, *inspection),
             SupervisorMessage::Started(id, Ok(process)) => self.process_started(&id, process),
@@ -250,23 +266,24 @@ impl Supervisor {
             SupervisorMessage::Ended(id) => self.ended(&id),
             SupervisorMessage::Launched(id, launched) => self.container_launched(&id, launched),
             SupervisorMessage::ContainerEnded(id, end) => self.container_ended(&id, end),
-            SupervisorMessage::Probed(id, event, run) => self.feed_with(&id, event, Some(run)),
+            SupervisorMessage::Probed(id, event, run) => self.feed_with_probe(&id, event, Some(run)),
             SupervisorMessage::Task(id, event) => self.feed(&id, event),
         }
     }
 
     /// Applies the full set of assignments.
-    fn assigned(&mut self, a: Assignments) {
-        tracing::info!(revision = a.revision, node = %a.node, tasks = a.tasks.len(), "assignments");
-        let node: NodeId = a.node;
-        if let Some(limit) = a.tasks.iter().find_map(|task| task.history_limit) {
+    fn apply_assignments(&mut self, assignments: Assignments) {
+        tracing::info!(revision = assignments.revision, node = %assignments.node, tasks = assignments.tasks.len(), "assignments");
+        let node: NodeId = assignments.node;
+        if let Some(limit) = assignments.tasks.iter().find_map(|task| task.history_limit) {
             self.engine.set_history_limit(limit);
         }
-        let wanted: BTreeMap<EndpointId, TaskOrder> = a
+
+        let wanted: BTreeMap<EndpointId, TaskOrder> = assignments
             .tasks
             .into_iter()
             // Without a command or an image the tasks belong to another orchestrator.
-            .filter(|t| !t.command.is_empty() || t.run.image.is_some())
+            .filter(|task| !task.command.is_empty() || task.run.image.is_some())
             .map(|task| (task.id.clone(), TaskOrder { node, task }))
             .collect();
         let gone: Vec<EndpointId> = self
@@ -276,10 +293,11 @@ impl Supervisor {
             .cloned()
             .collect();
         // New tasks have no reports to resend.
-        let told: Vec<EndpointId> = match std::mem::replace(&mut self.reconnected, false) {
+        let to_resend: Vec<EndpointId> = match std::mem::replace(&mut self.reconnected, false) {
             true => self.slots.keys().cloned().collect(),
             false => Vec::new(),
         };
+
         for id in gone {
             self.feed(&id, TaskEvent::Unwanted);
         }
@@ -291,26 +309,37 @@ impl Supervisor {
             self.feed(&id, TaskEvent::Wanted(Box::new(order)));
             self.record_data_details(&id);
         }
+
         self.read_leases();
         self.follow_partners();
-        for id in told {
+        for id in to_resend {
             self.feed(&id, TaskEvent::Reconnected);
         }
     }
 
-    fn attached(&mut self, id: &EndpointId, view: &EndpointView) {
+    fn on_attached(&mut self, id: &EndpointId, view: &EndpointView) {
         let Some(slot) = self.slots.get_mut(id) else {
             return;
         };
         slot.netns = PathBuf::from(&view.netns);
         slot.resolv_conf.clone_from(&view.resolv_conf);
-        let (v4, v6) = (view.v4.map(IpAddr::V4), view.v6.map(IpAddr::V6));
+        let v4 = view.v4.map(IpAddr::V4);
+        let v6 = view.v6.map(IpAddr::V6);
         slot.addresses = v4.into_iter().chain(v6).collect();
-        let elsewhere = |p: &Process| process::lives_elsewhere(p.pid(), &slot.netns);
-        let has_other = |order: &TaskOrder| order.task.run.host_network || order.task.details.joins.network.is_some();
-        let same = slot.order.as_ref().is_some_and(has_other) || !slot.process.as_ref().is_some_and(elsewhere);
+
+        // A task on the host's network or on another task's is meant to be outside its endpoint's namespace.
+        let uses_other_network = slot
+            .order
+            .as_ref()
+            .is_some_and(|order| order.task.run.host_network || order.task.details.joins.network.is_some());
+        let same = uses_other_network
+            || slot
+                .process
+                .as_ref()
+                .is_none_or(|main| !process::lives_elsewhere(main.pid(), &slot.netns));
+
         let text = files::resolv_conf(&view.resolv_conf, &slot.own().run);
-        // A container may have edited its file.
+        // A container may have edited its resolv.conf, so that is not overwritten.
         if slot.container.is_none()
             && let Err(e) = self.store.save_resolv_conf(id, &text)
         {
@@ -324,17 +353,21 @@ impl Supervisor {
 
     /// Feeds an event to a task's state machine and executes its actions.
     fn feed(&mut self, id: &EndpointId, event: TaskEvent) {
-        self.feed_with(id, event, None);
+        self.feed_with_probe(id, event, None);
     }
 
-    fn feed_with(&mut self, id: &EndpointId, event: TaskEvent, probed: Option<ProbeRun>) {
+    /// Like [`Self::feed`]. `probed` is the probe that caused the event, for the container's health log.
+    fn feed_with_probe(&mut self, id: &EndpointId, event: TaskEvent, probed: Option<ProbeRun>) {
         let now = self.now();
         let Some(slot) = self.slots.get_mut(id) else {
             return;
         };
+
         let actions = slot.task.handle(now, event);
         slot.show_health(&self.engine, probed);
-        if let Some(container) = slot.container.as_ref().filter(|_| slot.task.waits_in_vain()) {
+        if let Some(container) = &slot.container
+            && slot.task.waits_in_vain()
+        {
             container.stop.send_replace(true);
         }
         for action in actions {

@@ -1,4 +1,7 @@
 //! Finds the containers whose namespaces a task joins, and restarts the task when one of them is replaced.
+//!
+//! Those containers are the task's *partners*, as with Compose's `network_mode: service:NAME`. They must run on the
+//! same node.
 
 use model::{Name, api::Assignment};
 
@@ -13,7 +16,10 @@ use crate::{
 impl TaskSlot {
     /// The network that its processes are in: a partner's, or its own.
     pub(super) fn network(&self, store: &RecordStore) -> TaskNetwork {
-        let joined = self.container.as_ref().and_then(|c| c.record.partners.network.clone());
+        let joined = self
+            .container
+            .as_ref()
+            .and_then(|container| container.record.partners.network.clone());
         joined.unwrap_or_else(|| TaskNetwork {
             netns: self.netns.clone(),
             addresses: self.addresses.clone(),
@@ -31,13 +37,15 @@ struct RunningContainer<'a> {
 impl Supervisor {
     fn containers_of<'a>(&'a self, service: &'a Name) -> impl Iterator<Item = RunningContainer<'a>> {
         self.slots.values().filter_map(move |slot| {
-            let (task, name) = (&slot.order.as_ref()?.task, &slot.container.as_ref()?.record.name);
-            let runs = slot.process.is_some() && !slot.task.is_stopping();
-            (runs && task.service == *service).then_some(RunningContainer { slot, task, name })
+            let task = &slot.order.as_ref()?.task;
+            let name = &slot.container.as_ref()?.record.name;
+            let is_running = slot.process.is_some() && !slot.task.is_stopping();
+            (is_running && task.service == *service).then_some(RunningContainer { slot, task, name })
         })
     }
 
-    /// Prefers the partner with the task's own slot number.
+    /// Chooses a running container of each service that `task` joins, preferably with the task's own slot number.
+    /// The error is retryable if such a container may still start.
     pub(super) fn find_partners(&self, task: &Assignment) -> Result<Partners, PrepareError> {
         let refuse = |why| Err(PrepareError { why, retryable: false });
         let mut partners = Partners::default();
@@ -47,12 +55,16 @@ impl Supervisor {
                     "{service} cannot join its own namespaces; hint: name another service"
                 ));
             }
-            let partner = self.containers_of(service).min_by_key(|c| c.task.slot != task.slot);
+
+            let partner = self
+                .containers_of(service)
+                .min_by_key(|container| container.task.slot != task.slot);
             let partner = partner.ok_or_else(|| PrepareError {
                 why: format!("waiting for a container of {service} on this node, to join its namespaces"),
                 retryable: true,
             })?;
             partners.containers.insert(service.clone(), partner.name.clone());
+
             if task.details.joins.network.as_ref() != Some(service) {
                 continue;
             }
@@ -71,24 +83,28 @@ impl Supervisor {
         Ok(partners)
     }
 
+    /// Restarts each task whose partner has been replaced by another container.
     pub(super) fn follow_partners(&mut self) {
-        let is_replaced = |(service, joined): &(&Name, &String)| {
-            let running = Vec::from_iter(self.containers_of(service).map(|c| c.name));
-            !running.is_empty() && !running.contains(joined)
-        };
-        let outdated = self.slots.iter().filter_map(|(id, slot)| {
-            let (service, _) = slot
-                .container
-                .as_ref()?
-                .record
-                .partners
-                .containers
-                .iter()
-                .find(is_replaced)?;
-            Some((id.clone(), format!("restarted to join the new container of {service}")))
-        });
-        for (id, why) in Vec::from_iter(outdated) {
+        let mut outdated = Vec::new();
+        for (id, slot) in &self.slots {
+            if let Some(service) = self.find_replaced_partner(slot) {
+                outdated.push((id.clone(), format!("restarted to join the new container of {service}")));
+            }
+        }
+
+        for (id, why) in outdated {
             self.feed(&id, TaskEvent::Interrupted(why));
         }
+    }
+
+    /// Returns a service that has running containers here, none of which is the one that `slot` has joined.
+    fn find_replaced_partner<'a>(&self, slot: &'a TaskSlot) -> Option<&'a Name> {
+        for (service, joined) in &slot.container.as_ref()?.record.partners.containers {
+            let running = Vec::from_iter(self.containers_of(service).map(|container| container.name));
+            if !running.is_empty() && !running.contains(&joined) {
+                return Some(service);
+            }
+        }
+        None
     }
 }

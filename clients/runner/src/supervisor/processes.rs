@@ -1,4 +1,7 @@
-//! The supervisor's steps for tasks that are processes of the host.
+//! Starts, watches and signals the tasks that are plain processes of the host.
+//!
+//! A task ends in two steps. The state machine gets `Exited` when the main process has exited, and `Empty` when
+//! none of the task's other processes is left.
 
 use std::time::Duration;
 
@@ -15,15 +18,20 @@ use crate::{
 };
 
 /// Poll interval for a task's leftover processes. The kernel signals the exit of a process, but not of a group.
-const LOOK: Duration = Duration::from_millis(50);
+const LEFTOVER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl TaskSlot {
+    /// Sends the service's stop signal, by default SIGTERM, to the task's process group.
     pub(super) fn terminate_processes(&self) {
-        let name = self.order.as_ref().and_then(|o| o.task.run.stop_signal.as_deref());
+        let name = self
+            .order
+            .as_ref()
+            .and_then(|order| order.task.run.stop_signal.as_deref());
         let number = name.and_then(linux::signal_number);
         self.signal_group(number.map_or(Signal::SIGTERM as i32, i32::from));
     }
 
+    /// Kills the task's process group, and any of its processes that have left the group.
     pub(super) fn kill_processes(&self) {
         self.signal_group(Signal::SIGKILL as i32);
         if let Some(netns) = self.netns_id {
@@ -32,7 +40,7 @@ impl TaskSlot {
     }
 
     fn signal_group(&self, signal: i32) {
-        if let Some(Err(e)) = self.process.as_ref().map(|p| p.signal_by_number(signal)) {
+        if let Some(Err(e)) = self.process.as_ref().map(|process| process.signal_by_number(signal)) {
             tracing::warn!("{}: {}", self.task.id(), process::why(&e));
         }
     }
@@ -43,15 +51,22 @@ impl Supervisor {
         let Some(slot) = self.slots.get(&id) else {
             return;
         };
-        let (netns, text, own) = (slot.netns.clone(), slot.resolv_conf.clone(), slot.own());
-        let (store, logs, sender) = (self.store.clone(), self.logs.clone(), self.sender.clone());
+
+        let netns = slot.netns.clone();
+        let resolv_conf = slot.resolv_conf.clone();
+        let settings = slot.own();
+        let store = self.store.clone();
+        let logs = self.logs.clone();
+        let sender = self.sender.clone();
         let processes = self.processes.clone();
+
         tokio::spawn(async move {
-            let (name, log) = (id.clone(), logs.path(&id));
+            let task = id.clone();
+            let log = logs.path(&id);
             let started = tokio::task::spawn_blocking(move || {
-                logs.begin_for(&name, &order.task.identity);
-                logs.trim(&name);
-                let files = store.files(&name).write(&text, &own)?;
+                logs.begin_for(&task, &order.task.identity);
+                logs.trim(&task);
+                let files = store.files(&task).write(&resolv_conf, &settings)?;
                 processes.start(&order, &netns, &files, &log)
             });
             let answer = match started.await {
@@ -69,11 +84,13 @@ impl Supervisor {
         let Some(slot) = self.slots.get_mut(id) else {
             return;
         };
+
         slot.session = Some(pid);
         slot.since(TaskState::Running, slot.restarts);
         watch_process(id.clone(), &process, self.sender.clone());
         slot.process = Some(process);
         self.save(id, Some(marks));
+
         tracing::info!(task = %id, pid, "{id}: started");
         self.feed(id, TaskEvent::Started { pid });
     }
@@ -83,24 +100,30 @@ impl Supervisor {
         let Some(slot) = self.slots.get_mut(id) else {
             return;
         };
-        let end = process::ending(slot.process.take().and_then(|mut p| p.reap()));
+
+        let end = process::ending(slot.process.take().and_then(|mut process| process.reap()));
         let end = self.processes.explain(id, end);
         tracing::info!(task = %id, "{id}: {}", end.how);
         if let Some(probe) = slot.probe.take() {
             probe.abort();
         }
+
         if let Some(netns) = slot.netns_id {
-            let (id, session, sender) = (id.clone(), slot.session, self.sender.clone());
+            let id = id.clone();
+            let session = slot.session;
+            let sender = self.sender.clone();
             slot.sweep = Some(tokio::spawn(async move {
-                while !members(netns, &id, session).await.is_empty() {
-                    sleep(LOOK).await;
+                while !list_members(netns, &id, session).await.is_empty() {
+                    sleep(LEFTOVER_POLL_INTERVAL).await;
                 }
                 send(&sender, SupervisorMessage::Task(id, TaskEvent::Empty)).await;
             }));
         }
-        let known = slot.netns_id.is_some();
+
+        let is_polling = slot.netns_id.is_some();
         self.feed(id, TaskEvent::Exited(end));
-        if !known {
+        if !is_polling {
+            // Without a namespace, no leftovers can be found.
             self.feed(id, TaskEvent::Empty);
         }
     }
@@ -118,7 +141,7 @@ impl Supervisor {
     }
 }
 
-async fn members(netns: NetnsId, id: &EndpointId, session: Option<u32>) -> Vec<process::Member> {
+async fn list_members(netns: NetnsId, id: &EndpointId, session: Option<u32>) -> Vec<process::Member> {
     let id = id.clone();
     tokio::task::spawn_blocking(move || process::members(netns, &id, session))
         .await

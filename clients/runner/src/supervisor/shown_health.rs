@@ -1,28 +1,33 @@
-//! Keeps the health that Docker's clients see equal to that of the task.
+//! Publishes a task's health in the form that `docker ps` and `docker inspect` show.
+//!
+//! Docker does not know the health, because netd-run runs the checks. netd-docker-api reads it from a file.
 
 use model::api::{ContainerHealth, ContainerHealthStatus, ProbeRun};
 
 use super::slot::TaskSlot;
 use crate::container::Engine;
 
-/// Probes in the log, as in Docker.
-const LOGGED: usize = 5;
+/// The same number as Docker keeps.
+const MAX_LOGGED_PROBES: usize = 5;
 
 impl TaskSlot {
-    /// Call after each event. `probed` is a probe whose result the task has just got.
+    /// Rewrites the container's health file if the health has changed. Call it after each event.
+    /// `probed` is the probe whose result the task has just got, if any.
     pub(super) fn show_health(&mut self, engine: &Engine, probed: Option<ProbeRun>) {
         let Some(container) = &mut self.container else {
             return;
         };
+
         let mut new = match (self.task.check_state(), container.health.clone()) {
-            (Some((rules, healthy, failures)), old) => Some(ContainerHealth {
-                check: rules.health.clone(),
-                start_interval_ms: rules.start_interval_ms,
-                status: match healthy {
-                    true => ContainerHealthStatus::Healthy,
-                    false => ContainerHealthStatus::Starting,
+            (Some(check), old) => Some(ContainerHealth {
+                check: check.rules.health.clone(),
+                start_interval_ms: check.rules.start_interval_ms,
+                status: if check.has_passed {
+                    ContainerHealthStatus::Healthy
+                } else {
+                    ContainerHealthStatus::Starting
                 },
-                failing_streak: failures,
+                failing_streak: check.failures,
                 log: old.map(|old| old.log).unwrap_or_default(),
             }),
             (None, Some(old)) if self.task.is_unhealthy() => Some(ContainerHealth {
@@ -34,10 +39,12 @@ impl TaskSlot {
             (None, _) if self.task.is_up() => None,
             (None, old) => old,
         };
+
         if let Some(ContainerHealth { log, .. }) = &mut new {
             log.extend(probed);
-            log.drain(..log.len().saturating_sub(LOGGED));
+            log.drain(..log.len().saturating_sub(MAX_LOGGED_PROBES));
         }
+
         if new != container.health {
             engine.write_health(&container.record.name, new.as_ref());
             container.health = new;

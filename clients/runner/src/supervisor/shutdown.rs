@@ -1,4 +1,7 @@
-//! Stops all tasks of this node.
+//! Stops all tasks of this node, for `netd-run stop-tasks` or `--stop-tasks`, typically as the host shuts down.
+//!
+//! First netd hands the node's floating addresses over to other nodes. Then each task is drained of its
+//! connections and stopped.
 
 use std::time::Duration;
 
@@ -12,12 +15,12 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::{READ_LEASES, Supervisor};
 use crate::{messages::SupervisorMessage, task::TaskEvent};
 
-/// A service may drain for a day. Its tasks must get their signal before systemd gives up.
-const LONGEST_DRAIN: Duration = Duration::from_secs(60);
+/// Cuts drains short. A service may allow a day, but its tasks must get their signal before systemd gives up.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for the final reports, and again for the removal of containers.
-const FLUSH: Duration = Duration::from_secs(2);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longer than netd waits for the successors of this node's floating addresses.
-const HANDOVER: Duration = Duration::from_secs(10);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Supervisor {
     /// Drains and stops every task; returns when no process of them is left.
@@ -29,38 +32,41 @@ impl Supervisor {
             tracing::warn!("{problem}");
             self.handover_problem = Some(problem);
         }
+
         tracing::info!("stopping the tasks");
-        let mut drains_end = Instant::now() + LONGEST_DRAIN;
+        let mut drain_deadline = Instant::now() + DRAIN_TIMEOUT;
         self.feed_all(&TaskEvent::HostStops);
-        while !self.slots.values().all(|s| s.task.lets_host_stop()) {
-            match timeout_at(drains_end, self.next()).await {
+        while !self.slots.values().all(|slot| slot.task.lets_host_stop()) {
+            match timeout_at(drain_deadline, self.next()).await {
+                // New assignments would start the tasks again.
                 Ok(Some(SupervisorMessage::Assignments(_))) => {}
                 Ok(Some(message)) => self.take(message),
                 Ok(None) => self.tick(),
                 Err(_) => {
                     self.feed_all(&TaskEvent::Drained);
-                    drains_end += LONGEST_DRAIN;
+                    drain_deadline += DRAIN_TIMEOUT;
                 }
             }
         }
-        let _ = timeout(FLUSH, self.reports.flushed()).await;
+
+        let _ = timeout(CLEANUP_TIMEOUT, self.reports.flushed()).await;
         // The next run removes any container that is left.
-        let _ = timeout(FLUSH, self.engine.sweep()).await;
+        let _ = timeout(CLEANUP_TIMEOUT, self.engine.sweep()).await;
         tracing::info!("the tasks have stopped");
     }
 
-    /// The same in place of [`Supervisor::run`], for the tasks of an earlier netd-run.
+    /// Stops the tasks that an earlier netd-run has left. Call it instead of [`Supervisor::run`].
     pub(crate) async fn stop_adopted_tasks(&mut self) {
-        if !self.slots.values().all(|s| s.task.lets_host_stop()) {
+        if !self.slots.values().all(|slot| slot.task.lets_host_stop()) {
             tokio::spawn(self.reports.clone().run(self.client.clone()));
             self.stop_tasks().await;
         }
     }
 
-    /// Timers go on meanwhile, since a lease may end while netd hangs.
+    /// Waits for the handover. Timers keep firing meanwhile, since a task's lease may end while netd hangs.
     async fn hand_over_addresses(&mut self) -> Result<(), String> {
         let client = self.client.clone();
-        let mut handover = std::pin::pin!(hand_over(&client));
+        let mut handover = std::pin::pin!(request_handover(&client));
         loop {
             match timeout(READ_LEASES, &mut handover).await {
                 Ok(result) => return result,
@@ -76,9 +82,9 @@ impl Supervisor {
     }
 }
 
-async fn hand_over(netd: &Client) -> Result<(), String> {
+async fn request_handover(netd: &Client) -> Result<(), String> {
     let request = netd.post::<AddressHandover>("/v1/addresses/handover", &Done {});
-    match timeout(HANDOVER, request).await {
+    match timeout(HANDOVER_TIMEOUT, request).await {
         Ok(Ok(answer)) if answer.kept.is_empty() => Ok(()),
         Ok(Ok(answer)) => {
             let kept = Vec::from_iter(answer.kept.iter().map(ToString::to_string));
@@ -87,6 +93,6 @@ async fn hand_over(netd: &Client) -> Result<(), String> {
         // A node outside a cluster holds no address.
         Ok(Err(e)) if e.code == Code::NoCluster => Ok(()),
         Ok(Err(e)) => Err(e.message),
-        Err(_) => Err(format!("netd did not answer within {} s", HANDOVER.as_secs())),
+        Err(_) => Err(format!("netd did not answer within {} s", HANDOVER_TIMEOUT.as_secs())),
     }
 }

@@ -1,4 +1,7 @@
-//! Everything that the supervisor holds for one task.
+//! [`TaskSlot`]: everything that the supervisor holds for one task, across the task's restarts.
+//!
+//! The state machine in it decides. The other fields are the resources that its actions work on, and the facts
+//! that go into the task's record.
 
 use std::{net::IpAddr, path::PathBuf, time::Duration};
 
@@ -16,7 +19,7 @@ use crate::{
     task::{Task, TaskOrder},
 };
 
-/// A task's container. Once this is dropped, it is removed or joins the history.
+/// A task's container. Once this is dropped, the container is removed, or kept only for inspection.
 pub(super) struct Container {
     pub(super) record: ContainerRecord,
     /// Set when the task should stop, which ends any wait for Docker.
@@ -27,11 +30,11 @@ pub(super) struct Container {
 }
 
 impl Container {
-    pub(super) fn new(claim: Claim, known: ContainerRecord) -> Container {
+    pub(super) fn new(claim: Claim, record: ContainerRecord) -> Container {
         Container {
             record: ContainerRecord {
                 name: claim.name.clone(),
-                ..known
+                ..record
             },
             stop: watch::Sender::new(false),
             health: claim.health(),
@@ -43,38 +46,56 @@ impl Container {
 /// What a slot remembers between two runs of the data guard.
 #[derive(Debug, Default)]
 pub(super) struct DataCheckState {
-    /// The slot has passed the check before, and has not had to wait for a copy since.
+    /// The slot has passed the guard before, and has not had to wait for a rival since. It then goes first.
     pub(super) is_incumbent: bool,
     /// When Docker first failed to describe a volume, in a row of such checks.
     pub(super) docker_failed_at: Option<Duration>,
+}
+
+/// A task's entry into a reported state.
+pub(super) struct StateEntry {
+    pub(super) state: TaskState,
+    pub(super) restarts: u32,
+    /// In seconds since 1970.
+    pub(super) at: u64,
 }
 
 /// A task's state machine and its resources.
 pub(super) struct TaskSlot {
     pub(super) task: Task,
     pub(super) turn: Turn,
+    /// The path of the endpoint's network namespace.
     pub(super) netns: PathBuf,
     /// The identity of `netns` when a process was started there, to find leftovers.
     pub(super) netns_id: Option<NetnsId>,
+    /// The text that netd has supplied.
     pub(super) resolv_conf: String,
+    /// The assignment of the last start; `None` before the first.
     pub(super) order: Option<TaskOrder>,
     pub(super) restarts: u32,
+    /// The restarts that count towards the restart policy's limit.
     pub(super) recent: u32,
     pub(super) addresses: Vec<IpAddr>,
+    /// The last reported health; `None` without a result.
     pub(super) health: Option<bool>,
+    /// The final status, if the task will not restart here.
     pub(super) done: Option<TaskStatus>,
-    /// The last reported state, its restart count, and when it began.
-    pub(super) since: (TaskState, u32, u64),
+    pub(super) state_entry: StateEntry,
     /// The main process, also of a container.
     pub(super) process: Option<Process>,
     pub(super) container: Option<Container>,
+    /// The identity of the current or last container.
     pub(super) run: Option<Run>,
     /// The number of restarts in the last report. Another number begins another run.
     pub(super) reported_restarts: Option<u32>,
+    /// The session id of the task's processes.
     pub(super) session: Option<u32>,
     pub(super) draining: bool,
+    /// The pending request to drain the endpoint.
     pub(super) drain: Option<JoinHandle<()>>,
+    /// The latest health probe.
     pub(super) probe: Option<JoinHandle<()>>,
+    /// The wait for leftover processes after the main one has exited.
     pub(super) sweep: Option<JoinHandle<()>>,
     pub(super) data_check: DataCheckState,
     /// Its record could not be read, so it may have processes that nobody watches.
@@ -95,7 +116,11 @@ impl TaskSlot {
             addresses: Vec::new(),
             health: None,
             done: None,
-            since: (TaskState::New, 0, 0),
+            state_entry: StateEntry {
+                state: TaskState::New,
+                restarts: 0,
+                at: 0,
+            },
             process: None,
             container: None,
             run: None,
@@ -110,25 +135,31 @@ impl TaskSlot {
         }
     }
 
-    /// When it came into a state, seconds since 1970.
+    /// Notes that the task is in `state` after so many restarts. Returns since when, in seconds since 1970.
     pub(super) fn since(&mut self, state: TaskState, restarts: u32) -> u64 {
-        if (self.since.0, self.since.1) != (state, restarts) {
-            self.since = (state, restarts, unix_secs());
+        if self.state_entry.state != state || self.state_entry.restarts != restarts {
+            self.state_entry = StateEntry {
+                state,
+                restarts,
+                at: unix_secs(),
+            };
         }
-        self.since.2
+        self.state_entry.at
     }
 
     /// Adds a container's identity to a report.
     pub(super) fn identify(&mut self, status: &mut TaskStatus) {
         // A start that the previous netd-run began keeps its container, and so its id.
-        let same = self
+        let is_same_generation = self
             .order
             .as_ref()
-            .is_some_and(|o| o.task.generation == status.generation);
-        let resumed = same && self.container.is_some() && self.run.is_some();
-        if self.reported_restarts.replace(status.restarts) != Some(status.restarts) && !resumed {
+            .is_some_and(|order| order.task.generation == status.generation);
+        let resumed = is_same_generation && self.container.is_some() && self.run.is_some();
+        let has_restarted = self.reported_restarts.replace(status.restarts) != Some(status.restarts);
+        if has_restarted && !resumed {
             self.run = self.task.current().and_then(|order| Run::begin(&order.task));
         }
+
         if let Some(run) = &mut self.run {
             run.enter(status.state);
             run.details.stopping = self.task.is_stopping();
@@ -138,11 +169,16 @@ impl TaskSlot {
         }
     }
 
+    /// Returns what the task's resolv.conf and hosts file are built from.
     pub(super) fn own(&self) -> Own {
         Own {
-            hostname: self.order.as_ref().and_then(|o| o.task.hostname.clone()),
+            hostname: self.order.as_ref().and_then(|order| order.task.hostname.clone()),
             addresses: self.addresses.clone(),
-            run: self.order.as_ref().map(|o| o.task.run.clone()).unwrap_or_default(),
+            run: self
+                .order
+                .as_ref()
+                .map(|order| order.task.run.clone())
+                .unwrap_or_default(),
         }
     }
 }

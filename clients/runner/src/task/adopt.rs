@@ -1,4 +1,7 @@
 //! Rebuilds a task's state machine from the record of the previous netd-run.
+//!
+//! Tasks keep running while netd-run restarts. One whose process still exists goes on in `Running`. One whose
+//! process is gone waits briefly for netd to confirm its assignment, and then starts again.
 
 use std::time::Duration;
 
@@ -7,50 +10,53 @@ use model::{EndpointId, api::TaskState};
 use super::{CheckRules, Leftover, Phase, ProcessEnd, Task, checks::Checks, policy::RestartPolicy};
 
 /// How long a task that was found dead waits for netd before it is started again without it.
-const ASK: Duration = Duration::from_secs(1);
+const NETD_WAIT: Duration = Duration::from_secs(1);
 
 impl Task {
     /// Adopts a task from a previous run. Its assignment stands until netd says otherwise.
-    pub(crate) fn found(now: Duration, found: Leftover) -> Self {
-        let Leftover { order, pid, .. } = found;
+    pub(crate) fn found(now: Duration, leftover: Leftover) -> Self {
+        let Leftover { order, pid, .. } = leftover;
         let mut task = Task::new(order.task.id.clone());
-        let checks = CheckRules::of_task(&order.task, found.image_check.as_ref());
-        task.image_check = found.image_check;
+        let checks = CheckRules::of_task(&order.task, leftover.image_check.as_ref());
+        task.image_check = leftover.image_check;
         task.wanted = Some(order.clone());
         task.current = Some(order);
-        task.restarts = found.restarts;
-        task.policy = RestartPolicy::found(now, found.recent);
+        task.restarts = leftover.restarts;
+        task.policy = RestartPolicy::found(now, leftover.recent);
         task.begun_before = true;
-        task.attached = found.attached;
-        if let Some(status) = found.done {
+        task.attached = leftover.attached;
+
+        if let Some(status) = leftover.done {
             task.last = Some(status.clone());
             task.finished = Some(status);
             task.phase = Phase::Done;
             return task;
         }
-        task.found_draining = found.draining;
+
+        task.found_draining = leftover.draining;
         task.asking = pid.is_none();
         task.phase = match pid {
             Some(pid) => {
                 task.open = true;
-                task.health = found.health;
+                task.health = leftover.health;
                 // netd may have restarted too, so report at the first opportunity.
                 task.last = Some(task.status(TaskState::Running, "", Some(pid)));
-                let healthy = found.health == Some(true);
+                let healthy = leftover.health == Some(true);
                 Phase::Running {
                     pid,
                     since: now,
                     attach_at: None,
-                    checks: checks.map(|c| Checks::new(c, now, healthy)),
+                    checks: checks.map(|rules| Checks::new(rules, now, healthy)),
                     trial: None,
                 }
             }
-            None => Phase::Pause { until: now + ASK },
+            None => Phase::Pause { until: now + NETD_WAIT },
         };
         task
     }
 
-    /// A task whose first attach was interrupted. Its endpoint goes as soon as netd has said whether it is wanted.
+    /// Adopts a task whose first attach was interrupted. Its endpoint is removed as soon as netd has said whether
+    /// the task is still assigned.
     pub(crate) fn found_attaching(id: EndpointId) -> Self {
         Task {
             attached: true,
@@ -58,7 +64,7 @@ impl Task {
         }
     }
 
-    /// The process ended while no netd-run watched it. That counts as a failure, since it may have been one.
+    /// Notes that the process ended while no netd-run watched it. That counts as a failure, since it may have been one.
     pub(crate) fn lose_exit_status(&mut self) {
         let how = "ended while netd-run was not running, so its exit status is not known".to_owned();
         self.unseen_end = Some(ProcessEnd {

@@ -1,13 +1,17 @@
 //! Schedules a running task's health probes and evaluates their results.
+//!
+//! A new task is probed at short, growing intervals, so that it gets traffic as soon as it is ready. Failures
+//! count at most once per configured interval, so these extra probes do not use up its retries.
 
 use std::time::Duration;
 
 use model::reasons::v0_4;
+use netd_util::Backoff;
 
 use super::CheckRules;
 
 /// Delay of the first probe, and the base of the backoff until the first success.
-const SOON: Duration = Duration::from_millis(50);
+const FIRST_PROBE_DELAY: Duration = Duration::from_millis(50);
 /// Longest pause in the start period unless the rules set one. Docker's default.
 const START_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -31,8 +35,8 @@ pub(super) struct Checks {
     due: Option<Duration>,
     /// The number of the current probe. Results with other numbers are stale.
     number: u32,
-    /// Pause before the next probe while none has succeeded.
-    pause: Duration,
+    /// The delays between probes while none has succeeded.
+    backoff: Backoff,
     /// Failures before this time do not count.
     counts_from: Duration,
     failures: u32,
@@ -44,19 +48,20 @@ impl Checks {
     pub(super) fn new(rules: impl Into<CheckRules>, now: Duration, healthy: bool) -> Checks {
         let rules = rules.into();
         let interval = Duration::from_millis(rules.health.interval_ms);
-        let start = Duration::from_millis(rules.health.start_period_ms);
-        let first = match rules.start_interval_ms {
-            ms if ms > 0 && !start.is_zero() && !healthy => Duration::from_millis(ms),
-            _ => SOON,
+        let start_period = Duration::from_millis(rules.health.start_period_ms);
+        let first_delay = match rules.start_interval_ms {
+            ms if ms > 0 && !start_period.is_zero() && !healthy => Duration::from_millis(ms),
+            _ => FIRST_PROBE_DELAY,
         };
+
         Checks {
             rules,
-            starting_until: now + start,
-            due: Some(now + first),
+            starting_until: now + start_period,
+            due: Some(now + first_delay),
             number: 0,
-            pause: SOON,
+            backoff: Backoff::new(FIRST_PROBE_DELAY, interval),
             // The start period ends with the first success.
-            counts_from: now + if healthy { interval } else { start.max(interval) },
+            counts_from: now + if healthy { interval } else { start_period.max(interval) },
             failures: 0,
             healthy,
         }
@@ -64,9 +69,10 @@ impl Checks {
 
     /// New checks that run alongside `other`, with distinct probe numbers.
     pub(super) fn beside(other: Option<&Checks>, rules: CheckRules, now: Duration) -> Checks {
-        const HALF: u32 = 1 << 31;
+        // The two count in opposite halves of the number space.
+        const TOP_BIT: u32 = 1 << 31;
         Checks {
-            number: other.map_or(HALF, |o| !o.number & HALF),
+            number: other.map_or(TOP_BIT, |other| !other.number & TOP_BIT),
             ..Checks::new(rules, now, false)
         }
     }
@@ -103,6 +109,7 @@ impl Checks {
         if self.due.is_some() || number != self.number {
             return None;
         }
+
         let interval = Duration::from_millis(self.rules.health.interval_ms);
         let Err(why) = answer else {
             self.healthy = true;
@@ -111,19 +118,22 @@ impl Checks {
             self.due = Some(now + interval);
             return Some(CheckResult::Healthy(None));
         };
+
         if now >= self.counts_from {
             self.failures += 1;
             self.counts_from = now + interval;
         }
+
         // Probe a starting task often. A healthy one keeps the normal interval, even after a failure.
+        let backoff_delay = self.backoff.next_delay();
         let pause = match self.rules.start_interval_ms {
             _ if self.healthy => interval,
-            _ if now >= self.starting_until => self.pause,
-            0 => self.pause.min(START_INTERVAL),
+            _ if now >= self.starting_until => backoff_delay,
+            0 => backoff_delay.min(START_INTERVAL),
             ms => Duration::from_millis(ms),
         };
-        self.pause = (self.pause * 2).min(interval);
         self.due = Some(now + pause);
+
         if self.failures >= self.rules.health.retries {
             return Some(CheckResult::Unhealthy(why));
         }

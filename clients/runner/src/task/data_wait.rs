@@ -1,4 +1,6 @@
-//! Holds a task back until the supervisor lets it start on its volumes and binds. The wait counts as no attempt.
+//! The phase `AwaitingData`, in which a task waits until no rival task writes to its volumes and binds.
+//!
+//! The supervisor answers each `CheckData` action. The wait does not count towards the restart policy.
 
 use std::time::Duration;
 
@@ -8,7 +10,7 @@ use super::{DataWait, Phase, Task, TaskAction, TaskOrder};
 use crate::unnamed_volumes::with_kept_volumes;
 
 /// Interval at which a waiting task asks again.
-const RECHECK: Duration = Duration::from_millis(500);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Task {
     pub(crate) fn awaits_data(&self) -> bool {
@@ -38,7 +40,10 @@ impl Task {
 
     /// The assignment that the slot is to run, unless its task has ended for good.
     pub(crate) fn assigned(&self) -> Option<&TaskOrder> {
-        self.wanted.as_ref().filter(|_| self.finished.is_none() || self.stale())
+        if self.finished.is_some() && !self.stale() {
+            return None;
+        }
+        self.wanted.as_ref()
     }
 
     pub(super) fn writes_data(&self) -> bool {
@@ -58,7 +63,7 @@ impl Task {
             Ok(()) => self.await_lease(out),
             Err(wait) => {
                 self.phase = Phase::AwaitingData {
-                    check_at: Some(now + RECHECK),
+                    check_at: Some(now + RECHECK_INTERVAL),
                 };
                 self.open();
 

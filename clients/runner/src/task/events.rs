@@ -1,4 +1,7 @@
 //! The events and actions of a task's state machine.
+//!
+//! The supervisor passes each [`TaskEvent`] to the machine, and executes the [`TaskAction`]s that it returns. A
+//! task's *endpoint* is its attachment to netd's networks: a namespace, addresses and a place in the balancer.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -31,13 +34,13 @@ impl TaskOrder {
         env
     }
 
-    /// Whether a task that runs for `self` also serves `new`.
+    /// Whether `new` asks for the same task as `self`: on the same node and networks, and of the same generation.
     pub(super) fn serves(&self, new: &TaskOrder) -> bool {
-        let key = |o: &TaskOrder| (o.node, o.task.generation);
-        key(self) == key(new) && self.task.networks == new.task.networks
+        self.node == new.node && self.task.generation == new.task.generation && self.task.networks == new.task.networks
     }
 }
 
+/// An input of the state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum TaskEvent {
     /// The task was assigned, or its assignment changed.
@@ -48,6 +51,7 @@ pub(crate) enum TaskEvent {
     HostStops,
     /// netd is back: report again, and request the endpoint again.
     Reconnected,
+    /// netd has created or confirmed the endpoint.
     Attached {
         /// Whether the running process, if any, is in the endpoint's namespace.
         same: bool,
@@ -66,7 +70,7 @@ pub(crate) enum TaskEvent {
     },
     /// The health check of the task's image. Comes before `Started`.
     ImageCheck(Option<Box<CheckRules>>),
-    /// Its container was paused, or goes on.
+    /// Its container was paused (`true`) or resumed.
     Paused(bool),
     Started {
         /// 0 if the process has exited already.
@@ -177,6 +181,7 @@ pub(crate) struct Leftover {
     pub(crate) done: Option<TaskStatus>,
 }
 
+/// Work that the state machine asks of the supervisor.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum TaskAction {
     /// Request the endpoint from netd. Answered by `Attached` or `NotAttached`.

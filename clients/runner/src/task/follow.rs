@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use model::{
-    api::{TaskDetails, TaskState},
+    api::{Assignment, TaskDetails, TaskState},
     reasons::{TaskReason, v0_4},
     spec::lead_elsewhere,
 };
@@ -29,19 +29,28 @@ pub(super) struct Trial {
 impl TaskOrder {
     /// Whether a task that runs `self` can adopt the generation `new` without a restart.
     pub(super) fn can_become(&self, new: &TaskOrder) -> bool {
-        let made_from = |o: &TaskOrder| (o.node, o.task.hostname.clone(), o.task.networks.clone(), o.task.limits);
-        let (Some(had), Some(has)) = (&self.task.published, &new.task.published) else {
+        let (Some(old_ports), Some(new_ports)) = (&self.task.published, &new.task.published) else {
             return false;
         };
-        (&self.task.command, &self.task.env) == (&new.task.command, &new.task.env)
-            && self.task.run.runs_like(&new.task.run)
-            && self.task.docker_networks == new.task.docker_networks
-            && self.task.swarm_containers == new.task.swarm_containers
-            && self.task.ids == new.task.ids
+        self.node == new.node
+            && has_same_program(&self.task, &new.task)
+            && has_same_identity(&self.task, &new.task)
+            && has_same_networks(&self.task, &new.task)
             && lasting_details(self) == lasting_details(new)
-            && made_from(self) == made_from(new)
-            && !lead_elsewhere(had, has)
+            && !lead_elsewhere(old_ports, new_ports)
     }
+}
+
+fn has_same_program(old: &Assignment, new: &Assignment) -> bool {
+    old.command == new.command && old.env == new.env && old.limits == new.limits && old.run.runs_like(&new.run)
+}
+
+fn has_same_identity(old: &Assignment, new: &Assignment) -> bool {
+    old.hostname == new.hostname && old.ids == new.ids && old.swarm_containers == new.swarm_containers
+}
+
+fn has_same_networks(old: &Assignment, new: &Assignment) -> bool {
+    old.networks == new.networks && old.docker_networks == new.docker_networks
 }
 
 /// The details that only a restart can change. A running task has its unnamed volumes, whether netd keeps them or not.
@@ -63,17 +72,24 @@ impl Task {
         let Phase::Running { pid, checks, trial, .. } = &mut self.phase else {
             return;
         };
-        let (pid, has) = (*pid, &CheckRules::of_task(&wanted.task, self.image_check.as_ref()));
-        let bound = checks.as_ref().map(Checks::rules) == has.as_ref();
-        let same = current.serves(wanted);
-        if same && bound && trial.is_none() {
+        let pid = *pid;
+
+        let wanted_rules = CheckRules::of_task(&wanted.task, self.image_check.as_ref());
+        let same_check = checks.as_ref().map(Checks::rules) == wanted_rules.as_ref();
+        let same_generation = current.serves(wanted);
+        if same_generation && same_check && trial.is_none() {
             return;
         }
-        if !same && !current.can_become(wanted) {
+        if !same_generation && !current.can_become(wanted) {
             return;
         }
-        if let Some(rules) = has.as_ref().filter(|_| !same && !bound) {
-            if trial.as_ref().is_none_or(|t| t.checks.rules() != rules) {
+
+        // A new generation with a new check is adopted only once it has passed its trial.
+        if !same_generation
+            && !same_check
+            && let Some(rules) = &wanted_rules
+        {
+            if trial.as_ref().is_none_or(|trial| trial.checks.rules() != rules) {
                 *trial = Some(Box::new(Trial {
                     checks: Checks::beside(checks.as_ref(), rules.clone(), now),
                     told: String::new(),
@@ -87,23 +103,30 @@ impl Task {
             }
             return;
         }
+
+        // Any other change applies at once.
         *trial = None;
-        if !bound {
-            let fit = checks.is_none() || self.health == Some(true);
-            // netd knows nothing of an image's check, so it would take a missing result for a good one.
-            self.health = has.as_ref().and((fit || wanted.task.health.is_none()).then_some(fit));
-            *checks = has.clone().map(|r| Checks::new(r, now, fit));
-        } else if has.is_none() {
+        if !same_check {
+            let is_ready = checks.is_none() || self.health == Some(true);
+            self.health = match wanted_rules {
+                None => None,
+                Some(_) if is_ready => Some(true),
+                // netd knows nothing of an image's check, so it would take a missing result for a good one.
+                Some(_) if wanted.task.health.is_none() => Some(false),
+                Some(_) => None,
+            };
+            *checks = wanted_rules.map(|rules| Checks::new(rules, now, is_ready));
+        } else if wanted_rules.is_none() {
             self.health = None;
         }
-        if !same {
+        if !same_generation {
             self.current.clone_from(&self.wanted);
         }
         self.report(TaskState::Running, "", Some(pid), out);
     }
 
     /// Handles the result of a trial probe. Returns `false` if the probe was not the trial's.
-    pub(super) fn tried(
+    pub(super) fn on_trial_probe(
         &mut self,
         now: Duration,
         number: u32,
@@ -114,13 +137,14 @@ impl Task {
             return false;
         };
         let pid = *pid;
+
         let verdict = trial
             .as_mut()
-            .and_then(|t| t.checks.answer(now, number, answer.clone()));
+            .and_then(|trial| trial.checks.answer(now, number, answer.clone()));
         match (verdict, trial.as_mut()) {
             (None, _) | (_, None) => return false,
             (Some(CheckResult::Healthy(_)), Some(_)) => {
-                *checks = trial.take().map(|t| t.checks);
+                *checks = trial.take().map(|trial| trial.checks);
                 self.health = Some(true);
                 self.current.clone_from(&self.wanted);
             }
@@ -133,6 +157,7 @@ impl Task {
                 trial.reason = Some(TaskReason::NewCheckFails);
             }
         }
+
         self.report(TaskState::Running, "", Some(pid), out);
         true
     }

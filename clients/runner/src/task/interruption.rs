@@ -1,4 +1,6 @@
-//! Stops a task for a reason outside of it, and starts it again. The restart policy has no say, and counts nothing.
+//! Restarts a task that is not at fault: its lease has ended, or a container whose namespace it joins was replaced.
+//!
+//! The restart policy neither decides on such a restart nor counts it.
 
 use std::time::Duration;
 
@@ -11,25 +13,30 @@ impl Task {
         self.interruption.is_some()
     }
 
+    /// Stops a running task, with `why` as its message. [`Self::resume`] follows once it has ended.
     pub(super) fn interrupt(&mut self, now: Duration, why: String, out: &mut Vec<TaskAction>) {
         let Phase::Running { pid, .. } = self.phase else {
             return;
         };
+
         self.stop(now, None, out);
-        // A drain would need the other nodes. This takes the task out of the balancers that can hear of it.
+        // There is no drain, which would need the other nodes. Reporting the task as unhealthy takes it out of
+        // the load balancers that are still reachable.
         self.health = Some(false);
         self.report(TaskState::Running, &why, Some(pid), out);
         self.interruption = Some(why);
     }
 
-    /// No process of the interrupted task is left.
+    /// Starts an interrupted task again once none of its processes is left, unless its assignment has changed.
     pub(super) fn resume(&mut self, now: Duration, out: &mut Vec<TaskAction>) {
         let why = self.interruption.take().unwrap_or_default();
-        (self.open, self.health) = (false, None);
+        self.open = false;
+        self.health = None;
         self.report(TaskState::Shutdown, &why, None, out);
         if self.stale() {
             return self.detach(out);
         }
+
         out.push(TaskAction::Remember {
             recent: self.policy.recent(),
             done: None,

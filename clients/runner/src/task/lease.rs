@@ -1,4 +1,7 @@
 //! Runs a task with `stop_when_cut_off_ms` only while a leader has recently confirmed it.
+//!
+//! The confirmation is the task's *lease*. When a node is cut off, the leader starts the task elsewhere after the
+//! lease and the stop grace period have passed. By then it must have ended here, so that it never runs twice.
 
 use std::time::Duration;
 
@@ -6,7 +9,7 @@ use model::{api::TaskState, units::show_time};
 
 use super::{Phase, Task, TaskAction};
 
-const WAITING: &str = "waiting for a leader to confirm the task, because of --stop-when-cut-off";
+const WAITING_MESSAGE: &str = "waiting for a leader to confirm the task, because of --stop-when-cut-off";
 
 /// A leader's last confirmation. It may be older than this netd-run's clock, so it is kept as an age.
 #[derive(Debug, Clone, Copy)]
@@ -27,6 +30,7 @@ impl Task {
         matches!(self.phase, Phase::CutOff)
     }
 
+    /// Updates the lease from netd's file, and starts or stops the task. `age` is `None` if the file lacks the task.
     pub(super) fn lease_read(&mut self, now: Duration, age: Option<Duration>, out: &mut Vec<TaskAction>) {
         self.lease = match age {
             Some(age) => Some(Lease {
@@ -39,6 +43,7 @@ impl Task {
                 ..lease
             }),
         };
+
         match self.phase {
             Phase::CutOff if self.may_start(now) => self.begin(now, out),
             _ => self.enforce_lease(now, out),
@@ -51,12 +56,15 @@ impl Task {
 
     /// Time since the lease ended; `None` while it lasts, or if the task needs none.
     fn overdue(&self, now: Duration) -> Option<Duration> {
-        let age = |lease: Lease| lease.age + now.saturating_sub(lease.read_at);
-        self.lease
-            .map_or(Duration::MAX, age)
-            .checked_sub(Duration::from_millis(self.lease_ms()?))
+        let duration = Duration::from_millis(self.lease_ms()?);
+        let age = match self.lease {
+            Some(lease) => lease.age + now.saturating_sub(lease.read_at),
+            None => Duration::MAX,
+        };
+        age.checked_sub(duration)
     }
 
+    /// Whether the task has a valid lease, or needs none.
     pub(super) fn may_start(&self, now: Duration) -> bool {
         let is_listed = self.lease.is_some_and(|lease| !lease.withdrawn);
         self.lease_ms().is_none() || (is_listed && self.overdue(now).is_none())
@@ -65,21 +73,23 @@ impl Task {
     pub(super) fn await_lease(&mut self, out: &mut Vec<TaskAction>) {
         self.phase = Phase::CutOff;
         if self.attached {
-            // Gives up a container that the previous netd-run may have started.
+            // This action also releases a container that the previous netd-run may have started.
             out.push(TaskAction::Remember {
                 recent: self.policy.recent(),
                 done: None,
             });
         }
         self.open();
-        self.report(TaskState::Preparing, WAITING, None, out);
+        self.report(TaskState::Preparing, WAITING_MESSAGE, None, out);
     }
 
-    /// The grace counts from the lease's end, however late that is noticed: the successor's wait does too.
+    /// Stops the task if its lease has ended. The grace period counts from that end, however late it is noticed,
+    /// because the successor's wait does too.
     pub(super) fn enforce_lease(&mut self, now: Duration, out: &mut Vec<TaskAction>) {
         let Some((overdue, ms)) = self.overdue(now).zip(self.lease_ms()) else {
             return;
         };
+
         let why = format!("cut off: no word from a leader for {}", show_time(ms));
         match self.phase {
             Phase::Draining => self.stop(now, None, out),
@@ -89,6 +99,7 @@ impl Task {
             }
             _ => self.interrupt(now, why, out),
         }
+
         let deadline = now + self.grace().saturating_sub(overdue);
         if let Phase::Stopping { kill_at, .. } = &mut self.phase {
             *kill_at = deadline.min(*kill_at);

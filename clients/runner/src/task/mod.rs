@@ -8,8 +8,11 @@
 //!                                                                +- from any other phase, when it is not wanted
 //! ```
 //!
-//! A task that lacks its lease waits in `CutOff` instead of attaching or starting. One that writes to a named volume or
-//! a bind passes through `AwaitingData` before each `Starting`.
+//! To *attach* is to get an endpoint from netd: a network namespace with addresses. To *drain* is to wait for that
+//! endpoint's connections to finish. A task that lacks its [lease] waits in `CutOff` instead of attaching or
+//! starting. One that writes to a named volume or a bind passes through `AwaitingData` before each `Starting`.
+//!
+//! Times are durations on the caller's monotonic clock. The submodules add methods to [`Task`], each for one concern.
 
 mod adopt;
 mod check_rules;
@@ -45,6 +48,8 @@ use policy::RestartPolicy;
 
 /// Interval for repeating SIGKILL. Only a process stuck in the kernel survives it.
 const KILL_AGAIN: Duration = Duration::from_secs(5);
+/// Caps the stop grace period, so that a huge one cannot overflow the clock.
+const MAX_GRACE: Duration = Duration::from_secs(86_400);
 /// Delays between attempts to attach, so that immediate failures do not load the machine.
 const ATTACH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
 
@@ -53,6 +58,7 @@ enum Phase {
     /// No endpoint and no process.
     Void,
     Attaching,
+    /// Waiting to retry a failed attach.
     AttachPause {
         until: Duration,
     },
@@ -83,16 +89,19 @@ enum Phase {
         ran: Duration,
         kill_at: Duration,
     },
+    /// Waiting for the next start.
     Pause {
         until: Duration,
     },
     Draining,
+    /// The stop signal has been sent.
     Stopping {
         kill_at: Duration,
         /// The error and the run time, if a failed health check caused the stop. A restart then follows.
         unhealthy: Option<(String, Duration)>,
     },
     Detaching,
+    /// Waiting to retry a failed detach.
     DetachPause {
         until: Duration,
     },
@@ -104,6 +113,7 @@ enum Phase {
 #[derive(Debug)]
 pub(crate) struct Task {
     id: EndpointId,
+    /// netd's latest assignment; `None` if the task is not assigned here.
     wanted: Option<TaskOrder>,
     /// The assignment that the endpoint and process were created for.
     current: Option<TaskOrder>,
@@ -111,12 +121,13 @@ pub(crate) struct Task {
     attach_backoff: Backoff,
     policy: RestartPolicy,
     restarts: u32,
-    /// This slot has had an earlier task.
+    /// There has been an attempt to run the task, so the next one is a restart.
     begun_before: bool,
-    /// The last task started has not ended.
+    /// The latest attempt is counted, and has not ended.
     open: bool,
+    /// The health to report; `None` without a check or a result.
     health: Option<bool>,
-    /// Applies where the service sets nothing.
+    /// The image's health check, which applies where the service sets nothing.
     image_check: Option<CheckRules>,
     /// Its container is frozen.
     paused: bool,
@@ -134,6 +145,7 @@ pub(crate) struct Task {
     /// Why it is being stopped without a fault of its own.
     interruption: Option<String>,
     host_stops: bool,
+    /// The last report, to suppress repeats and to resend it after a reconnection.
     last: Option<TaskStatus>,
 }
 
@@ -176,9 +188,9 @@ impl Task {
                 ref trial,
                 ..
             } => {
-                let both = [checks.as_ref(), trial.as_ref().map(|t| &t.checks)];
-                let asked = both.into_iter().flatten().filter_map(Checks::due);
-                asked.chain(attach_at).min()
+                let all_checks = [checks.as_ref(), trial.as_ref().map(|trial| &trial.checks)];
+                let probes_due = all_checks.into_iter().flatten().filter_map(Checks::due);
+                probes_due.chain(attach_at).min()
             }
             Phase::Void
             | Phase::CutOff
@@ -198,10 +210,13 @@ impl Task {
 
     /// Whether it waits for a start or an exit status that nobody needs any more.
     pub(crate) fn waits_in_vain(&self) -> bool {
-        let both = self.current.as_ref().zip(self.wanted.as_ref());
-        matches!(self.phase, Phase::Starting | Phase::Exiting { .. })
-            && (self.is_interrupted()
-                || !both.is_some_and(|(current, wanted)| current.serves(wanted) || current.can_become(wanted)))
+        if !matches!(self.phase, Phase::Starting | Phase::Exiting { .. }) {
+            return false;
+        }
+        let (Some(current), Some(wanted)) = (&self.current, &self.wanted) else {
+            return true;
+        };
+        self.is_interrupted() || !(current.serves(wanted) || current.can_become(wanted))
     }
 
     /// Handles an event. Returns the actions to execute, in order.
@@ -209,24 +224,7 @@ impl Task {
         let mut out = Vec::new();
         self.report_own_end(now, &event, &mut out);
         match event {
-            TaskEvent::Wanted(order) => {
-                let order = *order;
-                let mut anew = false;
-                let used_up = self.finished.as_ref().is_some_and(|f| f.exhausted);
-                if let Some(current) = self.current.as_mut().filter(|c| c.serves(&order)) {
-                    let (had, has) = (&current.task.restart, &order.task.restart);
-                    anew = had.condition != has.condition || (used_up && had != has);
-                    // Changed lifecycle settings need no restart.
-                    current.clone_from(&order);
-                }
-                self.wanted = Some(order);
-                self.follow(now, &mut out);
-                match self.phase {
-                    // A new restart policy may allow another start.
-                    Phase::Done if anew => self.begin_again(now, &mut out),
-                    _ => self.wish_changed(now, &mut out),
-                }
-            }
+            TaskEvent::Wanted(order) => self.on_assigned(now, *order, &mut out),
             TaskEvent::Unwanted => {
                 self.wanted = None;
                 self.wish_changed(now, &mut out);
@@ -242,18 +240,42 @@ impl Task {
         out
     }
 
-    /// Whether the current task differs from the desired one.
+    fn on_assigned(&mut self, now: Duration, order: TaskOrder, out: &mut Vec<TaskAction>) {
+        let mut policy_changed = false;
+        if let Some(current) = &mut self.current
+            && current.serves(&order)
+        {
+            let old = &current.task.restart;
+            let new = &order.task.restart;
+            let is_exhausted = self.finished.as_ref().is_some_and(|status| status.exhausted);
+            policy_changed = old.condition != new.condition || (is_exhausted && old != new);
+            // Changed lifecycle settings need no restart.
+            current.clone_from(&order);
+        }
+
+        self.wanted = Some(order);
+        self.follow(now, out);
+        match self.phase {
+            // A new restart policy may allow another start.
+            Phase::Done if policy_changed => self.begin_again(now, out),
+            _ => self.wish_changed(now, out),
+        }
+    }
+
+    /// Whether the current task must be replaced or removed to match the assignment.
     fn stale(&self) -> bool {
         match (&self.current, &self.wanted) {
             (Some(current), Some(wanted)) => {
-                let runs = matches!(self.phase, Phase::Running { .. });
-                self.found_draining || !(current.serves(wanted) || runs && current.can_become(wanted))
+                let is_running = matches!(self.phase, Phase::Running { .. });
+                let fits = current.serves(wanted) || (is_running && current.can_become(wanted));
+                self.found_draining || !fits
             }
             (Some(_), None) => true,
             (None, _) => false,
         }
     }
 
+    /// Takes the next step towards the assignment, if the task does not match it.
     fn wish_changed(&mut self, now: Duration, out: &mut Vec<TaskAction>) {
         match self.phase {
             Phase::Void if self.attached => self.detach(out),
@@ -269,7 +291,7 @@ impl Task {
                     Some(pid),
                     out,
                 );
-                let timeout_ms = self.current.as_ref().map_or(0, |o| o.task.drain_timeout_ms);
+                let timeout_ms = self.current.as_ref().map_or(0, |order| order.task.drain_timeout_ms);
                 out.push(TaskAction::Drain { timeout_ms });
             }
             // No request is in flight, so detach at once.
@@ -296,14 +318,17 @@ impl Task {
         self.begin(now, out);
     }
 
+    /// Repeats the last report and the attach, which a restarted netd may have forgotten.
     fn reconnected(&mut self, now: Duration, out: &mut Vec<TaskAction>) {
         out.extend(self.last.clone().map(TaskAction::Report));
+
         if std::mem::take(&mut self.asking)
             && let Phase::Pause { until } = &mut self.phase
         {
             *until = now;
             return self.tick(now, out);
         }
+
         if let Phase::Running { attach_at, .. } = &mut self.phase {
             *attach_at = None;
             self.attach(out);
@@ -331,18 +356,15 @@ impl Task {
                 trial,
                 ..
             } => {
-                let both = [checks.as_mut(), trial.as_mut().map(|t| &mut t.checks)];
-                for checks in both
-                    .into_iter()
-                    .flatten()
-                    .filter(|c| c.due().is_some_and(|at| at <= now))
-                {
+                let trial_checks = trial.as_mut().map(|trial| &mut trial.checks);
+                let all_checks = checks.iter_mut().chain(trial_checks);
+                for checks in all_checks.filter(|checks| checks.due().is_some_and(|at| at <= now)) {
                     out.push(TaskAction::Probe {
                         number: checks.ask(),
                         health: Box::new(checks.rules().health.clone()),
                     });
                 }
-                if attach_at.is_some_and(|t| t <= now) {
+                if attach_at.is_some_and(|at| at <= now) {
                     *attach_at = None;
                     self.attach(out);
                 }
@@ -366,6 +388,7 @@ impl Task {
         if !self.may_start(now) {
             return self.await_lease(out);
         }
+
         self.phase = Phase::Attaching;
         self.open();
         self.report(TaskState::Preparing, "", None, out);
@@ -379,7 +402,7 @@ impl Task {
         self.current.as_ref().map(|order| &*order.task.run)
     }
 
-    /// `false`: there is no network to attach to.
+    /// Requests the endpoint. Returns `false` if there is no network to attach to.
     fn attach(&mut self, out: &mut Vec<TaskAction>) -> bool {
         let Some(order) = &self.current else {
             return false;
@@ -414,7 +437,7 @@ impl Task {
         self.report_with_reason(TaskState::Preparing, &message, failure.reason, None, out);
     }
 
-    /// Counts a new task in this slot, unless the previous one has not ended.
+    /// Counts a new attempt to run the task, unless one is still open. Each but the first is a restart.
     fn open(&mut self) {
         if std::mem::replace(&mut self.open, true) {
             return;
@@ -425,6 +448,7 @@ impl Task {
         self.health = None;
     }
 
+    /// Starts an attached task, or lets it wait for its lease or its data.
     fn start(&mut self, now: Duration, out: &mut Vec<TaskAction>) {
         if !self.may_start(now) {
             return self.await_lease(out);
@@ -440,6 +464,7 @@ impl Task {
         let Some(order) = self.current.clone() else {
             return;
         };
+
         self.open();
         self.phase = Phase::Starting;
         self.image_check = None;
@@ -451,7 +476,7 @@ impl Task {
         });
     }
 
-    /// The stop signal, and SIGKILL after the grace.
+    /// Sends the stop signal, and schedules SIGKILL for the end of the grace period.
     fn stop(&mut self, now: Duration, unhealthy: Option<(String, Duration)>, out: &mut Vec<TaskAction>) {
         self.phase = Phase::Stopping {
             kill_at: now + self.grace(),
@@ -461,9 +486,8 @@ impl Task {
     }
 
     fn grace(&self) -> Duration {
-        let grace = self.current.as_ref().map_or(0, |o| o.task.stop_grace_ms);
-        // A grace of centuries must not overflow the clock.
-        Duration::from_millis(grace).min(Duration::from_secs(86_400))
+        let grace = self.current.as_ref().map_or(0, |order| order.task.stop_grace_ms);
+        Duration::from_millis(grace).min(MAX_GRACE)
     }
 
     fn detach(&mut self, out: &mut Vec<TaskAction>) {

@@ -1,4 +1,7 @@
-//! A paused container takes no connections and is not probed. It stays, as in Swarm, until an update replaces it.
+//! Handles `docker pause` of a task's container.
+//!
+//! A paused task is reported as unhealthy, so it gets no connections, and its probes are ignored. As in Swarm it is
+//! not restarted, but stays until an update replaces it.
 
 use model::api::{TaskState, TaskStatus};
 
@@ -9,6 +12,7 @@ impl Task {
         self.paused && matches!(self.phase, Phase::Running { .. })
     }
 
+    /// Records a pause or its end, and reports the change if the task is running.
     pub(super) fn set_paused(&mut self, paused: bool, out: &mut Vec<TaskAction>) {
         if std::mem::replace(&mut self.paused, paused) != paused
             && let Phase::Running { pid, .. } = self.phase
@@ -17,6 +21,7 @@ impl Task {
         }
     }
 
+    /// Overrides the health and the message of a report while the task is paused.
     pub(super) fn show_pause(&self, status: &mut TaskStatus) {
         if self.is_paused() {
             status.health = Some(false);

@@ -1,4 +1,6 @@
-//! Whether, and when, a task that ended is started again.
+//! Applies a service's restart policy: decides whether, and when, a task that has ended starts again.
+//!
+//! The delay doubles while the task keeps exiting early. Restarts are counted within the policy's time window.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -9,9 +11,9 @@ pub(super) const LONGEST: Duration = Duration::from_secs(30);
 /// Running this long resets the backoff.
 pub(super) const SOUND: Duration = Duration::from_secs(10);
 /// Base of the backoff if the service sets no delay.
-const LEAST: Duration = Duration::from_millis(100);
-/// Most times of restarts that are kept apart.
-const REMEMBERED: usize = 1_000;
+const MIN_DELAY: Duration = Duration::from_millis(100);
+/// Bounds the entries of the restart history.
+const MAX_HISTORY: usize = 1_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AfterEnd {
@@ -27,8 +29,8 @@ pub(super) enum AfterEnd {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct RestartPolicy {
     /// Consecutive early exits.
-    soon: u32,
-    /// When restarts were decided on, and how many. Beyond `REMEMBERED` the oldest count at the time of the next.
+    early_exits: u32,
+    /// The times of restarts, each with a count. Beyond `MAX_HISTORY`, the oldest entry is merged into the next.
     restarts: VecDeque<(Duration, u32)>,
 }
 
@@ -36,7 +38,7 @@ impl RestartPolicy {
     /// Restores the history from a previous run. Its restarts count as having happened now.
     pub(super) fn found(now: Duration, recent: u32) -> RestartPolicy {
         RestartPolicy {
-            soon: 0,
+            early_exits: 0,
             restarts: VecDeque::from([(now, recent)]),
         }
     }
@@ -48,16 +50,17 @@ impl RestartPolicy {
             .fold(0, |sum, (_, count)| sum.saturating_add(*count))
     }
 
-    /// Decides what follows an exit after running for `ran`. `well` means status 0.
-    pub(super) fn ended(&mut self, rules: &Restart, now: Duration, ran: Duration, well: bool) -> AfterEnd {
-        let again = match rules.condition {
+    /// Decides what follows an exit after running for `ran`. `succeeded` means status 0.
+    pub(super) fn ended(&mut self, rules: &Restart, now: Duration, ran: Duration, succeeded: bool) -> AfterEnd {
+        let wants_restart = match rules.condition {
             Condition::Any => true,
-            Condition::OnFailure => !well,
+            Condition::OnFailure => !succeeded,
             Condition::None => false,
         };
-        if !again {
+        if !wants_restart {
             return AfterEnd::Enough;
         }
+
         if rules.window_ms > 0 {
             let window = Duration::from_millis(rules.window_ms);
             while self.restarts.front().is_some_and(|(at, _)| *at + window <= now) {
@@ -67,34 +70,36 @@ impl RestartPolicy {
         if rules.max_attempts.is_some_and(|max| self.recent() >= max) {
             return AfterEnd::UsedUp;
         }
-        if self.restarts.len() == REMEMBERED
+
+        if self.restarts.len() == MAX_HISTORY
             && let Some((_, oldest)) = self.restarts.pop_front()
             && let Some((_, next)) = self.restarts.front_mut()
         {
             *next = next.saturating_add(oldest);
         }
         self.restarts.push_back((now, 1));
-        self.soon = match ran >= SOUND {
+
+        self.early_exits = match ran >= SOUND {
             true => 1,
-            false => self.soon.saturating_add(1),
+            false => self.early_exits.saturating_add(1),
         };
-        AfterEnd::Again(pause(rules, self.soon))
+        AfterEnd::Again(backoff_delay(rules, self.early_exits))
     }
 }
 
 /// Cuts a delay that has doubled back to the service's own. Tasks that keep ending at once still get a short pause.
 pub(super) fn constant(rules: &Restart, doubled: Duration) -> Duration {
-    doubled.min(Duration::from_millis(rules.delay_ms).max(LEAST))
+    doubled.min(Duration::from_millis(rules.delay_ms).max(MIN_DELAY))
 }
 
-/// The delay after `soon` consecutive early exits, counted from 1.
-fn pause(rules: &Restart, soon: u32) -> Duration {
+/// The delay after `early_exits` consecutive early exits, counted from 1.
+fn backoff_delay(rules: &Restart, early_exits: u32) -> Duration {
     let delay = Duration::from_millis(rules.delay_ms);
-    if soon <= 1 {
+    if early_exits <= 1 {
         return delay;
     }
-    let factor = 1u32.checked_shl(soon - 1).unwrap_or(u32::MAX);
-    delay.max(LEAST).saturating_mul(factor).min(LONGEST.max(delay))
+    let factor = 1u32.checked_shl(early_exits - 1).unwrap_or(u32::MAX);
+    delay.max(MIN_DELAY).saturating_mul(factor).min(LONGEST.max(delay))
 }
 
 #[cfg(test)]

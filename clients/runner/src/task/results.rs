@@ -1,4 +1,7 @@
 //! Handles the results of a task's actions, and the end of its process.
+//!
+//! This is the main transition table of the state machine in the parent module. Its methods append the resulting
+//! actions to `out`.
 
 use std::time::Duration;
 
@@ -42,12 +45,13 @@ impl Task {
             (Phase::Running { .. }, TaskEvent::Attached { same: true }) => {
                 self.attach_backoff.reset();
             }
+
             (Phase::AwaitingData { .. }, TaskEvent::DataChecked(result)) => self.data_checked(now, result, out),
             (Phase::Starting, TaskEvent::Delayed { why, reason, move_away }) => {
                 self.report_delay(&why, reason, move_away, out)
             }
             (Phase::Starting, TaskEvent::ImageCheck(check)) => self.image_check = check.map(|check| *check),
-            (Phase::Starting, TaskEvent::Started { pid }) => self.started(now, pid, out),
+            (Phase::Starting, TaskEvent::Started { pid }) => self.on_started(now, pid, out),
             (Phase::Starting, TaskEvent::NotStarted(_)) | (Phase::Stopping { .. }, TaskEvent::Empty)
                 if self.interruption.is_some() =>
             {
@@ -63,6 +67,7 @@ impl Task {
                 };
                 self.ended(now, TaskState::Rejected, &end, Duration::ZERO, out);
             }
+
             (Phase::Running { since, .. }, TaskEvent::Exiting) => {
                 self.phase = Phase::Exiting { since: *since };
                 self.report_exiting(out);
@@ -77,13 +82,20 @@ impl Task {
                 };
                 out.push(TaskAction::Kill);
             }
+
             (Phase::Running { checks, trial, .. }, TaskEvent::Probed { number, .. }) if self.paused => {
-                let both = checks.iter_mut().chain(trial.as_mut().map(|trial| &mut trial.checks));
-                both.for_each(|checks| checks.discard(now, number));
+                let trial_checks = trial.as_mut().map(|trial| &mut trial.checks);
+                for checks in checks.iter_mut().chain(trial_checks) {
+                    checks.discard(now, number);
+                }
             }
-            (Phase::Running { .. }, TaskEvent::Probed { number, answer }) => self.probed(now, number, answer, out),
+            (Phase::Running { .. }, TaskEvent::Probed { number, answer }) => {
+                self.on_probe_result(now, number, answer, out)
+            }
+
             (Phase::Ending { end, ran, .. }, TaskEvent::Empty) => {
-                let (end, ran) = (end.clone(), *ran);
+                let end = end.clone();
+                let ran = *ran;
                 self.ended(now, TaskState::Failed, &end, ran, out);
             }
             (Phase::Stopping { unhealthy, .. }, TaskEvent::Empty) if unhealthy.is_some() => {
@@ -95,22 +107,10 @@ impl Task {
                 };
                 self.ended(now, TaskState::Failed, &end, ran, out);
             }
+
             (Phase::Draining | Phase::Stopping { .. }, TaskEvent::Empty) => self.detach(out),
             (Phase::Draining, TaskEvent::Drained) => self.stop(now, None, out),
-            (Phase::Detaching, TaskEvent::Detached) => {
-                self.found_draining = false;
-                self.attached = false;
-                self.attach_backoff.reset();
-                if self.finished.is_some() && !self.stale() {
-                    self.phase = Phase::Done;
-                    return;
-                }
-                if std::mem::take(&mut self.open) {
-                    self.health = None;
-                    self.report(TaskState::Shutdown, "", None, out);
-                }
-                self.begin_again(now, out);
-            }
+            (Phase::Detaching, TaskEvent::Detached) => self.on_detached(now, out),
             (Phase::Detaching, TaskEvent::NotDetached(_)) => {
                 let until = now + self.attach_backoff.next_delay();
                 self.phase = Phase::DetachPause { until };
@@ -119,21 +119,40 @@ impl Task {
         }
     }
 
-    fn started(&mut self, now: Duration, pid: u32, out: &mut Vec<TaskAction>) {
+    fn on_detached(&mut self, now: Duration, out: &mut Vec<TaskAction>) {
+        self.found_draining = false;
+        self.attached = false;
+        self.attach_backoff.reset();
+        if self.finished.is_some() && !self.stale() {
+            self.phase = Phase::Done;
+            return;
+        }
+
+        if std::mem::take(&mut self.open) {
+            self.health = None;
+            self.report(TaskState::Shutdown, "", None, out);
+        }
+        self.begin_again(now, out);
+    }
+
+    fn on_started(&mut self, now: Duration, pid: u32, out: &mut Vec<TaskAction>) {
         let order = self.current.as_ref();
-        let rules = order.and_then(|o| CheckRules::of_task(&o.task, self.image_check.as_ref()));
-        if rules.is_some() && order.is_some_and(|o| o.task.health.is_none()) {
+        let rules = order.and_then(|order| CheckRules::of_task(&order.task, self.image_check.as_ref()));
+        if rules.is_some() && order.is_some_and(|order| order.task.health.is_none()) {
             // netd knows of no check, so it would take a missing result for a good one.
             self.health = Some(false);
         }
+
         self.phase = Phase::Running {
             pid,
             since: now,
             attach_at: None,
-            checks: rules.map(|r| Checks::new(r, now, false)),
+            checks: rules.map(|rules| Checks::new(rules, now, false)),
             trial: None,
         };
         self.report(TaskState::Running, "", Some(pid), out);
+
+        // Catch up with whatever has changed during the start.
         if let Some(why) = self.interruption.take() {
             self.interrupt(now, why, out);
         }
@@ -142,8 +161,8 @@ impl Task {
         self.wish_changed(now, out);
     }
 
-    fn probed(&mut self, now: Duration, number: u32, answer: Result<(), String>, out: &mut Vec<TaskAction>) {
-        if self.tried(now, number, &answer, out) {
+    fn on_probe_result(&mut self, now: Duration, number: u32, answer: Result<(), String>, out: &mut Vec<TaskAction>) {
+        if self.on_trial_probe(now, number, &answer, out) {
             return;
         }
         let Phase::Running {
@@ -155,18 +174,21 @@ impl Task {
         else {
             return;
         };
-        let (pid, ran) = (*pid, now.saturating_sub(*since));
-        let slow_start = self.current.as_ref().is_some_and(|o| o.task.details.slow_start);
+        let pid = *pid;
+        let ran = now.saturating_sub(*since);
+
+        let slow_start = self.current.as_ref().is_some_and(|order| order.task.details.slow_start);
         match checks.answer(now, number, answer) {
             None => {}
-            Some(CheckResult::Healthy(doubt)) => {
+            Some(CheckResult::Healthy(last_failure)) => {
                 self.health = Some(true);
-                match doubt {
+                match last_failure {
                     Some(why) => self.report_undecided_check(&why, pid, out),
                     None => self.report(TaskState::Running, "", Some(pid), out),
                 }
             }
             Some(CheckResult::NotYet(why)) => self.report_undecided_check(&why, pid, out),
+            // With a slow start, failures do not end a task that has never been healthy.
             Some(CheckResult::Unhealthy(why)) if slow_start && self.health != Some(true) => {
                 self.report_undecided_check(&v0_4::describe_undecided_check(0, 0, &why), pid, out);
             }
@@ -185,7 +207,8 @@ impl Task {
         self.report_with_reason(TaskState::Running, message, reason, Some(pid), out);
     }
 
-    /// Handles a task that ended although it is still assigned.
+    /// Applies the restart policy to a task that has ended by itself after running for `ran`.
+    /// `failure` is the state to report, unless the task is complete.
     pub(super) fn ended(
         &mut self,
         now: Duration,
@@ -195,15 +218,18 @@ impl Task {
         out: &mut Vec<TaskAction>,
     ) {
         self.health = None;
-        let Some(order) = self.current.as_ref().filter(|_| !self.stale()) else {
-            return self.detach(out);
+        let order = match &self.current {
+            Some(order) if !self.stale() => order,
+            _ => return self.detach(out),
         };
+
         self.open = false;
         let rules = &order.task.restart;
         let next = match self.policy.ended(rules, now, ran, end.succeeded()) {
             AfterEnd::Again(pause) if order.task.constant_delay => AfterEnd::Again(policy::constant(rules, pause)),
             next => next,
         };
+
         let how = &end.how;
         let (state, message) = match next {
             AfterEnd::Again(pause) if pause.is_zero() => (failure, format!("{how}, tried again at once")),
@@ -219,6 +245,7 @@ impl Task {
         status.exhausted = next == AfterEnd::UsedUp;
         let recent = self.policy.recent();
         self.report_if_changed(status.clone(), out);
+
         if let AfterEnd::Again(pause) = next {
             self.phase = Phase::Pause { until: now + pause };
             out.push(TaskAction::Remember { recent, done: None });

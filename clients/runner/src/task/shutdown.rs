@@ -1,4 +1,4 @@
-//! Stops a task because its host shuts down. The slot stays assigned here, and starts again after the boot.
+//! Stops a task because its host shuts down. The task stays assigned to this node, and starts again after the boot.
 
 use std::time::Duration;
 
@@ -7,41 +7,44 @@ use model::api::TaskState;
 use super::{Phase, Task, TaskAction, TaskEvent, policy::AfterEnd};
 
 impl Task {
+    /// Drains and stops the task, as if it were no longer assigned.
     pub(super) fn stop_with_host(&mut self, now: Duration, out: &mut Vec<TaskAction>) {
         self.host_stops = true;
-        // One that has ended for good keeps its record.
+        // A task that has ended for good is left alone, so that it keeps its record.
         if self.finished.is_none() {
             self.wanted = None;
             self.wish_changed(now, out);
         }
     }
 
-    /// Whether the host need not wait for it any longer.
+    /// Whether the task has stopped far enough for the shutdown to go on.
     pub(crate) fn lets_host_stop(&self) -> bool {
         self.is_stopped() || matches!(self.phase, Phase::Done | Phase::DetachPause { .. })
     }
 
-    /// Reports a final end that came before the stop signal. Otherwise the task would run again after the boot.
+    /// Reports the final status of a task that exits by itself during the shutdown, before its stop signal, and that
+    /// its policy would not restart. Without this report it would run again after the boot.
     pub(super) fn report_own_end(&mut self, now: Duration, event: &TaskEvent, out: &mut Vec<TaskAction>) {
         let end = match (&self.phase, event) {
             (Phase::Draining, TaskEvent::Exited(end)) | (Phase::Ending { end, .. }, TaskEvent::Empty) => end.clone(),
             _ => return,
         };
-        let Some(order) = self
-            .current
-            .as_ref()
-            .filter(|_| self.host_stops && self.wanted.is_none())
-        else {
-            return;
-        };
-        if self
-            .policy
-            .ended(&order.task.restart, now, Duration::ZERO, end.succeeded())
-            != AfterEnd::Enough
-        {
+        if !self.host_stops || self.wanted.is_some() {
             return;
         }
-        (self.open, self.health) = (false, None);
+        let Some(order) = &self.current else {
+            return;
+        };
+
+        let decision = self
+            .policy
+            .ended(&order.task.restart, now, Duration::ZERO, end.succeeded());
+        if decision != AfterEnd::Enough {
+            return;
+        }
+
+        self.open = false;
+        self.health = None;
         if end.succeeded() {
             self.report(TaskState::Complete, "", None, out);
         } else {

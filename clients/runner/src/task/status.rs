@@ -1,4 +1,6 @@
-//! Builds a task's reports, and drops those that repeat the last one.
+//! Describes a task's state: to the supervisor through accessors, and to netd through `Report` actions.
+//!
+//! A report that equals the last one is dropped, so callers need not check for a change.
 
 use model::{
     api::{TaskState, TaskStatus},
@@ -6,6 +8,14 @@ use model::{
 };
 
 use super::{CheckRules, Phase, Task, TaskAction, TaskOrder};
+
+/// The progress of a running task's health check.
+pub(crate) struct CheckState<'a> {
+    pub(crate) rules: &'a CheckRules,
+    pub(crate) has_passed: bool,
+    /// The counted failures since the last success.
+    pub(crate) failures: u32,
+}
 
 impl Task {
     /// The assignment that the endpoint and process are made for.
@@ -30,15 +40,22 @@ impl Task {
         matches!(self.phase, Phase::Stopping { unhealthy: Some(_), .. })
     }
 
-    /// A running task's check, whether it has passed, and the failures since.
-    pub(crate) fn check_state(&self) -> Option<(&CheckRules, bool, u32)> {
+    /// Returns `None` unless the task runs and has a health check.
+    pub(crate) fn check_state(&self) -> Option<CheckState<'_>> {
         match &self.phase {
-            Phase::Running { checks: Some(c), .. } => Some((c.rules(), self.health == Some(true), c.failures())),
+            Phase::Running {
+                checks: Some(checks), ..
+            } => Some(CheckState {
+                rules: checks.rules(),
+                has_passed: self.health == Some(true),
+                failures: checks.failures(),
+            }),
             _ => None,
         }
     }
 
-    /// The managers move an exhausted task if another node may take it. Otherwise it starts here as soon as it can.
+    /// Reports why a start takes long. `move_away` marks the task as exhausted, so that the managers move it if
+    /// another node may take it. Otherwise it starts here as soon as it can.
     pub(super) fn report_delay(
         &mut self,
         why: &str,
@@ -111,6 +128,6 @@ impl Task {
     /// The current generation, or the desired one if nothing runs.
     fn generation(&self) -> u64 {
         let order = self.current.as_ref().or(self.wanted.as_ref());
-        order.map_or(0, |o| o.task.generation)
+        order.map_or(0, |order| order.task.generation)
     }
 }
