@@ -14,7 +14,7 @@ use tokio::sync::Semaphore;
 
 use crate::{
     container::{Engine, ImageCheck},
-    process::{Processes, why},
+    process::{Processes, format_error},
 };
 
 /// Bounds the threads that a hung file system or user database can hold.
@@ -31,7 +31,7 @@ impl TaskChecker {
     /// Checks `task`. The verdict is `Unknown` if this node cannot tell, for example while Docker is down.
     pub(crate) async fn check(self, task: TaskCheck) -> CheckAnswer {
         if task.engine_only {
-            let unfit = self.engine.unfitness().await;
+            let unfit = self.engine.why_unusable().await;
             let verdict = unfit.map_or(CheckVerdict::Unknown, |why| CheckVerdict::Refused { why: why.into() });
             return verdict.into();
         }
@@ -44,7 +44,10 @@ impl TaskChecker {
         match checked.await {
             Ok(Ok(task)) if task.run.image.is_some() && !task.skip_image => check_image(&self.engine, &task).await,
             Ok(Ok(_)) => CheckVerdict::Fits { image: None }.into(),
-            Ok(Err(e)) => CheckVerdict::Refused { why: why(e.as_ref()) }.into(),
+            Ok(Err(e)) => CheckVerdict::Refused {
+                why: format_error(e.as_ref()),
+            }
+            .into(),
             Err(_) => CheckVerdict::Unknown.into(),
         }
     }

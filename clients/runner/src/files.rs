@@ -26,7 +26,7 @@ pub(crate) struct Files {
 
 /// A task's host name, addresses and settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Own {
+pub(crate) struct FileSettings {
     /// Its own host name, if it has one.
     pub(crate) hostname: Option<String>,
     pub(crate) addresses: Vec<IpAddr>,
@@ -35,11 +35,13 @@ pub(crate) struct Own {
 
 impl Files {
     /// Writes both. A task that has no host name or entries of its own sees the host's `/etc/hosts`.
-    pub(crate) fn write(self, from_netd: &str, settings: &Own) -> Result<Files, ProcessError> {
-        put(&self.resolv_conf, &resolv_conf(from_netd, &settings.run)).map_err(|source| ProcessError::Cover {
-            path: self.resolv_conf.clone(),
-            over: "/etc/resolv.conf",
-            source,
+    pub(crate) fn write(self, from_netd: &str, settings: &FileSettings) -> Result<Files, ProcessError> {
+        write_in_place(&self.resolv_conf, &merge_resolv_conf(from_netd, &settings.run)).map_err(|source| {
+            ProcessError::Cover {
+                path: self.resolv_conf.clone(),
+                over: "/etc/resolv.conf",
+                source,
+            }
         })?;
         let has_hosts = self.write_hosts(settings).map_err(|source| ProcessError::Cover {
             path: self.hosts.clone().unwrap_or_default(),
@@ -51,14 +53,14 @@ impl Files {
     }
 
     /// Updates a running task's hosts file from the host's.
-    pub(crate) fn follow(&self, settings: &Own) {
+    pub(crate) fn refresh_hosts(&self, settings: &FileSettings) {
         if let Err(e) = self.write_hosts(settings) {
             tracing::warn!(error = %e, "cannot bring {:?} up to date", self.hosts);
         }
     }
 
     /// Writes the hosts file. Returns whether the task has its own.
-    fn write_hosts(&self, settings: &Own) -> io::Result<bool> {
+    fn write_hosts(&self, settings: &FileSettings) -> io::Result<bool> {
         let differs = settings.hostname.is_some() || !settings.run.hosts.is_empty();
         if !differs {
             return Ok(false);
@@ -73,17 +75,17 @@ impl Files {
         }
         text += &String::from_utf8_lossy(&host);
         if let Some(name) = &settings.hostname {
-            text = hosts(name, &settings.addresses, &text);
+            text = prepend_own_name(name, &settings.addresses, &text);
         }
 
-        put(path, &text)?;
+        write_in_place(path, &text)?;
         Ok(true)
     }
 }
 
 /// Applies a task's settings to netd's text. Search domains replace the host's, and `.` stands for none. An option
 /// replaces the one of the same name.
-pub(crate) fn resolv_conf(from_netd: &str, run: &RunSpec) -> String {
+pub(crate) fn merge_resolv_conf(from_netd: &str, run: &RunSpec) -> String {
     if run.dns_search.is_empty() && run.dns_options.is_empty() {
         return from_netd.to_owned();
     }
@@ -117,7 +119,7 @@ pub(crate) fn resolv_conf(from_netd: &str, run: &RunSpec) -> String {
 }
 
 /// Writes in place, because running tasks see the file through a bind mount. Any user may read it.
-pub(crate) fn put(path: &Path, text: &str) -> io::Result<()> {
+pub(crate) fn write_in_place(path: &Path, text: &str) -> io::Result<()> {
     if fs::read(path).is_ok_and(|old| old == text.as_bytes()) {
         return Ok(());
     }
@@ -126,7 +128,7 @@ pub(crate) fn put(path: &Path, text: &str) -> io::Result<()> {
 }
 
 /// Prepends the task's own name to the hosts(5) text `host`, since the first line with a name counts.
-fn hosts(name: &str, addresses: &[IpAddr], host: &str) -> String {
+fn prepend_own_name(name: &str, addresses: &[IpAddr], host: &str) -> String {
     let names = match name.split_once('.') {
         Some((short, _)) => format!("{name} {short}"),
         None => name.to_owned(),
@@ -147,11 +149,11 @@ mod tests {
         let addresses = ["10.77.1.1".parse().unwrap(), "fd00:77::1:1".parse().unwrap()];
         let host = "127.0.0.1 localhost\n192.0.2.7 web-1\n";
         assert_eq!(
-            hosts("web-1", &addresses, host),
+            prepend_own_name("web-1", &addresses, host),
             format!("10.77.1.1\tweb-1\nfd00:77::1:1\tweb-1\n{host}")
         );
         assert_eq!(
-            hosts("web-1.corp.example", &addresses[..1], ""),
+            prepend_own_name("web-1.corp.example", &addresses[..1], ""),
             "10.77.1.1\tweb-1.corp.example web-1\n"
         );
     }

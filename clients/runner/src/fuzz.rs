@@ -13,7 +13,7 @@ use crate::{container, data::archive, files, health, leases, process::Stat};
 pub fn open(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     container::fuzz::open(bytes, &text);
-    health::status(bytes);
+    health::parse_http_status(bytes);
     Stat::parse(bytes);
     let _ = leases::ages(bytes, "12.50 20.00");
 
@@ -26,5 +26,5 @@ pub fn open(bytes: &[u8]) {
         dns_options: vec!["ndots:2".to_owned()],
         ..RunSpec::default()
     };
-    files::resolv_conf(&text, &run);
+    files::merge_resolv_conf(&text, &run);
 }

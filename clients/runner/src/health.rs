@@ -34,7 +34,7 @@ use tokio::{
 use crate::{
     container,
     docker::Docker,
-    process::{command_beside, why},
+    process::{command_in_task, format_error},
     task::TaskOrder,
 };
 
@@ -82,7 +82,7 @@ impl Default for Checker {
 
 impl Checker {
     /// Runs one probe. Returns its verdict, whose error describes the failure, and an entry for the health log.
-    pub(crate) async fn ask(&self, health: &Health, task: CheckedTask) -> (Result<(), String>, ProbeRun) {
+    pub(crate) async fn run_probe(&self, health: &Health, task: CheckedTask) -> (Result<(), String>, ProbeRun) {
         let start_ms = unix_ms();
         let limit = Duration::from_millis(health.timeout_ms);
         let (answer, exit_code, output) = match (&health.probe, &task.container) {
@@ -148,13 +148,13 @@ async fn connect(task: &CheckedTask, port: u16) -> Result<TcpStream, String> {
 }
 
 fn create_socket_in(netns: &Path, v4: bool) -> Result<TcpSocket, String> {
-    let netns = Netns::open(netns).map_err(|e| why(&e))?;
+    let netns = Netns::open(netns).map_err(|e| format_error(&e))?;
     let make = || match v4 {
         true => TcpSocket::new_v4(),
         false => TcpSocket::new_v6(),
     };
     netns::run_in(&netns, make)
-        .map_err(|e| why(&e))?
+        .map_err(|e| format_error(&e))?
         .map_err(|e| e.to_string())
 }
 
@@ -179,7 +179,7 @@ async fn probe_http(task: &CheckedTask, port: u16, path: &str) -> Result<(), Str
         line.extend_from_slice(buffer.get(..n).unwrap_or_default());
     }
 
-    match status(&line) {
+    match parse_http_status(&line) {
         Some(200..=399) => Ok(()),
         Some(code) => Err(format!("{path} answers {code}")),
         None => Err(format!("{host} does not answer by HTTP")),
@@ -187,7 +187,7 @@ async fn probe_http(task: &CheckedTask, port: u16, path: &str) -> Result<(), Str
 }
 
 /// The number in `HTTP/1.1 200 OK` (RFC 9112 4).
-pub(crate) fn status(answer: &[u8]) -> Option<u16> {
+pub(crate) fn parse_http_status(answer: &[u8]) -> Option<u16> {
     let line = answer.split(|b| *b == b'\n').next()?;
     let mut words = std::str::from_utf8(line).ok()?.split_ascii_whitespace();
     let version = words.next()?;
@@ -203,14 +203,14 @@ fn probe_command(words: &[String], task: &CheckedTask, limit: Duration) -> Resul
     let (Some((pid, start)), Some(order)) = (task.leader, &task.order) else {
         return Err("its process is not known".into());
     };
-    let leader = Process::find(pid, start).map_err(|e| why(&e))?;
+    let leader = Process::find(pid, start).map_err(|e| format_error(&e))?;
     let leader = leader.ok_or("its process has ended")?;
 
     let no_output = |e| format!("{}: {e}", task.output.display());
     let mut captured = CommandOutput::open(&task.output).map_err(no_output)?;
     let output = || File::options().write(true).open(&task.output).map_err(no_output);
-    let mut command = command_beside(order, &leader, words).map_err(|e| why(e.as_ref()))?;
-    let mut process = Process::spawn(command.stdout(output()?).stderr(output()?)).map_err(|e| why(&e))?;
+    let mut command = command_in_task(order, &leader, words).map_err(|e| format_error(e.as_ref()))?;
+    let mut process = Process::spawn(command.stdout(output()?).stderr(output()?)).map_err(|e| format_error(&e))?;
 
     let deadline = Instant::now() + limit;
     let in_time = loop {
@@ -218,7 +218,7 @@ fn probe_command(words: &[String], task: &CheckedTask, limit: Duration) -> Resul
         let remaining = deadline.saturating_duration_since(Instant::now());
         if process
             .ended(remaining.min(OUTPUT_POLL_INTERVAL))
-            .map_err(|e| why(&e))?
+            .map_err(|e| format_error(&e))?
         {
             break true;
         }
@@ -228,8 +228,8 @@ fn probe_command(words: &[String], task: &CheckedTask, limit: Duration) -> Resul
     };
 
     // Also kill background children, so that they do not pile up. The pid cannot be reused before it is reaped.
-    process.signal(Signal::SIGKILL).map_err(|e| why(&e))?;
-    process.ended(KILL_TIMEOUT).map_err(|e| why(&e))?;
+    process.signal(Signal::SIGKILL).map_err(|e| format_error(&e))?;
+    process.ended(KILL_TIMEOUT).map_err(|e| format_error(&e))?;
     let status = process.reap();
     if !in_time {
         return Err(format!(
@@ -238,11 +238,11 @@ fn probe_command(words: &[String], task: &CheckedTask, limit: Duration) -> Resul
         ));
     }
 
-    let end = crate::process::ending(status);
+    let end = crate::process::describe_exit(status);
     match (end.succeeded(), captured.last_line()) {
         (true, _) => Ok(()),
-        (false, captured) if captured.is_empty() => Err(end.how),
-        (false, captured) => Err(format!("{}: {captured}", end.how)),
+        (false, captured) if captured.is_empty() => Err(end.description),
+        (false, captured) => Err(format!("{}: {captured}", end.description)),
     }
 }
 
@@ -306,8 +306,8 @@ mod tests {
             ("SSH-2.0-x\r\n", None),
             ("", None),
         ] {
-            assert_eq!(status(line.as_bytes()), code, "{line:?}");
+            assert_eq!(parse_http_status(line.as_bytes()), code, "{line:?}");
         }
-        assert_eq!(status(&[0xff; 40]), None);
+        assert_eq!(parse_http_status(&[0xff; 40]), None);
     }
 }

@@ -138,7 +138,7 @@ pub fn main() -> ExitCode {
     match runtime.and_then(|runtime| runtime.block_on(run(cli))) {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {
-            tracing::error!("{}", process::why(e.as_ref()));
+            tracing::error!("{}", process::format_error(e.as_ref()));
             ExitCode::FAILURE
         }
     }

@@ -31,9 +31,9 @@ pub(crate) enum SupervisorMessage {
     /// The findings for a task that waits to start on its data.
     DataInspected(EndpointId, Box<Inspection>),
     /// The result of starting a process task.
-    Started(EndpointId, anyhow::Result<Process>),
+    ProcessStarted(EndpointId, anyhow::Result<Process>),
     /// A task's main process has exited.
-    Ended(EndpointId),
+    ProcessExited(EndpointId),
     /// Answer to the start of a container.
     Launched(EndpointId, Result<Box<Launched>, String>),
     ContainerEnded(EndpointId, ProcessEnd),
@@ -50,10 +50,10 @@ pub(crate) async fn send(sender: &mpsc::Sender<SupervisorMessage>, message: Supe
 
 /// Tells the loop when a process ends.
 pub(crate) fn watch_process(id: EndpointId, process: &Process, sender: mpsc::Sender<SupervisorMessage>) {
-    let exit = pidfd::exit(process);
+    let exit = pidfd::wait_for_exit(process);
     tokio::spawn(async move {
         match exit.await {
-            Ok(()) => send(&sender, SupervisorMessage::Ended(id)).await,
+            Ok(()) => send(&sender, SupervisorMessage::ProcessExited(id)).await,
             Err(e) => tracing::error!("{id}: cannot be watched: {e}"),
         }
     });
@@ -64,7 +64,7 @@ const NO_CLUSTER: NodeId = NodeId(0);
 
 /// Forwards this node's assignments. Never resumes by revision: each line is the full set, and a recreated cluster
 /// could repeat a revision.
-pub(crate) async fn watch(netd: Client, sender: mpsc::Sender<SupervisorMessage>) {
+pub(crate) async fn watch_assignments(netd: Client, sender: mpsc::Sender<SupervisorMessage>) {
     let open_watch = || netd.watch::<Assignments>("/v1/watch?resource=assignments&runner=netd-run", |_| None);
     let mut watch = open_watch();
 

@@ -31,7 +31,7 @@ pub(crate) struct Netd {
 }
 
 /// Serialises the requests for one endpoint, so that a slow attach cannot land after its detach.
-pub(crate) type Turn = Arc<Mutex<()>>;
+pub(crate) type EndpointLock = Arc<Mutex<()>>;
 
 impl Netd {
     pub(crate) fn new(client: Client) -> Self {
@@ -44,11 +44,11 @@ impl Netd {
     /// Creates the endpoint, or returns the existing one.
     pub(crate) async fn attach(
         &self,
-        turn: Turn,
+        endpoint_lock: EndpointLock,
         id: &EndpointId,
         body: &EndpointCreate,
     ) -> Result<EndpointView, ApiError> {
-        let _guard = turn.lock().await;
+        let _guard = endpoint_lock.lock().await;
         let _permit = self.permits.acquire().await;
         self.client.put(&format!("/v1/endpoints/{id}"), body).await
     }
@@ -60,8 +60,8 @@ impl Netd {
     }
 
     /// Removes the endpoint. A missing one is no error.
-    pub(crate) async fn detach(&self, turn: Turn, id: &EndpointId) -> Result<(), ApiError> {
-        let _guard = turn.lock().await;
+    pub(crate) async fn detach(&self, endpoint_lock: EndpointLock, id: &EndpointId) -> Result<(), ApiError> {
+        let _guard = endpoint_lock.lock().await;
         let _permit = self.permits.acquire().await;
         let answer: Result<serde_json::Value, _> = self.client.delete(&format!("/v1/endpoints/{id}")).await;
         match answer {
@@ -74,9 +74,9 @@ impl Netd {
 
     /// Waits until the endpoint is drained or netd times out. Only logs a failure, so that the task can always be
     /// stopped.
-    pub(crate) async fn drain(&self, turn: Turn, id: &EndpointId, timeout_ms: u64) {
+    pub(crate) async fn drain(&self, endpoint_lock: EndpointLock, id: &EndpointId, timeout_ms: u64) {
         // Wait for a pending attach, but release the lock: a drain may take long.
-        drop(turn.lock().await);
+        drop(endpoint_lock.lock().await);
 
         let client = self.client.clone().with_timeout(DRAIN_TIMEOUT);
         let path = format!("/v1/endpoints/{id}/drain");

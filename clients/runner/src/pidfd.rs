@@ -12,7 +12,7 @@ use tokio::io::{Interest, unix::AsyncFd};
     deprecated,
     reason = "its replacement is unsafe and requires what OwnedFd already guarantees: the descriptor stays open"
 )]
-pub(crate) fn exit(process: &Process) -> impl Future<Output = io::Result<()>> + use<> {
+pub(crate) fn wait_for_exit(process: &Process) -> impl Future<Output = io::Result<()>> + use<> {
     let fd = process.as_fd().try_clone_to_owned();
     async move {
         let fd = AsyncFd::with_interest(fd?, Interest::READABLE)?;

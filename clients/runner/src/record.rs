@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     container::ContainerRecord,
     files::{self, Files},
-    process::ProcessMarks,
+    process::ProcessIdentity,
     run::Run,
     task::TaskOrder,
 };
@@ -46,7 +46,7 @@ pub(crate) struct TaskRecord {
     /// Text of its `/etc/resolv.conf`.
     pub(crate) resolv_conf: String,
     /// `None` if the process was about to start.
-    pub(crate) process: Option<ProcessMarks>,
+    pub(crate) process: Option<ProcessIdentity>,
     /// Its container, from before the creation until the end.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) container: Option<ContainerRecord>,
@@ -294,7 +294,7 @@ impl RecordStore {
 
     /// Writes a task's resolv.conf, in place: tasks that run see the file through a bind mount of it.
     pub(crate) fn save_resolv_conf(&self, id: &EndpointId, text: &str) -> io::Result<()> {
-        files::put(&self.resolv_conf(id), text)
+        files::write_in_place(&self.resolv_conf(id), text)
     }
 
     /// Deletes a task's record and files.

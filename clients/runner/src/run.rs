@@ -43,7 +43,7 @@ impl Run {
     }
 
     /// Records the task's state, and the time if it has changed.
-    pub(crate) fn enter(&mut self, state: TaskState) {
+    pub(crate) fn enter_state(&mut self, state: TaskState) {
         if std::mem::replace(&mut self.state, state) != state {
             self.details.updated_ms = unix_ms();
         }
@@ -56,7 +56,7 @@ impl Run {
     }
 
     /// Puts the id into the task's templates, and adds Swarm's labels and variables, and the chosen GPUs.
-    pub(crate) fn complete(&self, task: &mut Assignment) {
+    pub(crate) fn apply_to(&self, task: &mut Assignment) {
         self.add_labels(task);
         self.expand_templates(task);
         self.assign_resources(task);

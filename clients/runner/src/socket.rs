@@ -114,7 +114,7 @@ async fn serve_connection(
         } => {
             let volume = data::Volume {
                 name,
-                of_docker,
+                is_docker_volume: of_docker,
                 volume_folder: checker.processes.volume_folder(),
                 engine: checker.engine,
                 records: store,

@@ -29,5 +29,5 @@ pub(crate) async fn send(netd_socket: &Path) -> anyhow::Result<()> {
     };
 
     kill(Pid::from_raw(pid), Signal::SIGUSR1).context("cannot signal netd-run")?;
-    pidfd::exit(&daemon).await.context("cannot wait for netd-run")
+    pidfd::wait_for_exit(&daemon).await.context("cannot wait for netd-run")
 }

@@ -22,7 +22,7 @@ use tokio::{
 };
 
 use crate::{
-    docker::{Docker, DockerError, within},
+    docker::{Docker, DockerError, with_timeout},
     record::{RecordStore, TaskRecord},
 };
 
@@ -84,8 +84,8 @@ async fn ping_docker(docker: Docker, is_silent: watch::Sender<bool>) {
     let mut failures: Option<u32> = None;
     loop {
         let next = Instant::now() + PING_INTERVAL;
-        failures = match within(PING_INTERVAL, docker.stream(Method::GET, "/_ping", &[])).await {
-            Err(DockerError::Away(_)) => failures.map(|count| count.saturating_add(1)),
+        failures = match with_timeout(PING_INTERVAL, docker.stream(Method::GET, "/_ping", &[])).await {
+            Err(DockerError::Unreachable(_)) => failures.map(|count| count.saturating_add(1)),
             _ => Some(0),
         };
         is_silent.send_replace(failures >= Some(MAX_FAILED_PINGS));
@@ -111,10 +111,10 @@ fn describe_tasks(store: &RecordStore) -> Answer {
 }
 
 fn is_running(record: &TaskRecord) -> bool {
-    let Some(marks) = &record.process else {
+    let Some(identity) = &record.process else {
         return false;
     };
-    match Process::find(marks.pid, marks.start) {
+    match Process::find(identity.pid, identity.start) {
         Ok(process) => process.is_some_and(|process| !process.is_stopped()),
         Err(_) => true,
     }

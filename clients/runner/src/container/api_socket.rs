@@ -9,7 +9,7 @@ use kernel::{isolation::rebind, netns::Process};
 use model::spec::{Mount, MountKind, RunSpec};
 use tokio::{task::spawn_blocking, time::sleep};
 
-use super::engine::{Engine, RETRY};
+use super::engine::{Engine, RETRY_DELAY};
 
 const DOCKER_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 
@@ -88,7 +88,7 @@ impl Engine {
                     }
                 }
             }
-            sleep(RETRY).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 }

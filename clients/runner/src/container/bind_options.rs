@@ -35,7 +35,7 @@ pub(super) fn needs_engine_25(task: &Assignment) -> bool {
 }
 
 /// Creates missing sources, and leaves netd-runc its instructions in the container's `folder`.
-pub(super) fn prepare(task: &Assignment, folder: &Path, remap: Option<&Remap>) -> anyhow::Result<()> {
+pub(super) fn prepare_sources(task: &Assignment, folder: &Path, remap: Option<&Remap>) -> anyhow::Result<()> {
     for (mount, options) in task.run.mounts.iter().zip(&task.details.bind_options) {
         let source = Path::new(&mount.source);
         if options.create_source && source.is_absolute() && !source.exists() {
@@ -55,7 +55,7 @@ pub(super) fn prepare(task: &Assignment, folder: &Path, remap: Option<&Remap>) -
 }
 
 /// Adds the choices for submounts to the `Mounts` of a container's `HostConfig`.
-pub(super) fn tell_docker(task: &Assignment, mounts: &mut [Value]) {
+pub(super) fn add_to_mounts(task: &Assignment, mounts: &mut [Value]) {
     let chosen = submounts(task);
     for mount in mounts {
         let key = match mount["Target"].as_str().and_then(|target| chosen.get(target)) {

@@ -20,7 +20,7 @@ use super::{
     image::{Image, ImageConfig, Refresh},
     launch::NO_DOCKER,
 };
-use crate::docker::{DockerError, Method, escape, within};
+use crate::docker::{DockerError, Method, escape, with_timeout};
 
 /// Time for each half of a check: finding the image, and looking into it.
 const STEP_TIMEOUT: Duration = Duration::from_secs(4);
@@ -44,7 +44,7 @@ pub(crate) enum ImageCheck {
 
 /// The files and accounts that an image must hold.
 #[derive(Debug, PartialEq, Eq)]
-struct Needs {
+struct ImageRequirements {
     program: String,
     /// The program must be at one of these paths. Empty if a mount may supply it.
     paths: Vec<PathBuf>,
@@ -79,9 +79,14 @@ impl Account {
     }
 }
 
-impl Needs {
+impl ImageRequirements {
     /// Combines the service's settings with the image's. Returns `None` if neither has a command.
-    fn of(image: &ImageConfig, run: &RunSpec, command: &[String], env: &BTreeMap<String, String>) -> Option<Needs> {
+    fn of(
+        image: &ImageConfig,
+        run: &RunSpec,
+        command: &[String],
+        env: &BTreeMap<String, String>,
+    ) -> Option<ImageRequirements> {
         let entrypoint = run.entrypoint.as_ref().or(image.entrypoint.as_ref());
         // Overriding the entry point also drops the image's default command.
         let default = if run.entrypoint.is_none() {
@@ -127,7 +132,7 @@ impl Needs {
             !is_numeric && !is_mounted(run, Path::new(account.file))
         });
 
-        Some(Needs {
+        Some(ImageRequirements {
             program,
             paths,
             accounts,
@@ -158,10 +163,10 @@ impl Engine {
         wants_platforms: bool,
     ) -> ImageCheck {
         let reference = run.image.as_deref().unwrap_or_default();
-        let found = match within(STEP_TIMEOUT, self.resolve_image(reference, auth, wants_platforms)).await {
+        let found = match with_timeout(STEP_TIMEOUT, self.resolve_image(reference, auth, wants_platforms)).await {
             Ok(found) => found,
             Err(_) if self.is_absent() => ImageCheck::Refused(NO_DOCKER.into()),
-            Err(DockerError::Away(_)) => ImageCheck::Unknown,
+            Err(DockerError::Unreachable(_)) => ImageCheck::Unknown,
             Err(e) => ImageCheck::Refused(format!(
                 "cannot find the image {reference}: {e}; hint: check the name, or use docker login and --with-registry-auth, or --push for a local image"
             )),
@@ -176,7 +181,7 @@ impl Engine {
 
         let flaw = async {
             let image = match self
-                .image(pinned.as_deref().unwrap_or(reference), auth, Refresh::Never, drop)
+                .ensure_image(pinned.as_deref().unwrap_or(reference), auth, Refresh::Never, drop)
                 .await
             {
                 Err(DockerError::Refused { message, .. }) => return Some(message),
@@ -196,7 +201,7 @@ impl Engine {
         auth: Option<&[u8]>,
         wants_platforms: bool,
     ) -> Result<ImageCheck, DockerError> {
-        if let Err(why) = self.info().await?.runtime() {
+        if let Err(why) = self.info().await?.wrapper_runtime() {
             return Ok(ImageCheck::Refused(why.into()));
         }
 
@@ -211,11 +216,13 @@ impl Engine {
         let is_pinned = reference.contains('@');
         let answer = match self.local_image(reference).await? {
             _ if is_pinned && !wants_platforms => None,
-            _ if is_pinned => within(STEP_TIMEOUT / 2, self.pin(reference, auth)).await.ok(),
+            _ if is_pinned => with_timeout(STEP_TIMEOUT / 2, self.pin_digest(reference, auth))
+                .await
+                .ok(),
             // It was built or imported here, and never pushed.
             Some(image) if !self.is_from_registry(&image).await => None,
-            Some(_) => self.pin(reference, auth).await.ok(),
-            None => Some(self.pin(reference, auth).await?),
+            Some(_) => self.pin_digest(reference, auth).await.ok(),
+            None => Some(self.pin_digest(reference, auth).await?),
         };
         let (pinned, platforms) = answer.unzip();
         Ok(ImageCheck::Fits {
@@ -232,16 +239,16 @@ impl Engine {
         command: &[String],
         env: &BTreeMap<String, String>,
     ) -> Result<Option<String>, DockerError> {
-        let Some(needs) = Needs::of(&image.config.unwrap_or_default(), run, command, env) else {
+        let Some(needs) = ImageRequirements::of(&image.config.unwrap_or_default(), run, command, env) else {
             return Ok(Some("command; hint: give one after --".into()));
         };
         let key = format!("{} {needs:?}", image.id);
-        if self.state().checked.contains(&key) {
+        if self.state().passed_checks.contains(&key) {
             return Ok(None);
         }
 
         // Docker shows an image's files only through a container.
-        let claim = self.unstarted_container(&image.id).await?;
+        let claim = self.create_unstarted(&image.id).await?;
         if !self.has_program(&claim.name, &needs.paths).await? {
             return Ok(Some(format!("command {}", needs.program)));
         }
@@ -259,7 +266,7 @@ impl Engine {
             }
         }
 
-        let checked = &mut self.state().checked;
+        let checked = &mut self.state().passed_checks;
         if checked.len() == MAX_CACHED_CHECKS {
             checked.clear();
         }
@@ -268,7 +275,7 @@ impl Engine {
     }
 
     /// Creates a container that is never started. This fails unless the image has all its layers.
-    pub(crate) async fn unstarted_container(&self, image: &str) -> Result<Claim, DockerError> {
+    pub(crate) async fn create_unstarted(&self, image: &str) -> Result<Claim, DockerError> {
         let claim = self.claim_new("check");
         let labels = json!({OWNER_LABEL: self.shared.owner});
         let config = json!({"Image": image, "Cmd": ["none"], "Labels": labels, "NetworkDisabled": true});
@@ -294,7 +301,7 @@ impl Engine {
     async fn fetch_archive(&self, method: Method, name: &str, file: &str) -> Result<Option<Vec<u8>>, DockerError> {
         let path = format!("/containers/{name}/archive?path={}", escape(file));
         match self.docker.stream(method, &path, &[]).await {
-            Err(e) if e.is(404) => Ok(None),
+            Err(e) if e.has_status(404) => Ok(None),
             answer => answer?.bytes().await.map(Some),
         }
     }
@@ -315,10 +322,10 @@ fn may_list(tar: &[u8], account: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn needs(run: &str, command: &[String]) -> Option<Needs> {
+    fn needs(run: &str, command: &[String]) -> Option<ImageRequirements> {
         let image = r#"{"Cmd":["serve"],"Env":["PATH=/a:/b"],"WorkingDir":"/app","User":"www"}"#;
         let (image, run) = (serde_json::from_str(image).unwrap(), serde_json::from_str(run).unwrap());
-        Needs::of(&image, &run, command, &BTreeMap::new())
+        ImageRequirements::of(&image, &run, command, &BTreeMap::new())
     }
 
     #[test]

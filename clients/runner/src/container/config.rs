@@ -57,7 +57,7 @@ impl ContainerStart {
     }
 
     /// The text of its `/etc/hosts`.
-    pub(super) fn hosts(&self, container_id: &str) -> String {
+    pub(super) fn hosts_text(&self, container_id: &str) -> String {
         let hostname = self.hostname(container_id);
         let own = match hostname.split_once('.') {
             Some((short, _)) => format!("{hostname} {short}"),
@@ -71,7 +71,7 @@ impl ContainerStart {
     }
 
     /// Builds the request's body. `owner` is the value of [`OWNER_LABEL`], and `folder` holds the container's files.
-    pub(super) fn config(&self, info: &EngineInfo, owner: &str, folder: &Path) -> Value {
+    pub(super) fn create_body(&self, info: &EngineInfo, owner: &str, folder: &Path) -> Value {
         let task = &self.order.task;
         let run = &task.run;
         let mut env = self.order.environment();
@@ -126,10 +126,10 @@ impl ContainerStart {
         if run.host_network {
             self.use_host_network(&mut config);
         }
-        super::host_access::tell_docker(&task.details.host_access, info, &mut config["HostConfig"]);
+        super::host_access::add_to_host_config(&task.details.host_access, info, &mut config["HostConfig"]);
         self.partners
-            .tell_docker(&task.details.joins, &mut config["HostConfig"]);
-        super::docker_networks::join_first(&mut config, task);
+            .add_to_host_config(&task.details.joins, &mut config["HostConfig"]);
+        super::docker_networks::add_first_network(&mut config, task);
         config
     }
 
@@ -171,7 +171,7 @@ impl ContainerStart {
 
         json!({
             "NetworkMode": "none",
-            "Runtime": info.runtime().ok(),
+            "Runtime": info.wrapper_runtime().ok(),
             "RestartPolicy": {"Name": "no"},
             "LogConfig": log_config(run, info),
             "Tmpfs": tmpfs,
@@ -232,7 +232,7 @@ impl ContainerStart {
             .filter(|mount| self.tmpfs_options(mount).is_none())
             .map(translate_mount)
             .collect();
-        bind_options::tell_docker(&self.order.task, &mut mounts);
+        bind_options::add_to_mounts(&self.order.task, &mut mounts);
 
         let read_only = run.read_only;
         let files = [

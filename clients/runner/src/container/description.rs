@@ -22,7 +22,7 @@ use super::{
     host_devices::{self, DeviceWatch},
     runtime::EngineInfo,
 };
-use crate::docker::within;
+use crate::docker::with_timeout;
 
 /// The same interval as Swarm's. `GET /info` is costly, since dockerd executes several programs for it.
 const REPORT_INTERVAL: Duration = Duration::from_secs(20);
@@ -67,8 +67,8 @@ impl Info {
             resource.names.extend(spec["Value"].as_str().map(str::to_owned));
         }
 
-        let watch = host_devices::describe(&mut engine, &self.engine.cdi_folders.unwrap_or_default());
-        HostGpus::read(engine.cdi_devices.iter().cloned()).offer(&mut engine);
+        let watch = host_devices::add_to_description(&mut engine, &self.engine.cdi_folders.unwrap_or_default());
+        HostGpus::read(engine.cdi_devices.iter().cloned()).add_to_description(&mut engine);
         (engine, watch)
     }
 }
@@ -79,7 +79,9 @@ impl Engine {
         if !self.docker.is_installed() {
             return None;
         }
-        let info = within(REPORT_INTERVAL, self.docker.get::<Info>("/info")).await.ok()?;
+        let info = with_timeout(REPORT_INTERVAL, self.docker.get::<Info>("/info"))
+            .await
+            .ok()?;
         spawn_blocking(|| info.into_description()).await.ok()
     }
 

@@ -16,7 +16,7 @@ use crate::docker::{DockerError, Refusal, escape};
 static CREATE_LOCK: Mutex<()> = Mutex::const_new(());
 
 /// Puts the first network into the body of `POST /containers/create`. Older engines take only one there.
-pub(super) fn join_first(config: &mut Value, task: &Assignment) {
+pub(super) fn add_first_network(config: &mut Value, task: &Assignment) {
     let Some(first) = task.docker_networks.first() else {
         return;
     };
@@ -33,7 +33,7 @@ pub(super) fn join_first(config: &mut Value, task: &Assignment) {
 
 impl Engine {
     /// Connects a created container to the task's networks after the first.
-    pub(super) async fn join_further(&self, container: &str, task: &Assignment) -> Result<(), DockerError> {
+    pub(super) async fn connect_other_networks(&self, container: &str, task: &Assignment) -> Result<(), DockerError> {
         for network in task.docker_networks.iter().skip(1) {
             let path = format!("/networks/{}/connect", escape(&network.name()));
             let body = json!({"Container": container, "EndpointConfig": {"DriverOpts": network.options}});
@@ -112,7 +112,7 @@ impl Engine {
         if let Some((name, body)) = config.as_ref().and_then(|config| network.probe(config)) {
             match self.docker.post::<IgnoredAny>("/networks/create", &body).await {
                 // After 409, an interrupted try has left the probe.
-                Err(e) if !e.is(409) => return Err(e),
+                Err(e) if !e.has_status(409) => return Err(e),
                 _ => config = self.docker.get(&format!("/networks/{name}")).await?,
             }
             self.docker.delete(&format!("/networks/{name}")).await?;

@@ -31,9 +31,9 @@ use crate::docker::{Docker, DockerError};
 /// The label that marks this netd-run's containers. Its value is the state folder.
 pub(super) const OWNER_LABEL: &str = "netd.runner";
 /// Pause before a call is repeated.
-pub(super) const RETRY: Duration = Duration::from_millis(500);
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How long Docker may be away before other nodes take the tasks that wait for it. Covers a boot or an upgrade.
-pub(super) const PATIENCE: Duration = Duration::from_secs(60);
+pub(super) const OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Most containers that start at once.
 const MAX_CONCURRENT_STARTS: usize = 16;
 /// Longest wait of the sweep for netd.
@@ -65,7 +65,7 @@ pub(super) struct Shared {
     /// The names of the paused containers.
     pub(super) paused: watch::Sender<Vec<String>>,
     /// Limits the concurrent starts.
-    pub(super) starts: Semaphore,
+    pub(super) start_permits: Semaphore,
     /// Wakes the sweep when a container may have become removable.
     pub(super) released: Notify,
     state: Mutex<EngineState>,
@@ -78,7 +78,7 @@ pub(super) struct EngineState {
     /// Whether Docker has ever answered this netd-run.
     pub(super) has_answered: bool,
     /// When the current series of failed pings began.
-    pub(super) away_since: Option<Instant>,
+    pub(super) unreachable_since: Option<Instant>,
     /// Names of the containers in use, each with its current problem.
     pub(super) claimed: BTreeMap<String, Option<String>>,
     /// One lock for each image that is being pulled. It holds the start of the last pull.
@@ -90,7 +90,7 @@ pub(super) struct EngineState {
     /// The services that have only ended containers here.
     pub(super) dormant: BTreeSet<ServiceKey>,
     /// Combinations of image, command and user that have passed their check.
-    pub(super) checked: BTreeSet<String>,
+    pub(super) passed_checks: BTreeSet<String>,
 }
 
 /// Keeps a container. Once this is dropped, the sweep removes it unless it joins the history.
@@ -130,7 +130,7 @@ impl Engine {
             health_folder: container_health_folder(netd_socket.parent().unwrap_or(netd_socket)),
             netd: Client::new(netd_socket).with_timeout(NETD_TIMEOUT),
             paused: watch::Sender::default(),
-            starts: Semaphore::new(MAX_CONCURRENT_STARTS),
+            start_permits: Semaphore::new(MAX_CONCURRENT_STARTS),
             released: Notify::new(),
             state: Mutex::default(),
         });
@@ -184,7 +184,7 @@ impl Engine {
         let info: EngineInfo = self.docker.for_any_release().get("/info").await?;
         let mut state = self.state();
         state.has_answered = true;
-        state.info = info.runtime().is_ok().then(|| info.clone());
+        state.info = info.wrapper_runtime().is_ok().then(|| info.clone());
         Ok(info)
     }
 
@@ -201,7 +201,7 @@ impl Engine {
                 forgotten::kill_processes(&inspected);
                 crate::unnamed_volumes::volumes_to_remove_singly(&inspected)
             }
-            Err(e @ DockerError::Away(_)) => return Err(e),
+            Err(e @ DockerError::Unreachable(_)) => return Err(e),
             // Any of its volumes may be one to keep.
             Err(DockerError::Refused { .. }) => Some(Vec::new()),
         };
@@ -212,7 +212,7 @@ impl Engine {
             .delete(&format!("/containers/{name}?force=1&v={with_volumes}"))
             .await
         {
-            Err(e) if e.is(404) => {}
+            Err(e) if e.has_status(404) => {}
             removed => removed?,
         }
 

@@ -44,7 +44,7 @@ impl Engine {
         if run.dns_options.is_empty() {
             defaults.dns_options = engine.dns_opts;
         }
-        view.resolv_conf = files::resolv_conf(&view.resolv_conf, &defaults);
+        view.resolv_conf = files::merge_resolv_conf(&view.resolv_conf, &defaults);
 
         if !run.dns.is_empty() {
             return Ok(());
@@ -62,7 +62,9 @@ impl Engine {
         let command_line = fs::read_to_string(process.join("cmdline")).unwrap_or_default();
 
         let words: Vec<&str> = command_line.split('\0').collect();
-        let file = flag(&words, "--config-file").pop().unwrap_or(DAEMON_JSON.to_owned());
+        let file = flag_values(&words, "--config-file")
+            .pop()
+            .unwrap_or(DAEMON_JSON.to_owned());
         // Resolve the path as dockerd sees it.
         let path = match file.strip_prefix('/') {
             Some(absolute) => process.join("root").join(absolute),
@@ -77,18 +79,18 @@ impl EngineDns {
     /// neither with a broken file, nor with one setting in both places.
     pub(super) fn parse(words: &[&str], daemon_json: &str) -> EngineDns {
         let mut settings: EngineDns = serde_json::from_str(daemon_json).unwrap_or_default();
-        let servers = flag(words, "--dns").join(",");
+        let servers = flag_values(words, "--dns").join(",");
         settings
             .dns
             .extend(servers.split(',').filter_map(|ip| ip.parse::<IpAddr>().ok()));
-        settings.dns_search.extend(flag(words, "--dns-search"));
-        settings.dns_opts.extend(flag(words, "--dns-opt"));
+        settings.dns_search.extend(flag_values(words, "--dns-search"));
+        settings.dns_opts.extend(flag_values(words, "--dns-opt"));
         settings
     }
 }
 
 /// Returns every value of the flag `name`, given as `NAME VALUE` or `NAME=VALUE`.
-pub(super) fn flag(words: &[&str], name: &str) -> Vec<String> {
+pub(super) fn flag_values(words: &[&str], name: &str) -> Vec<String> {
     let mut values = Vec::new();
     for (index, word) in words.iter().enumerate() {
         let value = match word.strip_prefix(name) {

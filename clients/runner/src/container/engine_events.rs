@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 use super::{
     engine::{Engine, OWNER_LABEL},
-    sweep::Listed,
+    sweep::ListedContainer,
 };
 use crate::docker::{DockerError, Method, escape};
 
@@ -65,8 +65,8 @@ impl Engine {
     async fn refresh_paused(&self) -> Result<(), DockerError> {
         let filter = json!({"label": [format!("{OWNER_LABEL}={}", self.shared.owner)], "status": ["paused"]});
         let path = format!("/containers/json?filters={}", escape(&filter.to_string()));
-        let listed: Vec<Listed> = self.docker.get(&path).await?;
-        let names = listed.iter().filter_map(Listed::task_name);
+        let listed: Vec<ListedContainer> = self.docker.get(&path).await?;
+        let names = listed.iter().filter_map(ListedContainer::task_name);
         self.shared.paused.send_replace(names.collect());
         Ok(())
     }

@@ -146,7 +146,7 @@ impl EngineSetup {
         while Instant::now() < deadline {
             let info: EngineInfo = docker.get("/info").await?;
             if can_find_wrapper(&info, linked) && (info.live_restore_enabled || !self.live_restore) {
-                self.try_runtime(docker, info.runtime().map_err(anyhow::Error::msg)?)
+                self.try_runtime(docker, info.wrapper_runtime().map_err(anyhow::Error::msg)?)
                     .await?;
                 println!("Docker can run netd's tasks");
                 if !info.live_restore_enabled {

@@ -57,11 +57,11 @@ impl EtcFiles<'_> {
             )));
         }
 
-        files::put(&self.hostname(), &format!("{hostname}\n"))?;
-        files::put(&self.hosts(), hosts)?;
+        files::write_in_place(&self.hostname(), &format!("{hostname}\n"))?;
+        files::write_in_place(&self.hosts(), hosts)?;
         // Release 0.3 may have created the container, with a bind of this file.
         if self.0.join("hosts").exists() {
-            files::put(&self.0.join("hosts"), hosts)?;
+            files::write_in_place(&self.0.join("hosts"), hosts)?;
         }
 
         let etc = self.0.join(ETC);

@@ -16,7 +16,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use tokio::time::sleep;
 
-use super::engine::{Engine, PATIENCE, RETRY};
+use super::engine::{Engine, OUTAGE_TIMEOUT, RETRY_DELAY};
 use crate::{
     docker::{DockerError, escape},
     task::ProcessEnd,
@@ -45,10 +45,10 @@ pub(super) async fn stop_requested(stop: &watch::Receiver<bool>) {
     let _ = stop.clone().wait_for(|stop| *stop).await;
 }
 
-fn end_without_status(how: &str) -> ProcessEnd {
-    let how = how.to_owned();
+fn end_without_status(description: &str) -> ProcessEnd {
+    let description = description.to_owned();
     ProcessEnd {
-        how,
+        description,
         code: None,
         reason: None,
     }
@@ -58,7 +58,7 @@ impl Engine {
     pub(super) async fn container_state(&self, name: &str) -> Result<ContainerState, DockerError> {
         let inspected: Value = self.docker.get(&format!("/containers/{name}/json")).await?;
         let state = ContainerState::deserialize(&inspected["State"]);
-        let state = state.map_err(|e| DockerError::Away(format!("unreadable answer: {e}")))?;
+        let state = state.map_err(|e| DockerError::Unreachable(format!("unreadable answer: {e}")))?;
         Ok(ContainerState { inspected, ..state })
     }
 
@@ -96,13 +96,13 @@ impl Engine {
     }
 
     /// Describes the end of a container whose first process has exited.
-    pub(crate) async fn ending(&self, name: &str, stop: &watch::Receiver<bool>) -> ProcessEnd {
+    pub(crate) async fn wait_for_exit(&self, name: &str, stop: &watch::Receiver<bool>) -> ProcessEnd {
         let from_docker = async {
             loop {
                 match self.exit_status(name).await {
                     Ok(end) => return end,
-                    Err(e) if e.is(404) => return end_without_status("its container was removed"),
-                    Err(_) => sleep(RETRY).await,
+                    Err(e) if e.has_status(404) => return end_without_status("its container was removed"),
+                    Err(_) => sleep(RETRY_DELAY).await,
                 }
             }
         };
@@ -114,30 +114,34 @@ impl Engine {
         tokio::select! {
             end = from_docker => end,
             () = stopped => end_without_status("stopped"),
-            () = sleep(PATIENCE) => end_without_status("ended (Docker does not answer, so its exit status is not known)"),
+            () = sleep(OUTAGE_TIMEOUT) => end_without_status("ended (Docker does not answer, so its exit status is not known)"),
         }
     }
 
     async fn exit_status(&self, name: &str) -> Result<ProcessEnd, DockerError> {
         let exit: Value = self.docker.post(&format!("/containers/{name}/wait"), &()).await?;
         let code = &exit["StatusCode"];
-        let how = format!("{EXIT_STATUS} {code}");
+        let description = format!("{EXIT_STATUS} {code}");
         if *code == 0 {
             return Ok(ProcessEnd {
-                how,
+                description,
                 code: Some(0),
                 reason: Some(TaskReason::ContainerExited),
             });
         }
 
         let state = self.container_state(name).await?;
-        let (how, reason) = match state.status.as_str() {
+        let (description, reason) = match state.status.as_str() {
             "removing" | "dead" => ("its container was removed".to_owned(), None),
-            _ if state.oom_killed => (format!("out of memory ({how})"), None),
-            _ => (how, Some(TaskReason::ContainerExited)),
+            _ if state.oom_killed => (format!("out of memory ({description})"), None),
+            _ => (description, Some(TaskReason::ContainerExited)),
         };
         let code = code.as_i64().and_then(|code| code.try_into().ok());
-        Ok(ProcessEnd { how, code, reason })
+        Ok(ProcessEnd {
+            description,
+            code,
+            reason,
+        })
     }
 }
 

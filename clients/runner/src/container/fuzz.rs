@@ -12,14 +12,14 @@ use super::{
 pub(crate) fn open(bytes: &[u8], text: &str) {
     host_devices::cdi_names(bytes);
     if let Some(map) = IdMap::parse(text, "dockremap", 999) {
-        let _ = (map.to_kernel(), map.on_host(0), map.on_host(u32::MAX));
+        let _ = (map.to_kernel(), map.to_host_id(0), map.to_host_id(u32::MAX));
     }
     EngineDns::parse(&Vec::from_iter(text.split('\0')), text);
     exit::parse_signal(text);
 
     let (reference, rest) = text.split_once(' ').unwrap_or_default();
-    image::cause(rest, reference);
-    image::credentials(reference, Some(rest.as_bytes()));
+    image::shorten_pull_error(rest, reference);
+    image::credentials_for(reference, Some(rest.as_bytes()));
 
     // The decoded log must not depend on how the stream is cut into chunks.
     for tty in [false, true] {

@@ -10,7 +10,7 @@ use model::{
     spec::GpuRequest,
 };
 
-use super::host_devices::entries;
+use super::host_devices::list_directory;
 
 /// Has a folder for each GPU, named after its PCI address. `/dev/nvidia0` may appear only at the first use.
 const NVIDIA_DRIVER: &str = "/proc/driver/nvidia/gpus";
@@ -28,7 +28,7 @@ pub(super) struct HostGpus {
 impl HostGpus {
     /// Reads the GPUs of NVIDIA's driver, and adds the given CDI devices.
     pub(super) fn read(cdi_devices: impl Iterator<Item = String>) -> HostGpus {
-        let driver_uuids = entries(NVIDIA_DRIVER)
+        let driver_uuids = list_directory(NVIDIA_DRIVER)
             .map(|gpu| fs::read_to_string(gpu.path().join("information")).unwrap_or_default())
             .filter(|text| read_field(text, "GPU Excluded:").as_deref() != Some("Yes"))
             .map(|text| read_field(&text, "GPU UUID:").filter(|uuid| !uuid.contains('?')));
@@ -68,7 +68,7 @@ impl HostGpus {
     }
 
     /// Adds the GPUs to `engine` as a generic resource, unless daemon.json defines that resource itself.
-    pub(super) fn offer(self, engine: &mut EngineDescription) {
+    pub(super) fn add_to_description(self, engine: &mut EngineDescription) {
         let names = self.names();
         if names.is_empty() {
             return;
@@ -84,7 +84,7 @@ impl HostGpus {
     /// Expands an unambiguous prefix of a UUID, and returns any other `id` unchanged.
     ///
     /// NVIDIA's hook does that too, but engine 29.2 prefers CDI, which does not.
-    pub(super) fn whole_id<'a>(&'a self, id: &'a str) -> &'a str {
+    pub(super) fn expand_id<'a>(&'a self, id: &'a str) -> &'a str {
         let known = self
             .driver_uuids
             .iter()

@@ -44,7 +44,7 @@ impl Engine {
     }
 
     /// Returns the names of the ended containers to keep. `candidates` must have the newest first.
-    pub(super) async fn history(&self, candidates: &[Candidate]) -> BTreeSet<String> {
+    pub(super) async fn select_history(&self, candidates: &[Candidate]) -> BTreeSet<String> {
         let with_ended = services_of(candidates, false);
         let with_claimed = services_of(candidates, true);
         let dormant = &with_ended - &with_claimed;

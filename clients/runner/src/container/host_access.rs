@@ -10,7 +10,7 @@ use super::{
 };
 
 /// Adds the devices, GPUs, privileges and host namespaces of `access` to the `HostConfig` in `config`.
-pub(super) fn tell_docker(access: &HostAccess, info: &EngineInfo, config: &mut Value) {
+pub(super) fn add_to_host_config(access: &HostAccess, info: &EngineInfo, config: &mut Value) {
     if access.is_empty() {
         return;
     }
@@ -54,7 +54,7 @@ fn gpu_request(request: &GpuRequest, info: &EngineInfo) -> Value {
         return json!({"Driver": "cdi", "DeviceIDs": devices});
     }
 
-    let ids: Vec<_> = request.ids.iter().map(|id| host.whole_id(id)).collect();
+    let ids: Vec<_> = request.ids.iter().map(|id| host.expand_id(id)).collect();
     let capabilities: Vec<_> = request.capabilities.iter().map(String::as_str).chain(["gpu"]).collect();
     let wants_all = gpus::wants_all(request);
     json!({

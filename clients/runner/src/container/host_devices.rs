@@ -40,7 +40,7 @@ const UDEV_SETTLE_TIME: Duration = Duration::from_millis(500);
 pub(super) struct DeviceWatch(Option<Inotify>);
 
 /// Adds the host's devices to `engine`. It blocks.
-pub(super) fn describe(engine: &mut EngineDescription, cdi_folders: &[String]) -> DeviceWatch {
+pub(super) fn add_to_description(engine: &mut EngineDescription, cdi_folders: &[String]) -> DeviceWatch {
     let watch = DeviceWatch(Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK).ok());
     add_device_nodes(&mut engine.devices, "/dev", &watch);
     engine.devices.shrink_to(EngineDescription::MAX_BYTES / 4);
@@ -75,7 +75,7 @@ impl DeviceWatch {
 }
 
 /// Lists a directory, skipping whatever cannot be read.
-pub(super) fn entries(folder: &str) -> impl Iterator<Item = fs::DirEntry> {
+pub(super) fn list_directory(folder: &str) -> impl Iterator<Item = fs::DirEntry> {
     fs::read_dir(folder).into_iter().flatten().flatten()
 }
 
@@ -84,7 +84,7 @@ fn add_device_nodes(list: &mut DeviceList, folder: &str, watch: &DeviceWatch) {
     watch.add(folder, AddWatchFlags::empty());
     let is_device = |file: fs::Metadata| file.file_type().is_char_device() || file.file_type().is_block_device();
     let mut names = Vec::new();
-    for entry in entries(folder) {
+    for entry in list_directory(folder) {
         let name = entry.file_name().to_string_lossy().into_owned();
         match format!("{folder}/{name}").as_str() {
             path if SKIPPED.contains(&path) => {}
@@ -98,7 +98,7 @@ fn add_device_nodes(list: &mut DeviceList, folder: &str, watch: &DeviceWatch) {
 }
 
 pub(super) fn cdi_devices(folders: &[String]) -> impl Iterator<Item = String> {
-    let files = folders.iter().flat_map(|folder| entries(folder));
+    let files = folders.iter().flat_map(|folder| list_directory(folder));
     files.filter_map(|file| read_cdi(&file.path())).flatten()
 }
 

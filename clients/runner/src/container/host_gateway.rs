@@ -11,8 +11,8 @@ use std::{
 use model::api::Assignment;
 use serde_json::Value;
 
-use super::{engine::Engine, engine_dns::flag};
-use crate::docker::within;
+use super::{engine::Engine, engine_dns::flag_values};
+use crate::docker::with_timeout;
 
 const DOCKER_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -25,10 +25,10 @@ impl Engine {
 
         let (command_line, daemon_json) = self.dockerd_settings().await;
         let mut gateways = configured_gateways(&serde_json::from_str(&daemon_json).unwrap_or_default());
-        let flags = flag(&Vec::from_iter(command_line.split('\0')), "--host-gateway-ip");
+        let flags = flag_values(&Vec::from_iter(command_line.split('\0')), "--host-gateway-ip");
         gateways.extend(flags.iter().filter_map(|text| text.parse::<IpAddr>().ok()));
         if gateways.is_empty() {
-            let bridge = within(DOCKER_TIMEOUT, self.docker.get("/networks/bridge")).await;
+            let bridge = with_timeout(DOCKER_TIMEOUT, self.docker.get("/networks/bridge")).await;
             gateways = bridge_gateways(&bridge.unwrap_or_default());
         }
         if gateways.is_empty() {

@@ -34,7 +34,7 @@ impl IdMap {
     }
 
     /// Translates a container's id into the host's. Returns `None` if it lies beyond the ranges.
-    pub(super) fn on_host(&self, mut id: u32) -> Option<u32> {
+    pub(super) fn to_host_id(&self, mut id: u32) -> Option<u32> {
         for &(first, length) in &self.0 {
             if id < length {
                 return first.checked_add(id);
@@ -55,10 +55,10 @@ mod tests {
         let map = IdMap::parse(text, "me", 7).unwrap();
         assert_eq!(map.to_kernel(), "0 9000 1\n1 2000 10\n");
         assert_eq!(
-            [0, 1, 10, 11].map(|id| map.on_host(id)),
+            [0, 1, 10, 11].map(|id| map.to_host_id(id)),
             [Some(9000), Some(2000), Some(2009), None]
         );
-        assert_eq!(IdMap::parse(text, "you", 7).unwrap().on_host(0), Some(500));
+        assert_eq!(IdMap::parse(text, "you", 7).unwrap().to_host_id(0), Some(500));
         assert!(IdMap::parse(text, "you", 8).is_none());
     }
 }

@@ -1,6 +1,6 @@
 //! Inspects and pulls images, and asks registries for their digests.
 //!
-//! [`Engine::image`] provides the image for a start or a check. A *pushed* image is one that netctl has uploaded
+//! [`Engine::ensure_image`] provides the image for a start or a check. A *pushed* image is one that netctl has uploaded
 //! to the cluster instead of a registry. It is never pulled: the leader has it copied to the node.
 
 use std::{
@@ -27,7 +27,7 @@ use tokio::{
 };
 
 use super::engine::Engine;
-use crate::docker::{Docker, DockerError, Method, Stream, escape, within};
+use crate::docker::{Docker, DockerError, Method, Stream, escape, with_timeout};
 
 /// How long a registry may be silent before a start takes the node's copy. dockerd gives up on most after 15 s.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(30);
@@ -127,7 +127,7 @@ fn split_reference(reference: &str) -> (&str, &str) {
 }
 
 /// Returns `auth` unless it names another registry. A service keeps its credentials when its image changes.
-pub(super) fn credentials<'a>(reference: &str, auth: Option<&'a [u8]>) -> Option<&'a [u8]> {
+pub(super) fn credentials_for<'a>(reference: &str, auth: Option<&'a [u8]>) -> Option<&'a [u8]> {
     let fields: Value = serde_json::from_slice(auth?).ok()?;
     let address = fields["serveraddress"].as_str().unwrap_or_default();
     let is_for_registry = address.is_empty() || server(address) == registry(reference);
@@ -143,7 +143,7 @@ fn stall_error(limit: Duration) -> DockerError {
 }
 
 /// Drops the context that precedes the cause of a failed pull. A task's message has room for 300 characters.
-pub(super) fn cause(message: &str, reference: &str) -> String {
+pub(super) fn shorten_pull_error(message: &str, reference: &str) -> String {
     let (repository, version) = split_reference(reference);
     let mut rest = message;
     while let Some((part, after)) = rest.split_once(": ")
@@ -170,7 +170,7 @@ fn is_error_context(part: &str, repository: &str) -> bool {
 
 async fn inspect_image(docker: &Docker, reference: &str) -> Result<Option<Image>, DockerError> {
     match docker.get(&format!("/images/{}/json", escape(reference))).await {
-        Err(e) if e.is(404) => Ok(None),
+        Err(e) if e.has_status(404) => Ok(None),
         image => image,
     }
 }
@@ -190,7 +190,7 @@ async fn begin_pull(docker: &Docker, reference: &str, auth: Option<&[u8]>) -> Re
         escape(repository),
         escape(version)
     );
-    ask_registry(docker, Method::POST, &path, credentials(reference, auth)).await
+    ask_registry(docker, Method::POST, &path, credentials_for(reference, auth)).await
 }
 
 /// The paths of an image's `VOLUME`s. Pulls the image only if this node lacks it.
@@ -203,9 +203,9 @@ pub(crate) async fn declared_volumes(docker: &Docker, question: &ImageQuestion) 
         }
 
         let auth = question.registry_auth.as_ref().map(|auth| auth.0.as_slice());
-        let mut lines = within(VOLUME_QUERY_TIMEOUT, begin_pull(docker, reference, auth)).await?;
+        let mut lines = with_timeout(VOLUME_QUERY_TIMEOUT, begin_pull(docker, reference, auth)).await?;
         let mut layers = PullProgress::default();
-        while within(VOLUME_QUERY_TIMEOUT, layers.advance(&mut lines))
+        while with_timeout(VOLUME_QUERY_TIMEOUT, layers.advance(&mut lines))
             .await?
             .is_some()
         {}
@@ -214,9 +214,12 @@ pub(crate) async fn declared_volumes(docker: &Docker, question: &ImageQuestion) 
             .ok_or_else(|| pull_error("it is missing after its pull".into()))
     };
 
-    let image = image
-        .await
-        .map_err(|e| format!("cannot read the image {name}: {}", cause(&e.to_string(), reference)))?;
+    let image = image.await.map_err(|e| {
+        format!(
+            "cannot read the image {name}: {}",
+            shorten_pull_error(&e.to_string(), reference)
+        )
+    })?;
     let volumes = image.config.and_then(|config| config.volumes);
     Ok(volumes.unwrap_or_default().into_keys().collect())
 }
@@ -227,7 +230,7 @@ impl Engine {
     }
 
     /// Returns the image, pulled if this node lacks it or by `refresh`. Calls `progress` with messages for the user.
-    pub(super) async fn image(
+    pub(super) async fn ensure_image(
         &self,
         reference: &str,
         auth: Option<&[u8]>,
@@ -271,7 +274,7 @@ impl Engine {
             (Err(DockerError::Refused { message, .. }), None) => {
                 return Err(pull_error(format!(
                     "{} (cannot pull {name})",
-                    cause(&message, reference)
+                    shorten_pull_error(&message, reference)
                 )));
             }
             (pulled, _) => pulled?,
@@ -288,7 +291,7 @@ impl Engine {
         }
         progress(format!("waiting for a copy of {}", pushed_image::short(reference)));
         loop {
-            tokio::time::sleep(super::engine::RETRY).await;
+            tokio::time::sleep(super::engine::RETRY_DELAY).await;
             if let Some(image) = self.local_image(reference).await? {
                 return Ok(image);
             }
@@ -296,13 +299,13 @@ impl Engine {
     }
 
     /// Appends the digest that the registry has for a tag. Returns the image's platforms too.
-    pub(super) async fn pin(
+    pub(super) async fn pin_digest(
         &self,
         reference: &str,
         auth: Option<&[u8]>,
     ) -> Result<(String, BTreeSet<String>), DockerError> {
         let path = format!("/distribution/{}/json", escape(reference));
-        let answer: Value = ask_registry(&self.docker, Method::GET, &path, credentials(reference, auth))
+        let answer: Value = ask_registry(&self.docker, Method::GET, &path, credentials_for(reference, auth))
             .await?
             .json()
             .await?;
@@ -430,7 +433,7 @@ mod tests {
                 "unexpected status from HEAD request to https://r:5000/v2/a/manifests/sha256:000000000000: 403 Forbidden",
             ),
         ] {
-            assert_eq!(cause(&message, &format!("r:5000/a:1@{digest}")), expected);
+            assert_eq!(shorten_pull_error(&message, &format!("r:5000/a:1@{digest}")), expected);
         }
     }
 
@@ -474,8 +477,8 @@ mod tests {
     #[test]
     fn credentials_go_only_to_their_registry() {
         let auth = Some(br#"{"password":"p","serveraddress":"a.example"}"#.as_slice());
-        assert_eq!(credentials("a.example/web", auth), auth);
-        assert_eq!(credentials("b.example/web", auth), None);
+        assert_eq!(credentials_for("a.example/web", auth), auth);
+        assert_eq!(credentials_for("b.example/web", auth), None);
     }
 
     #[test]

@@ -9,7 +9,7 @@ use model::Name;
 use super::config::{ContainerStart, is_device_sysctl};
 
 /// Applies the service's per-interface sysctls, and then those in the options of each of its networks.
-pub(super) fn set(start: &ContainerStart) -> anyhow::Result<()> {
+pub(super) fn apply(start: &ContainerStart) -> anyhow::Result<()> {
     let task = &start.order.task;
     let of_service = task.run.sysctls.iter().filter(|(key, _)| is_device_sysctl(key));
     let mut settings: Vec<_> = of_service

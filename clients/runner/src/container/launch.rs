@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 use super::{
     bind_options,
     config::{ContainerStart, log_driver},
-    engine::{Engine, PATIENCE, RETRY},
+    engine::{Engine, OUTAGE_TIMEOUT, RETRY_DELAY},
     etc_files::EtcFiles,
     exit::{ContainerState, stop_requested},
     image::{Image, Refresh},
@@ -82,7 +82,7 @@ pub(crate) struct Delay {
 
 enum StartError {
     /// dockerd or containerd may be back soon.
-    Away(String),
+    Unavailable(String),
     /// This node runs no containers until somebody changes it.
     Unfit(&'static str),
     /// Counts towards the restart policy.
@@ -93,11 +93,11 @@ impl From<DockerError> for StartError {
     fn from(error: DockerError) -> StartError {
         let text = error.to_string();
         match error {
-            DockerError::Away(_) => StartError::Away(format!("{text}; try: systemctl status docker")),
+            DockerError::Unreachable(_) => StartError::Unavailable(format!("{text}; try: systemctl status docker")),
             _ if error.is_caused_by(Refusal::NoWrapper) => StartError::Unfit(NO_WRAPPER),
             _ if error.is_caused_by(Refusal::NoGpuDriver) => StartError::Failed(NO_GPU_DRIVER.into()),
             _ if error.is_caused_by(Refusal::NoContainerd) => {
-                StartError::Away(format!("containerd does not answer: {text}"))
+                StartError::Unavailable(format!("containerd does not answer: {text}"))
             }
             _ => StartError::Failed(strip_runtime_context(&text).to_owned()),
         }
@@ -120,18 +120,18 @@ fn strip_runtime_context(message: &str) -> &str {
 /// Fails if this engine lacks a runtime or a feature that the task needs.
 fn check_engine(info: &EngineInfo, start: &ContainerStart) -> Result<(), StartError> {
     let task = &start.order.task;
-    info.runtime().map_err(StartError::Unfit)?;
+    info.wrapper_runtime().map_err(StartError::Unfit)?;
     if info.command_of(task.details.host_access.runtime.as_deref()).is_none() {
         return Err(StartError::Unfit(NO_RUNTIME));
     }
 
     // An older engine would mount the whole volume.
-    if info.major() < 26 && task.run.mounts.iter().any(|mount| mount.subpath.is_some()) {
+    if info.major_version() < 26 && task.run.mounts.iter().any(|mount| mount.subpath.is_some()) {
         return Err(StartError::Unfit(
             "volume-subpath needs Docker 26; hint: upgrade Docker on this node",
         ));
     }
-    if info.major() < 25 && bind_options::needs_engine_25(task) {
+    if info.major_version() < 25 && bind_options::needs_engine_25(task) {
         return Err(StartError::Unfit(
             "bind-recursive=readonly on the host's network needs Docker 25; hint: upgrade Docker on this node",
         ));
@@ -162,15 +162,18 @@ impl Engine {
     ) -> Result<Launched, String> {
         self.write_files(name, start)
             .map_err(|e| self.describe_write_error(name, &e))?;
-        interface_sysctls::set(start).map_err(|e| process::why(e.as_ref()))?;
+        interface_sysctls::apply(start).map_err(|e| process::format_error(e.as_ref()))?;
 
-        let mut away_since = self.state().away_since;
+        let mut away_since = self.state().unreachable_since;
         loop {
             let (why, move_away) = match self.try_launch(name, start, stop, delay).await {
                 Ok(launched) => return Ok(launched),
                 Err(StartError::Failed(why)) => return Err(why),
-                Err(StartError::Away(_)) if self.is_absent() => (NO_DOCKER.to_owned(), true),
-                Err(StartError::Away(why)) => (why, away_since.get_or_insert_with(Instant::now).elapsed() > PATIENCE),
+                Err(StartError::Unavailable(_)) if self.is_absent() => (NO_DOCKER.to_owned(), true),
+                Err(StartError::Unavailable(why)) => (
+                    why,
+                    away_since.get_or_insert_with(Instant::now).elapsed() > OUTAGE_TIMEOUT,
+                ),
                 Err(StartError::Unfit(why)) => {
                     // The next try may need another runtime. If this fails, that try ends here again.
                     let _ = self.remove(name).await;
@@ -185,7 +188,7 @@ impl Engine {
                 move_away,
             });
             tokio::select! {
-                () = sleep(if move_away { UNFIT_RETRY } else { RETRY }) => {}
+                () = sleep(if move_away { UNFIT_RETRY } else { RETRY_DELAY }) => {}
                 () = stop_requested(stop) => return Err(CANCELLED.into()),
             }
         }
@@ -230,7 +233,7 @@ impl Engine {
         let prepared = async {
             (
                 self.prepare_image(start, delay).await,
-                self.shared.starts.acquire().await,
+                self.shared.start_permits.acquire().await,
             )
         };
         let (prepared, _permit) = tokio::select! {
@@ -243,7 +246,7 @@ impl Engine {
         // No cancelling from here on: Docker would go on, and run the container beside its successor.
         self.create_and_start(name, start, &info).await?;
         let ContainerState { pid, inspected, .. } = self.container_state(name).await?;
-        if !start.order.task.run.host_network && process::lives_elsewhere(pid, &start.netns) {
+        if !start.order.task.run.host_network && process::is_outside_netns(pid, &start.netns) {
             let why = "the container is outside its task's network; hint: run netd-run in the host's PID namespace";
             return Err(StartError::Failed(why.into()));
         }
@@ -259,7 +262,7 @@ impl Engine {
         Ok(Launched {
             container_id: inspected["Id"].as_str().unwrap_or_default().to_owned(),
             log_attributes: log_options::attributes(&inspected),
-            process: Process::open(pid).map_err(|e| StartError::Failed(process::why(&e)))?,
+            process: Process::open(pid).map_err(|e| StartError::Failed(process::format_error(&e)))?,
             record: ContainerRecord {
                 name: name.to_owned(),
                 partners: start.partners.clone(),
@@ -296,7 +299,9 @@ impl Engine {
             true => Refresh::AlsoBuiltHere,
             false => Refresh::IfPulled,
         };
-        let image = self.image(reference, start.auth.as_deref(), refresh, progress).await?;
+        let image = self
+            .ensure_image(reference, start.auth.as_deref(), refresh, progress)
+            .await?;
         if log_driver(&start.order.task.run, &info) == "json-file" {
             self.learn_log_options(&info, &image.id).await?;
         }
@@ -306,8 +311,10 @@ impl Engine {
         if has_kept_volumes || written_mounts(&task.run).next().is_some() {
             // This task is not at fault if that fails, so it must not count towards the restart policy.
             self.remove_strays().await.map_err(|e| match e {
-                DockerError::Away(_) => e.into(),
-                refusal => StartError::Away(format!("cannot remove a container that runs without a task: {refusal}")),
+                DockerError::Unreachable(_) => e.into(),
+                refusal => {
+                    StartError::Unavailable(format!("cannot remove a container that runs without a task: {refusal}"))
+                }
             })?;
         }
         Ok((info, image))
@@ -316,7 +323,11 @@ impl Engine {
     /// Gives the container's files their owners, translated for `userns-remap`, and creates missing bind sources.
     async fn prepare_binds(&self, name: &str, start: &ContainerStart, info: &EngineInfo) -> anyhow::Result<()> {
         let folder = self.folder(name);
-        let remap = if info.remaps_users() { self.remap().await? } else { None };
+        let remap = if info.remaps_users() {
+            self.read_remap().await?
+        } else {
+            None
+        };
         if let Some(remap) = &remap {
             remap.chown(&EtcFiles(&folder).hostname(), (0, 0))?;
             remap.chown(&EtcFiles(&folder).hosts(), (0, 0))?;
@@ -330,7 +341,7 @@ impl Engine {
                 None => std::os::unix::fs::chown(path, Some(uid), Some(gid))?,
             }
         }
-        bind_options::prepare(&start.order.task, &folder, remap.as_ref())
+        bind_options::prepare_sources(&start.order.task, &folder, remap.as_ref())
     }
 
     async fn create_and_start(&self, name: &str, start: &ContainerStart, info: &EngineInfo) -> Result<(), StartError> {
@@ -341,9 +352,9 @@ impl Engine {
             .map_err(|e| StartError::Failed(self.describe_write_error(name, &e)))?;
         self.prepare_binds(name, start, info)
             .await
-            .map_err(|e| StartError::Failed(process::why(e.as_ref())))?;
+            .map_err(|e| StartError::Failed(process::format_error(e.as_ref())))?;
 
-        let mut config = start.config(info, owner, &folder);
+        let mut config = start.create_body(info, owner, &folder);
         own_files::redirect(&mut config["HostConfig"], owner.as_ref(), &folder, info.has_selinux())
             .map_err(|e| StartError::Failed(self.describe_write_error(name, &e)))?;
 
@@ -351,7 +362,7 @@ impl Engine {
         self.create_networks(&start.order.task).await?;
         match self
             .docker
-            .for_release(info.major())
+            .for_release(info.major_version())
             .post::<Value>(&path, &config)
             .await
         {
@@ -359,7 +370,7 @@ impl Engine {
                 self.complete_etc(name, start, &created)?;
                 Ok(self.start(name, start).await?)
             }
-            Err(e) if e.is(409) => self.resume(name, start).await,
+            Err(e) if e.has_status(409) => self.resume(name, start).await,
             Err(e) => Err(e.into()),
         }
     }
@@ -368,19 +379,26 @@ impl Engine {
     fn complete_etc(&self, name: &str, start: &ContainerStart, container: &Value) -> Result<(), StartError> {
         let id = container["Id"].as_str().unwrap_or_default();
         EtcFiles(&self.folder(name))
-            .complete(self.shared.owner.as_ref(), id, &start.hostname(id), &start.hosts(id))
+            .complete(
+                self.shared.owner.as_ref(),
+                id,
+                &start.hostname(id),
+                &start.hosts_text(id),
+            )
             .map_err(|e| StartError::Failed(self.describe_write_error(name, &e)))
     }
 
     async fn start(&self, name: &str, start: &ContainerStart) -> Result<(), DockerError> {
-        self.join_further(name, &start.order.task).await?;
+        self.connect_other_networks(name, &start.order.task).await?;
         self.docker.post(&format!("/containers/{name}/start"), &()).await
     }
 
     /// Goes on with a container that an interrupted try has created.
     async fn resume(&self, name: &str, start: &ContainerStart) -> Result<(), StartError> {
         let state = match self.container_state(name).await {
-            Err(e) if e.is(404) => return Err(StartError::Away("Docker is still creating the container".into())),
+            Err(e) if e.has_status(404) => {
+                return Err(StartError::Unavailable("Docker is still creating the container".into()));
+            }
             state => state?,
         };
         if state.status != "created" {
@@ -392,7 +410,7 @@ impl Engine {
             // containerd may hold remains of that try under the container's id. This is no failure of the task.
             Err(DockerError::Refused { message, .. }) => {
                 self.remove(name).await?;
-                Err(StartError::Away(message))
+                Err(StartError::Unavailable(message))
             }
             started => Ok(started?),
         }

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
 use super::{
-    engine::{Engine, RETRY},
+    engine::{Engine, RETRY_DELAY},
     log_position::{LogDecoder, LogPosition},
 };
 use crate::docker::{DockerError, Method};
@@ -101,7 +101,7 @@ impl Engine {
             {
                 self.set_problem(name, Some(format!("{e:#}")));
             }
-            sleep(RETRY).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -122,7 +122,7 @@ impl Engine {
         let query = format!("/containers/{name}/logs?stdout=1&stderr=1&timestamps=1&follow={follow}&since={since}");
         let mut stream = match self.docker.stream(Method::GET, &query, &[]).await {
             // The driver keeps no copy, so no later call would succeed.
-            Err(e) if e.is(501) => {
+            Err(e) if e.has_status(501) => {
                 let why = format!("no output of {name} can be shown: {e}; hint: remove the log option cache-disabled");
                 tracing::warn!("{why}");
                 let line = format!("netd-run: {why}{}\n", char::from(STDERR_MARK));

@@ -27,7 +27,7 @@ pub(crate) struct TaskNetwork {
 
 impl Partners {
     /// Sets the PID and IPC namespaces in a `HostConfig`. netd-runc, the runtime's wrapper, joins the network.
-    pub(super) fn tell_docker(&self, joins: &JoinedNamespaces, config: &mut Value) {
+    pub(super) fn add_to_host_config(&self, joins: &JoinedNamespaces, config: &mut Value) {
         for (key, service) in [("PidMode", &joins.pid), ("IpcMode", &joins.ipc)] {
             if let Some(name) = service.as_ref().and_then(|service| self.containers.get(service)) {
                 config[key] = format!("container:{name}").into();

@@ -10,7 +10,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
-use super::engine::RETRY;
+use super::engine::RETRY_DELAY;
 use crate::docker::{Docker, Hijacked, is_runtime_refusal, read_frame};
 
 /// How much of the end of the command's output is kept.
@@ -58,7 +58,7 @@ pub(crate) async fn probe(docker: &Docker, name: &str, command: &[String], limit
     loop {
         match try_probe(docker, name, command, limit).await {
             Some(verdict) => return verdict,
-            None => sleep(RETRY).await,
+            None => sleep(RETRY_DELAY).await,
         }
     }
 }
@@ -67,8 +67,8 @@ pub(crate) async fn probe(docker: &Docker, name: &str, command: &[String], limit
 async fn try_probe(docker: &Docker, name: &str, command: &[String], limit: Duration) -> Option<ProbeEnd> {
     let body = json!({"Cmd": command, "AttachStdout": true, "AttachStderr": true});
     let created: Value = match docker.post(&format!("/containers/{name}/exec"), &body).await {
-        Err(e) if e.is(404) => return Some(ProbeEnd::failed("its container was removed")),
-        Err(e) if e.is(400) => return Some(ProbeEnd::failed(e.to_string())),
+        Err(e) if e.has_status(404) => return Some(ProbeEnd::failed("its container was removed")),
+        Err(e) if e.has_status(400) => return Some(ProbeEnd::failed(e.to_string())),
         created => created.ok()?,
     };
 

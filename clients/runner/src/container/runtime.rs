@@ -49,11 +49,11 @@ struct Runtime {
 impl EngineInfo {
     /// Whether Docker accepts a shim that daemon.json does not list.
     pub(super) fn finds_shims(&self) -> bool {
-        self.major() >= 23
+        self.major_version() >= 23
     }
 
     /// The first number of its release; 0 if unknown.
-    pub(super) fn major(&self) -> u32 {
+    pub(super) fn major_version(&self) -> u32 {
         let major = self.server_version.split('.').next().unwrap_or_default();
         major.parse().unwrap_or(0)
     }
@@ -108,7 +108,7 @@ impl EngineInfo {
     }
 
     /// The runtime to ask for, or the reason why this engine cannot run tasks.
-    pub(super) fn runtime(&self) -> Result<&'static str, &'static str> {
+    pub(super) fn wrapper_runtime(&self) -> Result<&'static str, &'static str> {
         let mut options = self.security_options.iter().flatten();
         if options.any(|option| option == "name=rootless") {
             Err("Docker runs rootless on this node, so containers cannot join netd's networks")
@@ -151,7 +151,7 @@ mod tests {
             ),
         ] {
             assert_eq!(
-                serde_json::from_str::<EngineInfo>(info).unwrap().runtime().ok(),
+                serde_json::from_str::<EngineInfo>(info).unwrap().wrapper_runtime().ok(),
                 runtime,
                 "{info}"
             );

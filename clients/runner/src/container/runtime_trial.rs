@@ -18,9 +18,9 @@ const EMPTY_ARCHIVE: &[u8] = &[0; 1024];
 
 impl Engine {
     /// Returns why this engine cannot run tasks, or `None` if it can or does not answer.
-    pub(crate) async fn unfitness(&self) -> Option<&'static str> {
+    pub(crate) async fn why_unusable(&self) -> Option<&'static str> {
         let info: EngineInfo = self.docker.get("/info").await.ok()?;
-        match info.runtime() {
+        match info.wrapper_runtime() {
             Ok(runtime) => match reaches_wrapper(&self.docker, runtime).await {
                 Ok(false) => Some(NO_WRAPPER),
                 Ok(true) | Err(_) => None,

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::{
     engine::{Engine, OWNER_LABEL},
-    sweep::Listed,
+    sweep::ListedContainer,
 };
 use crate::docker::{DockerError, escape};
 
@@ -19,16 +19,16 @@ impl Engine {
             "status": ["running", "paused"],
         });
         let path = format!("/containers/json?filters={}", escape(&filter.to_string()));
-        let listed: Vec<Listed> = self.docker.get(&path).await?;
+        let listed: Vec<ListedContainer> = self.docker.get(&path).await?;
 
-        for name in listed.iter().filter_map(Listed::task_name) {
+        for name in listed.iter().filter_map(ListedContainer::task_name) {
             if self.is_claimed(&name) {
                 continue;
             }
 
             // The list learns of an end a moment late, and an ended container may belong to the history.
             let is_running = match self.container_state(&name).await {
-                Err(e) if e.is(404) => false,
+                Err(e) if e.has_status(404) => false,
                 state => state?.pid != 0,
             };
             if is_running {

@@ -21,7 +21,7 @@ use super::{
     history::Candidate,
     own_files,
 };
-use crate::docker::{DockerError, Method, escape, within};
+use crate::docker::{DockerError, Method, escape, with_timeout};
 
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -33,7 +33,7 @@ const ORPHAN_CHECK_INTERVAL: Duration = Duration::from_secs(4);
 /// An entry in the response to `GET /containers/json`.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Listed {
+pub(super) struct ListedContainer {
     state: String,
     mounts: Option<Vec<ListedMount>>,
     names: Option<Vec<String>>,
@@ -47,7 +47,7 @@ struct ListedMount {
     source: PathBuf,
 }
 
-impl Listed {
+impl ListedContainer {
     /// Returns the container's name if it is a task's, which is so if Swarm's label has that same name.
     pub(super) fn task_name(&self) -> Option<String> {
         let name = self.labels.as_ref()?.get("com.docker.swarm.task.name")?;
@@ -71,7 +71,11 @@ impl Engine {
     /// Call it only once the adopted containers are claimed.
     ///
     /// Without containers it leaves Docker alone after the first sweep.
-    pub(crate) async fn tend(self, problems: watch::Sender<Vec<String>>, other_problems: impl Fn() -> Vec<String>) {
+    pub(crate) async fn run_maintenance(
+        self,
+        problems: watch::Sender<Vec<String>>,
+        other_problems: impl Fn() -> Vec<String>,
+    ) {
         let mut needs_sweep = true;
         let mut resweep_at = None;
         let mut orphans_checked_at = Instant::now();
@@ -113,15 +117,15 @@ impl Engine {
     }
 
     async fn ping(&self) -> Result<(), DockerError> {
-        let answer = within(PING_TIMEOUT, self.docker.stream(Method::GET, "/_ping", &[])).await;
+        let answer = with_timeout(PING_TIMEOUT, self.docker.stream(Method::GET, "/_ping", &[])).await;
         let mut state = self.state();
         if answer.is_ok() {
             state.has_answered = true;
-            state.away_since = None;
+            state.unreachable_since = None;
         } else {
             // It may come back as another release.
             state.info = None;
-            state.away_since.get_or_insert_with(Instant::now);
+            state.unreachable_since.get_or_insert_with(Instant::now);
         }
         answer.map(drop)
     }
@@ -132,7 +136,7 @@ impl Engine {
         let path = format!("/containers/json?all=1&filters={}", escape(&filter.to_string()));
         // A container that ends during the listing may be listed as running. Its release starts another sweep.
         let mut claimed: BTreeSet<String> = self.state().claimed.keys().cloned().collect();
-        let mut listed: Vec<Listed> = self.docker.get(&path).await?;
+        let mut listed: Vec<ListedContainer> = self.docker.get(&path).await?;
         for container in &mut listed {
             // Docker's list may still show a container as running just after `wait` has returned.
             if container.state == "running"
@@ -146,7 +150,7 @@ impl Engine {
         // The label alone proves nothing: an image from `docker commit` passes it on to other people's containers.
         let names = listed.iter().flat_map(|container| container.names.iter().flatten());
         let mut names: BTreeSet<String> = names.filter_map(|name| own_name(name)).map(str::to_owned).collect();
-        names.extend(listed.iter().filter_map(Listed::task_name));
+        names.extend(listed.iter().filter_map(ListedContainer::task_name));
         let folders = fs::read_dir(&self.shared.folder).into_iter().flatten().flatten();
         names.extend(folders.filter_map(|folder| folder.file_name().into_string().ok()));
         // Tasks may have claimed further names during the calls above.
@@ -166,7 +170,7 @@ impl Engine {
                     drop(EtcFiles(&self.folder(&name)).remove());
                     drop(fs::remove_dir_all(self.folder(&name)));
                 }
-                Err(e @ DockerError::Away(_)) => return Err(e),
+                Err(e @ DockerError::Unreachable(_)) => return Err(e),
                 Err(e) => result = Err(e),
             }
         }
@@ -174,12 +178,12 @@ impl Engine {
     }
 
     /// Returns the names of the ended containers that stay. Docker lists the newest first.
-    async fn keep_history(&self, listed: &[Listed], claimed: &BTreeSet<String>) -> BTreeSet<String> {
+    async fn keep_history(&self, listed: &[ListedContainer], claimed: &BTreeSet<String>) -> BTreeSet<String> {
         let candidates: Vec<Candidate> = listed
             .iter()
             .filter_map(|container| container.history_candidate(claimed))
             .collect();
-        let mut kept = self.history(&candidates).await;
+        let mut kept = self.select_history(&candidates).await;
 
         for container in listed {
             let Some(name) = container.task_name().filter(|name| kept.contains(name)) else {

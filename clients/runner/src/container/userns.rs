@@ -15,8 +15,8 @@ use model::EndpointId;
 use nix::unistd::{Uid, User};
 use serde_json::Value;
 
-use super::{Engine, engine_dns::flag, id_map::IdMap};
-use crate::netd::{Netd, Turn};
+use super::{Engine, engine_dns::flag_values, id_map::IdMap};
+use crate::netd::{EndpointLock, Netd};
 
 /// netd-runc finds the user namespace beside the network namespace, by this extension.
 const USERNS_EXTENSION: &str = "userns";
@@ -56,7 +56,7 @@ impl Remap {
 
     /// Gives a file to a user and a group of the container.
     pub(super) fn chown(&self, path: &Path, (uid, gid): (u32, u32)) -> io::Result<()> {
-        let ids = self.users.on_host(uid).zip(self.groups.on_host(gid));
+        let ids = self.users.to_host_id(uid).zip(self.groups.to_host_id(gid));
         let outside = || io::Error::other(format!("the owner {uid}:{gid} is outside the ranges of userns-remap"));
         let (uid, gid) = ids.ok_or_else(outside)?;
         chown(path, Some(uid), Some(gid))
@@ -68,10 +68,10 @@ impl Engine {
     ///
     /// This reads dockerd's settings, because its API does not show the ranges, and because tasks are attached
     /// while dockerd is down too.
-    pub(super) async fn remap(&self) -> anyhow::Result<Option<Remap>> {
+    pub(super) async fn read_remap(&self) -> anyhow::Result<Option<Remap>> {
         let (line, daemon_json) = self.dockerd_settings().await;
         let file: Value = serde_json::from_str(&daemon_json).unwrap_or_default();
-        let from_flag = flag(&Vec::from_iter(line.split('\0')), "--userns-remap").pop();
+        let from_flag = flag_values(&Vec::from_iter(line.split('\0')), "--userns-remap").pop();
         let setting = from_flag.as_deref().or(file["userns-remap"].as_str());
 
         // dockerd does not remap to root.
@@ -93,8 +93,13 @@ impl Engine {
     }
 
     /// Creates the namespaces if the engine needs them. Call it only while the task has no container.
-    pub(crate) async fn prepare_namespaces(&self, netd: &Netd, turn: Turn, id: &EndpointId) -> anyhow::Result<()> {
-        let Some(remap) = self.remap().await? else {
+    pub(crate) async fn prepare_namespaces(
+        &self,
+        netd: &Netd,
+        endpoint_lock: EndpointLock,
+        id: &EndpointId,
+    ) -> anyhow::Result<()> {
+        let Some(remap) = self.read_remap().await? else {
             return Ok(());
         };
 
@@ -108,7 +113,7 @@ impl Engine {
         }
 
         // The task may have an endpoint from before the engine got this setting.
-        netd.detach(turn, id).await?;
+        netd.detach(endpoint_lock, id).await?;
         self.remove_namespaces(id)?;
 
         let create = move || {

@@ -98,7 +98,7 @@ pub(super) async fn pack(folder: &Path, out: &mut (impl AsyncWrite + Unpin)) -> 
     let mut archive = tar.stdout.take().context("tar has no output")?;
     enlarge_pipe(&archive);
 
-    let mut work = std::pin::pin!(async { tokio::try_join!(wait_for_tar(tar), digest::of(folder)) });
+    let mut work = std::pin::pin!(async { tokio::try_join!(wait_for_tar(tar), digest::compute(folder)) });
     let mut frame = vec![0; HEADER_BYTES + archive_frame::MAX];
     let mut at_eof = false;
     let mut digest = None;

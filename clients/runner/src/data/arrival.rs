@@ -51,7 +51,7 @@ impl Arrival {
         let disk = File::open(&new)?;
         let sent = archive::unpack(&new, frames).await?;
         let synced = spawn_blocking(|| rustix::fs::syncfs(disk));
-        let received = digest::of(&new).await?;
+        let received = digest::compute(&new).await?;
         synced.await?.context("cannot write the copy to the disk")?;
 
         ensure!(
@@ -66,7 +66,7 @@ impl Arrival {
         if disk::examine(&self.folder)?.is_some_and(|store| !store.empty) {
             let received = fs::read_to_string(self.staging.join(DIGEST)).ok();
             ensure!(
-                received.is_some() && received == Some(digest::of(&self.folder).await?),
+                received.is_some() && received == Some(digest::compute(&self.folder).await?),
                 "{} holds other data",
                 self.folder.display()
             );

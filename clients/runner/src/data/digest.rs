@@ -42,7 +42,7 @@ static ZEROS: [u8; BLOCK] = [0; BLOCK];
 ///
 /// It covers names, contents, owners, modes, extended attributes, and the modification times of files. It leaves
 /// out sockets, as tar does.
-pub(super) async fn of(folder: &Path) -> anyhow::Result<String> {
+pub(super) async fn compute(folder: &Path) -> anyhow::Result<String> {
     let folder = folder.to_owned();
     let caller_alive = Arc::new(());
     let mut hasher = TreeHasher {

@@ -11,7 +11,7 @@ use model::api::DataUser;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::Mounted;
+use super::MountUse;
 use crate::{
     container::Engine,
     docker::{Docker, DockerError, escape},
@@ -21,7 +21,7 @@ use crate::{
 #[derive(Default)]
 pub(super) struct Contents {
     pub(super) volumes: Vec<Volume>,
-    pub(super) mounts: Vec<Mounted>,
+    pub(super) mounts: Vec<MountUse>,
 }
 
 #[derive(Deserialize)]
@@ -96,7 +96,7 @@ struct Mount {
 }
 
 /// Takes the snapshot. It is empty on a host without Docker.
-pub(super) async fn read(engine: &Engine) -> Result<Contents, DockerError> {
+pub(super) async fn read_contents(engine: &Engine) -> Result<Contents, DockerError> {
     if engine.is_absent() {
         return Ok(Contents::default());
     }
@@ -129,7 +129,7 @@ pub(super) async fn read(engine: &Engine) -> Result<Contents, DockerError> {
                 writes: mount.writable,
                 ..user.clone()
             };
-            mounts.push(Mounted {
+            mounts.push(MountUse {
                 volume: mount.name,
                 container: Some(container.id.clone()),
                 path,
@@ -156,7 +156,7 @@ pub(super) async fn image_volumes(
             .get::<Value>(&format!("/images/{}/json", escape(image)))
             .await
         {
-            Err(e) if e.is(400) || e.is(404) => continue,
+            Err(e) if e.has_status(400) || e.has_status(404) => continue,
             inspected => inspected?,
         };
         let targets = inspected["Config"]["Volumes"].as_object().into_iter().flatten();
@@ -191,7 +191,7 @@ async fn describe_user(docker: &Docker, container: &Container) -> Result<DataUse
         user.service = label("netd.service").and_then(|service| service.parse().ok());
     } else if !user.running {
         match docker.get::<Value>(&format!("/containers/{}/json", container.id)).await {
-            Err(e) if e.is(404) => {}
+            Err(e) if e.has_status(404) => {}
             inspected => user.starts_again = inspected?["HostConfig"]["RestartPolicy"]["Name"] == "always",
         }
     }

@@ -18,7 +18,7 @@ use model::{
 use super::engine::{self, Contents};
 use crate::{
     container::Engine,
-    process::{Processes, why},
+    process::{Processes, format_error},
     record::RecordStore,
     unnamed_volumes::{TARGET_LABEL, TASK_LABEL, derived_name, mark_path},
 };
@@ -30,7 +30,7 @@ pub(crate) async fn keep_unnamed_volumes(
     records: RecordStore,
     tasks: BTreeSet<EndpointId>,
 ) -> Result<KeptVolumes, ApiError> {
-    let contents = engine::read(engine).await;
+    let contents = engine::read_contents(engine).await;
     let contents = contents.map_err(|e| ApiError::new(Code::Unavailable, e.to_string(), "systemctl status docker"))?;
 
     let kept = tokio::task::spawn_blocking(move || keep_on_disk(&contents, &processes, &records, tasks));
@@ -39,7 +39,7 @@ pub(crate) async fn keep_unnamed_volumes(
         .map_err(|e| ApiError::internal("keeping unnamed volumes", e))?;
     kept.map_err(|e| {
         let hint = "copy its files to a named volume, and mount that";
-        ApiError::new(Code::Conflict, why(e.as_ref()), hint)
+        ApiError::new(Code::Conflict, format_error(e.as_ref()), hint)
     })
 }
 
@@ -70,7 +70,7 @@ fn keep_on_disk(
     Ok(kept)
 }
 
-fn running_mounts<'a>(contents: &'a Contents, id: &'a EndpointId) -> impl Iterator<Item = &'a super::Mounted> {
+fn running_mounts<'a>(contents: &'a Contents, id: &'a EndpointId) -> impl Iterator<Item = &'a super::MountUse> {
     let of_tasks = contents.mounts.iter().filter(|mount| mount.user.service.is_some());
     of_tasks.filter(move |mount| mount.user.running && mount.user.name == id.as_str())
 }

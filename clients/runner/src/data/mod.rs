@@ -30,7 +30,7 @@ pub(crate) use volume::Volume;
 
 use crate::{
     container::Engine,
-    process::{Processes, anonymous_volume, why},
+    process::{Processes, anonymous_volume, format_error},
     record::RecordStore,
 };
 
@@ -44,7 +44,7 @@ const RESPONSE_OVERHEAD: usize = 16;
 static THREADS: Semaphore = Semaphore::const_new(8);
 
 /// One mount of a task or container.
-struct Mounted {
+struct MountUse {
     /// The name, if it is a volume of Docker.
     volume: Option<String>,
     /// The source on the host, if it has one.
@@ -61,7 +61,10 @@ pub(crate) async fn find(
     records: RecordStore,
     search: DataSearch,
 ) -> Result<NodeData, ApiError> {
-    let contents = tokio::try_join!(engine::read(engine), engine::image_volumes(engine, &search.images));
+    let contents = tokio::try_join!(
+        engine::read_contents(engine),
+        engine::image_volumes(engine, &search.images)
+    );
     let (contents, images) =
         contents.map_err(|e| ApiError::new(Code::Unavailable, e.to_string(), "systemctl status docker"))?;
 
@@ -72,7 +75,7 @@ pub(crate) async fn find(
         find_on_disk(contents, &folder, &records, &search).map(|data| NodeData { images, ..data })
     });
     let found = found.await.map_err(|e| ApiError::internal("looking for data", e))?;
-    found.map_err(|e| ApiError::new(Code::Unavailable, why(e.as_ref()), "journalctl -u netd-run"))
+    found.map_err(|e| ApiError::new(Code::Unavailable, format_error(e.as_ref()), "journalctl -u netd-run"))
 }
 
 fn find_on_disk(
@@ -156,7 +159,7 @@ fn list_process_volumes(folder: &Path) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-fn mounts_of_processes(records: &RecordStore, volume_folder: &Path) -> anyhow::Result<Vec<Mounted>> {
+fn mounts_of_processes(records: &RecordStore, volume_folder: &Path) -> anyhow::Result<Vec<MountUse>> {
     let mut mounts = Vec::new();
     for record in records
         .load()?
@@ -183,7 +186,7 @@ fn mounts_of_processes(records: &RecordStore, volume_folder: &Path) -> anyhow::R
                 running: record.done.is_none(),
                 ..DataUser::default()
             };
-            mounts.push(Mounted {
+            mounts.push(MountUse {
                 volume: None,
                 path: Some(path),
                 container: None,
@@ -195,7 +198,7 @@ fn mounts_of_processes(records: &RecordStore, volume_folder: &Path) -> anyhow::R
 }
 
 /// Adds the users of `store`: those that mount it, and, as `nested`, those that mount a path above or below it.
-fn add_users(store: &mut DataStore, volume: Option<&str>, mounts: &[Mounted]) {
+fn add_users(store: &mut DataStore, volume: Option<&str>, mounts: &[MountUse]) {
     for mount in mounts {
         let paths = store.path.as_deref().map(Path::new).zip(mount.path.as_deref());
         let is_same = (volume.is_some() && mount.volume.as_deref() == volume) || paths.is_some_and(|(a, b)| a == b);

@@ -24,9 +24,9 @@ use tokio::{
     time::timeout,
 };
 
-use super::{Mounted, archive, arrival::Arrival, engine, mounts_of_processes};
+use super::{MountUse, archive, arrival::Arrival, engine, mounts_of_processes};
 use crate::reply::reply;
-use crate::{container::Engine, process::why, record::RecordStore};
+use crate::{container::Engine, process::format_error, record::RecordStore};
 
 /// The volumes that a request is changing.
 static LOCKED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
@@ -44,7 +44,7 @@ impl Drop for Lock {
 pub(crate) struct Volume {
     pub(crate) name: String,
     /// Whether it is Docker's volume of that name, or else that of process tasks.
-    pub(crate) of_docker: bool,
+    pub(crate) is_docker_volume: bool,
     pub(crate) engine: Engine,
     /// The folder with the volumes of process tasks.
     pub(crate) volume_folder: PathBuf,
@@ -53,7 +53,7 @@ pub(crate) struct Volume {
 
 fn to_api_error(e: anyhow::Error) -> ApiError {
     e.downcast()
-        .unwrap_or_else(|e| ApiError::new(Code::Conflict, why(e.as_ref()), "netctl volume ls"))
+        .unwrap_or_else(|e| ApiError::new(Code::Conflict, format_error(e.as_ref()), "netctl volume ls"))
 }
 
 impl Volume {
@@ -89,14 +89,14 @@ impl Volume {
 
     async fn inspect_in_docker(&self) -> anyhow::Result<Option<engine::Volume>> {
         match self.engine.docker().get(&format!("/volumes/{}", self.name)).await {
-            Err(e) if e.is(404) => Ok(None),
+            Err(e) if e.has_status(404) => Ok(None),
             volume => Ok(Some(volume?)),
         }
     }
 
     /// Returns the volume's directory, or `None` if Docker lacks the volume or it has no local directory.
     async fn folder(&self) -> anyhow::Result<Option<PathBuf>> {
-        if !self.of_docker {
+        if !self.is_docker_volume {
             return Ok(Some(self.volume_folder.join(&self.name)));
         }
         Ok(self
@@ -108,12 +108,12 @@ impl Volume {
     /// Returns the mounts of the volume or of a path inside it.
     ///
     /// A mount of a directory above the volume does not count. Monitors and backup programs have those.
-    async fn mounts(&self) -> anyhow::Result<Vec<Mounted>> {
+    async fn mounts(&self) -> anyhow::Result<Vec<MountUse>> {
         let folder = self.folder().await?;
-        let mut mounts = engine::read(&self.engine).await?.mounts;
+        let mut mounts = engine::read_contents(&self.engine).await?.mounts;
         mounts.extend(mounts_of_processes(&self.records, &self.volume_folder)?);
 
-        let docker_name = self.of_docker.then(|| self.name.clone());
+        let docker_name = self.is_docker_volume.then(|| self.name.clone());
         let matching = tokio::task::spawn_blocking(move || {
             let folder = folder.and_then(|folder| folder.canonicalize().ok());
             mounts.retain(|mount| {
@@ -126,7 +126,7 @@ impl Volume {
     }
 
     /// Fails if a container that is no task of netd uses the volume, or will when Docker restarts.
-    fn refuse_foreign_users(&self, mounts: &[Mounted]) -> Result<(), ApiError> {
+    fn refuse_foreign_users(&self, mounts: &[MountUse]) -> Result<(), ApiError> {
         let mut foreign_users = mounts
             .iter()
             .map(|mount| &mount.user)
@@ -151,7 +151,7 @@ impl Volume {
     }
 
     /// Fails if any task or container uses the volume. Returns the remaining mounts, whose users are stopped.
-    async fn check_unused(&self) -> anyhow::Result<Vec<Mounted>> {
+    async fn check_unused(&self) -> anyhow::Result<Vec<MountUse>> {
         // A task between two containers has a record, but no mount.
         let records = self.records.load()?;
         let mut tasks = records
@@ -159,7 +159,7 @@ impl Volume {
             .filter(|record| record.done.is_none())
             .map(|record| &record.order.task);
         let assigned = tasks.find(|task| {
-            task.run.image.is_some() == self.of_docker
+            task.run.image.is_some() == self.is_docker_volume
                 && crate::unnamed_volumes::named_mounts(task, [])
                     .iter()
                     .any(|mount| mount.kind == MountKind::Volume && mount.source == self.name)
@@ -201,7 +201,7 @@ impl Volume {
 
         let mut facts = VolumeFacts::default();
         let mut root = self.volume_folder.clone();
-        if self.of_docker {
+        if self.is_docker_volume {
             if let Some(volume) = self.inspect_in_docker().await? {
                 ensure!(
                     volume.is_plain(),
@@ -254,7 +254,7 @@ impl Volume {
 
     async fn arrival(&self) -> anyhow::Result<Arrival> {
         let folder = self.folder().await?.context("the volume has no folder")?;
-        let staging = match self.of_docker {
+        let staging = match self.is_docker_volume {
             // Beside `_data`, so that Docker removes it with the volume.
             true => folder.with_file_name("netd-incoming"),
             false => self.volume_folder.join(".incoming").join(&self.name),
@@ -267,7 +267,7 @@ impl Volume {
         self.examine().await?;
         self.check_unused().await?;
 
-        if self.of_docker {
+        if self.is_docker_volume {
             let volume = json!({"Name": self.name, "Labels": labels});
             self.engine.docker().post::<Value>("/volumes/create", &volume).await?;
         }
@@ -294,12 +294,12 @@ impl Volume {
     async fn remove(&self) -> anyhow::Result<()> {
         let _lock = self.lock()?;
         let mut stopped = self.check_unused().await?;
-        if !self.of_docker {
+        if !self.is_docker_volume {
             return self.arrival().await?.remove_volume().await;
         }
 
         stopped.retain(|mount| mount.volume.as_ref() == Some(&self.name));
-        if let Some(Mounted { user, .. }) = stopped.iter().find(|mount| mount.user.service.is_none()) {
+        if let Some(MountUse { user, .. }) = stopped.iter().find(|mount| mount.user.service.is_none()) {
             let message = format!("the stopped container {} has the volume {}", user.name, self.name);
             bail!(ApiError::new(
                 Code::Conflict,
@@ -316,7 +316,7 @@ impl Volume {
         );
         for path in ended_tasks.into_iter().chain([format!("/volumes/{}", self.name)]) {
             match self.engine.docker().delete(&path).await {
-                Err(e) if e.is(404) => {}
+                Err(e) if e.has_status(404) => {}
                 removed => removed?,
             }
         }
@@ -325,7 +325,7 @@ impl Volume {
 }
 
 /// Whether the source of `mount` resolves to a path in the canonical directory `folder`.
-fn is_inside(mount: &Mounted, folder: Option<&Path>) -> bool {
+fn is_inside(mount: &MountUse, folder: Option<&Path>) -> bool {
     let source = mount.path.as_ref().and_then(|path| path.canonicalize().ok());
     source
         .zip(folder)

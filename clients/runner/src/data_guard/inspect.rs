@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     container::Engine,
-    docker::{DockerError, escape, within},
+    docker::{DockerError, escape, with_timeout},
 };
 
 /// Time limit of each single question.
@@ -69,7 +69,7 @@ pub(crate) async fn inspect(
                 match locate_volume(engine, volume).await {
                     Ok(found) => location = found,
                     // Docker will create it with the service's options.
-                    Err(e) if e.is(404) => {}
+                    Err(e) if e.has_status(404) => {}
                     Err(e) => inspection.docker_error = Some(e),
                 }
             }
@@ -95,7 +95,7 @@ async fn service_exists(netd: &Client, (name, identity): &ServiceKey) -> bool {
 
 async fn locate_volume(engine: &Engine, volume: &DockerVolume) -> Result<Location, DockerError> {
     let path = format!("/volumes/{}", escape(&volume.name));
-    let inspected: InspectedVolume = within(TIMEOUT, engine.docker().get(&path)).await?;
+    let inspected: InspectedVolume = with_timeout(TIMEOUT, engine.docker().get(&path)).await?;
 
     let options = inspected.options.unwrap_or_default();
     let is_directory = inspected.driver == "local" && !options.contains_key("device");

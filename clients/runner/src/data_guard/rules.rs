@@ -63,7 +63,7 @@ pub(crate) struct Findings {
 
 impl Findings {
     /// Whether no question is left open.
-    pub(crate) fn answer(&self, questions: &Questions) -> bool {
+    pub(crate) fn cover(&self, questions: &Questions) -> bool {
         questions
             .sources
             .iter()

@@ -292,11 +292,11 @@ fn a_task_without_possible_rivals_asks_nothing() {
     web.run.image = Some("nginx".into());
 
     let nothing = Findings::default();
-    assert!(nothing.answer(&list_questions(
+    assert!(nothing.cover(&list_questions(
         &db,
         &[writer(&db, Stage::Upcoming), writer(&web, Stage::Active)]
     )));
-    assert!(!nothing.answer(&list_questions(&db, &[writer(&web, Stage::Unassigned)])));
+    assert!(!nothing.cover(&list_questions(&db, &[writer(&web, Stage::Unassigned)])));
 }
 
 #[test]

@@ -53,13 +53,13 @@ pub(crate) type Hijacked = TokioIo<Upgraded>;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum DockerError {
     /// No complete answer came. The call may or may not have taken effect.
-    Away(String),
+    Unreachable(String),
     /// Docker answered with this HTTP error.
     Refused { status: u16, message: String },
 }
 
 impl DockerError {
-    pub(crate) fn is(&self, code: u16) -> bool {
+    pub(crate) fn has_status(&self, code: u16) -> bool {
         matches!(self, DockerError::Refused { status, .. } if *status == code)
     }
 }
@@ -67,7 +67,7 @@ impl DockerError {
 impl fmt::Display for DockerError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            DockerError::Away(why) => write!(f, "Docker does not answer ({why})"),
+            DockerError::Unreachable(why) => write!(f, "Docker does not answer ({why})"),
             DockerError::Refused { message, .. } => f.write_str(message),
         }
     }
@@ -75,16 +75,16 @@ impl fmt::Display for DockerError {
 
 impl std::error::Error for DockerError {}
 
-fn away(why: impl fmt::Display) -> DockerError {
-    DockerError::Away(why.to_string())
+fn unreachable_error(why: impl fmt::Display) -> DockerError {
+    DockerError::Unreachable(why.to_string())
 }
 
 /// Gives up on `call` after `limit`.
-pub(crate) async fn within<T>(
+pub(crate) async fn with_timeout<T>(
     limit: Duration,
     call: impl Future<Output = Result<T, DockerError>>,
 ) -> Result<T, DockerError> {
-    let late = |_| away(format!("silent for {} s", limit.as_secs()));
+    let late = |_| unreachable_error(format!("silent for {} s", limit.as_secs()));
     timeout(limit, call).await.map_err(late)?
 }
 
@@ -154,7 +154,7 @@ impl Docker {
                 .bytes()
                 .await
         };
-        within(CALL_TIMEOUT, call).await.map(drop)
+        with_timeout(CALL_TIMEOUT, call).await.map(drop)
     }
 
     /// Posts all that comes out of a pipe, without a time limit. It names no API version, since the body could not
@@ -170,12 +170,15 @@ impl Docker {
     /// Posts `body`, and takes over the connection.
     pub(crate) async fn hijack(&self, path: &str, body: &impl Serialize) -> Result<Hijacked, DockerError> {
         let headers = [("connection", "Upgrade"), ("upgrade", "tcp")];
-        let response = within(
+        let response = with_timeout(
             CALL_TIMEOUT,
             self.send(Method::POST, path, &headers, encode_body(body)?),
         )
         .await?;
-        hyper::upgrade::on(response).await.map(TokioIo::new).map_err(away)
+        hyper::upgrade::on(response)
+            .await
+            .map(TokioIo::new)
+            .map_err(unreachable_error)
     }
 
     /// Makes a call without a time limit.
@@ -190,7 +193,7 @@ impl Docker {
 
     async fn call<T: DeserializeOwned>(&self, method: Method, path: &str, body: Bytes) -> Result<T, DockerError> {
         let call = async { Stream::new(self.send(method, path, &[], body).await?).json().await };
-        within(CALL_TIMEOUT, call).await
+        with_timeout(CALL_TIMEOUT, call).await
     }
 
     /// Sends a request, and repeats it with [`NEWER_API`] if the engine finds the version too old.
@@ -215,7 +218,7 @@ impl Docker {
 
         match Box::pin(self.exchange(request(self.api)?)).await {
             // The answer to HEAD has no message.
-            Err(e) if e.is(400) && (method == Method::HEAD || e.is_caused_by(Refusal::ApiTooOld)) => {
+            Err(e) if e.has_status(400) && (method == Method::HEAD || e.is_caused_by(Refusal::ApiTooOld)) => {
                 Box::pin(self.exchange(request(NEWER_API)?)).await
             }
             answer => answer,
@@ -234,15 +237,15 @@ impl Docker {
 
         // A connection would start a stopped dockerd again, through systemd's docker.socket.
         if self.activation.was_stopped() {
-            return Err(away("it was stopped"));
+            return Err(unreachable_error("it was stopped"));
         }
         let socket = UnixStream::connect(&self.socket).await;
-        let socket = socket.map_err(|e| away(format!("{}: {}", self.socket.display(), e.kind())))?;
+        let socket = socket.map_err(|e| unreachable_error(format!("{}: {}", self.socket.display(), e.kind())))?;
         let handshake = hyper::client::conn::http1::handshake(TokioIo::new(socket));
-        let (mut sender, connection) = handshake.await.map_err(away)?;
+        let (mut sender, connection) = handshake.await.map_err(unreachable_error)?;
         tokio::spawn(connection.with_upgrades());
 
-        let response = sender.send_request(request).await.map_err(away)?;
+        let response = sender.send_request(request).await.map_err(unreachable_error)?;
         let status = response.status().as_u16();
         // 304: the container is in the requested state already.
         if status < 300 || status == 304 {

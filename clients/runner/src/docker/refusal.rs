@@ -29,7 +29,7 @@ pub(crate) enum Refusal {
 impl DockerError {
     /// Whether the error has this cause. Each layer below dockerd adds its words, so several causes may fit.
     pub(crate) fn is_caused_by(&self, refusal: Refusal) -> bool {
-        let (DockerError::Away(message) | DockerError::Refused { message, .. }) = self;
+        let (DockerError::Unreachable(message) | DockerError::Refused { message, .. }) = self;
         match refusal {
             Refusal::ApiTooOld => message.contains("is too old"),
             Refusal::AlreadyConnected => message.contains("already"),

@@ -7,7 +7,7 @@ use hyper::{Response, body::Incoming};
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-use super::{DockerError, away};
+use super::{DockerError, unreachable_error};
 
 /// Most bytes of an answer, a line or a frame.
 const MAX_BYTES: usize = 32 << 20;
@@ -55,18 +55,18 @@ impl Stream {
     pub(crate) async fn json<T: DeserializeOwned>(self) -> Result<T, DockerError> {
         let bytes = self.bytes().await?;
         let json: &[u8] = if bytes.is_empty() { b"null" } else { &bytes };
-        serde_json::from_slice(json).map_err(|e| away(format!("unreadable answer: {e}")))
+        serde_json::from_slice(json).map_err(|e| unreachable_error(format!("unreadable answer: {e}")))
     }
 
     /// Buffers the next part of the body. Returns `false` at its end.
     async fn fill(&mut self) -> Result<bool, DockerError> {
         if self.unread.len() > MAX_BYTES {
-            return Err(away(format!("an answer exceeds {MAX_BYTES} bytes")));
+            return Err(unreachable_error(format!("an answer exceeds {MAX_BYTES} bytes")));
         }
         let Some(frame) = self.body.frame().await else {
             return Ok(false);
         };
-        if let Some(data) = frame.map_err(away)?.data_ref() {
+        if let Some(data) = frame.map_err(unreachable_error)?.data_ref() {
             self.unread.extend_from_slice(data);
         }
         Ok(true)

@@ -75,7 +75,7 @@ pub(super) async fn start(
     }
 
     let started = command.poll(|state| (state.pid != 0 || state.exit_code.is_some()).then_some(state.pid));
-    let pid = docker::within(START_TIMEOUT, started).await?;
+    let pid = docker::with_timeout(START_TIMEOUT, started).await?;
     if pid == 0 {
         let (_, why) = command.read(&mut stream).await.ok().flatten().unwrap_or_default();
         return Ok(not_started(&String::from_utf8_lossy(&why)));
@@ -122,7 +122,7 @@ impl DockerExec {
     async fn wait_until_forgotten(&self) {
         loop {
             sleep(IDLE_CHECK_INTERVAL).await;
-            if self.poll(Some).await.is_err_and(|e| e.is(404)) {
+            if self.poll(Some).await.is_err_and(|e| e.has_status(404)) {
                 return;
             }
         }

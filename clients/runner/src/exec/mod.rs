@@ -34,7 +34,7 @@ pub(crate) async fn start(
 
     let started = match &record.container {
         Some(container) => match container::start(docker, &container.name, &leader, &exec).await {
-            Err(e) if e.is(404) => return Err(not_running(task)),
+            Err(e) if e.has_status(404) => return Err(not_running(task)),
             started => started.map_err(|e| (e.to_string(), "on its node: systemctl status docker")),
         },
         None => tokio::task::spawn_blocking(move || process::start(record.order, &leader, &exec))
@@ -55,7 +55,7 @@ pub(crate) async fn start(
 /// Returns the task's record and main process, or `None` if it does not run.
 fn find_running(store: &RecordStore, task: &EndpointId) -> Option<(TaskRecord, Process)> {
     let record = store.get(task).ok()?;
-    let leader = crate::process::find(Some(record.process.as_ref()?), &record.netns, task)?;
+    let leader = crate::process::find_main_process(Some(record.process.as_ref()?), &record.netns, task)?;
     Some((record, leader))
 }
 

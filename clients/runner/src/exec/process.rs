@@ -48,9 +48,9 @@ pub(super) fn start(mut order: TaskOrder, task: &Process, exec: &Exec) -> io::Re
     let run = &mut order.task.run;
     run.user = exec.user.clone().or(run.user.take());
     run.workdir = exec.workdir.clone().or(run.workdir.take());
-    let mut command = match process::command_beside(&order, task, &exec.command) {
+    let mut command = match process::command_in_task(&order, task, &exec.command) {
         Ok(command) => command,
-        Err(e) => return Ok(Session::failed(NOT_EXECUTABLE, &process::why(e.as_ref()))),
+        Err(e) => return Ok(Session::failed(NOT_EXECUTABLE, &process::format_error(e.as_ref()))),
     };
     command.envs(&exec.env);
 

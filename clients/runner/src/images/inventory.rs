@@ -19,7 +19,7 @@ use crate::{
 /// An entry in the response to `GET /images/json`.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(super) struct Listed {
+pub(super) struct ListedImage {
     pub(super) id: String,
     pub(super) repo_tags: Option<Vec<String>>,
 }
@@ -55,15 +55,15 @@ struct Container {
 /// Returns `None` if Docker lacks the image.
 pub(super) async fn inspect(docker: &Docker, image: &str) -> Result<Option<Inspected>, DockerError> {
     match docker.get(&format!("/images/{}/json", escape(image))).await {
-        Err(e) if e.is(404) => Ok(None),
+        Err(e) if e.has_status(404) => Ok(None),
         answer => answer,
     }
 }
 
 /// All tags below [`pushed_image::PREFIX`].
-pub(super) async fn own_tags(docker: &Docker) -> Result<Vec<String>, DockerError> {
+pub(super) async fn list_pushed_tags(docker: &Docker) -> Result<Vec<String>, DockerError> {
     let filter = json!({"reference": [format!("{}*", pushed_image::PREFIX)]});
-    let listed: Vec<Listed> = docker
+    let listed: Vec<ListedImage> = docker
         .get(&format!("/images/json?filters={}", escape(&filter.to_string())))
         .await?;
     let tags = listed.into_iter().flat_map(|image| image.repo_tags.unwrap_or_default());
@@ -87,7 +87,7 @@ pub(crate) async fn list(engine: &Engine) -> Result<NodeImages, ApiError> {
 
 async fn list_pushed(docker: &Docker) -> Result<BTreeMap<String, ImageFacts>, DockerError> {
     let mut images = BTreeMap::new();
-    for tag in own_tags(docker).await? {
+    for tag in list_pushed_tags(docker).await? {
         if pushed_image::digest(&tag).is_some()
             && let Some(image) = inspect(docker, &tag).await?
         {

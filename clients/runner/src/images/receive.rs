@@ -24,8 +24,8 @@ use tokio::{
 };
 
 use super::{
-    inventory::{Listed, inspect},
-    send::{DOCKER_PATIENCE, failed, save},
+    inventory::{ListedImage, inspect},
+    send::{DOCKER_IDLE_TIMEOUT, export_image, to_api_error},
 };
 use crate::{
     container::Engine,
@@ -76,7 +76,7 @@ pub(crate) async fn receive(engine: &Engine, name: &str, stream: BufReader<UnixS
         anyhow::Ok(Done {})
     };
 
-    let result = steps.await.map_err(failed);
+    let result = steps.await.map_err(to_api_error);
     reply(&mut answers, result).await
 }
 
@@ -95,7 +95,7 @@ async fn find_base(docker: &Docker, name: &str, config: &Config, is_classic: boo
 
     let mut layers = 0;
     let mut best = None;
-    for Listed { id, repo_tags } in docker.get::<Vec<Listed>>("/images/json").await? {
+    for ListedImage { id, repo_tags } in docker.get::<Vec<ListedImage>>("/images/json").await? {
         let is_temporary = repo_tags
             .iter()
             .flatten()
@@ -119,7 +119,7 @@ async fn find_base(docker: &Docker, name: &str, config: &Config, is_classic: boo
             });
         }
     };
-    Ok(match save(docker, &id).await {
+    Ok(match export_image(docker, &id).await {
         Ok(archive) => Base {
             layers: config.shared_with(&archive.config.layers),
             content: Some(archive),
@@ -181,7 +181,7 @@ async fn load(
         .err()
         .is_none_or(|e| e.kind() == io::ErrorKind::BrokenPipe)
     {
-        timeout(DOCKER_PATIENCE, loaded)
+        timeout(DOCKER_IDLE_TIMEOUT, loaded)
             .await
             .context("Docker does not finish loading it")??;
     }
@@ -190,7 +190,7 @@ async fn load(
 
 async fn verify_and_tag(engine: &Engine, temporary_tag: &str, name: &str) -> anyhow::Result<()> {
     engine
-        .unstarted_container(temporary_tag)
+        .create_unstarted(temporary_tag)
         .await
         .context("Docker cannot use it")?;
     let (repository, tag) = name.rsplit_once(':').unwrap_or_default();

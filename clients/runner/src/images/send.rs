@@ -14,26 +14,26 @@ use tokio::{
 };
 
 use crate::{
-    docker::{Docker, Method, escape, within},
+    docker::{Docker, Method, escape, with_timeout},
     reply::reply,
 };
 
 /// How long Docker may be silent during an export or a load. Its classic image store sends nothing until it has
 /// written the whole image to its disk.
-pub(super) const DOCKER_PATIENCE: Duration = Duration::from_secs(1800);
+pub(super) const DOCKER_IDLE_TIMEOUT: Duration = Duration::from_secs(1800);
 
-pub(super) fn failed(error: anyhow::Error) -> ApiError {
+pub(super) fn to_api_error(error: anyhow::Error) -> ApiError {
     ApiError::new(Code::Unavailable, format!("{error:#}"), "")
 }
 
 /// Exports an image to a temporary file, as `docker save` does.
-pub(super) async fn save(docker: &Docker, image: &str) -> anyhow::Result<Archive> {
+pub(super) async fn export_image(docker: &Docker, image: &str) -> anyhow::Result<Archive> {
     const SPOOL_ERROR: &str = "cannot write the archive to /var/tmp or $TMPDIR";
     let mut file = BufWriter::with_capacity(1 << 20, tokio::fs::File::from_std(spool_file()?));
 
     let path = format!("/images/{}/get", escape(image));
-    let mut archive = within(DOCKER_PATIENCE, docker.stream(Method::GET, &path, &[])).await?;
-    while let Some(chunk) = within(DOCKER_PATIENCE, archive.chunk()).await? {
+    let mut archive = with_timeout(DOCKER_IDLE_TIMEOUT, docker.stream(Method::GET, &path, &[])).await?;
+    while let Some(chunk) = with_timeout(DOCKER_IDLE_TIMEOUT, archive.chunk()).await? {
         file.write_all(&chunk).await.context(SPOOL_ERROR)?;
     }
     file.flush().await.context(SPOOL_ERROR)?;
@@ -46,7 +46,7 @@ pub(super) async fn save(docker: &Docker, image: &str) -> anyhow::Result<Archive
 pub(crate) async fn send(docker: &Docker, name: &str, mut stream: BufReader<UnixStream>) -> io::Result<()> {
     let saved = async {
         pushed_image::require_digest(name)?;
-        save(docker, name).await.map_err(failed)
+        export_image(docker, name).await.map_err(to_api_error)
     };
     let mut archive = match transfer::at_work(&mut stream, saved).await? {
         Ok(archive) => archive,

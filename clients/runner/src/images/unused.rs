@@ -12,7 +12,7 @@ use model::{api::ServiceInfo, pushed_image};
 use netd_client::Client;
 use tokio::time::{Instant, sleep};
 
-use super::inventory::own_tags;
+use super::inventory::list_pushed_tags;
 use crate::docker::{Docker, escape};
 
 /// How often the images are scanned within the time for which an unused one is kept.
@@ -42,7 +42,7 @@ pub(crate) async fn remove_unused(docker: Docker, netd: Client, keep: Duration) 
 }
 
 async fn find_unused_tags(docker: &Docker, netd: &Client) -> anyhow::Result<BTreeSet<String>> {
-    let mut tags = BTreeSet::from_iter(own_tags(docker).await?);
+    let mut tags = BTreeSet::from_iter(list_pushed_tags(docker).await?);
     if !tags.is_empty() {
         let services: Vec<ServiceInfo> = netd.get("/v1/services").await?;
         for image in services.iter().flat_map(|info| pushed_image::of_service(&info.service)) {

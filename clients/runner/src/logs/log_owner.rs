@@ -7,14 +7,14 @@ use std::{fs, io, path::PathBuf};
 
 use model::{EndpointId, stamps};
 
-use super::{Logs, there};
+use super::{Logs, none_if_not_found};
 
 impl Logs {
     /// Records which service owns a task's log. If an earlier service did, renames its files to `<id>.earlier.log` and
     /// returns `true`. Those are only for manual reading, and are swept like any old log.
-    pub(super) fn take_over(&self, id: &EndpointId, service: &str) -> io::Result<bool> {
-        let owner_file = self.mark(id);
-        let previous_owner = there(fs::read_to_string(&owner_file))?;
+    pub(super) fn set_owner(&self, id: &EndpointId, service: &str) -> io::Result<bool> {
+        let owner_file = self.owner_path(id);
+        let previous_owner = none_if_not_found(fs::read_to_string(&owner_file))?;
         if service.is_empty() || previous_owner.as_deref() == Some(service) {
             return Ok(false);
         }
@@ -26,15 +26,15 @@ impl Logs {
         };
 
         for (from, to) in self.files(id).into_iter().zip(self.files(&archive_id)) {
-            there(fs::remove_file(&to))?;
-            there(fs::rename(from, to))?;
+            none_if_not_found(fs::remove_file(&to))?;
+            none_if_not_found(fs::rename(from, to))?;
         }
         fs::write(owner_file, service)?;
         Ok(true)
     }
 
     /// The file that names the log's owner.
-    pub(super) fn mark(&self, id: &EndpointId) -> PathBuf {
+    pub(super) fn owner_path(&self, id: &EndpointId) -> PathBuf {
         self.0.folder.join(stamps::FOLDER).join(format!("{id}.service"))
     }
 }

@@ -28,10 +28,10 @@ pub(crate) struct Logs(Arc<Inner>);
 struct Inner {
     folder: PathBuf,
     /// The last seen length of each current task's log. Hold this lock to change a log or its timestamps.
-    lengths: Mutex<Known>,
+    lengths: Mutex<LogLengths>,
 }
 
-type Known = BTreeMap<EndpointId, u64>;
+type LogLengths = BTreeMap<EndpointId, u64>;
 
 impl Logs {
     /// Opens the folder, made when missing.
@@ -61,15 +61,15 @@ impl Logs {
         self.0.folder.join(format!("{id}.log"))
     }
 
-    fn lengths(&self) -> MutexGuard<'_, Known> {
+    fn lengths(&self) -> MutexGuard<'_, LogLengths> {
         // After a panic under the lock, the lengths would simply be read again.
         self.0.lengths.lock().ignore_poison()
     }
 
     /// Starts tracking the log of a new or adopted task.
-    pub(crate) fn begin(&self, id: &EndpointId) {
+    pub(crate) fn track(&self, id: &EndpointId) {
         let mut lengths = self.lengths();
-        match times::begin(&self.path(id)) {
+        match times::resume(&self.path(id)) {
             Ok(length) => {
                 lengths.insert(id.clone(), length);
             }
@@ -77,11 +77,11 @@ impl Logs {
         }
     }
 
-    /// Like [`Logs::begin`], for a new task. First sets aside the log of an earlier service with the same name.
-    pub(crate) fn begin_for(&self, id: &EndpointId, service: &str) {
+    /// Like [`Logs::track`], for a new task. First sets aside the log of an earlier service with the same name.
+    pub(crate) fn track_for_service(&self, id: &EndpointId, service: &str) {
         {
             let mut lengths = self.lengths();
-            match self.take_over(id, service) {
+            match self.set_owner(id, service) {
                 Ok(false) => {}
                 Ok(true) => {
                     lengths.remove(id);
@@ -89,41 +89,41 @@ impl Logs {
                 Err(e) => tracing::warn!("{id}: its log may begin with lines of an earlier service of that name: {e}"),
             }
         }
-        self.begin(id);
+        self.track(id);
     }
 
     /// Stops tracking the log of a task that is gone.
-    pub(crate) fn end(&self, id: &EndpointId) {
+    pub(crate) fn untrack(&self, id: &EndpointId) {
         let mut lengths = self.lengths();
         self.stamp_growth(&mut lengths, id);
         lengths.remove(id);
     }
 
     /// Records a log's current length.
-    fn see(&self, id: &EndpointId) {
+    fn record_length(&self, id: &EndpointId) {
         self.stamp_growth(&mut self.lengths(), id);
     }
 
-    fn see_all(&self) {
+    fn record_all_lengths(&self) {
         let mut lengths = self.lengths();
         let ids: Vec<EndpointId> = lengths.keys().cloned().collect();
         ids.iter().for_each(|id| self.stamp_growth(&mut lengths, id));
     }
 
     /// Records a timestamp if a tracked log's length has changed.
-    fn stamp_growth(&self, lengths: &mut Known, id: &EndpointId) {
+    fn stamp_growth(&self, lengths: &mut LogLengths, id: &EndpointId) {
         let Some(length) = lengths.get_mut(id) else { return };
-        match times::see(&self.path(id), *length) {
+        match times::record_length(&self.path(id), *length) {
             Ok(new_length) => *length = new_length,
             Err(e) => tracing::debug!("{id}: cannot save a log timestamp: {e}"),
         }
     }
 
     /// Rotates a log that is too large.
-    pub(crate) fn trim(&self, id: &EndpointId) {
+    pub(crate) fn rotate_if_large(&self, id: &EndpointId) {
         let mut lengths = self.lengths();
         self.stamp_growth(&mut lengths, id);
-        match rotation::trim(&self.path(id), rotation::MAX) {
+        match rotation::rotate_if_large(&self.path(id), rotation::SIZE_LIMITS) {
             Ok(rotated) => {
                 if rotated && let Some(length) = lengths.get_mut(id) {
                     *length = 0;
@@ -134,10 +134,10 @@ impl Logs {
     }
 
     /// Periodic maintenance: rotates large logs, and sweeps those of tasks not in `living`.
-    pub(crate) fn tend(&self, living: &BTreeSet<EndpointId>) {
-        self.see_all();
+    pub(crate) fn maintain(&self, living: &BTreeSet<EndpointId>) {
+        self.record_all_lengths();
         for id in living {
-            self.trim(id);
+            self.rotate_if_large(id);
         }
         match self.sweep(living) {
             Ok(0) => {}
@@ -148,7 +148,7 @@ impl Logs {
 }
 
 /// Maps "not found" to `None`.
-fn there<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+fn none_if_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Ok(value) => Ok(Some(value)),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -157,7 +157,7 @@ fn there<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 }
 
 /// Appends a suffix to a file name.
-fn beside(path: &Path, suffix: &str) -> PathBuf {
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(suffix);
     name.into()

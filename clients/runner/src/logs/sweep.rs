@@ -10,7 +10,7 @@ use std::{
 
 use model::{EndpointId, stamps};
 
-use super::{Known, Logs, beside, there};
+use super::{LogLengths, Logs, none_if_not_found, with_suffix};
 
 /// How long the log of a task that is gone is kept after its last line.
 const MAX_AGE: Duration = Duration::from_secs(24 * 3600);
@@ -62,7 +62,7 @@ impl Logs {
         let mut last_write = SystemTime::UNIX_EPOCH;
         let mut bytes = 0;
         for path in self.files(&id) {
-            if let Some(metadata) = there(fs::metadata(path))? {
+            if let Some(metadata) = none_if_not_found(fs::metadata(path))? {
                 last_write = last_write.max(metadata.modified()?);
                 bytes += metadata.len();
             }
@@ -71,9 +71,9 @@ impl Logs {
     }
 
     /// Deletes a log's files. The caller must hold the lock on the lengths, so that no task starts writing meanwhile.
-    fn remove(&self, _lengths: &Known, id: &EndpointId) -> io::Result<()> {
+    fn remove(&self, _lengths: &LogLengths, id: &EndpointId) -> io::Result<()> {
         for path in self.files(id) {
-            there(fs::remove_file(path))?;
+            none_if_not_found(fs::remove_file(path))?;
         }
         Ok(())
     }
@@ -81,9 +81,9 @@ impl Logs {
     /// All files of a log. The timestamp file comes last, because the sweep finds leftovers by it.
     pub(super) fn files(&self, id: &EndpointId) -> Vec<std::path::PathBuf> {
         let times = self.0.folder.join(stamps::FOLDER);
-        let mut files = vec![self.mark(id)];
+        let mut files = vec![self.owner_path(id)];
         for path in [self.path(id), times.join(format!("{id}.log"))] {
-            files.extend([".new", ".1", ""].map(|suffix| beside(&path, suffix)));
+            files.extend([".new", ".1", ""].map(|suffix| with_suffix(&path, suffix)));
         }
         files
     }

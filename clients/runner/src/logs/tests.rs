@@ -6,7 +6,7 @@ use std::{
 
 use model::stamps::{Stamp, Times, aside, cut_of};
 
-use super::{rotation::Max, *};
+use super::{rotation::SizeLimits, *};
 
 struct Folder(PathBuf);
 
@@ -65,7 +65,7 @@ fn now_ms() -> u64 {
 fn what_a_task_writes_is_seen_when_it_writes() {
     let f = Folder::new("seen");
     let logs = f.open();
-    logs.begin(&id());
+    logs.track(&id());
     let mut task = f.writer();
     // The file system's clock ticks some milliseconds behind.
     let before = now_ms() - 20;
@@ -80,9 +80,9 @@ fn what_a_task_writes_is_seen_when_it_writes() {
     task.write_all(b"three\n").unwrap();
     f.seen(14);
     assert!(!f.0.join("times/foreign.log").exists());
-    logs.end(&id());
+    logs.untrack(&id());
     task.write_all(b"four\n").unwrap();
-    logs.see_all();
+    logs.record_all_lengths();
     assert_eq!(
         f.stamps(&f.log()).last().map(|s| s.length),
         Some(14),
@@ -95,7 +95,7 @@ fn what_was_written_while_nobody_looked_has_the_last_write_as_its_time() {
     let f = Folder::new("away");
     f.writer().write_all(b"from before there were times\n").unwrap();
     let logs = f.open();
-    logs.begin(&id());
+    logs.track(&id());
     assert_eq!(f.stamps(&f.log()), [Stamp { length: 29, at_ms: 0 }], "nobody knows");
     drop(logs);
     f.writer().write_all(b"away\n").unwrap();
@@ -110,12 +110,12 @@ fn what_was_written_while_nobody_looked_has_the_last_write_as_its_time() {
         .write_all(b"half")
         .unwrap();
     let logs = f.open();
-    logs.begin(&id());
+    logs.track(&id());
     let at_ms = 1_000_000_000;
     assert_eq!(f.stamps(&f.log())[1..], [Stamp { length: 34, at_ms }]);
     // Emptied by somebody else.
     f.writer().set_len(0).unwrap();
-    logs.see(&id());
+    logs.record_length(&id());
     assert_eq!(f.stamps(&f.log()), []);
     f.writer().write_all(b"again\n").unwrap();
     f.seen(6);
@@ -125,15 +125,15 @@ fn what_was_written_while_nobody_looked_has_the_last_write_as_its_time() {
 fn a_long_log_is_cut_while_it_is_written_and_its_times_with_it() {
     let f = Folder::new("cut");
     let (logs, mut task) = (f.open(), f.writer());
-    logs.begin(&id());
-    let max = |log, times| Max { log, times };
+    logs.track(&id());
+    let max = |log, times| SizeLimits { log, times };
     task.write_all(b"12345").unwrap();
     f.seen(5);
-    assert!(!rotation::trim(&f.log(), max(5, 1000)).unwrap());
+    assert!(!rotation::rotate_if_large(&f.log(), max(5, 1000)).unwrap());
     task.write_all(b"6").unwrap();
     f.seen(6);
     let known = logs.lengths();
-    assert!(rotation::trim(&f.log(), max(5, 1000)).unwrap());
+    assert!(rotation::rotate_if_large(&f.log(), max(5, 1000)).unwrap());
     task.write_all(b"7").unwrap();
     assert_eq!(fs::read(aside(&f.log())).unwrap(), b"123456");
     assert_eq!(fs::read(f.log()).unwrap(), b"7");
@@ -142,12 +142,12 @@ fn a_long_log_is_cut_while_it_is_written_and_its_times_with_it() {
     assert_eq!((former.first(), former.last()), (Some(&5), Some(&6)), "{former:?}");
     assert_eq!(lengths(&f.log()), [0; 0]);
     drop(known);
-    logs.trim(&id());
+    logs.rotate_if_large(&id());
     assert_eq!(lengths(&f.log()), [1]);
     // With many short lines, the timestamp file reaches its limit first.
-    assert!(rotation::trim(&f.log(), max(1000, 16)).unwrap());
+    assert!(rotation::rotate_if_large(&f.log(), max(1000, 16)).unwrap());
     assert_eq!(fs::read(aside(&f.log())).unwrap(), b"7");
-    assert!(!rotation::trim(&f.0.join("absent.log"), max(5, 5)).unwrap());
+    assert!(!rotation::rotate_if_large(&f.0.join("absent.log"), max(5, 5)).unwrap());
 }
 
 #[test]
@@ -158,7 +158,7 @@ fn what_tasks_have_left_is_swept() {
     let start = SystemTime::now();
     for (n, hours) in [(1, 30), (2, 20), (3, 10), (4, 1), (5, 40), (6, 40)] {
         let id: EndpointId = format!("web.{n}").parse().unwrap();
-        logs.begin(&id);
+        logs.track(&id);
         for path in [logs.path(&id), aside(&logs.path(&id))] {
             fs::write(&path, [b'x'; 500]).unwrap();
             let at = start - Duration::from_secs(hours * 3600);
@@ -170,7 +170,7 @@ fn what_tasks_have_left_is_swept() {
                 .unwrap();
         }
         if n != 6 {
-            logs.end(&id);
+            logs.untrack(&id);
         }
         let times = f.0.join(format!("times/web.{n}.log"));
         let at = start - Duration::from_secs(hours * 3600);
@@ -225,15 +225,15 @@ fn what_tasks_have_left_is_swept() {
 fn a_service_begins_with_an_empty_log_whatever_an_earlier_one_of_its_name_has_said() {
     let f = Folder::new("whose");
     let logs = f.open();
-    logs.begin_for(&id(), "c/1");
+    logs.track_for_service(&id(), "c/1");
     f.writer().write_all(b"old\n").unwrap();
     f.seen(4);
-    logs.end(&id());
+    logs.untrack(&id());
     // It comes back to this node.
-    logs.begin_for(&id(), "c/1");
+    logs.track_for_service(&id(), "c/1");
     assert_eq!(fs::read(f.log()).unwrap(), b"old\n");
-    logs.end(&id());
-    logs.begin_for(&id(), "c/2");
+    logs.untrack(&id());
+    logs.track_for_service(&id(), "c/2");
     f.writer().write_all(b"new\n").unwrap();
     f.seen(4);
     assert_eq!(fs::read(f.log()).unwrap(), b"new\n");

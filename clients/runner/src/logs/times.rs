@@ -11,7 +11,7 @@ use std::{
 
 use model::stamps::{self, HEADER, RECORD, Stamp, Times};
 
-use super::{beside, there};
+use super::{none_if_not_found, with_suffix};
 
 /// The path of a log's timestamp file.
 pub(super) fn path(log: &Path) -> io::Result<PathBuf> {
@@ -20,10 +20,10 @@ pub(super) fn path(log: &Path) -> io::Result<PathBuf> {
 
 /// Resumes timestamping and returns the log's length. Content written unobserved gets the time of the last write, or
 /// none if the log had no timestamps.
-pub(super) fn begin(log: &Path) -> io::Result<u64> {
+pub(super) fn resume(log: &Path) -> io::Result<u64> {
     let path = path(log)?;
     let rotation_id = stamps::cut_of(log)?;
-    let metadata = there(fs::metadata(log))?;
+    let metadata = none_if_not_found(fs::metadata(log))?;
     let length = metadata.as_ref().map_or(0, fs::Metadata::len);
     let stamped_length = match Times::open(&path, rotation_id)? {
         Some(times) => Some(times.last()?.map_or(0, |stamp| stamp.length)),
@@ -35,28 +35,28 @@ pub(super) fn begin(log: &Path) -> io::Result<u64> {
         (Some(stamped_length), Some(metadata)) if stamped_length < length => append(&path, stamp(&metadata))?,
         _ => {
             let unknown = Stamp { length, at_ms: 0 };
-            fresh(&path, rotation_id, (length > 0).then_some(unknown))?;
+            create_file(&path, rotation_id, (length > 0).then_some(unknown))?;
         }
     }
     Ok(length)
 }
 
 /// Appends a stamp if the log's length differs from `last_length`. Returns the length.
-pub(super) fn see(log: &Path, last_length: u64) -> io::Result<u64> {
-    let Some(metadata) = there(fs::metadata(log))? else {
+pub(super) fn record_length(log: &Path, last_length: u64) -> io::Result<u64> {
+    let Some(metadata) = none_if_not_found(fs::metadata(log))? else {
         return Ok(last_length);
     };
 
     let length = metadata.len();
     if length > last_length {
-        let appended = there(append(&path(log)?, stamp(&metadata)))?;
+        let appended = none_if_not_found(append(&path(log)?, stamp(&metadata)))?;
         if appended.is_none() {
             // Somebody has removed the timestamp file.
-            begin(log)?;
+            resume(log)?;
         }
     } else if length < last_length {
         // Somebody has truncated the log, so its stamps no longer apply.
-        fresh(
+        create_file(
             &path(log)?,
             stamps::cut_of(log)?,
             (length > 0).then(|| stamp(&metadata)),
@@ -74,10 +74,10 @@ pub(super) fn stamp(log: &fs::Metadata) -> Stamp {
 }
 
 /// Atomically starts a new timestamp file.
-pub(super) fn fresh(path: &Path, rotation_id: u64, first: Option<Stamp>) -> io::Result<()> {
+pub(super) fn create_file(path: &Path, rotation_id: u64, first: Option<Stamp>) -> io::Result<()> {
     let mut bytes = stamps::header(rotation_id).to_vec();
     bytes.extend(first.into_iter().flat_map(Stamp::encode));
-    let new = beside(path, ".new");
+    let new = with_suffix(path, ".new");
     fs::write(&new, bytes)?;
     fs::rename(new, path)
 }

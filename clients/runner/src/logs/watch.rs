@@ -55,11 +55,11 @@ fn watch_directory(inotify: &Inotify, logs: &Weak<Inner>) -> nix::Result<()> {
         let logs = Logs(inner);
 
         if events.iter().any(|e| e.mask.contains(AddWatchFlags::IN_Q_OVERFLOW)) {
-            logs.see_all();
+            logs.record_all_lengths();
             continue;
         }
         let ids: BTreeSet<EndpointId> = events.iter().filter_map(task_of_event).collect();
-        ids.iter().for_each(|id| logs.see(id));
+        ids.iter().for_each(|id| logs.record_length(id));
     }
 }
 

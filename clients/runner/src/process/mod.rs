@@ -24,14 +24,14 @@ use nix::{
 use serde::{Deserialize, Serialize};
 
 pub(crate) use init::run_as_init;
-pub(crate) use start::{ProcessFlags, Processes, command_beside};
+pub(crate) use start::{ProcessFlags, Processes, command_in_task};
 pub(crate) use volumes::anonymous_volume;
 
 use crate::task::ProcessEnd;
 
 /// Identifies a process despite pid reuse and reboots.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ProcessMarks {
+pub(crate) struct ProcessIdentity {
     /// Also the session id.
     pub(crate) pid: u32,
     /// Start time, clock ticks since boot.
@@ -41,7 +41,7 @@ pub(crate) struct ProcessMarks {
 }
 
 /// Formats an error and its causes on one line, with the hint last.
-pub(crate) fn why(e: &dyn std::error::Error) -> String {
+pub(crate) fn format_error(e: &dyn std::error::Error) -> String {
     let mut messages = Vec::new();
     let mut hints = String::new();
     let mut next = Some(e);
@@ -55,28 +55,28 @@ pub(crate) fn why(e: &dyn std::error::Error) -> String {
     messages.join(": ") + &hints
 }
 
-/// Finds a process started by a previous netd-run. Uses `marks`, or else looks for the task's session leader in the
+/// Finds a process started by a previous netd-run. Uses `identity`, or else looks for the task's session leader in the
 /// namespace, in case netd-run died before recording it.
-pub(crate) fn find(marks: Option<&ProcessMarks>, netns: &Path, id: &EndpointId) -> Option<Process> {
-    if let Some(marks) = marks {
-        if boot_id().ok().as_ref() != Some(&marks.boot) {
+pub(crate) fn find_main_process(identity: Option<&ProcessIdentity>, netns: &Path, id: &EndpointId) -> Option<Process> {
+    if let Some(identity) = identity {
+        if boot_id().ok().as_ref() != Some(&identity.boot) {
             return None;
         }
-        return Process::find(marks.pid, marks.start).unwrap_or_else(|e| {
-            tracing::warn!("{id}: {}", why(&e));
+        return Process::find(identity.pid, identity.start).unwrap_or_else(|e| {
+            tracing::warn!("{id}: {}", format_error(&e));
             None
         });
     }
 
     let netns = Netns::open(netns).ok()?.id();
-    let leader = members(netns, id, None)
+    let leader = list_task_processes(netns, id, None)
         .into_iter()
         .find(|member| member.session == member.pid)?;
     Process::find(leader.pid, leader.start).ok().flatten()
 }
 
 /// Whether a process lives in another namespace than the one at `netns`. `false` if that cannot be seen.
-pub(crate) fn lives_elsewhere(pid: u32, netns: &Path) -> bool {
+pub(crate) fn is_outside_netns(pid: u32, netns: &Path) -> bool {
     match (Netns::of_process(pid), Netns::open(netns)) {
         (Ok(a), Ok(b)) => a.id() != b.id(),
         _ => false,
@@ -85,7 +85,7 @@ pub(crate) fn lives_elsewhere(pid: u32, netns: &Path) -> bool {
 
 /// A process of a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Member {
+pub(crate) struct TaskProcess {
     pid: u32,
     session: u32,
     start: u64,
@@ -93,7 +93,7 @@ pub(crate) struct Member {
 
 /// The task's live processes in a namespace: those in its session, or with its id in their environment. Excludes
 /// others, such as an administrator's shell.
-pub(crate) fn members(netns: NetnsId, id: &EndpointId, session: Option<u32>) -> Vec<Member> {
+pub(crate) fn list_task_processes(netns: NetnsId, id: &EndpointId, session: Option<u32>) -> Vec<TaskProcess> {
     let Ok(list) = fs::read_dir("/proc") else {
         return Vec::new();
     };
@@ -104,7 +104,7 @@ pub(crate) fn members(netns: NetnsId, id: &EndpointId, session: Option<u32>) -> 
         .collect()
 }
 
-fn examine_process(pid: u32, netns: NetnsId, id: &EndpointId, session: Option<u32>) -> Option<Member> {
+fn examine_process(pid: u32, netns: NetnsId, id: &EndpointId, session: Option<u32>) -> Option<TaskProcess> {
     // One system call rules out most processes.
     let link = fs::read_link(format!("/proc/{pid}/ns/net")).ok()?;
     if link.as_os_str().as_bytes() != format!("net:[{}]", netns.inode).as_bytes() {
@@ -117,7 +117,7 @@ fn examine_process(pid: u32, netns: NetnsId, id: &EndpointId, session: Option<u3
     }
 
     let belongs_to_task = session == Some(stat.session) || has_task_variable(pid, id);
-    belongs_to_task.then_some(Member {
+    belongs_to_task.then_some(TaskProcess {
         pid,
         session: stat.session,
         start: stat.start,
@@ -133,7 +133,7 @@ fn has_task_variable(pid: u32, id: &EndpointId) -> bool {
 }
 
 /// Sends SIGKILL to each process.
-pub(crate) fn kill_all(members: &[Member]) {
+pub(crate) fn kill_all(members: &[TaskProcess]) {
     for member in members {
         if let Ok(pid) = i32::try_from(member.pid) {
             // It may have exited already. The next check finds any survivors.
@@ -173,24 +173,24 @@ impl Stat {
 
 /// Describes how a process ended. An unknown status counts as a failure: a needless restart is better than a
 /// missing one.
-pub(crate) fn ending(status: Option<ExitStatus>) -> ProcessEnd {
+pub(crate) fn describe_exit(status: Option<ExitStatus>) -> ProcessEnd {
     let Some(status) = status else {
-        let how = "ended (it was started by an earlier netd-run, so its exit status is not known)".into();
+        let description = "ended (it was started by an earlier netd-run, so its exit status is not known)".into();
         return ProcessEnd {
-            how,
+            description,
             code: None,
             reason: None,
         };
     };
 
     let number = status.signal().unwrap_or_default();
-    let how = match (status.code(), Signal::try_from(number)) {
+    let description = match (status.code(), Signal::try_from(number)) {
         (Some(code), _) => format!("{EXIT_STATUS} {code}"),
         (None, Ok(signal)) => format!("killed by {signal}"),
         (None, Err(_)) => format!("killed by signal {number}"),
     };
     ProcessEnd {
-        how,
+        description,
         code: status.code(),
         reason: None,
     }
@@ -216,13 +216,13 @@ mod tests {
     #[test]
     fn endings() {
         let told = |raw| {
-            let end = ending(Some(ExitStatus::from_raw(raw)));
-            (end.how, end.code == Some(0))
+            let end = describe_exit(Some(ExitStatus::from_raw(raw)));
+            (end.description, end.code == Some(0))
         };
         assert_eq!(told(0), ("exit status 0".into(), true));
         assert_eq!(told(3 << 8), ("exit status 3".into(), false));
         assert_eq!(told(9), ("killed by SIGKILL".into(), false));
-        assert!(ending(None).how.contains("not known"));
+        assert!(describe_exit(None).description.contains("not known"));
     }
 
     #[test]
@@ -231,7 +231,7 @@ mod tests {
             program: "srv".into(),
             source: io::Error::other("no such file"),
         };
-        let text = why(&e);
+        let text = format_error(&e);
         assert!(text.starts_with("cannot start srv: no such file; hint: "), "{text}");
     }
 
@@ -239,8 +239,8 @@ mod tests {
     fn a_stranger_is_no_member() {
         let here = Netns::current().unwrap().id();
         let id = "no-such-task.1".parse().unwrap();
-        assert_eq!(members(here, &id, None), []);
-        let elsewhere = |netns| lives_elsewhere(std::process::id(), netns);
+        assert_eq!(list_task_processes(here, &id, None), []);
+        let elsewhere = |netns| is_outside_netns(std::process::id(), netns);
         assert!(!elsewhere(Path::new("/proc/self/ns/net")));
         assert!(
             !elsewhere(Path::new("/nonexistent")),

@@ -1,7 +1,7 @@
 //! Starts *process tasks*, those without an image, and releases their cgroups and volumes afterwards.
 //!
 //! This module translates a service's settings into an [`Isolation`], which the `kernel` package applies.
-//! [`command_beside`] prepares further commands in a running task, for health checks and exec.
+//! [`command_in_task`] prepares further commands in a running task, for health checks and exec.
 
 use std::{
     collections::BTreeSet,
@@ -99,9 +99,9 @@ impl Processes {
     }
 
     /// Adds "out of memory" to the description of a failure, if the task's cgroup shows that.
-    pub(crate) fn explain(&self, id: &EndpointId, mut end: ProcessEnd) -> ProcessEnd {
+    pub(crate) fn note_out_of_memory(&self, id: &EndpointId, mut end: ProcessEnd) -> ProcessEnd {
         if !end.succeeded() && self.cgroup(id.as_str()).ran_out_of_memory() {
-            end.how = format!("out of memory: {}", end.how);
+            end.description = format!("out of memory: {}", end.description);
         }
         end
     }
@@ -207,7 +207,7 @@ impl Processes {
 }
 
 /// A command with the task's namespaces, cgroup, privileges, working directory and environment, in a new session.
-pub(crate) fn command_beside(order: &TaskOrder, leader: &Process, words: &[String]) -> anyhow::Result<Command> {
+pub(crate) fn command_in_task(order: &TaskOrder, leader: &Process, words: &[String]) -> anyhow::Result<Command> {
     let (program, args) = words.split_first().context("the command is empty")?;
     let isolation = Isolation {
         cgroup: match order.task.limits == Limits::default() {

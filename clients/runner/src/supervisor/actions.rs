@@ -26,7 +26,7 @@ use crate::{
 const START_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 impl Supervisor {
-    pub(super) fn act(&mut self, id: &EndpointId, action: TaskAction) {
+    pub(super) fn execute(&mut self, id: &EndpointId, action: TaskAction) {
         let Some(slot) = self.slots.get_mut(id) else {
             return;
         };
@@ -43,19 +43,19 @@ impl Supervisor {
             TaskAction::Detach => self.detach(id.clone()),
             TaskAction::Report(status) => self.report(id, status),
             TaskAction::Probe { number, health } => self.probe(id.clone(), number, *health),
-            TaskAction::Remember { recent, done } => {
+            TaskAction::SaveRecord { recent, done } => {
                 slot.drop_container(&self.engine);
-                slot.recent = recent;
-                slot.done = done.map(|done| TaskStatus {
-                    at: slot.since(done.state, done.restarts),
+                slot.recent_restarts = recent;
+                slot.final_status = done.map(|done| TaskStatus {
+                    at: slot.enter_state(done.state, done.restarts),
                     ..done
                 });
-                self.save(id, None);
+                self.save_record(id, None);
             }
             TaskAction::Forget => {
                 self.processes.release(id.as_str());
                 self.store.forget(id);
-                self.logs.end(id);
+                self.logs.untrack(id);
                 self.slots.remove(id);
             }
         }
@@ -78,7 +78,7 @@ impl Supervisor {
 
         let sender = self.sender.clone();
         let netd = self.netd.clone();
-        let turn = slot.turn.clone();
+        let endpoint_lock = slot.endpoint_lock.clone();
         let engine = self.engine.clone();
         let run = slot
             .task
@@ -87,13 +87,13 @@ impl Supervisor {
             .cloned();
         let awaits_container = run.is_some() && slot.container.is_none();
         tokio::spawn(async move {
-            if awaits_container && let Err(e) = engine.prepare_namespaces(&netd, turn.clone(), &id).await {
+            if awaits_container && let Err(e) = engine.prepare_namespaces(&netd, endpoint_lock.clone(), &id).await {
                 let failure = AttachFailure::local(format!("{e:#}"));
                 return send(&sender, SupervisorMessage::Attached(id, Err(failure))).await;
             }
 
             body.netns = engine.own_netns(&id);
-            let mut answer = netd.attach(turn, &id, &body).await;
+            let mut answer = netd.attach(endpoint_lock, &id, &body).await;
             if let (Ok(view), Some(run)) = (&mut answer, run)
                 && let Err(e) = engine.apply_dns(&netd, &id, &run, view).await
             {
@@ -111,10 +111,10 @@ impl Supervisor {
 
         let sender = self.sender.clone();
         let netd = self.netd.clone();
-        let turn = slot.turn.clone();
+        let endpoint_lock = slot.endpoint_lock.clone();
         let task = id.clone();
         slot.drain = Some(tokio::spawn(async move {
-            netd.drain(turn, &task, timeout_ms).await;
+            netd.drain(endpoint_lock, &task, timeout_ms).await;
             send(&sender, SupervisorMessage::Task(task, TaskEvent::Drained)).await;
         }));
         slot.draining = true;
@@ -135,7 +135,7 @@ impl Supervisor {
 
         let sender = self.sender.clone();
         let netd = self.netd.clone();
-        let turn = slot.turn.clone();
+        let endpoint_lock = slot.endpoint_lock.clone();
         let engine = self.engine.clone();
         let client = self.client.clone();
         let has_unreadable_record = slot.has_unreadable_record;
@@ -143,7 +143,7 @@ impl Supervisor {
             if has_unreadable_record && let Err(e) = kill_unrecorded_processes(&client, &id).await {
                 return send(&sender, SupervisorMessage::Task(id, TaskEvent::NotDetached(e.message))).await;
             }
-            let event = match netd.detach(turn, &id).await {
+            let event = match netd.detach(endpoint_lock, &id).await {
                 Ok(()) => match engine.remove_namespaces(&id) {
                     Ok(()) => TaskEvent::Detached,
                     Err(e) => TaskEvent::NotDetached(e.to_string()),
@@ -168,13 +168,13 @@ impl Supervisor {
             tracing::info!(task = %id, "{id}: {}", status.message);
         }
 
-        slot.identify(&mut status);
+        slot.add_run_to_report(&mut status);
         if let (TaskState::Shutdown, Some(problem)) = (status.state, &self.handover_problem) {
             status.message.clone_from(problem);
         }
         status.log = Some(self.logs.path(id).display().to_string());
         if status.at == 0 {
-            status.at = slot.since(status.state, status.restarts);
+            status.at = slot.enter_state(status.state, status.restarts);
         }
 
         // The health of a paused task is not recorded: the next netd-run learns of a pause from Docker.
@@ -208,7 +208,7 @@ impl Supervisor {
         let checker = self.checker.clone();
         let sender = self.sender.clone();
         slot.probe = Some(tokio::spawn(async move {
-            let (answer, run) = checker.ask(&health, target).await;
+            let (answer, run) = checker.run_probe(&health, target).await;
             let event = TaskEvent::Probed { number, answer };
             send(&sender, SupervisorMessage::Probed(id, event, run)).await;
         }));
@@ -219,25 +219,25 @@ impl Supervisor {
             return;
         };
 
-        if let Some(sweep) = slot.sweep.take() {
+        if let Some(sweep) = slot.leftover_watch.take() {
             sweep.abort();
         }
         slot.name_container(&self.engine, &order);
         slot.order = Some(order.clone());
         slot.restarts = restarts;
-        slot.done = None;
+        slot.final_status = None;
         slot.draining = false;
         slot.netns_id = Netns::open(&slot.netns).ok().map(|netns| netns.id());
         slot.session = None;
 
-        let text = files::resolv_conf(&slot.resolv_conf, &order.task.run);
+        let text = files::merge_resolv_conf(&slot.resolv_conf, &order.task.run);
         if let Err(e) = self.store.save_resolv_conf(&id, &text) {
             return self.reject_start(id, format!("cannot write its resolv.conf: {e}"));
         }
 
         // Save first, so that after a crash the next run searches for the process or container. Without the record it
         // would start the task a second time.
-        if let Err(e) = self.try_save(&id, None) {
+        if let Err(e) = self.try_save_record(&id, None) {
             return self.reject_start(id, format!("cannot write its record: {e}"));
         }
         self.store.end_attach(&id);
@@ -276,12 +276,12 @@ impl Supervisor {
 
     /// Retries or fails a start that could not be prepared. A retryable error, such as an absent manager, is no
     /// fault of the task, so it does not count against the restart policy.
-    pub(super) fn not_prepared(&mut self, id: EndpointId, error: PrepareError) {
+    pub(super) fn on_prepare_failed(&mut self, id: EndpointId, error: PrepareError) {
         let PrepareError { why, retryable } = error;
         let waiting = self
             .slots
             .get(&id)
-            .filter(|slot| retryable && !slot.task.waits_in_vain());
+            .filter(|slot| retryable && !slot.task.is_wait_obsolete());
         let Some(order) = waiting.and_then(|slot| slot.order.clone()) else {
             return self.feed(&id, TaskEvent::NotStarted(why));
         };
@@ -302,7 +302,7 @@ impl Supervisor {
             return;
         };
         if let Some(why) = order.task.details.invalid.take() {
-            return self.not_prepared(id, PrepareError { why, retryable: false });
+            return self.on_prepare_failed(id, PrepareError { why, retryable: false });
         }
         if self.slots.get(&id).is_some_and(|slot| slot.task.is_interrupted()) {
             return self.feed(&id, TaskEvent::NotStarted("the start was cancelled".into()));
@@ -311,7 +311,7 @@ impl Supervisor {
         let partners = match self.find_partners(&order.task) {
             Ok(partners) => partners,
             Err(error) if error.retryable => return self.delay_start(&id, error.why),
-            Err(error) => return self.not_prepared(id, error),
+            Err(error) => return self.on_prepare_failed(id, error),
         };
         if !self.claim_resources(&id, &order.task) {
             return;

@@ -17,9 +17,9 @@ use super::{
     slot::{Container, StateEntry, TaskSlot},
 };
 use crate::{
-    process::{self, ProcessMarks},
+    process::{self, ProcessIdentity},
     record::TaskRecord,
-    task::{Leftover, Task},
+    task::{AdoptedTask, Task},
 };
 
 /// Pause between two looks for the killed processes of a task without a record.
@@ -27,11 +27,11 @@ const KILL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Supervisor {
     /// Returns what identifies `process` in a record.
-    pub(super) fn marks(&self, process: &Process) -> ProcessMarks {
-        ProcessMarks {
+    pub(super) fn identify_process(&self, process: &Process) -> ProcessIdentity {
+        ProcessIdentity {
             pid: process.pid(),
             start: process.start(),
-            boot: self.boot.clone(),
+            boot: self.boot_id.clone(),
         }
     }
 
@@ -42,16 +42,16 @@ impl Supervisor {
         let running_process = match &record.process {
             // The next start finds the container by its name.
             None if is_container => None,
-            marks => process::find(marks.as_ref(), &record.netns, &id),
+            identity => process::find_main_process(identity.as_ref(), &record.netns, &id),
         };
         let pid = match record.container {
             // A container counts as running until Docker has given its exit status.
-            Some(_) => record.process.as_ref().map(|marks| marks.pid),
+            Some(_) => record.process.as_ref().map(|identity| identity.pid),
             None => running_process.as_ref().map(Process::pid),
         };
 
         let netns_id = Netns::open(&record.netns).ok().map(|netns| netns.id());
-        let leftover = Leftover {
+        let leftover = AdoptedTask {
             order: record.order.clone(),
             pid,
             restarts: record.restarts,
@@ -62,10 +62,10 @@ impl Supervisor {
             image_check: record.container.as_ref().and_then(|container| container.image_check()),
             done: if pid.is_none() { record.done.clone() } else { None },
         };
-        let mut slot = TaskSlot::new(Task::found(self.now(), leftover));
+        let mut slot = TaskSlot::new(Task::adopt(self.now(), leftover));
         // A recorded process is gone. That counts as a failure, unless a reboot has taken the namespace too.
         if pid.is_none() && record.process.is_some() && netns_id.is_some() {
-            slot.task.lose_exit_status();
+            slot.task.note_unseen_exit();
         }
 
         slot.data_check.is_incumbent = true;
@@ -75,11 +75,11 @@ impl Supervisor {
         slot.restarts = record.restarts;
         slot.reported_restarts = Some(record.restarts);
         slot.run = record.run;
-        slot.recent = record.recent;
+        slot.recent_restarts = record.recent;
         slot.addresses.clone_from(&record.addresses);
         slot.draining = record.draining;
         slot.health = record.health;
-        slot.done.clone_from(&record.done);
+        slot.final_status.clone_from(&record.done);
         if record.since > 0 {
             slot.state_entry = StateEntry {
                 state: TaskState::Running,
@@ -88,7 +88,7 @@ impl Supervisor {
             };
         }
         slot.order = Some(record.order);
-        slot.session = pid.or(record.process.as_ref().map(|marks| marks.pid));
+        slot.session = pid.or(record.process.as_ref().map(|identity| identity.pid));
         slot.container = record
             .container
             .map(|container| Container::new(self.engine.claim(container.name.clone()), container));
@@ -98,14 +98,14 @@ impl Supervisor {
             None => tracing::info!(task = %id, "{id}: ended while netd-run was not running"),
         }
         if pid.is_some() {
-            self.logs.begin(&id);
+            self.logs.track(&id);
         }
 
-        let marks = running_process.as_ref().map(|process| self.marks(process));
+        let identity = running_process.as_ref().map(|process| self.identify_process(process));
         slot.process = running_process;
         self.slots.insert(id.clone(), slot);
-        if marks.is_some() && record.process.is_none() {
-            self.save(&id, marks);
+        if identity.is_some() && record.process.is_none() {
+            self.save_record(&id, identity);
         }
 
         if !is_container {
@@ -117,7 +117,7 @@ impl Supervisor {
 
     /// Takes over a task of which only the id is known. It is stopped as soon as netd answers, and then started anew.
     pub(super) fn adopt_without_record(&mut self, id: EndpointId) {
-        let mut slot = TaskSlot::new(Task::found_attaching(id.clone()));
+        let mut slot = TaskSlot::new(Task::adopt_attaching(id.clone()));
         slot.has_unreadable_record = true;
         self.slots.insert(id, slot);
     }
@@ -125,18 +125,18 @@ impl Supervisor {
     /// Updates the record of a task whose process runs.
     pub(super) fn save_running(&self, id: &EndpointId) {
         if let Some(process) = self.slots.get(id).and_then(|slot| slot.process.as_ref()) {
-            self.save(id, Some(self.marks(process)));
+            self.save_record(id, Some(self.identify_process(process)));
         }
     }
 
     /// Writes a task's record. A failure shows among the node's problems, until a later save succeeds.
-    pub(super) fn save(&self, id: &EndpointId, process: Option<ProcessMarks>) {
-        if let Err(e) = self.try_save(id, process) {
+    pub(super) fn save_record(&self, id: &EndpointId, process: Option<ProcessIdentity>) {
+        if let Err(e) = self.try_save_record(id, process) {
             tracing::error!("{id}: cannot be recorded, a restart of netd-run may lose it: {e}");
         }
     }
 
-    pub(super) fn try_save(&self, id: &EndpointId, process: Option<ProcessMarks>) -> io::Result<()> {
+    pub(super) fn try_save_record(&self, id: &EndpointId, process: Option<ProcessIdentity>) -> io::Result<()> {
         let Some(slot) = self.slots.get(id) else {
             return Ok(());
         };
@@ -152,7 +152,7 @@ impl Supervisor {
             container: slot.container.as_ref().map(|container| container.record.clone()),
             run: slot.run.clone(),
             restarts: slot.restarts,
-            recent: slot.recent,
+            recent: slot.recent_restarts,
             addresses: slot.addresses.clone(),
             health: slot.health,
             since: match slot.state_entry.state {
@@ -160,7 +160,7 @@ impl Supervisor {
                 _ => 0,
             },
             draining: slot.draining,
-            done: slot.done.clone(),
+            done: slot.final_status.clone(),
         };
         self.store.save(&record)
     }
@@ -178,9 +178,9 @@ pub(super) async fn kill_unrecorded_processes(netd: &Client, id: &EndpointId) ->
     };
 
     // The session also covers the children that have changed their environment.
-    let session = process::find(None, Path::new(&endpoint.netns), id).map(|leader| leader.pid());
+    let session = process::find_main_process(None, Path::new(&endpoint.netns), id).map(|leader| leader.pid());
     loop {
-        let members = process::members(netns.id(), id, session);
+        let members = process::list_task_processes(netns.id(), id, session);
         if members.is_empty() {
             return Ok(());
         }

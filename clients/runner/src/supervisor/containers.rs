@@ -62,7 +62,7 @@ impl TaskSlot {
     /// dies may have started it without saying so, or may yet do that.
     fn kill_unconfirmed(&self, engine: &Engine, name: &str) {
         if let Some(netns) = engine.forbid_start(name).or(self.netns_id) {
-            process::kill_all(&process::members(netns, self.task.id(), None));
+            process::kill_all(&process::list_task_processes(netns, self.task.id(), None));
         }
     }
 }
@@ -83,7 +83,7 @@ impl Supervisor {
         };
 
         let identity = order.task.identity.clone();
-        run.complete(&mut order.task);
+        run.apply_to(&mut order.task);
         self.engine.redirect_api_mounts(&mut order.task.run);
         let network = partners.network.clone().unwrap_or_else(|| slot.network(&self.store));
         let mut start = ContainerStart {
@@ -104,7 +104,7 @@ impl Supervisor {
         let engine = self.engine.clone();
         let sender = self.sender.clone();
         tokio::spawn(async move {
-            let _ = tokio::task::spawn_blocking(move || logs.begin_for(&task, &identity)).await;
+            let _ = tokio::task::spawn_blocking(move || logs.track_for_service(&task, &identity)).await;
             engine.use_host_gateway(&mut start.order.task).await;
             let (delay, delays) = watch::channel(Delay::default());
             let launched = tokio::select! {
@@ -115,12 +115,12 @@ impl Supervisor {
         });
     }
 
-    pub(super) fn container_launched(&mut self, id: &EndpointId, launched: Result<Box<Launched>, String>) {
-        let marks = launched
+    pub(super) fn on_container_launched(&mut self, id: &EndpointId, launched: Result<Box<Launched>, String>) {
+        let identity = launched
             .as_ref()
             .ok()
             .and_then(|launched| launched.process.as_ref())
-            .map(|process| self.marks(process));
+            .map(|process| self.identify_process(process));
         let Some(slot) = self.slots.get_mut(id) else {
             return;
         };
@@ -147,16 +147,16 @@ impl Supervisor {
         if let Some(run) = &mut slot.run {
             run.details.container_id = container_id;
             run.details.log_attributes = log_attributes;
-            run.enter(TaskState::Running);
+            run.enter_state(TaskState::Running);
         }
         slot.process = process;
-        slot.since(TaskState::Running, slot.restarts);
-        self.save(id, marks);
+        slot.enter_state(TaskState::Running, slot.restarts);
+        self.save_record(id, identity);
 
         self.feed(id, TaskEvent::ImageCheck(check.map(Box::new)));
         self.feed(id, TaskEvent::Started { pid });
         self.follow_container(id);
-        self.follow_partners();
+        self.restart_for_new_partners();
     }
 
     /// Copies a started container's output until it ends, and then reports how it ended.
@@ -176,7 +176,7 @@ impl Supervisor {
             .as_ref()
             .map(|order| api_mounts(&order.task.run))
             .unwrap_or_default();
-        let exit = slot.process.as_ref().map(pidfd::exit);
+        let exit = slot.process.as_ref().map(pidfd::wait_for_exit);
         let id = id.clone();
         let engine = self.engine.clone();
         let sender = self.sender.clone();
@@ -189,7 +189,7 @@ impl Supervisor {
                     tracing::error!("{id}: cannot be watched, so it is replaced: {e}");
                 }
                 send(&sender, SupervisorMessage::Task(id.clone(), TaskEvent::Exiting)).await;
-                Box::pin(engine.ending(&name, &stop)).await
+                Box::pin(engine.wait_for_exit(&name, &stop)).await
             };
             let end = tokio::select! {
                 end = ended => end,
@@ -202,8 +202,8 @@ impl Supervisor {
         });
     }
 
-    pub(super) fn container_ended(&mut self, id: &EndpointId, end: ProcessEnd) {
-        tracing::info!(task = %id, "{id}: {}", end.how);
+    pub(super) fn on_container_ended(&mut self, id: &EndpointId, end: ProcessEnd) {
+        tracing::info!(task = %id, "{id}: {}", end.description);
         if let Some(run) = self.slots.get_mut(id).and_then(|slot| slot.run.as_mut()) {
             run.details.exit_code = end.code;
         }
@@ -220,7 +220,7 @@ impl Supervisor {
 
         // No process is left: the kernel ends a PID namespace's other processes before its first one. With
         // `--pid host`, containerd does.
-        self.feed(id, TaskEvent::Empty);
+        self.feed(id, TaskEvent::NoProcessLeft);
     }
 }
 

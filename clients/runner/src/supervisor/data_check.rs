@@ -73,7 +73,7 @@ impl Supervisor {
             .collect();
 
         let questions = data_guard::list_questions(&task, &writers);
-        if !inspection.findings.answer(&questions) {
+        if !inspection.findings.cover(&questions) {
             let id = id.clone();
             let engine = self.engine.clone();
             let netd = self.client.clone();

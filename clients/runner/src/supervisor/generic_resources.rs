@@ -24,7 +24,7 @@ impl Supervisor {
                 if let Some(run) = self.slots.get_mut(id).and_then(|slot| slot.run.as_mut()) {
                     run.resources = chosen;
                 }
-                self.save(id, None);
+                self.save_record(id, None);
                 true
             }
             Err(why) => {

@@ -42,7 +42,7 @@ use crate::{
     health::Checker,
     leases::LeaseFile,
     logs::Logs,
-    messages::{SupervisorMessage, watch},
+    messages::{SupervisorMessage, watch_assignments},
     netd::Netd,
     process::{self, Processes},
     record::RecordStore,
@@ -59,7 +59,7 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Interval at which leases are read. It must be well below 1 s, the margin that a task's successor waits after
 /// the task should have stopped.
-const READ_LEASES: Duration = Duration::from_millis(250);
+const LEASE_READ_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Runs the tasks of a node.
 pub(crate) struct Supervisor {
@@ -71,7 +71,7 @@ pub(crate) struct Supervisor {
     engine: Engine,
     processes: Processes,
     /// The kernel's boot id.
-    boot: String,
+    boot_id: String,
     slots: BTreeMap<EndpointId, TaskSlot>,
     reports: Reports,
     checker: Checker,
@@ -108,7 +108,7 @@ impl Supervisor {
             logs,
             engine,
             processes,
-            boot,
+            boot_id: boot,
             slots: BTreeMap::new(),
             reports: Reports::default(),
             checker: Checker::default(),
@@ -116,7 +116,7 @@ impl Supervisor {
             inbox,
             started: Instant::now(),
             leases,
-            leases_due: READ_LEASES,
+            leases_due: LEASE_READ_INTERVAL,
             reconnected: true,
             handover_problem: None,
         };
@@ -127,7 +127,7 @@ impl Supervisor {
         for id in supervisor.store.interrupted_attaches() {
             supervisor
                 .slots
-                .insert(id.clone(), TaskSlot::new(Task::found_attaching(id)));
+                .insert(id.clone(), TaskSlot::new(Task::adopt_attaching(id)));
         }
         for id in supervisor.store.unreadable_records() {
             supervisor.adopt_without_record(id);
@@ -138,12 +138,12 @@ impl Supervisor {
 
     /// Spawns the background tasks, and runs the event loop for ever.
     pub(crate) async fn run(&mut self) {
-        tokio::spawn(watch(self.client.clone(), self.sender.clone()));
+        tokio::spawn(watch_assignments(self.client.clone(), self.sender.clone()));
         tokio::spawn(self.reports.clone().run(self.client.clone()));
         let problems = netd_sync::watch::Sender::default();
         tokio::spawn(report_problems(self.client.clone(), problems.subscribe()));
         let store = self.store.clone();
-        tokio::spawn(self.engine.clone().tend(problems, move || store.problems()));
+        tokio::spawn(self.engine.clone().run_maintenance(problems, move || store.problems()));
         tokio::spawn(self.engine.clone().report_description(self.client.clone()));
         tokio::spawn(self.engine.clone().follow_events());
 
@@ -160,14 +160,14 @@ impl Supervisor {
     }
 
     async fn step(&mut self) {
-        match self.next().await {
-            Some(message) => self.take(message),
+        match self.next_message().await {
+            Some(message) => self.handle_message(message),
             None => self.tick(),
         }
     }
 
     /// Returns the next message, or `None` when a timer fires. Cancel-safe.
-    async fn next(&mut self) -> Option<SupervisorMessage> {
+    async fn next_message(&mut self) -> Option<SupervisorMessage> {
         let leases_due = self
             .slots
             .values()
@@ -197,7 +197,7 @@ impl Supervisor {
     }
 
     fn read_leases(&mut self) {
-        self.leases_due = self.now() + READ_LEASES;
+        self.leases_due = self.now() + LEASE_READ_INTERVAL;
         let leased = self.slots.iter().filter(|(_, slot)| slot.task.needs_lease());
         let leased: Vec<EndpointId> = leased.map(|(id, _)| id.clone()).collect();
         if leased.is_empty() {
@@ -231,12 +231,12 @@ impl Supervisor {
     fn maintain_logs(&self) {
         let logs = self.logs.clone();
         let living: BTreeSet<EndpointId> = self.slots.keys().cloned().collect();
-        tokio::task::spawn_blocking(move || logs.tend(&living));
+        tokio::task::spawn_blocking(move || logs.maintain(&living));
     }
 
     /// Updates the tasks' copies of host files, and removes leftover secrets and namespaces.
     fn maintain_files(&self) {
-        let unfinished = self.slots.iter().filter(|(_, slot)| slot.done.is_none());
+        let unfinished = self.slots.iter().filter(|(_, slot)| slot.final_status.is_none());
         self.secrets.sweep(&unfinished.map(|(id, _)| id).collect());
         self.engine.sweep_namespaces(|id| self.slots.contains_key(id));
 
@@ -244,28 +244,30 @@ impl Supervisor {
             .slots
             .iter()
             .filter(|(_, slot)| slot.process.is_some() && slot.container.is_none());
-        let hosts_files: Vec<_> = running.map(|(id, slot)| (self.store.files(id), slot.own())).collect();
-        tokio::task::spawn_blocking(move || hosts_files.iter().for_each(|(files, own)| files.follow(own)));
+        let hosts_files: Vec<_> = running
+            .map(|(id, slot)| (self.store.files(id), slot.file_settings()))
+            .collect();
+        tokio::task::spawn_blocking(move || hosts_files.iter().for_each(|(files, own)| files.refresh_hosts(own)));
     }
 
-    fn take(&mut self, message: SupervisorMessage) {
+    fn handle_message(&mut self, message: SupervisorMessage) {
         match message {
             SupervisorMessage::Assignments(assignments) => self.apply_assignments(*assignments),
             SupervisorMessage::Connected => self.reconnected = true,
             SupervisorMessage::Prepared(id, files) => self.launch(id, *files),
-            SupervisorMessage::NotPrepared(id, error) => self.not_prepared(id, error),
+            SupervisorMessage::NotPrepared(id, error) => self.on_prepare_failed(id, error),
             SupervisorMessage::Attached(id, Ok(view)) => self.on_attached(&id, &view),
             SupervisorMessage::Attached(id, Err(why)) => self.feed(&id, TaskEvent::NotAttached(why)),
             SupervisorMessage::DataInspected(id, inspection) => self.check_data(&id, *inspection),
-            SupervisorMessage::Started(id, Ok(process)) => self.process_started(&id, process),
-            SupervisorMessage::Started(id, Err(e)) => {
-                let why = process::why(e.as_ref());
+            SupervisorMessage::ProcessStarted(id, Ok(process)) => self.on_process_started(&id, process),
+            SupervisorMessage::ProcessStarted(id, Err(e)) => {
+                let why = process::format_error(e.as_ref());
                 tracing::warn!("{id}: {why}");
                 self.feed(&id, TaskEvent::NotStarted(why));
             }
-            SupervisorMessage::Ended(id) => self.ended(&id),
-            SupervisorMessage::Launched(id, launched) => self.container_launched(&id, launched),
-            SupervisorMessage::ContainerEnded(id, end) => self.container_ended(&id, end),
+            SupervisorMessage::ProcessExited(id) => self.on_process_exited(&id),
+            SupervisorMessage::Launched(id, launched) => self.on_container_launched(&id, launched),
+            SupervisorMessage::ContainerEnded(id, end) => self.on_container_ended(&id, end),
             SupervisorMessage::Probed(id, event, run) => self.feed_with_probe(&id, event, Some(run)),
             SupervisorMessage::Task(id, event) => self.feed(&id, event),
         }
@@ -299,19 +301,19 @@ impl Supervisor {
         };
 
         for id in gone {
-            self.feed(&id, TaskEvent::Unwanted);
+            self.feed(&id, TaskEvent::Unassigned);
         }
         for (id, order) in wanted {
             if !self.slots.contains_key(&id) {
                 let task = Task::new(id.clone());
                 self.slots.insert(id.clone(), TaskSlot::new(task));
             }
-            self.feed(&id, TaskEvent::Wanted(Box::new(order)));
+            self.feed(&id, TaskEvent::Assigned(Box::new(order)));
             self.record_data_details(&id);
         }
 
         self.read_leases();
-        self.follow_partners();
+        self.restart_for_new_partners();
         for id in to_resend {
             self.feed(&id, TaskEvent::Reconnected);
         }
@@ -332,13 +334,13 @@ impl Supervisor {
             .order
             .as_ref()
             .is_some_and(|order| order.task.run.host_network || order.task.details.joins.network.is_some());
-        let same = uses_other_network
+        let same_netns = uses_other_network
             || slot
                 .process
                 .as_ref()
-                .is_none_or(|main| !process::lives_elsewhere(main.pid(), &slot.netns));
+                .is_none_or(|main| !process::is_outside_netns(main.pid(), &slot.netns));
 
-        let text = files::resolv_conf(&view.resolv_conf, &slot.own().run);
+        let text = files::merge_resolv_conf(&view.resolv_conf, &slot.file_settings().run);
         // A container may have edited its resolv.conf, so that is not overwritten.
         if slot.container.is_none()
             && let Err(e) = self.store.save_resolv_conf(id, &text)
@@ -348,7 +350,7 @@ impl Supervisor {
                 TaskEvent::NotAttached(AttachFailure::local(format!("its resolv.conf: {e}"))),
             );
         }
-        self.feed(id, TaskEvent::Attached { same });
+        self.feed(id, TaskEvent::Attached { same_netns });
     }
 
     /// Feeds an event to a task's state machine and executes its actions.
@@ -364,14 +366,14 @@ impl Supervisor {
         };
 
         let actions = slot.task.handle(now, event);
-        slot.show_health(&self.engine, probed);
+        slot.publish_health(&self.engine, probed);
         if let Some(container) = &slot.container
-            && slot.task.waits_in_vain()
+            && slot.task.is_wait_obsolete()
         {
             container.stop.send_replace(true);
         }
         for action in actions {
-            self.act(id, action);
+            self.execute(id, action);
         }
     }
 }

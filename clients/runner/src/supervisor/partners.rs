@@ -84,7 +84,7 @@ impl Supervisor {
     }
 
     /// Restarts each task whose partner has been replaced by another container.
-    pub(super) fn follow_partners(&mut self) {
+    pub(super) fn restart_for_new_partners(&mut self) {
         let mut outdated = Vec::new();
         for (id, slot) in &self.slots {
             if let Some(service) = self.find_replaced_partner(slot) {

@@ -1,6 +1,6 @@
 //! Starts, watches and signals the tasks that are plain processes of the host.
 //!
-//! A task ends in two steps. The state machine gets `Exited` when the main process has exited, and `Empty` when
+//! A task ends in two steps. The state machine gets `Exited` when the main process has exited, and `NoProcessLeft` when
 //! none of the task's other processes is left.
 
 use std::time::Duration;
@@ -35,13 +35,13 @@ impl TaskSlot {
     pub(super) fn kill_processes(&self) {
         self.signal_group(Signal::SIGKILL as i32);
         if let Some(netns) = self.netns_id {
-            process::kill_all(&process::members(netns, self.task.id(), self.session));
+            process::kill_all(&process::list_task_processes(netns, self.task.id(), self.session));
         }
     }
 
     fn signal_group(&self, signal: i32) {
         if let Some(Err(e)) = self.process.as_ref().map(|process| process.signal_by_number(signal)) {
-            tracing::warn!("{}: {}", self.task.id(), process::why(&e));
+            tracing::warn!("{}: {}", self.task.id(), process::format_error(&e));
         }
     }
 }
@@ -54,7 +54,7 @@ impl Supervisor {
 
         let netns = slot.netns.clone();
         let resolv_conf = slot.resolv_conf.clone();
-        let settings = slot.own();
+        let settings = slot.file_settings();
         let store = self.store.clone();
         let logs = self.logs.clone();
         let sender = self.sender.clone();
@@ -64,13 +64,13 @@ impl Supervisor {
             let task = id.clone();
             let log = logs.path(&id);
             let started = tokio::task::spawn_blocking(move || {
-                logs.begin_for(&task, &order.task.identity);
-                logs.trim(&task);
+                logs.track_for_service(&task, &order.task.identity);
+                logs.rotate_if_large(&task);
                 let files = store.files(&task).write(&resolv_conf, &settings)?;
                 processes.start(&order, &netns, &files, &log)
             });
             let answer = match started.await {
-                Ok(answer) => SupervisorMessage::Started(id, answer),
+                Ok(answer) => SupervisorMessage::ProcessStarted(id, answer),
                 // The blocking pool only shuts down at exit.
                 Err(e) => SupervisorMessage::Task(id, TaskEvent::NotStarted(e.to_string())),
             };
@@ -78,32 +78,32 @@ impl Supervisor {
         });
     }
 
-    pub(super) fn process_started(&mut self, id: &EndpointId, process: Process) {
+    pub(super) fn on_process_started(&mut self, id: &EndpointId, process: Process) {
         let pid = process.pid();
-        let marks = self.marks(&process);
+        let identity = self.identify_process(&process);
         let Some(slot) = self.slots.get_mut(id) else {
             return;
         };
 
         slot.session = Some(pid);
-        slot.since(TaskState::Running, slot.restarts);
+        slot.enter_state(TaskState::Running, slot.restarts);
         watch_process(id.clone(), &process, self.sender.clone());
         slot.process = Some(process);
-        self.save(id, Some(marks));
+        self.save_record(id, Some(identity));
 
         tracing::info!(task = %id, pid, "{id}: started");
         self.feed(id, TaskEvent::Started { pid });
     }
 
     /// Handles the exit of a task's main process. Its group may live on.
-    pub(super) fn ended(&mut self, id: &EndpointId) {
+    pub(super) fn on_process_exited(&mut self, id: &EndpointId) {
         let Some(slot) = self.slots.get_mut(id) else {
             return;
         };
 
-        let end = process::ending(slot.process.take().and_then(|mut process| process.reap()));
-        let end = self.processes.explain(id, end);
-        tracing::info!(task = %id, "{id}: {}", end.how);
+        let end = process::describe_exit(slot.process.take().and_then(|mut process| process.reap()));
+        let end = self.processes.note_out_of_memory(id, end);
+        tracing::info!(task = %id, "{id}: {}", end.description);
         if let Some(probe) = slot.probe.take() {
             probe.abort();
         }
@@ -112,11 +112,11 @@ impl Supervisor {
             let id = id.clone();
             let session = slot.session;
             let sender = self.sender.clone();
-            slot.sweep = Some(tokio::spawn(async move {
+            slot.leftover_watch = Some(tokio::spawn(async move {
                 while !list_members(netns, &id, session).await.is_empty() {
                     sleep(LEFTOVER_POLL_INTERVAL).await;
                 }
-                send(&sender, SupervisorMessage::Task(id, TaskEvent::Empty)).await;
+                send(&sender, SupervisorMessage::Task(id, TaskEvent::NoProcessLeft)).await;
             }));
         }
 
@@ -124,7 +124,7 @@ impl Supervisor {
         self.feed(id, TaskEvent::Exited(end));
         if !is_polling {
             // Without a namespace, no leftovers can be found.
-            self.feed(id, TaskEvent::Empty);
+            self.feed(id, TaskEvent::NoProcessLeft);
         }
     }
 
@@ -141,9 +141,9 @@ impl Supervisor {
     }
 }
 
-async fn list_members(netns: NetnsId, id: &EndpointId, session: Option<u32>) -> Vec<process::Member> {
+async fn list_members(netns: NetnsId, id: &EndpointId, session: Option<u32>) -> Vec<process::TaskProcess> {
     let id = id.clone();
-    tokio::task::spawn_blocking(move || process::members(netns, &id, session))
+    tokio::task::spawn_blocking(move || process::list_task_processes(netns, &id, session))
         .await
         .unwrap_or_default()
 }

@@ -13,7 +13,7 @@ const MAX_LOGGED_PROBES: usize = 5;
 impl TaskSlot {
     /// Rewrites the container's health file if the health has changed. Call it after each event.
     /// `probed` is the probe whose result the task has just got, if any.
-    pub(super) fn show_health(&mut self, engine: &Engine, probed: Option<ProbeRun>) {
+    pub(super) fn publish_health(&mut self, engine: &Engine, probed: Option<ProbeRun>) {
         let Some(container) = &mut self.container else {
             return;
         };

@@ -12,7 +12,7 @@ use model::{
 use netd_client::Client;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::{READ_LEASES, Supervisor};
+use super::{LEASE_READ_INTERVAL, Supervisor};
 use crate::{messages::SupervisorMessage, task::TaskEvent};
 
 /// Cuts drains short. A service may allow a day, but its tasks must get their signal before systemd gives up.
@@ -36,11 +36,11 @@ impl Supervisor {
         tracing::info!("stopping the tasks");
         let mut drain_deadline = Instant::now() + DRAIN_TIMEOUT;
         self.feed_all(&TaskEvent::HostStops);
-        while !self.slots.values().all(|slot| slot.task.lets_host_stop()) {
-            match timeout_at(drain_deadline, self.next()).await {
+        while !self.slots.values().all(|slot| slot.task.is_ready_for_shutdown()) {
+            match timeout_at(drain_deadline, self.next_message()).await {
                 // New assignments would start the tasks again.
                 Ok(Some(SupervisorMessage::Assignments(_))) => {}
-                Ok(Some(message)) => self.take(message),
+                Ok(Some(message)) => self.handle_message(message),
                 Ok(None) => self.tick(),
                 Err(_) => {
                     self.feed_all(&TaskEvent::Drained);
@@ -57,7 +57,7 @@ impl Supervisor {
 
     /// Stops the tasks that an earlier netd-run has left. Call it instead of [`Supervisor::run`].
     pub(crate) async fn stop_adopted_tasks(&mut self) {
-        if !self.slots.values().all(|slot| slot.task.lets_host_stop()) {
+        if !self.slots.values().all(|slot| slot.task.is_ready_for_shutdown()) {
             tokio::spawn(self.reports.clone().run(self.client.clone()));
             self.stop_tasks().await;
         }
@@ -68,7 +68,7 @@ impl Supervisor {
         let client = self.client.clone();
         let mut handover = std::pin::pin!(request_handover(&client));
         loop {
-            match timeout(READ_LEASES, &mut handover).await {
+            match timeout(LEASE_READ_INTERVAL, &mut handover).await {
                 Ok(result) => return result,
                 Err(_) => self.tick(),
             }

@@ -13,8 +13,8 @@ use tokio::task::JoinHandle;
 
 use crate::{
     container::{Claim, ContainerRecord},
-    files::Own,
-    netd::Turn,
+    files::FileSettings,
+    netd::EndpointLock,
     run::Run,
     task::{Task, TaskOrder},
 };
@@ -63,7 +63,7 @@ pub(super) struct StateEntry {
 /// A task's state machine and its resources.
 pub(super) struct TaskSlot {
     pub(super) task: Task,
-    pub(super) turn: Turn,
+    pub(super) endpoint_lock: EndpointLock,
     /// The path of the endpoint's network namespace.
     pub(super) netns: PathBuf,
     /// The identity of `netns` when a process was started there, to find leftovers.
@@ -74,12 +74,12 @@ pub(super) struct TaskSlot {
     pub(super) order: Option<TaskOrder>,
     pub(super) restarts: u32,
     /// The restarts that count towards the restart policy's limit.
-    pub(super) recent: u32,
+    pub(super) recent_restarts: u32,
     pub(super) addresses: Vec<IpAddr>,
     /// The last reported health; `None` without a result.
     pub(super) health: Option<bool>,
     /// The final status, if the task will not restart here.
-    pub(super) done: Option<TaskStatus>,
+    pub(super) final_status: Option<TaskStatus>,
     pub(super) state_entry: StateEntry,
     /// The main process, also of a container.
     pub(super) process: Option<Process>,
@@ -96,7 +96,7 @@ pub(super) struct TaskSlot {
     /// The latest health probe.
     pub(super) probe: Option<JoinHandle<()>>,
     /// The wait for leftover processes after the main one has exited.
-    pub(super) sweep: Option<JoinHandle<()>>,
+    pub(super) leftover_watch: Option<JoinHandle<()>>,
     pub(super) data_check: DataCheckState,
     /// Its record could not be read, so it may have processes that nobody watches.
     pub(super) has_unreadable_record: bool,
@@ -106,16 +106,16 @@ impl TaskSlot {
     pub(super) fn new(task: Task) -> Self {
         TaskSlot {
             task,
-            turn: Turn::default(),
+            endpoint_lock: EndpointLock::default(),
             netns: PathBuf::new(),
             netns_id: None,
             resolv_conf: String::new(),
             order: None,
             restarts: 0,
-            recent: 0,
+            recent_restarts: 0,
             addresses: Vec::new(),
             health: None,
-            done: None,
+            final_status: None,
             state_entry: StateEntry {
                 state: TaskState::New,
                 restarts: 0,
@@ -129,14 +129,14 @@ impl TaskSlot {
             draining: false,
             drain: None,
             probe: None,
-            sweep: None,
+            leftover_watch: None,
             data_check: DataCheckState::default(),
             has_unreadable_record: false,
         }
     }
 
     /// Notes that the task is in `state` after so many restarts. Returns since when, in seconds since 1970.
-    pub(super) fn since(&mut self, state: TaskState, restarts: u32) -> u64 {
+    pub(super) fn enter_state(&mut self, state: TaskState, restarts: u32) -> u64 {
         if self.state_entry.state != state || self.state_entry.restarts != restarts {
             self.state_entry = StateEntry {
                 state,
@@ -148,7 +148,7 @@ impl TaskSlot {
     }
 
     /// Adds a container's identity to a report.
-    pub(super) fn identify(&mut self, status: &mut TaskStatus) {
+    pub(super) fn add_run_to_report(&mut self, status: &mut TaskStatus) {
         // A start that the previous netd-run began keeps its container, and so its id.
         let is_same_generation = self
             .order
@@ -161,7 +161,7 @@ impl TaskSlot {
         }
 
         if let Some(run) = &mut self.run {
-            run.enter(status.state);
+            run.enter_state(status.state);
             run.details.stopping = self.task.is_stopping();
             let is_up = status.state == TaskState::Running && self.task.is_up();
             run.details.came_up = Some(is_up || run.details.came_up == Some(true));
@@ -170,8 +170,8 @@ impl TaskSlot {
     }
 
     /// Returns what the task's resolv.conf and hosts file are built from.
-    pub(super) fn own(&self) -> Own {
-        Own {
+    pub(super) fn file_settings(&self) -> FileSettings {
+        FileSettings {
             hostname: self.order.as_ref().and_then(|order| order.task.hostname.clone()),
             addresses: self.addresses.clone(),
             run: self

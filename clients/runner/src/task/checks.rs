@@ -68,7 +68,7 @@ impl Checks {
     }
 
     /// New checks that run alongside `other`, with distinct probe numbers.
-    pub(super) fn beside(other: Option<&Checks>, rules: CheckRules, now: Duration) -> Checks {
+    pub(super) fn alongside(other: Option<&Checks>, rules: CheckRules, now: Duration) -> Checks {
         // The two count in opposite halves of the number space.
         const TOP_BIT: u32 = 1 << 31;
         Checks {
@@ -98,14 +98,19 @@ impl Checks {
     }
 
     /// Starts a probe and returns its number.
-    pub(super) fn ask(&mut self) -> u32 {
+    pub(super) fn start_probe(&mut self) -> u32 {
         self.due = None;
         self.number = self.number.wrapping_add(1);
         self.number
     }
 
     /// Evaluates a probe's result. Returns `None` if it is stale.
-    pub(super) fn answer(&mut self, now: Duration, number: u32, answer: Result<(), String>) -> Option<CheckResult> {
+    pub(super) fn record_result(
+        &mut self,
+        now: Duration,
+        number: u32,
+        answer: Result<(), String>,
+    ) -> Option<CheckResult> {
         if self.due.is_some() || number != self.number {
             return None;
         }
@@ -169,11 +174,11 @@ mod tests {
     fn run(c: &mut Checks, end: u64, well: impl Fn(u64) -> bool) -> Vec<(u64, &'static str)> {
         let mut out = Vec::new();
         while let Some(due) = c.due().filter(|d| *d < ms(end)) {
-            let number = c.ask();
+            let number = c.start_probe();
             assert_eq!(c.due(), None, "one at a time");
             let at = u64::try_from(due.as_millis()).unwrap();
             let answer = if well(at) { Ok(()) } else { Err("refused".into()) };
-            let word = match c.answer(due, number, answer).unwrap() {
+            let word = match c.record_result(due, number, answer).unwrap() {
                 CheckResult::Healthy(None) => "well",
                 CheckResult::Healthy(Some(_)) => "doubtful",
                 CheckResult::NotYet(_) => "not yet",
@@ -249,10 +254,10 @@ mod tests {
     #[test]
     fn late_answers_are_none() {
         let mut c = Checks::new(rules(1000, 1, 0), ms(0), false);
-        assert_eq!(c.answer(ms(10), 0, Err("x".into())), None, "nothing was asked");
-        let first = c.ask();
-        assert_eq!(c.answer(ms(60), first.wrapping_sub(1), Ok(())), None);
-        assert_eq!(c.answer(ms(60), first, Ok(())), Some(CheckResult::Healthy(None)));
-        assert_eq!(c.answer(ms(70), first, Err("x".into())), None);
+        assert_eq!(c.record_result(ms(10), 0, Err("x".into())), None, "nothing was asked");
+        let first = c.start_probe();
+        assert_eq!(c.record_result(ms(60), first.wrapping_sub(1), Ok(())), None);
+        assert_eq!(c.record_result(ms(60), first, Ok(())), Some(CheckResult::Healthy(None)));
+        assert_eq!(c.record_result(ms(70), first, Err("x".into())), None);
     }
 }

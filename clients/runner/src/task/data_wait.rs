@@ -26,7 +26,7 @@ impl Task {
             | Phase::Ending { .. }
             | Phase::Draining
             | Phase::Stopping { .. } => true,
-            Phase::Void
+            Phase::Idle
             | Phase::Attaching
             | Phase::AttachPause { .. }
             | Phase::CutOff
@@ -40,7 +40,7 @@ impl Task {
 
     /// The assignment that the slot is to run, unless its task has ended for good.
     pub(crate) fn assigned(&self) -> Option<&TaskOrder> {
-        if self.finished.is_some() && !self.stale() {
+        if self.final_status.is_some() && !self.is_outdated() {
             return None;
         }
         self.wanted.as_ref()
@@ -56,7 +56,7 @@ impl Task {
         out.push(TaskAction::CheckData);
     }
 
-    pub(super) fn data_checked(&mut self, now: Duration, result: Result<(), DataWait>, out: &mut Vec<TaskAction>) {
+    pub(super) fn on_data_checked(&mut self, now: Duration, result: Result<(), DataWait>, out: &mut Vec<TaskAction>) {
         match result {
             Ok(()) if self.may_start(now) => self.launch(out),
             // The lease has ended during the wait.
@@ -65,7 +65,7 @@ impl Task {
                 self.phase = Phase::AwaitingData {
                     check_at: Some(now + RECHECK_INTERVAL),
                 };
-                self.open();
+                self.open_attempt();
 
                 let mut status = self.status(TaskState::Preparing, &wait.why, None);
                 status.exhausted = wait.move_away;

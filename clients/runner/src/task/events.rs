@@ -35,7 +35,7 @@ impl TaskOrder {
     }
 
     /// Whether `new` asks for the same task as `self`: on the same node and networks, and of the same generation.
-    pub(super) fn serves(&self, new: &TaskOrder) -> bool {
+    pub(super) fn is_same_task(&self, new: &TaskOrder) -> bool {
         self.node == new.node && self.task.generation == new.task.generation && self.task.networks == new.task.networks
     }
 }
@@ -44,9 +44,9 @@ impl TaskOrder {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum TaskEvent {
     /// The task was assigned, or its assignment changed.
-    Wanted(Box<TaskOrder>),
+    Assigned(Box<TaskOrder>),
     /// The task is no longer assigned here.
-    Unwanted,
+    Unassigned,
     /// The host shuts down. No assignment follows.
     HostStops,
     /// netd is back: report again, and request the endpoint again.
@@ -54,7 +54,7 @@ pub(crate) enum TaskEvent {
     /// netd has created or confirmed the endpoint.
     Attached {
         /// Whether the running process, if any, is in the endpoint's namespace.
-        same: bool,
+        same_netns: bool,
     },
     /// Attaching failed, with the reason.
     NotAttached(AttachFailure),
@@ -89,7 +89,7 @@ pub(crate) enum TaskEvent {
         answer: Result<(), String>,
     },
     /// No process of the task is left.
-    Empty,
+    NoProcessLeft,
     /// No node sends new flows to it, or netd has waited long enough.
     Drained,
     Detached,
@@ -145,10 +145,10 @@ pub(crate) struct DataWait {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ProcessEnd {
     /// A description for display.
-    pub(crate) how: String,
+    pub(crate) description: String,
     /// Its exit status, if it has a known one.
     pub(crate) code: Option<i32>,
-    /// What `how` means, if netd or its clients act on it.
+    /// What `description` means, if netd or its clients act on it.
     pub(crate) reason: Option<TaskReason>,
 }
 
@@ -160,7 +160,7 @@ impl ProcessEnd {
 
 /// A task found from a previous run of netd-run.
 #[derive(Debug, Clone)]
-pub(crate) struct Leftover {
+pub(crate) struct AdoptedTask {
     /// The assignment that it ran.
     pub(crate) order: TaskOrder,
     /// Its process, if it still runs.
@@ -201,10 +201,10 @@ pub(crate) enum TaskAction {
         health: Box<Health>,
     },
     /// Save the restart count and any final status in the task's record.
-    Remember {
-        /// See [`Leftover::recent`].
+    SaveRecord {
+        /// See [`AdoptedTask::recent`].
         recent: u32,
-        /// See [`Leftover::done`].
+        /// See [`AdoptedTask::done`].
         done: Option<TaskStatus>,
     },
     /// Ask netd to drain the endpoint. Answered by `Drained`.

@@ -21,14 +21,14 @@ use super::{
 pub(super) struct Trial {
     pub(super) checks: Checks,
     /// The trial's status message; empty before the first result.
-    pub(super) told: String,
+    pub(super) message: String,
     /// What that message means.
     pub(super) reason: Option<TaskReason>,
 }
 
 impl TaskOrder {
     /// Whether a task that runs `self` can adopt the generation `new` without a restart.
-    pub(super) fn can_become(&self, new: &TaskOrder) -> bool {
+    pub(super) fn can_update_to(&self, new: &TaskOrder) -> bool {
         let (Some(old_ports), Some(new_ports)) = (&self.task.published, &new.task.published) else {
             return false;
         };
@@ -65,7 +65,7 @@ fn lasting_details(order: &TaskOrder) -> TaskDetails {
 
 impl Task {
     /// Applies the desired changes that need no restart.
-    pub(super) fn follow(&mut self, now: Duration, out: &mut Vec<TaskAction>) {
+    pub(super) fn update_in_place(&mut self, now: Duration, out: &mut Vec<TaskAction>) {
         let (Some(current), Some(wanted)) = (&self.current, &self.wanted) else {
             return;
         };
@@ -76,11 +76,11 @@ impl Task {
 
         let wanted_rules = CheckRules::of_task(&wanted.task, self.image_check.as_ref());
         let same_check = checks.as_ref().map(Checks::rules) == wanted_rules.as_ref();
-        let same_generation = current.serves(wanted);
+        let same_generation = current.is_same_task(wanted);
         if same_generation && same_check && trial.is_none() {
             return;
         }
-        if !same_generation && !current.can_become(wanted) {
+        if !same_generation && !current.can_update_to(wanted) {
             return;
         }
 
@@ -91,8 +91,8 @@ impl Task {
         {
             if trial.as_ref().is_none_or(|trial| trial.checks.rules() != rules) {
                 *trial = Some(Box::new(Trial {
-                    checks: Checks::beside(checks.as_ref(), rules.clone(), now),
-                    told: String::new(),
+                    checks: Checks::alongside(checks.as_ref(), rules.clone(), now),
+                    message: String::new(),
                     reason: None,
                 }));
                 if checks.is_none() {
@@ -140,7 +140,7 @@ impl Task {
 
         let verdict = trial
             .as_mut()
-            .and_then(|trial| trial.checks.answer(now, number, answer.clone()));
+            .and_then(|trial| trial.checks.record_result(now, number, answer.clone()));
         match (verdict, trial.as_mut()) {
             (None, _) | (_, None) => return false,
             (Some(CheckResult::Healthy(_)), Some(_)) => {
@@ -149,11 +149,11 @@ impl Task {
                 self.current.clone_from(&self.wanted);
             }
             (Some(CheckResult::NotYet(why)), Some(trial)) => {
-                trial.told = format!("new health check: {why}");
+                trial.message = format!("new health check: {why}");
                 trial.reason = None;
             }
             (Some(CheckResult::Unhealthy(why)), Some(trial)) => {
-                trial.told = v0_4::describe_failed_new_check(&why);
+                trial.message = v0_4::describe_failed_new_check(&why);
                 trial.reason = Some(TaskReason::NewCheckFails);
             }
         }

@@ -30,15 +30,15 @@ impl Task {
     /// Starts an interrupted task again once none of its processes is left, unless its assignment has changed.
     pub(super) fn resume(&mut self, now: Duration, out: &mut Vec<TaskAction>) {
         let why = self.interruption.take().unwrap_or_default();
-        self.open = false;
+        self.is_attempt_open = false;
         self.health = None;
         self.report(TaskState::Shutdown, &why, None, out);
-        if self.stale() {
+        if self.is_outdated() {
             return self.detach(out);
         }
 
-        out.push(TaskAction::Remember {
-            recent: self.policy.recent(),
+        out.push(TaskAction::SaveRecord {
+            recent: self.policy.recent_restarts(),
             done: None,
         });
         self.start(now, out);

@@ -31,7 +31,7 @@ impl Task {
     }
 
     /// Updates the lease from netd's file, and starts or stops the task. `age` is `None` if the file lacks the task.
-    pub(super) fn lease_read(&mut self, now: Duration, age: Option<Duration>, out: &mut Vec<TaskAction>) {
+    pub(super) fn on_lease_read(&mut self, now: Duration, age: Option<Duration>, out: &mut Vec<TaskAction>) {
         self.lease = match age {
             Some(age) => Some(Lease {
                 read_at: now,
@@ -45,7 +45,7 @@ impl Task {
         };
 
         match self.phase {
-            Phase::CutOff if self.may_start(now) => self.begin(now, out),
+            Phase::CutOff if self.may_start(now) => self.attach_or_forget(now, out),
             _ => self.enforce_lease(now, out),
         }
     }
@@ -74,12 +74,12 @@ impl Task {
         self.phase = Phase::CutOff;
         if self.attached {
             // This action also releases a container that the previous netd-run may have started.
-            out.push(TaskAction::Remember {
-                recent: self.policy.recent(),
+            out.push(TaskAction::SaveRecord {
+                recent: self.policy.recent_restarts(),
                 done: None,
             });
         }
-        self.open();
+        self.open_attempt();
         self.report(TaskState::Preparing, WAITING_MESSAGE, None, out);
     }
 
@@ -100,7 +100,7 @@ impl Task {
             _ => self.interrupt(now, why, out),
         }
 
-        let deadline = now + self.grace().saturating_sub(overdue);
+        let deadline = now + self.stop_grace().saturating_sub(overdue);
         if let Phase::Stopping { kill_at, .. } = &mut self.phase {
             *kill_at = deadline.min(*kill_at);
         }

@@ -41,13 +41,13 @@ use netd_util::Backoff;
 
 pub(crate) use check_rules::CheckRules;
 use checks::Checks;
-pub(crate) use events::{AttachFailure, DataWait, Leftover, ProcessEnd, TaskAction, TaskEvent, TaskOrder};
+pub(crate) use events::{AdoptedTask, AttachFailure, DataWait, ProcessEnd, TaskAction, TaskEvent, TaskOrder};
 use follow::Trial;
 use lease::Lease;
 use policy::RestartPolicy;
 
 /// Interval for repeating SIGKILL. Only a process stuck in the kernel survives it.
-const KILL_AGAIN: Duration = Duration::from_secs(5);
+const KILL_INTERVAL: Duration = Duration::from_secs(5);
 /// Caps the stop grace period, so that a huge one cannot overflow the clock.
 const MAX_GRACE: Duration = Duration::from_secs(86_400);
 /// Delays between attempts to attach, so that immediate failures do not load the machine.
@@ -56,7 +56,7 @@ const ATTACH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duratio
 #[derive(Debug, Clone)]
 enum Phase {
     /// No endpoint and no process.
-    Void,
+    Idle,
     Attaching,
     /// Waiting to retry a failed attach.
     AttachPause {
@@ -122,9 +122,9 @@ pub(crate) struct Task {
     policy: RestartPolicy,
     restarts: u32,
     /// There has been an attempt to run the task, so the next one is a restart.
-    begun_before: bool,
+    has_attempted: bool,
     /// The latest attempt is counted, and has not ended.
-    open: bool,
+    is_attempt_open: bool,
     /// The health to report; `None` without a check or a result.
     health: Option<bool>,
     /// The image's health check, which applies where the service sets nothing.
@@ -132,11 +132,11 @@ pub(crate) struct Task {
     /// Its container is frozen.
     paused: bool,
     /// The final status, once the task will not restart here.
-    finished: Option<TaskStatus>,
+    final_status: Option<TaskStatus>,
     /// The namespace is known and believed to be usable.
     attached: bool,
     /// Found dead after a restart: it waits a little for netd to say whether it is still wanted.
-    asking: bool,
+    awaits_netd: bool,
     /// Found amid a drain. It needs a new endpoint even if it is wanted again.
     found_draining: bool,
     /// The end of a process that was found dead, until the restart policy has judged it.
@@ -146,7 +146,7 @@ pub(crate) struct Task {
     interruption: Option<String>,
     host_stops: bool,
     /// The last report, to suppress repeats and to resend it after a reconnection.
-    last: Option<TaskStatus>,
+    last_report: Option<TaskStatus>,
 }
 
 impl Task {
@@ -155,24 +155,24 @@ impl Task {
             id,
             wanted: None,
             current: None,
-            phase: Phase::Void,
+            phase: Phase::Idle,
             attach_backoff: ATTACH_BACKOFF,
             policy: RestartPolicy::default(),
             restarts: 0,
-            begun_before: false,
-            open: false,
+            has_attempted: false,
+            is_attempt_open: false,
             health: None,
             image_check: None,
             paused: false,
-            finished: None,
+            final_status: None,
             attached: false,
-            asking: false,
+            awaits_netd: false,
             found_draining: false,
             unseen_end: None,
             lease: None,
             interruption: None,
             host_stops: false,
-            last: None,
+            last_report: None,
         }
     }
 
@@ -192,7 +192,7 @@ impl Task {
                 let probes_due = all_checks.into_iter().flatten().filter_map(Checks::due);
                 probes_due.chain(attach_at).min()
             }
-            Phase::Void
+            Phase::Idle
             | Phase::CutOff
             | Phase::Attaching
             | Phase::Starting
@@ -205,37 +205,37 @@ impl Task {
 
     /// Whether no process runs or will start. Only requests to netd may remain.
     fn is_stopped(&self) -> bool {
-        self.wanted.is_none() && matches!(self.phase, Phase::Void | Phase::DetachPause { .. })
+        self.wanted.is_none() && matches!(self.phase, Phase::Idle | Phase::DetachPause { .. })
     }
 
     /// Whether it waits for a start or an exit status that nobody needs any more.
-    pub(crate) fn waits_in_vain(&self) -> bool {
+    pub(crate) fn is_wait_obsolete(&self) -> bool {
         if !matches!(self.phase, Phase::Starting | Phase::Exiting { .. }) {
             return false;
         }
         let (Some(current), Some(wanted)) = (&self.current, &self.wanted) else {
             return true;
         };
-        self.is_interrupted() || !(current.serves(wanted) || current.can_become(wanted))
+        self.is_interrupted() || !(current.is_same_task(wanted) || current.can_update_to(wanted))
     }
 
     /// Handles an event. Returns the actions to execute, in order.
     pub(crate) fn handle(&mut self, now: Duration, event: TaskEvent) -> Vec<TaskAction> {
         let mut out = Vec::new();
-        self.report_own_end(now, &event, &mut out);
+        self.report_exit_during_shutdown(now, &event, &mut out);
         match event {
-            TaskEvent::Wanted(order) => self.on_assigned(now, *order, &mut out),
-            TaskEvent::Unwanted => {
+            TaskEvent::Assigned(order) => self.on_assigned(now, *order, &mut out),
+            TaskEvent::Unassigned => {
                 self.wanted = None;
-                self.wish_changed(now, &mut out);
+                self.reconcile(now, &mut out);
             }
             TaskEvent::HostStops => self.stop_with_host(now, &mut out),
-            TaskEvent::Reconnected => self.reconnected(now, &mut out),
+            TaskEvent::Reconnected => self.on_reconnected(now, &mut out),
             TaskEvent::Paused(paused) => self.set_paused(paused, &mut out),
-            TaskEvent::Lease { age } => self.lease_read(now, age, &mut out),
+            TaskEvent::Lease { age } => self.on_lease_read(now, age, &mut out),
             TaskEvent::Interrupted(why) => self.interrupt(now, why, &mut out),
             TaskEvent::Tick => self.tick(now, &mut out),
-            other => self.answered(now, other, &mut out),
+            other => self.handle_result(now, other, &mut out),
         }
         out
     }
@@ -243,31 +243,31 @@ impl Task {
     fn on_assigned(&mut self, now: Duration, order: TaskOrder, out: &mut Vec<TaskAction>) {
         let mut policy_changed = false;
         if let Some(current) = &mut self.current
-            && current.serves(&order)
+            && current.is_same_task(&order)
         {
             let old = &current.task.restart;
             let new = &order.task.restart;
-            let is_exhausted = self.finished.as_ref().is_some_and(|status| status.exhausted);
+            let is_exhausted = self.final_status.as_ref().is_some_and(|status| status.exhausted);
             policy_changed = old.condition != new.condition || (is_exhausted && old != new);
             // Changed lifecycle settings need no restart.
             current.clone_from(&order);
         }
 
         self.wanted = Some(order);
-        self.follow(now, out);
+        self.update_in_place(now, out);
         match self.phase {
             // A new restart policy may allow another start.
-            Phase::Done if policy_changed => self.begin_again(now, out),
-            _ => self.wish_changed(now, out),
+            Phase::Done if policy_changed => self.start_over(now, out),
+            _ => self.reconcile(now, out),
         }
     }
 
     /// Whether the current task must be replaced or removed to match the assignment.
-    fn stale(&self) -> bool {
+    fn is_outdated(&self) -> bool {
         match (&self.current, &self.wanted) {
             (Some(current), Some(wanted)) => {
                 let is_running = matches!(self.phase, Phase::Running { .. });
-                let fits = current.serves(wanted) || (is_running && current.can_become(wanted));
+                let fits = current.is_same_task(wanted) || (is_running && current.can_update_to(wanted));
                 self.found_draining || !fits
             }
             (Some(_), None) => true,
@@ -276,12 +276,12 @@ impl Task {
     }
 
     /// Takes the next step towards the assignment, if the task does not match it.
-    fn wish_changed(&mut self, now: Duration, out: &mut Vec<TaskAction>) {
+    fn reconcile(&mut self, now: Duration, out: &mut Vec<TaskAction>) {
         match self.phase {
-            Phase::Void if self.attached => self.detach(out),
-            Phase::Void => self.begin(now, out),
-            _ if !self.stale() => {}
-            Phase::Done => self.begin_again(now, out),
+            Phase::Idle if self.attached => self.detach(out),
+            Phase::Idle => self.attach_or_forget(now, out),
+            _ if !self.is_outdated() => {}
+            Phase::Done => self.start_over(now, out),
             Phase::Running { pid, .. } => {
                 self.phase = Phase::Draining;
                 self.report_with_reason(
@@ -311,18 +311,18 @@ impl Task {
     }
 
     /// Leaves `Done`: starts the desired task, or forgets this one.
-    fn begin_again(&mut self, now: Duration, out: &mut Vec<TaskAction>) {
-        self.finished = None;
+    fn start_over(&mut self, now: Duration, out: &mut Vec<TaskAction>) {
+        self.final_status = None;
         self.current = None;
         self.policy = RestartPolicy::default();
-        self.begin(now, out);
+        self.attach_or_forget(now, out);
     }
 
     /// Repeats the last report and the attach, which a restarted netd may have forgotten.
-    fn reconnected(&mut self, now: Duration, out: &mut Vec<TaskAction>) {
-        out.extend(self.last.clone().map(TaskAction::Report));
+    fn on_reconnected(&mut self, now: Duration, out: &mut Vec<TaskAction>) {
+        out.extend(self.last_report.clone().map(TaskAction::Report));
 
-        if std::mem::take(&mut self.asking)
+        if std::mem::take(&mut self.awaits_netd)
             && let Phase::Pause { until } = &mut self.phase
         {
             *until = now;
@@ -337,15 +337,15 @@ impl Task {
 
     fn tick(&mut self, now: Duration, out: &mut Vec<TaskAction>) {
         match &mut self.phase {
-            Phase::AttachPause { until } if *until <= now => self.begin(now, out),
+            Phase::AttachPause { until } if *until <= now => self.attach_or_forget(now, out),
             Phase::Pause { until } if *until <= now => {
                 if let Some(end) = self.unseen_end.take() {
-                    self.asking = false;
-                    self.ended(now, TaskState::Failed, &end, Duration::ZERO, out);
+                    self.awaits_netd = false;
+                    self.on_ended(now, TaskState::Failed, &end, Duration::ZERO, out);
                 } else if self.attached {
                     self.start(now, out);
                 } else {
-                    self.begin(now, out);
+                    self.attach_or_forget(now, out);
                 }
             }
             Phase::DetachPause { until } if *until <= now => self.detach(out),
@@ -360,7 +360,7 @@ impl Task {
                 let all_checks = checks.iter_mut().chain(trial_checks);
                 for checks in all_checks.filter(|checks| checks.due().is_some_and(|at| at <= now)) {
                     out.push(TaskAction::Probe {
-                        number: checks.ask(),
+                        number: checks.start_probe(),
                         health: Box::new(checks.rules().health.clone()),
                     });
                 }
@@ -370,7 +370,7 @@ impl Task {
                 }
             }
             Phase::Ending { kill_at, .. } | Phase::Stopping { kill_at, .. } if *kill_at <= now => {
-                *kill_at = now + KILL_AGAIN;
+                *kill_at = now + KILL_INTERVAL;
                 out.push(TaskAction::Kill);
             }
             _ => {}
@@ -378,9 +378,9 @@ impl Task {
     }
 
     /// Attaches if the task is wanted; otherwise forgets it.
-    fn begin(&mut self, now: Duration, out: &mut Vec<TaskAction>) {
+    fn attach_or_forget(&mut self, now: Duration, out: &mut Vec<TaskAction>) {
         let Some(wanted) = self.wanted.clone() else {
-            self.phase = Phase::Void;
+            self.phase = Phase::Idle;
             out.push(TaskAction::Forget);
             return;
         };
@@ -390,7 +390,7 @@ impl Task {
         }
 
         self.phase = Phase::Attaching;
-        self.open();
+        self.open_attempt();
         self.report(TaskState::Preparing, "", None, out);
         if !self.attach(out) {
             self.attach_failed(now, &AttachFailure::local("the service has no network"), out);
@@ -438,11 +438,11 @@ impl Task {
     }
 
     /// Counts a new attempt to run the task, unless one is still open. Each but the first is a restart.
-    fn open(&mut self) {
-        if std::mem::replace(&mut self.open, true) {
+    fn open_attempt(&mut self) {
+        if std::mem::replace(&mut self.is_attempt_open, true) {
             return;
         }
-        if std::mem::replace(&mut self.begun_before, true) {
+        if std::mem::replace(&mut self.has_attempted, true) {
             self.restarts = self.restarts.saturating_add(1);
         }
         self.health = None;
@@ -465,7 +465,7 @@ impl Task {
             return;
         };
 
-        self.open();
+        self.open_attempt();
         self.phase = Phase::Starting;
         self.image_check = None;
         self.paused = false;
@@ -479,13 +479,13 @@ impl Task {
     /// Sends the stop signal, and schedules SIGKILL for the end of the grace period.
     fn stop(&mut self, now: Duration, unhealthy: Option<(String, Duration)>, out: &mut Vec<TaskAction>) {
         self.phase = Phase::Stopping {
-            kill_at: now + self.grace(),
+            kill_at: now + self.stop_grace(),
             unhealthy,
         };
         out.push(TaskAction::Terminate);
     }
 
-    fn grace(&self) -> Duration {
+    fn stop_grace(&self) -> Duration {
         let grace = self.current.as_ref().map_or(0, |order| order.task.stop_grace_ms);
         Duration::from_millis(grace).min(MAX_GRACE)
     }

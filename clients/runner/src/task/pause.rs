@@ -22,7 +22,7 @@ impl Task {
     }
 
     /// Overrides the health and the message of a report while the task is paused.
-    pub(super) fn show_pause(&self, status: &mut TaskStatus) {
+    pub(super) fn mark_if_paused(&self, status: &mut TaskStatus) {
         if self.is_paused() {
             status.health = Some(false);
             status.replace_message("its container is paused; hint: run docker unpause on its node");

@@ -7,22 +7,22 @@ use std::{collections::VecDeque, time::Duration};
 use model::spec::{Condition, Restart};
 
 /// Cap of the backoff, unless the service's delay is longer.
-pub(super) const LONGEST: Duration = Duration::from_secs(30);
+pub(super) const MAX_DELAY: Duration = Duration::from_secs(30);
 /// Running this long resets the backoff.
-pub(super) const SOUND: Duration = Duration::from_secs(10);
+pub(super) const STABLE_RUN_TIME: Duration = Duration::from_secs(10);
 /// Base of the backoff if the service sets no delay.
 const MIN_DELAY: Duration = Duration::from_millis(100);
 /// Bounds the entries of the restart history.
 const MAX_HISTORY: usize = 1_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum AfterEnd {
+pub(super) enum RestartDecision {
     /// Restart after this delay.
-    Again(Duration),
+    RestartAfter(Duration),
     /// The restart condition says not to restart.
-    Enough,
+    NoRestart,
     /// The restarts on this node are used up.
-    UsedUp,
+    Exhausted,
 }
 
 /// A task's restart history.
@@ -36,7 +36,7 @@ pub(super) struct RestartPolicy {
 
 impl RestartPolicy {
     /// Restores the history from a previous run. Its restarts count as having happened now.
-    pub(super) fn found(now: Duration, recent: u32) -> RestartPolicy {
+    pub(super) fn restore(now: Duration, recent: u32) -> RestartPolicy {
         RestartPolicy {
             early_exits: 0,
             restarts: VecDeque::from([(now, recent)]),
@@ -44,21 +44,27 @@ impl RestartPolicy {
     }
 
     /// The number of restarts that count towards the limit.
-    pub(super) fn recent(&self) -> u32 {
+    pub(super) fn recent_restarts(&self) -> u32 {
         self.restarts
             .iter()
             .fold(0, |sum, (_, count)| sum.saturating_add(*count))
     }
 
     /// Decides what follows an exit after running for `ran`. `succeeded` means status 0.
-    pub(super) fn ended(&mut self, rules: &Restart, now: Duration, ran: Duration, succeeded: bool) -> AfterEnd {
+    pub(super) fn decide_restart(
+        &mut self,
+        rules: &Restart,
+        now: Duration,
+        ran: Duration,
+        succeeded: bool,
+    ) -> RestartDecision {
         let wants_restart = match rules.condition {
             Condition::Any => true,
             Condition::OnFailure => !succeeded,
             Condition::None => false,
         };
         if !wants_restart {
-            return AfterEnd::Enough;
+            return RestartDecision::NoRestart;
         }
 
         if rules.window_ms > 0 {
@@ -67,8 +73,8 @@ impl RestartPolicy {
                 self.restarts.pop_front();
             }
         }
-        if rules.max_attempts.is_some_and(|max| self.recent() >= max) {
-            return AfterEnd::UsedUp;
+        if rules.max_attempts.is_some_and(|max| self.recent_restarts() >= max) {
+            return RestartDecision::Exhausted;
         }
 
         if self.restarts.len() == MAX_HISTORY
@@ -79,16 +85,16 @@ impl RestartPolicy {
         }
         self.restarts.push_back((now, 1));
 
-        self.early_exits = match ran >= SOUND {
+        self.early_exits = match ran >= STABLE_RUN_TIME {
             true => 1,
             false => self.early_exits.saturating_add(1),
         };
-        AfterEnd::Again(backoff_delay(rules, self.early_exits))
+        RestartDecision::RestartAfter(backoff_delay(rules, self.early_exits))
     }
 }
 
 /// Cuts a delay that has doubled back to the service's own. Tasks that keep ending at once still get a short pause.
-pub(super) fn constant(rules: &Restart, doubled: Duration) -> Duration {
+pub(super) fn without_backoff(rules: &Restart, doubled: Duration) -> Duration {
     doubled.min(Duration::from_millis(rules.delay_ms).max(MIN_DELAY))
 }
 
@@ -99,7 +105,7 @@ fn backoff_delay(rules: &Restart, early_exits: u32) -> Duration {
         return delay;
     }
     let factor = 1u32.checked_shl(early_exits - 1).unwrap_or(u32::MAX);
-    delay.max(MIN_DELAY).saturating_mul(factor).min(LONGEST.max(delay))
+    delay.max(MIN_DELAY).saturating_mul(factor).min(MAX_DELAY.max(delay))
 }
 
 #[cfg(test)]
@@ -129,11 +135,11 @@ mod tests {
             (Condition::None, true, false),
             (Condition::None, false, false),
         ] {
-            let next = RestartPolicy::default().ended(&rules(condition, 100, None, 0), s(1), s(1), well);
+            let next = RestartPolicy::default().decide_restart(&rules(condition, 100, None, 0), s(1), s(1), well);
             let want = if again {
-                AfterEnd::Again(Duration::from_millis(100))
+                RestartDecision::RestartAfter(Duration::from_millis(100))
             } else {
-                AfterEnd::Enough
+                RestartDecision::NoRestart
             };
             assert_eq!(next, want, "{condition:?}, well: {well}");
         }
@@ -155,16 +161,16 @@ mod tests {
             ),
         ] {
             let (mut p, rules) = (RestartPolicy::default(), rules(Condition::Any, delay, None, 0));
-            let got = want.map(|_| match p.ended(&rules, s(1), s(0), true) {
-                AfterEnd::Again(pause) => pause.as_millis(),
+            let got = want.map(|_| match p.decide_restart(&rules, s(1), s(0), true) {
+                RestartDecision::RestartAfter(pause) => pause.as_millis(),
                 other => panic!("{other:?}"),
             });
             assert_eq!(got, want);
             // A long run resets the delay, and no number of exits overflows it.
-            let first = AfterEnd::Again(Duration::from_millis(delay));
-            assert_eq!(p.ended(&rules, s(99), SOUND, false), first);
+            let first = RestartDecision::RestartAfter(Duration::from_millis(delay));
+            assert_eq!(p.decide_restart(&rules, s(99), STABLE_RUN_TIME, false), first);
             (0..3000).for_each(|_| {
-                p.ended(&rules, s(99), s(0), false);
+                p.decide_restart(&rules, s(99), s(0), false);
             });
         }
     }
@@ -173,8 +179,8 @@ mod tests {
     fn a_constant_delay_and_thousands_of_attempts() {
         for (delay, first, later) in [(0, 0, 100), (500, 500, 500)] {
             let (mut p, rules) = (RestartPolicy::default(), rules(Condition::Any, delay, Some(2_500), 0));
-            let pauses = (0..3_000).map_while(|at| match p.ended(&rules, s(at), s(0), false) {
-                AfterEnd::Again(pause) => Some(constant(&rules, pause).as_millis()),
+            let pauses = (0..3_000).map_while(|at| match p.decide_restart(&rules, s(at), s(0), false) {
+                RestartDecision::RestartAfter(pause) => Some(without_backoff(&rules, pause).as_millis()),
                 _ => None,
             });
             assert!(pauses.eq([first].into_iter().chain([later; 2_499])));
@@ -184,14 +190,14 @@ mod tests {
     #[test]
     fn attempts_are_used_up_within_a_window() {
         let (mut p, forever) = (RestartPolicy::default(), rules(Condition::Any, 0, Some(2), 0));
-        let ends = [1, 2, 999].map(|at| p.ended(&forever, s(at), s(1), false));
-        assert_eq!(ends[2], AfterEnd::UsedUp, "{ends:?}");
-        assert!(matches!(ends[1], AfterEnd::Again(_)));
+        let ends = [1, 2, 999].map(|at| p.decide_restart(&forever, s(at), s(1), false));
+        assert_eq!(ends[2], RestartDecision::Exhausted, "{ends:?}");
+        assert!(matches!(ends[1], RestartDecision::RestartAfter(_)));
         let (mut p, window) = (RestartPolicy::default(), rules(Condition::Any, 0, Some(2), 10_000));
-        let ends = [1, 2, 10, 11, 12, 13].map(|at| p.ended(&window, s(at), s(1), false));
-        let used: Vec<bool> = ends.iter().map(|e| *e == AfterEnd::UsedUp).collect();
+        let ends = [1, 2, 10, 11, 12, 13].map(|at| p.decide_restart(&window, s(at), s(1), false));
+        let used: Vec<bool> = ends.iter().map(|e| *e == RestartDecision::Exhausted).collect();
         assert_eq!(used, [false, false, true, false, false, true]);
-        let mut p = RestartPolicy::found(s(5), 2);
-        assert_eq!(p.ended(&window, s(6), s(1), false), AfterEnd::UsedUp);
+        let mut p = RestartPolicy::restore(s(5), 2);
+        assert_eq!(p.decide_restart(&window, s(6), s(1), false), RestartDecision::Exhausted);
     }
 }

@@ -11,48 +11,48 @@ use model::{
 };
 
 use super::{
-    CheckRules, KILL_AGAIN, Phase, ProcessEnd, Task, TaskAction, TaskEvent,
+    CheckRules, KILL_INTERVAL, Phase, ProcessEnd, Task, TaskAction, TaskEvent,
     checks::{CheckResult, Checks},
-    policy::{self, AfterEnd},
+    policy::{self, RestartDecision},
 };
 
 impl Task {
     /// Handles action results and process exits. Drops a result that does not fit the phase as stale.
-    pub(super) fn answered(&mut self, now: Duration, event: TaskEvent, out: &mut Vec<TaskAction>) {
+    pub(super) fn handle_result(&mut self, now: Duration, event: TaskEvent, out: &mut Vec<TaskAction>) {
         match (&mut self.phase, event) {
             (Phase::Attaching, TaskEvent::Attached { .. }) => {
                 self.attached = true;
                 self.attach_backoff.reset();
-                if self.stale() {
+                if self.is_outdated() {
                     self.detach(out);
                 } else {
                     self.start(now, out);
                 }
             }
             (Phase::Attaching, TaskEvent::NotAttached(why)) => {
-                if self.stale() {
+                if self.is_outdated() {
                     return self.detach(out);
                 }
                 self.attach_failed(now, &why, out);
             }
-            (Phase::Running { .. }, TaskEvent::Attached { same: false }) => {
+            (Phase::Running { .. }, TaskEvent::Attached { same_netns: false }) => {
                 // The process is not in the namespace that netd serves, so it has no network.
                 out.push(TaskAction::Kill);
             }
             (Phase::Running { attach_at, .. }, TaskEvent::NotAttached(_)) => {
                 *attach_at = Some(now + self.attach_backoff.next_delay());
             }
-            (Phase::Running { .. }, TaskEvent::Attached { same: true }) => {
+            (Phase::Running { .. }, TaskEvent::Attached { same_netns: true }) => {
                 self.attach_backoff.reset();
             }
 
-            (Phase::AwaitingData { .. }, TaskEvent::DataChecked(result)) => self.data_checked(now, result, out),
+            (Phase::AwaitingData { .. }, TaskEvent::DataChecked(result)) => self.on_data_checked(now, result, out),
             (Phase::Starting, TaskEvent::Delayed { why, reason, move_away }) => {
                 self.report_delay(&why, reason, move_away, out)
             }
             (Phase::Starting, TaskEvent::ImageCheck(check)) => self.image_check = check.map(|check| *check),
             (Phase::Starting, TaskEvent::Started { pid }) => self.on_started(now, pid, out),
-            (Phase::Starting, TaskEvent::NotStarted(_)) | (Phase::Stopping { .. }, TaskEvent::Empty)
+            (Phase::Starting, TaskEvent::NotStarted(_)) | (Phase::Stopping { .. }, TaskEvent::NoProcessLeft)
                 if self.interruption.is_some() =>
             {
                 self.resume(now, out)
@@ -61,11 +61,11 @@ impl Task {
                 // The namespace may be gone, so attach again before the next start.
                 self.attached = false;
                 let end = ProcessEnd {
-                    how: why,
+                    description: why,
                     code: None,
                     reason: None,
                 };
-                self.ended(now, TaskState::Rejected, &end, Duration::ZERO, out);
+                self.on_ended(now, TaskState::Rejected, &end, Duration::ZERO, out);
             }
 
             (Phase::Running { since, .. }, TaskEvent::Exiting) => {
@@ -78,7 +78,7 @@ impl Task {
                 self.phase = Phase::Ending {
                     end,
                     ran,
-                    kill_at: now + KILL_AGAIN,
+                    kill_at: now + KILL_INTERVAL,
                 };
                 out.push(TaskAction::Kill);
             }
@@ -93,22 +93,22 @@ impl Task {
                 self.on_probe_result(now, number, answer, out)
             }
 
-            (Phase::Ending { end, ran, .. }, TaskEvent::Empty) => {
+            (Phase::Ending { end, ran, .. }, TaskEvent::NoProcessLeft) => {
                 let end = end.clone();
                 let ran = *ran;
-                self.ended(now, TaskState::Failed, &end, ran, out);
+                self.on_ended(now, TaskState::Failed, &end, ran, out);
             }
-            (Phase::Stopping { unhealthy, .. }, TaskEvent::Empty) if unhealthy.is_some() => {
-                let (how, ran) = unhealthy.take().unwrap_or_default();
+            (Phase::Stopping { unhealthy, .. }, TaskEvent::NoProcessLeft) if unhealthy.is_some() => {
+                let (description, ran) = unhealthy.take().unwrap_or_default();
                 let end = ProcessEnd {
-                    how,
+                    description,
                     code: None,
                     reason: Some(TaskReason::Unhealthy),
                 };
-                self.ended(now, TaskState::Failed, &end, ran, out);
+                self.on_ended(now, TaskState::Failed, &end, ran, out);
             }
 
-            (Phase::Draining | Phase::Stopping { .. }, TaskEvent::Empty) => self.detach(out),
+            (Phase::Draining | Phase::Stopping { .. }, TaskEvent::NoProcessLeft) => self.detach(out),
             (Phase::Draining, TaskEvent::Drained) => self.stop(now, None, out),
             (Phase::Detaching, TaskEvent::Detached) => self.on_detached(now, out),
             (Phase::Detaching, TaskEvent::NotDetached(_)) => {
@@ -123,16 +123,16 @@ impl Task {
         self.found_draining = false;
         self.attached = false;
         self.attach_backoff.reset();
-        if self.finished.is_some() && !self.stale() {
+        if self.final_status.is_some() && !self.is_outdated() {
             self.phase = Phase::Done;
             return;
         }
 
-        if std::mem::take(&mut self.open) {
+        if std::mem::take(&mut self.is_attempt_open) {
             self.health = None;
             self.report(TaskState::Shutdown, "", None, out);
         }
-        self.begin_again(now, out);
+        self.start_over(now, out);
     }
 
     fn on_started(&mut self, now: Duration, pid: u32, out: &mut Vec<TaskAction>) {
@@ -157,8 +157,8 @@ impl Task {
             self.interrupt(now, why, out);
         }
         self.enforce_lease(now, out);
-        self.follow(now, out);
-        self.wish_changed(now, out);
+        self.update_in_place(now, out);
+        self.reconcile(now, out);
     }
 
     fn on_probe_result(&mut self, now: Duration, number: u32, answer: Result<(), String>, out: &mut Vec<TaskAction>) {
@@ -178,7 +178,7 @@ impl Task {
         let ran = now.saturating_sub(*since);
 
         let slow_start = self.current.as_ref().is_some_and(|order| order.task.details.slow_start);
-        match checks.answer(now, number, answer) {
+        match checks.record_result(now, number, answer) {
             None => {}
             Some(CheckResult::Healthy(last_failure)) => {
                 self.health = Some(true);
@@ -209,7 +209,7 @@ impl Task {
 
     /// Applies the restart policy to a task that has ended by itself after running for `ran`.
     /// `failure` is the state to report, unless the task is complete.
-    pub(super) fn ended(
+    pub(super) fn on_ended(
         &mut self,
         now: Duration,
         failure: TaskState,
@@ -219,40 +219,46 @@ impl Task {
     ) {
         self.health = None;
         let order = match &self.current {
-            Some(order) if !self.stale() => order,
+            Some(order) if !self.is_outdated() => order,
             _ => return self.detach(out),
         };
 
-        self.open = false;
+        self.is_attempt_open = false;
         let rules = &order.task.restart;
-        let next = match self.policy.ended(rules, now, ran, end.succeeded()) {
-            AfterEnd::Again(pause) if order.task.constant_delay => AfterEnd::Again(policy::constant(rules, pause)),
+        let next = match self.policy.decide_restart(rules, now, ran, end.succeeded()) {
+            RestartDecision::RestartAfter(pause) if order.task.constant_delay => {
+                RestartDecision::RestartAfter(policy::without_backoff(rules, pause))
+            }
             next => next,
         };
 
-        let how = &end.how;
+        let description = &end.description;
         let (state, message) = match next {
-            AfterEnd::Again(pause) if pause.is_zero() => (failure, format!("{how}, tried again at once")),
-            AfterEnd::Again(pause) => (failure, format!("{how}, next try in {} s", pause.as_secs_f64())),
-            AfterEnd::Enough if end.succeeded() => (TaskState::Complete, String::new()),
-            AfterEnd::Enough => (failure, format!("{how}, not restarted")),
-            AfterEnd::UsedUp => (failure, format!("{how}, restarts on this node are used up")),
+            RestartDecision::RestartAfter(pause) if pause.is_zero() => {
+                (failure, format!("{description}, tried again at once"))
+            }
+            RestartDecision::RestartAfter(pause) => {
+                (failure, format!("{description}, next try in {} s", pause.as_secs_f64()))
+            }
+            RestartDecision::NoRestart if end.succeeded() => (TaskState::Complete, String::new()),
+            RestartDecision::NoRestart => (failure, format!("{description}, not restarted")),
+            RestartDecision::Exhausted => (failure, format!("{description}, restarts on this node are used up")),
         };
         let mut status = self.status(state, &message, None);
         if state != TaskState::Complete {
             status.reason = end.reason;
         }
-        status.exhausted = next == AfterEnd::UsedUp;
-        let recent = self.policy.recent();
+        status.exhausted = next == RestartDecision::Exhausted;
+        let recent = self.policy.recent_restarts();
         self.report_if_changed(status.clone(), out);
 
-        if let AfterEnd::Again(pause) = next {
+        if let RestartDecision::RestartAfter(pause) = next {
             self.phase = Phase::Pause { until: now + pause };
-            out.push(TaskAction::Remember { recent, done: None });
+            out.push(TaskAction::SaveRecord { recent, done: None });
             return;
         }
-        self.finished = Some(status.clone());
-        out.push(TaskAction::Remember {
+        self.final_status = Some(status.clone());
+        out.push(TaskAction::SaveRecord {
             recent,
             done: Some(status),
         });

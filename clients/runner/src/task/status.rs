@@ -72,7 +72,7 @@ impl Task {
     /// Takes the task out of the balancer before it is known whether it failed.
     pub(super) fn report_exiting(&mut self, out: &mut Vec<TaskAction>) {
         self.health = Some(false);
-        let pid = self.last.as_ref().and_then(|last| last.pid);
+        let pid = self.last_report.as_ref().and_then(|last| last.pid);
         self.report(
             TaskState::Running,
             "exited, waiting for Docker to give the status",
@@ -99,11 +99,11 @@ impl Task {
         if let Phase::Running { trial: Some(trial), .. } = &self.phase
             && message.is_empty()
         {
-            status.message.clone_from(&trial.told);
+            status.message.clone_from(&trial.message);
             status.reason = trial.reason;
         }
 
-        self.show_pause(&mut status);
+        self.mark_if_paused(&mut status);
         self.report_if_changed(status, out);
     }
 
@@ -119,8 +119,8 @@ impl Task {
     }
 
     pub(super) fn report_if_changed(&mut self, status: TaskStatus, out: &mut Vec<TaskAction>) {
-        if self.last.as_ref() != Some(&status) {
-            self.last = Some(status.clone());
+        if self.last_report.as_ref() != Some(&status) {
+            self.last_report = Some(status.clone());
             out.push(TaskAction::Report(status));
         }
     }

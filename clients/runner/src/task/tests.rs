@@ -21,7 +21,7 @@ use super::*;
 fn bad(how: &str) -> TaskEvent {
     TaskEvent::Exited(ProcessEnd {
         reason: None,
-        how: how.into(),
+        description: how.into(),
         code: None,
     })
 }
@@ -32,19 +32,19 @@ fn answer(number: u32, answer: Result<(), &str>) -> TaskEvent {
 }
 
 fn wanted(order: TaskOrder) -> TaskEvent {
-    TaskEvent::Wanted(Box::new(order))
+    TaskEvent::Assigned(Box::new(order))
 }
 
 fn well() -> TaskEvent {
     TaskEvent::Exited(ProcessEnd {
         reason: None,
-        how: "exit status 0".into(),
+        description: "exit status 0".into(),
         code: Some(0),
     })
 }
 
 fn found(pid: Option<u32>, attached: bool) -> Task {
-    let found = Leftover {
+    let found = AdoptedTask {
         order: order(1),
         pid,
         restarts: 3,
@@ -55,7 +55,7 @@ fn found(pid: Option<u32>, attached: bool) -> Task {
         draining: false,
         done: None,
     };
-    Task::found(ms(0), found)
+    Task::adopt(ms(0), found)
 }
 
 fn order(generation: u64) -> TaskOrder {
@@ -108,8 +108,8 @@ fn words(actions: &[TaskAction]) -> Vec<String> {
             TaskAction::Start { restarts, .. } => format!("start {restarts}"),
             TaskAction::Drain { .. } => "drain".to_owned(),
             TaskAction::Probe { number, .. } => format!("probe {number}"),
-            TaskAction::Remember { done: None, .. } => return None,
-            TaskAction::Remember { recent, .. } => format!("done, {recent} restarts"),
+            TaskAction::SaveRecord { done: None, .. } => return None,
+            TaskAction::SaveRecord { recent, .. } => format!("done, {recent} restarts"),
             TaskAction::Terminate => "term".to_owned(),
             TaskAction::Kill => "kill".to_owned(),
             TaskAction::Detach => "detach".to_owned(),
@@ -135,7 +135,7 @@ fn running(generation: u64) -> Task {
         &mut t,
         &[
             (0, wanted(order(generation)), &["Preparing", "attach"]),
-            (1, TaskEvent::Attached { same: true }, &["Starting", "start 0"]),
+            (1, TaskEvent::Attached { same_netns: true }, &["Starting", "start 0"]),
             (2, TaskEvent::Started { pid: 7 }, &["Running"]),
         ],
     );
@@ -149,10 +149,10 @@ fn a_life() {
         &mut t,
         &[
             (5, wanted(order(1)), &[]),
-            (6, TaskEvent::Unwanted, &["Running: draining", "drain"]),
+            (6, TaskEvent::Unassigned, &["Running: draining", "drain"]),
             (7, TaskEvent::Drained, &["term"]),
             (8, well(), &[]),
-            (9, TaskEvent::Empty, &["detach"]),
+            (9, TaskEvent::NoProcessLeft, &["detach"]),
             (10, TaskEvent::Detached, &["Shutdown", "forget"]),
         ],
     );
@@ -165,13 +165,13 @@ fn a_stubborn_one_is_killed_after_its_grace() {
     play(
         &mut t,
         &[
-            (10, TaskEvent::Unwanted, &["Running: draining", "drain"]),
+            (10, TaskEvent::Unassigned, &["Running: draining", "drain"]),
             (20, TaskEvent::Drained, &["term"]),
             (3019, TaskEvent::Tick, &[]),
             (3020, TaskEvent::Tick, &["kill"]),
             (3021, TaskEvent::Tick, &[]),
             (8020, TaskEvent::Tick, &["kill"]),
-            (8030, TaskEvent::Empty, &["detach"]),
+            (8030, TaskEvent::NoProcessLeft, &["detach"]),
         ],
     );
 }
@@ -183,7 +183,7 @@ fn crashes_are_met_with_growing_pauses() {
     let mut pauses = Vec::new();
     for restart in 1..=9 {
         play(&mut t, &[(now, bad("exit status 1"), &["kill"])]);
-        let report = words(&t.handle(ms(now), TaskEvent::Empty));
+        let report = words(&t.handle(ms(now), TaskEvent::NoProcessLeft));
         assert!(
             report[0].starts_with("Failed: exit status 1, next try in "),
             "{report:?}"
@@ -208,7 +208,7 @@ fn crashes_are_met_with_growing_pauses() {
         &mut t,
         &[(
             now + 10_000,
-            TaskEvent::Empty,
+            TaskEvent::NoProcessLeft,
             &["Failed: killed by SIGSEGV, next try in 0.1 s"],
         )],
     );
@@ -223,9 +223,9 @@ fn a_new_generation_stops_then_starts() {
             (5, wanted(order(2)), &["Running: draining", "drain"]),
             (6, wanted(order(3)), &[]),
             (7, TaskEvent::Drained, &["term"]),
-            (8, TaskEvent::Empty, &["detach"]),
+            (8, TaskEvent::NoProcessLeft, &["detach"]),
             (9, TaskEvent::Detached, &["Shutdown", "Preparing", "attach"]),
-            (10, TaskEvent::Attached { same: true }, &["Starting", "start 1"]),
+            (10, TaskEvent::Attached { same_netns: true }, &["Starting", "start 1"]),
         ],
     );
     assert_eq!(t.current.unwrap().task.generation, 3);
@@ -240,7 +240,7 @@ fn another_grace_needs_no_restart() {
         &mut t,
         &[
             (5, wanted(longer), &[]),
-            (6, TaskEvent::Unwanted, &["Running: draining", "drain"]),
+            (6, TaskEvent::Unassigned, &["Running: draining", "drain"]),
             (10, TaskEvent::Drained, &["term"]),
         ],
     );
@@ -260,7 +260,7 @@ fn a_task_is_attached_to_all_of_its_networks() {
     let mut wanted = order(1);
     wanted.task.networks.push("db".parse().unwrap());
     let mut task = Task::new(wanted.task.id.clone());
-    let actions = task.handle(Duration::ZERO, TaskEvent::Wanted(Box::new(wanted.clone())));
+    let actions = task.handle(Duration::ZERO, TaskEvent::Assigned(Box::new(wanted.clone())));
     let asked = actions.iter().find_map(|a| match a {
         TaskAction::Attach(body) => Some(body),
         _ => None,
@@ -289,7 +289,7 @@ fn attaching_is_tried_again() {
                 &["Preparing: not attached: no block; next try in 0.2 s"],
             ),
             (300, TaskEvent::Tick, &["Preparing", "attach"]),
-            (301, TaskEvent::Attached { same: true }, &["Starting", "start 0"]),
+            (301, TaskEvent::Attached { same_netns: true }, &["Starting", "start 0"]),
         ],
     );
 }
@@ -301,14 +301,14 @@ fn a_command_that_cannot_start_asks_for_its_namespace_again() {
         &mut t,
         &[
             (0, wanted(order(1)), &["Preparing", "attach"]),
-            (1, TaskEvent::Attached { same: true }, &["Starting", "start 0"]),
+            (1, TaskEvent::Attached { same_netns: true }, &["Starting", "start 0"]),
             (
                 2,
                 TaskEvent::NotStarted("no such file".into()),
                 &["Rejected: no such file, next try in 0.1 s"],
             ),
             (102, TaskEvent::Tick, &["Preparing", "attach"]),
-            (103, TaskEvent::Attached { same: true }, &["Starting", "start 1"]),
+            (103, TaskEvent::Attached { same_netns: true }, &["Starting", "start 1"]),
         ],
     );
 }
@@ -320,7 +320,7 @@ fn unwanted_at_any_point_ends_with_the_endpoint_gone() {
         &mut t,
         &[
             (0, wanted(order(1)), &["Preparing", "attach"]),
-            (1, TaskEvent::Unwanted, &[]),
+            (1, TaskEvent::Unassigned, &[]),
             (2, TaskEvent::NotAttached(AttachFailure::local("refused")), &["detach"]),
             (3, TaskEvent::NotDetached("netd is away".into()), &[]),
             (103, TaskEvent::Tick, &["detach"]),
@@ -332,8 +332,8 @@ fn unwanted_at_any_point_ends_with_the_endpoint_gone() {
         &mut t,
         &[
             (5, bad("exit status 1"), &["kill"]),
-            (6, TaskEvent::Unwanted, &[]),
-            (7, TaskEvent::Empty, &["detach"]),
+            (6, TaskEvent::Unassigned, &[]),
+            (7, TaskEvent::NoProcessLeft, &["detach"]),
         ],
     );
 }
@@ -344,10 +344,10 @@ fn unwanted_and_wanted_again_while_it_stops() {
     play(
         &mut t,
         &[
-            (5, TaskEvent::Unwanted, &["Running: draining", "drain"]),
+            (5, TaskEvent::Unassigned, &["Running: draining", "drain"]),
             (6, wanted(order(1)), &[]),
             (7, TaskEvent::Drained, &["term"]),
-            (8, TaskEvent::Empty, &["detach"]),
+            (8, TaskEvent::NoProcessLeft, &["detach"]),
             (9, TaskEvent::Detached, &["Shutdown", "Preparing", "attach"]),
         ],
     );
@@ -361,9 +361,9 @@ fn one_that_is_found_again_goes_on() {
         &[
             (1, wanted(order(1)), &[]),
             (1, TaskEvent::Reconnected, &["Running", "attach"]),
-            (2, TaskEvent::Attached { same: true }, &[]),
+            (2, TaskEvent::Attached { same_netns: true }, &[]),
             (3, bad("ended"), &["kill"]),
-            (3, TaskEvent::Empty, &["Failed: ended, next try in 0.1 s"]),
+            (3, TaskEvent::NoProcessLeft, &["Failed: ended, next try in 0.1 s"]),
             (103, TaskEvent::Tick, &["Starting", "start 4"]),
         ],
     );
@@ -380,7 +380,7 @@ fn one_that_is_found_dead_asks_netd_first_but_not_for_long() {
         ],
     );
     let mut unwanted = found(None, true);
-    play(&mut unwanted, &[(1, TaskEvent::Unwanted, &["detach"])]);
+    play(&mut unwanted, &[(1, TaskEvent::Unassigned, &["detach"])]);
     let mut alone = found(None, true);
     assert_eq!(alone.next_timer(), Some(ms(1000)));
     play(&mut alone, &[(1000, TaskEvent::Tick, &["Starting", "start 4"])]);
@@ -403,9 +403,13 @@ fn netd_is_told_again_when_it_is_back() {
             (5, TaskEvent::Reconnected, &["Running", "attach"]),
             (6, TaskEvent::NotAttached(AttachFailure::local("starting")), &[]),
             (106, TaskEvent::Tick, &["attach"]),
-            (107, TaskEvent::Attached { same: false }, &["kill"]),
+            (107, TaskEvent::Attached { same_netns: false }, &["kill"]),
             (108, bad("killed by SIGKILL"), &["kill"]),
-            (109, TaskEvent::Empty, &["Failed: killed by SIGKILL, next try in 0.1 s"]),
+            (
+                109,
+                TaskEvent::NoProcessLeft,
+                &["Failed: killed by SIGKILL, next try in 0.1 s"],
+            ),
         ],
     );
 }

@@ -21,16 +21,16 @@ fn any_order(generation: u64, n: u32) -> TaskOrder {
 fn any_event() -> impl Strategy<Value = TaskEvent> {
     prop_oneof![
         (1u64..3, 0u32..3).prop_map(|(g, n)| wanted(any_order(g, n))),
-        Just(TaskEvent::Unwanted),
+        Just(TaskEvent::Unassigned),
         Just(TaskEvent::Reconnected),
-        any::<bool>().prop_map(|same| TaskEvent::Attached { same }),
+        any::<bool>().prop_map(|same| TaskEvent::Attached { same_netns: same }),
         Just(TaskEvent::NotAttached(AttachFailure::local("x"))),
         Just(TaskEvent::Started { pid: 7 }),
         Just(TaskEvent::NotStarted("x".into())),
         Just(bad("x")),
         Just(well()),
         (0u32..4, any::<bool>()).prop_map(|(n, well)| answer(n, if well { Ok(()) } else { Err("x") })),
-        Just(TaskEvent::Empty),
+        Just(TaskEvent::NoProcessLeft),
         Just(TaskEvent::Drained),
         Just(TaskEvent::Detached),
         Just(TaskEvent::NotDetached("x".into())),
@@ -74,7 +74,7 @@ impl World {
                     assert!(!self.lives && !self.start, "its namespace is taken from under it");
                     self.detach = true;
                 }
-                TaskAction::Report(_) | TaskAction::Probe { .. } | TaskAction::Remember { .. } => {}
+                TaskAction::Report(_) | TaskAction::Probe { .. } | TaskAction::SaveRecord { .. } => {}
                 TaskAction::Forget => {
                     assert!(!self.lives && !self.start && !self.endpoint);
                     self.forgotten = true;
@@ -91,7 +91,7 @@ impl World {
                 return Some(vec![TaskEvent::NotAttached(AttachFailure::local("x"))]);
             }
             self.endpoint = true;
-            return Some(vec![TaskEvent::Attached { same: true }]);
+            return Some(vec![TaskEvent::Attached { same_netns: true }]);
         }
         if std::mem::take(&mut self.start) {
             if !luck {
@@ -106,7 +106,7 @@ impl World {
         }
         if self.asked_to_end && self.lives {
             self.lives = false;
-            return Some(vec![bad("x"), TaskEvent::Empty]);
+            return Some(vec![bad("x"), TaskEvent::NoProcessLeft]);
         }
         if std::mem::take(&mut self.detach) {
             if !luck {
@@ -150,7 +150,7 @@ proptest! {
         let mut last = None;
         for (wish, steps) in wishes {
             last = wish;
-            let event = wish.map_or(TaskEvent::Unwanted, |g| wanted(order(g)));
+            let event = wish.map_or(TaskEvent::Unassigned, |g| wanted(order(g)));
             world.apply(t.handle(now, event));
             for _ in 0..steps {
                 now += ms(40);
@@ -162,7 +162,7 @@ proptest! {
                 if crashes && world.lives && steps == 5 {
                     world.lives = false;
                     world.apply(t.handle(now, bad("crash")));
-                    world.apply(t.handle(now, TaskEvent::Empty));
+                    world.apply(t.handle(now, TaskEvent::NoProcessLeft));
                 }
                 world.apply(t.handle(now, TaskEvent::Tick));
             }

@@ -7,12 +7,12 @@ use super::*;
 fn starting() -> Task {
     let mut t = task();
     t.handle(ms(0), wanted(order(1)));
-    t.handle(ms(1), TaskEvent::Attached { same: true });
+    t.handle(ms(1), TaskEvent::Attached { same_netns: true });
     t
 }
 
 fn reported_health(t: &Task) -> Option<bool> {
-    t.last.as_ref().unwrap().health
+    t.last_report.as_ref().unwrap().health
 }
 
 #[test]
@@ -26,9 +26,9 @@ fn a_node_that_cannot_start_a_task_offers_it_to_others_and_keeps_trying() {
             move_away: true,
         },
     );
-    assert!(t.last.as_ref().unwrap().exhausted && !t.waits_in_vain());
-    t.handle(ms(3), TaskEvent::Unwanted);
-    assert!(t.waits_in_vain());
+    assert!(t.last_report.as_ref().unwrap().exhausted && !t.is_wait_obsolete());
+    t.handle(ms(3), TaskEvent::Unassigned);
+    assert!(t.is_wait_obsolete());
     play(&mut t, &[(4, TaskEvent::NotStarted("cancelled".into()), &["detach"])]);
 }
 
@@ -65,13 +65,17 @@ fn a_dead_task_gets_no_traffic_while_its_status_is_unknown() {
         ms(7),
         TaskEvent::Exited(ProcessEnd {
             reason: None,
-            how: "exit status 3".into(),
+            description: "exit status 3".into(),
             code: None,
         }),
     );
     play(
         &mut t,
-        &[(7, TaskEvent::Empty, &["Failed: exit status 3, next try in 0.1 s"])],
+        &[(
+            7,
+            TaskEvent::NoProcessLeft,
+            &["Failed: exit status 3, next try in 0.1 s"],
+        )],
     );
 }
 

@@ -25,7 +25,7 @@ fn waiting() -> Task {
         &mut task,
         &[
             (0, wanted(order), &["Preparing", "attach"]),
-            (0, TaskEvent::Attached { same: true }, &["check data"]),
+            (0, TaskEvent::Attached { same_netns: true }, &["check data"]),
             (0, busy(), &["Preparing: waits for db.1"]),
         ],
     );
@@ -45,7 +45,7 @@ fn it_starts_by_itself_without_a_counted_attempt() {
             (1000, FREE, &["Starting", "start 0"]),
         ],
     );
-    assert_eq!(task.policy.recent(), 0);
+    assert_eq!(task.policy.recent_restarts(), 0);
 }
 
 #[test]
@@ -56,7 +56,7 @@ fn each_restart_is_checked_too() {
             (0, FREE, &["Starting", "start 0"]),
             (0, TaskEvent::Started { pid: 7 }, &["Running"]),
             (20, bad("crash"), &["kill"]),
-            (20, TaskEvent::Empty, &["Failed: crash, next try in 0.1 s"]),
+            (20, TaskEvent::NoProcessLeft, &["Failed: crash, next try in 0.1 s"]),
             (120, TaskEvent::Tick, &["check data"]),
             (120, FREE, &["Starting", "start 1"]),
         ],
@@ -69,7 +69,7 @@ fn a_late_answer_starts_no_unwanted_task() {
         &mut waiting(),
         &[
             (500, TaskEvent::Tick, &["check data"]),
-            (501, TaskEvent::Unwanted, &["detach"]),
+            (501, TaskEvent::Unassigned, &["detach"]),
             (502, FREE, &[]),
             (503, TaskEvent::Detached, &["Shutdown", "forget"]),
         ],

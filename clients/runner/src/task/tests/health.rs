@@ -15,7 +15,7 @@ fn checked(interval_ms: u64, retries: u32) -> Task {
         &mut t,
         &[
             (0, wanted(order), &["Preparing", "attach"]),
-            (1, TaskEvent::Attached { same: true }, &["Starting", "start 0"]),
+            (1, TaskEvent::Attached { same_netns: true }, &["Starting", "start 0"]),
             (2, TaskEvent::Started { pid: 7 }, &["Running"]),
         ],
     );
@@ -25,7 +25,7 @@ fn checked(interval_ms: u64, retries: u32) -> Task {
 #[test]
 fn health_is_told_and_the_unhealthy_are_replaced_in_place() {
     let mut t = checked(1000, 2);
-    let health = |t: &Task| t.last.as_ref().unwrap().health;
+    let health = |t: &Task| t.last_report.as_ref().unwrap().health;
     play(
         &mut t,
         &[
@@ -56,7 +56,11 @@ fn health_is_told_and_the_unhealthy_are_replaced_in_place() {
         &[
             // The exit is reported only once no process is left.
             (2107, well(), &[]),
-            (2108, TaskEvent::Empty, &["Failed: unhealthy: late, next try in 0.1 s"]),
+            (
+                2108,
+                TaskEvent::NoProcessLeft,
+                &["Failed: unhealthy: late, next try in 0.1 s"],
+            ),
             (2208, TaskEvent::Tick, &["Starting", "start 1"]),
             (2209, TaskEvent::Started { pid: 8 }, &["Running"]),
             (2259, TaskEvent::Tick, &["probe 1"]),
@@ -73,9 +77,9 @@ fn an_unhealthy_one_that_does_not_end_is_killed_and_may_be_unwanted_meanwhile() 
         &[
             (202, TaskEvent::Tick, &["probe 1"]),
             (203, answer(1, Err("x")), &["Running: unhealthy: x", "term"]),
-            (204, TaskEvent::Unwanted, &[]),
+            (204, TaskEvent::Unassigned, &[]),
             (3203, TaskEvent::Tick, &["kill"]),
-            (3204, TaskEvent::Empty, &["detach"]),
+            (3204, TaskEvent::NoProcessLeft, &["detach"]),
             (3205, TaskEvent::Detached, &["Shutdown", "forget"]),
         ],
     );
@@ -93,7 +97,7 @@ fn another_health_check_needs_no_restart() {
             (60, wanted(order(1)), &["Running"]),
         ],
     );
-    assert_eq!(t.last.as_ref().unwrap().health, None);
+    assert_eq!(t.last_report.as_ref().unwrap().health, None);
     assert_eq!(t.next_timer(), None);
 }
 
@@ -115,7 +119,7 @@ fn unchecked() -> Task {
         &mut t,
         &[
             (0, wanted(asked(1, None)), &["Preparing", "attach"]),
-            (1, TaskEvent::Attached { same: true }, &["Starting", "start 0"]),
+            (1, TaskEvent::Attached { same_netns: true }, &["Starting", "start 0"]),
             (2, TaskEvent::Started { pid: 7 }, &["Running"]),
         ],
     );
@@ -127,7 +131,7 @@ const FIRST: u32 = (1 << 31) + 1;
 #[test]
 fn a_new_health_check_binds_a_running_task_once_it_has_passed() {
     let mut t = unchecked();
-    let told = |t: &Task| t.last.as_ref().map(|s| (s.generation, s.health));
+    let told = |t: &Task| t.last_report.as_ref().map(|s| (s.generation, s.health));
     let probe = format!("probe {FIRST}");
     play(
         &mut t,
@@ -174,14 +178,14 @@ fn a_task_that_does_not_pass_a_new_health_check_goes_on_and_says_so() {
             }
         }
     }
-    let last = t.last.clone().unwrap();
+    let last = t.last_report.clone().unwrap();
     assert!(last.is_declined() && last.health == Some(true) && last.generation == 1);
     // Reverting the change, under the old generation or a new one, leaves the task alone.
     for generation in [1, 3] {
         let mut t = unchecked();
         t.handle(ms(10), wanted(asked(2, Some(81))));
         t.handle(ms(20), wanted(asked(generation, None)));
-        let last = t.last.clone().unwrap();
+        let last = t.last_report.clone().unwrap();
         assert_eq!((last.generation, last.health, last.pid), (generation, None, Some(7)));
         assert_eq!(t.next_timer(), None);
     }
@@ -208,7 +212,7 @@ fn what_a_task_is_made_from_still_replaces_it() {
         wanted(order)
     };
     t.handle(ms(0), with(1, "80:8080"));
-    t.handle(ms(1), TaskEvent::Attached { same: true });
+    t.handle(ms(1), TaskEvent::Attached { same_netns: true });
     t.handle(ms(2), TaskEvent::Started { pid: 7 });
     play(&mut t, &[(10, with(2, "80:9090"), &["Running: draining", "drain"])]);
 }

@@ -26,7 +26,7 @@ fn starting() -> Task {
             (0, UNLISTED, &[]),
             (0, aged(5000), &[]),
             (0, aged(0), &["Preparing", "attach"]),
-            (0, TaskEvent::Attached { same: true }, &["Starting", "start 0"]),
+            (0, TaskEvent::Attached { same_netns: true }, &["Starting", "start 0"]),
         ],
     );
     t
@@ -48,12 +48,12 @@ fn it_stops_on_time_and_returns_without_a_counted_attempt() {
             (5200, aged(5200), &["term", STOPS]),
             (7999, TaskEvent::Tick, &[]),
             (8000, TaskEvent::Tick, &["kill"]),
-            (8001, TaskEvent::Empty, &[STOPPED, WAITS]),
+            (8001, TaskEvent::NoProcessLeft, &[STOPPED, WAITS]),
             (9000, aged(10), &["Preparing", "attach"]),
-            (9001, TaskEvent::Attached { same: true }, &["Starting", "start 1"]),
+            (9001, TaskEvent::Attached { same_netns: true }, &["Starting", "start 1"]),
         ],
     );
-    assert_eq!(t.policy.recent(), 0);
+    assert_eq!(t.policy.recent_restarts(), 0);
 }
 
 #[test]
@@ -61,11 +61,11 @@ fn a_drain_ends_with_the_lease() {
     play(
         &mut writing(),
         &[
-            (10, TaskEvent::Unwanted, &["Running: draining", "drain"]),
+            (10, TaskEvent::Unassigned, &["Running: draining", "drain"]),
             (250, UNLISTED, &[]),
             (5000, UNLISTED, &["term"]),
             (8000, TaskEvent::Tick, &["kill"]),
-            (8001, TaskEvent::Empty, &["detach"]),
+            (8001, TaskEvent::NoProcessLeft, &["detach"]),
         ],
     );
 }
@@ -77,9 +77,9 @@ fn a_withdrawn_lease_allows_no_restart() {
         &[
             (10, UNLISTED, &[]),
             (20, bad("crash"), &["kill"]),
-            (20, TaskEvent::Empty, &["Failed: crash, next try in 0.1 s"]),
+            (20, TaskEvent::NoProcessLeft, &["Failed: crash, next try in 0.1 s"]),
             (120, TaskEvent::Tick, &[WAITS]),
-            (130, TaskEvent::Unwanted, &["detach"]),
+            (130, TaskEvent::Unassigned, &["detach"]),
         ],
     );
 }
@@ -97,7 +97,7 @@ fn an_adopted_task_gets_only_the_rest_of_its_grace() {
 fn a_start_that_outlasts_the_lease_is_given_up() {
     let [mut cancelled, mut late] = [starting(), starting()].map(|mut t| {
         play(&mut t, &[(5000, aged(5000), &["kill"])]);
-        assert!(t.waits_in_vain());
+        assert!(t.is_wait_obsolete());
         t
     });
     play(
@@ -122,7 +122,11 @@ fn a_finished_task_stays_finished() {
         &[
             (10, well(), &["kill"]),
             (6000, aged(6000), &[]),
-            (6000, TaskEvent::Empty, &["Complete", "done, 0 restarts", "detach"]),
+            (
+                6000,
+                TaskEvent::NoProcessLeft,
+                &["Complete", "done, 0 restarts", "detach"],
+            ),
             (6000, TaskEvent::Detached, &[]),
             (7000, aged(0), &[]),
         ],

@@ -20,7 +20,7 @@ fn a_job_that_ended_well_stays_ended() {
         &[
             (5, wanted(with_restart(on_failure.clone())), &[]),
             (6, well(), &["kill"]),
-            (7, TaskEvent::Empty, &["Complete", "done, 0 restarts", "detach"]),
+            (7, TaskEvent::NoProcessLeft, &["Complete", "done, 0 restarts", "detach"]),
             (8, wanted(with_restart(on_failure.clone())), &[]),
             (9, TaskEvent::Detached, &[]),
             (10, wanted(with_restart(on_failure)), &[]),
@@ -29,8 +29,8 @@ fn a_job_that_ended_well_stays_ended() {
     );
     assert_eq!(t.next_timer(), None);
     // The task stays ended after netd-run restarts.
-    let done = t.finished.clone();
-    let again = Leftover {
+    let done = t.final_status.clone();
+    let again = AdoptedTask {
         image_check: None,
         draining: false,
         order: order(1),
@@ -41,12 +41,12 @@ fn a_job_that_ended_well_stays_ended() {
         health: None,
         done,
     };
-    let mut again = Task::found(ms(0), again);
+    let mut again = Task::adopt(ms(0), again);
     play(
         &mut again,
         &[
             (0, TaskEvent::Reconnected, &["Complete"]),
-            (1, TaskEvent::Unwanted, &["forget"]),
+            (1, TaskEvent::Unassigned, &["forget"]),
         ],
     );
     // Another generation is another task.
@@ -65,13 +65,17 @@ fn restarts_that_are_used_up_are_told() {
         &[
             (5, wanted(with_restart(twice)), &[]),
             (6, bad("exit status 1"), &["kill"]),
-            (7, TaskEvent::Empty, &["Failed: exit status 1, next try in 0.1 s"]),
+            (
+                7,
+                TaskEvent::NoProcessLeft,
+                &["Failed: exit status 1, next try in 0.1 s"],
+            ),
             (107, TaskEvent::Tick, &["Starting", "start 1"]),
             (108, TaskEvent::Started { pid: 9 }, &["Running"]),
             (109, bad("exit status 1"), &["kill"]),
             (
                 110,
-                TaskEvent::Empty,
+                TaskEvent::NoProcessLeft,
                 &[
                     "Failed: exit status 1, restarts on this node are used up",
                     "done, 1 restarts",
@@ -81,7 +85,7 @@ fn restarts_that_are_used_up_are_told() {
             (111, TaskEvent::Detached, &[]),
         ],
     );
-    assert!(t.last.as_ref().unwrap().exhausted);
+    assert!(t.last_report.as_ref().unwrap().exhausted);
     // Raising the limit restarts it.
     play(&mut t, &[(200, wanted(order(1)), &["Preparing", "attach"])]);
 }
@@ -100,10 +104,10 @@ fn one_that_is_not_wanted_any_more_while_its_end_is_carried_out_is_forgotten() {
             (6, bad("killed by SIGKILL"), &["kill"]),
             (
                 7,
-                TaskEvent::Empty,
+                TaskEvent::NoProcessLeft,
                 &["Failed: killed by SIGKILL, not restarted", "done, 0 restarts", "detach"],
             ),
-            (8, TaskEvent::Unwanted, &[]),
+            (8, TaskEvent::Unassigned, &[]),
             (9, TaskEvent::Detached, &["forget"]),
         ],
     );
@@ -111,7 +115,7 @@ fn one_that_is_not_wanted_any_more_while_its_end_is_carried_out_is_forgotten() {
 
 #[test]
 fn a_task_found_amid_its_drain_gets_a_new_endpoint() {
-    let found = Leftover {
+    let found = AdoptedTask {
         order: order(1),
         pid: None,
         restarts: 0,
@@ -123,11 +127,11 @@ fn a_task_found_amid_its_drain_gets_a_new_endpoint() {
         done: None,
     };
     play(
-        &mut Task::found(ms(0), found),
+        &mut Task::adopt(ms(0), found),
         &[
             (1, wanted(order(1)), &["detach"]),
             (2, TaskEvent::Detached, &["Preparing", "attach"]),
-            (3, TaskEvent::Attached { same: true }, &["Starting", "start 1"]),
+            (3, TaskEvent::Attached { same_netns: true }, &["Starting", "start 1"]),
         ],
     );
 }
@@ -135,7 +139,7 @@ fn a_task_found_amid_its_drain_gets_a_new_endpoint() {
 #[test]
 fn a_lost_exit_status_uses_up_an_attempt() {
     let mut t = found(None, true);
-    t.lose_exit_status();
+    t.note_unseen_exit();
     let failed = "Failed: ended while netd-run was not running, so its exit status is not known, next try in 0.1 s";
     play(
         &mut t,
@@ -144,5 +148,5 @@ fn a_lost_exit_status_uses_up_an_attempt() {
             (101, TaskEvent::Tick, &["Starting", "start 4"]),
         ],
     );
-    assert_eq!(t.policy.recent(), 1);
+    assert_eq!(t.policy.recent_restarts(), 1);
 }

@@ -20,12 +20,12 @@ fn an_end_by_the_stop_signal_is_neither_a_completion_nor_a_failure() {
                 (6, TaskEvent::HostStops, &["Running: draining", "drain"]),
                 (7, TaskEvent::Drained, &["term"]),
                 (8, end, &[]),
-                (9, TaskEvent::Empty, &["detach"]),
+                (9, TaskEvent::NoProcessLeft, &["detach"]),
             ],
         );
-        assert!(!t.lets_host_stop());
+        assert!(!t.is_ready_for_shutdown());
         play(&mut t, &[(10, TaskEvent::Detached, &["Shutdown", "forget"])]);
-        assert!(t.lets_host_stop());
+        assert!(t.is_ready_for_shutdown());
     }
 }
 
@@ -36,7 +36,7 @@ fn an_end_before_the_stop_signal_counts() {
         &[
             (6, TaskEvent::HostStops, &["Running: draining", "drain"]),
             (7, well(), &["Complete"]),
-            (8, TaskEvent::Empty, &["detach"]),
+            (8, TaskEvent::NoProcessLeft, &["detach"]),
             (9, TaskEvent::Detached, &["forget"]),
         ],
     );
@@ -45,7 +45,11 @@ fn an_end_before_the_stop_signal_counts() {
         &[
             (6, bad("exit status 3"), &["kill"]),
             (7, TaskEvent::HostStops, &[]),
-            (8, TaskEvent::Empty, &["Failed: exit status 3, not restarted", "detach"]),
+            (
+                8,
+                TaskEvent::NoProcessLeft,
+                &["Failed: exit status 3, not restarted", "detach"],
+            ),
         ],
     );
 }
@@ -53,9 +57,9 @@ fn an_end_before_the_stop_signal_counts() {
 #[test]
 fn a_completed_task_keeps_its_record() {
     let mut t = job();
-    for event in [well(), TaskEvent::Empty, TaskEvent::Detached] {
+    for event in [well(), TaskEvent::NoProcessLeft, TaskEvent::Detached] {
         t.handle(ms(5), event);
     }
     play(&mut t, &[(6, TaskEvent::HostStops, &[])]);
-    assert!(t.lets_host_stop());
+    assert!(t.is_ready_for_shutdown());
 }
