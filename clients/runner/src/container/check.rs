@@ -87,57 +87,71 @@ impl ImageRequirements {
         command: &[String],
         env: &BTreeMap<String, String>,
     ) -> Option<ImageRequirements> {
-        let entrypoint = run.entrypoint.as_ref().or(image.entrypoint.as_ref());
-        // Overriding the entry point also drops the image's default command.
-        let default = if run.entrypoint.is_none() {
-            image.cmd.as_ref()
-        } else {
-            None
-        };
-        let mut words = entrypoint
-            .into_iter()
-            .flatten()
-            .chain(command)
-            .chain(default.into_iter().flatten());
-        let program = words.find(|word| !word.is_empty())?.clone();
-
-        let images_path = image
-            .env
-            .iter()
-            .flatten()
-            .find_map(|variable| variable.strip_prefix("PATH="));
-        let search = env
-            .get("PATH")
-            .map(String::as_str)
-            .or(images_path)
-            .unwrap_or(DEFAULT_PATH);
-        let search = if program.contains('/') { "" } else { search };
-        let workdir = Path::new("/").join(run.workdir.as_ref().unwrap_or(&image.working_dir));
-        // Backwards, because most programs are in the last folders.
-        let mut paths: Vec<_> = search
-            .rsplit(':')
-            .map(|directory| workdir.join(directory).join(&program))
-            .collect();
-        if search.contains("{{") || paths.iter().any(|path| is_mounted(run, path)) {
-            paths.clear();
-        }
-
-        let user = run.user.as_ref().unwrap_or(&image.user);
-        let (user, group) = user.split_once(':').unwrap_or((user, ""));
-        let groups = run.groups.iter().map(String::as_str).chain([group]);
-        let mut accounts = vec![Account::user(user)];
-        accounts.extend(groups.map(Account::group));
-        accounts.retain(|account| {
-            let is_numeric = account.name.bytes().all(|byte| byte.is_ascii_digit());
-            !is_numeric && !is_mounted(run, Path::new(account.file))
-        });
-
+        let program = resolve_program(image, run, command)?;
         Some(ImageRequirements {
+            paths: program_paths(&program, image, run, env),
+            accounts: required_accounts(image, run),
             program,
-            paths,
-            accounts,
         })
     }
+}
+
+/// Returns the first word of the container's command line.
+fn resolve_program(image: &ImageConfig, run: &RunSpec, command: &[String]) -> Option<String> {
+    let entrypoint = run.entrypoint.as_ref().or(image.entrypoint.as_ref());
+    // Overriding the entry point also drops the image's default command.
+    let default = if run.entrypoint.is_none() {
+        image.cmd.as_ref()
+    } else {
+        None
+    };
+    let mut words = entrypoint
+        .into_iter()
+        .flatten()
+        .chain(command)
+        .chain(default.into_iter().flatten());
+    words.find(|word| !word.is_empty()).cloned()
+}
+
+/// Returns the paths at which the container would look for `program`. Returns none if a template or a mount
+/// keeps the image from telling.
+fn program_paths(program: &str, image: &ImageConfig, run: &RunSpec, env: &BTreeMap<String, String>) -> Vec<PathBuf> {
+    let image_search_path = image
+        .env
+        .iter()
+        .flatten()
+        .find_map(|variable| variable.strip_prefix("PATH="));
+    let search = env
+        .get("PATH")
+        .map(String::as_str)
+        .or(image_search_path)
+        .unwrap_or(DEFAULT_PATH);
+    let search = if program.contains('/') { "" } else { search };
+    let workdir = Path::new("/").join(run.workdir.as_ref().unwrap_or(&image.working_dir));
+
+    // Backwards, because most programs are in the last folders.
+    let mut paths: Vec<_> = search
+        .rsplit(':')
+        .map(|directory| workdir.join(directory).join(program))
+        .collect();
+    if search.contains("{{") || paths.iter().any(|path| is_mounted(run, path)) {
+        paths.clear();
+    }
+    paths
+}
+
+/// Returns the user and the groups that Docker would look up by name in the image's own files.
+fn required_accounts(image: &ImageConfig, run: &RunSpec) -> Vec<Account> {
+    let user = run.user.as_ref().unwrap_or(&image.user);
+    let (user, group) = user.split_once(':').unwrap_or((user, ""));
+    let groups = run.groups.iter().map(String::as_str).chain([group]);
+    let mut accounts = vec![Account::user(user)];
+    accounts.extend(groups.map(Account::group));
+    accounts.retain(|account| {
+        let is_numeric = account.name.bytes().all(|byte| byte.is_ascii_digit());
+        !is_numeric && !is_mounted(run, Path::new(account.file))
+    });
+    accounts
 }
 
 /// Whether a mount, secret or config covers `path`, so that the image need not have it.
@@ -214,6 +228,7 @@ impl Engine {
         }
 
         let is_pinned = reference.contains('@');
+        // The registry's failure is an error only for a tag that this node lacks.
         let answer = match self.local_image(reference).await? {
             _ if is_pinned && !wants_platforms => None,
             _ if is_pinned => with_timeout(STEP_TIMEOUT / 2, self.pin_digest(reference, auth))
@@ -252,16 +267,11 @@ impl Engine {
         if !self.has_program(&claim.name, &needs.paths).await? {
             return Ok(Some(format!("command {}", needs.program)));
         }
-        for Account {
-            kind,
-            file,
-            name: account,
-        } in &needs.accounts
-        {
+        for Account { kind, file, name } in &needs.accounts {
             let archive = self.fetch_archive(Method::GET, &claim.name, file).await?;
-            if !archive.is_some_and(|tar| may_list(&tar, account)) {
+            if !archive.is_some_and(|tar| may_list(&tar, name)) {
                 return Ok(Some(format!(
-                    "{kind} {account}; hint: use a number, or a name from its {file}"
+                    "{kind} {name}; hint: use a number, or a name from its {file}"
                 )));
             }
         }

@@ -70,8 +70,8 @@ impl ContainerStart {
         text
     }
 
-    /// Builds the request's body. `owner` is the value of [`OWNER_LABEL`], and `folder` holds the container's files.
-    pub(super) fn create_body(&self, info: &EngineInfo, owner: &str, folder: &Path) -> Value {
+    /// Returns the container's environment as `NAME=VALUE` entries.
+    fn environment(&self, info: &EngineInfo, folder: &Path) -> Vec<String> {
         let task = &self.order.task;
         let run = &task.run;
         let mut env = self.order.environment();
@@ -84,17 +84,6 @@ impl ContainerStart {
             env.insert("NETD_NETNS".into(), lines.join("\n"));
         }
 
-        let mut labels = run.container_labels.clone();
-        labels.insert(OWNER_LABEL.into(), owner.into());
-        labels.insert("netd.service".into(), task.service.to_string());
-        labels.insert("netd.task".into(), task.id.to_string());
-        labels.remove(HISTORY_LABEL);
-        if task.swarm_containers {
-            labels.insert(HISTORY_LABEL.into(), String::new());
-        }
-
-        // One empty word clears the image's entry point.
-        let cleared = vec![String::new()];
         // Docker takes a name without `=` as an order to unset it.
         let unset = task
             .details
@@ -102,14 +91,39 @@ impl ContainerStart {
             .iter()
             .filter(|name| !env.contains_key(*name))
             .cloned();
+        env.iter()
+            .map(|(name, value)| format!("{name}={value}"))
+            .chain(unset)
+            .collect()
+    }
+
+    fn labels(&self, owner: &str) -> BTreeMap<String, String> {
+        let task = &self.order.task;
+        let mut labels = task.run.container_labels.clone();
+        labels.insert(OWNER_LABEL.into(), owner.into());
+        labels.insert("netd.service".into(), task.service.to_string());
+        labels.insert("netd.task".into(), task.id.to_string());
+        labels.remove(HISTORY_LABEL);
+        if task.swarm_containers {
+            labels.insert(HISTORY_LABEL.into(), String::new());
+        }
+        labels
+    }
+
+    /// Builds the request's body. `owner` is the value of [`OWNER_LABEL`], and `folder` holds the container's files.
+    pub(super) fn create_body(&self, info: &EngineInfo, owner: &str, folder: &Path) -> Value {
+        let task = &self.order.task;
+        let run = &task.run;
+        // One empty word clears the image's entry point.
+        let cleared = vec![String::new()];
 
         let mut config = json!({
             "Image": run.image,
             "Entrypoint": run.entrypoint.as_ref().map(|words| if words.is_empty() { &cleared } else { words }),
             "Cmd": (!task.command.is_empty()).then_some(&task.command),
-            "Env": env.iter().map(|(name, value)| format!("{name}={value}")).chain(unset).collect::<Vec<_>>(),
+            "Env": self.environment(info, folder),
             "Hostname": self.chosen_hostname(),
-            "Labels": labels,
+            "Labels": self.labels(owner),
             "User": run.user,
             "WorkingDir": run.workdir,
             "Tty": run.tty,

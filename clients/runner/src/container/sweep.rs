@@ -147,12 +147,7 @@ impl Engine {
             }
         }
 
-        // The label alone proves nothing: an image from `docker commit` passes it on to other people's containers.
-        let names = listed.iter().flat_map(|container| container.names.iter().flatten());
-        let mut names: BTreeSet<String> = names.filter_map(|name| own_name(name)).map(str::to_owned).collect();
-        names.extend(listed.iter().filter_map(ListedContainer::task_name));
-        let folders = fs::read_dir(&self.shared.folder).into_iter().flatten().flatten();
-        names.extend(folders.filter_map(|folder| folder.file_name().into_string().ok()));
+        let mut names = self.owned_names(&listed);
         // Tasks may have claimed further names during the calls above.
         claimed.extend(self.state().claimed.keys().cloned());
         names.retain(|name| !claimed.contains(name));
@@ -175,6 +170,18 @@ impl Engine {
             }
         }
         result
+    }
+
+    /// Returns the names of this netd-run's containers, including those of which only a directory is left.
+    fn owned_names(&self, listed: &[ListedContainer]) -> BTreeSet<String> {
+        // The label alone proves nothing: an image from `docker commit` passes it on to other people's containers.
+        let names = listed.iter().flat_map(|container| container.names.iter().flatten());
+        let mut names: BTreeSet<String> = names.filter_map(|name| own_name(name)).map(str::to_owned).collect();
+        names.extend(listed.iter().filter_map(ListedContainer::task_name));
+
+        let folders = fs::read_dir(&self.shared.folder).into_iter().flatten().flatten();
+        names.extend(folders.filter_map(|folder| folder.file_name().into_string().ok()));
+        names
     }
 
     /// Returns the names of the ended containers that stay. Docker lists the newest first.

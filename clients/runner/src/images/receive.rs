@@ -18,7 +18,7 @@ use netd_images::{
 };
 use serde_json::Value;
 use tokio::{
-    io::{AsyncRead, BufReader},
+    io::{AsyncRead, BufReader, DuplexStream},
     net::UnixStream,
     time::timeout,
 };
@@ -159,22 +159,13 @@ async fn load(
         archive.finish(config, tag).await.map(|()| received)
     };
 
-    let mut loaded = std::pin::pin!(async {
-        let mut lines = docker.post_pipe("/images/load?quiet=1", body).await?;
-        while let Some(line) = lines.line().await? {
-            let line: Value = serde_json::from_slice(&line).unwrap_or_default();
-            if let Some(why) = image_load_error(&line) {
-                bail!("Docker cannot load it: {}", why.trim());
-            }
-        }
-        Ok(())
-    });
-
+    let mut loaded = std::pin::pin!(post_archive(docker, body));
     let written = tokio::select! {
         biased;
         written = write => written,
         early = &mut loaded => return early.and(Err(anyhow::anyhow!("Docker has not read the whole archive"))),
     };
+
     // A broken pipe means that Docker has given up, and its answer says why.
     if written
         .as_ref()
@@ -186,6 +177,18 @@ async fn load(
             .context("Docker does not finish loading it")??;
     }
     written.context("the transfer broke off")
+}
+
+/// Posts an archive as `docker load` does, and waits for Docker's verdict.
+async fn post_archive(docker: &Docker, archive: DuplexStream) -> anyhow::Result<()> {
+    let mut lines = docker.post_pipe("/images/load?quiet=1", archive).await?;
+    while let Some(line) = lines.line().await? {
+        let line: Value = serde_json::from_slice(&line).unwrap_or_default();
+        if let Some(why) = image_load_error(&line) {
+            bail!("Docker cannot load it: {}", why.trim());
+        }
+    }
+    Ok(())
 }
 
 async fn verify_and_tag(engine: &Engine, temporary_tag: &str, name: &str) -> anyhow::Result<()> {

@@ -25,6 +25,31 @@ use crate::{
 /// Pause between two looks for the killed processes of a task without a record.
 const KILL_INTERVAL: Duration = Duration::from_millis(100);
 
+impl TaskSlot {
+    /// Copies the plain facts of `record` into the slot. The caller restores the process and the container.
+    fn restore_from(&mut self, record: &TaskRecord) {
+        // A task with a record has passed the data guard.
+        self.data_check.is_incumbent = true;
+        self.netns.clone_from(&record.netns);
+        self.resolv_conf.clone_from(&record.resolv_conf);
+        self.restarts = record.restarts;
+        self.reported_restarts = Some(record.restarts);
+        self.run.clone_from(&record.run);
+        self.recent_restarts = record.recent;
+        self.addresses.clone_from(&record.addresses);
+        self.draining = record.draining;
+        self.health = record.health;
+        self.final_status.clone_from(&record.done);
+        if record.since > 0 {
+            self.state_entry = StateEntry {
+                state: TaskState::Running,
+                restarts: record.restarts,
+                at: record.since,
+            };
+        }
+    }
+}
+
 impl Supervisor {
     /// Returns what identifies `process` in a record.
     pub(super) fn identify_process(&self, process: &Process) -> ProcessIdentity {
@@ -51,7 +76,7 @@ impl Supervisor {
         };
 
         let netns_id = Netns::open(&record.netns).ok().map(|netns| netns.id());
-        let leftover = AdoptedTask {
+        let adopted = AdoptedTask {
             order: record.order.clone(),
             pid,
             restarts: record.restarts,
@@ -62,31 +87,14 @@ impl Supervisor {
             image_check: record.container.as_ref().and_then(|container| container.image_check()),
             done: if pid.is_none() { record.done.clone() } else { None },
         };
-        let mut slot = TaskSlot::new(Task::adopt(self.now(), leftover));
+        let mut slot = TaskSlot::new(Task::adopt(self.now(), adopted));
         // A recorded process is gone. That counts as a failure, unless a reboot has taken the namespace too.
         if pid.is_none() && record.process.is_some() && netns_id.is_some() {
             slot.task.note_unseen_exit();
         }
 
-        slot.data_check.is_incumbent = true;
+        slot.restore_from(&record);
         slot.netns_id = netns_id;
-        slot.netns.clone_from(&record.netns);
-        slot.resolv_conf.clone_from(&record.resolv_conf);
-        slot.restarts = record.restarts;
-        slot.reported_restarts = Some(record.restarts);
-        slot.run = record.run;
-        slot.recent_restarts = record.recent;
-        slot.addresses.clone_from(&record.addresses);
-        slot.draining = record.draining;
-        slot.health = record.health;
-        slot.final_status.clone_from(&record.done);
-        if record.since > 0 {
-            slot.state_entry = StateEntry {
-                state: TaskState::Running,
-                restarts: record.restarts,
-                at: record.since,
-            };
-        }
         slot.order = Some(record.order);
         slot.session = pid.or(record.process.as_ref().map(|identity| identity.pid));
         slot.container = record
@@ -105,6 +113,7 @@ impl Supervisor {
         slot.process = running_process;
         self.slots.insert(id.clone(), slot);
         if identity.is_some() && record.process.is_none() {
+            // The previous netd-run ended between starting the process and recording it.
             self.save_record(&id, identity);
         }
 

@@ -26,10 +26,13 @@ impl TaskSlot {
 
         // Docker may have started an adopted container although its state machine has not reached `Starting` yet.
         let is_active = self.task.may_have_processes() || self.container.is_some();
-        let active = self.task.current().filter(|_| is_active).map(|order| {
-            let is_assigned = assigned.is_some_and(|next| next.identity == order.task.identity);
-            (&order.task, if is_assigned { Stage::Active } else { Stage::Unassigned })
-        });
+        let active = match self.task.current() {
+            Some(order) if is_active => {
+                let is_assigned = assigned.is_some_and(|next| next.identity == order.task.identity);
+                Some((&order.task, if is_assigned { Stage::Active } else { Stage::Unassigned }))
+            }
+            _ => None,
+        };
 
         let upcoming = assigned.map(|task| (task, Stage::Upcoming));
         active.into_iter().chain(upcoming).map(|(task, stage)| Writer {
@@ -60,6 +63,7 @@ impl Supervisor {
             return self.delay_for_data(id, why, false);
         }
 
+        // Unnamed volumes that netd keeps have names, by which other services can mount them.
         let task = with_kept_volumes(&order.task);
         let as_assigned: Vec<Writer<'_>> = self.slots.values().flat_map(TaskSlot::writers).collect();
         let tasks: Vec<_> = as_assigned
@@ -91,10 +95,8 @@ impl Supervisor {
             stage: Stage::Upcoming,
             is_incumbent: slot.data_check.is_incumbent,
         };
-        match (
-            data_guard::find_conflict(&candidate, &writers, &inspection.findings),
-            inspection.docker_error,
-        ) {
+        let conflict = data_guard::find_conflict(&candidate, &writers, &inspection.findings);
+        match (conflict, inspection.docker_error) {
             (None, None) => self.allow_start(id),
             (None, Some(error)) => self.wait_for_docker(id, &error),
             (Some(conflict), _) => {
