@@ -101,7 +101,9 @@ pub(crate) async fn init(api: &Api, mut request: Request) -> Answer {
     Ok(Response::ok(&cluster.me().map(node::id)))
 }
 
-/// Handles `--force-new-cluster`: makes this node the only manager. Swarm's users also change a manager's address so.
+/// Handles `--force-new-cluster`: makes this node the only manager.
+///
+/// Swarm's users also use this flag to give a manager another address.
 async fn recover(api: &Api, body: &MembershipRequest) -> Result<()> {
     let cluster = api.mirror.member().await?;
     if !cluster.is_manager() {

@@ -43,7 +43,7 @@ async fn send_and_receive(stream: Box<dyn Io>, request: Request) -> io::Result<R
     response.body = match Framing::of(&response.headers)? {
         _ if !response.has_body(&method) => Body::default(),
         Some(framing) if response.status != 101 => {
-            // The stream owns the upload, which so continues for as long as the body is read.
+            // The stream owns the upload, so that it continues for as long as the body is read.
             let pieces = stream::try_unfold(
                 (framing, reader, upload),
                 |(mut framing, mut reader, upload)| async move {

@@ -1,6 +1,6 @@
 //! Allocation of single addresses: VIPs, fixed addresses, and those that nodes borrow (docs/design/addresses.md).
 //!
-//! A network begins with a range for VIPs, and with *blocks* of addresses that each node manages by itself. When
+//! Most networks begin with a range for VIPs, and with *blocks* of addresses that each node manages by itself. When
 //! these run out, or a user asks for a specific address, the network gets a *ledger*. It records the owner of each
 //! single address, which is named by its *offset* in the network.
 //!

@@ -200,8 +200,8 @@ pub fn reduced(spec: &ServiceSpec) -> ServiceSpec {
 }
 
 impl State {
-    /// Tries `command` with the extended syntax on a copy of the state, so that the leader need not switch it on for
-    /// a change that would be refused.
+    /// Tries `command` with the extended syntax, so that the leader need not switch it on for a change that would be
+    /// refused. Call it on a copy of the state.
     pub fn try_with_extended_syntax(mut self, command: &Command) -> Result<(), CommandRefusal> {
         self.execute(self.applied + 1, &switch())?;
         self.execute(self.applied + 2, command).map(drop)

@@ -1,7 +1,8 @@
 //! Runs the allocator of [`crate::addresses`] on the state.
 //!
-//! A network allocates addresses in one of two ways. It begins with *pools* of VIPs and of nodes' blocks, as in release
-//! 0.2. Once it needs single addresses, it changes to a *ledger* for good. An [`Allocator`] works on a copy of that
+//! A network allocates addresses in one of two ways. It has *pools* of VIPs and of nodes' blocks, as in release 0.2,
+//! until it needs single addresses. Then it changes to a *ledger* for good. A small network, or one with ranges or
+//! reserved addresses, has a ledger from the start. An [`Allocator`] works on a copy of that
 //! ledger, which is stored only if the command succeeds. See docs/design/addresses.md.
 
 use std::collections::{BTreeMap, BTreeSet};

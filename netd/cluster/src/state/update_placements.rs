@@ -626,7 +626,7 @@ fn place_beside_data(
     (plan, (!problems.is_empty()).then(|| problems.join("; ")))
 }
 
-/// Places a replicated service's surge slots by the service's own rules. Existing ones (`existing`) stay, unless
+/// Places a replicated service's surge slots by the service's own rules. The `existing` ones stay, unless
 /// they lost their node. Omits slots that fit nowhere.
 fn place_surge(
     placed: &mut Placed,
@@ -661,7 +661,8 @@ fn place_surge(
     graceful_move::merge_into(placed, plan);
 }
 
-/// Places a global service's surge slots, each on the node that its number encodes. `existing` holds the existing ones.
+/// Places a global service's surge slots, each on the node that its number encodes.
+/// `existing` holds those that were placed before.
 fn place_global_surge(
     placed: &mut Placed,
     existing: &Placed,

@@ -22,7 +22,7 @@ const SHORT_ID_LENGTH: usize = 12;
 /// A node, and the name or id by which its engine knows the object.
 type Location<'a> = (&'a Node, String);
 
-/// A cache from an object's id to its [`Node::remote`]. Entries never go stale, since a container never moves.
+/// A cache from an object's id to its [`Node::remote`]. Entries need no expiry, since a container never moves.
 #[derive(Default)]
 pub(super) struct Locations(Mutex<BTreeMap<String, Option<NodeId>>>);
 
