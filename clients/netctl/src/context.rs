@@ -1,4 +1,4 @@
-//! Options that verbs share, and the client and output that they work with.
+//! The options that many subcommands ("verbs") share, and the [`Context`] in which each of them runs.
 
 use std::time::Duration;
 
@@ -7,6 +7,8 @@ use model::units;
 use netd_client::{Client, DEFAULT_SOCKET, SOCKET_ENV, Target};
 
 use crate::output::{self, Filter, Format, Output};
+
+const YEAR_MS: u64 = 365 * 24 * 3_600_000;
 
 /// Options of every verb.
 #[derive(Debug, Args)]
@@ -38,7 +40,7 @@ pub(crate) struct WaitArgs {
     #[arg(short, long)]
     pub(crate) detach: bool,
     /// How long to wait for the change to take effect.
-    #[arg(long, default_value = "60s", value_parser = duration, value_name = "TIME")]
+    #[arg(long, default_value = "60s", value_parser = parse_duration, value_name = "TIME")]
     pub(crate) timeout: Duration,
 }
 
@@ -51,11 +53,12 @@ pub(crate) struct ListArgs {
 }
 
 /// Warns that no leader has confirmed the response. A verb that polls warns once.
-fn stale(why: &str) {
+fn warn_of_stale_response(why: &str) {
     static WARNED: std::sync::Once = std::sync::Once::new();
     WARNED.call_once(|| output::stderr(&format!("note: what is shown may be old: {why}\n")));
 }
 
+/// What every command needs: the client of netd's API, and the way to print results.
 pub(crate) struct Context {
     pub(crate) client: Client,
     pub(crate) out: Output,
@@ -65,18 +68,19 @@ impl Context {
     pub(crate) fn new(common: &Common) -> Self {
         let format = if common.quiet { Format::Name } else { common.output };
         Context {
-            client: Client::to(common.socket.clone()).with_notice(stale),
+            client: Client::to(common.socket.clone()).with_notice(warn_of_stale_response),
             out: Output::new(format),
         }
     }
 }
 
 /// Parses a duration of at most a year.
-pub(crate) fn duration(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     let ms = units::parse_time(text).ok_or_else(|| format!("{text:?} is not a time; use {}", units::TIME_EXAMPLES))?;
-    match ms <= 365 * 24 * 3_600_000 {
-        true => Ok(Duration::from_millis(ms)),
-        false => Err(format!("{text:?} is longer than a year")),
+    if ms <= YEAR_MS {
+        Ok(Duration::from_millis(ms))
+    } else {
+        Err(format!("{text:?} is longer than a year"))
     }
 }
 
@@ -95,10 +99,10 @@ mod tests {
             ("0s", 0),
             ("1m30s", 90_000),
         ] {
-            assert_eq!(duration(text), Ok(Duration::from_millis(ms)), "{text}");
+            assert_eq!(parse_duration(text), Ok(Duration::from_millis(ms)), "{text}");
         }
         for text in ["", "s", "-1s", "99999999999999999999s", "10000h"] {
-            assert!(duration(text).is_err(), "{text}");
+            assert!(parse_duration(text).is_err(), "{text}");
         }
     }
 }

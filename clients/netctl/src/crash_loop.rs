@@ -1,4 +1,8 @@
-//! Checks that new tasks stay up. A task that is ready briefly and then exits counts as failed.
+//! Detects crash loops while a command waits for a service.
+//!
+//! A task that is ready briefly and then exits must not count as a success. So `wait::service_steady`
+//! records each poll here, until every new task has been ready for the service's monitoring period
+//! (`--update-monitor`).
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -10,22 +14,22 @@ use model::{
 use tokio::time::Instant;
 
 /// Maximum number of failures to list.
-const NAMED: usize = 3;
+const MAX_LISTED_FAILURES: usize = 3;
 
 /// The history of a service's tasks while a command waits for them.
 #[derive(Debug, Default)]
 pub(crate) struct WatchedTasks {
     tasks: BTreeMap<(NodeId, EndpointId), TaskHistory>,
-    looked: bool,
+    has_polled: bool,
 }
 
 #[derive(Debug)]
 struct TaskHistory {
     restarts: u32,
     /// When the task was first seen ready.
-    ready: Option<Instant>,
+    ready_since: Option<Instant>,
     /// The task had already run long enough when the wait began.
-    old: bool,
+    was_stable: bool,
 }
 
 /// Whether the tasks stay up.
@@ -43,69 +47,93 @@ impl WatchedTasks {
     /// Records one poll of a service.
     pub(crate) fn record(&mut self, now: Instant, service: &ServiceView, tasks: &[TaskView]) -> Stability {
         let spec = &service.service.spec;
-        let time = spec.update.monitor(false).whole;
-        let in_use = |t: &TaskView| {
-            let mut own = service
-                .backends
-                .iter()
-                .filter(|b| b.unit(&service.name) == (t.node, t.id.clone()));
-            own.next().is_some_and(|b| b.in_use) && own.all(|b| b.in_use)
-        };
-        let (mut failed, mut left, mut wanted) = (Vec::new(), Duration::ZERO, 0u64);
-        for t in tasks.iter().filter(|t| t.desired) {
+        let monitor_period = spec.update.monitor(false).whole;
+        let mut failed = Vec::new();
+        let mut remaining = Duration::ZERO;
+        let mut wanted = 0u64;
+
+        for task in tasks.iter().filter(|task| task.desired) {
             wanted += 1;
-            let runs = t.state == TaskState::Running;
-            let first = !self.looked;
-            let known = self.tasks.entry((t.node, t.id.clone())).or_insert_with(|| TaskHistory {
-                restarts: t.restarts,
-                ready: None,
-                old: first && runs && Duration::from_secs(t.since_s) >= time,
-            });
-            let ended = t.state.is_failure() || t.restarts > known.restarts;
-            let last = t.state.is_failure() && spec.restart.condition == Condition::None;
-            if last || (ended && (known.ready.is_some() || known.old)) {
-                failed.push(format!("{} on {}: {}", t.id, t.hostname, why(t, tasks)));
+            let runs = task.state == TaskState::Running;
+            let is_first_poll = !self.has_polled;
+            let history = self
+                .tasks
+                .entry((task.node, task.id.clone()))
+                .or_insert_with(|| TaskHistory {
+                    restarts: task.restarts,
+                    ready_since: None,
+                    was_stable: is_first_poll && runs && Duration::from_secs(task.since_s) >= monitor_period,
+                });
+
+            let has_exited = task.state.is_failure() || task.restarts > history.restarts;
+            let was_up = history.ready_since.is_some() || history.was_stable;
+            let has_failed_for_good = task.state.is_failure() && spec.restart.condition == Condition::None;
+            if has_failed_for_good || (has_exited && was_up) {
+                failed.push(format!(
+                    "{} on {}: {}",
+                    task.id,
+                    task.hostname,
+                    exit_reason(task, tasks)
+                ));
                 continue;
             }
-            known.restarts = t.restarts;
-            if known.old {
+
+            history.restarts = task.restarts;
+            if history.was_stable {
                 continue;
             }
-            if runs && in_use(t) {
-                let since = *known.ready.get_or_insert(now);
-                left = left.max(time.saturating_sub(now.saturating_duration_since(since)));
-            } else if t.state != TaskState::Complete {
+            if runs && takes_connections(service, task) {
+                let since = *history.ready_since.get_or_insert(now);
+                remaining = remaining.max(monitor_period.saturating_sub(now.saturating_duration_since(since)));
+            } else if task.state != TaskState::Complete {
                 // Waiting for readiness is the caller's job.
-                known.ready = None;
+                history.ready_since = None;
             }
         }
-        self.looked = true;
-        let allowed = wanted * u64::from(spec.update.max_failure_permille);
-        if failed.len() as u64 * 1000 > allowed {
+        self.has_polled = true;
+
+        let tolerated_permille = wanted * u64::from(spec.update.max_failure_permille);
+        if failed.len() as u64 * 1000 > tolerated_permille {
             let all = failed.len();
-            failed.truncate(NAMED);
+            failed.truncate(MAX_LISTED_FAILURES);
             let more = match all - failed.len() {
                 0 => String::new(),
                 n => format!("; and {n} more"),
             };
             return Stability::Crashing(format!("{}{more}", failed.join("; ")));
         }
-        match left.is_zero() {
-            true => Stability::Stable,
-            false => Stability::Watching(left),
+
+        if remaining.is_zero() {
+            Stability::Stable
+        } else {
+            Stability::Watching(remaining)
         }
     }
 }
 
+/// Whether the task has backends, one for each of its networks, and all are in use.
+fn takes_connections(service: &ServiceView, task: &TaskView) -> bool {
+    let mut backends = service
+        .backends
+        .iter()
+        .filter(|backend| backend.unit(&service.name) == (task.node, task.id.clone()))
+        .peekable();
+    backends.peek().is_some() && backends.all(|backend| backend.in_use)
+}
+
 /// Describes how a task exited. For a restarted task, uses the last exit in its slot's history.
-fn why(t: &TaskView, tasks: &[TaskView]) -> String {
-    let ended = |o: &&TaskView| !o.desired && o.id == t.id && o.state.is_failure() && !o.message.is_empty();
-    match t.state.is_failure() {
-        true if !t.message.is_empty() => t.message.clone(),
-        _ => match tasks.iter().find(ended) {
-            Some(o) => o.message.clone(),
-            None => "it exited and was restarted".to_owned(),
-        },
+fn exit_reason(task: &TaskView, tasks: &[TaskView]) -> String {
+    let explains_failure = |task: &TaskView| task.state.is_failure() && !task.message.is_empty();
+    if explains_failure(task) {
+        return task.message.clone();
+    }
+
+    match tasks
+        .iter()
+        .find(|former| !former.desired && former.id == task.id && explains_failure(former))
+    {
+        Some(former) => former.message.clone(),
+        None => "it exited and was restarted".to_owned(),
     }
 }
 

@@ -23,7 +23,7 @@ use crate::output::stderr;
 /// Docker Hub's key in a store of credentials.
 const HUB_ADDRESS: &str = "https://index.docker.io/v1/";
 
-/// Returns Docker's `AuthConfig` for one registry.
+/// Returns Docker's `AuthConfig` for one registry, or `None` if the user has not logged in there.
 pub(crate) fn find(registry: &str) -> Result<Option<Value>, String> {
     let address = if registry == DOCKER_HUB { HUB_ADDRESS } else { registry };
     if let Some(text) = env::var("DOCKER_AUTH_CONFIG").ok().filter(|text| !text.is_empty()) {
@@ -35,6 +35,7 @@ pub(crate) fn find(registry: &str) -> Result<Option<Value>, String> {
             )),
         }
     }
+
     let home = || env::home_dir().unwrap_or_default().join(".docker");
     let path = env::var_os("DOCKER_CONFIG")
         .map_or_else(home, PathBuf::from)
@@ -43,32 +44,36 @@ pub(crate) fn find(registry: &str) -> Result<Option<Value>, String> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
         config => config.map_err(|e| format!("cannot read {}: {e}", path.display()))?,
     };
-    let helper = entry(&config["credHelpers"], address).unwrap_or(&config["credsStore"]);
+
+    let helper = find_entry(&config["credHelpers"], address).unwrap_or(&config["credsStore"]);
     match helper.as_str() {
         None | Some("") => Ok(from_auths(&config, address)),
         Some(helper) => from_helper(&format!("docker-credential-{helper}"), address),
     }
 }
 
-/// The exact key, or else another spelling of it, such as a URL.
-fn entry<'a>(entries: &'a Value, address: &str) -> Option<&'a Value> {
-    let similar = || {
-        entries
-            .as_object()?
-            .iter()
-            .find(|(key, _)| server(key) == server(address))
-    };
-    entries.get(address).or_else(|| Some(similar()?.1))
+/// Looks up a registry by its exact key, or else by another spelling of it, such as a URL.
+fn find_entry<'a>(entries: &'a Value, address: &str) -> Option<&'a Value> {
+    if let Some(exact) = entries.get(address) {
+        return Some(exact);
+    }
+    let (_, similar) = entries
+        .as_object()?
+        .iter()
+        .find(|(key, _)| server(key) == server(address))?;
+    Some(similar)
 }
 
+/// Reads credentials that are stored in the configuration itself. A token takes precedence over a password.
 fn from_auths(config: &Value, address: &str) -> Option<Value> {
-    let entry = entry(&config["auths"], address)?;
+    let entry = find_entry(&config["auths"], address)?;
     let field = |key: &str| entry[key].as_str().filter(|text| !text.is_empty());
     for key in ["identitytoken", "registrytoken"] {
         if let Some(token) = field(key) {
             return Some(json!({key: token, "serveraddress": address}));
         }
     }
+
     let pair = match field("auth") {
         Some(encoded) => String::from_utf8(STANDARD.decode(encoded).ok()?).ok()?,
         None => format!("{}:{}", field("username")?, field("password")?),
@@ -77,15 +82,19 @@ fn from_auths(config: &Value, address: &str) -> Option<Value> {
     Some(json!({"username": user, "password": password, "serveraddress": address}))
 }
 
+/// Asks a credential helper. Returns `None` if it has nothing for this registry.
 fn from_helper(program: &str, address: &str) -> Result<Option<Value>, String> {
     let output = run_helper(program, address).map_err(|e| format!("cannot run {program}: {e}"))?;
     let text = String::from_utf8_lossy(&output.stdout);
     if !output.status.success() {
-        return match text.contains("credentials not found") {
-            true => Ok(None),
-            false => Err(format!("{program} failed: {}", text.trim())),
+        // Helpers report a missing entry only by this text.
+        return if text.contains("credentials not found") {
+            Ok(None)
+        } else {
+            Err(format!("{program} failed: {}", text.trim()))
         };
     }
+
     let answer: Value = text.parse().map_err(|e| format!("{program} gave no JSON: {e}"))?;
     Ok(Some(match answer["Username"].as_str() {
         Some("<token>") => json!({"identitytoken": answer["Secret"], "serveraddress": address}),
@@ -106,7 +115,7 @@ fn run_helper(program: &str, address: &str) -> io::Result<Output> {
     helper.wait_with_output()
 }
 
-/// The header `X-Registry-Auth` for an image.
+/// Returns the value of the header `X-Registry-Auth` for an image, or `None` without a login.
 pub(crate) fn registry_auth(image: &str) -> Result<Option<String>, ApiError> {
     let registry = image::registry(image);
     let unreadable = |why| ApiError::new(Code::Invalid, why, format!("docker login {registry}"));

@@ -6,52 +6,59 @@
 use clap::Parser;
 use model::{PortSpec, hint::is_command};
 
-use crate::{commands::Cli, shell_words::quoted};
+use crate::{
+    commands::Cli,
+    shell_words::{end_of_options, quoted},
+};
 
 /// Renders a hint. `typed` holds the arguments after `netctl`.
-pub(crate) fn show(hint: &str, typed: &[String]) -> String {
+pub(crate) fn render(hint: &str, typed: &[String]) -> String {
     let mut text = String::new();
-    let mut flagged = Flagged::new(typed);
-    for line in hint.lines().map(str::trim).filter(|l| !l.is_empty()) {
-        if line.starts_with("--") && flagged.take(line, &mut text) {
+    let mut suggestion = SuggestedCommand::new(typed);
+    for line in hint.lines().map(str::trim).filter(|line| !line.is_empty()) {
+        if line.starts_with("--") && suggestion.try_add_flag(line, &mut text) {
             continue;
         }
-        flagged.end(&mut text);
+        suggestion.flush(&mut text);
+
         let instead = line
             .split_once(" instead of ")
-            .and_then(|(new, old)| instead(new, old, typed));
+            .and_then(|(new, old)| with_substitution(new, old, typed));
         match instead.filter(|words| parses(words)) {
             Some(words) => text.push_str(&format!("try: netctl {}\n", quoted(&words))),
             None if is_command(line) => text.push_str(&format!("try: {line}\n")),
             None => text.push_str(&format!("hint: {line}\n")),
         }
     }
-    flagged.end(&mut text);
+    suggestion.flush(&mut text);
     text
 }
 
 /// The typed command plus a hint's flags. Different flags combine; a repeated flag starts an alternative.
-struct Flagged<'a> {
+struct SuggestedCommand<'a> {
     typed: &'a [String],
+    /// `typed` with the flags added so far.
     words: Vec<String>,
+    /// The names of those flags.
     flags: Vec<String>,
 }
 
-impl<'a> Flagged<'a> {
+impl<'a> SuggestedCommand<'a> {
     fn new(typed: &'a [String]) -> Self {
-        Flagged {
+        SuggestedCommand {
             typed,
             words: typed.to_vec(),
             flags: Vec::new(),
         }
     }
 
-    /// Whether the command takes this flag.
-    fn take(&mut self, line: &str, text: &mut String) -> bool {
+    /// Adds the flag in `line`. Returns `false` if the command would not parse with it.
+    fn try_add_flag(&mut self, line: &str, text: &mut String) -> bool {
         let flag = line.split(' ').next().unwrap_or(line).to_owned();
         if self.flags.contains(&flag) {
-            self.end(text);
+            self.flush(text);
         }
+
         let words = with_flag(line, &self.words).filter(|words| parses(words));
         let Some(words) = words else {
             return false;
@@ -61,11 +68,12 @@ impl<'a> Flagged<'a> {
         true
     }
 
-    fn end(&mut self, text: &mut String) {
+    /// Appends the suggestion to `text`, if it has any flag, and starts again from the typed command.
+    fn flush(&mut self, text: &mut String) {
         if !self.flags.is_empty() {
             text.push_str(&format!("try: netctl {}\n", quoted(&self.words)));
         }
-        *self = Flagged::new(self.typed);
+        *self = SuggestedCommand::new(self.typed);
     }
 }
 
@@ -79,26 +87,31 @@ fn parses(words: &[String]) -> bool {
 }
 
 /// The typed command with `old` replaced by `new`, as an argument or as a flag's value.
-fn instead(new: &str, old: &str, typed: &[String]) -> Option<Vec<String>> {
-    let own = typed.iter().position(|w| w == "--").unwrap_or(typed.len());
-    let port = |w: &str| w.parse::<PortSpec>().ok().map(|p| (p.published, p.proto));
-    let same = |w: &str| w == old || (old.contains('/') && port(w).is_some_and(|p| port(old) == Some(p)));
+fn with_substitution(new: &str, old: &str, typed: &[String]) -> Option<Vec<String>> {
     let mut words = typed.to_vec();
-    for word in words.iter_mut().take(own) {
-        let value = match word.split_once('=') {
-            Some((flag, value)) if flag.starts_with("--") => Some((flag.len() + 1, value)),
-            _ => None,
-        };
-        let at = match value {
-            Some((at, value)) if same(value) => at,
-            _ if same(word) => 0,
+    for word in words.iter_mut().take(end_of_options(typed)) {
+        *word = match word.split_once('=') {
+            Some((flag, value)) if flag.starts_with("--") && is_same_value(value, old) => format!("{flag}={new}"),
+            _ if is_same_value(word, old) => new.to_owned(),
             _ => continue,
         };
-        word.truncate(at);
-        word.push_str(new);
         return Some(words);
     }
     None
+}
+
+/// Whether a hint's value refers to a typed one. `80/tcp` refers to any spelling of that port, such as `80:8080`.
+fn is_same_value(typed: &str, hinted: &str) -> bool {
+    if typed == hinted {
+        return true;
+    }
+    if !hinted.contains('/') {
+        return false;
+    }
+    match (typed.parse::<PortSpec>(), hinted.parse::<PortSpec>()) {
+        (Ok(typed), Ok(hinted)) => typed.published == hinted.published && typed.proto == hinted.proto,
+        _ => false,
+    }
 }
 
 /// The typed command with a flag added, or with its value replaced.
@@ -110,25 +123,21 @@ fn with_flag(line: &str, typed: &[String]) -> Option<Vec<String>> {
     if !flag.starts_with("--") || value.is_some_and(|v| v.contains(' ')) {
         return None;
     }
-    let mut words = typed.to_vec();
-    let own = words.iter().position(|w| w == "--").unwrap_or(words.len());
-    let assigned = format!("{flag}=");
-    let given = words
+
+    let end = end_of_options(typed);
+    let prefix = format!("{flag}=");
+    let existing = typed[..end]
         .iter()
-        .take(own)
-        .position(|w| w == flag || w.starts_with(&assigned));
-    match given {
-        Some(at) => {
-            let end = match words.get(at).is_some_and(|w| w == flag) && value.is_some() {
-                true => at + 2,
-                false => at + 1,
-            };
-            words.splice(at..end.min(words.len()), line.split(' ').map(str::to_owned));
-        }
-        None => {
-            words.splice(own..own, line.split(' ').map(str::to_owned));
-        }
-    }
+        .position(|word| word == flag || word.starts_with(&prefix));
+    let replaced = match existing {
+        // The old value is a word of its own.
+        Some(index) if typed[index] == flag && value.is_some() => index..(index + 2).min(typed.len()),
+        Some(index) => index..index + 1,
+        None => end..end,
+    };
+
+    let mut words = typed.to_vec();
+    words.splice(replaced, line.split(' ').map(str::to_owned));
     Some(words)
 }
 

@@ -1,6 +1,12 @@
 //! `netctl`: sends requests to netd's Unix socket and waits until each change has taken effect.
 //!
-//! [`commands`] has a file for each noun. The other modules hold what the nouns share.
+//! A command has the form `netctl NOUN VERB`, and `commands` has a module for each noun. The nouns share:
+//!
+//! - `context`: common options, and the client;
+//! - `output`, `progress`, `terminal`, `timestamps`, `words`: printing;
+//! - `wait`, `crash_loop`: polling until a change has taken effect;
+//! - `hint`, `swarm_syntax`, `shell_words`, `tab_candidates`: suggesting, translating and completing commands;
+//! - `push`, `local_image`, `docker_credentials`: this host's Docker.
 
 mod commands;
 mod context;
@@ -32,25 +38,30 @@ use clap::{
 use model::{ApiError, Code};
 
 use commands::{Cli, Noun};
-use shell_words::{quoted, typed};
+use shell_words::{quoted, typed_arguments};
 
-type Run = Result<(), ApiError>;
+/// The outcome of a command. [`main`] prints an error, and derives the exit code from it.
+type CommandResult = Result<(), ApiError>;
 
+/// Parses the process's arguments, runs the command, and returns its exit code.
 pub fn main() -> ExitCode {
     kernel::nss::avoid_modules_if_static();
     netd_startup::man::answer::<Cli>("1");
-    tab_candidates::answer();
+    tab_candidates::complete_if_requested();
+
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
-        Err(e) => match understood(&e) {
+        Err(e) => match translate_rejected(&e) {
             Ok(cli) => cli,
             Err(code) => return code,
         },
     };
+
     // These hold the terminal in raw mode, and only unwinding restores it.
     if !matches!(cli.noun, Noun::Exec(_) | Noun::Top(_)) {
         netd_startup::panic::exit_on_panic(&[]);
     }
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let outcome = match runtime {
         Ok(runtime) => {
@@ -61,38 +72,40 @@ pub fn main() -> ExitCode {
         }
         Err(e) => Err(ApiError::new(Code::Internal, format!("cannot start: {e}"), "ulimit -n")),
     };
+
     match outcome {
         Ok(code) => code,
         Err(e) => {
-            output::stderr(&explain(&e, &typed()));
+            output::stderr(&format_error(&e, &typed_arguments()));
             ExitCode::from(e.code.exit())
         }
     }
 }
 
 /// Tries to translate a command line that clap rejected. Otherwise prints the error.
-fn understood(e: &clap::Error) -> Result<Cli, ExitCode> {
-    let typed = typed();
-    let meant = match e.exit_code() {
+fn translate_rejected(e: &clap::Error) -> Result<Cli, ExitCode> {
+    let typed = typed_arguments();
+    let translation = match e.exit_code() {
         0 => None,
-        _ => swarm_syntax::meant(&typed, e),
+        _ => swarm_syntax::translate(&typed, e),
     };
-    let Some(meant) = meant else {
-        return Err(usage(e));
+    let Some(translation) = translation else {
+        return Err(print_usage(e));
     };
-    let words = meant.refusal().map_err(|e| {
-        output::stderr(&explain(&e, &typed));
+
+    let words = translation.into_command().map_err(|e| {
+        output::stderr(&format_error(&e, &typed));
         ExitCode::from(e.code.exit())
     })?;
     output::stderr(&format!("note: this is netctl {}\n", quoted(&words)));
-    hint::parse(&words).map_err(|e| usage(&e))
+    hint::parse(&words).map_err(|e| print_usage(&e))
 }
 
 /// Prints help to standard output, or a usage error with a suggested command to standard error.
-fn usage(e: &clap::Error) -> ExitCode {
+fn print_usage(e: &clap::Error) -> ExitCode {
     // There is nowhere to report a failure to print.
     let _ = e.print();
-    if let Some(meant) = meant(e, typed().into_iter()) {
+    if let Some(meant) = suggest_correction(e, typed_arguments().into_iter()) {
         output::stderr(&format!("try: netctl {meant}\n"));
     }
     // clap's own: 0 for help and version, else 2.
@@ -100,29 +113,31 @@ fn usage(e: &clap::Error) -> ExitCode {
 }
 
 /// The typed command, with the unknown noun or verb replaced by the closest known one.
-fn meant(e: &clap::Error, words: impl Iterator<Item = String>) -> Option<String> {
+fn suggest_correction(e: &clap::Error, words: impl Iterator<Item = String>) -> Option<String> {
     let ContextValue::String(wrong) = e.get(ContextKind::InvalidSubcommand)? else {
         return None;
     };
     let known = match e.get(ContextKind::SuggestedSubcommand)? {
-        ContextValue::String(one) => one.clone(),
+        ContextValue::String(suggestion) => suggestion.clone(),
         // Sorted by similarity, best last.
-        ContextValue::Strings(all) => all.last()?.clone(),
+        ContextValue::Strings(suggestions) => suggestions.last()?.clone(),
         _ => return None,
     };
+
     let mut words: Vec<String> = words.collect();
-    let at = words.iter().position(|w| w == wrong)?;
+    let at = words.iter().position(|word| word == wrong)?;
     words.get_mut(at)?.clone_from(&known);
     hint::parse(&words).is_ok().then(|| quoted(&words))
 }
 
 /// Formats an error and its hint. `typed` holds the arguments after `netctl`.
-fn explain(e: &ApiError, typed: &[String]) -> String {
+fn format_error(e: &ApiError, typed: &[String]) -> String {
     if e.message.is_empty() {
         // The output already explains it; only the exit code is needed.
         return String::new();
     }
-    let mut text = format!("error: {}\n{}", e.message, hint::show(&e.hint, typed));
+
+    let mut text = format!("error: {}\n{}", e.message, hint::render(&e.hint, typed));
     // Point to netd's log only for errors that the user cannot fix.
     if e.code == Code::Internal && !e.request_id.is_empty() {
         text.push_str(&format!("request {} in netd's log\n", e.request_id));
@@ -149,12 +164,12 @@ mod tests {
             "netctl service publish web 8080:80\nnetctl service ls",
         );
         assert_eq!(
-            explain(&e, &[]),
+            format_error(&e, &[]),
             "error: port 80/tcp is in use on n2 (beta) by nginx\ntry: netctl service publish web 8080:80\ntry: netctl service ls\n"
         );
         e = ApiError::new(Code::Internal, "disk full", "");
         e.request_id = "00ff".into();
-        assert_eq!(explain(&e, &[]), "error: disk full\nrequest 00ff in netd's log\n");
+        assert_eq!(format_error(&e, &[]), "error: disk full\nrequest 00ff in netd's log\n");
     }
 
     /// Every verb's help has a sentence and an example, so that nobody needs the manual for a first try.

@@ -1,4 +1,7 @@
-//! Asks this host's Docker about images that the user has built.
+//! Compares images in this host's Docker with their registry, to catch one that was built but not pushed.
+//!
+//! When netd stores a service, it *pins* the image: it appends the digest that the tag has in the registry.
+//! The tasks run that digest, whatever this host has under the tag.
 
 use std::time::Duration;
 
@@ -9,57 +12,65 @@ use serde_json::Value;
 use crate::{docker_credentials::registry_auth, output::stderr};
 
 const DOCKER_SOCKET: &str = "/run/docker.sock";
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(2);
+const REGISTRY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Prints a note if this host's Docker has another image under the tag that netd has pinned, or one that it could not pin.
 pub(crate) async fn note_difference(stored: &ServiceSpec) {
-    let Some(pinned) = stored
-        .run()
-        .image
-        .as_deref()
-        .filter(|_| pushed_image::of_spec(stored).is_none())
-    else {
+    let Some(pinned) = stored.run().image.as_deref() else {
         return;
     };
-    let docker = Client::new(DOCKER_SOCKET).with_timeout(Duration::from_secs(2));
+    if pushed_image::of_spec(stored).is_some() {
+        return;
+    }
+
+    let docker = Client::new(DOCKER_SOCKET).with_timeout(INSPECT_TIMEOUT);
     let local = docker.get(&format!("/images/{}/json", without_digest(pinned))).await;
-    if let Some(note) = local.ok().and_then(|local| difference(pinned, &local)) {
+    if let Some(note) = local.ok().and_then(|local| describe_difference(pinned, &local)) {
         stderr(&note);
     }
 }
 
-/// `None` also if this host has no Docker to ask the registry.
+/// Asks the registry for `image` through this host's Docker, and returns the error message.
+///
+/// Returns `None` if the registry has the image, or if this host has no Docker to ask it.
 pub(crate) async fn why_not_in_registry(image: &str) -> Result<Option<String>, ApiError> {
-    let docker = Client::new(DOCKER_SOCKET).with_timeout(Duration::from_secs(30));
+    let docker = Client::new(DOCKER_SOCKET).with_timeout(REGISTRY_TIMEOUT);
     if docker.get::<Value>("/version").await.is_err() {
         return Ok(None);
     }
+
     let docker = docker.with_header("x-registry-auth", &registry_auth(image)?.unwrap_or_default());
     let answer = docker.get::<Value>(&format!("/distribution/{image}/json")).await;
-    // The client quotes the start of an answer that is not netd's.
-    let dockers_words = |e: ApiError| {
-        let words = e.message.rsplit(r#"{"message":""#).next().unwrap_or_default();
-        words.trim_end_matches(['"', '}']).to_owned()
-    };
-    Ok(answer.err().map(dockers_words))
+    Ok(answer.err().map(extract_docker_message))
 }
 
-fn difference(pinned: &str, local: &Value) -> Option<String> {
+/// Extracts Docker's message from an error of netd's client, which quotes the start of a foreign response.
+fn extract_docker_message(error: ApiError) -> String {
+    let message = error.message.rsplit(r#"{"message":""#).next().unwrap_or_default();
+    message.trim_end_matches(['"', '}']).to_owned()
+}
+
+/// Returns a note unless `local`, Docker's description of an image, has the digest in `pinned`.
+fn describe_difference(pinned: &str, local: &Value) -> Option<String> {
     let Some((tag, digest)) = pinned.split_once('@') else {
         return Some(format!(
             "note: each node runs its own image named {pinned}; --push gives all the one of this host\n"
         ));
     };
+
     let mut digests = local["RepoDigests"]
         .as_array()
         .into_iter()
         .flatten()
         .filter_map(Value::as_str);
-    (!digests.any(|known| known.ends_with(digest))).then(|| {
-        format!(
-            "note: {tag} on this host differs from the registry's ({digest:.19}), which the tasks run; \
+    if digests.any(|known| known.ends_with(digest)) {
+        return None;
+    }
+    Some(format!(
+        "note: {tag} on this host differs from the registry's ({digest:.19}), which the tasks run; \
              if you have rebuilt it, try: docker push {tag}\n"
-        )
-    })
+    ))
 }
 
 #[cfg(test)]
@@ -70,7 +81,7 @@ mod tests {
 
     #[test]
     fn only_another_image_gets_a_note() {
-        let note = |digests| difference("r/a:1@sha256:aa", &json!({"RepoDigests": digests}));
+        let note = |digests| describe_difference("r/a:1@sha256:aa", &json!({"RepoDigests": digests}));
         assert_eq!(note(json!(["r/b@sha256:bb", "r/a@sha256:aa"])), None);
         for rebuilt in [json!(["r/a@sha256:bb"]), json!([])] {
             assert!(note(rebuilt).unwrap().contains("r/a:1 on this host differs"));

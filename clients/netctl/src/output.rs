@@ -1,4 +1,8 @@
-//! Tables for people, JSON and bare names for scripts.
+//! Prints results in the format that `-o` selects: tables and sentences for people, JSON and bare names for
+//! scripts.
+//!
+//! A command builds a [`Table`] or a sentence, and hands it to [`Output`]. Results go to standard output;
+//! notes, warnings and progress go to standard error.
 
 mod column_widths;
 
@@ -26,6 +30,7 @@ pub(crate) enum Format {
     Name,
 }
 
+/// How this invocation prints its results.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Output {
     pub(crate) format: Format,
@@ -37,24 +42,25 @@ pub(crate) struct Output {
 impl Output {
     pub(crate) fn new(format: Format) -> Self {
         // https://no-color.org: any value but the empty one.
-        let asked_not_to = std::env::var_os("NO_COLOR").is_some_and(|v| !v.is_empty());
+        let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
         let terminal = io::stdout().is_terminal();
-        let size = Term::stdout().size_checked().filter(|_| terminal);
+        let size = if terminal { Term::stdout().size_checked() } else { None };
         Output {
             format,
-            color: terminal && !asked_not_to,
+            color: terminal && !no_color,
             width: size
                 .map(|(_, columns)| usize::from(columns))
                 .filter(|columns| *columns > 0),
         }
     }
 
-    pub(crate) fn table(&self, table: &Table, filters: &[Filter]) -> Result<(), ApiError> {
+    /// Prints the rows that match all `filters`.
+    pub(crate) fn print_table(&self, table: &Table, filters: &[Filter]) -> Result<(), ApiError> {
         stdout(&table.render(*self, filters)?)
     }
 
     /// Prints a command's result as a sentence, a name or JSON, depending on the format.
-    pub(crate) fn done(&self, sentence: &str, name: &str, answer: &impl Serialize) -> Result<(), ApiError> {
+    pub(crate) fn print_result(&self, sentence: &str, name: &str, answer: &impl Serialize) -> Result<(), ApiError> {
         match self.format {
             Format::Json => self.json(answer),
             Format::Name => stdout(&format!("{name}\n")),
@@ -62,8 +68,8 @@ impl Output {
         }
     }
 
-    /// Prints one thing in full, as JSON, or its name.
-    pub(crate) fn one(&self, name: &str, answer: &impl Serialize) -> Result<(), ApiError> {
+    /// Prints an object as JSON, or only its name with `-o name`.
+    pub(crate) fn print_object(&self, name: &str, answer: &impl Serialize) -> Result<(), ApiError> {
         match self.format {
             Format::Name => stdout(&format!("{name}\n")),
             _ => self.json(answer),
@@ -82,8 +88,8 @@ fn json(answer: &impl Serialize) -> Result<String, ApiError> {
     Ok(text)
 }
 
-/// One JSON object on a line.
-pub(crate) fn line(answer: &impl Serialize) -> Result<String, ApiError> {
+/// Serialises a value as a single line of JSON, for commands that stream.
+pub(crate) fn json_line(answer: &impl Serialize) -> Result<String, ApiError> {
     let text = serde_json::to_string(answer);
     text.map(|t| t + "\n")
         .map_err(|e| ApiError::new(Code::Internal, format!("the answer cannot be written as JSON: {e}"), ""))
@@ -91,11 +97,11 @@ pub(crate) fn line(answer: &impl Serialize) -> Result<String, ApiError> {
 
 /// Writes to standard output. A reader that went away (`netctl ... | head`) is no error.
 pub(crate) fn stdout(text: &str) -> Result<(), ApiError> {
-    stdout_while_read(text).map(drop)
+    stdout_if_open(text).map(drop)
 }
 
-/// Like [`stdout`]; returns whether the reader is still there.
-pub(crate) fn stdout_while_read(text: &str) -> Result<bool, ApiError> {
+/// Like [`stdout`], but returns `false` if the reader has closed the pipe.
+pub(crate) fn stdout_if_open(text: &str) -> Result<bool, ApiError> {
     let mut out = io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Err(e) if e.kind() != io::ErrorKind::BrokenPipe => Err(ApiError::new(
@@ -112,6 +118,7 @@ pub(crate) fn stderr(text: &str) {
     let _ = io::stderr().lock().write_all(text.as_bytes());
 }
 
+/// What a text means to the user, which decides its colour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum Tone {
     #[default]
@@ -122,7 +129,7 @@ pub(crate) enum Tone {
     Bad,
 }
 
-/// `1 task`, `2 tasks`.
+/// Formats a count with its noun: `1 task`, `2 tasks`.
 pub(crate) fn counted(n: u64, what: &str) -> String {
     format!("{n} {what}{}", if n == 1 { "" } else { "s" })
 }
@@ -157,47 +164,47 @@ impl Cell {
     }
 }
 
-/// An empty cell shows a dash, so that scripts can split columns on whitespace.
+/// Builds an uncoloured cell. An empty one shows a dash, so that scripts can split columns on whitespace.
 pub(crate) fn cell(text: impl ToString) -> Cell {
     Cell::toned(text, Tone::Plain)
 }
 
 /// A cell for an optional value.
-pub(crate) fn maybe<T: ToString>(value: Option<T>) -> Cell {
-    cell(value.map(|v| v.to_string()).unwrap_or_default())
+pub(crate) fn optional_cell<T: ToString>(value: Option<T>) -> Cell {
+    cell(value.map(|value| value.to_string()).unwrap_or_default())
 }
 
 /// A table column. Its heading in lower case is its key for `--filter`.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Column {
-    head: &'static str,
+    heading: &'static str,
     wide: bool,
     optional: bool,
 }
 
 /// A column that is always shown.
-pub(crate) const fn column(head: &'static str) -> Column {
+pub(crate) const fn column(heading: &'static str) -> Column {
     Column {
-        head,
+        heading,
         wide: false,
         optional: false,
     }
 }
 
 /// A column of `-o wide`.
-pub(crate) const fn wide(head: &'static str) -> Column {
+pub(crate) const fn wide(heading: &'static str) -> Column {
     Column {
-        head,
+        heading,
         wide: true,
         optional: false,
     }
 }
 
 /// A column that is shown only if a row has a value for it.
-pub(crate) const fn optional(head: &'static str) -> Column {
+pub(crate) const fn optional(heading: &'static str) -> Column {
     Column {
         optional: true,
-        ..column(head)
+        ..column(heading)
     }
 }
 
@@ -222,41 +229,51 @@ impl Table {
         }
     }
 
-    /// Adds a row with a cell for each column; `thing` is what `-o json` prints.
-    pub(crate) fn row(&mut self, name: impl ToString, cells: Vec<Cell>, thing: &impl Serialize) {
+    /// Adds a row with a cell for each column; `object` is what `-o json` prints.
+    pub(crate) fn row(&mut self, name: impl ToString, cells: Vec<Cell>, object: &impl Serialize) {
         debug_assert_eq!(cells.len(), self.columns.len());
         self.rows.push(Row {
             name: name.to_string(),
             cells,
-            json: serde_json::to_value(thing).unwrap_or_default(),
+            json: serde_json::to_value(object).unwrap_or_default(),
         });
     }
 
+    /// Formats the rows that match all `filters`. Fails if a filter names an unknown column.
     pub(crate) fn render(&self, out: Output, filters: &[Filter]) -> Result<String, ApiError> {
         let wanted: Vec<(usize, &str)> = filters
             .iter()
-            .map(|f| self.position(f).map(|at| (at, f.value.as_str())))
+            .map(|filter| self.position(filter).map(|index| (index, filter.value.as_str())))
             .collect::<Result<_, _>>()?;
         let rows: Vec<&Row> = self
             .rows
             .iter()
-            .filter(|r| wanted.iter().all(|(at, v)| fits(r.cells.get(*at), v)))
+            .filter(|row| {
+                wanted
+                    .iter()
+                    .all(|(index, value)| matches_filter(row.cells.get(*index), value))
+            })
             .collect();
+
         match out.format {
-            Format::Json => json(&rows.iter().map(|r| &r.json).collect::<Vec<_>>()),
-            Format::Name => Ok(rows.iter().map(|r| format!("{}\n", r.name)).collect()),
-            Format::Table => Ok(self.text(&rows, false, out)),
-            Format::Wide => Ok(self.text(&rows, true, Output { width: None, ..out })),
+            Format::Json => json(&rows.iter().map(|row| &row.json).collect::<Vec<_>>()),
+            Format::Name => Ok(rows.iter().map(|row| format!("{}\n", row.name)).collect()),
+            Format::Table => Ok(self.render_text(&rows, false, out)),
+            Format::Wide => Ok(self.render_text(&rows, true, Output { width: None, ..out })),
         }
     }
 
     fn position(&self, filter: &Filter) -> Result<usize, ApiError> {
-        let at = self
+        let index = self
             .columns
             .iter()
-            .position(|c| c.head.eq_ignore_ascii_case(&filter.key));
-        at.ok_or_else(|| {
-            let keys: Vec<String> = self.columns.iter().map(|c| c.head.to_lowercase()).collect();
+            .position(|column| column.heading.eq_ignore_ascii_case(&filter.key));
+        index.ok_or_else(|| {
+            let keys: Vec<String> = self
+                .columns
+                .iter()
+                .map(|column| column.heading.to_lowercase())
+                .collect();
             ApiError::new(
                 Code::Invalid,
                 format!("there is no column {:?} to filter by", filter.key),
@@ -265,57 +282,58 @@ impl Table {
         })
     }
 
-    fn text(&self, rows: &[&Row], all: bool, out: Output) -> String {
-        let filled = |at: usize| rows.iter().filter_map(|r| r.cells.get(at)).any(|c| !c.text.is_empty());
-        let shown: Vec<(usize, &Column)> = self
-            .columns
-            .iter()
-            .enumerate()
-            .filter(|(at, c)| (all || !c.wide) && (!c.optional || filled(*at)))
-            .collect();
-        let width = |at: usize, head: &str| {
-            let cells = rows.iter().filter_map(|r| r.cells.get(at));
-            cells
-                .map(|c| c.text.chars().count())
-                .chain([head.chars().count()])
-                .max()
-                .unwrap_or(0)
-        };
-        let mut widths: Vec<usize> = shown.iter().map(|(at, c)| width(*at, c.head)).collect();
-        if let Some(room) = out.width {
-            let heads: Vec<usize> = shown.iter().map(|(_, c)| c.head.chars().count()).collect();
-            column_widths::narrow(&mut widths, &heads, room);
-        }
-        let line = |cells: Vec<(&str, Tone)>| {
-            let mut line = String::new();
-            let mut blanks = 0;
-            for ((text, tone), width) in cells.into_iter().zip(&widths) {
-                // An empty cell gets no colour.
-                let (text, tone) = if text.is_empty() {
-                    ("-", Tone::Plain)
-                } else {
-                    (text, tone)
-                };
-                let text = column_widths::cut(text, *width);
-                line.extend(std::iter::repeat_n(' ', blanks));
-                line.push_str(&paint(&text, tone, out.color));
-                // No blanks at the end of a line.
-                blanks = width.saturating_sub(text.chars().count()) + column_widths::GAP;
+    /// Aligns the headings and `rows` in columns that fit `out.width`.
+    fn render_text(&self, rows: &[&Row], is_wide: bool, out: Output) -> String {
+        let mut visible = Vec::new();
+        let mut heading_widths = Vec::new();
+        let mut widths = Vec::new();
+        for (index, column) in self.columns.iter().enumerate() {
+            let cells = rows.iter().filter_map(|row| row.cells.get(index));
+            let widest_cell = cells.map(|cell| cell.text.chars().count()).max().unwrap_or(0);
+            if (column.wide && !is_wide) || (column.optional && widest_cell == 0) {
+                continue;
             }
-            line.push('\n');
-            line
-        };
-        let heads = shown.iter().map(|(_, c)| (c.head, Tone::Plain)).collect();
-        let mut text = line(heads);
+
+            let heading_width = column.heading.chars().count();
+            visible.push(index);
+            heading_widths.push(heading_width);
+            widths.push(widest_cell.max(heading_width));
+        }
+        if let Some(room) = out.width {
+            column_widths::narrow(&mut widths, &heading_widths, room);
+        }
+
+        let headings = visible.iter().map(|index| (self.columns[*index].heading, Tone::Plain));
+        let mut text = render_line(headings.collect(), &widths, out.color);
         for row in rows {
-            let cells = shown.iter().filter_map(|(at, _)| row.cells.get(*at));
-            text.push_str(&line(cells.map(|c| (c.text.as_str(), c.tone)).collect()));
+            let cells = visible.iter().filter_map(|index| row.cells.get(*index));
+            let cells = cells.map(|cell| (cell.text.as_str(), cell.tone));
+            text.push_str(&render_line(cells.collect(), &widths, out.color));
         }
         text
     }
 }
 
-/// `column=value`.
+fn render_line(cells: Vec<(&str, Tone)>, widths: &[usize], color: bool) -> String {
+    let mut line = String::new();
+    // A cell's padding is written with the next cell, so that no line ends in blanks.
+    let mut padding = 0;
+    for ((text, tone), width) in cells.into_iter().zip(widths) {
+        let (text, tone) = if text.is_empty() {
+            ("-", Tone::Plain)
+        } else {
+            (text, tone)
+        };
+        let text = column_widths::truncate_cell(text, *width);
+        line.extend(std::iter::repeat_n(' ', padding));
+        line.push_str(&paint(&text, tone, color));
+        padding = width.saturating_sub(text.chars().count()) + column_widths::GAP;
+    }
+    line.push('\n');
+    line
+}
+
+/// The value of one `--filter COLUMN=VALUE`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Filter {
     key: String,
@@ -326,9 +344,9 @@ impl FromStr for Filter {
     type Err = String;
     fn from_str(s: &str) -> Result<Self, String> {
         match s.split_once('=') {
-            Some((k, v)) if !k.is_empty() => Ok(Filter {
-                key: k.to_owned(),
-                value: v.to_owned(),
+            Some((key, value)) if !key.is_empty() => Ok(Filter {
+                key: key.to_owned(),
+                value: value.to_owned(),
             }),
             _ => Err(format!("{s:?} is not COLUMN=VALUE; use --filter health=ready")),
         }
@@ -336,14 +354,14 @@ impl FromStr for Filter {
 }
 
 /// Whether a cell equals `value`, or is a list that contains it. `n2` also matches the node `@2`, for scripts.
-fn fits(cell: Option<&Cell>, value: &str) -> bool {
+fn matches_filter(cell: Option<&Cell>, value: &str) -> bool {
     let id = NodeId::from_str(value).map(|id| id.to_string());
-    holds(cell, value) || id.is_ok_and(|id| holds(cell, &id))
+    contains_value(cell, value) || id.is_ok_and(|id| contains_value(cell, &id))
 }
 
-fn holds(cell: Option<&Cell>, value: &str) -> bool {
+fn contains_value(cell: Option<&Cell>, value: &str) -> bool {
     // The asterisk marks this node and is no part of its id.
-    let text = cell.map(|c| c.text.trim_end_matches('*')).unwrap_or_default();
+    let text = cell.map(|cell| cell.text.trim_end_matches('*')).unwrap_or_default();
     text.eq_ignore_ascii_case(value)
         || text
             .split([',', ' '])
@@ -396,7 +414,11 @@ mod tests {
         assert!(e.hint.contains("name, ports, version"));
         assert!("health".parse::<Filter>().is_err());
         let mine = cell("@2*");
-        assert!(fits(Some(&mine), "@2") && fits(Some(&mine), "n2") && !fits(Some(&mine), "n1"));
+        assert!(
+            matches_filter(Some(&mine), "@2")
+                && matches_filter(Some(&mine), "n2")
+                && !matches_filter(Some(&mine), "n1")
+        );
     }
 
     #[test]

@@ -13,65 +13,75 @@ use tokio::task::JoinHandle;
 use crate::output::{self, Format, Output};
 
 /// Commands that finish sooner show no progress.
-const MOMENT: Duration = Duration::from_secs(1);
+const DISPLAY_DELAY: Duration = Duration::from_secs(1);
 
 /// A progress line, cleared when dropped.
 pub(crate) struct Progress {
-    shown: Arc<Mutex<Shown>>,
-    begins: Option<JoinHandle<()>>,
+    state: Arc<Mutex<State>>,
+    /// Reveals the line after [`DISPLAY_DELAY`]. `None` with `-o name`, which shows no progress.
+    display_timer: Option<JoinHandle<()>>,
 }
 
 #[derive(Default)]
-struct Shown {
+struct State {
+    /// The spinner, once the line is visible on a terminal.
     bar: Option<ProgressBar>,
-    last: String,
-    begun: bool,
+    status: String,
+    is_visible: bool,
 }
 
-impl Shown {
-    fn begin(&mut self) {
-        self.begun = true;
+impl State {
+    fn reveal(&mut self) {
+        self.is_visible = true;
         self.bar = io::stderr().is_terminal().then(spinner);
-        if !self.last.is_empty() {
+        if !self.status.is_empty() {
             self.show();
         }
     }
 
     fn show(&self) {
         match &self.bar {
-            Some(bar) => bar.set_message(self.last.clone()),
-            None => output::stderr(&format!("{}\n", self.last)),
+            Some(bar) => bar.set_message(self.status.clone()),
+            None => output::stderr(&format!("{}\n", self.status)),
         }
     }
 }
 
 impl Progress {
     pub(crate) fn new(out: Output) -> Self {
-        let shown = Arc::new(Mutex::new(Shown::default()));
-        let later = shown.clone();
-        let begins = (out.format != Format::Name).then(|| {
-            tokio::spawn(async move {
-                tokio::time::sleep(MOMENT).await;
-                lock(&later).begin();
-            })
+        let state = Arc::new(Mutex::new(State::default()));
+        if out.format == Format::Name {
+            return Progress {
+                state,
+                display_timer: None,
+            };
+        }
+
+        let shared = state.clone();
+        let timer = tokio::spawn(async move {
+            tokio::time::sleep(DISPLAY_DELAY).await;
+            lock(&shared).reveal();
         });
-        Progress { shown, begins }
+        Progress {
+            state,
+            display_timer: Some(timer),
+        }
     }
 
     /// Shows the current status. Without a terminal, prints it only when it changes.
-    pub(crate) fn say(&mut self, text: &str) {
-        let mut shown = lock(&self.shown);
-        if shown.last != text {
-            text.clone_into(&mut shown.last);
-            if shown.begun {
-                shown.show();
+    pub(crate) fn set_status(&mut self, text: &str) {
+        let mut state = lock(&self.state);
+        if state.status != text {
+            text.clone_into(&mut state.status);
+            if state.is_visible {
+                state.show();
             }
         }
     }
 
-    /// Prints a line that stays.
+    /// Prints a permanent line, which the next status does not overwrite.
     pub(crate) fn note(&self, text: &str) {
-        match &lock(&self.shown).bar {
+        match &lock(&self.state).bar {
             Some(bar) => bar.println(text),
             None => output::stderr(&format!("{text}\n")),
         }
@@ -87,16 +97,16 @@ fn spinner() -> ProgressBar {
     bar
 }
 
-fn lock(shown: &Mutex<Shown>) -> MutexGuard<'_, Shown> {
-    shown.lock().ignore_poison()
+fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
+    state.lock().ignore_poison()
 }
 
 impl Drop for Progress {
     fn drop(&mut self) {
-        if let Some(begins) = &self.begins {
-            begins.abort();
+        if let Some(display_timer) = &self.display_timer {
+            display_timer.abort();
         }
-        if let Some(bar) = &lock(&self.shown).bar {
+        if let Some(bar) = &lock(&self.state).bar {
             bar.finish_and_clear();
         }
     }

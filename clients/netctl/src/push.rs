@@ -1,4 +1,7 @@
-//! Takes an image from the Docker that the `docker` command uses, and brings it to two nodes.
+//! Pushes a local image into the cluster without a registry, for `image push`, `--push` and `--build`.
+//!
+//! netctl exports the image from the Docker that the `docker` command uses, and uploads it to one node. It
+//! then waits until the leader has had it copied to a second one.
 
 use std::{
     io,
@@ -19,14 +22,18 @@ use tokio::{io::BufReader, time::sleep};
 use crate::{context::Context, output::stderr, progress::Progress};
 
 /// How long a failure of the second copy may last. The leader tries again meanwhile.
-const PATIENCE: Duration = Duration::from_secs(15);
+const COPY_FAILURE_TIMEOUT: Duration = Duration::from_secs(15);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
+/// The result of a push, as `-o json` prints it.
 #[derive(Serialize)]
 pub(crate) struct Pushed {
     #[serde(flatten)]
     pub(crate) image: ImagePush,
     /// Bytes of the layers that the first node lacked.
     sent: u64,
+    /// The nodes that have the image.
     nodes: Vec<String>,
 }
 
@@ -35,19 +42,19 @@ impl Pushed {
         format!(
             "image {local} is on {} ({} uploaded)",
             self.nodes.join(", "),
-            size(self.sent)
+            format_size(self.sent)
         )
     }
 }
 
-pub(crate) fn size(bytes: u64) -> String {
+pub(crate) fn format_size(bytes: u64) -> String {
     match bytes {
         ..1_000_000 => format!("{} kB", bytes.div_ceil(1000)),
         _ => format!("{:.1} MB", bytes as f64 / 1e6),
     }
 }
 
-fn no_docker(e: io::Error) -> ApiError {
+fn docker_spawn_error(e: io::Error) -> ApiError {
     ApiError::new(
         Code::Unsupported,
         format!("cannot run the command docker: {e}"),
@@ -60,28 +67,29 @@ pub(crate) fn local_id(image: &str) -> Result<Option<String>, ApiError> {
     let output = Command::new("docker")
         .args(["image", "inspect", "--format={{.Id}}", "--", image])
         .output()
-        .map_err(no_docker)?;
-    let [id, said] = [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).trim().to_owned());
+        .map_err(docker_spawn_error)?;
+    let [id, error_text] = [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).trim().to_owned());
+
     if output.status.success() {
         Ok(Some(id))
-    } else if said.to_lowercase().contains("no such image") {
+    } else if error_text.to_lowercase().contains("no such image") {
         Ok(None)
     } else {
         Err(ApiError::new(
             Code::Invalid,
-            format!("cannot read the image {image}: {said}"),
+            format!("cannot read the image {image}: {error_text}"),
             "docker image ls",
         ))
     }
 }
 
 /// Runs a build, whose output goes to standard error.
-pub(crate) fn build(command: &mut Command) -> Result<(), ApiError> {
+pub(crate) fn run_build(command: &mut Command) -> Result<(), ApiError> {
     let status = command
         .stdin(Stdio::null())
         .stdout(io::stderr())
         .status()
-        .map_err(no_docker)?;
+        .map_err(docker_spawn_error)?;
     if status.success() {
         return Ok(());
     }
@@ -92,8 +100,8 @@ pub(crate) fn build(command: &mut Command) -> Result<(), ApiError> {
     ))
 }
 
-/// By its id, since a name without a tag would save all tags.
-async fn save(local: &str) -> Result<(ImagePush, Archive), ApiError> {
+/// Exports an image to a temporary file, and derives the name that it gets in the cluster.
+async fn save_image(local: &str) -> Result<(ImagePush, Archive), ApiError> {
     let missing = || {
         ApiError::new(
             Code::NotFound,
@@ -101,7 +109,9 @@ async fn save(local: &str) -> Result<(ImagePush, Archive), ApiError> {
             "docker image ls",
         )
     };
+    // `docker save` gets the id, since a name without a tag would save all tags.
     let id = local_id(local)?.ok_or_else(missing)?;
+
     let saved = async {
         let file = spool_file()?;
         let mut docker = tokio::process::Command::new("docker");
@@ -123,6 +133,7 @@ async fn save(local: &str) -> Result<(ImagePush, Archive), ApiError> {
             "it needs room in /var/tmp, or in $TMPDIR",
         )
     })?;
+
     let config = &archive.config;
     Ok((
         ImagePush {
@@ -133,47 +144,67 @@ async fn save(local: &str) -> Result<(ImagePush, Archive), ApiError> {
     ))
 }
 
-/// For `--push` and `--build`. A dry run only finds the name that the image would get.
+/// Pushes an image for `--push` or `--build`. A dry run only finds the name that the image would get.
 pub(crate) async fn for_service(cx: &Context, local: &str, dry_run: bool) -> Result<ImagePush, ApiError> {
     if dry_run {
-        return Ok(save(local).await?.0);
+        return Ok(save_image(local).await?.0);
     }
-    let pushed = push(cx, local).await?;
+    let pushed = push_image(cx, local).await?;
     stderr(&format!("{}\n", pushed.sentence(local)));
     Ok(pushed.image)
 }
 
-pub(crate) async fn push(cx: &Context, local: &str) -> Result<Pushed, ApiError> {
+/// Uploads the image named `local`, and waits for its second copy.
+pub(crate) async fn push_image(cx: &Context, local: &str) -> Result<Pushed, ApiError> {
     let mut progress = Progress::new(cx.out);
-    progress.say(&format!("{local}: reading it from Docker"));
-    let (image, mut archive) = save(local).await?;
+    progress.set_status(&format!("{local}: reading it from Docker"));
+    let (image, mut archive) = save_image(local).await?;
+
     let mut stream = cx.client.upgrade("/v1/images/upload", IMAGE_PROTOCOL, &image).await?;
-    let ((answers, to), mut shown) = (stream.split(), Instant::now());
-    let show = |sent, total| {
-        if sent == total || shown.elapsed() >= Duration::from_secs(1) {
-            progress.say(&format!("{local}: {} of {} sent", size(sent), size(total)));
-            shown = Instant::now();
+    let (reader, writer) = stream.split();
+    let mut last_report = Instant::now();
+    let report_progress = |sent, total| {
+        if sent == total || last_report.elapsed() >= Duration::from_secs(1) {
+            progress.set_status(&format!(
+                "{local}: {} of {} sent",
+                format_size(sent),
+                format_size(total)
+            ));
+            last_report = Instant::now();
         }
     };
-    let sent = transfer::send(&mut archive, BufReader::new(answers), to, show).await;
+    let sent = transfer::send(&mut archive, BufReader::new(reader), writer, report_progress).await;
     let sent = sent.map_err(|e| ApiError {
         message: format!("cannot push {local}: {}", e.message),
         ..e
     })?;
     drop((archive, stream));
-    let nodes = second_copy(cx, &image.name, &mut progress).await?;
+
+    let nodes = wait_for_second_copy(cx, &image.name, &mut progress).await?;
     Ok(Pushed { image, sent, nodes })
 }
 
-async fn second_copy(cx: &Context, name: &str, progress: &mut Progress) -> Result<Vec<String>, ApiError> {
-    let (began, mut last_good, mut uploaded) = (Instant::now(), Instant::now(), true);
+/// Polls until the image has enough copies, and returns the nodes that have it.
+///
+/// If copying keeps failing, a single copy is accepted with a warning.
+async fn wait_for_second_copy(cx: &Context, name: &str, progress: &mut Progress) -> Result<Vec<String>, ApiError> {
+    let started = Instant::now();
+    let mut last_good = started;
+    let mut must_report_upload = true;
+
     loop {
         let answer = cx
             .client
-            .post::<ImageCopies>("/v1/images/copies", &json!({"name": name, "uploaded": uploaded}))
+            .post::<ImageCopies>(
+                "/v1/images/copies",
+                &json!({"name": name, "uploaded": must_report_upload}),
+            )
             .await;
-        uploaded &= answer.is_err();
-        let is_late = last_good.elapsed() > PATIENCE;
+        if answer.is_ok() {
+            must_report_upload = false;
+        }
+
+        let is_late = last_good.elapsed() > COPY_FAILURE_TIMEOUT;
         match answer {
             Ok(copies) if copies.complete => return Ok(copies.nodes),
             Ok(ImageCopies {
@@ -188,19 +219,21 @@ async fn second_copy(cx: &Context, name: &str, progress: &mut Progress) -> Resul
                 progress.note(&format!("warning: only one node has the image: {why}"));
                 return Ok(nodes);
             }
-            Ok(ImageCopies { problem: Some(why), .. }) => progress.say(&why),
+            Ok(ImageCopies { problem: Some(why), .. }) => progress.set_status(&why),
             Ok(copies) => {
                 last_good = Instant::now();
-                progress.say(
+                progress.set_status(
                     copies
                         .progress
                         .first()
                         .map_or("waiting for a second copy", String::as_str),
                 );
             }
-            Err(e) if e.retryable && !is_late => progress.say(&e.message),
+            Err(e) if e.retryable && !is_late => progress.set_status(&e.message),
             Err(e) => return Err(e),
         }
-        sleep((began.elapsed() / 4).clamp(Duration::from_millis(200), Duration::from_secs(2))).await;
+
+        // Poll less often the longer the copy takes.
+        sleep((started.elapsed() / 4).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)).await;
     }
 }

@@ -1,17 +1,30 @@
-//! The command line as words of a shell.
+//! Reads and quotes command lines, so that a hint can repeat the user's command in a form that can be
+//! pasted.
 
-/// The arguments after `netctl`.
-pub(crate) fn typed() -> Vec<String> {
+/// Returns the arguments after `netctl`.
+pub(crate) fn typed_arguments() -> Vec<String> {
     let words = std::env::args_os().skip(1);
-    words.map(|w| w.to_string_lossy().into_owned()).collect()
+    words.map(|word| word.to_string_lossy().into_owned()).collect()
 }
 
-/// Joins words with shell quoting.
+/// Returns the index of `--`, after which a task's command follows, or the number of words if there is none.
+pub(crate) fn end_of_options(words: &[String]) -> usize {
+    words.iter().position(|word| word == "--").unwrap_or(words.len())
+}
+
+/// Joins words into a line that a POSIX shell splits into the same words.
 pub(crate) fn quoted(words: &[String]) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=@,+%".contains(c);
-    let quote = |w: &String| match !w.is_empty() && w.chars().all(plain) {
-        true => w.clone(),
-        false => format!("'{}'", w.replace('\'', r"'\''")),
-    };
-    words.iter().map(quote).collect::<Vec<_>>().join(" ")
+    words.iter().map(|word| quote_word(word)).collect::<Vec<_>>().join(" ")
+}
+
+fn quote_word(word: &str) -> String {
+    let is_plain = !word.is_empty()
+        && word
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "-_./:=@,+%".contains(c));
+    if is_plain {
+        word.to_owned()
+    } else {
+        format!("'{}'", word.replace('\'', r"'\''"))
+    }
 }

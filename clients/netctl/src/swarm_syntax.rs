@@ -6,7 +6,10 @@
 use clap::error::{ContextKind, ContextValue};
 use model::{ApiError, Code};
 
-use crate::{hint::parse, shell_words::quoted};
+use crate::{
+    hint::parse,
+    shell_words::{end_of_options, quoted},
+};
 
 /// The translation of a rejected command.
 #[derive(Debug, PartialEq, Eq)]
@@ -15,13 +18,13 @@ pub(crate) enum Translation {
     Same(Vec<String>),
     /// An approximate equivalent, and how it differs.
     Near(Vec<String>, &'static str),
-    /// Netctl has nothing like it.
+    /// netctl has no equivalent. The fields are the error's message and hint.
     Nothing(String, &'static str),
 }
 
 impl Translation {
     /// Returns the command to run, or the error to show.
-    pub(crate) fn refusal(self) -> Result<Vec<String>, ApiError> {
+    pub(crate) fn into_command(self) -> Result<Vec<String>, ApiError> {
         match self {
             Translation::Same(words) => Ok(words),
             Translation::Near(words, why) => {
@@ -68,7 +71,7 @@ const PHRASES: &[(&str, &str)] = &[
 ];
 
 /// Prefixes with an ambiguous or partial equivalent, which is only suggested.
-const NEAR: &[(&str, &str, &str)] = &[
+const APPROXIMATE_PHRASES: &[(&str, &str, &str)] = &[
     (
         "inspect",
         "service inspect",
@@ -84,7 +87,7 @@ const NEAR: &[(&str, &str, &str)] = &[
 ];
 
 /// Unsupported commands, each with a reason and advice.
-const ABSENT: &[(&str, &str, &str)] = &[
+const UNSUPPORTED_PHRASES: &[(&str, &str, &str)] = &[
     (
         "run",
         "netctl runs services, not single containers",
@@ -105,61 +108,75 @@ const ABSENT: &[(&str, &str, &str)] = &[
 /// The translation of a flag of `docker service create | update` or `docker swarm`.
 enum Flag {
     /// The flag's name in netctl.
-    Is(&'static str),
-    /// Redundant in netctl. The field says whether it takes a value.
-    Drop(bool),
-    /// Unsupported. The fields say whether it takes a value, and why it is unsupported.
-    None(bool, &'static str),
+    Renamed(&'static str),
+    /// netctl takes the flag's value as a positional argument.
+    Positional,
+    /// netctl does not need the flag.
+    Redundant { takes_value: bool },
+    /// netctl lacks the feature.
+    Unsupported { takes_value: bool, reason: &'static str },
 }
 
 const SERVICE_FLAGS: &[(&str, Flag)] = &[
-    ("--stop-grace-period", Flag::Is("--stop-grace")),
-    ("--replicas-max-per-node", Flag::Is("--max-per-node")),
-    ("--isolation", Flag::None(true, "it is a setting of Windows")),
+    ("--stop-grace-period", Flag::Renamed("--stop-grace")),
+    ("--replicas-max-per-node", Flag::Renamed("--max-per-node")),
+    (
+        "--isolation",
+        Flag::Unsupported {
+            takes_value: true,
+            reason: "it is a setting of Windows",
+        },
+    ),
 ];
-const JOIN_FLAGS: &[(&str, Flag)] = &[("--token", Flag::Is(""))];
-const INIT_FLAGS: &[(&str, Flag)] = &[("--force-new-cluster", Flag::Is("--force-new"))];
+const JOIN_FLAGS: &[(&str, Flag)] = &[("--token", Flag::Positional)];
+const INIT_FLAGS: &[(&str, Flag)] = &[("--force-new-cluster", Flag::Renamed("--force-new"))];
 const NETWORK_FLAGS: &[(&str, Flag)] = &[
-    ("--driver", Flag::Drop(true)),
-    ("-d", Flag::Drop(true)),
-    ("--attachable", Flag::Drop(false)),
-    ("--scope", Flag::Drop(true)),
+    ("--driver", Flag::Redundant { takes_value: true }),
+    ("-d", Flag::Redundant { takes_value: true }),
+    ("--attachable", Flag::Redundant { takes_value: false }),
+    ("--scope", Flag::Redundant { takes_value: true }),
 ];
 
 /// Maximum number of corrections to one command.
-const MOST: usize = 16;
+const MAX_REWRITES: usize = 16;
 
-/// Translates a command that clap rejected with `e`.
-pub(crate) fn meant(typed: &[String], e: &clap::Error) -> Option<Translation> {
-    let (mut words, mut why, mut at) = (typed.to_vec(), None, wrong(e));
+/// The position of `NAME` in `service create NAME`.
+const SERVICE_NAME_INDEX: usize = 2;
+
+/// Rewrites a command that clap rejected, one step at a time, until it parses. Returns `None` if it never does.
+pub(crate) fn translate(typed: &[String], error: &clap::Error) -> Option<Translation> {
+    let mut words = typed.to_vec();
+    let mut difference = None;
+    let mut rejected = rejected_argument(error);
     // Only Docker's form has --name. Its first positional argument is an image.
     let names_image = typed.iter().any(|word| word.split('=').next() == Some("--name"));
-    for _ in 0..MOST {
-        let near = match step(&words, at.as_deref(), names_image)? {
-            Step::To(next, near) => {
+
+    for _ in 0..MAX_REWRITES {
+        match rewrite_once(&words, rejected.as_deref(), names_image)? {
+            Step::To(next, new_difference) => {
                 words = next;
-                near
+                difference = difference.or(new_difference);
             }
-            Step::Nothing(what, instead) => return Some(Translation::Nothing(what, instead)),
-        };
-        why = why.or(near);
+            Step::Nothing(message, hint) => return Some(Translation::Nothing(message, hint)),
+        }
+
         match parse(&words) {
             Ok(_) => {
-                return Some(match why {
+                return Some(match difference {
                     None => Translation::Same(words),
-                    Some(why) => Translation::Near(words, why),
+                    Some(difference) => Translation::Near(words, difference),
                 });
             }
             // clap reports help and version as errors, but they are valid commands.
             Err(e) if e.exit_code() == 0 => return Some(Translation::Same(words)),
-            Err(e) => at = wrong(&e),
+            Err(e) => rejected = rejected_argument(&e),
         }
     }
     None
 }
 
 /// The argument that clap rejected.
-fn wrong(e: &clap::Error) -> Option<String> {
+fn rejected_argument(e: &clap::Error) -> Option<String> {
     let kinds = [ContextKind::InvalidSubcommand, ContextKind::InvalidArg];
     kinds.iter().find_map(|kind| match e.get(*kind) {
         Some(ContextValue::String(word)) => Some(word.clone()),
@@ -170,76 +187,86 @@ fn wrong(e: &clap::Error) -> Option<String> {
 enum Step {
     /// A rewritten command, and how its meaning differs, if it does.
     To(Vec<String>, Option<&'static str>),
+    /// The command has no equivalent; see [`Translation::Nothing`].
     Nothing(String, &'static str),
 }
 
-fn step(words: &[String], wrong: Option<&str>, names_image: bool) -> Option<Step> {
-    let starts = |phrase: &str| phrase.split(' ').eq(words.iter().take(phrase.split(' ').count()));
-    let with = |phrase: &str, ours: &str| -> Vec<String> {
-        let rest = words.iter().skip(phrase.split(' ').count()).cloned();
-        ours.split(' ').map(str::to_owned).chain(rest).collect()
-    };
+fn starts_with_phrase(words: &[String], phrase: &str) -> bool {
+    phrase.split(' ').eq(words.iter().take(phrase.split(' ').count()))
+}
+
+fn replace_phrase(words: &[String], phrase: &str, replacement: &str) -> Vec<String> {
+    let rest = words.iter().skip(phrase.split(' ').count()).cloned();
+    replacement.split(' ').map(str::to_owned).chain(rest).collect()
+}
+
+/// Applies the first rule that matches the command.
+fn rewrite_once(words: &[String], rejected: Option<&str>, names_image: bool) -> Option<Step> {
+    let starts = |phrase: &str| starts_with_phrase(words, phrase);
     if let Some((phrase, ours)) = PHRASES.iter().find(|(phrase, _)| starts(phrase)) {
-        return Some(Step::To(with(phrase, ours), None));
+        return Some(Step::To(replace_phrase(words, phrase, ours), None));
     }
-    if let Some((phrase, ours, why)) = NEAR.iter().find(|(phrase, ..)| starts(phrase)) {
-        return Some(Step::To(with(phrase, ours), Some(why)));
+    if let Some((phrase, ours, why)) = APPROXIMATE_PHRASES.iter().find(|(phrase, ..)| starts(phrase)) {
+        return Some(Step::To(replace_phrase(words, phrase, ours), Some(why)));
     }
-    if let Some((_, why, instead)) = ABSENT.iter().find(|(phrase, ..)| starts(phrase)) {
-        return Some(Step::Nothing((*why).to_owned(), instead));
+    if let Some((_, why, hint)) = UNSUPPORTED_PHRASES.iter().find(|(phrase, ..)| starts(phrase)) {
+        return Some(Step::Nothing((*why).to_owned(), hint));
     }
-    let service = starts("service create") || starts("service update");
-    let flags: &[(&str, Flag)] = if service {
-        SERVICE_FLAGS
+
+    if starts("service create") || starts("service update") {
+        rewrite_service_flag(words)
+            .or_else(|| rewrite_listed_flag(words, SERVICE_FLAGS))
+            .or_else(|| separate_command(words, rejected?, names_image))
     } else if starts("cluster join") {
-        JOIN_FLAGS
+        rewrite_listed_flag(words, JOIN_FLAGS)
     } else if starts("cluster init") {
-        INIT_FLAGS
+        rewrite_listed_flag(words, INIT_FLAGS)
     } else if starts("network create") {
-        NETWORK_FLAGS
+        rewrite_listed_flag(words, NETWORK_FLAGS)
     } else {
-        &[]
-    };
-    if service && let Some(step) = service_flag(words) {
-        return Some(step);
+        None
     }
-    let own = words.iter().position(|w| w == "--").unwrap_or(words.len());
-    for (at, word) in words.iter().enumerate().take(own) {
-        let name = word.split_once('=').map_or(word.as_str(), |(name, _)| name);
+}
+
+/// Renames or removes the first flag of the command that `flags` lists.
+fn rewrite_listed_flag(words: &[String], flags: &[(&str, Flag)]) -> Option<Step> {
+    for (at, word) in words.iter().enumerate().take(end_of_options(words)) {
+        // `assignment` is `=VALUE`, or empty.
+        let (name, assignment) = word.split_at(word.find('=').unwrap_or(word.len()));
         let Some((_, flag)) = flags.iter().find(|(theirs, _)| *theirs == name) else {
             continue;
         };
+
         let mut next = words.to_vec();
-        let length = |value: bool| if value && name == word { 2 } else { 1 };
-        let why = match flag {
-            // The value becomes a positional argument.
-            Flag::Is("") if name == word => {
+        match flag {
+            Flag::Positional if assignment.is_empty() => {
                 next.remove(at);
-                None
             }
-            Flag::Is(ours) => {
-                let value = word.get(name.len()..).unwrap_or_default();
-                let ours = format!("{ours}{value}");
-                next.splice(at..=at, [ours.trim_start_matches('=').to_owned()]);
-                None
+            Flag::Positional => next[at] = assignment.trim_start_matches('=').to_owned(),
+            Flag::Renamed(ours) => next[at] = format!("{ours}{assignment}"),
+            Flag::Redundant { takes_value } | Flag::Unsupported { takes_value, .. } => {
+                let length = if *takes_value && assignment.is_empty() { 2 } else { 1 };
+                next.drain(at..(at + length).min(words.len()));
             }
-            Flag::Drop(value) | Flag::None(value, _) => {
-                next.drain(at..(at + length(*value)).min(next.len()));
-                match flag {
-                    Flag::None(_, why) => Some(*why),
-                    _ => None,
-                }
-            }
+        }
+        let difference = match flag {
+            Flag::Unsupported { reason, .. } => Some(*reason),
+            _ => None,
         };
-        return Some(Step::To(next, why));
+        return Some(Step::To(next, difference));
     }
-    // An unexpected positional argument starts the task's command.
-    let at = 3 + words.iter().take(own).skip(3).position(|w| Some(w.as_str()) == wrong)?;
-    if !service || own < words.len() || wrong?.starts_with('-') {
+    None
+}
+
+/// Takes a rejected positional argument for the image, or for the start of the task's command.
+fn separate_command(words: &[String], rejected: &str, names_image: bool) -> Option<Step> {
+    if end_of_options(words) < words.len() || rejected.starts_with('-') {
         return None;
     }
+    let at = (SERVICE_NAME_INDEX + 1..words.len()).find(|at| words[*at] == rejected)?;
+
     let mut next = words.to_vec();
-    if names_image && !wrong?.starts_with(['.', '/']) {
+    if names_image && !rejected.starts_with(['.', '/']) {
         if at + 1 < next.len() {
             next.insert(at + 1, "--".to_owned());
         }
@@ -253,43 +280,63 @@ fn step(words: &[String], wrong: Option<&str>, names_image: bool) -> Option<Step
     Some(Step::To(next, Some("the command of a service goes after --")))
 }
 
-/// Translates service flags that need more than renaming.
-fn service_flag(words: &[String]) -> Option<Step> {
-    let own = words.iter().position(|w| w == "--").unwrap_or(words.len());
-    let value = |flag: &str| {
-        let head = format!("{flag}=");
-        let at = words.iter().take(own).position(|w| w == flag || w.starts_with(&head))?;
-        match words.get(at)?.strip_prefix(&head) {
-            Some(value) => Some((at, at + 1, value.to_owned())),
-            None => Some((at, at + 2, words.get(at + 1)?.clone())),
-        }
-    };
-    let put = |(from, to, _): &(usize, usize, String), new: &[String]| {
-        let mut next = words.to_vec();
-        next.splice(*from..(*to).min(next.len()), new.iter().cloned());
-        next
-    };
-    if let Some(found) = value("--name") {
-        let mut next = put(&found, &[]);
-        next.insert(2, found.2);
-        return Some(Step::To(next, None));
+/// A flag that was cut out of a command line.
+struct TakenFlag {
+    index: usize,
+    value: String,
+    /// The command line without the flag and its value.
+    rest: Vec<String>,
+}
+
+impl TakenFlag {
+    /// Cuts out the first `FLAG VALUE` or `FLAG=VALUE`.
+    fn take(words: &[String], flag: &str) -> Option<Self> {
+        let prefix = format!("{flag}=");
+        let index = words[..end_of_options(words)]
+            .iter()
+            .position(|word| word == flag || word.starts_with(&prefix))?;
+        let (value, end) = match words[index].strip_prefix(&prefix) {
+            Some(value) => (value.to_owned(), index + 1),
+            None => (words.get(index + 1)?.clone(), index + 2),
+        };
+        Some(Self {
+            index,
+            value,
+            rest: [&words[..index], &words[end..]].concat(),
+        })
     }
-    for flag in ["--placement-pref", "--placement-pref-add"] {
-        if let Some(found) = value(flag) {
-            let label = found.2.trim_start_matches("spread=").trim_start_matches("node.labels.");
-            let ours = if flag.ends_with("add") {
-                "--spread-add"
-            } else {
-                "--spread"
-            };
-            return Some(Step::To(put(&found, &[ours.to_owned(), label.to_owned()]), None));
+
+    /// Puts an equivalent flag in its place.
+    fn replace_with(&self, flag: &str, value: &str) -> Step {
+        let mut next = self.rest.clone();
+        next.splice(self.index..self.index, [flag.to_owned(), value.to_owned()]);
+        Step::To(next, None)
+    }
+}
+
+/// Translates the first service flag that needs more than renaming.
+fn rewrite_service_flag(words: &[String]) -> Option<Step> {
+    if let Some(mut found) = TakenFlag::take(words, "--name") {
+        found.rest.insert(SERVICE_NAME_INDEX, found.value);
+        return Some(Step::To(found.rest, None));
+    }
+
+    for (theirs, ours) in [
+        ("--placement-pref", "--spread"),
+        ("--placement-pref-add", "--spread-add"),
+    ] {
+        if let Some(found) = TakenFlag::take(words, theirs) {
+            let label = found
+                .value
+                .trim_start_matches("spread=")
+                .trim_start_matches("node.labels.");
+            return Some(found.replace_with(ours, label));
         }
     }
-    if let Some(found) = value("--health-cmd") {
-        return Some(Step::To(
-            put(&found, &["--health".to_owned(), format!("cmd:{}", found.2)]),
-            None,
-        ));
+
+    // Docker's health flags become options within the value of `--health`.
+    if let Some(found) = TakenFlag::take(words, "--health-cmd") {
+        return Some(found.replace_with("--health", &format!("cmd:{}", found.value)));
     }
     for (theirs, ours) in [
         ("--health-interval", "interval"),
@@ -297,25 +344,29 @@ fn service_flag(words: &[String]) -> Option<Step> {
         ("--health-retries", "retries"),
         ("--health-start-period", "start"),
     ] {
-        if let Some(found) = value(theirs) {
-            let mut next = put(&found, &[]);
-            let at = next.iter().position(|w| w == "--health")?;
-            next.get_mut(at + 1)?.push_str(&format!(",{ours}={}", found.2));
+        if let Some(found) = TakenFlag::take(words, theirs) {
+            let mut next = found.rest;
+            let at = next.iter().position(|word| word == "--health")?;
+            next.get_mut(at + 1)?.push_str(&format!(",{ours}={}", found.value));
             return Some(Step::To(next, None));
         }
     }
-    if let Some(found) = value("--args") {
-        let mut next = put(&found, &[]);
+
+    if let Some(found) = TakenFlag::take(words, "--args") {
+        let mut next = found.rest;
         next.push("--".to_owned());
-        next.extend(found.2.split_whitespace().map(str::to_owned));
+        next.extend(found.value.split_whitespace().map(str::to_owned));
         return Some(Step::To(
             next,
             Some("the command of a service goes after --, with its arguments"),
         ));
     }
+
     match words.get(1).map(String::as_str) {
         Some("update") => {
-            let at = words.iter().take(own).position(|w| w == "--rollback")?;
+            let at = words[..end_of_options(words)]
+                .iter()
+                .position(|word| word == "--rollback")?;
             let mut next = words.to_vec();
             next.remove(at);
             *next.get_mut(1)? = "rollback".to_owned();
@@ -334,7 +385,7 @@ mod tests {
         let Err(e) = parse(&typed) else {
             return "taken".to_owned();
         };
-        match meant(&typed, &e) {
+        match translate(&typed, &e) {
             Some(Translation::Same(words)) => format!("= {}", quoted(&words)),
             Some(Translation::Near(words, _)) => format!("~ {}", quoted(&words)),
             Some(Translation::Nothing(_, instead)) => format!("- {}", instead.lines().next().unwrap()),
@@ -410,7 +461,9 @@ mod tests {
     fn no_word_of_netctl_changes_its_meaning() {
         let cli = <crate::commands::Cli as clap::CommandFactory>::command();
         let theirs = PHRASES.iter().map(|p| p.0);
-        let theirs = theirs.chain(NEAR.iter().map(|p| p.0)).chain(ABSENT.iter().map(|p| p.0));
+        let theirs = theirs
+            .chain(APPROXIMATE_PHRASES.iter().map(|p| p.0))
+            .chain(UNSUPPORTED_PHRASES.iter().map(|p| p.0));
         for phrase in theirs.filter(|p| *p != "cluster join-token") {
             assert!(
                 cli.find_subcommand(phrase.split(' ').next().unwrap()).is_none(),

@@ -1,6 +1,6 @@
 //! Shell completion of commands, flags and object names.
 //!
-//! The shell runs netctl with [`ASKED`] set. Names come from the netd at `NETD_SOCKET`.
+//! The shell runs netctl with [`COMPLETION_ENV`] set. Names come from the netd at `NETD_SOCKET`.
 
 use std::time::Duration;
 
@@ -10,12 +10,12 @@ use clap_complete::{ArgValueCandidates, CompletionCandidate};
 use serde_json::Value;
 
 use crate::{
-    commands::{Cli, completion::ASKED},
+    commands::{Cli, completion::COMPLETION_ENV},
     context::Context,
 };
 
 /// Timeout for fetching names, short because the user is typing.
-const LIMIT: Duration = Duration::from_secs(1);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Noun, API path of its list, and JSON field of an item's name.
 const NOUNS: &[(&str, &str, &str)] = &[
     ("service", "/v1/services", "name"),
@@ -27,60 +27,73 @@ const NOUNS: &[(&str, &str, &str)] = &[
     ("config", "/v1/configs", "name"),
 ];
 /// Verbs that take a new name.
-const NEW: &[&str] = &["create", "add"];
+const CREATING_VERBS: &[&str] = &["create", "add"];
 
 /// Prints completions and exits if the shell requested them; otherwise returns.
-pub(crate) fn answer() {
-    CompleteEnv::with_factory(command).var(ASKED).complete();
+pub(crate) fn complete_if_requested() {
+    CompleteEnv::with_factory(command_tree).var(COMPLETION_ENV).complete();
 }
 
 /// The command tree, with name completion on its arguments.
-fn command() -> Command {
-    let root = Cli::command().mut_subcommands(|verb| verb.mut_args(|arg| with_names(arg, "task", false)));
-    NOUNS.iter().fold(root, |command, (noun, ..)| {
-        command.mut_subcommand(noun, |n| {
-            n.mut_subcommands(|verb| {
-                let new = NEW.contains(&verb.get_name());
-                verb.mut_args(|arg| with_names(arg, noun, new))
-            })
-        })
-    })
+fn command_tree() -> Command {
+    // Top-level commands such as `exec` and `trace` take a task.
+    let mut root = Cli::command().mut_subcommands(|verb| verb.mut_args(|arg| with_name_completion(arg, "task", false)));
+    for (noun, ..) in NOUNS {
+        root = root.mut_subcommand(noun, |command| {
+            command.mut_subcommands(|verb| complete_verb(verb, noun))
+        });
+    }
+    root
 }
 
-fn with_names(arg: Arg, noun: &'static str, new: bool) -> Arg {
-    let value = arg.get_value_names().and_then(<[_]>::first).map(ToString::to_string);
-    let of = match (arg.get_long(), value.as_deref()) {
+fn complete_verb(verb: Command, noun: &'static str) -> Command {
+    let creates_object = CREATING_VERBS.contains(&verb.get_name());
+    verb.mut_args(|arg| with_name_completion(arg, noun, creates_object))
+}
+
+/// Adds completion to `arg` if its flag or value name shows that it names an existing object.
+fn with_name_completion(arg: Arg, noun: &'static str, creates_object: bool) -> Arg {
+    let value_name = arg.get_value_names().and_then(<[_]>::first).map(ToString::to_string);
+    let completed_noun = match (arg.get_long(), value_name.as_deref()) {
         (Some(flag), _) if flag.starts_with("network") => "network",
         (Some("node"), _) => "node",
         (_, Some("SERVICE" | "TO[:PORT][/udp]")) => "service",
-        (None, Some("NAME" | "NAME=N" | "NODE" | "NODES" | "ID" | "TASK" | "FROM")) if !new => noun,
+        (None, Some("NAME" | "NAME=N" | "NODE" | "NODES" | "ID" | "TASK" | "FROM")) if !creates_object => noun,
         _ => return arg,
     };
-    let end = if value.as_deref() == Some("NAME=N") { "=" } else { "" };
+
+    let suffix = if value_name.as_deref() == Some("NAME=N") {
+        "="
+    } else {
+        ""
+    };
     arg.add(ArgValueCandidates::new(move || {
-        let names = names(of).unwrap_or_default();
+        let names = fetch_names(completed_noun).unwrap_or_default();
         names
             .iter()
-            .map(|name| CompletionCandidate::new(format!("{name}{end}")))
+            .map(|name| CompletionCandidate::new(format!("{name}{suffix}")))
             .collect()
     }))
 }
 
 /// Fetches names from netd. Returns `None` if it does not answer.
-fn names(noun: &str) -> Option<Vec<String>> {
+fn fetch_names(noun: &str) -> Option<Vec<String>> {
     let (_, path, key) = NOUNS.iter().find(|(n, ..)| *n == noun)?;
+    // Parsing any valid command yields the default options, including the socket from the environment.
     let context = Context::new(&Cli::try_parse_from(["netctl", "status"]).ok()?.common);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .ok()?;
-    let asked = async { tokio::time::timeout(LIMIT, context.client.get::<Vec<Value>>(path)).await };
-    let listed = runtime.block_on(asked).ok()?.ok()?;
+
+    let request = async { tokio::time::timeout(FETCH_TIMEOUT, context.client.get::<Vec<Value>>(path)).await };
+    let listed = runtime.block_on(request).ok()?.ok()?;
+
     let mut names: Vec<String> = listed
         .iter()
-        .filter_map(|one| Some(one[*key].as_str()?.to_owned()))
+        .filter_map(|object| Some(object[*key].as_str()?.to_owned()))
         .collect();
-    // A slot's former tasks are listed too.
+    // The list of tasks includes former ones, which have the same ids as their successors.
     names.sort_unstable();
     names.dedup();
     Some(names)

@@ -1,4 +1,4 @@
-//! The size and the mode of the user's terminal.
+//! The size and the raw mode of the user's terminal, for `netctl exec` and `netctl top`.
 
 use std::io::stdin;
 
@@ -6,18 +6,18 @@ use console::Term;
 use model::api::TerminalSize;
 use nix::sys::termios::{SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
 
-/// 24 by 80 if no output goes to a terminal.
+/// Returns the terminal's size, or 24 rows by 80 columns if neither output stream is a terminal.
 pub(crate) fn size() -> TerminalSize {
     let size = Term::stdout().size_checked().or_else(|| Term::stderr().size_checked());
     let (rows, columns) = size.unwrap_or((24, 80));
     TerminalSize { rows, columns }
 }
 
-/// Passes every key on, Ctrl-C too. Restores the terminal when dropped.
+/// Keeps the terminal in raw mode until dropped. Every key then arrives as input, including Ctrl-C.
 pub(crate) struct RawMode(Termios);
 
 impl RawMode {
-    /// Returns `None` if standard input is no terminal.
+    /// Switches to raw mode. Returns `None` if standard input is not a terminal.
     pub(crate) fn enter() -> Option<RawMode> {
         let saved = tcgetattr(stdin()).ok()?;
         let mut raw = saved.clone();

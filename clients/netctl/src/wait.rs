@@ -1,14 +1,18 @@
 //! Waits until a change has taken effect on every live node and in a service's tasks.
 //!
-//! [`judge`] and [`judge_service`] evaluate responses without I/O. [`everywhere`] and [`service_ready`] poll until done
-//! or timed out.
+//! netd answers a write as soon as it is committed, with its *revision*: its position in the cluster's
+//! history. Nodes apply it later, so a command that was not given `--detach` then polls with
+//! [`until_applied`], [`service_ready`], [`service_steady`] or [`rolled_out`]. A timeout ends only the
+//! wait, not the change.
+//!
+//! [`nodes_progress`], [`service_progress`] and [`rollout_progress`] evaluate the responses, without I/O.
 
 mod job;
 
 use std::time::Duration;
 
 use model::{
-    ApiError, Code, Name,
+    ApiError, Code, EndpointId, Name, NodeId,
     api::{BackendView, Convergence, NodeProgress, ServiceView, TaskState, TaskView},
     intent::RolloutState,
     reasons::v0_4,
@@ -30,8 +34,9 @@ const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A running task is expected to listen on all its ports within this time.
-const LISTENS_WITHIN: Duration = Duration::from_secs(60);
+const LISTEN_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// How far a revision has spread among the nodes.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct NodesProgress {
     /// Every live node has applied the revision.
@@ -41,34 +46,46 @@ pub(crate) struct NodesProgress {
     pub(crate) living: usize,
     /// Live nodes that lag, each with its message.
     pub(crate) lag: Vec<String>,
-    /// Dead nodes: named, not waited for.
+    /// Dead nodes, which are reported to the user but not waited for.
     pub(crate) dead: Vec<String>,
 }
 
-pub(crate) fn nodes_progress(c: &Convergence) -> NodesProgress {
-    let label = |n: &NodeProgress| format!("{} ({})", n.id, n.hostname);
-    let living: Vec<&NodeProgress> = c.nodes.iter().filter(|n| n.living).collect();
+pub(crate) fn nodes_progress(convergence: &Convergence) -> NodesProgress {
+    let label = |node: &NodeProgress| format!("{} ({})", node.id, node.hostname);
+    let living: Vec<&NodeProgress> = convergence.nodes.iter().filter(|node| node.living).collect();
     let lag: Vec<String> = living
         .iter()
-        .filter(|n| n.applied < c.revision)
-        .map(|n| {
-            let mut text = format!("{} has applied {} of {}", label(n), n.applied, c.revision);
-            if !n.problems.is_empty() {
+        .filter(|node| node.applied < convergence.revision)
+        .map(|node| {
+            let mut text = format!(
+                "{} has applied {} of {}",
+                label(node),
+                node.applied,
+                convergence.revision
+            );
+            if !node.problems.is_empty() {
                 text.push_str(": ");
-                text.push_str(&n.problems.join("; "));
+                text.push_str(&node.problems.join("; "));
             }
             text
         })
         .collect();
+
     NodesProgress {
-        done: c.converged,
+        done: convergence.converged,
         have: living.len() - lag.len(),
         living: living.len(),
         lag,
-        dead: c.nodes.iter().filter(|n| !n.living).map(label).collect(),
+        dead: convergence
+            .nodes
+            .iter()
+            .filter(|node| !node.living)
+            .map(label)
+            .collect(),
     }
 }
 
+/// How close a service is to its requested state.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ServiceProgress {
     /// The requested number of endpoints accept new connections, and no unwanted task runs.
@@ -85,80 +102,58 @@ pub(crate) struct ServiceProgress {
     pub(crate) job: bool,
 }
 
-/// If there are no tasks, the endpoints alone determine readiness.
+/// Compares a service with its requested state. If `tasks` is empty, its backends alone determine `ready`.
 pub(crate) fn service_progress(service: &ServiceView, tasks: &[TaskView]) -> ServiceProgress {
-    if service.service.spec.job.is_some() {
+    let spec = &service.service.spec;
+    if spec.job.is_some() {
         return job::progress(service, tasks);
     }
-    let unit = |b: &BackendView| b.unit(&service.name);
-    let mut endpoints: Vec<_> = service.backends.iter().map(unit).collect();
+
+    // A task on two networks has two backends, but counts once.
+    let mut endpoints: Vec<_> = service
+        .backends
+        .iter()
+        .map(|backend| backend.unit(&service.name))
+        .collect();
     endpoints.sort_unstable();
     endpoints.dedup();
-    // A task on two networks has two backends: it counts once, when both are in use.
     let ready = endpoints
         .iter()
-        .filter(|e| {
-            let mut own = service.backends.iter().filter(|b| unit(b) == **e);
-            // An endpoint may be ready while its command is crash-looping.
-            let fails = |t: &TaskView| t.desired && t.state != TaskState::Running && (t.node, &t.id) == (e.0, &e.1);
-            own.all(|b| b.in_use) && !tasks.iter().any(fails)
-        })
+        .filter(|endpoint| is_endpoint_ready(service, tasks, endpoint))
         .count();
-    let managed = service.service.spec.has_tasks();
-    // A task that succeeded and will not restart counts as done.
-    let ended = |t: &&TaskView| t.desired && t.state == TaskState::Complete;
-    let wanted = if managed {
-        let asked = match service.service.spec.mode {
-            Mode::Replicated => service.service.spec.replicas as usize,
-            Mode::Global => service.wanted as usize,
-        };
-        let complete = tasks.iter().filter(ended).count().max(service.complete as usize);
-        asked.saturating_sub(complete)
+    let wanted = if spec.has_tasks() {
+        count_wanted_tasks(service, tasks)
     } else {
         endpoints.len()
     };
-    let mut lag: Vec<String> = Vec::new();
-    lag.extend(service.trouble());
-    // It may only name a volume that was left behind.
-    let of_service = lag.len();
-    for t in tasks {
-        let runs = t.state <= TaskState::Running;
-        if t.desired && !matches!(t.state, TaskState::Running | TaskState::Complete) {
-            lag.push(format!("{} on {}: {}", t.id, t.hostname, task_summary(t)));
-        } else if !t.desired && runs {
-            lag.push(format!("{} on {} is not stopped yet", t.id, t.hostname));
-        }
-    }
-    // A backend that is no longer desired but still exists is draining.
-    let desired = |b: &BackendView| tasks.iter().any(|t| t.desired && (t.node, t.id.clone()) == unit(b));
-    let has_task = |b: &BackendView| tasks.iter().any(|t| t.id == unit(b).1);
-    let drains: Vec<&BackendView> = service.backends.iter().filter(|b| has_task(b) && !desired(b)).collect();
-    for b in &drains {
-        let line = format!("{} on {} is not stopped yet", unit(b).1, b.hostname);
-        if !lag.contains(&line) {
-            lag.push(line);
-        }
-    }
-    if lag.is_empty() {
-        for b in service.backends.iter().filter(|b| !b.in_use) {
-            let why = b.why.as_deref().unwrap_or("not ready yet");
-            lag.push(format!("{} on {}: {why}", b.endpoint, b.hostname));
-        }
-    }
-    let silence = service.silence().filter(|_| !service.service.spec.ports_optional);
-    let listens = silence.is_none();
-    let silence = silence.filter(|_| ready >= wanted && lag.len() == of_service);
-    // A task that has run this long will open no further ports.
-    let late = |t: &&TaskView| t.desired && t.state == TaskState::Running && t.since_s >= LISTENS_WITHIN.as_secs();
-    let hopeless = silence.is_some() && tasks.iter().any(|t| late(&t));
-    lag.extend(silence);
-    let running = tasks
+    let draining: Vec<_> = service
+        .backends
         .iter()
-        .filter(|t| t.desired && t.state == TaskState::Running)
-        .count();
-    let leftover = !drains.is_empty() || tasks.iter().any(|t| !t.desired && t.state <= TaskState::Running);
+        .filter(|backend| is_draining(service, tasks, backend))
+        .collect();
+
+    // The service's own problem does not count as lag of its tasks: it may only name a volume left behind.
+    let mut lag = Vec::from_iter(service.trouble());
+    let service_problems = lag.len();
+    add_task_lag(&mut lag, service, tasks, &draining);
+    let are_tasks_ready = ready >= wanted && lag.len() == service_problems;
+
+    // Report a port without a listener only once nothing else explains it.
+    let missing_listener = if spec.ports_optional { None } else { service.silence() };
+    let listens = missing_listener.is_none();
+    let mut hopeless = false;
+    if are_tasks_ready && let Some(message) = missing_listener {
+        lag.push(message);
+        hopeless = tasks
+            .iter()
+            .any(|task| runs_as_desired(task) && task.since_s >= LISTEN_TIMEOUT.as_secs());
+    }
+
+    let running = tasks.iter().filter(|task| runs_as_desired(task)).count();
+    let has_leftovers = !draining.is_empty() || tasks.iter().any(has_yet_to_stop);
+    let are_tasks_settled = !spec.has_tasks() || (running >= wanted && !has_leftovers);
     ServiceProgress {
-        done: ready >= wanted && (!managed || (running >= wanted && !leftover)) && listens,
+        done: ready >= wanted && are_tasks_settled && listens,
         hopeless,
         job: false,
         ready: ready.min(wanted),
@@ -167,13 +162,84 @@ pub(crate) fn service_progress(service: &ServiceView, tasks: &[TaskView]) -> Ser
     }
 }
 
+fn runs_as_desired(task: &TaskView) -> bool {
+    task.desired && task.state == TaskState::Running
+}
+
+fn has_yet_to_stop(task: &TaskView) -> bool {
+    !task.desired && task.state <= TaskState::Running
+}
+
+/// Whether all backends of an endpoint take connections, and its task, if it has one, is running.
+fn is_endpoint_ready(service: &ServiceView, tasks: &[TaskView], endpoint: &(NodeId, EndpointId)) -> bool {
+    let (node, id) = endpoint;
+    let mut backends = service
+        .backends
+        .iter()
+        .filter(|backend| backend.unit(&service.name) == *endpoint);
+    // An endpoint may be ready while its command is crash-looping.
+    let mut own_tasks = tasks
+        .iter()
+        .filter(|task| task.desired && task.node == *node && task.id == *id);
+    backends.all(|backend| backend.in_use) && own_tasks.all(|task| task.state == TaskState::Running)
+}
+
+/// Counts the tasks that should run. Those that have succeeded and will not restart are left out.
+fn count_wanted_tasks(service: &ServiceView, tasks: &[TaskView]) -> usize {
+    let requested = match service.service.spec.mode {
+        Mode::Replicated => service.service.spec.replicas as usize,
+        Mode::Global => service.wanted as usize,
+    };
+    let complete = tasks
+        .iter()
+        .filter(|task| task.desired && task.state == TaskState::Complete)
+        .count();
+    requested.saturating_sub(complete.max(service.complete as usize))
+}
+
+/// Whether `backend` belongs to a task that is no longer desired.
+fn is_draining(service: &ServiceView, tasks: &[TaskView], backend: &BackendView) -> bool {
+    let (node, id) = backend.unit(&service.name);
+    let has_task = tasks.iter().any(|task| task.id == id);
+    has_task
+        && !tasks
+            .iter()
+            .any(|task| task.desired && task.node == node && task.id == id)
+}
+
+/// Adds a line for each task that has yet to start or stop. If `lag` stays empty, lists the unused backends.
+fn add_task_lag(lag: &mut Vec<String>, service: &ServiceView, tasks: &[TaskView], draining: &[&BackendView]) {
+    for task in tasks {
+        if task.desired && !matches!(task.state, TaskState::Running | TaskState::Complete) {
+            lag.push(format!("{} on {}: {}", task.id, task.hostname, task_summary(task)));
+        } else if has_yet_to_stop(task) {
+            lag.push(format!("{} on {} is not stopped yet", task.id, task.hostname));
+        }
+    }
+
+    for backend in draining {
+        let (_, task) = backend.unit(&service.name);
+        let line = format!("{task} on {} is not stopped yet", backend.hostname);
+        if !lag.contains(&line) {
+            lag.push(line);
+        }
+    }
+
+    if lag.is_empty() {
+        for backend in service.backends.iter().filter(|backend| !backend.in_use) {
+            let why = backend.why.as_deref().unwrap_or("not ready yet");
+            lag.push(format!("{} on {}: {why}", backend.endpoint, backend.hostname));
+        }
+    }
+}
+
 /// A task's state and message.
-pub(crate) fn task_summary(t: &TaskView) -> String {
-    let state = crate::words::state_word(t.state);
-    if t.message.is_empty() {
+pub(crate) fn task_summary(task: &TaskView) -> String {
+    let state = crate::words::state_word(task.state);
+    if task.message.is_empty() {
         state.to_owned()
     } else {
-        format!("{state}, {}", t.message)
+        format!("{state}, {}", task.message)
     }
 }
 
@@ -208,7 +274,7 @@ impl Poller {
         self.end = self.end.max(Instant::now() + least);
     }
 
-    /// Time waited so far, whole tenths of a second.
+    /// Returns the time waited so far, rounded down to a tenth of a second for messages.
     pub(crate) fn waited(&self) -> Duration {
         let tenths = self.begin.elapsed().as_millis() / 100;
         Duration::from_millis(u64::try_from(tenths).unwrap_or_default() * 100)
@@ -245,7 +311,7 @@ impl Poller {
 ///
 /// # Errors
 /// [`Code::NotConverged`] naming the living nodes that lag.
-pub(crate) async fn everywhere(
+pub(crate) async fn until_applied(
     cx: &Context,
     args: &WaitArgs,
     revision: u64,
@@ -253,30 +319,34 @@ pub(crate) async fn everywhere(
 ) -> Result<NodesProgress, ApiError> {
     let mut poller = Poller::new(args.timeout);
     let path = format!("/v1/convergence?revision={revision}");
+
     loop {
         let outcome = cx.client.get::<Convergence>(&path).await;
-        let late = match outcome {
-            Ok(c) => {
-                let v = nodes_progress(&c);
-                if v.done {
-                    for node in &v.dead {
+        let timeout_error = match outcome {
+            Ok(convergence) => {
+                let nodes = nodes_progress(&convergence);
+                if nodes.done {
+                    for node in &nodes.dead {
                         progress.note(&format!("note: {node} is down and was not waited for"));
                     }
-                    return Ok(v);
+                    return Ok(nodes);
                 }
-                progress.say(&format!("revision {revision}: {} of {} living nodes", v.have, v.living));
+                progress.set_status(&format!(
+                    "revision {revision}: {} of {} living nodes",
+                    nodes.have, nodes.living
+                ));
                 not_converged(
                     format!(
                         "accepted as revision {revision}, but after {} not every living node has it: {}",
-                        span(poller.waited()),
-                        v.lag.join("; ")
+                        format_seconds(poller.waited()),
+                        nodes.lag.join("; ")
                     ),
                     "netctl status",
                 )
             }
             // The change is committed, so retry through a leader change or daemon restart.
             Err(e) if e.retryable => {
-                progress.say(&format!("revision {revision}: {}", e.message));
+                progress.set_status(&format!("revision {revision}: {}", e.message));
                 not_converged(
                     format!(
                         "accepted as revision {revision}, but its progress cannot be read: {}",
@@ -288,7 +358,7 @@ pub(crate) async fn everywhere(
             Err(e) => return Err(e),
         };
         if !poller.wait().await {
-            return Err(late);
+            return Err(timeout_error);
         }
     }
 }
@@ -303,7 +373,7 @@ pub(crate) async fn service_ready(
     name: &Name,
     progress: &mut Progress,
 ) -> Result<ServiceProgress, ApiError> {
-    ready(cx, args, name, progress, None).await
+    poll_service(cx, args, name, progress, None).await
 }
 
 /// Like [`service_ready`], but new tasks must also survive the service's update monitoring period.
@@ -316,10 +386,11 @@ pub(crate) async fn service_steady(
     name: &Name,
     progress: &mut Progress,
 ) -> Result<ServiceProgress, ApiError> {
-    ready(cx, args, name, progress, Some(WatchedTasks::default())).await
+    poll_service(cx, args, name, progress, Some(WatchedTasks::default())).await
 }
 
-async fn ready(
+/// Polls a service until it is ready. With `watched`, its new tasks must also stay up.
+async fn poll_service(
     cx: &Context,
     args: &WaitArgs,
     name: &Name,
@@ -328,51 +399,58 @@ async fn ready(
 ) -> Result<ServiceProgress, ApiError> {
     let mut poller = Poller::new(args.timeout);
     loop {
-        let seen = read_service_and_tasks(cx, name).await.map(|(service, tasks)| {
-            let lasts = watched.as_mut().map(|w| w.record(Instant::now(), &service, &tasks));
-            (service_progress(&service, &tasks), lasts.unwrap_or(Stability::Stable))
+        let polled = read_service_and_tasks(cx, name).await.map(|(service, tasks)| {
+            let stability = watched
+                .as_mut()
+                .map(|watched| watched.record(Instant::now(), &service, &tasks));
+            (
+                service_progress(&service, &tasks),
+                stability.unwrap_or(Stability::Stable),
+            )
         });
-        let late = match seen {
-            Ok((v, _)) if v.job => return job::completed(cx, args, name, progress).await,
+        let timeout_error = match polled {
+            Ok((readiness, _)) if readiness.job => return job::until_completed(cx, args, name, progress).await,
             Ok((_, Stability::Crashing(why))) => {
                 // A task that exits with 0 restarts too, unless its restart condition says otherwise.
-                let hint = match v0_4::mentions_successful_exit(&why) {
-                    true => format!("netctl service update {name} --restart-condition on-failure"),
-                    false => format!("netctl service logs {name}"),
+                let hint = if v0_4::mentions_successful_exit(&why) {
+                    format!("netctl service update {name} --restart-condition on-failure")
+                } else {
+                    format!("netctl service logs {name}")
                 };
                 return Err(not_converged(format!("the tasks of {name} keep exiting: {why}"), &hint));
             }
-            Ok((v, Stability::Stable)) if v.done => return Ok(v),
-            Ok((v, Stability::Watching(left))) if v.done => {
-                let whole = left.as_secs_f64().ceil();
-                progress.say(&format!(
-                    "{name}: {} of {} ready, watched for {whole} s",
-                    v.ready, v.wanted
+            Ok((readiness, Stability::Stable)) if readiness.done => return Ok(readiness),
+            Ok((readiness, Stability::Watching(left))) if readiness.done => {
+                let seconds = left.as_secs_f64().ceil();
+                progress.set_status(&format!(
+                    "{name}: {} of {} ready, watched for {seconds} s",
+                    readiness.ready, readiness.wanted
                 ));
                 poller.grant(left + MAX_POLL_INTERVAL);
-                unready(name, poller.waited(), &v)
+                not_ready_error(name, poller.waited(), &readiness)
             }
-            Ok((v, _)) if v.hopeless => return Err(unready(name, poller.waited(), &v)),
-            Ok((v, _)) => {
-                let mut line = format!("{name}: {} of {} ready", v.ready, v.wanted);
-                if let Some(first) = v.lag.first() {
+            Ok((readiness, _)) if readiness.hopeless => return Err(not_ready_error(name, poller.waited(), &readiness)),
+            Ok((readiness, _)) => {
+                let mut line = format!("{name}: {} of {} ready", readiness.ready, readiness.wanted);
+                if let Some(first) = readiness.lag.first() {
                     line.push_str(&format!(" ({first})"));
                 }
-                progress.say(&line);
-                unready(name, poller.waited(), &v)
+                progress.set_status(&line);
+                not_ready_error(name, poller.waited(), &readiness)
             }
             Err(e) if e.retryable => {
-                progress.say(&format!("{name}: {}", e.message));
+                progress.set_status(&format!("{name}: {}", e.message));
                 not_converged(e.message, "netctl status")
             }
             Err(e) => return Err(e),
         };
         if !poller.wait().await {
-            return Err(late);
+            return Err(timeout_error);
         }
     }
 }
 
+/// What the user has asked for. A completed rollback is a success for one, and a failure for the other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RolloutTarget {
     Update,
@@ -389,42 +467,69 @@ pub(crate) struct RolloutProgress {
     pub(crate) line: String,
 }
 
-pub(crate) fn rollout_progress(view: &ServiceView, aim: RolloutTarget) -> RolloutProgress {
+impl RolloutProgress {
+    fn completed() -> Self {
+        Self {
+            done: true,
+            failed: None,
+            line: String::new(),
+        }
+    }
+
+    fn running(line: String) -> Self {
+        Self {
+            done: false,
+            failed: None,
+            line,
+        }
+    }
+
+    fn failure(reason: String) -> Self {
+        Self {
+            done: false,
+            failed: Some(reason),
+            line: String::new(),
+        }
+    }
+}
+
+/// Evaluates a service's last rollout: the replacement of its tasks in batches.
+pub(crate) fn rollout_progress(view: &ServiceView, target: RolloutTarget) -> RolloutProgress {
     let name = &view.name;
-    let verdict = |done, failed, line| RolloutProgress { done, failed, line };
-    let Some(r) = &view.service.rollout else {
-        return verdict(true, None, String::new());
+    let Some(rollout) = &view.service.rollout else {
+        return RolloutProgress::completed();
     };
-    let pending: u32 = r.pending.iter().map(|p| p.slots.len()).sum();
-    let all = view.wanted.max(pending);
-    let why = match r.message.is_empty() {
-        true => String::new(),
-        false => format!(": {}", r.message),
+    let pending: u32 = rollout.pending.iter().map(|p| p.slots.len()).sum();
+    let total = view.wanted.max(pending);
+    let why = if rollout.message.is_empty() {
+        String::new()
+    } else {
+        format!(": {}", rollout.message)
     };
-    let count = format!("{} of {all} tasks", all - pending);
-    let back = format!("{name}: {count} are rolled back");
+
+    let count = format!("{} of {total} tasks", total - pending);
     let stuck = view.stuck.as_ref().map(|s| format!("; {s}")).unwrap_or_default();
-    match (r.state, aim) {
-        (RolloutState::Updating, _) => verdict(false, None, format!("{name}: {count} are updated{stuck}")),
-        (RolloutState::RollbackStarted, _) => verdict(false, None, format!("{back}{why}{stuck}")),
+
+    match (rollout.state, target) {
+        (RolloutState::Updating, _) => RolloutProgress::running(format!("{name}: {count} are updated{stuck}")),
+        (RolloutState::RollbackStarted, _) => {
+            RolloutProgress::running(format!("{name}: {count} are rolled back{why}{stuck}"))
+        }
         (RolloutState::Completed, _) | (RolloutState::RollbackCompleted, RolloutTarget::Rollback) => {
-            verdict(true, None, String::new())
+            RolloutProgress::completed()
         }
         // An update resumed a paused rollback, which ended at the requested spec.
-        (RolloutState::RollbackCompleted, RolloutTarget::Update) if r.message.is_empty() => {
-            verdict(true, None, String::new())
+        (RolloutState::RollbackCompleted, RolloutTarget::Update) if rollout.message.is_empty() => {
+            RolloutProgress::completed()
         }
         (RolloutState::Paused, _) => {
-            let failed = format!("the update of {name} is paused, {count} are updated{why}");
-            verdict(false, Some(failed), String::new())
+            RolloutProgress::failure(format!("the update of {name} is paused, {count} are updated{why}"))
         }
-        (RolloutState::RollbackPaused, _) => {
-            let failed = format!("the rollback of {name} is paused, {count} are rolled back{why}");
-            verdict(false, Some(failed), String::new())
-        }
+        (RolloutState::RollbackPaused, _) => RolloutProgress::failure(format!(
+            "the rollback of {name} is paused, {count} are rolled back{why}"
+        )),
         (RolloutState::RollbackCompleted, RolloutTarget::Update) => {
-            let failed = format!("the update of {name} was rolled back{why}");
-            verdict(false, Some(failed), String::new())
+            RolloutProgress::failure(format!("the update of {name} was rolled back{why}"))
         }
     }
 }
@@ -437,49 +542,50 @@ pub(crate) async fn rolled_out(
     cx: &Context,
     args: &WaitArgs,
     name: &Name,
-    aim: RolloutTarget,
+    target: RolloutTarget,
     progress: &mut Progress,
 ) -> Result<(), ApiError> {
     let mut poller = Poller::new(args.timeout);
     let path = format!("/v1/services/{name}");
-    let mut last = String::new();
+    let mut last_line = String::new();
+
     loop {
-        let late = match cx.client.get::<ServiceView>(&path).await {
+        let timeout_error = match cx.client.get::<ServiceView>(&path).await {
             Ok(view) => {
-                let v = rollout_progress(&view, aim);
-                if let Some(why) = v.failed {
+                let status = rollout_progress(&view, target);
+                if let Some(why) = status.failed {
                     return Err(not_converged(why, &format!("netctl service ps {name}")));
                 }
-                if v.done {
+                if status.done {
                     // Report tolerated failures too.
-                    if let Some(r) = view
+                    if let Some(rollout) = view
                         .service
                         .rollout
-                        .filter(|r| !r.message.is_empty() && !r.is_rollback())
+                        .filter(|rollout| !rollout.message.is_empty() && !rollout.is_rollback())
                     {
-                        progress.note(&format!("note: {}", r.message));
+                        progress.note(&format!("note: {}", rollout.message));
                     }
                     return Ok(());
                 }
-                if v.line != last {
-                    last.clone_from(&v.line);
+                if status.line != last_line {
+                    last_line.clone_from(&status.line);
                     poller.extend(args.timeout);
                 }
-                progress.say(&v.line);
-                let waited = span(poller.waited());
+                progress.set_status(&status.line);
+                let waited = format_seconds(poller.waited());
                 not_converged(
-                    format!("accepted, but not finished after {waited}: {}", v.line),
+                    format!("accepted, but not finished after {waited}: {}", status.line),
                     &format!("netctl service ps {name}"),
                 )
             }
             Err(e) if e.retryable => {
-                progress.say(&format!("{name}: {}", e.message));
+                progress.set_status(&format!("{name}: {}", e.message));
                 not_converged(e.message, "netctl status")
             }
             Err(e) => return Err(e),
         };
         if !poller.wait().await {
-            return Err(late);
+            return Err(timeout_error);
         }
     }
 }
@@ -493,21 +599,24 @@ pub(crate) async fn read_service_and_tasks(
     Ok((service, tasks))
 }
 
-fn unready(name: &Name, waited: Duration, v: &ServiceProgress) -> ApiError {
-    let mut message = match v.hopeless {
-        true => format!("{name} is accepted, but not all of its ports answer"),
-        false => format!(
+fn not_ready_error(name: &Name, waited: Duration, readiness: &ServiceProgress) -> ApiError {
+    let mut message = if readiness.hopeless {
+        format!("{name} is accepted, but not all of its ports answer")
+    } else {
+        format!(
             "{name} is accepted, but {} of {} is ready after {}",
-            v.ready,
-            v.wanted,
-            span(waited)
-        ),
+            readiness.ready,
+            readiness.wanted,
+            format_seconds(waited)
+        )
     };
-    for line in &v.lag {
+
+    for line in &readiness.lag {
         message.push_str("\n  ");
         message.push_str(line);
     }
-    let code = if v.ready > 0 {
+
+    let code = if readiness.ready > 0 {
         Code::Degraded
     } else {
         Code::NotConverged
@@ -515,13 +624,14 @@ fn unready(name: &Name, waited: Duration, v: &ServiceProgress) -> ApiError {
     ApiError::new(code, message, format!("netctl service ps {name}"))
 }
 
+/// Builds the error for a change that netd has accepted, but that has not taken effect.
 pub(crate) fn not_converged(message: String, hint: &str) -> ApiError {
     ApiError::new(Code::NotConverged, message, hint)
 }
 
-/// `60 s`, `1.5 s`.
-fn span(d: Duration) -> String {
-    format!("{} s", d.as_secs_f64())
+/// Formats a duration as `60 s` or `1.5 s`.
+fn format_seconds(duration: Duration) -> String {
+    format!("{} s", duration.as_secs_f64())
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Words for states and roles that several nouns print.
+//! The words and colours in which tables and messages show roles, node health and task states.
 
 use model::{
     api::{NodeHealth, TaskState},

@@ -1,4 +1,8 @@
-//! `netctl address ...`
+//! `netctl address`: manages floating addresses.
+//!
+//! A floating address is an IP address in the nodes' subnet that one node, its *holder*, has at a time.
+//! *Standbys* are the nodes that could take it over. In a *handover*, a living holder passes it to a
+//! standby.
 
 use std::net::IpAddr;
 
@@ -8,17 +12,17 @@ use model::{
     api::{AddressHandover, AddressSpec, AddressState, AddressView, ChangeAnswer, NodeView},
 };
 
-use super::managers::in_path;
+use super::managers::node_path_segment;
 use crate::{
-    Run,
+    CommandResult,
     context::{Context, ListArgs, WaitArgs},
     output::{self, Cell, Column, Table, Tone, cell, column},
     progress::Progress,
     wait::{self, Poller},
 };
 
-/// Standbys that a row of the table names.
-const MAX_NAMED: usize = 3;
+/// The most standbys that a row of the table lists by name.
+const MAX_LISTED_STANDBYS: usize = 3;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
@@ -29,7 +33,7 @@ pub(crate) enum Verb {
     )]
     Add {
         /// A free IPv4 or IPv6 address in the subnet of the nodes.
-        #[arg(value_parser = parse)]
+        #[arg(value_parser = parse_address)]
         address: IpAddr,
         /// Only nodes that meet it hold the address; may be repeated.
         #[arg(long, value_name = "EXPR")]
@@ -44,14 +48,14 @@ pub(crate) enum Verb {
     #[command(after_help = "Example:\n  netctl address inspect 192.0.2.80")]
     Inspect {
         /// Address.
-        #[arg(value_parser = parse)]
+        #[arg(value_parser = parse_address)]
         address: IpAddr,
     },
     /// Remove addresses.
     #[command(visible_alias = "remove", after_help = "Example:\n  netctl address rm 192.0.2.80")]
     Rm {
         /// Addresses.
-        #[arg(required = true, value_name = "ADDRESS", value_parser = parse)]
+        #[arg(required = true, value_name = "ADDRESS", value_parser = parse_address)]
         addresses: Vec<IpAddr>,
         #[command(flatten)]
         wait: WaitArgs,
@@ -61,8 +65,8 @@ pub(crate) enum Verb {
     Handover,
 }
 
-/// Also takes brackets, and keepalived's form with the length of the link's prefix.
-fn parse(text: &str) -> Result<IpAddr, String> {
+/// Parses an IP address. Also accepts brackets, and keepalived's form with a prefix length.
+fn parse_address(text: &str) -> Result<IpAddr, String> {
     let text = text.trim();
     let with_length = text.parse::<ipnet::IpNet>().map(|net| net.addr());
     let address = with_length.or_else(|_| text.trim_matches(['[', ']']).parse());
@@ -71,11 +75,11 @@ fn parse(text: &str) -> Result<IpAddr, String> {
         .map_err(|_| format!("{text:?} is not an IP address such as 192.0.2.80"))
 }
 
-fn path(address: IpAddr) -> String {
+fn address_path(address: IpAddr) -> String {
     format!("/v1/addresses/{address}")
 }
 
-pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
+pub(crate) async fn run(cx: &Context, verb: Verb) -> CommandResult {
     match verb {
         Verb::Add {
             address,
@@ -93,12 +97,12 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
             .await
         }
         Verb::Ls(list) => {
-            let all: Vec<AddressView> = cx.client.get("/v1/addresses").await?;
-            cx.out.table(&table(&all), &list.filter)
+            let addresses: Vec<AddressView> = cx.client.get("/v1/addresses").await?;
+            cx.out.print_table(&table(&addresses), &list.filter)
         }
         Verb::Inspect { address } => {
-            let view: AddressView = cx.client.get(&path(address)).await?;
-            cx.out.one(&address.to_string(), &view)
+            let view: AddressView = cx.client.get(&address_path(address)).await?;
+            cx.out.print_object(&address.to_string(), &view)
         }
         Verb::Rm { addresses, wait } => {
             for address in addresses {
@@ -110,40 +114,43 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
     }
 }
 
-async fn add(cx: &Context, address: IpAddr, spec: AddressSpec, args: &WaitArgs) -> Run {
-    let changed: ChangeAnswer = cx.client.put(&path(address), &spec).await?;
+/// Stores the address, and waits until a node holds it.
+async fn add(cx: &Context, address: IpAddr, spec: AddressSpec, args: &WaitArgs) -> CommandResult {
+    let changed: ChangeAnswer = cx.client.put(&address_path(address), &spec).await?;
     if args.detach {
-        return cx.out.done(&changed.message, &address.to_string(), &changed);
+        return cx.out.print_result(&changed.message, &address.to_string(), &changed);
     }
-    wait::everywhere(cx, args, changed.revision, &mut Progress::new(cx.out)).await?;
+
+    wait::until_applied(cx, args, changed.revision, &mut Progress::new(cx.out)).await?;
+
     let mut poller = Poller::new(args.timeout);
     loop {
-        let view: AddressView = cx.client.get(&path(address)).await?;
+        let view: AddressView = cx.client.get(&address_path(address)).await?;
         if let Some(holder) = view
             .holder
             .as_ref()
             .filter(|holder| holder.state == AddressState::Holding)
         {
             let sentence = format!("address {address} is held by {}", holder.hostname);
-            return cx.out.done(&sentence, &address.to_string(), &changed);
+            return cx.out.print_result(&sentence, &address.to_string(), &changed);
         }
         if !poller.wait().await {
-            return Err(unsettled(&view));
+            return Err(not_settled_error(&view));
         }
     }
 }
 
-async fn remove(cx: &Context, address: IpAddr, args: &WaitArgs) -> Run {
+async fn remove(cx: &Context, address: IpAddr, args: &WaitArgs) -> CommandResult {
     // The route succeeds for an unknown address, which would hide a typing error.
-    cx.client.get::<AddressView>(&path(address)).await?;
-    let changed: ChangeAnswer = cx.client.delete(&path(address)).await?;
+    cx.client.get::<AddressView>(&address_path(address)).await?;
+    let changed: ChangeAnswer = cx.client.delete(&address_path(address)).await?;
     if !args.detach {
-        wait::everywhere(cx, args, changed.revision, &mut Progress::new(cx.out)).await?;
+        wait::until_applied(cx, args, changed.revision, &mut Progress::new(cx.out)).await?;
     }
-    cx.out.done(&changed.message, &address.to_string(), &changed)
+    cx.out.print_result(&changed.message, &address.to_string(), &changed)
 }
 
-async fn hand_over(cx: &Context) -> Run {
+async fn hand_over(cx: &Context) -> CommandResult {
     let answer: AddressHandover = cx.client.post("/v1/addresses/handover", &model::api::Done {}).await?;
     if let Some(address) = answer.kept.first() {
         return Err(ApiError::new(
@@ -152,17 +159,18 @@ async fn hand_over(cx: &Context) -> Run {
             format!("netctl address inspect {address}"),
         ));
     }
+
     let moved = Vec::from_iter(answer.moved.iter().map(IpAddr::to_string));
     let sentence = if moved.is_empty() {
         "this node holds no address".to_owned()
     } else {
         format!("handed over {}", moved.join(", "))
     };
-    cx.out.done(&sentence, &moved.join("\n"), &answer)
+    cx.out.print_result(&sentence, &moved.join("\n"), &answer)
 }
 
 /// The cluster's addresses; none if netd is in no cluster.
-pub(super) async fn list(cx: &Context) -> Result<Vec<AddressView>, ApiError> {
+pub(super) async fn fetch_addresses(cx: &Context) -> Result<Vec<AddressView>, ApiError> {
     match cx.client.get("/v1/addresses").await {
         Err(e) if e.code == Code::NoCluster => Ok(Vec::new()),
         answer => answer,
@@ -170,24 +178,29 @@ pub(super) async fn list(cx: &Context) -> Result<Vec<AddressView>, ApiError> {
 }
 
 /// Waits until drained nodes have handed their addresses over. Warns of those that must stay.
-pub(super) async fn wait_for_handover(cx: &Context, nodes: &[String], args: &WaitArgs) -> Run {
-    if list(cx).await?.is_empty() {
+pub(super) async fn wait_for_handover(cx: &Context, nodes: &[String], args: &WaitArgs) -> CommandResult {
+    if fetch_addresses(cx).await?.is_empty() {
         return Ok(());
     }
+
     let mut poller = Poller::new(args.timeout);
     for name in nodes {
-        let node: NodeView = cx.client.get(&format!("/v1/nodes/{}", in_path(name)?)).await?;
-        let held = loop {
-            let mut held = list(cx).await?;
-            held.retain(|view| view.is_held_by(node.id));
-            let Some(moving) = held.iter().find(|view| view.standbys().next().is_some()) else {
-                break held;
+        let node: NodeView = cx
+            .client
+            .get(&format!("/v1/nodes/{}", node_path_segment(name)?))
+            .await?;
+        let remaining = loop {
+            let mut remaining = fetch_addresses(cx).await?;
+            remaining.retain(|view| view.is_held_by(node.id));
+            let Some(moving) = remaining.iter().find(|view| view.standbys().next().is_some()) else {
+                break remaining;
             };
             if !poller.wait().await {
-                return Err(unsettled(moving));
+                return Err(not_settled_error(moving));
             }
         };
-        for view in held {
+
+        for view in remaining {
             output::stderr(&format!(
                 "warning: {name} keeps {}, because no other node can take it\n",
                 view.address
@@ -197,7 +210,8 @@ pub(super) async fn wait_for_handover(cx: &Context, nodes: &[String], args: &Wai
     Ok(())
 }
 
-fn unsettled(view: &AddressView) -> ApiError {
+/// Builds the timeout error for an address that has found no holder, or has not left its old one.
+fn not_settled_error(view: &AddressView) -> ApiError {
     let address = view.address;
     let message = match &view.holder {
         Some(holder) => format!(
@@ -222,9 +236,16 @@ const COLUMNS: &[Column] = &[
 pub(super) fn table(addresses: &[AddressView]) -> Table {
     let mut table = Table::new(COLUMNS);
     for view in addresses {
-        let mut standbys = Vec::from_iter(view.standbys().take(MAX_NAMED).map(|node| node.hostname.clone()));
+        let mut standbys = Vec::from_iter(
+            view.standbys()
+                .take(MAX_LISTED_STANDBYS)
+                .map(|node| node.hostname.clone()),
+        );
         let more = view.standbys().count() - standbys.len();
-        standbys.extend((more > 0).then(|| format!("+{more}")));
+        if more > 0 {
+            standbys.push(format!("+{more}"));
+        }
+
         let holder = view.holder.as_ref().map(|holder| cell(&holder.hostname));
         let cells = vec![
             cell(view.address),

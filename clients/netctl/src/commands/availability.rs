@@ -1,4 +1,8 @@
-//! `netctl node update | label | drain | pause | activate`: availability, task limits and labels.
+//! `netctl node update`, `label`, `drain`, `pause` and `activate`.
+//!
+//! All of them send a [`NodeChange`] for each node, and wait until the cluster has applied it. A node's
+//! *availability* says whether it gets tasks: an active node does, a paused one keeps those that it has,
+//! and a drained one gives them up.
 
 use std::collections::BTreeMap;
 
@@ -13,16 +17,15 @@ use model::{
 };
 
 use crate::{
-    Run,
-    commands::{address, managers::in_path, volume},
+    CommandResult,
+    commands::{address, managers::node_path_segment, volume},
     context::{Context, WaitArgs},
     output::counted,
     progress::Progress,
     wait::{self, Poller},
 };
 
-/// `active`, `pause`, `drain`.
-pub(crate) fn word(text: &str) -> Result<Availability, String> {
+pub(crate) fn parse_availability(text: &str) -> Result<Availability, String> {
     match text {
         "active" => Ok(Availability::Active),
         "pause" => Ok(Availability::Pause),
@@ -33,7 +36,7 @@ pub(crate) fn word(text: &str) -> Result<Availability, String> {
     }
 }
 
-fn access(text: &str) -> Result<AccessChange, String> {
+fn parse_access(text: &str) -> Result<AccessChange, String> {
     let own = match text.trim().to_ascii_lowercase().as_str() {
         "default" => None,
         role => Some(
@@ -49,13 +52,13 @@ pub(crate) struct Update {
     #[arg(required = true)]
     nodes: Vec<String>,
     /// Whether the nodes get tasks: active (yes), pause (no new ones) or drain (none; running tasks move away).
-    #[arg(long, value_parser = word)]
+    #[arg(long, value_parser = parse_availability)]
     availability: Option<Availability>,
     /// Maximum number of tasks on each node; 0: no limit.
     #[arg(long, value_name = "N")]
     max_tasks: Option<u32>,
     /// What root on these workers may do: read, operate (run tasks on all nodes), administer, or default (worker-access).
-    #[arg(long, value_name = "ROLE", value_parser = access)]
+    #[arg(long, value_name = "ROLE", value_parser = parse_access)]
     access: Option<AccessChange>,
     /// Label to set; may be repeated.
     #[arg(long, value_name = "NAME=VALUE")]
@@ -100,7 +103,7 @@ pub(crate) struct Drain {
     ignore_binds: bool,
 }
 
-fn no_label(text: &str) -> ApiError {
+fn invalid_label(text: &str) -> ApiError {
     ApiError::new(
         Code::Invalid,
         format!("{text:?} neither sets nor removes a label"),
@@ -108,18 +111,18 @@ fn no_label(text: &str) -> ApiError {
     )
 }
 
-/// `zone=a` and `zone-`.
-fn labels(words: &[String]) -> Result<BTreeMap<String, Option<String>>, ApiError> {
-    let mut out = BTreeMap::new();
+/// Parses label changes: `zone=a` sets a label, and `zone-` removes it, which gives the value `None`.
+fn parse_labels(words: &[String]) -> Result<BTreeMap<String, Option<String>>, ApiError> {
+    let mut labels = BTreeMap::new();
     for text in words {
         let (name, value) = match text.split_once('=') {
             Some((name, value)) => (name, Some(value.to_owned())),
-            None => (text.strip_suffix('-').ok_or_else(|| no_label(text))?, None),
+            None => (text.strip_suffix('-').ok_or_else(|| invalid_label(text))?, None),
         };
         if name.is_empty() {
-            return Err(no_label(text));
+            return Err(invalid_label(text));
         }
-        if out.insert(name.to_owned(), value).is_some() {
+        if labels.insert(name.to_owned(), value).is_some() {
             return Err(ApiError::new(
                 Code::Invalid,
                 format!("the label {name} is named twice"),
@@ -127,23 +130,24 @@ fn labels(words: &[String]) -> Result<BTreeMap<String, Option<String>>, ApiError
             ));
         }
     }
-    Ok(out)
+    Ok(labels)
 }
 
-pub(crate) async fn update(cx: &Context, args: Update) -> Run {
+pub(crate) async fn update(cx: &Context, args: Update) -> CommandResult {
     let words: Vec<String> = args
         .label_add
         .iter()
         .cloned()
-        .chain(args.label_rm.iter().map(|l| format!("{l}-")))
+        .chain(args.label_rm.iter().map(|label| format!("{label}-")))
         .collect();
-    if let Some(bad) = args.label_add.iter().find(|l| !l.contains('=')) {
-        return Err(no_label(bad));
+    if let Some(bad) = args.label_add.iter().find(|label| !label.contains('=')) {
+        return Err(invalid_label(bad));
     }
+
     let change = NodeChange {
         annotations: Default::default(),
         availability: args.availability,
-        labels: labels(&words)?,
+        labels: parse_labels(&words)?,
         max_tasks: args.max_tasks,
     };
     if change == NodeChange::default() && args.access.is_none() {
@@ -153,60 +157,61 @@ pub(crate) async fn update(cx: &Context, args: Update) -> Run {
             "--availability, --access, --max-tasks, --label-add or --label-rm",
         ));
     }
-    make(cx, &args.nodes, &change, args.access.as_ref(), &args.wait).await
+    apply_change(cx, &args.nodes, &change, args.access.as_ref(), &args.wait).await
 }
 
-pub(crate) async fn label(cx: &Context, args: Labels) -> Run {
+pub(crate) async fn label(cx: &Context, args: Labels) -> CommandResult {
     let change = NodeChange {
-        labels: labels(&args.labels)?,
+        labels: parse_labels(&args.labels)?,
         ..NodeChange::default()
     };
-    make(cx, &[args.node], &change, None, &args.wait).await
+    apply_change(cx, &[args.node], &change, None, &args.wait).await
 }
 
-pub(crate) async fn set(cx: &Context, args: Nodes, availability: Availability) -> Run {
+pub(crate) async fn set(cx: &Context, args: Nodes, availability: Availability) -> CommandResult {
     let change = NodeChange {
         availability: Some(availability),
         ..NodeChange::default()
     };
-    make(cx, &args.nodes, &change, None, &args.wait).await
+    apply_change(cx, &args.nodes, &change, None, &args.wait).await
 }
 
-pub(crate) async fn drain(
-    cx: &Context,
-    Drain {
+/// Drains nodes. With `--move-volumes`, first checks that the data of all of them can move, and then moves it.
+pub(crate) async fn drain(cx: &Context, drain: Drain) -> CommandResult {
+    let Drain {
         nodes: args,
         move_volumes,
         ignore_binds,
-    }: Drain,
-) -> Run {
+    } = drain;
     if move_volumes {
         volume::require_register(cx).await?;
+
         // A paused node keeps its tasks on their data, and is the target of no move.
         let pause = NodeChange {
             availability: Some(Availability::Pause),
             ..NodeChange::default()
         };
         for node in &args.nodes {
-            let path = format!("/v1/nodes/{}", in_path(node)?);
+            let path = format!("/v1/nodes/{}", node_path_segment(node)?);
             if cx.client.get::<NodeView>(&path).await?.availability == Availability::Active {
                 cx.client.post::<ChangeAnswer>(&path, &pause).await?;
             }
         }
+
         for node in &args.nodes {
             let prepared = volume::prepare_drain(cx, node, ignore_binds).await;
-            prepared.map_err(|e| with_ways_on(e, node, &args.nodes))?;
+            prepared.map_err(|e| with_recovery_hint(e, node, &args.nodes))?;
         }
         for node in &args.nodes {
             let moved = volume::move_all_from(cx, node, ignore_binds, &args.wait).await;
-            moved.map_err(|e| with_ways_on(e, node, &args.nodes))?;
+            moved.map_err(|e| with_recovery_hint(e, node, &args.nodes))?;
         }
     }
     set(cx, args, Availability::Drain).await
 }
 
 /// Adds what the user can do with the `paused` nodes, after the data of `node` has not moved.
-fn with_ways_on(mut error: ApiError, node: &str, paused: &[String]) -> ApiError {
+fn with_recovery_hint(mut error: ApiError, node: &str, paused: &[String]) -> ApiError {
     error.hint.push_str(&format!(
         "\nto leave the remaining volumes there: netctl node drain {node}\n{node} takes no new tasks now; repeat the drain, or: netctl node activate {}",
         paused.join(" ")
@@ -214,14 +219,16 @@ fn with_ways_on(mut error: ApiError, node: &str, paused: &[String]) -> ApiError 
     error
 }
 
-/// Sends all changes before waiting, so that tasks do not settle on a node that is drained next.
-async fn make(
+/// Changes the nodes, waits for the effect, and prints the result.
+///
+/// It sends all changes before waiting, so that tasks do not settle on a node that is drained next.
+async fn apply_change(
     cx: &Context,
     nodes: &[String],
     change: &NodeChange,
     access: Option<&AccessChange>,
     args: &WaitArgs,
-) -> Run {
+) -> CommandResult {
     let added = change.labels.iter().filter(|(_, value)| value.is_some());
     for note in netd_swarm::Labelled::Node.warnings(added.map(|(key, _)| key)) {
         crate::output::stderr(&format!("note: {note}\n"));
@@ -229,7 +236,7 @@ async fn make(
 
     let mut answers: Vec<ChangeAnswer> = Vec::new();
     for node in nodes {
-        let path = format!("/v1/nodes/{}", in_path(node)?);
+        let path = format!("/v1/nodes/{}", node_path_segment(node)?);
         let mut answer = None;
         if *change != NodeChange::default() {
             answer = Some(cx.client.post::<ChangeAnswer>(&path, change).await?);
@@ -239,69 +246,80 @@ async fn make(
         }
         answers.extend(answer);
     }
+
     let drains = change.availability == Some(Availability::Drain) && !args.detach;
     if !args.detach {
-        let revision = answers.iter().map(|a| a.revision).max().unwrap_or(0);
+        let revision = answers.iter().map(|answer| answer.revision).max().unwrap_or(0);
         let mut progress = Progress::new(cx.out);
-        wait::everywhere(cx, args, revision, &mut progress).await?;
+        wait::until_applied(cx, args, revision, &mut progress).await?;
         super::https::warn_without_proxy(cx, &mut progress).await;
         if drains {
-            empty(cx, nodes, args, &mut progress).await?;
+            wait_until_drained(cx, nodes, args, &mut progress).await?;
             address::wait_for_handover(cx, nodes, args).await?;
         }
     }
+
     for (node, answer) in nodes.iter().zip(&answers) {
         if change.availability == Some(Availability::Drain) {
-            volume::name_kept_volumes(cx, node).await;
+            volume::warn_of_kept_volumes(cx, node).await;
         }
-        let sentence = match drains {
-            true => format!("{node} is drained: no task is left on it"),
-            false => answer.message.clone(),
+        let sentence = if drains {
+            format!("{node} is drained: no task is left on it")
+        } else {
+            answer.message.clone()
         };
-        cx.out.done(&sentence, node, answer)?;
+        cx.out.print_result(&sentence, node, answer)?;
     }
     Ok(())
 }
 
 /// Waits until the nodes have no tasks. The timeout restarts whenever the count falls.
-async fn empty(cx: &Context, nodes: &[String], args: &WaitArgs, progress: &mut Progress) -> Result<(), ApiError> {
+async fn wait_until_drained(
+    cx: &Context,
+    nodes: &[String],
+    args: &WaitArgs,
+    progress: &mut Progress,
+) -> Result<(), ApiError> {
     let mut poller = Poller::new(args.timeout);
     let mut fewest = u32::MAX;
     loop {
-        let mut left = Vec::new();
+        let mut pending = Vec::new();
         let mut count = 0;
-        let mut unseen = None;
+        let mut read_error = None;
         for node in nodes {
             match cx
                 .client
-                .get::<NodeView>(&format!("/v1/nodes/{}", in_path(node)?))
+                .get::<NodeView>(&format!("/v1/nodes/{}", node_path_segment(node)?))
                 .await
             {
-                Ok(v) if v.tasks > 0 => {
-                    count += v.tasks;
-                    left.push(format!("{node} has {}", counted(v.tasks.into(), "task")));
+                Ok(view) if view.tasks > 0 => {
+                    count += view.tasks;
+                    pending.push(format!("{node} has {}", counted(view.tasks.into(), "task")));
                 }
                 Ok(_) => {}
-                Err(e) if e.retryable => unseen = Some(e.message),
+                Err(e) if e.retryable => read_error = Some(e.message),
                 Err(e) => return Err(e),
             }
         }
-        if left.is_empty() && unseen.is_none() {
+
+        if pending.is_empty() && read_error.is_none() {
             return Ok(());
         }
-        left.extend(unseen);
+
+        pending.extend(read_error);
         if count < fewest {
             fewest = count;
             poller.extend(args.timeout);
         }
-        progress.say(&left.join("; "));
+
+        progress.set_status(&pending.join("; "));
         if !poller.wait().await {
             let mut message = format!(
                 "accepted, but after {} s {}",
                 poller.waited().as_secs_f64(),
-                left.join("; ")
+                pending.join("; ")
             );
-            for line in homeless(cx).await {
+            for line in placement_problems(cx).await {
                 message.push_str("\n  ");
                 message.push_str(&line);
             }
@@ -315,10 +333,11 @@ async fn empty(cx: &Context, nodes: &[String], args: &WaitArgs, progress: &mut P
 }
 
 /// Reasons why tasks cannot be placed elsewhere.
-async fn homeless(cx: &Context) -> Vec<String> {
+async fn placement_problems(cx: &Context) -> Vec<String> {
     let services: Vec<ServiceView> = cx.client.get("/v1/services").await.unwrap_or_default();
-    let told = services.iter();
-    told.filter_map(|s| Some(format!("{}: {}", s.name, s.trouble()?)))
+    services
+        .iter()
+        .filter_map(|service| Some(format!("{}: {}", service.name, service.trouble()?)))
         .collect()
 }
 
@@ -328,7 +347,7 @@ mod tests {
 
     #[test]
     fn labels_are_set_and_taken_away() {
-        let words = |w: &[&str]| labels(&w.iter().map(|s| (*s).to_owned()).collect::<Vec<_>>());
+        let words = |w: &[&str]| parse_labels(&w.iter().map(|s| (*s).to_owned()).collect::<Vec<_>>());
         let got = words(&["zone=a", "rack-", "note=a=b", "empty="]).unwrap();
         assert_eq!(got["zone"].as_deref(), Some("a"));
         assert_eq!(got["rack"], None);
@@ -341,7 +360,11 @@ mod tests {
 
     #[test]
     fn words_of_availability() {
-        assert_eq!(word("drain"), Ok(Availability::Drain));
-        assert!(word("Drained").unwrap_err().contains("active, pause or drain"));
+        assert_eq!(parse_availability("drain"), Ok(Availability::Drain));
+        assert!(
+            parse_availability("Drained")
+                .unwrap_err()
+                .contains("active, pause or drain")
+        );
     }
 }

@@ -1,4 +1,7 @@
-//! `netctl cluster backup | restore`, and recovery from one surviving manager.
+//! `netctl cluster backup`, `restore` and `init --force-new`.
+//!
+//! netd encrypts and decrypts a backup; netctl only reads the secret and the file, and sends both as
+//! Base64. After a restore or a forced recovery, this node is the cluster's only manager.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -17,15 +20,15 @@ use model::{
 
 use super::{recovery, upgrade::explain_older_netd};
 use crate::{
-    Run,
-    context::{Context, duration},
+    CommandResult,
+    context::{Context, parse_duration},
     progress::Progress,
 };
 
 /// Variable that holds the passphrase.
-const PASSPHRASE: &str = "NETD_BACKUP_PASSPHRASE";
+const PASSPHRASE_ENV: &str = "NETD_BACKUP_PASSPHRASE";
 /// Maximum size of a key file, in bytes.
-const MAX_KEY: u64 = 64 << 10;
+const MAX_KEY_BYTES: u64 = 64 << 10;
 
 /// The key or passphrase that encrypts a backup.
 #[derive(Debug, Clone, Args)]
@@ -45,7 +48,7 @@ pub(crate) struct BackupArgs {
     #[command(flatten)]
     secret: Secret,
     /// How long to wait for netd.
-    #[arg(long, default_value = "60s", value_parser = duration, value_name = "TIME")]
+    #[arg(long, default_value = "60s", value_parser = parse_duration, value_name = "TIME")]
     timeout: Duration,
 }
 
@@ -65,14 +68,14 @@ pub(crate) struct RestoreArgs {
     #[arg(long)]
     dry_run: bool,
     /// How long to wait for netd.
-    #[arg(long, default_value = "60s", value_parser = duration, value_name = "TIME")]
+    #[arg(long, default_value = "60s", value_parser = parse_duration, value_name = "TIME")]
     timeout: Duration,
 }
 
-fn failed(what: &str, path: &Path, e: &io::Error) -> ApiError {
+fn file_error(action: &str, path: &Path, e: &io::Error) -> ApiError {
     ApiError::new(
         Code::Invalid,
-        format!("cannot {what} {}: {e}", path.display()),
+        format!("cannot {action} {}: {e}", path.display()),
         "another path",
     )
 }
@@ -82,24 +85,27 @@ impl Secret {
     fn read(&self) -> Result<String, ApiError> {
         if let Some(path) = &self.key_file {
             let mut key = Vec::new();
-            let file = File::open(path).map_err(|e| failed("read", path, &e))?;
-            file.take(MAX_KEY)
+            let file = File::open(path).map_err(|e| file_error("read", path, &e))?;
+            file.take(MAX_KEY_BYTES)
                 .read_to_end(&mut key)
-                .map_err(|e| failed("read", path, &e))?;
+                .map_err(|e| file_error("read", path, &e))?;
             return Ok(BASE64.encode(key));
         }
+
         let text = match &self.passphrase_file {
             Some(path) if path.as_os_str() == "-" => {
                 let mut line = String::new();
-                io::stdin().read_line(&mut line).map_err(|e| failed("read", path, &e))?;
+                io::stdin()
+                    .read_line(&mut line)
+                    .map_err(|e| file_error("read", path, &e))?;
                 line
             }
-            Some(path) => fs::read_to_string(path).map_err(|e| failed("read", path, &e))?,
-            None => std::env::var(PASSPHRASE).map_err(|_| {
+            Some(path) => fs::read_to_string(path).map_err(|e| file_error("read", path, &e))?,
+            None => std::env::var(PASSPHRASE_ENV).map_err(|_| {
                 ApiError::new(
                     Code::Invalid,
                     "a backup holds the cluster's keys, so it needs a passphrase or a key file",
-                    format!("--key-file FILE, --passphrase-file FILE, or {PASSPHRASE}"),
+                    format!("--key-file FILE, --passphrase-file FILE, or {PASSPHRASE_ENV}"),
                 )
             })?,
         };
@@ -107,7 +113,7 @@ impl Secret {
     }
 }
 
-pub(crate) async fn backup(cx: &Context, args: BackupArgs) -> Run {
+pub(crate) async fn backup(cx: &Context, args: BackupArgs) -> CommandResult {
     if args.file.exists() {
         return Err(ApiError::new(
             Code::Invalid,
@@ -115,81 +121,92 @@ pub(crate) async fn backup(cx: &Context, args: BackupArgs) -> Run {
             "choose another name: a backup is never overwritten",
         ));
     }
+
     let secret = args.secret.read()?;
     let mut progress = Progress::new(cx.out);
-    progress.say("sealing a backup");
+    progress.set_status("sealing a backup");
     let client = cx.client.clone().with_timeout(args.timeout);
     let answer: BackupAnswer = client.post("/v1/cluster/backup", &Backup { secret }).await?;
-    let octets = decode(&answer.file)?;
-    write(&args.file, &octets).map_err(|e| failed("write", &args.file, &e))?;
+
+    let bytes = decode_base64(&answer.file)?;
+    write_atomically(&args.file, &bytes).map_err(|e| file_error("write", &args.file, &e))?;
+
     let sentence = format!(
         "wrote {} bytes of cluster {}, as of entry {}, to {}\nrestoring it needs its passphrase or key file: store that elsewhere",
-        octets.len(),
+        bytes.len(),
         answer.cluster,
         answer.index,
         args.file.display()
     );
-    let told = serde_json::json!({ "cluster": answer.cluster, "index": answer.index, "octets": octets.len() });
-    cx.out.done(&sentence, &args.file.display().to_string(), &told)
+    let summary = serde_json::json!({ "cluster": answer.cluster, "index": answer.index, "octets": bytes.len() });
+    cx.out
+        .print_result(&sentence, &args.file.display().to_string(), &summary)
 }
 
-fn decode(text: &str) -> Result<Vec<u8>, ApiError> {
+fn decode_base64(text: &str) -> Result<Vec<u8>, ApiError> {
     BASE64
         .decode(text)
         .map_err(|e| ApiError::new(Code::Internal, format!("netd's answer is not valid base64: {e}"), ""))
 }
 
 /// Writes the file atomically, readable only by its owner.
-fn write(path: &Path, octets: &[u8]) -> io::Result<()> {
-    let mut unfinished = path.as_os_str().to_owned();
-    unfinished.push(".new");
-    let unfinished = PathBuf::from(unfinished);
+fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let mut temporary = path.as_os_str().to_owned();
+    temporary.push(".new");
+    let temporary = PathBuf::from(temporary);
     let mut file = OpenOptions::new()
         .write(true)
         .create(true)
         .truncate(true)
         .mode(0o600)
-        .open(&unfinished)?;
-    file.write_all(octets)?;
+        .open(&temporary)?;
+    file.write_all(bytes)?;
     file.sync_all()?;
-    fs::rename(&unfinished, path)?;
+
+    fs::rename(&temporary, path)?;
+    // The rename survives a crash only once the directory is synced.
     let dir = path.parent().filter(|p| !p.as_os_str().is_empty());
     File::open(dir.unwrap_or(Path::new(".")))?.sync_all()
 }
 
-pub(crate) async fn restore(cx: &Context, args: RestoreArgs) -> Run {
-    let file = fs::read(&args.file).map_err(|e| failed("read", &args.file, &e))?;
+pub(crate) async fn restore(cx: &Context, args: RestoreArgs) -> CommandResult {
+    let file = fs::read(&args.file).map_err(|e| file_error("read", &args.file, &e))?;
     let body = Restore {
         secret: args.secret.read()?,
         file: BASE64.encode(file),
         advertise_addr: args.advertise_addr,
         force: args.force,
     };
+
     let client = cx.client.clone().with_timeout(args.timeout);
     if args.dry_run {
         let view: BackupView = client
             .post("/v1/cluster/restore/preview", &body)
             .await
             .map_err(explain_older_netd)?;
-        return cx.out.done(&recovery::describe(&view), &view.cluster, &view);
+        return cx
+            .out
+            .print_result(&recovery::describe_backup(&view), &view.cluster, &view);
     }
+
     let mut progress = Progress::new(cx.out);
-    progress.say("restoring");
+    progress.set_status("restoring");
     let answer: AloneAnswer = client.post("/v1/cluster/restore", &body).await?;
     recovery::await_survivors(cx, args.timeout, &mut progress).await;
-    alone(cx, &answer)
+    print_sole_manager(cx, &answer)
 }
 
-pub(crate) async fn force_new(cx: &Context, timeout: Duration) -> Run {
+/// Recovers a cluster that has lost its quorum, from the state of this manager.
+pub(crate) async fn force_new(cx: &Context, timeout: Duration) -> CommandResult {
     let mut progress = Progress::new(cx.out);
-    progress.say("looking for a majority");
+    progress.set_status("looking for a majority");
     let client = cx.client.clone().with_timeout(timeout);
-    let nothing = serde_json::json!({});
-    let answer: AloneAnswer = client.post("/v1/cluster/recover", &nothing).await?;
-    alone(cx, &answer)
+    let empty_body = serde_json::json!({});
+    let answer: AloneAnswer = client.post("/v1/cluster/recover", &empty_body).await?;
+    print_sole_manager(cx, &answer)
 }
 
-fn alone(cx: &Context, answer: &AloneAnswer) -> Run {
+fn print_sole_manager(cx: &Context, answer: &AloneAnswer) -> CommandResult {
     let mut sentence = format!(
         "cluster {} continues with {} as its only manager, from revision {}; its nodes reconnect automatically",
         answer.cluster, answer.node, answer.revision
@@ -200,5 +217,5 @@ fn alone(cx: &Context, answer: &AloneAnswer) -> Run {
             answer.former.join(", ")
         ));
     }
-    cx.out.done(&sentence, &answer.node.to_string(), answer)
+    cx.out.print_result(&sentence, &answer.node.to_string(), answer)
 }

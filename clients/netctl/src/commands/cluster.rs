@@ -1,4 +1,7 @@
-//! `netctl cluster ...`
+//! `netctl cluster` and `netctl discover`.
+//!
+//! The verbs that change this node's membership are implemented here: `init`, `join`, `advertise` and
+//! `leave`. The others are dispatched to sibling modules.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -11,9 +14,9 @@ use model::api::{
 use model::intent::Availability;
 
 use crate::{
-    Run,
+    CommandResult,
     commands::{backup, datapath, identity, managers, settings, upgrade},
-    context::{Context, ListArgs, duration},
+    context::{Context, ListArgs, parse_duration},
     output::{Column, Table, cell, column},
     progress::Progress,
 };
@@ -47,10 +50,10 @@ pub(crate) enum Verb {
         #[arg(long, conflicts_with = "force_new")]
         encrypt: bool,
         /// Initial cluster setting, as for netctl cluster update; may be repeated. format=0.4 lets nodes of 0.4 join.
-        #[arg(long, value_name = "KEY=VALUE", value_parser = settings::pair)]
+        #[arg(long, value_name = "KEY=VALUE", value_parser = settings::parse_setting)]
         set: Vec<(String, String)>,
         /// How long to wait for netd.
-        #[arg(long, default_value = "60s", value_parser = duration, value_name = "TIME")]
+        #[arg(long, default_value = "60s", value_parser = parse_duration, value_name = "TIME")]
         timeout: Duration,
     },
     /// Join this node to a cluster.
@@ -73,10 +76,10 @@ pub(crate) enum Verb {
         #[arg(long)]
         behind_nat: bool,
         /// Initial availability: active, pause or drain. A node that the cluster already knows keeps its own.
-        #[arg(long, default_value = "active", hide_default_value = true, value_parser = crate::commands::availability::word)]
+        #[arg(long, default_value = "active", hide_default_value = true, value_parser = crate::commands::availability::parse_availability)]
         availability: Availability,
         /// How long to wait for the manager.
-        #[arg(long, default_value = "60s", value_parser = duration, value_name = "TIME")]
+        #[arg(long, default_value = "60s", value_parser = parse_duration, value_name = "TIME")]
         timeout: Duration,
     },
     /// Give this node another address, and notify the other nodes. Its tasks keep running.
@@ -97,7 +100,7 @@ pub(crate) enum Verb {
         #[arg(long, value_name = "HOST[:PORT]")]
         manager: Option<String>,
         /// How long to wait for netd.
-        #[arg(long, default_value = "60s", value_parser = duration, value_name = "TIME")]
+        #[arg(long, default_value = "60s", value_parser = parse_duration, value_name = "TIME")]
         timeout: Duration,
     },
     /// Leave the cluster; this node's tasks are stopped and placed elsewhere.
@@ -107,7 +110,7 @@ pub(crate) enum Verb {
         #[arg(long)]
         force: bool,
         /// How long to wait for netd.
-        #[arg(long, default_value = "60s", value_parser = duration, value_name = "TIME")]
+        #[arg(long, default_value = "60s", value_parser = parse_duration, value_name = "TIME")]
         timeout: Duration,
     },
     /// List the members with their state in gossip and Raft.
@@ -200,18 +203,18 @@ pub(crate) struct Discovery {
     list: ListArgs,
 }
 
-/// `netctl discover URL`.
-pub(crate) async fn discover(cx: &Context, args: Discovery) -> Run {
+/// Lists the managers that a discovery registry knows.
+pub(crate) async fn discover(cx: &Context, args: Discovery) -> CommandResult {
     let body = Discover { url: args.url };
     let found: Discovered = cx.client.post("/v1/discover", &body).await?;
     let mut table = Table::new(ADDRESSES);
-    for a in &found.addresses {
-        table.row(a, vec![cell(a)], a);
+    for address in &found.addresses {
+        table.row(address, vec![cell(address)], address);
     }
-    cx.out.table(&table, &args.list.filter)
+    cx.out.print_table(&table, &args.list.filter)
 }
 
-pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
+pub(crate) async fn run(cx: &Context, verb: Verb) -> CommandResult {
     match verb {
         Verb::Init {
             force_new: true,
@@ -229,47 +232,33 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
             mut set,
             timeout,
         } => {
-            let flag = |key: &str, value: Option<String>| value.map(|v| (key.to_owned(), v));
-            let pools: Vec<String> = default_addr_pool.iter().map(Ipv4Net::to_string).collect();
-            set.extend(flag("default-addr-pool", (!pools.is_empty()).then(|| pools.join(","))));
-            let mask = default_addr_pool_mask_length.map(|m| m.to_string());
-            set.extend(flag("default-addr-pool-mask-length", mask));
-            set.extend(flag("data-path-port", data_path_port.map(|p| p.to_string())));
-            set.extend(flag("autolock", autolock.then(|| "true".to_owned())));
-            set.extend(flag("encryption", encrypt.then(|| "on".to_owned())));
+            // These flags are shorthands for `--set KEY=VALUE`.
+            if !default_addr_pool.is_empty() {
+                let pools: Vec<String> = default_addr_pool.iter().map(Ipv4Net::to_string).collect();
+                set.push(("default-addr-pool".into(), pools.join(",")));
+            }
+            if let Some(length) = default_addr_pool_mask_length {
+                set.push(("default-addr-pool-mask-length".into(), length.to_string()));
+            }
+            if let Some(port) = data_path_port {
+                set.push(("data-path-port".into(), port.to_string()));
+            }
+            if autolock {
+                set.push(("autolock".into(), "true".into()));
+            }
+            if encrypt {
+                set.push(("encryption".into(), "on".into()));
+            }
+
             let body = ClusterInit {
                 announce: addresses.announce,
                 advertise_addr: addresses.advertise_addr,
                 listen_addr: addresses.listen_addr,
                 data_path_addr: addresses.data_path_addr,
                 gossip_port: addresses.gossip_port,
-                settings: settings::collect(set)?,
+                settings: settings::prepare_settings(set)?,
             };
-            let answer: ClusterInitAnswer = slow(cx, timeout, "making the cluster", "/v1/cluster/init", &body).await?;
-            datapath::announce(cx).await;
-            let mut sentence = format!(
-                "cluster {} is made; this node is {}, its manager\nto add a node, run on it:\n  netctl cluster join {} {}",
-                answer.cluster, answer.node, answer.worker_token, answer.addr
-            );
-            if answer.addr.parse().is_ok_and(|at: SocketAddr| at.ip().is_loopback()) {
-                sentence = format!(
-                    "cluster {} is made; this node is {}, its only node\nbefore you add a node, give this one an address that others reach:\n  netctl cluster advertise ADDR",
-                    answer.cluster, answer.node
-                );
-            }
-            if !body.settings.contains_key(model::api::worker_access::KEY) {
-                // Scripts take the join command from the last line.
-                sentence.insert_str(
-                    sentence.find('\n').unwrap_or(sentence.len()),
-                    "\nroot on any worker can run commands on all nodes; to prevent that: netctl cluster update worker-access=read",
-                );
-            }
-            if let Some(key) = &answer.unlock_key {
-                sentence.push_str(&format!(
-                    "\nafter a restart, unlock this manager with: netctl cluster unlock\nstore this key away from the managers' disks:\n  {key}"
-                ));
-            }
-            cx.out.done(&sentence, &answer.cluster, &answer)
+            init_cluster(cx, &body, timeout).await
         }
         Verb::Join {
             token,
@@ -280,7 +269,7 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
             availability,
             timeout,
         } => {
-            let (token, addr) = identity::token_and_address(identity::typed_token(token)?, addr);
+            let (token, addr) = identity::token_and_address(identity::resolve_token(token)?, addr);
             let addr = match (addr, &discover) {
                 (Some(addr), _) => addr,
                 (None, Some(_)) => String::new(),
@@ -292,7 +281,7 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
                     ));
                 }
             };
-            let what = format!("joining at {}", discover.as_deref().unwrap_or(&addr));
+
             let body = ClusterJoin {
                 token,
                 addr,
@@ -304,24 +293,7 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
                 gossip_port: addresses.gossip_port,
                 availability,
             };
-            let path = if behind_nat {
-                "/v1/cluster/join?behind_nat=true"
-            } else {
-                "/v1/cluster/join"
-            };
-            let joined: ClusterJoined = slow(cx, timeout, &what, path, &body).await?;
-            datapath::announce(cx).await;
-            if let Some((warning, hint)) = joined.warning.as_deref().map(model::hint::split) {
-                crate::output::stderr(&format!("warning: {warning}\nhint: {hint}\n"));
-            }
-            let answer = &joined.member;
-            let sentence = format!(
-                "this node is {}, a {} of cluster {}",
-                answer.node,
-                crate::words::role_word(answer.role),
-                answer.cluster
-            );
-            cx.out.done(&sentence, &answer.node.to_string(), &joined)
+            join_cluster(cx, &body, behind_nat, timeout).await
         }
         Verb::Advertise {
             addr,
@@ -336,7 +308,8 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
                 data_path_addr,
                 manager,
             };
-            let answer: AdvertiseAnswer = slow(cx, timeout, "moving", "/v1/cluster/advertise", &body).await?;
+            let answer: AdvertiseAnswer =
+                post_with_progress(cx, timeout, "moving", "/v1/cluster/advertise", &body).await?;
             let mut sentence = format!("this node advertises {}", answer.addr);
             if !answer.unreached.is_empty() {
                 sentence.push_str(&format!(
@@ -344,12 +317,13 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
                     answer.unreached.join(", ")
                 ));
             }
-            cx.out.done(&sentence, &answer.addr, &answer)
+            cx.out.print_result(&sentence, &answer.addr, &answer)
         }
         Verb::Leave { force, timeout } => {
             let body = ClusterLeave { force };
-            let answer: serde_json::Value = slow(cx, timeout, "leaving", "/v1/cluster/leave", &body).await?;
-            cx.out.done("this node has left its cluster", "", &answer)
+            let answer: serde_json::Value =
+                post_with_progress(cx, timeout, "leaving", "/v1/cluster/leave", &body).await?;
+            cx.out.print_result("this node has left its cluster", "", &answer)
         }
         Verb::Members(list) => managers::members(cx, &list).await,
         Verb::Token(args) => identity::token(cx, args).await,
@@ -366,16 +340,79 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
     }
 }
 
-/// A request that takes netd a while.
-async fn slow<T: serde::de::DeserializeOwned>(
+/// Creates the cluster, and prints how to add nodes to it.
+async fn init_cluster(cx: &Context, body: &ClusterInit, timeout: Duration) -> CommandResult {
+    let answer: ClusterInitAnswer =
+        post_with_progress(cx, timeout, "making the cluster", "/v1/cluster/init", body).await?;
+    datapath::print_choice(cx).await;
+
+    let is_loopback = answer
+        .addr
+        .parse()
+        .is_ok_and(|address: SocketAddr| address.ip().is_loopback());
+    let role = if is_loopback { "only node" } else { "manager" };
+    let mut sentence = format!(
+        "cluster {} is made; this node is {}, its {role}",
+        answer.cluster, answer.node
+    );
+    // The warning comes first, because scripts take the join command from the last line.
+    if !body.settings.contains_key(model::api::worker_access::KEY) {
+        sentence.push_str(
+            "\nroot on any worker can run commands on all nodes; to prevent that: netctl cluster update worker-access=read",
+        );
+    }
+    if is_loopback {
+        sentence.push_str(
+            "\nbefore you add a node, give this one an address that others reach:\n  netctl cluster advertise ADDR",
+        );
+    } else {
+        sentence.push_str(&format!(
+            "\nto add a node, run on it:\n  netctl cluster join {} {}",
+            answer.worker_token, answer.addr
+        ));
+    }
+    if let Some(key) = &answer.unlock_key {
+        sentence.push_str(&format!(
+            "\nafter a restart, unlock this manager with: netctl cluster unlock\nstore this key away from the managers' disks:\n  {key}"
+        ));
+    }
+    cx.out.print_result(&sentence, &answer.cluster, &answer)
+}
+
+async fn join_cluster(cx: &Context, body: &ClusterJoin, behind_nat: bool, timeout: Duration) -> CommandResult {
+    let status = format!("joining at {}", body.discover.as_deref().unwrap_or(&body.addr));
+    let path = if behind_nat {
+        "/v1/cluster/join?behind_nat=true"
+    } else {
+        "/v1/cluster/join"
+    };
+    let joined: ClusterJoined = post_with_progress(cx, timeout, &status, path, body).await?;
+
+    datapath::print_choice(cx).await;
+    if let Some((warning, hint)) = joined.warning.as_deref().map(model::hint::split) {
+        crate::output::stderr(&format!("warning: {warning}\nhint: {hint}\n"));
+    }
+
+    let member = &joined.member;
+    let sentence = format!(
+        "this node is {}, a {} of cluster {}",
+        member.node,
+        crate::words::role_word(member.role),
+        member.cluster
+    );
+    cx.out.print_result(&sentence, &member.node.to_string(), &joined)
+}
+
+/// Sends a request that takes netd a while, and shows `status` meanwhile.
+async fn post_with_progress<T: serde::de::DeserializeOwned>(
     cx: &Context,
     timeout: Duration,
-    what: &str,
+    status: &str,
     path: &str,
     body: &(impl serde::Serialize + Sync),
 ) -> Result<T, model::ApiError> {
     let mut progress = Progress::new(cx.out);
-    progress.say(what);
+    progress.set_status(status);
     let client = cx.client.clone().with_timeout(timeout);
     client.post(path, body).await
 }

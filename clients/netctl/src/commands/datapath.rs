@@ -1,4 +1,8 @@
-//! Tells the user which data path a node has taken, and which firewall rules that costs.
+//! Notes on a node's data path, and warnings about the firewall rules that it bypasses.
+//!
+//! The *data path* is the way in which a node forwards traffic: eBPF or IPVS. With eBPF, packets for
+//! published ports do not pass the host's `FORWARD` and `DOCKER-USER` chains, so rules there no longer
+//! guard them.
 
 use std::time::Duration;
 
@@ -15,12 +19,15 @@ use crate::{context::Context, output::stderr};
 /// A warning must not hold up a command for long.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// For a node that has just entered a cluster. It uses standard error, since scripts read the other stream by lines.
-pub(super) async fn announce(cx: &Context) {
+/// Prints which data path this node has chosen, after `cluster init` or `join`.
+///
+/// It uses standard error, since scripts read standard output by lines.
+pub(super) async fn print_choice(cx: &Context) {
     // A netd before 0.4 lacks the route.
     let Ok(DatapathChoice { datapath, why }) = cx.client.get("/v1/datapath").await else {
         return;
     };
+
     stderr(&format!(
         "note: the data path is {}: {}\n",
         datapath.title(),
@@ -33,7 +40,8 @@ pub(super) async fn announce(cx: &Context) {
     }
 }
 
-/// Empty under a leader before 0.4, which cannot tell.
+/// Fetches each host's bypassed firewall rules. The list is empty under a leader before 0.4, which cannot
+/// tell.
 pub(super) async fn bypassed_rules(cx: &Context) -> Result<Vec<BypassedRules>, ApiError> {
     match cx
         .client
@@ -47,7 +55,8 @@ pub(super) async fn bypassed_rules(cx: &Context) -> Result<Vec<BypassedRules>, A
     }
 }
 
-pub(super) fn warning(view: &ServiceView, hosts: &[BypassedRules]) -> Option<String> {
+/// Returns a warning with its remedy, if the service's ports bypass a rule on one of `hosts`.
+pub(super) fn bypass_warning(view: &ServiceView, hosts: &[BypassedRules]) -> Option<String> {
     let bypass = Bypass::of_service(&view.service, hosts)?;
     Some(hint::inline(
         &format!("{}: {bypass}", view.name),
@@ -55,15 +64,18 @@ pub(super) fn warning(view: &ServiceView, hosts: &[BypassedRules]) -> Option<Str
     ))
 }
 
-/// Warns of those of the services whose ports bypass a rule. After a failure, `status` still shows the warning.
-pub(super) async fn warn(cx: &Context, services: &[Name]) {
+/// Prints a warning for each of `services` whose ports bypass a rule.
+///
+/// Failed requests are ignored, because `netctl status` shows the same warnings.
+pub(super) async fn warn_of_bypassed_rules(cx: &Context, services: &[Name]) {
     let hosts = bypassed_rules(cx).await.unwrap_or_default();
     if hosts.is_empty() {
         return;
     }
+
     for name in services {
         if let Ok(view) = cx.client.get(&format!("/v1/services/{name}")).await
-            && let Some(text) = warning(&view, &hosts)
+            && let Some(text) = bypass_warning(&view, &hosts)
         {
             stderr(&format!("warning: {text}\n"));
         }

@@ -1,4 +1,6 @@
 //! `netctl dial-stdio`: the remote end of `--socket ssh://host`.
+//!
+//! The local netctl runs this command through ssh, and speaks HTTP over its standard input and output.
 
 use model::{ApiError, Code};
 use netd_client::Target;
@@ -7,9 +9,10 @@ use tokio::{
     net::UnixStream,
 };
 
-use crate::{Run, context::Context};
+use crate::{CommandResult, context::Context};
 
-pub(crate) async fn run(cx: &Context) -> Run {
+/// Relays bytes between standard I/O and netd's socket, until netd closes the connection.
+pub(crate) async fn run(cx: &Context) -> CommandResult {
     let path = match cx.client.target() {
         Target::Unix(path) => path,
         Target::Ssh(_) => {
@@ -20,23 +23,26 @@ pub(crate) async fn run(cx: &Context) -> Run {
             ));
         }
     };
-    let failed = |e| {
+
+    let connection_error = |e| {
         ApiError::new(
             Code::Unreachable,
             format!("cannot reach netd on {}: {e}", path.display()),
             "systemctl status netd",
         )
     };
-    let stream = UnixStream::connect(path).await.map_err(failed)?;
-    let (mut from, mut to) = stream.into_split();
-    let up = tokio::spawn(async move {
+    let stream = UnixStream::connect(path).await.map_err(connection_error)?;
+    let (mut from_netd, mut to_netd) = stream.into_split();
+
+    let upload = tokio::spawn(async move {
         // EOF on stdin ends the request; the response may still follow.
-        let _ = copy(&mut stdin(), &mut to).await;
-        let _ = to.shutdown().await;
+        let _ = copy(&mut stdin(), &mut to_netd).await;
+        let _ = to_netd.shutdown().await;
     });
+
     let mut out = stdout();
-    let copied = copy(&mut from, &mut out).await;
-    up.abort();
-    copied.map_err(failed)?;
-    out.flush().await.map_err(failed)
+    let copied = copy(&mut from_netd, &mut out).await;
+    upload.abort();
+    copied.map_err(connection_error)?;
+    out.flush().await.map_err(connection_error)
 }

@@ -1,4 +1,6 @@
 //! `netctl doctor`: shows netd's report, or checks this host itself if netd is down.
+//!
+//! The checks are in the package `netd-doctor`. A [`Finding`] is the result of one check on one node.
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
@@ -13,16 +15,18 @@ use netd_config::Config;
 use netd_doctor::{Check, assign, host};
 
 use crate::{
-    Run,
+    CommandResult,
     context::Context,
     output::{self, Format, Output, Tone, counted, paint},
 };
 
-const CONFIG: &str = "/etc/netd/config.toml";
+const DEFAULT_CONFIG_PATH: &str = "/etc/netd/config.toml";
 /// A netd that does not answer `healthz` within this time hangs.
 const ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longer than all steps of an examination in which nodes keep falling silent.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(180);
+/// The number of nodes that the host's checks assume while netd cannot tell.
+const ASSUMED_NODES: usize = 1;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -34,7 +38,7 @@ Examples:
 Exit codes: 0 no check failed, 4 netd cannot be reached, 5 a check failed.")]
 pub(crate) struct DoctorArgs {
     /// Examine only this node, the local one, and the network between them; may be repeated.
-    #[arg(long, value_name = "NODE", value_parser = node_name)]
+    #[arg(long, value_name = "NODE", value_parser = parse_node_name)]
     node: Vec<String>,
     /// Apply the safe fixes: raise the kernel's limits of neighbours and connections, and protect the state folder.
     #[arg(long)]
@@ -44,49 +48,63 @@ pub(crate) struct DoctorArgs {
     config: Option<PathBuf>,
 }
 
-fn node_name(text: &str) -> Result<String, &'static str> {
+fn parse_node_name(text: &str) -> Result<String, &'static str> {
     let valid = !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "@._-".contains(c));
-    valid
-        .then(|| text.to_owned())
-        .ok_or("use a host name, or an id such as @2")
+    if valid {
+        Ok(text.to_owned())
+    } else {
+        Err("use a host name, or an id such as @2")
+    }
 }
 
-pub(crate) async fn run(context: &Context, args: DoctorArgs) -> Run {
+pub(crate) async fn run(context: &Context, args: DoctorArgs) -> CommandResult {
     let client = context.client.clone().with_timeout(ALIVE_TIMEOUT);
     let is_local_root = matches!(client.target(), Target::Unix(_)) && nix::unistd::geteuid().is_root();
     let (findings, code) = match client.get::<Done>("/v1/healthz").await {
         Ok(_) => (
-            from_netd(&client.with_timeout(REPORT_TIMEOUT), &args).await?,
+            examine_through_netd(&client.with_timeout(REPORT_TIMEOUT), &args).await?,
             Code::Degraded,
         ),
-        Err(e) if e.code == Code::Unreachable && is_local_root => (without_netd(&e, &args), e.code),
+        Err(e) if e.code == Code::Unreachable && is_local_root => (examine_locally(&e, &args), e.code),
         Err(e) => return Err(e),
     };
+
     let report = netd_doctor::report(findings);
-    let failed = report.findings.iter().filter(|f| f.verdict == DoctorVerdict::Failed);
-    let mut failed: Vec<String> = failed.map(|f| format!("{}\n", f.check)).collect();
+    let failed = report
+        .findings
+        .iter()
+        .filter(|finding| finding.verdict == DoctorVerdict::Failed);
+    let mut failed: Vec<String> = failed.map(|finding| format!("{}\n", finding.check)).collect();
     failed.dedup();
     match context.out.format {
         Format::Name => output::stdout(&failed.concat())?,
-        _ => context.out.done(&render(&report, context.out), "", &report)?,
+        _ => context.out.print_result(&render(&report, context.out), "", &report)?,
     }
+
     if failed.is_empty() {
         Ok(())
     } else {
+        // The report is printed already, so the error only sets the exit code.
         Err(ApiError::new(code, "", ""))
     }
 }
 
-async fn from_netd(client: &Client, args: &DoctorArgs) -> Result<Vec<Finding>, ApiError> {
+/// Fetches netd's findings. With `--fix`, has each node fix what it can, and then examines again.
+async fn examine_through_netd(client: &Client, args: &DoctorArgs) -> Result<Vec<Finding>, ApiError> {
     let path = match args.node.join(",").as_str() {
         "" => "/v1/doctor".to_owned(),
         nodes => format!("/v1/doctor?nodes={nodes}"),
     };
     let findings = client.get::<DoctorReport>(&path).await?.findings;
-    let fixable: BTreeMap<_, _> = findings.iter().filter(|f| f.fixable).map(|f| (f.node_id, f)).collect();
+    let fixable: BTreeMap<_, _> = findings
+        .iter()
+        .filter(|finding| finding.fixable)
+        .map(|finding| (finding.node_id, finding))
+        .collect();
     if !args.fix || fixable.is_empty() {
         return Ok(findings);
     }
+
     let mut outcomes = Vec::new();
     for (node, finding) in fixable {
         let client = node.map_or_else(|| client.clone(), |id| client.with_header("netd-node", &id.to_string()));
@@ -106,22 +124,27 @@ async fn from_netd(client: &Client, args: &DoctorArgs) -> Result<Vec<Finding>, A
 }
 
 /// Looks for the reason why netd does not start.
-fn without_netd(down: &ApiError, args: &DoctorArgs) -> Vec<Finding> {
-    let mut findings = vec![Check::NETD.failed(&down.message, "journalctl -u netd -n 20\nsystemctl restart netd")];
+fn examine_locally(connection_error: &ApiError, args: &DoctorArgs) -> Vec<Finding> {
+    let mut findings = vec![Check::NETD.failed(
+        &connection_error.message,
+        "journalctl -u netd -n 20\nsystemctl restart netd",
+    )];
     let file = args
         .config
         .clone()
-        .or_else(|| Some(PathBuf::from(CONFIG)).filter(|file| file.exists()));
+        .or_else(|| Some(PathBuf::from(DEFAULT_CONFIG_PATH)).filter(|file| file.exists()));
     let config = Config::load(file.as_deref(), std::env::vars()).unwrap_or_else(|e| {
         findings.push(Check::NETD.problem(&model::error::chain(&e)));
         Config::default()
     });
+
     if args.fix {
-        findings.extend(host::fix(&config, 1));
+        findings.extend(host::fix(&config, ASSUMED_NODES));
     }
-    findings.extend(host::examine(&config, None, 1));
+    findings.extend(host::examine(&config, None, ASSUMED_NODES));
     findings.extend(host::firewall::examine(&config, None));
     findings.extend(host::listeners::examine(&config));
+
     let hostname = || {
         nix::unistd::gethostname()
             .unwrap_or_default()
@@ -131,31 +154,42 @@ fn without_netd(down: &ApiError, args: &DoctorArgs) -> Vec<Finding> {
     assign(findings, &config.node.name.unwrap_or_else(hostname), None)
 }
 
-/// The findings of a check that share a line, with the text of the column NODE. Those that passed share one, unless
-/// the format is wide.
-fn rows(of_check: &[Finding], format: Format) -> Vec<(String, &Finding)> {
-    let folds = |f: &&Finding| f.verdict == DoctorVerdict::Ok && format != Format::Wide;
+/// Selects the findings of one check that get a row, each with its text for the column NODE.
+///
+/// The wide format shows all. Otherwise only those that did not pass are shown, or one row if all passed.
+fn rows_of_check(of_check: &[Finding], format: Format) -> Vec<(String, &Finding)> {
+    let folds = |finding: &&Finding| finding.verdict == DoctorVerdict::Ok && format != Format::Wide;
     let (mut passed, shown): (Vec<_>, Vec<_>) = of_check.iter().partition(folds);
-    passed.dedup_by_key(|f| f.node_id);
-    match passed.split_first().filter(|_| shown.is_empty()) {
-        Some((first, [])) => vec![(first.node.clone(), *first)],
-        Some((first, others)) => vec![(format!("{} +{}", first.node, others.len()), *first)],
-        None => shown.into_iter().map(|f| (f.node.clone(), f)).collect(),
+    if !shown.is_empty() {
+        return shown
+            .into_iter()
+            .map(|finding| (finding.node.clone(), finding))
+            .collect();
+    }
+
+    passed.dedup_by_key(|finding| finding.node_id);
+    match passed.as_slice() {
+        [] => Vec::new(),
+        [only] => vec![(only.node.clone(), *only)],
+        [first, others @ ..] => vec![(format!("{} +{}", first.node, others.len()), *first)],
     }
 }
 
-/// Reasons and fixes are never cut, so this is no `Table`.
+/// Formats the report. It does not use `Table`, which would truncate reasons and fixes.
 fn render(report: &DoctorReport, out: Output) -> String {
     let checks = report.findings.chunk_by(|a, b| a.check == b.check);
-    let rows: Vec<_> = checks.flat_map(|findings| rows(findings, out.format)).collect();
+    let rows: Vec<_> = checks
+        .flat_map(|findings| rows_of_check(findings, out.format))
+        .collect();
     let width = rows.iter().map(|(node, _)| node.len()).fold("NODE".len(), usize::max);
     let line = |check: &str, verdict: &str, node: &str, text: &str| {
-        // The text may come from another node, or name any process.
+        // Control characters are removed, because the text may come from another node, or name any process.
         format!(
             "{check:10}  {verdict:7}  {node:width$}  {}\n",
             text.replace(char::is_control, " ")
         )
     };
+
     let mut text = line("CHECK", "VERDICT", "NODE", "REASON");
     for (node, finding) in &rows {
         let (word, tone) = match finding.verdict {
@@ -171,6 +205,7 @@ fn render(report: &DoctorReport, out: Output) -> String {
             node,
             &finding.reason,
         );
+
         for fix in finding.fix.lines() {
             let fix = match finding.verdict {
                 DoctorVerdict::Fixed => format!("done: {fix}"),
@@ -184,13 +219,15 @@ fn render(report: &DoctorReport, out: Output) -> String {
 }
 
 fn summary(findings: &[Finding]) -> String {
-    let count = |verdict| findings.iter().filter(|f| f.verdict == verdict).count() as u64;
-    let (failures, warnings) = (count(DoctorVerdict::Failed), count(DoctorVerdict::Warning));
+    let count = |verdict| findings.iter().filter(|finding| finding.verdict == verdict).count() as u64;
+    let failures = count(DoctorVerdict::Failed);
+    let warnings = count(DoctorVerdict::Warning);
+
     let mut text = format!("{}, {}", counted(failures, "failure"), counted(warnings, "warning"));
     if let skipped @ 1.. = count(DoctorVerdict::Skipped) {
         text += &format!(", {skipped} skipped");
     }
-    if let fixable @ 1.. = findings.iter().filter(|f| f.fixable).count() {
+    if let fixable @ 1.. = findings.iter().filter(|finding| finding.fixable).count() {
         text += &format!("; to mend {fixable} of them: netctl doctor --fix");
     }
     text

@@ -1,4 +1,7 @@
-//! `netctl node rekey`, and the wait for a switch of encryption.
+//! The parts of commands that concern the WireGuard tunnels between nodes.
+//!
+//! These are `netctl node rekey`, the encryption fields of `node inspect` and `network inspect`, and the
+//! wait for a switch of encryption, which the cluster makes in several phases.
 
 use clap::Args;
 use model::{
@@ -8,8 +11,8 @@ use model::{
 use serde::Serialize;
 
 use crate::{
-    Run,
-    commands::managers::in_path,
+    CommandResult,
+    commands::managers::node_path_segment,
     context::{Context, WaitArgs},
     progress::Progress,
     wait::{self, Poller},
@@ -23,40 +26,44 @@ pub(crate) struct Rekey {
     wait: WaitArgs,
 }
 
-pub(crate) async fn rekey(cx: &Context, args: Rekey) -> Run {
-    let path = format!("/v1/nodes/{}/rekey", in_path(&args.node)?);
+/// Replaces a node's tunnel key, and waits until the tunnels work again.
+pub(crate) async fn rekey(cx: &Context, args: Rekey) -> CommandResult {
+    let path = format!("/v1/nodes/{}/rekey", node_path_segment(&args.node)?);
     let changed: ChangeAnswer = cx.client.post(&path, &Done {}).await?;
     if !args.wait.detach {
-        settle(cx, &args.wait, changed.revision).await?;
+        wait_until_settled(cx, &args.wait, changed.revision).await?;
     }
-    cx.out.done(&changed.message, &args.node, &changed)
+    cx.out.print_result(&changed.message, &args.node, &changed)
 }
 
-/// Waits until encryption is off, or on with every pair of nodes in touch.
-pub(crate) async fn settle(cx: &Context, args: &WaitArgs, revision: u64) -> Run {
+/// Waits until the change at `revision` is complete: encryption is off, or every pair of nodes has a
+/// tunnel.
+pub(crate) async fn wait_until_settled(cx: &Context, args: &WaitArgs, revision: u64) -> CommandResult {
     let mut progress = Progress::new(cx.out);
     let mut poller = Poller::new(args.timeout);
-    let mut applied = false;
+    let mut is_applied = false;
+
     loop {
         let state = match cx.client.get::<EncryptionProgress>("/v1/cluster/encryption").await {
-            Ok(now) => match now.waits_for.first() {
-                Some(wait) => format!("encryption waits in the phase {}: {}", now.phase, wait.reason),
-                None if now.revision < revision || now.phase.step(now.wanted).is_some() => {
-                    format!("encryption is in the phase {}", now.phase)
+            Ok(status) => match status.waits_for.first() {
+                Some(wait) => format!("encryption waits in the phase {}: {}", status.phase, wait.reason),
+                None if status.revision < revision || status.phase.step(status.wanted).is_some() => {
+                    format!("encryption is in the phase {}", status.phase)
                 }
-                None if applied => return Ok(()),
-                // The nodes' probes may still be those with a former key.
+                None if is_applied => return Ok(()),
+                // The successful probes may have used a former key. Check again once all nodes have the change.
                 None => {
-                    wait::everywhere(cx, args, now.revision, &mut progress).await?;
-                    applied = true;
+                    wait::until_applied(cx, args, status.revision, &mut progress).await?;
+                    is_applied = true;
                     continue;
                 }
             },
             Err(e) if e.retryable => e.message,
             Err(e) => return Err(e),
         };
+
         let (state, hint) = model::hint::split(&state);
-        progress.say(state);
+        progress.set_status(state);
         if !poller.wait().await {
             let hint = if hint.is_empty() { "netctl status" } else { hint };
             return Err(wait::not_converged(
@@ -67,6 +74,7 @@ pub(crate) async fn settle(cx: &Context, args: &WaitArgs, revision: u64) -> Run 
     }
 }
 
+/// A node as `node inspect` prints it.
 #[derive(Serialize)]
 pub(crate) struct InspectedNode<'a> {
     #[serde(flatten)]
@@ -77,15 +85,16 @@ pub(crate) struct InspectedNode<'a> {
 
 /// Adds a node's encrypted tunnels, if it has some and answers.
 pub(crate) async fn with_tunnels<'a>(cx: &Context, node: &'a NodeView) -> InspectedNode<'a> {
-    let here = cx.client.get::<EncryptionView>("/v1/encryption").await;
+    let local = cx.client.get::<EncryptionView>("/v1/encryption").await;
     let mut encryption = None;
-    if here.is_ok_and(|here| here.phase != EncryptionPhase::Off) && node.health == model::api::NodeHealth::Ready {
-        let there = cx.client.with_header("netd-node", &node.id.to_string());
-        encryption = there.get("/v1/encryption").await.ok();
+    if local.is_ok_and(|local| local.phase != EncryptionPhase::Off) && node.health == model::api::NodeHealth::Ready {
+        let remote = cx.client.with_header("netd-node", &node.id.to_string());
+        encryption = remote.get("/v1/encryption").await.ok();
     }
     InspectedNode { node, encryption }
 }
 
+/// A network as `network inspect` prints it.
 #[derive(Serialize)]
 pub(crate) struct InspectedNetwork<'a> {
     #[serde(flatten)]
@@ -96,7 +105,7 @@ pub(crate) struct InspectedNetwork<'a> {
 
 /// Adds whether a network requires encryption.
 pub(crate) async fn with_requirement<'a>(cx: &Context, network: &'a NetworkView) -> InspectedNetwork<'a> {
-    let here = cx.client.get::<EncryptionView>("/v1/encryption").await;
-    let encrypted = here.is_ok_and(|here| here.networks.contains(&network.name));
+    let local = cx.client.get::<EncryptionView>("/v1/encryption").await;
+    let encrypted = local.is_ok_and(|local| local.networks.contains(&network.name));
     InspectedNetwork { network, encrypted }
 }

@@ -1,4 +1,7 @@
-//! `netctl endpoint ...`: namespaces attached on this node.
+//! `netctl endpoint`: manages the endpoints of this node by hand.
+//!
+//! An *endpoint* attaches a network namespace to an overlay network. It may also be a *backend* of a
+//! service, and then receives a share of that service's connections.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -10,13 +13,13 @@ use model::{
 };
 
 use crate::{
-    Run,
-    context::{Context, ListArgs, duration},
-    output::{Cell, Column, Table, Tone, cell, column, maybe, stderr, wide},
+    CommandResult,
+    context::{Context, ListArgs, parse_duration},
+    output::{Cell, Column, Table, Tone, cell, column, optional_cell, stderr, wide},
 };
 
-/// Exceeds the longest drain, which is a day.
-const DRAIN_ANSWER: Duration = Duration::from_secs(25 * 3600);
+/// netd responds when the drain is over, so this exceeds the longest drain, which is a day.
+const DRAIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(25 * 3600);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
@@ -48,7 +51,7 @@ pub(crate) enum Verb {
         /// Endpoint id.
         id: EndpointId,
         /// How long to wait for established connections; default: the service's drain timeout.
-        #[arg(long, value_parser = duration, value_name = "TIME")]
+        #[arg(long, value_parser = parse_duration, value_name = "TIME")]
         timeout: Option<Duration>,
     },
     /// Take a drain back, so that the endpoint gets new connections again.
@@ -116,30 +119,30 @@ pub(crate) struct Target {
     pid: Option<u32>,
 }
 
-pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
+pub(crate) async fn run(cx: &Context, verb: Verb) -> CommandResult {
     match verb {
         Verb::Add(args) => {
-            let (id, body) = request(args)?;
+            let (id, body) = build_request(args)?;
             let view: EndpointView = cx.client.put(&format!("/v1/endpoints/{id}"), &body).await?;
             if let Some(problem) = &view.problem {
                 stderr(&format!("warning: endpoint {id}: {problem}\n"));
             }
-            cx.out.done(&sentence(&view), id.as_str(), &view)
+            cx.out.print_result(&describe_endpoint(&view), id.as_str(), &view)
         }
         Verb::Ls(list) => {
             let endpoints: Vec<EndpointView> = cx.client.get("/v1/endpoints").await?;
-            cx.out.table(&table(&endpoints), &list.filter)
+            cx.out.print_table(&table(&endpoints), &list.filter)
         }
         Verb::Inspect { id } => {
             let view: EndpointView = cx.client.get(&format!("/v1/endpoints/{id}")).await?;
-            cx.out.one(id.as_str(), &view)
+            cx.out.print_object(id.as_str(), &view)
         }
         Verb::Update(args) => update(cx, args).await,
         Verb::Drain { id, timeout } => drain(cx, &id, timeout).await,
         Verb::Undrain { id } => {
             let view: EndpointView = cx.client.delete(&format!("/v1/endpoints/{id}/drain")).await?;
             cx.out
-                .done(&format!("endpoint {id} is not draining"), id.as_str(), &view)
+                .print_result(&format!("endpoint {id} is not draining"), id.as_str(), &view)
         }
         Verb::Rm { id } => {
             // Deletion is idempotent for orchestrators, so check first: a person wants to know that the id is wrong.
@@ -151,12 +154,13 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
                     "warning: if the task {id} still runs, it has no network now\ntry: netctl service update {service} --force\n"
                 ));
             }
-            cx.out.done(&format!("endpoint {id} is removed"), id.as_str(), &answer)
+            cx.out
+                .print_result(&format!("endpoint {id} is removed"), id.as_str(), &answer)
         }
     }
 }
 
-async fn update(cx: &Context, Update { id, settings }: Update) -> Run {
+async fn update(cx: &Context, Update { id, settings }: Update) -> CommandResult {
     let path = format!("/v1/endpoints/{id}");
     let mut view: Option<EndpointView> = None;
     if let Some(weight) = settings.weight {
@@ -171,28 +175,32 @@ async fn update(cx: &Context, Update { id, settings }: Update) -> Run {
             .put(&format!("{path}/health"), &EndpointHealth { healthy })
             .await?;
     }
-    cx.out.done(&format!("endpoint {id} is updated"), id.as_str(), &view)
+    cx.out
+        .print_result(&format!("endpoint {id} is updated"), id.as_str(), &view)
 }
 
-async fn drain(cx: &Context, id: &EndpointId, timeout: Option<Duration>) -> Run {
+async fn drain(cx: &Context, id: &EndpointId, timeout: Option<Duration>) -> CommandResult {
     let timeout_ms = timeout.map(|t| u64::try_from(t.as_millis()).unwrap_or(u64::MAX));
-    let client = cx.client.clone().with_timeout(DRAIN_ANSWER);
-    let done: EndpointDrained = client
+    let client = cx.client.clone().with_timeout(DRAIN_REQUEST_TIMEOUT);
+    let drained: EndpointDrained = client
         .post(&format!("/v1/endpoints/{id}/drain"), &EndpointDrain { timeout_ms })
         .await?;
-    if !done.acknowledged {
+
+    if !drained.acknowledged {
         stderr("warning: not all nodes have confirmed the drain\ntry: netctl node ls\n");
     }
-    let sentence = match done.cut {
+    let sentence = match drained.cut {
         0 => format!("endpoint {id} is drained"),
         open => format!("endpoint {id} gets no new connections; still established: {open}"),
     };
-    cx.out.done(&sentence, id.as_str(), &done)
+    cx.out.print_result(&sentence, id.as_str(), &drained)
 }
 
-fn request(args: Add) -> Result<(EndpointId, EndpointCreate), ApiError> {
+/// Returns the new endpoint's id and request. The default id comes from the namespace's path, or from the
+/// pid.
+fn build_request(args: Add) -> Result<(EndpointId, EndpointCreate), ApiError> {
     let netns = match args.target.netns {
-        Some(path) => Some(absolute(path)?),
+        Some(path) => Some(absolute_path(path)?),
         None => None,
     };
     let id = match (args.id, &netns, args.target.pid) {
@@ -204,6 +212,7 @@ fn request(args: Add) -> Result<(EndpointId, EndpointCreate), ApiError> {
             .parse()?,
         (None, None, pid) => format!("pid-{}", pid.unwrap_or_default()).parse()?,
     };
+
     let mut networks = args.networks.into_iter();
     let network = networks
         .next()
@@ -224,37 +233,37 @@ fn request(args: Add) -> Result<(EndpointId, EndpointCreate), ApiError> {
     Ok((id, body))
 }
 
-/// netd's working directory differs from the user's.
-fn absolute(path: PathBuf) -> Result<String, ApiError> {
-    let bad = |why: String| {
+/// Makes a path absolute, because netd's working directory differs from the user's.
+fn absolute_path(path: PathBuf) -> Result<String, ApiError> {
+    let invalid = |why: String| {
         ApiError::new(
             Code::Invalid,
             format!("--netns {}: {why}", path.display()),
             "--netns /run/netns/NAME, see: lsns -t net",
         )
     };
-    let full = std::path::absolute(&path).map_err(|e| bad(e.to_string()))?;
+    let full = std::path::absolute(&path).map_err(|e| invalid(e.to_string()))?;
     full.into_os_string()
         .into_string()
-        .map_err(|_| bad("is not UTF-8".into()))
+        .map_err(|_| invalid("is not UTF-8".into()))
 }
 
-fn sentence(e: &EndpointView) -> String {
-    let addresses = addresses(e);
-    let service = e
+fn describe_endpoint(endpoint: &EndpointView) -> String {
+    let addresses = format_addresses(endpoint);
+    let service = endpoint
         .service
         .as_ref()
         .map(|s| format!(", backend of {s}"))
         .unwrap_or_default();
     format!(
         "endpoint {} is {addresses} on {} ({} in {}){service}",
-        e.id, e.network, e.interface, e.netns
+        endpoint.id, endpoint.network, endpoint.interface, endpoint.netns
     )
 }
 
-fn addresses(e: &EndpointView) -> String {
-    let v4 = e.v4.map(|a| a.to_string());
-    let v6 = e.v6.map(|a| a.to_string());
+fn format_addresses(endpoint: &EndpointView) -> String {
+    let v4 = endpoint.v4.map(|a| a.to_string());
+    let v6 = endpoint.v6.map(|a| a.to_string());
     v4.into_iter().chain(v6).collect::<Vec<_>>().join(",")
 }
 
@@ -282,24 +291,24 @@ const COLUMNS: &[Column] = &[
 
 fn table(endpoints: &[EndpointView]) -> Table {
     let mut table = Table::new(COLUMNS);
-    for e in endpoints {
+    for endpoint in endpoints {
         let cells = vec![
-            cell(&e.id),
-            cell(&e.network),
-            cell(addresses(e)),
-            maybe(e.service.as_ref()),
-            match (e.state, e.extras.healthy) {
+            cell(&endpoint.id),
+            cell(&endpoint.network),
+            cell(format_addresses(endpoint)),
+            optional_cell(endpoint.service.as_ref()),
+            match (endpoint.state, endpoint.extras.healthy) {
                 (EndpointState::Starting, Some(false)) => Cell::toned("unhealthy", Tone::Bad),
                 (state, _) => state_cell(state),
             },
-            Cell::toned(e.problem.as_deref().unwrap_or_default(), Tone::Bad),
-            cell(&e.interface),
-            cell(e.mac),
-            cell(e.mtu),
-            cell(e.extras.weight.get()),
-            cell(&e.netns),
+            Cell::toned(endpoint.problem.as_deref().unwrap_or_default(), Tone::Bad),
+            cell(&endpoint.interface),
+            cell(endpoint.mac),
+            cell(endpoint.mtu),
+            cell(endpoint.extras.weight.get()),
+            cell(&endpoint.netns),
         ];
-        table.row(&e.id, cells, e);
+        table.row(&endpoint.id, cells, endpoint);
     }
     table
 }
@@ -330,16 +339,16 @@ mod tests {
 
     #[test]
     fn ids_are_derived_from_what_is_attached() {
-        let (id, body) = request(add(None, Some("/run/netns/db"), None)).unwrap();
+        let (id, body) = build_request(add(None, Some("/run/netns/db"), None)).unwrap();
         assert_eq!(id.as_str(), "db");
         assert_eq!(body.netns.as_deref(), Some("/run/netns/db"));
-        let (id, body) = request(add(None, None, Some(42))).unwrap();
+        let (id, body) = build_request(add(None, None, Some(42))).unwrap();
         assert_eq!((id.as_str(), body.pid), ("pid-42", Some(42)));
-        let (id, _) = request(add(Some("x"), Some("/run/netns/db"), None)).unwrap();
+        let (id, _) = build_request(add(Some("x"), Some("/run/netns/db"), None)).unwrap();
         assert_eq!(id.as_str(), "x");
-        let odd = request(add(None, Some("/run/netns/a b"), None)).unwrap_err();
+        let odd = build_request(add(None, Some("/run/netns/a b"), None)).unwrap_err();
         assert_eq!(odd.code, Code::Invalid);
-        let (_, body) = request(add(Some("x"), Some("db"), None)).unwrap();
+        let (_, body) = build_request(add(Some("x"), Some("db"), None)).unwrap();
         assert!(body.netns.unwrap().starts_with('/'));
     }
 }

@@ -1,4 +1,7 @@
-//! `netctl events`
+//! `netctl events`: prints changes of the cluster's objects as they happen.
+//!
+//! netd's watch first replays the events that the node remembers, then sends a `Synced` line, and then live
+//! events. After that line, netctl reconnects if the connection breaks.
 
 use std::io::Write;
 
@@ -11,7 +14,7 @@ use netd_client::WatchEvent;
 use netd_util::clock::unix_ms;
 
 use crate::{
-    Run,
+    CommandResult,
     context::Context,
     output::{self, Format},
     timestamps,
@@ -21,7 +24,7 @@ use crate::{
 #[command(after_help = "Examples:\n  netctl events\n  netctl events --since 10m --kind node --no-follow")]
 pub(crate) struct EventArgs {
     /// Also show earlier events since this time: 10m for the last ten minutes, or 2026-11-28T19:03:11Z.
-    #[arg(long, value_name = "TIME", value_parser = since)]
+    #[arg(long, value_name = "TIME", value_parser = parse_since)]
     since: Option<u64>,
     /// Show only events about this kind of object; may be repeated.
     #[arg(long, value_parser = ["service", "network", "node", "secret", "config", "task", "endpoint"])]
@@ -34,19 +37,20 @@ pub(crate) struct EventArgs {
     no_follow: bool,
 }
 
-fn since(text: &str) -> Result<u64, String> {
-    timestamps::since(text, unix_ms())
+fn parse_since(text: &str) -> Result<u64, String> {
+    timestamps::parse_since(text, unix_ms())
 }
 
 impl EventArgs {
-    /// `live`: the event came after the history.
+    /// Whether to print `event`. `live` is false while the history is replayed.
     fn selects(&self, event: &Event, live: bool) -> bool {
         let in_time = self.since.map_or(live || self.no_follow, |since| event.at_ms >= since);
         in_time && (self.kind.is_empty() || self.kind.contains(&event.kind))
     }
 }
 
-pub(crate) async fn run(cx: &Context, args: EventArgs) -> Run {
+pub(crate) async fn run(cx: &Context, args: EventArgs) -> CommandResult {
+    // Percent-encoding every byte makes any label safe in the query.
     let escaped: Vec<String> = args
         .label
         .join(",")
@@ -54,6 +58,7 @@ pub(crate) async fn run(cx: &Context, args: EventArgs) -> Run {
         .map(|byte| format!("%{byte:02x}"))
         .collect();
     let path = format!("/v1/watch/events?label={}", escaped.concat());
+
     let mut watch = cx.client.watch(&path, WatchLine::<Event>::resume);
     let mut live = false;
     loop {
@@ -66,12 +71,14 @@ pub(crate) async fn run(cx: &Context, args: EventArgs) -> Run {
             }
             WatchEvent::Item(line) => line,
         };
+
         live |= line.kind == LineKind::Synced;
         if live && args.no_follow {
             return Ok(());
         }
+
         if let Some(event) = line.object.filter(|event| args.selects(event, live)) {
-            match std::io::stdout().write_all(shown(cx.out.format, &event)?.as_bytes()) {
+            match std::io::stdout().write_all(format_event(cx.out.format, &event)?.as_bytes()) {
                 Ok(()) => {}
                 // As in `netctl events | head`.
                 Err(e) if e.kind() == std::io::ErrorKind::BrokenPipe => return Ok(()),
@@ -87,16 +94,18 @@ pub(crate) async fn run(cx: &Context, args: EventArgs) -> Run {
     }
 }
 
-/// `2026-11-28T19:03:11.042Z task web.1@2 updated: failed: exit status 1`
-fn shown(format: Format, event: &Event) -> Result<String, ApiError> {
+/// Formats an event as a line, such as `2026-11-28T19:03:11.042Z task web.1@2 updated: failed: exit status
+/// 1`.
+fn format_event(format: Format, event: &Event) -> Result<String, ApiError> {
     let Event { kind, name, .. } = event;
     let action = match event.action {
         EventAction::Created => "created",
         EventAction::Updated => "updated",
         EventAction::Removed => "removed",
     };
+
     match format {
-        Format::Json => output::line(event),
+        Format::Json => output::json_line(event),
         Format::Name => Ok(format!("{name}\n")),
         Format::Table | Format::Wide => {
             let mut words = vec![action, event.state.as_deref().unwrap_or_default(), &event.message];

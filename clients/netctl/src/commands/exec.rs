@@ -1,4 +1,7 @@
-//! `netctl exec`
+//! `netctl exec`: runs a command in a task on any node.
+//!
+//! netd connects netctl to the *runner*, the program that supervises the task. The two exchange
+//! [`ExecFrame`]s: input and terminal sizes in one direction, output and the exit status in the other.
 
 use std::{collections::BTreeMap, future::poll_fn, io, process::ExitCode, task::Poll};
 
@@ -55,7 +58,7 @@ pub(crate) async fn run(cx: &Context, args: ExecArgs) -> Result<ExitCode, ApiErr
         stdin: args.interactive,
         tty: args.tty.then(terminal::size),
         user: args.user,
-        env: variables(&args.env),
+        env: resolve_env(&args.env),
         workdir: args.workdir,
     };
     let stream = cx.client.exec(args.task.as_str(), &exec).await?;
@@ -65,7 +68,9 @@ pub(crate) async fn run(cx: &Context, args: ExecArgs) -> Result<ExitCode, ApiErr
     })
 }
 
-fn variables(flags: &[String]) -> BTreeMap<String, String> {
+/// Evaluates the `--env` flags. A bare name takes its value from netctl's environment, or is skipped if
+/// unset.
+fn resolve_env(flags: &[String]) -> BTreeMap<String, String> {
     let variable = |flag: &String| match flag.split_once('=') {
         Some((name, value)) => Some((name.to_owned(), value.to_owned())),
         None => Some((flag.clone(), std::env::var(flag).ok()?)),
@@ -73,50 +78,59 @@ fn variables(flags: &[String]) -> BTreeMap<String, String> {
     flags.iter().filter_map(variable).collect()
 }
 
+/// Relays input and output until the command ends, and returns the status that netctl should exit with.
 async fn relay(mut stream: ExecStream, exec: &Exec) -> io::Result<u8> {
-    let (from, to) = stream.split();
-    let raw = exec.stdin && exec.tty.is_some();
+    let (reader, writer) = stream.split();
+    let is_raw = exec.stdin && exec.tty.is_some();
+
     // Only a terminal needs cleaning up. Otherwise signals keep their disposition, as nohup(1) requires.
     let fatal = [Signal::SIGHUP, Signal::SIGINT, Signal::SIGQUIT, Signal::SIGTERM];
-    let signalled = catch(if raw { &fatal } else { &[] })?;
-    let _restore = raw.then(terminal::RawMode::enter);
+    let signalled = catch_signals(if is_raw { &fatal } else { &[] })?;
+    let _restore = is_raw.then(terminal::RawMode::enter);
+
     tokio::select! {
-        status = print_output(from) => status,
-        Err(e) = send_input(to, exec) => Err(e),
-        signal = signalled => Ok(status_of(signal)),
+        status = print_output(reader) => status,
+        Err(e) = send_input(writer, exec) => Err(e),
+        signal = signalled => Ok(exit_status_for(signal)),
     }
 }
 
-fn status_of(signal: Signal) -> u8 {
+/// Returns the status by which shells report a death by `signal`.
+fn exit_status_for(signal: Signal) -> u8 {
     128 + signal as u8
 }
 
 /// Catches the signals from now on, and completes with the first.
-fn catch(signals: &[Signal]) -> io::Result<impl Future<Output = Signal>> {
+fn catch_signals(signals: &[Signal]) -> io::Result<impl Future<Output = Signal>> {
     let listen = |number: &Signal| Ok((*number, signal(SignalKind::from_raw(*number as i32))?));
-    let mut all = signals.iter().map(listen).collect::<io::Result<Vec<_>>>()?;
+    let mut listeners = signals.iter().map(listen).collect::<io::Result<Vec<_>>>()?;
     Ok(poll_fn(move |cx| {
-        let caught = all
+        let caught = listeners
             .iter_mut()
             .find_map(|(number, listener)| listener.poll_recv(cx).is_ready().then_some(*number));
         caught.map_or(Poll::Pending, Poll::Ready)
     }))
 }
 
+/// Sends standard input and changes of the terminal's size. An empty `Stdin` frame marks the end of input.
+///
 /// Returns `Ok` if the connection breaks, since the exit status may still be on its way.
-async fn send_input(mut to: impl AsyncWrite + Unpin, exec: &Exec) -> io::Result<()> {
+async fn send_input(mut writer: impl AsyncWrite + Unpin, exec: &Exec) -> io::Result<()> {
     let mut resized = signal(SignalKind::window_change())?;
-    let (mut input, mut open) = (stdin(), exec.stdin);
+    let mut input = stdin();
+    let mut is_input_open = exec.stdin;
+
     // The size may have changed while the command started.
     let mut frame = exec
         .tty
         .map_or(ExecFrame::Ping, |_| ExecFrame::Resize(terminal::size()));
     let mut buffer = vec![0; ExecFrame::MAX_PAYLOAD];
-    while write_frame(&mut to, &frame).await.is_ok() {
+
+    while write_frame(&mut writer, &frame).await.is_ok() {
         frame = tokio::select! {
-            length = input.read(&mut buffer), if open => {
+            length = input.read(&mut buffer), if is_input_open => {
                 let length = length?;
-                open = length > 0;
+                is_input_open = length > 0;
                 ExecFrame::Stdin(buffer[..length].to_vec())
             }
             _ = resized.recv(), if exec.tty.is_some() => ExecFrame::Resize(terminal::size()),
@@ -126,24 +140,25 @@ async fn send_input(mut to: impl AsyncWrite + Unpin, exec: &Exec) -> io::Result<
     Ok(())
 }
 
-async fn print_output(mut from: impl AsyncRead + Unpin) -> io::Result<u8> {
-    let broke = |e| io::Error::other(format!("the connection to its runner ended ({e})"));
+/// Prints the command's output, and returns its exit status.
+async fn print_output(mut reader: impl AsyncRead + Unpin) -> io::Result<u8> {
+    let connection_error = |e| io::Error::other(format!("the connection to its runner ended ({e})"));
     loop {
-        let printed = match read_frame(&mut from).await.map_err(broke)? {
-            ExecFrame::Stdout(bytes) => print(stdout(), &bytes).await,
-            ExecFrame::Stderr(bytes) => print(stderr(), &bytes).await,
+        let printed = match read_frame(&mut reader).await.map_err(connection_error)? {
+            ExecFrame::Stdout(bytes) => write_and_flush(stdout(), &bytes).await,
+            ExecFrame::Stderr(bytes) => write_and_flush(stderr(), &bytes).await,
             ExecFrame::Exit(status) => return Ok(status),
             ExecFrame::Error(message) => return Err(io::Error::other(message)),
             ExecFrame::Stdin(_) | ExecFrame::Resize(_) | ExecFrame::Ping => Ok(()),
         };
         match printed {
-            Err(e) if e.kind() == io::ErrorKind::BrokenPipe => return Ok(status_of(Signal::SIGPIPE)),
+            Err(e) if e.kind() == io::ErrorKind::BrokenPipe => return Ok(exit_status_for(Signal::SIGPIPE)),
             printed => printed?,
         }
     }
 }
 
-async fn print(mut to: impl AsyncWrite + Unpin, bytes: &[u8]) -> io::Result<()> {
-    to.write_all(bytes).await?;
-    to.flush().await
+async fn write_and_flush(mut writer: impl AsyncWrite + Unpin, bytes: &[u8]) -> io::Result<()> {
+    writer.write_all(bytes).await?;
+    writer.flush().await
 }

@@ -1,4 +1,7 @@
-//! `netctl secret ...` and `netctl config ...`
+//! `netctl secret` and `netctl config`.
+//!
+//! Both manage immutable files that the cluster stores and gives to tasks. They have the same verbs and
+//! routes, so one implementation serves both, with a [`FileKind`].
 
 use std::{
     fs::File,
@@ -14,7 +17,7 @@ use model::{
 
 use super::service::Pair;
 use crate::{
-    Run,
+    CommandResult,
     context::{Context, ListArgs},
     output::{Column, Table, cell, column},
 };
@@ -67,12 +70,12 @@ pub(crate) struct Create {
     template_driver: Option<String>,
 }
 
-pub(crate) async fn run(cx: &Context, kind: FileKind, verb: Verb) -> Run {
+pub(crate) async fn run(cx: &Context, kind: FileKind, verb: Verb) -> CommandResult {
     let path = |name: &FileName| format!("/v1/{kind}s/{name}");
     match verb {
         Verb::Create(args) => {
             let spec = FileSpec {
-                data: read(kind, &args.file)?,
+                data: read_content(kind, &args.file)?,
                 labels: args.label.into_iter().map(|Pair(key, value)| (key, value)).collect(),
                 template: args.template || args.template_driver.is_some(),
                 ..FileSpec::default()
@@ -82,33 +85,37 @@ pub(crate) async fn run(cx: &Context, kind: FileKind, verb: Verb) -> Run {
                 .with_header("if-none-match", "*")
                 .put(&path(&args.name), &spec)
                 .await?;
-            cx.out.done(&changed.message, &args.name.to_string(), &changed)
+            cx.out.print_result(&changed.message, &args.name.to_string(), &changed)
         }
         Verb::Ls(list) => {
             let files: Vec<FileView> = cx.client.get(&format!("/v1/{kind}s")).await?;
-            cx.out.table(&table(&files), &list.filter)
+            cx.out.print_table(&table(&files), &list.filter)
         }
         Verb::Inspect { name } => {
             let view: FileView = cx.client.get(&path(&name)).await?;
-            cx.out.one(&view.name, &view)
+            cx.out.print_object(&view.name, &view)
         }
         Verb::Rm { names } => {
             for name in names {
                 let changed: ChangeAnswer = cx.client.with_header("if-match", "*").delete(&path(&name)).await?;
-                cx.out.done(&changed.message, &name.to_string(), &changed)?;
+                cx.out.print_result(&changed.message, &name.to_string(), &changed)?;
             }
             Ok(())
         }
     }
 }
 
-/// Reads one byte more than netd accepts, so that netd refuses a longer file.
-fn read(kind: FileKind, file: &Path) -> Result<Payload, ApiError> {
-    let (mut data, limit) = (Vec::new(), kind.max_size() as u64 + 1);
-    let read = match file.as_os_str() == "-" {
-        true => io::stdin().take(limit).read_to_end(&mut data),
-        false => File::open(file).and_then(|file| file.take(limit).read_to_end(&mut data)),
+/// Reads a file, or standard input for `-`.
+fn read_content(kind: FileKind, file: &Path) -> Result<Payload, ApiError> {
+    // One byte more than netd accepts, so that netd refuses a longer file instead of storing a part.
+    let limit = kind.max_size() as u64 + 1;
+    let mut data = Vec::new();
+    let read = if file.as_os_str() == "-" {
+        io::stdin().take(limit).read_to_end(&mut data)
+    } else {
+        File::open(file).and_then(|file| file.take(limit).read_to_end(&mut data))
     };
+
     // The user may have typed the secret in place of its file, so the error does not repeat the path.
     read.map(|_| Payload(data)).map_err(|e| {
         ApiError::new(

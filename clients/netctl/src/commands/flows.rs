@@ -1,4 +1,8 @@
-//! `netctl flows`
+//! `netctl flows`: shows the traffic counters of all nodes, by service, backend and ingress node.
+//!
+//! The *ingress* node is the one at which a connection has entered. `--total` prints the counters
+//! themselves; otherwise netctl prints the rates between successive readings. So the number type `N` is
+//! `u64` or `f64`.
 
 use std::{collections::BTreeMap, ops::AddAssign, time::Duration};
 
@@ -12,13 +16,13 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::{
-    Run,
-    context::{Context, duration},
-    output::{self, Cell, Column, Format, Output, Table, cell, column, maybe, optional},
+    CommandResult,
+    context::{Context, parse_duration},
+    output::{self, Cell, Column, Format, Output, Table, cell, column, optional, optional_cell},
     timestamps,
 };
 
-const TRAFFIC: &[Column] = &[
+const TRAFFIC_COLUMNS: &[Column] = &[
     column("SERVICE"),
     optional("BACKEND"),
     optional("NODE"),
@@ -29,7 +33,7 @@ const TRAFFIC: &[Column] = &[
     column("RETRANS"),
     column("DROPS"),
 ];
-const DROPS: &[Column] = &[
+const DROP_COLUMNS: &[Column] = &[
     column("SERVICE"),
     optional("BACKEND"),
     optional("NODE"),
@@ -55,7 +59,7 @@ pub(crate) struct FlowArgs {
     #[arg(long, value_enum, value_name = "GROUP")]
     by: Option<Grouping>,
     /// Time between two readings. IPVS updates its counters every 2 s.
-    #[arg(long, default_value = "2s", value_parser = interval, value_name = "TIME")]
+    #[arg(long, default_value = "2s", value_parser = parse_interval, value_name = "TIME")]
     interval: Duration,
     /// Exit after this many tables.
     #[arg(long, value_name = "N")]
@@ -72,8 +76,8 @@ enum Grouping {
     Ingress,
 }
 
-fn interval(text: &str) -> Result<Duration, String> {
-    match duration(text)? {
+fn parse_interval(text: &str) -> Result<Duration, String> {
+    match parse_duration(text)? {
         time if time < Duration::from_millis(100) => Err(format!("{text:?} is shorter than 100ms")),
         time => Ok(time),
     }
@@ -81,51 +85,88 @@ fn interval(text: &str) -> Result<Duration, String> {
 
 type Rows<N> = BTreeMap<FlowKey, FlowCounts<N>>;
 
-/// Packets that policy has denied, by destination, client, port and reason.
-type Denials<N> = BTreeMap<[String; 4], N>;
-
-async fn denials(cx: &Context, args: &FlowArgs) -> Result<Denials<u64>, ApiError> {
-    let mut all = Denials::new();
-    let edges = if args.drops {
-        super::policy::edges(cx).await?
-    } else {
-        Vec::new()
-    };
-    for edge in edges.iter().filter(|edge| {
-        args.service
-            .as_ref()
-            .is_none_or(|name| [&*edge.from, &edge.to].contains(&name.as_str()))
-    }) {
-        for (reason, packets) in edge.denials() {
-            *all.entry([&edge.to, &edge.from, &edge.ports, reason].map(str::to_owned))
-                .or_default() += packets;
-        }
-    }
-    Ok(all)
+/// Traffic that network policy has denied. The order of the fields is the order of the rows.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Denial {
+    to: String,
+    from: String,
+    port: String,
+    reason: String,
 }
 
-pub(crate) async fn run(cx: &Context, args: FlowArgs) -> Run {
+/// The number or rate of denied packets.
+type Denials<N> = BTreeMap<Denial, N>;
+
+/// Fetches the denied packets, which only `--drops` shows.
+async fn fetch_denials(cx: &Context, args: &FlowArgs) -> Result<Denials<u64>, ApiError> {
+    let mut totals = Denials::new();
+    if !args.drops {
+        return Ok(totals);
+    }
+
+    for edge in super::policy::fetch_edges(cx).await? {
+        if let Some(name) = &args.service
+            && edge.from != name.as_str()
+            && edge.to != name.as_str()
+        {
+            continue;
+        }
+        for (reason, packets) in edge.denials() {
+            let denial = Denial {
+                to: edge.to.clone(),
+                from: edge.from.clone(),
+                port: edge.ports.clone(),
+                reason: reason.to_owned(),
+            };
+            *totals.entry(denial).or_default() += packets;
+        }
+    }
+    Ok(totals)
+}
+
+/// Returns the packets per second of each denial whose counter has grown.
+fn denial_rates(previous: &Denials<u64>, current: &Denials<u64>, elapsed: Duration) -> Denials<f64> {
+    let mut rates = Denials::new();
+    for (denial, packets) in current {
+        let increase = packets.saturating_sub(previous.get(denial).copied().unwrap_or(0));
+        if increase > 0 {
+            rates.insert(denial.clone(), increase as f64 / elapsed.as_secs_f64());
+        }
+    }
+    rates
+}
+
+pub(crate) async fn run(cx: &Context, args: FlowArgs) -> CommandResult {
     let query = args.service.as_ref().map(|name| format!("?service={name}"));
     let path = format!("/v1/flows{}", query.unwrap_or_default());
     let first: Flows = cx.client.get(&path).await?;
-    note_changes(&Flows::default(), &first);
+    note_new_gaps(&Flows::default(), &first);
     if !args.total {
-        return follow(cx, &args, &path, first).await;
+        return follow_rates(cx, &args, &path, first).await;
     }
+
     let all = first.nodes.values().flat_map(|node| &node.rows);
     let rows = args.group(all.map(|row| (&row.key, &row.counts)));
-    output::stdout(&args.render(cx.out, &first, &rows, &denials(cx, &args).await?, |n| scaled(n as f64))?)
+    output::stdout(
+        &args.render(cx.out, &first, &rows, &fetch_denials(cx, &args).await?, |n| {
+            format_scaled(n as f64)
+        })?,
+    )
 }
 
-async fn follow(cx: &Context, args: &FlowArgs, path: &str, mut before: Flows) -> Run {
-    let mut denied = (denials(cx, args).await?, tokio::time::Instant::now());
+/// Prints a table of rates at each interval, until `--count` is reached or standard output is closed.
+async fn follow_rates(cx: &Context, args: &FlowArgs, path: &str, mut previous: Flows) -> CommandResult {
+    let mut denied = fetch_denials(cx, args).await?;
+    let mut denied_at = tokio::time::Instant::now();
     let mut ticks = tokio::time::interval(args.interval);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    // The first tick completes at once.
     ticks.tick().await;
+
     for _ in 0..args.count.unwrap_or(u64::MAX) {
         ticks.tick().await;
-        let now: Flows = match cx.client.get(path).await {
-            Ok(now) => now,
+        let current: Flows = match cx.client.get(path).await {
+            Ok(current) => current,
             // netd may be restarting.
             Err(e) if args.count.is_none() && e.code != model::Code::NotFound => {
                 output::stderr(&format!("note: {}; trying again\n", e.message));
@@ -133,35 +174,35 @@ async fn follow(cx: &Context, args: &FlowArgs, path: &str, mut before: Flows) ->
             }
             Err(e) => return Err(e),
         };
-        note_changes(&before, &now);
-        let rows = args.group(now.rates_since(&before).iter());
+
+        note_new_gaps(&previous, &current);
+        let rows = args.group(current.rates_since(&previous).iter());
         let mut rates = Denials::new();
-        if let Ok(totals) = denials(cx, args).await {
-            for (key, packets) in &totals {
-                let increase = packets.saturating_sub(denied.0.get(key).copied().unwrap_or(0));
-                rates.extend((increase > 0).then(|| (key.clone(), increase as f64 / denied.1.elapsed().as_secs_f64())));
-            }
-            denied = (totals, tokio::time::Instant::now());
+        if let Ok(totals) = fetch_denials(cx, args).await {
+            rates = denial_rates(&denied, &totals, denied_at.elapsed());
+            denied = totals;
+            denied_at = tokio::time::Instant::now();
         }
-        let mut text = args.render(cx.out, &now, &rows, &rates, scaled)?;
+
+        let mut text = args.render(cx.out, &current, &rows, &rates, format_scaled)?;
         if matches!(cx.out.format, Format::Table | Format::Wide) {
             text = format!("{}, per second\n{text}\n", timestamps::rfc3339(unix_ms()));
         }
-        if !output::stdout_while_read(&text)? {
+        if !output::stdout_if_open(&text)? {
             break;
         }
-        before = now;
+        previous = current;
     }
     Ok(())
 }
 
-/// Says once why figures are missing.
-fn note_changes(before: &Flows, now: &Flows) {
-    for (_, why) in now.gaps.iter().filter(|(id, _)| !before.gaps.contains_key(id)) {
+/// Prints why figures are missing, unless they were missing in the previous reading too.
+fn note_new_gaps(previous: &Flows, current: &Flows) {
+    for (_, why) in current.gaps.iter().filter(|(id, _)| !previous.gaps.contains_key(id)) {
         output::stderr(&format!("note: figures are missing: {why}\n"));
     }
-    for (id, node) in &now.nodes {
-        if node.sampling == 0 && before.nodes.get(id).is_none_or(|n| n.sampling != 0) {
+    for (id, node) in &current.nodes {
+        if node.sampling == 0 && previous.nodes.get(id).is_none_or(|n| n.sampling != 0) {
             let name = &node.hostname;
             output::stderr(&format!(
                 "note: {name} counts no connections or bytes: its metrics.sampling is 0\n"
@@ -171,22 +212,24 @@ fn note_changes(before: &Flows, now: &Flows) {
 }
 
 impl FlowArgs {
+    /// Adds up the rows that `--by` does not distinguish.
     fn group<'a, N>(&self, rows: impl Iterator<Item = (&'a FlowKey, &'a FlowCounts<N>)>) -> Rows<N>
     where
         N: Copy + Default + AddAssign + 'a,
     {
-        let mut out = Rows::<N>::new();
+        let mut grouped = Rows::<N>::new();
         for (key, counts) in rows.filter(|(_, counts)| !self.drops || !counts.drops.is_empty()) {
             let mut key = key.clone();
             if matches!(self.by, Some(Grouping::Service | Grouping::Backend)) {
                 key.ingress = None;
             }
             if matches!(self.by, Some(Grouping::Service | Grouping::Ingress)) {
-                (key.backend, key.backend_node) = (None, None);
+                key.backend = None;
+                key.backend_node = None;
             }
-            *out.entry(key).or_default() += counts;
+            *grouped.entry(key).or_default() += counts;
         }
-        out
+        grouped
     }
 
     fn render<N>(
@@ -195,7 +238,7 @@ impl FlowArgs {
         flows: &Flows,
         rows: &Rows<N>,
         denials: &Denials<N>,
-        show: fn(N) -> String,
+        format_number: fn(N) -> String,
     ) -> Result<String, ApiError>
     where
         N: Copy + Serialize + std::iter::Sum,
@@ -207,27 +250,39 @@ impl FlowArgs {
                 .collect();
             let mut line = json!({ "at_ms": unix_ms(), "rows": rows, "gaps": flows.gaps });
             if !denials.is_empty() {
-                line["denials"] = denials.iter().map(|([to, from, port, reason], n)| json!({"from": from, "to": to, "port": port, "reason": reason, "drops": n})).collect();
+                line["denials"] = denials.iter().map(|(Denial { to, from, port, reason }, drops)| {
+json!({"from": from, "to": to, "port": port, "reason": reason, "drops": drops})
+}).collect();
             }
-            return output::line(&line);
+            return output::json_line(&line);
         }
-        let none = || maybe(None::<&str>);
-        let mut table = Table::new(if self.drops { DROPS } else { TRAFFIC });
-        for (key, c) in rows {
-            let mut add = |figures: &[Cell]| {
-                let name = key.service.as_ref().map_or("-", Name::as_str);
-                table.row(name, [&key_cells(flows, key)[..], figures].concat(), &());
-            };
+
+        let none = || optional_cell(None::<&str>);
+        let mut table = Table::new(if self.drops { DROP_COLUMNS } else { TRAFFIC_COLUMNS });
+        for (key, counts) in rows {
+            let name = key.service.as_ref().map_or("-", Name::as_str);
             if self.drops {
-                c.drops
-                    .iter()
-                    .for_each(|(reason, n)| add(&[cell(reason), cell(show(*n)), none(), none()]));
+                for (reason, drops) in &counts.drops {
+                    let mut cells = Vec::from(key_cells(flows, key));
+                    cells.extend([cell(reason), cell(format_number(*drops)), none(), none()]);
+                    table.row(name, cells, &());
+                }
             } else {
-                let drops = c.drops.values().copied().sum();
-                add(&[c.connections, c.bytes_in, c.bytes_out, c.retransmissions, drops].map(|n| cell(show(n))));
+                let drops = counts.drops.values().copied().sum();
+                let figures = [
+                    counts.connections,
+                    counts.bytes_in,
+                    counts.bytes_out,
+                    counts.retransmissions,
+                    drops,
+                ];
+                let mut cells = Vec::from(key_cells(flows, key));
+                cells.extend(figures.map(format_number).map(cell));
+                table.row(name, cells, &());
             }
         }
-        for ([to, from, port, reason], n) in denials {
+
+        for (Denial { to, from, port, reason }, drops) in denials {
             table.row(
                 to,
                 vec![
@@ -236,7 +291,7 @@ impl FlowArgs {
                     none(),
                     none(),
                     cell(reason),
-                    cell(show(*n)),
+                    cell(format_number(*drops)),
                     cell(from),
                     cell(port),
                 ],
@@ -250,15 +305,15 @@ impl FlowArgs {
 fn key_cells(flows: &Flows, key: &FlowKey) -> [Cell; 4] {
     let hostname = |id: NodeId| flows.nodes.get(&id).map_or(id.to_string(), |n| n.hostname.clone());
     [
-        maybe(key.service.as_ref()),
-        maybe(key.backend.as_ref()),
-        maybe(key.backend_node.map(hostname)),
-        maybe(key.ingress.map(hostname)),
+        optional_cell(key.service.as_ref()),
+        optional_cell(key.backend.as_ref()),
+        optional_cell(key.backend_node.map(hostname)),
+        optional_cell(key.ingress.map(hostname)),
     ]
 }
 
-/// `0.05`, `12`, `3.4k`, `120M`: powers of 1,000.
-fn scaled(n: f64) -> String {
+/// Formats a number with a decimal prefix: `0.05`, `12`, `3.4k`, `120M`.
+fn format_scaled(n: f64) -> String {
     let units = [(1e12, "T"), (1e9, "G"), (1e6, "M"), (1e3, "k")];
     let (size, unit) = units.into_iter().find(|(size, _)| n >= *size).unwrap_or((1.0, ""));
     let steps = if n < 1.0 { 100.0 } else { 10.0 };

@@ -1,4 +1,8 @@
-//! `netctl https ...`, and the wait for a name's certificate.
+//! `netctl https`, and the wait for a public name's certificate.
+//!
+//! For each name, the leader *orders* a certificate from an ACME authority, unless the user has supplied
+//! one. The name is *served* once the proxy, a service that netd manages itself, has loaded that
+//! certificate.
 
 use std::time::Duration;
 
@@ -13,16 +17,16 @@ use model::{
 use netd_util::clock::unix_secs;
 
 use crate::{
-    Run,
+    CommandResult,
     context::{Context, ListArgs, WaitArgs},
-    output::{Cell, Column, Table, Tone, cell, column, maybe, optional, stderr},
+    output::{Cell, Column, Table, Tone, cell, column, optional, optional_cell, stderr},
     progress::Progress,
     timestamps::rfc3339,
     wait::{Poller, not_converged},
 };
 
-/// The leader keeps at least so many seconds between two attempts.
-const LEAST_PAUSE: u64 = 60;
+/// The leader keeps at least this many seconds between two attempts to order a certificate.
+const MIN_ORDER_INTERVAL_SECS: u64 = 60;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
@@ -34,26 +38,26 @@ pub(crate) enum Verb {
     Rotate,
 }
 
-pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
+pub(crate) async fn run(cx: &Context, verb: Verb) -> CommandResult {
     match verb {
         Verb::Ls(args) => list(cx, &args).await,
         Verb::Rotate => {
             let changed: ChangeAnswer = cx.client.post("/v1/https/rotate", &Done {}).await?;
-            cx.out.done(&changed.message, "", &changed)
+            cx.out.print_result(&changed.message, "", &changed)
         }
     }
 }
 
-async fn list(cx: &Context, args: &ListArgs) -> Run {
+async fn list(cx: &Context, args: &ListArgs) -> CommandResult {
     let views: Vec<HttpsView> = cx.client.get("/v1/https").await?;
-    cx.out.table(&table(&views), &args.filter)?;
+    cx.out.print_table(&table(&views), &args.filter)?;
     for (view, problem) in views.iter().filter_map(|view| Some((view, view.problem.as_ref()?))) {
         stderr(&format!("warning: https://{}: {problem}\n", view.name));
     }
     Ok(())
 }
 
-fn time(seconds: u64) -> String {
+fn format_time(seconds: u64) -> String {
     rfc3339(seconds.saturating_mul(1000)).replace(".000", "")
 }
 
@@ -81,8 +85,8 @@ pub(super) fn table(views: &[HttpsView]) -> Table {
             cell(&view.service),
             cell(view.port),
             state,
-            maybe(view.expires_at.map(time)),
-            maybe(view.next_order_at.map(time)),
+            optional_cell(view.expires_at.map(format_time)),
+            optional_cell(view.next_order_at.map(format_time)),
             cell(view.certificate.as_deref().unwrap_or_default()),
         ];
         table.row(&view.name, cells, view);
@@ -90,31 +94,31 @@ pub(super) fn table(views: &[HttpsView]) -> Table {
     table
 }
 
-pub(super) fn sentence(view: &HttpsView) -> String {
-    let until = view.expires_at.map(time).unwrap_or_default();
+pub(super) fn describe_route(view: &HttpsView) -> String {
+    let until = view.expires_at.map(format_time).unwrap_or_default();
     format!(
         "https://{} -> {}:{}, with a certificate until {until:.10}",
         view.name, view.service, view.port
     )
 }
 
-/// Has a failed order repeated soon, since the user may have mended its cause.
-pub(super) async fn retry(cx: &Context, name: &str) -> Result<HttpsView, ApiError> {
+/// Asks the leader to repeat a failed order soon, since the user may have fixed its cause.
+pub(super) async fn retry_order(cx: &Context, name: &str) -> Result<HttpsView, ApiError> {
     cx.client.post(&format!("/v1/https/{name}/retry"), &Done {}).await
 }
 
 /// Waits for the names in the labels of these services.
-pub(super) async fn labels_served<'a>(
+pub(super) async fn wait_for_labelled_names<'a>(
     cx: &Context,
     args: &WaitArgs,
     specs: impl Iterator<Item = &'a ServiceSpec>,
-) -> Run {
+) -> CommandResult {
     let mut states = Vec::new();
     for spec in specs {
         // netd leaves a label without effect if release 0.3 has stored it, and it is wrong or cannot be served.
         for name in model::https::labelled(spec).unwrap_or_default().keys() {
             if spec.fields.https.contains_key(name) {
-                states.push(retry(cx, name).await?);
+                states.push(retry_order(cx, name).await?);
             } else {
                 stderr(&format!(
                     "warning: the label of https://{name} has no effect; `netctl service publish SERVICE https://{name}` says why\n"
@@ -122,40 +126,47 @@ pub(super) async fn labels_served<'a>(
             }
         }
     }
+
     for state in states {
-        stderr(&format!("{}\n", sentence(&served(cx, args, &state).await?)));
+        stderr(&format!(
+            "{}\n",
+            describe_route(&wait_until_served(cx, args, &state).await?)
+        ));
     }
     Ok(())
 }
 
-/// Waits until the proxy serves a name. `retried` is the answer of [`retry`].
-pub(super) async fn served(cx: &Context, args: &WaitArgs, retried: &HttpsView) -> Result<HttpsView, ApiError> {
+/// Waits until the proxy serves a name. `retried` is the answer of [`retry_order`].
+pub(super) async fn wait_until_served(
+    cx: &Context,
+    args: &WaitArgs,
+    retried: &HttpsView,
+) -> Result<HttpsView, ApiError> {
     let name = retried.name.as_str();
-    let (mut poller, mut progress, mut last) = (Poller::new(args.timeout), Progress::new(cx.out), String::new());
-    let awaited = retried
+    let mut poller = Poller::new(args.timeout);
+    let mut progress = Progress::new(cx.out);
+    let mut last_state = String::new();
+    // If a failed order is about to be repeated, its old error must not end the wait.
+    let retry_at = retried
         .next_order_at
-        .filter(|at| retried.order_failed && *at <= unix_secs() + LEAST_PAUSE);
+        .filter(|at| retried.order_failed && *at <= unix_secs() + MIN_ORDER_INTERVAL_SECS);
+
     loop {
         let views = cx.client.get::<Vec<HttpsView>>("/v1/https").await;
-        let mut patience = args.timeout;
+        let mut timeout = args.timeout;
         let mut is_progress = true;
         let state = match views.map(|views| views.into_iter().find(|view| view.name == name)) {
-            Ok(Some(view)) if view.order_failed && view.next_order_at == awaited => {
-                patience += Duration::from_secs(LEAST_PAUSE);
+            Ok(Some(view)) if view.order_failed && view.next_order_at == retry_at => {
+                timeout += Duration::from_secs(MIN_ORDER_INTERVAL_SECS);
                 format!(
                     "waiting for the next attempt at {}",
-                    awaited.map(time).unwrap_or_default()
+                    retry_at.map(format_time).unwrap_or_default()
                 )
             }
-            Ok(Some(view))
-                if view.served
-                    && view
-                        .next_order_at
-                        .is_none_or(|at| awaited.is_none() || at > unix_secs()) =>
-            {
-                view.problem
-                    .iter()
-                    .for_each(|problem| progress.note(&format!("warning: https://{name}: {problem}")));
+            Ok(Some(view)) if view.served && !(retry_at.is_some() && is_order_due(&view)) => {
+                if let Some(problem) = &view.problem {
+                    progress.note(&format!("warning: https://{name}: {problem}"));
+                }
                 return Ok(view);
             }
             // An expired certificate is no failure while its successor is being ordered.
@@ -172,7 +183,7 @@ pub(super) async fn served(cx: &Context, args: &WaitArgs, retried: &HttpsView) -
                 ));
             }
             Ok(Some(view)) => {
-                let pending = pending(cx, &view).await;
+                let pending = pending_step(cx, &view).await;
                 is_progress = pending.is_progress;
                 pending.message
             }
@@ -186,18 +197,23 @@ pub(super) async fn served(cx: &Context, args: &WaitArgs, retried: &HttpsView) -
             Err(e) if e.retryable => e.message,
             Err(e) => return Err(e),
         };
-        if state != last && is_progress {
-            poller.extend(patience);
+
+        if state != last_state && is_progress {
+            poller.extend(timeout);
         }
-        progress.say(&format!("https://{name}: {state}"));
+        progress.set_status(&format!("https://{name}: {state}"));
         if !poller.wait().await {
             return Err(not_converged(
                 format!("https://{name} is stored, but not served yet: {state}"),
                 "netctl https ls",
             ));
         }
-        last = state;
+        last_state = state;
     }
+}
+
+fn is_order_due(view: &HttpsView) -> bool {
+    view.next_order_at.is_some_and(|at| at <= unix_secs())
 }
 
 /// What a name that is not served yet waits for.
@@ -207,7 +223,7 @@ struct Pending {
     is_progress: bool,
 }
 
-async fn pending(cx: &Context, view: &HttpsView) -> Pending {
+async fn pending_step(cx: &Context, view: &HttpsView) -> Pending {
     match cx.client.get::<ServiceView>(&format!("/v1/services/{PROXY}")).await {
         // A task that keeps failing changes its message, but makes no progress.
         Ok(ServiceView { failing: Some(why), .. }) => Pending {
@@ -229,7 +245,7 @@ async fn pending(cx: &Context, view: &HttpsView) -> Pending {
     }
 }
 
-/// For changes of nodes, which may take the proxy's last place.
+/// Warns if no node may run the proxy. A change of a node's labels or availability can cause that.
 pub(super) async fn warn_without_proxy(cx: &Context, progress: &mut Progress) {
     let path = format!("/v1/services/{}", model::https::PROXY);
     if cx

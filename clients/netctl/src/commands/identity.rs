@@ -1,4 +1,7 @@
-//! `netctl cluster token | ca | unlock | unlock-key | renew`: tokens, certificates and keys.
+//! `netctl cluster token`, `ca`, `unlock`, `unlock-key` and `renew`: join tokens, certificates and keys.
+//!
+//! The API calls the state of the cluster's CA and keys its *custody*. With *autolock*, managers encrypt
+//! their keys on disk, and need the unlock key after each restart.
 
 use std::{
     io::{self, BufRead, IsTerminal, Read},
@@ -19,17 +22,17 @@ use model::{
 use tokio::time::sleep;
 
 use crate::{
-    Run,
-    context::{Context, WaitArgs, duration},
+    CommandResult,
+    context::{Context, WaitArgs, parse_duration},
     output,
     progress::Progress,
 };
 
 /// Poll interval during a CA rotation.
-const LOOK: Duration = Duration::from_millis(200);
+const ROTATION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const TOKEN_PREFIX: &str = "NETD1-";
 /// Maximum size of a certificate file, in bytes.
-const MAX_PEM: u64 = 64 << 10;
+const MAX_PEM_BYTES: u64 = 64 << 10;
 
 #[derive(Debug, Args)]
 pub(crate) struct Token {
@@ -78,7 +81,7 @@ pub(crate) struct Renew {
     #[arg(value_name = "IP[:PORT]")]
     addr: String,
     /// How long to wait for the manager.
-    #[arg(long, default_value = "60s", value_parser = duration, value_name = "TIME")]
+    #[arg(long, default_value = "60s", value_parser = parse_duration, value_name = "TIME")]
     timeout: Duration,
 }
 
@@ -89,106 +92,128 @@ pub(crate) struct UnlockKey {
     rotate: bool,
 }
 
-pub(crate) async fn token(cx: &Context, args: Token) -> Run {
+pub(crate) async fn token(cx: &Context, args: Token) -> CommandResult {
     let (role, word) = match args.role {
         TokenRole::Worker => (Role::Worker, "worker"),
         TokenRole::Manager => (Role::Manager, "manager"),
     };
-    let answer: TokenAnswer = match args.rotate {
-        true => cx.client.post("/v1/cluster/token", &TokenRotate { role }).await?,
-        false => cx.client.get(&format!("/v1/cluster/token?role={word}")).await?,
+    let answer: TokenAnswer = if args.rotate {
+        cx.client.post("/v1/cluster/token", &TokenRotate { role }).await?
+    } else {
+        cx.client.get(&format!("/v1/cluster/token?role={word}")).await?
     };
-    let done = if args.rotate {
+
+    let notice = if args.rotate {
         "the old token is no longer valid\n"
     } else {
         ""
     };
     let sentence = format!(
-        "{done}to add a {word}, run on it:\n  netctl cluster join {} {}",
+        "{notice}to add a {word}, run on it:\n  netctl cluster join {} {}",
         answer.token, answer.addr
     );
-    cx.out.done(&sentence, &answer.token, &answer)
+    cx.out.print_result(&sentence, &answer.token, &answer)
 }
 
-pub(crate) async fn ca(cx: &Context, verb: Ca) -> Run {
+pub(crate) async fn ca(cx: &Context, verb: Ca) -> CommandResult {
     match verb {
         Ca::Show => {
             let view: CustodyView = cx.client.get("/v1/cluster/custody").await?;
-            cx.out.done(&shown(&view), &view.ca.signs.fingerprint, &view)
+            cx.out
+                .print_result(&describe_custody(&view), &view.ca.signs.fingerprint, &view)
         }
         Ca::Rotate { ca_cert, ca_key, wait } => {
             let ca_key = ca_key.map(read_pem).transpose()?;
             let ca_cert = ca_cert.map(read_pem).transpose()?;
-            let mut progress = Progress::new(cx.out);
-            let mut view: CustodyView = cx
-                .client
-                .post("/v1/cluster/ca/rotate", &CaRotate { ca_cert, ca_key })
-                .await?;
-            let begun = Instant::now();
-            while let (Some(phase), false) = (&view.ca.phase, wait.detach) {
-                let who: Vec<String> = view.ca.waits_for.iter().map(ToString::to_string).collect();
-                let what = match phase.as_str() {
-                    "trust" => "nodes learn to trust the new CA",
-                    _ => "nodes renew their certificates",
-                };
-                if begun.elapsed() >= wait.timeout {
-                    return Err(ApiError::new(
-                        Code::NotConverged,
-                        format!(
-                            "the CA rotation is still running: {what}; waiting for {}",
-                            who.join(", ")
-                        ),
-                        "netctl cluster ca show",
-                    ));
-                }
-                progress.say(&format!("{what} ({} to go)", who.len()));
-                sleep(LOOK).await;
-                view = cx.client.get("/v1/cluster/custody").await?;
-            }
-            drop(progress);
-            let sentence = match &view.ca.phase {
-                None => format!("all nodes have certificates of the CA {}", view.ca.signs.fingerprint),
-                Some(_) => "the CA rotation has started; netctl cluster ca show".to_owned(),
-            };
-            cx.out.done(&sentence, &view.ca.signs.fingerprint, &view)
+            rotate_ca(cx, &CaRotate { ca_cert, ca_key }, &wait).await
         }
     }
 }
 
+/// Starts a CA rotation, and follows its phases until all nodes have new certificates.
+async fn rotate_ca(cx: &Context, request: &CaRotate, wait: &WaitArgs) -> CommandResult {
+    let mut progress = Progress::new(cx.out);
+    let mut view: CustodyView = cx.client.post("/v1/cluster/ca/rotate", request).await?;
+
+    let started = Instant::now();
+    while !wait.detach
+        && let Some(phase) = &view.ca.phase
+    {
+        let nodes: Vec<String> = view.ca.waits_for.iter().map(ToString::to_string).collect();
+        let phase = describe_phase(phase);
+        if started.elapsed() >= wait.timeout {
+            let message = format!(
+                "the CA rotation is still running: {phase}; waiting for {}",
+                nodes.join(", ")
+            );
+            return Err(ApiError::new(Code::NotConverged, message, "netctl cluster ca show"));
+        }
+
+        progress.set_status(&format!("{phase} ({} to go)", nodes.len()));
+        sleep(ROTATION_POLL_INTERVAL).await;
+        view = cx.client.get("/v1/cluster/custody").await?;
+    }
+    drop(progress);
+
+    let sentence = match &view.ca.phase {
+        None => format!("all nodes have certificates of the CA {}", view.ca.signs.fingerprint),
+        Some(_) => "the CA rotation has started; netctl cluster ca show".to_owned(),
+    };
+    cx.out.print_result(&sentence, &view.ca.signs.fingerprint, &view)
+}
+
+fn describe_phase(phase: &str) -> &'static str {
+    match phase {
+        "trust" => "nodes learn to trust the new CA",
+        _ => "nodes renew their certificates",
+    }
+}
+
 fn read_pem(path: PathBuf) -> Result<String, ApiError> {
-    let refused = |why: String| {
+    let read_error = |why: String| {
         ApiError::new(
             Code::Invalid,
             format!("the file {} cannot be read: {why}", path.display()),
             "netctl cluster ca rotate --ca-cert root.pem",
         )
     };
+
     let mut bytes = Vec::new();
-    let file = std::fs::File::open(&path).map_err(|e| refused(e.to_string()))?;
-    file.take(MAX_PEM)
+    let file = std::fs::File::open(&path).map_err(|e| read_error(e.to_string()))?;
+    file.take(MAX_PEM_BYTES)
         .read_to_end(&mut bytes)
-        .map_err(|e| refused(e.to_string()))?;
-    text::decode(&bytes).map_err(|e| refused(e.to_string()))
+        .map_err(|e| read_error(e.to_string()))?;
+    text::decode(&bytes).map_err(|e| read_error(e.to_string()))
 }
 
-fn shown(v: &CustodyView) -> String {
-    let root = |r: &RootView| match r.key_here {
-        true => r.fingerprint.clone(),
-        false => format!("{} (its key is at an external signer, or was deleted)", r.fingerprint),
+fn describe_custody(custody: &CustodyView) -> String {
+    let root = |ca: &RootView| {
+        if ca.key_here {
+            ca.fingerprint.clone()
+        } else {
+            format!("{} (its key is at an external signer, or was deleted)", ca.fingerprint)
+        }
     };
-    let mut text = format!("certificates come from  {}\n", root(&v.ca.signs));
-    for other in v.ca.trusted.iter().filter(|r| r.fingerprint != v.ca.signs.fingerprint) {
+    let mut text = format!("certificates come from  {}\n", root(&custody.ca.signs));
+    for other in custody
+        .ca
+        .trusted
+        .iter()
+        .filter(|ca| ca.fingerprint != custody.ca.signs.fingerprint)
+    {
         text.push_str(&format!("also trusted            {}\n", root(other)));
     }
-    if let Some(line) = change_line(v) {
+    if let Some(line) = describe_rotation(custody) {
         text.push_str(&format!("{line}\n"));
     }
-    let keys: Vec<String> = v.gossip.keys.iter().map(ToString::to_string).collect();
+
+    let keys: Vec<String> = custody.gossip.keys.iter().map(ToString::to_string).collect();
     text.push_str(&format!(
         "gossip keys             {} (the first seals), newest {} s old{}\n",
         keys.join(", "),
-        v.gossip.age_s,
-        v.gossip
+        custody.gossip.age_s,
+        custody
+            .gossip
             .phase
             .as_ref()
             .map(|p| format!(", change under way: {p}"))
@@ -196,33 +221,34 @@ fn shown(v: &CustodyView) -> String {
     ));
     text.push_str(&format!(
         "managers' disks         {}\n",
-        if v.autolock { "sealed (autolock)" } else { "not sealed" }
+        if custody.autolock {
+            "sealed (autolock)"
+        } else {
+            "not sealed"
+        }
     ));
     text
 }
 
 /// The progress of a CA rotation, if one is running.
-pub(crate) fn change_line(v: &CustodyView) -> Option<String> {
-    let phase = match v.ca.phase.as_deref()? {
-        "trust" => "nodes learn to trust the new CA",
-        _ => "nodes renew their certificates",
-    };
-    let who: Vec<String> = v.ca.waits_for.iter().map(ToString::to_string).collect();
+pub(crate) fn describe_rotation(custody: &CustodyView) -> Option<String> {
+    let phase = describe_phase(custody.ca.phase.as_deref()?);
+    let nodes: Vec<String> = custody.ca.waits_for.iter().map(ToString::to_string).collect();
     Some(format!(
         "the CA is being changed: {phase}, for {} s, waiting for {}",
-        v.ca.since_s.unwrap_or(0),
-        if who.is_empty() {
+        custody.ca.since_s.unwrap_or(0),
+        if nodes.is_empty() {
             "nobody".to_owned()
         } else {
-            who.join(", ")
+            nodes.join(", ")
         }
     ))
 }
 
-pub(crate) async fn renew(cx: &Context, args: Renew) -> Run {
+pub(crate) async fn renew(cx: &Context, args: Renew) -> CommandResult {
     let mut progress = Progress::new(cx.out);
-    progress.say(&format!("requesting a new certificate from {}", args.addr));
-    let (token, addr) = token_and_address(typed_token(args.token)?, Some(args.addr));
+    progress.set_status(&format!("requesting a new certificate from {}", args.addr));
+    let (token, addr) = token_and_address(resolve_token(args.token)?, Some(args.addr));
     let body = ClusterRenew {
         token,
         addr: addr.unwrap_or_default(),
@@ -230,42 +256,45 @@ pub(crate) async fn renew(cx: &Context, args: Renew) -> Run {
     let client = cx.client.clone().with_timeout(args.timeout);
     let answer: serde_json::Value = client.post("/v1/cluster/renew", &body).await?;
     drop(progress);
-    cx.out.done("this node has a new certificate", "", &answer)
+    cx.out.print_result("this node has a new certificate", "", &answer)
 }
 
-pub(crate) async fn unlock(cx: &Context) -> Run {
-    let key = secret("unlock key: ", "netctl cluster unlock < FILE")?;
+pub(crate) async fn unlock(cx: &Context) -> CommandResult {
+    let key = read_secret("unlock key: ", "netctl cluster unlock < FILE")?;
     let answer: serde_json::Value = cx
         .client
         .clone()
         .with_timeout(Duration::from_secs(60))
         .post("/v1/cluster/unlock", &ClusterUnlock { key })
         .await?;
-    cx.out.done("unlocked", "", &answer)
+    cx.out.print_result("unlocked", "", &answer)
 }
 
-pub(crate) async fn unlock_key(cx: &Context, args: UnlockKey) -> Run {
+pub(crate) async fn unlock_key(cx: &Context, args: UnlockKey) -> CommandResult {
     let path = "/v1/cluster/unlock-key";
-    let answer: UnlockKeyAnswer = match args.rotate {
-        true => cx.client.post(path, &serde_json::json!({})).await?,
-        false => cx.client.get(path).await?,
+    let answer: UnlockKeyAnswer = if args.rotate {
+        cx.client.post(path, &serde_json::json!({})).await?
+    } else {
+        cx.client.get(path).await?
     };
-    let done = if args.rotate {
+
+    let notice = if args.rotate {
         "running managers now use a new key; a stopped manager still needs the key that it had when it stopped\n"
     } else {
         ""
     };
     let sentence = format!(
-        "{done}after a restart, unlock a manager with: netctl cluster unlock\nstore this key away from the managers' disks:\n  {}",
+        "{notice}after a restart, unlock a manager with: netctl cluster unlock\nstore this key away from the managers' disks:\n  {}",
         answer.key
     );
-    cx.out.done(&sentence, &answer.key, &answer)
+    cx.out.print_result(&sentence, &answer.key, &answer)
 }
 
-/// For `-`, reads the token from standard input, which keeps it out of the process list.
-pub(crate) fn typed_token(text: String) -> Result<String, ApiError> {
+/// Returns the token argument. For `-`, reads it from standard input, which keeps it out of the process
+/// list.
+pub(crate) fn resolve_token(text: String) -> Result<String, ApiError> {
     match text.as_str() {
-        "-" => secret("token: ", "netctl cluster join - ADDR < FILE"),
+        "-" => read_secret("token: ", "netctl cluster join - ADDR < FILE"),
         _ => Ok(text),
     }
 }
@@ -278,10 +307,13 @@ pub(crate) fn token_and_address(token: String, addr: Option<String>) -> (String,
         Some(addr) => (token, Some(addr)),
         None => {
             let words = text::unquoted(&token).split(|c: char| c.is_whitespace() || c == '\\');
-            let behind = words.skip_while(|word| !is_token(word)).skip(1);
-            let behind: Vec<&str> = behind.filter(|word| !word.is_empty()).collect();
+            let after_token = words.skip_while(|word| !is_token(word)).skip(1);
+            let after_token: Vec<&str> = after_token.filter(|word| !word.is_empty()).collect();
             // The rest of a token that is broken over lines may come first.
-            let addr = behind.iter().find(|word| word.contains(['.', ':'])).or(behind.last());
+            let addr = after_token
+                .iter()
+                .find(|word| word.contains(['.', ':']))
+                .or(after_token.last());
             let addr = addr.map(|word| (*word).to_owned());
             (token, addr)
         }
@@ -289,54 +321,46 @@ pub(crate) fn token_and_address(token: String, addr: Option<String>) -> (String,
 }
 
 /// Reads a line from standard input without echo. Command-line arguments would be visible to other users.
-pub(crate) fn secret(prompt: &str, hint: &str) -> Result<String, ApiError> {
-    let failed = |e: io::Error| ApiError::new(Code::Invalid, format!("cannot read the input: {e}"), hint);
+pub(crate) fn read_secret(prompt: &str, hint: &str) -> Result<String, ApiError> {
+    let read_error = |e: io::Error| ApiError::new(Code::Invalid, format!("cannot read the input: {e}"), hint);
     let stdin = io::stdin();
-    let hidden = stdin
-        .is_terminal()
-        .then(|| Hidden::new(&stdin))
-        .transpose()
-        .map_err(failed)?;
-    if hidden.is_some() {
-        output::stderr(prompt);
-    }
     let mut bytes = Vec::new();
-    let read = match hidden.is_some() {
-        true => stdin.lock().read_until(b'\n', &mut bytes),
-        false => {
-            let limit = u64::try_from(MAX_SECRET_TEXT).unwrap_or(u64::MAX);
-            stdin.lock().take(limit).read_to_end(&mut bytes)
-        }
-    };
-    if hidden.is_some() {
+    let read = if stdin.is_terminal() {
+        let _echo_off = EchoGuard::new(&stdin).map_err(read_error)?;
+        output::stderr(prompt);
+        let read = stdin.lock().read_until(b'\n', &mut bytes);
         output::stderr("\n");
-    }
-    drop(hidden);
-    read.map_err(failed)?;
-    let text = text::decode(&bytes).map_err(|e| failed(io::Error::other(e)))?;
+        read
+    } else {
+        let limit = u64::try_from(MAX_SECRET_TEXT).unwrap_or(u64::MAX);
+        stdin.lock().take(limit).read_to_end(&mut bytes)
+    };
+    read.map_err(read_error)?;
+
+    let text = text::decode(&bytes).map_err(|e| read_error(io::Error::other(e)))?;
     match text.trim() {
-        "" => Err(failed(io::ErrorKind::UnexpectedEof.into())),
+        "" => Err(read_error(io::ErrorKind::UnexpectedEof.into())),
         key => Ok(key.to_owned()),
     }
 }
 
 /// Disables terminal echo until dropped.
-struct Hidden {
+struct EchoGuard {
     before: nix::sys::termios::Termios,
 }
 
-impl Hidden {
-    fn new(stdin: &io::Stdin) -> io::Result<Hidden> {
+impl EchoGuard {
+    fn new(stdin: &io::Stdin) -> io::Result<EchoGuard> {
         use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
         let before = tcgetattr(stdin)?;
         let mut quiet = before.clone();
         quiet.local_flags.remove(LocalFlags::ECHO);
         tcsetattr(stdin, SetArg::TCSAFLUSH, &quiet)?;
-        Ok(Hidden { before })
+        Ok(EchoGuard { before })
     }
 }
 
-impl Drop for Hidden {
+impl Drop for EchoGuard {
     fn drop(&mut self) {
         use nix::sys::termios::{SetArg, tcsetattr};
         // When it fails the terminal is gone.
@@ -376,10 +400,14 @@ mod tests {
             autolock: true,
             certificates: Default::default(),
         };
-        insta::assert_snapshot!(shown(&view));
+        insta::assert_snapshot!(describe_custody(&view));
         view.ca.phase = None;
         view.ca.trusted.pop();
-        assert!(!shown(&view).contains("being changed"), "{}", shown(&view));
+        assert!(
+            !describe_custody(&view).contains("being changed"),
+            "{}",
+            describe_custody(&view)
+        );
     }
 
     #[test]

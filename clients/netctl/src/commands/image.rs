@@ -1,4 +1,6 @@
-//! `netctl image ...`
+//! `netctl image`: pushes local images to the nodes without a registry, and lists the pushed ones.
+//!
+//! The transfer itself is in [`crate::push`].
 
 use clap::Subcommand;
 use model::{
@@ -8,9 +10,9 @@ use model::{
 };
 
 use crate::{
-    Run,
+    CommandResult,
     context::{Context, ListArgs},
-    output::{Cell, Column, Table, Tone, cell, column, maybe, stderr, wide},
+    output::{Cell, Column, Table, Tone, cell, column, optional_cell, stderr, wide},
     push,
 };
 
@@ -28,23 +30,23 @@ pub(crate) enum Verb {
     Ls(ListArgs),
 }
 
-pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
+pub(crate) async fn run(cx: &Context, verb: Verb) -> CommandResult {
     match verb {
         Verb::Push { images } => {
             for local in images.iter().map(|image| image.trim()) {
-                let pushed = push::push(cx, local).await?;
+                let pushed = push::push_image(cx, local).await?;
                 let name = &pushed.image.name;
                 cx.out
-                    .done(&format!("{}, as\n{name}", pushed.sentence(local)), name, &pushed)?;
+                    .print_result(&format!("{}, as\n{name}", pushed.sentence(local)), name, &pushed)?;
             }
             Ok(())
         }
         Verb::Ls(args) => {
             let list: ImageList = cx.client.get("/v1/images").await?;
-            list.gaps
-                .iter()
-                .for_each(|gap| stderr(&format!("warning: no list from {gap}\n")));
-            cx.out.table(&table(&list.images), &args.filter)
+            for gap in &list.gaps {
+                stderr(&format!("warning: no list from {gap}\n"));
+            }
+            cx.out.print_table(&table(&list.images), &args.filter)
         }
     }
 }
@@ -64,15 +66,16 @@ fn table(images: &[ImageView]) -> Table {
         let facts = view.facts.as_ref();
         let cells = vec![
             cell(short(&view.name)),
-            maybe(facts.map(|facts| format!("{:.16}", facts.created))),
-            maybe(facts.map(|facts| push::size(facts.bytes))),
+            // The first 16 characters of the timestamp end with the minute.
+            optional_cell(facts.map(|facts| format!("{:.16}", facts.created))),
+            optional_cell(facts.map(|facts| push::format_size(facts.bytes))),
             if view.nodes.is_empty() {
                 Cell::toned("none", Tone::Bad)
             } else {
                 cell(view.nodes.join(","))
             },
             cell(Vec::from_iter(view.services.iter().map(Name::as_str)).join(",")),
-            maybe(facts.map(|facts| &facts.platform)),
+            optional_cell(facts.map(|facts| &facts.platform)),
         ];
         table.row(&view.name, cells, view);
     }

@@ -1,4 +1,7 @@
-//! `netctl service logs` and `netctl task logs`
+//! `netctl service logs` and `netctl task logs`.
+//!
+//! netd returns logs in pages. Each has a cursor, `after`, from which the next request continues.
+//! `--follow` keeps polling with the last cursor.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -10,14 +13,14 @@ use model::{
 use netd_util::clock::unix_ms;
 
 use crate::{
-    Run,
+    CommandResult,
     context::Context,
     output::{self, Format},
     timestamps,
 };
 
 /// Poll interval of `--follow`.
-const PAUSE: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Args)]
 pub(crate) struct LogArgs {
@@ -28,77 +31,85 @@ pub(crate) struct LogArgs {
     #[arg(short = 'n', long, value_name = "N")]
     tail: Option<u64>,
     /// Show only output since this time: 10m for the last ten minutes, or 2026-11-28T19:03:11Z (by each node's clock).
-    #[arg(long, value_name = "TIME", value_parser = since)]
+    #[arg(long, value_name = "TIME", value_parser = parse_since)]
     since: Option<u64>,
     /// Prefix each line with its timestamp (RFC 3339, UTC; - if unknown).
     #[arg(short, long)]
     timestamps: bool,
 }
 
-fn since(text: &str) -> Result<u64, String> {
-    timestamps::since(text, unix_ms())
+fn parse_since(text: &str) -> Result<u64, String> {
+    timestamps::parse_since(text, unix_ms())
 }
 
 /// Prints log lines, as one object each with `-o json`.
-pub(crate) async fn run(cx: &Context, path: &str, args: &LogArgs) -> Run {
-    let mut ask = LogsRequest {
+pub(crate) async fn run(cx: &Context, path: &str, args: &LogArgs) -> CommandResult {
+    let mut request = LogsRequest {
         tail: args.tail,
         since_ms: args.since,
         follow: args.follow,
         ..LogsRequest::default()
     };
-    let mut printed = BTreeSet::new();
+    let mut printed_notes = BTreeSet::new();
+
     loop {
-        let piece: Result<Logs, ApiError> = cx.client.post(path, &ask).await;
-        let piece = match piece {
-            Ok(piece) => piece,
+        let page: Result<Logs, ApiError> = cx.client.post(path, &request).await;
+        let page = match page {
+            Ok(page) => page,
             // Retry through a leader change; no output is lost.
             Err(e) if args.follow && e.retryable => {
-                note(&mut printed, &e.message);
-                tokio::time::sleep(PAUSE).await;
+                note_once(&mut printed_notes, &e.message);
+                tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             }
             Err(e) => return Err(e),
         };
+
         let mut text = String::new();
-        for line in &piece.lines {
-            text.push_str(&shown(cx.out.format, args.timestamps, line)?);
+        for line in &page.lines {
+            text.push_str(&format_line(cx.out.format, args.timestamps, line)?);
         }
         if !text.is_empty() {
             output::stdout(&text)?;
         }
-        piece.problems.iter().for_each(|p| note(&mut printed, p));
-        ask.after = piece.after;
-        // Tasks that come later are read from their beginning.
-        ask.tail = ask.tail.filter(|_| ask.after.is_empty() || piece.more);
-        if piece.more {
+        for problem in &page.problems {
+            note_once(&mut printed_notes, problem);
+        }
+
+        request.after = page.after;
+        // `--tail` applies to the backlog. Tasks that start later are read from their beginning.
+        if !request.after.is_empty() && !page.more {
+            request.tail = None;
+        }
+        if page.more {
             continue;
         }
         if !args.follow {
             return Ok(());
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Prints each distinct note once.
-fn note(printed: &mut BTreeSet<String>, what: &str) {
-    if printed.insert(what.to_owned()) {
-        output::stderr(&format!("note: {what}\n"));
+fn note_once(printed_notes: &mut BTreeSet<String>, note: &str) {
+    if printed_notes.insert(note.to_owned()) {
+        output::stderr(&format!("note: {note}\n"));
     }
 }
 
-/// `2026-11-28T19:03:11.042Z web.1@host | text`
-fn shown(format: Format, timestamps: bool, line: &LogLine) -> Result<String, ApiError> {
+/// Formats a line of a log, such as `2026-11-28T19:03:11.042Z web.1@host | text`.
+fn format_line(format: Format, timestamps: bool, line: &LogLine) -> Result<String, ApiError> {
     let at = line.at_ms.map_or("-".to_owned(), timestamps::rfc3339);
     let at = if timestamps { format!("{at} ") } else { String::new() };
     match format {
-        Format::Json => output::line(line),
+        Format::Json => output::json_line(line),
         Format::Name => Ok(format!("{at}{}\n", line.line)),
         Format::Table | Format::Wide => {
-            let host = match line.hostname.is_empty() {
-                true => line.node.0.to_string(),
-                false => line.hostname.clone(),
+            let host = if line.hostname.is_empty() {
+                line.node.0.to_string()
+            } else {
+                line.hostname.clone()
             };
             Ok(format!("{at}{}@{host} | {}\n", line.task, line.line))
         }
@@ -119,18 +130,24 @@ mod tests {
             line: "GET / 200".into(),
             stderr: false,
         };
-        assert_eq!(shown(Format::Table, false, &line).unwrap(), "web.1@beta | GET / 200\n");
-        assert_eq!(shown(Format::Name, false, &line).unwrap(), "GET / 200\n");
-        let json = shown(Format::Json, false, &line).unwrap();
+        assert_eq!(
+            format_line(Format::Table, false, &line).unwrap(),
+            "web.1@beta | GET / 200\n"
+        );
+        assert_eq!(format_line(Format::Name, false, &line).unwrap(), "GET / 200\n");
+        let json = format_line(Format::Json, false, &line).unwrap();
         assert!(
             json.starts_with('{') && json.ends_with("}\n") && json.lines().count() == 1,
             "{json}"
         );
         let stamped = "2026-11-28T19:03:11.042Z web.1@beta | GET / 200\n";
-        assert_eq!(shown(Format::Table, true, &line).unwrap(), stamped);
+        assert_eq!(format_line(Format::Table, true, &line).unwrap(), stamped);
         line.at_ms = None;
-        assert_eq!(shown(Format::Name, true, &line).unwrap(), "- GET / 200\n");
+        assert_eq!(format_line(Format::Name, true, &line).unwrap(), "- GET / 200\n");
         line.hostname.clear();
-        assert_eq!(shown(Format::Wide, false, &line).unwrap(), "web.1@2 | GET / 200\n");
+        assert_eq!(
+            format_line(Format::Wide, false, &line).unwrap(),
+            "web.1@2 | GET / 200\n"
+        );
     }
 }

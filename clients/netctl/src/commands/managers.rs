@@ -1,4 +1,7 @@
-//! Commands for managers: promotion, demotion, node removal, leadership transfer and quorum status.
+//! `netctl node promote`, `demote` and `rm`, and `netctl cluster members` and `transfer`.
+//!
+//! *Managers* are the nodes that store the cluster's state in Raft. A promoted node first receives the log
+//! as a learner, and votes once it has caught up.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -11,16 +14,16 @@ use model::{
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    Run,
-    context::{Context, ListArgs, WaitArgs, duration},
-    output::{Cell, Column, Format, Table, Tone, cell, column, maybe, stderr, wide},
+    CommandResult,
+    context::{Context, ListArgs, WaitArgs, parse_duration},
+    output::{Cell, Column, Format, Table, Tone, cell, column, optional_cell, stderr, wide},
     progress::Progress,
     wait,
     words::{health_cell, role_word},
 };
 
 /// Poll interval for the member list.
-pub(crate) const LOOK: Duration = Duration::from_millis(150);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(150);
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Promote {
@@ -61,71 +64,77 @@ pub(crate) struct TransferArgs {
     /// Id (@2) or host name of the new leader; default: the manager with the most complete log.
     node: Option<String>,
     /// How long to wait for netd.
-    #[arg(long, default_value = "30s", value_parser = duration, value_name = "TIME")]
+    #[arg(long, default_value = "30s", value_parser = parse_duration, value_name = "TIME")]
     timeout: Duration,
 }
 
 /// Formats a node for a URL path, in a form that every netd release accepts: `@2` or a host name.
-pub(crate) fn in_path(node: &str) -> Result<String, ApiError> {
-    let ok = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+pub(crate) fn node_path_segment(node: &str) -> Result<String, ApiError> {
+    let is_hostname_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     if let Some(id) = NodeId::certain(node) {
         return Ok(id.in_path());
     }
-    match !node.is_empty() && node.chars().all(ok) {
-        true => Ok(node.to_owned()),
-        false => Err(ApiError::new(
+    if !node.is_empty() && node.chars().all(is_hostname_char) {
+        Ok(node.to_owned())
+    } else {
+        Err(ApiError::new(
             Code::Invalid,
             format!("{node:?} is neither a node id nor a host name"),
             "netctl node ls",
-        )),
+        ))
     }
 }
 
-async fn change(cx: &Context, node: &str, role: Role, force: bool) -> Result<RoleAnswer, ApiError> {
-    let path = format!("/v1/nodes/{}/role", in_path(node)?);
+async fn change_role(cx: &Context, node: &str, role: Role, force: bool) -> Result<RoleAnswer, ApiError> {
+    let path = format!("/v1/nodes/{}/role", node_path_segment(node)?);
     cx.client.post(&path, &RoleChange { role, force }).await
 }
 
-pub(crate) async fn promote(cx: &Context, args: Promote) -> Run {
+pub(crate) async fn promote(cx: &Context, args: Promote) -> CommandResult {
     let mut progress = Progress::new(cx.out);
     let mut answers = Vec::new();
     for node in &args.nodes {
-        progress.say(&format!("promoting {node}"));
-        answers.push(change(cx, node, Role::Manager, false).await?);
+        progress.set_status(&format!("promoting {node}"));
+        answers.push(change_role(cx, node, Role::Manager, false).await?);
     }
+
     if !args.wait.detach {
-        let ids = answers.iter().map(|a| a.node).collect();
-        voters(cx, ids, args.wait.timeout, &mut progress).await?;
+        let ids = answers.iter().map(|answer| answer.node).collect();
+        wait_until_voting(cx, ids, args.wait.timeout, &mut progress).await?;
     }
     print_role_changes(cx, &answers, "a manager", !args.wait.detach)
 }
 
 /// Waits until the nodes are Raft voters.
-async fn voters(
+async fn wait_until_voting(
     cx: &Context,
     mut ids: BTreeSet<NodeId>,
     timeout: Duration,
     progress: &mut Progress,
 ) -> Result<(), ApiError> {
-    let until = Instant::now() + timeout;
+    let deadline = Instant::now() + timeout;
     loop {
         let lag = match cx.client.get::<Vec<MemberView>>("/v1/cluster/members").await {
             Ok(members) => {
-                for m in members.iter().filter(|m| m.vote == Some(Vote::Voter)) {
-                    ids.remove(&m.id);
+                for member in members.iter().filter(|member| member.vote == Some(Vote::Voter)) {
+                    ids.remove(&member.id);
                 }
                 if ids.is_empty() {
                     return Ok(());
                 }
-                let lag = members.iter().filter(|m| ids.contains(&m.id)).map(standing);
+                let lag = members
+                    .iter()
+                    .filter(|member| ids.contains(&member.id))
+                    .map(describe_promotion);
                 lag.collect::<Vec<_>>().join("; ")
             }
             // Retry through a leader change.
             Err(e) if e.retryable => e.message,
             Err(e) => return Err(e),
         };
-        progress.say(&lag);
-        if Instant::now() >= until {
+
+        progress.set_status(&lag);
+        if Instant::now() >= deadline {
             return Err(ApiError::new(
                 Code::NotConverged,
                 format!(
@@ -135,118 +144,129 @@ async fn voters(
                 "netctl cluster members",
             ));
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Describes the progress of a promotion.
-fn standing(m: &MemberView) -> String {
-    let who = format!("{} ({})", m.id, m.hostname);
-    let problem = m.problem.as_ref().map(|p| format!(": {p}")).unwrap_or_default();
-    match m.vote {
+fn describe_promotion(member: &MemberView) -> String {
+    let who = format!("{} ({})", member.id, member.hostname);
+    let problem = member
+        .problem
+        .as_ref()
+        .map(|problem| format!(": {problem}"))
+        .unwrap_or_default();
+    match member.vote {
         Some(Vote::Voter) => format!("{who} votes"),
         Some(Vote::Learner) => format!(
             "{who} is receiving the log, {} entries so far",
-            m.log_index.unwrap_or(0)
+            member.log_index.unwrap_or(0)
         ),
         _ => format!("{who} has not answered yet{problem}"),
     }
 }
 
-pub(crate) async fn demote(cx: &Context, args: Demote) -> Run {
+pub(crate) async fn demote(cx: &Context, args: Demote) -> CommandResult {
     let mut progress = Progress::new(cx.out);
     let mut answers = Vec::new();
     for node in &args.nodes {
-        progress.say(&format!("demoting {node}"));
-        answers.push(change(cx, node, Role::Worker, args.force).await?);
+        progress.set_status(&format!("demoting {node}"));
+        answers.push(change_role(cx, node, Role::Worker, args.force).await?);
     }
+
     if !args.wait.detach
-        && let Some(revision) = answers.iter().map(|a| a.revision).max()
+        && let Some(revision) = answers.iter().map(|answer| answer.revision).max()
     {
-        wait::everywhere(cx, &args.wait, revision, &mut progress).await?;
+        wait::until_applied(cx, &args.wait, revision, &mut progress).await?;
     }
     print_role_changes(cx, &answers, "a worker", !args.wait.detach)
 }
 
-fn print_role_changes(cx: &Context, answers: &[RoleAnswer], what: &str, done: bool) -> Run {
+fn print_role_changes(cx: &Context, answers: &[RoleAnswer], role: &str, has_waited: bool) -> CommandResult {
     let lines: Vec<String> = answers
         .iter()
-        .map(|a| match done {
-            true => format!("{} is {what}", a.node),
-            false => a.message.clone(),
+        .map(|answer| {
+            if has_waited {
+                format!("{} is {role}", answer.node)
+            } else {
+                answer.message.clone()
+            }
         })
         .collect();
-    let names: Vec<String> = answers.iter().map(|a| a.node.to_string()).collect();
+    let names: Vec<String> = answers.iter().map(|answer| answer.node.to_string()).collect();
+
     // Only the last warning counts: a second change makes the number of managers odd again.
-    if let Some(w) = answers.last().and_then(|a| a.warning.as_ref()) {
-        stderr(&format!("warning: {w}\n"));
+    if let Some(warning) = answers.last().and_then(|answer| answer.warning.as_ref()) {
+        stderr(&format!("warning: {warning}\n"));
     }
-    cx.out.done(&lines.join("\n"), &names.join("\n"), &answers)
+    cx.out.print_result(&lines.join("\n"), &names.join("\n"), &answers)
 }
 
-pub(crate) async fn remove(cx: &Context, args: Remove) -> Run {
+pub(crate) async fn remove(cx: &Context, args: Remove) -> CommandResult {
     let mut progress = Progress::new(cx.out);
     let mut answers: Vec<ChangeAnswer> = Vec::new();
     for node in &args.nodes {
-        progress.say(&format!("removing {node}"));
-        let path = format!("/v1/nodes/{}?force={}", in_path(node)?, args.force);
+        progress.set_status(&format!("removing {node}"));
+        let path = format!("/v1/nodes/{}?force={}", node_path_segment(node)?, args.force);
         answers.push(cx.client.delete(&path).await?);
     }
+
     if !args.wait.detach
-        && let Some(revision) = answers.iter().map(|a| a.revision).max()
+        && let Some(revision) = answers.iter().map(|answer| answer.revision).max()
     {
-        wait::everywhere(cx, &args.wait, revision, &mut progress).await?;
+        wait::until_applied(cx, &args.wait, revision, &mut progress).await?;
     }
-    let lines: Vec<&str> = answers.iter().map(|a| a.message.as_str()).collect();
-    cx.out.done(&lines.join("\n"), &args.nodes.join("\n"), &answers)
+    let lines: Vec<&str> = answers.iter().map(|answer| answer.message.as_str()).collect();
+    cx.out.print_result(&lines.join("\n"), &args.nodes.join("\n"), &answers)
 }
 
-pub(crate) async fn transfer(cx: &Context, args: TransferArgs) -> Run {
+pub(crate) async fn transfer(cx: &Context, args: TransferArgs) -> CommandResult {
     let mut progress = Progress::new(cx.out);
-    progress.say("transferring leadership");
+    progress.set_status("transferring leadership");
     let client = cx.client.clone().with_timeout(args.timeout);
-    let to = args.node.as_deref().map(in_path).transpose()?;
+    let to = args.node.as_deref().map(node_path_segment).transpose()?;
     let answer: TransferAnswer = client.post("/v1/cluster/transfer", &Transfer { to }).await?;
     cx.out
-        .done(&format!("{} leads", answer.leader), &answer.leader.to_string(), &answer)
+        .print_result(&format!("{} leads", answer.leader), &answer.leader.to_string(), &answer)
 }
 
-pub(crate) async fn members(cx: &Context, list: &ListArgs) -> Run {
+pub(crate) async fn members(cx: &Context, list: &ListArgs) -> CommandResult {
     let members: Vec<MemberView> = cx.client.get("/v1/cluster/members").await?;
-    cx.out.table(&members_table(&members), &list.filter)?;
+    cx.out.print_table(&members_table(&members), &list.filter)?;
     if cx.out.format == Format::Table || cx.out.format == Format::Wide {
         // If no manager answers, show only the table.
-        if let Ok(q) = cx.client.get::<QuorumView>("/v1/cluster/quorum").await {
-            stderr(&quorum_lines(&q));
+        if let Ok(quorum) = cx.client.get::<QuorumView>("/v1/cluster/quorum").await {
+            stderr(&quorum_lines(&quorum));
         }
     }
     Ok(())
 }
 
-/// `3 managers, 2 must agree, 3 are reached: 1 may fail`.
-pub(crate) fn quorum_lines(q: &QuorumView) -> String {
-    let managers = match q.voters {
+/// Describes how many managers vote, are reachable and may still fail, followed by any problem or warning.
+pub(crate) fn quorum_lines(quorum: &QuorumView) -> String {
+    let managers = match quorum.voters {
         1 => "1 manager".to_owned(),
         n => format!("{n} managers"),
     };
-    let learners = match q.learners {
+    let learners = match quorum.learners {
         0 => String::new(),
         n => format!(" and {n} that will vote"),
     };
+
     let mut text = format!(
         "{managers}{learners}; quorum {}, reached {}, {} more may fail; term {}\n",
-        q.quorum, q.reachable, q.tolerated, q.term
+        quorum.quorum, quorum.reachable, quorum.tolerated, quorum.term
     );
-    if let Some(p) = &q.problem {
-        text.push_str(&format!("problem: {p}\n"));
+    if let Some(problem) = &quorum.problem {
+        text.push_str(&format!("problem: {problem}\n"));
     }
-    if let Some(w) = &q.warning {
-        text.push_str(&format!("warning: {w}\n"));
+    if let Some(warning) = &quorum.warning {
+        text.push_str(&format!("warning: {warning}\n"));
     }
     text
 }
 
-const MEMBERS: &[Column] = &[
+const MEMBER_COLUMNS: &[Column] = &[
     column("ID"),
     column("HOSTNAME"),
     column("ROLE"),
@@ -262,44 +282,45 @@ const MEMBERS: &[Column] = &[
 ];
 
 pub(crate) fn members_table(members: &[MemberView]) -> Table {
-    let mut table = Table::new(MEMBERS);
-    for m in members {
-        let raft = match (m.leader, m.vote) {
+    let mut table = Table::new(MEMBER_COLUMNS);
+    for member in members {
+        let raft = match (member.leader, member.vote) {
             (true, _) => "leader",
             (false, Some(Vote::Voter)) => "voter",
             (false, Some(Vote::Learner)) => "learner",
             (false, Some(Vote::None)) => "waiting",
             (false, None) => "",
         };
-        let reached = match m.reachable {
+        let reached = match member.reachable {
             Some(true) => Cell::toned("yes", Tone::Good),
             Some(false) => Cell::toned("no", Tone::Bad),
             None => cell(""),
         };
+
         let cells = vec![
-            cell(m.id),
-            cell(&m.hostname),
-            cell(role_word(m.role)),
-            health_cell(m.health),
-            maybe(m.addr.as_ref()),
+            cell(member.id),
+            cell(&member.hostname),
+            cell(role_word(member.role)),
+            health_cell(member.health),
+            optional_cell(member.addr.as_ref()),
             cell(raft),
-            maybe(m.term),
-            maybe(m.log_index),
+            optional_cell(member.term),
+            optional_cell(member.log_index),
             reached,
-            maybe(m.round_trip_us.map(trip)),
-            maybe(m.applied),
-            Cell::toned(m.problem.clone().unwrap_or_default(), Tone::Bad),
+            optional_cell(member.round_trip_us.map(format_round_trip)),
+            optional_cell(member.applied),
+            Cell::toned(member.problem.clone().unwrap_or_default(), Tone::Bad),
         ];
-        table.row(m.id, cells, m);
+        table.row(member.id, cells, member);
     }
     table
 }
 
-/// `0.3 ms`, `151 ms`.
-fn trip(us: u64) -> String {
-    match us {
-        0..10_000 => format!("{}.{} ms", us / 1000, us % 1000 / 100),
-        _ => format!("{} ms", us / 1000),
+/// Formats microseconds as `0.3 ms`, or from 10 ms on as `151 ms`.
+fn format_round_trip(micros: u64) -> String {
+    match micros {
+        0..10_000 => format!("{}.{} ms", micros / 1000, micros % 1000 / 100),
+        _ => format!("{} ms", micros / 1000),
     }
 }
 
@@ -334,6 +355,9 @@ mod tests {
 
     #[test]
     fn trips() {
-        assert_eq!((trip(340), trip(151_000)), ("0.3 ms".into(), "151 ms".into()));
+        assert_eq!(
+            (format_round_trip(340), format_round_trip(151_000)),
+            ("0.3 ms".into(), "151 ms".into())
+        );
     }
 }

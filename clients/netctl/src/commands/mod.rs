@@ -1,4 +1,7 @@
-//! The command line: its nouns, and the module that runs each.
+//! The top level of the command line, which has the form `netctl NOUN VERB`.
+//!
+//! Each noun's module declares its verbs and flags, and has a function `run`. The doc comments on those
+//! types are the text of `--help`.
 
 mod address;
 mod availability;
@@ -153,9 +156,10 @@ pub(crate) enum Noun {
     },
 }
 
+/// Runs a parsed command. Only `exec` and `lab` choose an exit code, which is that of the program they ran.
 pub(crate) async fn run(cli: Cli) -> Result<ExitCode, ApiError> {
     let context = Context::new(&cli.common);
-    let done = match cli.noun {
+    let result = match cli.noun {
         Noun::Exec(args) => return exec::run(&context, args).await,
         Noun::Lab(args) => return lab::run(&context, args).await,
         Noun::SupportBundle(args) => support_bundle::run(&context, args).await,
@@ -183,7 +187,7 @@ pub(crate) async fn run(cli: Cli) -> Result<ExitCode, ApiError> {
         Noun::Status(args) => status::run(&context, args).await,
         Noun::Top(args) => top::run(&context, args).await,
         Noun::Ui(args) => ui::run(&context, args).await,
-        Noun::Completion { shell } => completion::script(shell),
+        Noun::Completion { shell } => completion::print_script(shell),
     };
-    done.map(|()| ExitCode::SUCCESS)
+    result.map(|()| ExitCode::SUCCESS)
 }

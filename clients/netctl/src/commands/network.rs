@@ -1,4 +1,7 @@
-//! `netctl network ...`
+//! `netctl network`: creates, lists, changes and removes overlay networks.
+//!
+//! An overlay network connects tasks on all nodes through VXLAN. Each node gives its tasks addresses from
+//! its *blocks*, the parts of the network's subnets that are assigned to it.
 
 use clap::{Args, Subcommand};
 use ipnet::{IpNet, Ipv6Net};
@@ -10,9 +13,9 @@ use model::{
 
 use super::service::Pair;
 use crate::{
-    Run,
+    CommandResult,
     context::{Context, ListArgs, WaitArgs},
-    output::{Column, Table, cell, column, maybe, wide},
+    output::{Column, Table, cell, column, optional_cell, wide},
     progress::Progress,
     wait,
 };
@@ -41,7 +44,7 @@ pub(crate) enum Verb {
         /// Name.
         name: Name,
         /// IPv4 subnet to add, down to /29; may be repeated. It stays until the network is removed.
-        #[arg(long, required_unless_present_any = ["policy_in", "policy_out"], value_name = "CIDR", value_delimiter = ',', value_parser = subnet)]
+        #[arg(long, required_unless_present_any = ["policy_in", "policy_out"], value_name = "CIDR", value_delimiter = ',', value_parser = parse_subnet)]
         subnet_add: Vec<IpNet>,
         #[command(flatten)]
         modes: ModeArgs,
@@ -63,7 +66,7 @@ pub(crate) struct Create {
     /// Network name; must be a DNS label.
     name: Name,
     /// Subnet, /8 to /29 for IPv4; may be repeated; default: a free one of the cluster's pool.
-    #[arg(long, value_name = "CIDR", value_delimiter = ',', value_parser = subnet)]
+    #[arg(long, value_name = "CIDR", value_delimiter = ',', value_parser = parse_subnet)]
     subnet: Vec<IpNet>,
     /// Give tasks IPv6 addresses too.
     #[arg(long)]
@@ -90,7 +93,7 @@ pub(crate) struct Create {
     #[arg(long, value_name = "BYTES")]
     mtu: Option<u16>,
     /// VXLAN network identifier, 1 to 16777215; default: a free one.
-    #[arg(long, value_parser = vni, value_name = "NUMBER")]
+    #[arg(long, value_parser = parse_vni, value_name = "NUMBER")]
     vni: Option<Vni>,
     /// Label to set; may be repeated.
     #[arg(long, value_name = "NAME=VALUE")]
@@ -111,29 +114,29 @@ pub(crate) struct ModeArgs {
     policy_out: Option<PolicyMode>,
 }
 
-fn subnet(text: &str) -> Result<IpNet, String> {
+fn parse_subnet(text: &str) -> Result<IpNet, String> {
     text.trim()
         .parse()
         .map_err(|_| format!("{text:?} is not a subnet; write it as 10.78.0.0/24"))
 }
 
-fn vni(text: &str) -> Result<Vni, String> {
+fn parse_vni(text: &str) -> Result<Vni, String> {
     let number: u32 = text
         .parse()
         .map_err(|_| format!("{text:?} is not a number; use --vni 4100"))?;
     Vni::try_from(number).map_err(|e| e.to_string())
 }
 
-pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
+pub(crate) async fn run(cx: &Context, verb: Verb) -> CommandResult {
     match verb {
         Verb::Create(args) => create(cx, args).await,
         Verb::Ls(list) => {
             let networks: Vec<NetworkView> = cx.client.get("/v1/networks").await?;
-            cx.out.table(&table(&networks), &list.filter)
+            cx.out.print_table(&table(&networks), &list.filter)
         }
         Verb::Inspect { name } => {
             let view: NetworkView = cx.client.get(&format!("/v1/networks/{name}")).await?;
-            cx.out.one(
+            cx.out.print_object(
                 view.name.as_str(),
                 &super::encryption::with_requirement(cx, &view).await,
             )
@@ -147,21 +150,23 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
         Verb::Rm { name, wait } => {
             let path = format!("/v1/networks/{name}");
             let changed: ChangeAnswer = cx.client.with_header("if-match", "*").delete(&path).await?;
-            settle(cx, &wait, &changed).await?;
-            cx.out.done(&changed.message, name.as_str(), &changed)
+            wait_unless_detached(cx, &wait, &changed).await?;
+            cx.out.print_result(&changed.message, name.as_str(), &changed)
         }
     }
 }
 
-async fn update(cx: &Context, name: &Name, subnets: Vec<IpNet>, modes: &ModeArgs, wait: &WaitArgs) -> Run {
+/// Adds subnets, and then sets the policy modes. Each is a request of its own, with its own line of output.
+async fn update(cx: &Context, name: &Name, subnets: Vec<IpNet>, modes: &ModeArgs, wait: &WaitArgs) -> CommandResult {
     if !subnets.is_empty() {
         let changed: ChangeAnswer = cx
             .client
             .post(&format!("/v1/networks/{name}/subnets"), &AddSubnets { subnets })
             .await?;
-        settle(cx, wait, &changed).await?;
-        cx.out.done(&changed.message, name.as_str(), &changed)?;
+        wait_unless_detached(cx, wait, &changed).await?;
+        cx.out.print_result(&changed.message, name.as_str(), &changed)?;
     }
+
     let modes = PolicyModes {
         policy_in: modes.policy_in,
         policy_out: modes.policy_out,
@@ -169,47 +174,58 @@ async fn update(cx: &Context, name: &Name, subnets: Vec<IpNet>, modes: &ModeArgs
     if modes == PolicyModes::default() {
         return Ok(());
     }
+
     let changed: ChangeAnswer = cx.client.post(&format!("/v1/networks/{name}/policy"), &modes).await?;
-    settle(cx, wait, &changed).await?;
+    wait_unless_detached(cx, wait, &changed).await?;
     if !wait.detach {
-        super::policy::warn(cx, name).await;
+        super::policy::warn_after_mode_change(cx, name).await;
     }
-    cx.out.done(&changed.message, name.as_str(), &changed)
+    cx.out.print_result(&changed.message, name.as_str(), &changed)
 }
 
-async fn create(cx: &Context, args: Create) -> Run {
+async fn create(cx: &Context, args: Create) -> CommandResult {
     let path = format!("/v1/networks/{}", args.name);
-    let spec = spec(&args)?;
+    let spec = build_spec(&args)?;
     for note in netd_swarm::Labelled::Network.warnings(spec.labels.keys()) {
         crate::output::stderr(&format!("note: {note}\n"));
     }
     if args.modes.policy_in.or(args.modes.policy_out).is_some() {
-        // Release 0.3 would store the labels, and enforce nothing.
+        // This request fails on release 0.3, which would store the labels and enforce nothing.
         cx.client.get::<model::api::NodePolicy>("/v1/policy/local").await?;
     }
+
     let changed: ChangeAnswer = cx.client.with_header("if-none-match", "*").put(&path, &spec).await?;
-    settle(cx, &args.wait, &changed).await?;
+    wait_unless_detached(cx, &args.wait, &changed).await?;
     if args.encrypted && !args.wait.detach {
-        super::encryption::settle(cx, &args.wait, changed.revision).await?;
+        super::encryption::wait_until_settled(cx, &args.wait, changed.revision).await?;
     }
-    cx.out.done(&changed.message, args.name.as_str(), &changed)
+    cx.out.print_result(&changed.message, args.name.as_str(), &changed)
 }
 
-/// Rejects a subnet with host bits set, rather than guessing which subnet was meant.
-fn spec(args: &Create) -> Result<NetworkSpec, ApiError> {
-    let slip = |flag: &str, given: String, meant: String| {
+/// Converts the flags to a spec. Rejects a subnet with host bits set, rather than guessing which was meant.
+fn build_spec(args: &Create) -> Result<NetworkSpec, ApiError> {
+    let host_bits_error = |flag: &str, given: String, meant: String| {
         ApiError::new(
             Code::Invalid,
             format!("{flag} {given} has host bits set"),
             format!("netctl network create {} {flag} {meant}", args.name),
         )
     };
-    if let Some(n) = args.subnet.iter().find(|n| n.trunc() != **n) {
-        return Err(slip("--subnet", n.to_string(), n.trunc().to_string()));
+    if let Some(subnet) = args.subnet.iter().find(|subnet| subnet.trunc() != **subnet) {
+        return Err(host_bits_error(
+            "--subnet",
+            subnet.to_string(),
+            subnet.trunc().to_string(),
+        ));
     }
-    if let Some(n) = args.subnet6.filter(|n| n.trunc() != *n) {
-        return Err(slip("--subnet6", n.to_string(), n.trunc().to_string()));
+    if let Some(subnet) = args.subnet6.filter(|subnet| subnet.trunc() != *subnet) {
+        return Err(host_bits_error(
+            "--subnet6",
+            subnet.to_string(),
+            subnet.trunc().to_string(),
+        ));
     }
+
     let mut ipam = Ipam::default();
     ipam.add_ranges(&args.ip_range.join(","))?;
     ipam.add_aux_addresses(&args.aux_address.join(","))?;
@@ -230,6 +246,7 @@ fn spec(args: &Create) -> Result<NetworkSpec, ApiError> {
             .collect(),
         ..NetworkSpec::default()
     };
+
     for (key, mode) in [
         (policy::labels::IN, args.modes.policy_in),
         (policy::labels::OUT, args.modes.policy_out),
@@ -242,10 +259,10 @@ fn spec(args: &Create) -> Result<NetworkSpec, ApiError> {
     Ok(spec)
 }
 
-async fn settle(cx: &Context, wait: &WaitArgs, changed: &ChangeAnswer) -> Run {
+async fn wait_unless_detached(cx: &Context, wait: &WaitArgs, changed: &ChangeAnswer) -> CommandResult {
     if !wait.detach {
         let mut progress = Progress::new(cx.out);
-        wait::everywhere(cx, wait, changed.revision, &mut progress).await?;
+        wait::until_applied(cx, wait, changed.revision, &mut progress).await?;
     }
     Ok(())
 }
@@ -265,29 +282,29 @@ const COLUMNS: &[Column] = &[
 /// The table of networks, also on the status screen.
 pub(crate) fn table(networks: &[NetworkView]) -> Table {
     let mut table = Table::new(COLUMNS);
-    for n in networks {
-        let services: Vec<&str> = n.services.iter().map(Name::as_str).collect();
-        let blocks: Vec<String> = n
+    for view in networks {
+        let services: Vec<&str> = view.services.iter().map(Name::as_str).collect();
+        let blocks: Vec<String> = view
             .blocks
             .iter()
             .map(|(node, prefixes)| format!("{node}:{}", prefixes.join(",")))
             .collect();
         let subnets = |ipv4: bool| {
-            let of_family = n.network.subnets().filter(|subnet| subnet.addr().is_ipv4() == ipv4);
+            let of_family = view.network.subnets().filter(|subnet| subnet.addr().is_ipv4() == ipv4);
             Vec::from_iter(of_family.map(|subnet| subnet.to_string())).join(",")
         };
         let cells = vec![
-            cell(&n.name),
-            cell(n.network.vni),
+            cell(&view.name),
+            cell(view.network.vni),
             cell(subnets(true)),
-            maybe(n.network.subnet6.map(|_| subnets(false))),
+            optional_cell(view.network.subnet6.map(|_| subnets(false))),
             cell(services.join(",")),
-            cell(n.endpoints),
-            cell(if n.network.internal { "yes" } else { "no" }),
-            maybe(n.network.mtu),
+            cell(view.endpoints),
+            cell(if view.network.internal { "yes" } else { "no" }),
+            optional_cell(view.network.mtu),
             cell(blocks.join(" ")),
         ];
-        table.row(&n.name, cells, n);
+        table.row(&view.name, cells, view);
     }
     table
 }
@@ -304,7 +321,7 @@ mod tests {
 
     #[test]
     fn numbers_on_the_wire() {
-        assert_eq!(vni("4100").unwrap().get(), 4100);
-        assert!(vni("0").is_err() && vni("16777216").is_err() && vni("x").is_err());
+        assert_eq!(parse_vni("4100").unwrap().get(), 4100);
+        assert!(parse_vni("0").is_err() && parse_vni("16777216").is_err() && parse_vni("x").is_err());
     }
 }

@@ -1,4 +1,6 @@
-//! `netctl node ...`
+//! `netctl node`: declares the verbs for nodes, and implements listing, inspection and the log level.
+//!
+//! The other verbs are in `availability`, `managers`, `encryption` and `node_add`.
 
 use std::time::Duration;
 
@@ -10,10 +12,10 @@ use model::{
 };
 
 use crate::{
-    Run,
+    CommandResult,
     commands::{availability, encryption, managers, node_add, service::tasks_table},
     context::{Context, ListArgs},
-    output::{Cell, Column, Table, Tone, cell, column, maybe, optional, wide},
+    output::{Cell, Column, Table, Tone, cell, column, optional, optional_cell, wide},
     words::{health_cell, role_word},
 };
 
@@ -90,21 +92,23 @@ pub(crate) enum Verb {
     Rm(managers::Remove),
 }
 
+/// The output of `node inspect`.
 #[derive(serde::Serialize)]
 struct NodeDetails<'a> {
     #[serde(flatten)]
     node: encryption::InspectedNode<'a>,
     access: NodeAccess,
-    /// `None` from a netd before 0.4.
+    /// One node's judgement of whether this node is alive, with its evidence. `None` from a netd before 0.4.
     #[serde(skip_serializing_if = "Option::is_none")]
     verdict: Option<VerdictView>,
 }
 
-pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
+pub(crate) async fn run(cx: &Context, verb: Verb) -> CommandResult {
     match verb {
         Verb::Ls(list) => {
             let nodes: Vec<NodeView> = cx.client.get("/v1/nodes").await?;
-            cx.out.table(&table(&nodes, &outages(cx).await), &list.filter)
+            cx.out
+                .print_table(&table(&nodes, &fetch_outages(cx).await), &list.filter)
         }
         Verb::Add(args) => node_add::run(cx, args).await,
         Verb::Update(args) => availability::update(cx, args).await,
@@ -117,32 +121,34 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
         Verb::Rekey(args) => encryption::rekey(cx, args).await,
         Verb::Rm(args) => managers::remove(cx, args).await,
         Verb::Ps { node, list } => {
-            let path = format!("/v1/nodes/{}/tasks", managers::in_path(&node)?);
+            let path = format!("/v1/nodes/{}/tasks", managers::node_path_segment(&node)?);
             let tasks: Vec<TaskView> = cx.client.get(&path).await?;
-            cx.out.table(&tasks_table(&tasks), &list.filter)
+            cx.out.print_table(&tasks_table(&tasks), &list.filter)
         }
         Verb::LogLevel { node, level } => {
-            let there = cx.client.with_header("netd-node", &node);
-            let now: LogLevel = match level {
-                Some(level) => there.put("/v1/log-level", &LogLevel { level }).await?,
-                None => there.get("/v1/log-level").await?,
+            // The header makes the local netd forward the request to that node.
+            let remote = cx.client.with_header("netd-node", &node);
+            let current: LogLevel = match level {
+                Some(level) => remote.put("/v1/log-level", &LogLevel { level }).await?,
+                None => remote.get("/v1/log-level").await?,
             };
-            cx.out.done(&format!("{node} logs at {}", now.level), &now.level, &now)
+            cx.out
+                .print_result(&format!("{node} logs at {}", current.level), &current.level, &current)
         }
         Verb::Inspect { node, from } => {
-            let path = format!("/v1/nodes/{}", managers::in_path(&node)?);
+            let path = format!("/v1/nodes/{}", managers::node_path_segment(&node)?);
             let view: NodeView = cx.client.get(&path).await?;
-            let of_verdict = format!("/v1/nodes/{}/verdict", view.id.in_path());
+            let verdict_path = format!("/v1/nodes/{}/verdict", view.id.in_path());
             let verdict = match from {
-                Some(judge) => Some(cx.client.with_header("netd-node", &judge).get(&of_verdict).await?),
-                None => cx.client.get(&of_verdict).await.ok(),
+                Some(judge) => Some(cx.client.with_header("netd-node", &judge).get(&verdict_path).await?),
+                None => cx.client.get(&verdict_path).await.ok(),
             };
             let details = NodeDetails {
                 verdict,
                 node: encryption::with_tunnels(cx, &view).await,
                 access: cx.client.get(&format!("{path}/access")).await?,
             };
-            cx.out.one(&view.id.to_string(), &details)
+            cx.out.print_object(&view.id.to_string(), &details)
         }
     }
 }
@@ -162,8 +168,9 @@ const COLUMNS: &[Column] = &[
     wide("PROBLEMS"),
 ];
 
-/// The nodes that lack a daemon. The list only adds remarks, so an older or a slow netd gives an empty one.
-pub(super) async fn outages(cx: &Context) -> Vec<NodeOutage> {
+/// Fetches the nodes on which a daemon is down. The list only adds remarks to a table, so it is empty if
+/// netd is too old or too slow to answer.
+pub(super) async fn fetch_outages(cx: &Context) -> Vec<NodeOutage> {
     const TIMEOUT: Duration = Duration::from_secs(3);
 
     let client = cx.client.clone().with_timeout(TIMEOUT);
@@ -173,43 +180,43 @@ pub(super) async fn outages(cx: &Context) -> Vec<NodeOutage> {
 /// The table of nodes, also on the status screen.
 pub(crate) fn table(nodes: &[NodeView], outages: &[NodeOutage]) -> Table {
     let mut table = Table::new(COLUMNS);
-    for n in nodes {
-        let mark = if n.me { "*" } else { "" };
-        let role = match (n.role, n.leader) {
+    for node in nodes {
+        let mark = if node.me { "*" } else { "" };
+        let role = match (node.role, node.leader) {
             (_, true) => "leader",
             (role, false) => role_word(role),
         };
-        let outage = outages.iter().find(|outage| outage.node == n.id);
+        let outage = outages.iter().find(|outage| outage.node == node.id);
         let note = outage.map(|outage| format!("no new tasks: {}", outage.cause.cause()));
         let cells = vec![
-            cell(format!("{}{mark}", n.id)),
-            cell(&n.hostname),
+            cell(format!("{}{mark}", node.id)),
+            cell(&node.hostname),
             cell(role),
-            health_cell(n.health),
-            cell(availability_word(n.availability)),
-            maybe(n.addr.as_ref()),
-            cell(n.tasks),
-            maybe(n.applied),
-            cell(n.datapath.map_or("", datapath_word)),
-            maybe(n.version.as_ref()),
+            health_cell(node.health),
+            cell(availability_word(node.availability)),
+            optional_cell(node.addr.as_ref()),
+            cell(node.tasks),
+            optional_cell(node.applied),
+            cell(node.datapath.map_or("", datapath_word)),
+            optional_cell(node.version.as_ref()),
             Cell::toned(note.unwrap_or_default(), Tone::Warn),
-            Cell::toned(n.problems.join("; "), Tone::Bad),
+            Cell::toned(node.problems.join("; "), Tone::Bad),
         ];
-        table.row(n.id, cells, n);
+        table.row(node.id, cells, node);
     }
     table
 }
 
-pub(crate) fn availability_word(a: Availability) -> &'static str {
-    match a {
+pub(crate) fn availability_word(availability: Availability) -> &'static str {
+    match availability {
         Availability::Active => "active",
         Availability::Pause => "pause",
         Availability::Drain => "drain",
     }
 }
 
-fn datapath_word(d: Datapath) -> &'static str {
-    match d {
+fn datapath_word(datapath: Datapath) -> &'static str {
+    match datapath {
         Datapath::Ebpf => "ebpf",
         Datapath::Ipvs => "ipvs",
     }

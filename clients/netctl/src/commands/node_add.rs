@@ -1,4 +1,7 @@
-//! `netctl node add`: the terminal's side of `netd-provision`.
+//! `netctl node add`: installs netd on hosts over ssh, and joins them to the cluster.
+//!
+//! The package `netd-provision` plans and does the work. This module prints its plan and outcome, and asks
+//! the user for sudo's password.
 
 use std::{
     io::{IsTerminal, stdin},
@@ -10,9 +13,9 @@ use netd_provision::{Options, Outcome, Plan, User};
 use serde_json::json;
 
 use crate::{
-    Run,
-    commands::identity::secret,
-    context::{Context, duration},
+    CommandResult,
+    commands::identity::read_secret,
+    context::{Context, parse_duration},
     output::{Format, stderr, stdout},
     words::role_word,
 };
@@ -25,11 +28,11 @@ pub(crate) struct AddArgs {
     #[arg(long)]
     dry_run: bool,
     /// How long to wait for each node to join, and then to become ready.
-    #[arg(long, default_value = "60s", value_parser = duration, value_name = "TIME")]
+    #[arg(long, default_value = "60s", value_parser = parse_duration, value_name = "TIME")]
     timeout: Duration,
 }
 
-pub(crate) async fn run(cx: &Context, args: AddArgs) -> Run {
+pub(crate) async fn run(cx: &Context, args: AddArgs) -> CommandResult {
     let mut terminal = Terminal {
         is_quiet: cx.out.format == Format::Name,
         piped_password: None,
@@ -37,17 +40,22 @@ pub(crate) async fn run(cx: &Context, args: AddArgs) -> Run {
     let mut run = netd_provision::Run::prepare(&cx.client, &args.options, &mut terminal).await?;
     match cx.out.format {
         Format::Table | Format::Wide => stdout(&run.plan().to_string())?,
+        // Scripts parse standard output in the other formats.
         _ if args.dry_run || run.refusal().is_some() => stderr(&run.plan().to_string()),
         _ => {}
     }
-    let outcome = match args.dry_run {
-        true => Outcome {
+
+    let outcome = if args.dry_run {
+        Outcome {
             errors: Vec::from_iter(run.refusal()),
             ..Outcome::default()
-        },
-        false => run.apply(args.timeout, &mut terminal).await,
+        }
+    } else {
+        run.apply(args.timeout, &mut terminal).await
     };
-    report(cx, run.plan(), &outcome)?;
+    print_outcome(cx, run.plan(), &outcome)?;
+
+    // Several hosts may have failed. Their errors become one, with the code of the first.
     let Some(first) = outcome.errors.first() else {
         return Ok(());
     };
@@ -60,13 +68,14 @@ pub(crate) async fn run(cx: &Context, args: AddArgs) -> Run {
     Err(ApiError::new(first.code, messages.join("\nerror: "), hints.join("\n")))
 }
 
-fn report(cx: &Context, plan: &Plan, outcome: &Outcome) -> Run {
+fn print_outcome(cx: &Context, plan: &Plan, outcome: &Outcome) -> CommandResult {
     for warning in &outcome.warnings {
         stderr(&format!("warning: {warning}\n"));
     }
     if cx.out.format == Format::Json {
-        return cx.out.one("", &json!({"plan": plan, "outcome": outcome}));
+        return cx.out.print_object("", &json!({"plan": plan, "outcome": outcome}));
     }
+
     outcome.ready.iter().try_for_each(|node| {
         let sentence = format!(
             "{} ({}) is a {}, and ready",
@@ -74,10 +83,12 @@ fn report(cx: &Context, plan: &Plan, outcome: &Outcome) -> Run {
             node.hostname,
             role_word(node.role)
         );
-        cx.out.done(&sentence, &node.id.to_string(), node)
+        cx.out.print_result(&sentence, &node.id.to_string(), node)
     })
 }
 
+/// The user as `netd-provision` sees them: progress goes to standard error, passwords come from standard
+/// input.
 struct Terminal {
     is_quiet: bool,
     /// Standard input can be read only once, so its password serves all hosts.
@@ -96,15 +107,21 @@ impl User for Terminal {
         let refusal = |message| ApiError::new(Code::Forbidden, message, hint);
         let again = if is_retry { "that was wrong; " } else { "" };
         let prompt = format!("{again}password for sudo on {host}: ");
-        let read = || secret(&prompt, hint).map_err(|_| refusal("sudo needs a password"));
-        match &self.piped_password {
-            _ if stdin().is_terminal() => read(),
-            _ if is_retry => Err(refusal("sudo refuses the password")),
-            Some(password) => Ok(password.clone()),
-            None => {
-                self.progress(&format!("{host}: read sudo's password from standard input ..."));
-                Ok(self.piped_password.insert(read()?).clone())
-            }
+        let read = || read_secret(&prompt, hint).map_err(|_| refusal("sudo needs a password"));
+
+        if stdin().is_terminal() {
+            return read();
         }
+        if is_retry {
+            return Err(refusal("sudo refuses the password"));
+        }
+        if let Some(password) = &self.piped_password {
+            return Ok(password.clone());
+        }
+
+        self.progress(&format!("{host}: read sudo's password from standard input ..."));
+        let password = read()?;
+        self.piped_password = Some(password.clone());
+        Ok(password)
     }
 }

@@ -1,4 +1,8 @@
 //! Shows what a backup holds, and what a restore has lost.
+//!
+//! After a restore, the *survivors*, the nodes of the former cluster that still run, reconnect to the new
+//! manager. [`RecoveryView`] lists the changes that are newer than the backup (`lost`), and the nodes that
+//! have not reconnected (`unmet`).
 
 use std::time::Duration;
 
@@ -12,23 +16,28 @@ use crate::{context::Context, output::stderr, progress::Progress, timestamps::rf
 pub(super) const FIRST_REVISION: u64 = 1 << 40;
 const PATH: &str = "/v1/cluster/recovery";
 /// `netctl status` names the lost changes for so long.
-const SHOWN: Duration = Duration::from_secs(24 * 3600);
+const LOSS_NOTICE_PERIOD: Duration = Duration::from_secs(24 * 3600);
+/// How long to wait for reconnected nodes to become ready. One may have died since it reconnected.
+const READINESS_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn age(at_ms: u64) -> Duration {
     Duration::from_millis(unix_ms().saturating_sub(at_ms))
 }
 
-pub(super) fn describe(backup: &BackupView) -> String {
+/// Formats the output of `cluster restore --dry-run`.
+pub(super) fn describe_backup(backup: &BackupView) -> String {
     fn list(names: &[impl ToString]) -> String {
         match names {
             [] => "none".to_owned(),
             _ => Vec::from_iter(names.iter().map(ToString::to_string)).join(", "),
         }
     }
+
     let time = |at_ms| match at_ms {
         0 => "unknown".to_owned(),
         _ => format!("{}, {} ago", rfc3339(at_ms), HumanDuration(age(at_ms))),
     };
+
     let rows = [
         (
             "cluster",
@@ -50,14 +59,17 @@ pub(super) fn describe(backup: &BackupView) -> String {
     String::from_iter(rows.map(|(what, value)| format!("{what:<13}{value}\n"))) + "nothing was changed"
 }
 
+/// Waits for the survivors, then warns of lost changes and of missing nodes.
+///
 /// The restore has succeeded, so no failure here is an error. An older netd lacks the route.
 pub(super) async fn await_survivors(cx: &Context, timeout: Duration, progress: &mut Progress) {
     let mut poller = Poller::new(timeout);
     while let Ok(view) = cx.client.get::<RecoveryView>(PATH).await {
-        if (!view.waits && are_ready(cx, &view, poller.waited()).await) || !poller.wait().await {
-            view.lost
-                .iter()
-                .for_each(|line| progress.note(&format!("warning: {line}")));
+        let is_complete = !view.waits && are_survivors_ready(cx, &view, poller.waited()).await;
+        if is_complete || !poller.wait().await {
+            for line in &view.lost {
+                progress.note(&format!("warning: {line}"));
+            }
             if !view.unmet.is_empty() {
                 progress.note(&format!(
                     "warning: no word yet from {}; their tasks move after the grace",
@@ -66,24 +78,27 @@ pub(super) async fn await_survivors(cx: &Context, timeout: Duration, progress: &
             }
             return;
         }
+
         if !view.unmet.is_empty() {
-            progress.say(&format!("waiting for {}", view.unmet.join(", ")));
+            progress.set_status(&format!("waiting for {}", view.unmet.join(", ")));
         }
     }
 }
 
-/// A node gossips with the new manager only once it has taken the restored intent. One may also have died since.
-async fn are_ready(cx: &Context, view: &RecoveryView, waited: Duration) -> bool {
+/// Whether all reconnected nodes are ready, or [`READINESS_TIMEOUT`] has passed.
+///
+/// A node gossips with the new manager, and so appears ready, only once it has taken the restored state.
+async fn are_survivors_ready(cx: &Context, view: &RecoveryView, waited: Duration) -> bool {
     let nodes: Vec<NodeView> = cx.client.get("/v1/nodes").await.unwrap_or_default();
-    let mut met = nodes
+    let mut reconnected = nodes
         .iter()
         .filter(|node| view.at_ms > 0 && !view.unmet.contains(&node.hostname));
-    waited > Duration::from_secs(20) || met.all(|node| node.health == NodeHealth::Ready)
+    waited > READINESS_TIMEOUT || reconnected.all(|node| node.health == NodeHealth::Ready)
 }
 
-pub(super) async fn name_recent_losses(cx: &Context) {
+pub(super) async fn print_recent_losses(cx: &Context) {
     let view: RecoveryView = cx.client.get(PATH).await.unwrap_or_default();
-    if !view.lost.is_empty() && age(view.at_ms) < SHOWN {
+    if !view.lost.is_empty() && age(view.at_ms) < LOSS_NOTICE_PERIOD {
         stderr(&format!(
             "the cluster was restored {} ago:\n  {}\n",
             HumanDuration(age(view.at_ms)),

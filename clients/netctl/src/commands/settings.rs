@@ -1,4 +1,7 @@
-//! `netctl cluster inspect` and `update`: settings of the cluster.
+//! `netctl cluster inspect` and `update`: the cluster's settings, as pairs of key and value.
+//!
+//! netd validates the values. netctl only replaces the paths of certificate files by their content, because
+//! netd may run on another host.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +12,7 @@ use model::{
 };
 
 use crate::{
-    Run,
+    CommandResult,
     context::{Context, ListArgs, WaitArgs},
     output::{self, Column, Format, Table, cell, column, wide},
     progress::Progress,
@@ -19,14 +22,14 @@ use crate::{
 #[derive(Debug, Args)]
 pub(crate) struct Update {
     /// Settings and their new values.
-    #[arg(required = true, value_name = "KEY=VALUE", value_parser = pair)]
+    #[arg(required = true, value_name = "KEY=VALUE", value_parser = parse_setting)]
     set: Vec<(String, String)>,
     #[command(flatten)]
     wait: WaitArgs,
 }
 
 /// Reads `KEY=VALUE`.
-pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
+pub(crate) fn parse_setting(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
         _ => Err(format!("{text:?} is not KEY=VALUE; use node-grace=30s")),
@@ -34,15 +37,15 @@ pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
 }
 
 /// Prepares settings for a request: unique keys, with certificate files inlined.
-pub(crate) fn collect(pairs: Vec<(String, String)>) -> Result<BTreeMap<String, String>, ApiError> {
-    let mut out = BTreeMap::new();
+pub(crate) fn prepare_settings(pairs: Vec<(String, String)>) -> Result<BTreeMap<String, String>, ApiError> {
+    let mut settings = BTreeMap::new();
     for (key, value) in pairs {
         let value = match key.as_str() {
-            "external-ca" => with_certificates(&value)?,
-            "acme-ca" => with_roots(value)?,
+            "external-ca" => inline_signer_certificates(&value)?,
+            "acme-ca" => inline_acme_roots(value)?,
             _ => value,
         };
-        if out.insert(key.clone(), value).is_some() {
+        if settings.insert(key.clone(), value).is_some() {
             return Err(ApiError::new(
                 Code::Invalid,
                 format!("{key} is given twice"),
@@ -50,89 +53,101 @@ pub(crate) fn collect(pairs: Vec<(String, String)>) -> Result<BTreeMap<String, S
             ));
         }
     }
-    Ok(out)
+    Ok(settings)
 }
 
-/// Reads certificate files here, because netd may run on another host.
-fn with_certificates(value: &str) -> Result<String, ApiError> {
-    let signers = value.split(';').map(|signer| {
-        let parts = signer.split(',').map(|part| match part.strip_prefix("cacert=") {
-            Some(path) if !path.starts_with("-----BEGIN") => {
-                let refused = |e: &dyn std::fmt::Display| {
-                    ApiError::new(
-                        Code::Invalid,
-                        format!("the certificate {path} cannot be read: {e}"),
-                        "external-ca=url=https://ca.example.net/sign,cacert=/etc/ssl/ca.pem",
-                    )
-                };
-                let bytes = std::fs::read(path).map_err(|e| refused(&e))?;
-                let pem = model::text::decode(&bytes).map_err(|e| refused(&e))?;
-                Ok(format!("cacert={}", pem.trim()))
-            }
-            _ => Ok(part.to_owned()),
-        });
-        Ok(parts.collect::<Result<Vec<_>, ApiError>>()?.join(","))
-    });
-    Ok(signers.collect::<Result<Vec<_>, ApiError>>()?.join(";"))
+/// Replaces each `cacert=PATH` in a value of `external-ca` by `cacert=PEM`.
+///
+/// Signers are separated by `;`, and the options of each by `,`.
+fn inline_signer_certificates(value: &str) -> Result<String, ApiError> {
+    let mut signers = Vec::new();
+    for signer in value.split(';') {
+        let mut options = Vec::new();
+        for option in signer.split(',') {
+            options.push(match option.strip_prefix("cacert=") {
+                Some(path) if !path.starts_with("-----BEGIN") => format!("cacert={}", read_certificate(path)?.trim()),
+                _ => option.to_owned(),
+            });
+        }
+        signers.push(options.join(","));
+    }
+    Ok(signers.join(";"))
 }
 
-/// The same for `acme-ca`, whose value is a file.
-fn with_roots(value: String) -> Result<String, ApiError> {
+fn read_certificate(path: &str) -> Result<String, ApiError> {
+    let invalid = |e: &dyn std::fmt::Display| {
+        ApiError::new(
+            Code::Invalid,
+            format!("the certificate {path} cannot be read: {e}"),
+            "external-ca=url=https://ca.example.net/sign,cacert=/etc/ssl/ca.pem",
+        )
+    };
+    let bytes = std::fs::read(path).map_err(|e| invalid(&e))?;
+    model::text::decode(&bytes).map_err(|e| invalid(&e))
+}
+
+/// Replaces a path in `acme-ca` by the file's certificates. An empty value, `system` and PEM stay as they
+/// are.
+fn inline_acme_roots(value: String) -> Result<String, ApiError> {
     let path = value.trim();
     if path.is_empty() || path.eq_ignore_ascii_case("system") || path.contains("-----BEGIN") {
         return Ok(value);
     }
-    let refused = |why: &dyn std::fmt::Display| {
+
+    let invalid = |why: &dyn std::fmt::Display| {
         ApiError::new(
             Code::Invalid,
             format!("acme-ca cannot take {path}: {why}"),
             "name a file with certificates in PEM, or system",
         )
     };
-    let pem = model::text::decode(&std::fs::read(path).map_err(|e| refused(&e))?).map_err(|e| refused(&e))?;
+    let bytes = std::fs::read(path).map_err(|e| invalid(&e))?;
+    let pem = model::text::decode(&bytes).map_err(|e| invalid(&e))?;
     if pem.contains("PRIVATE KEY") || !pem.contains("BEGIN CERTIFICATE") {
-        return Err(refused(&"it must hold certificates, and no key"));
+        return Err(invalid(&"it must hold certificates, and no key"));
     }
+
     Ok(Vec::from_iter(pem.split(['\r', '\n']).map(str::trim).filter(|line| !line.is_empty())).join("\n"))
 }
 
-pub(crate) async fn inspect(cx: &Context, list: ListArgs) -> Run {
+pub(crate) async fn inspect(cx: &Context, list: ListArgs) -> CommandResult {
     let view: ClusterView = cx.client.get("/v1/cluster").await?;
     match cx.out.format {
-        Format::Json => cx.out.one(&view.id, &view),
+        Format::Json => cx.out.print_object(&view.id, &view),
         _ => {
             if cx.out.format != Format::Name {
                 output::stderr(&format!(
                     "cluster {}: nodes {}, managers {}\n",
                     view.id, view.nodes, view.managers
                 ));
-                // Only managers know, and only while there is a leader.
+                // Only managers know of a CA rotation, and only while there is a leader. So an error is ignored.
                 if let Ok(custody) = cx.client.get::<CustodyView>("/v1/cluster/custody").await
-                    && let Some(line) = crate::commands::identity::change_line(&custody)
+                    && let Some(line) = crate::commands::identity::describe_rotation(&custody)
                 {
                     output::stderr(&format!("{line}\n"));
                 }
             }
-            cx.out.table(&table(&view.table), &list.filter)
+            cx.out.print_table(&table(&view.table), &list.filter)
         }
     }
 }
 
-pub(crate) async fn update(cx: &Context, args: Update) -> Run {
+pub(crate) async fn update(cx: &Context, args: Update) -> CommandResult {
     let body = ClusterUpdate {
         annotations: Default::default(),
-        set: collect(args.set)?,
+        set: prepare_settings(args.set)?,
     };
     let keys: Vec<&str> = body.set.keys().map(String::as_str).collect();
     let changed: ChangeAnswer = cx.client.post("/v1/cluster/update", &body).await?;
+
     if !args.wait.detach {
         if keys.iter().any(|key| key.starts_with("encryption")) {
-            super::encryption::settle(cx, &args.wait, changed.revision).await?;
+            super::encryption::wait_until_settled(cx, &args.wait, changed.revision).await?;
         }
         let mut progress = Progress::new(cx.out);
-        wait::everywhere(cx, &args.wait, changed.revision, &mut progress).await?;
+        wait::until_applied(cx, &args.wait, changed.revision, &mut progress).await?;
     }
-    cx.out.done(&changed.message, &keys.join(" "), &changed)
+    cx.out.print_result(&changed.message, &keys.join(" "), &changed)
 }
 
 const COLUMNS: &[Column] = &[
@@ -145,21 +160,21 @@ const COLUMNS: &[Column] = &[
 
 fn table(settings: &[SettingView]) -> Table {
     let mut table = Table::new(COLUMNS);
-    for s in settings {
+    for setting in settings {
         // Only `-o json` shows the whole certificate.
-        let value = match s.value.split_once(",cacert=") {
+        let value = match setting.value.split_once(",cacert=") {
             Some((url, _)) => format!("{url},cacert=..."),
-            None if s.value.contains("-----BEGIN") => "(certificates)".to_owned(),
-            None => s.value.clone(),
+            None if setting.value.contains("-----BEGIN") => "(certificates)".to_owned(),
+            None => setting.value.clone(),
         };
         let cells = vec![
-            cell(&s.key),
+            cell(&setting.key),
             cell(value),
-            cell(&s.default),
-            cell(&s.range),
-            cell(&s.help),
+            cell(&setting.default),
+            cell(&setting.range),
+            cell(&setting.help),
         ];
-        table.row(&s.key, cells, s);
+        table.row(&setting.key, cells, setting);
     }
     table
 }
@@ -191,22 +206,27 @@ mod tests {
 
     #[test]
     fn each_key_once_and_certificates_by_their_text() {
-        let pairs = |v: &[&str]| v.iter().map(|t| pair(t)).collect::<Result<Vec<_>, _>>();
+        let pairs = |v: &[&str]| v.iter().map(|t| parse_setting(t)).collect::<Result<Vec<_>, _>>();
         assert!(pairs(&["node-grace"]).is_err());
         assert!(pairs(&["=3s"]).is_err());
         let twice = pairs(&["node-grace=3s", "node-grace=4s"]).unwrap();
         assert!(
-            collect(twice)
+            prepare_settings(twice)
                 .unwrap_err()
                 .message
                 .contains("node-grace is given twice")
         );
         let missing = pairs(&["external-ca=url=https://a,cacert=/nowhere/ca.pem"]).unwrap();
-        assert!(collect(missing).unwrap_err().message.contains("/nowhere/ca.pem"));
+        assert!(
+            prepare_settings(missing)
+                .unwrap_err()
+                .message
+                .contains("/nowhere/ca.pem")
+        );
         let file = std::env::temp_dir().join(format!("netctl-ca-{}", std::process::id()));
         std::fs::write(&file, "-----BEGIN CERTIFICATE-----\nx\n").unwrap();
         let given = format!("external-ca=url=https://a,cacert={};url=https://b", file.display());
-        let got = collect(pairs(&[&given]).unwrap()).unwrap();
+        let got = prepare_settings(pairs(&[&given]).unwrap()).unwrap();
         std::fs::remove_file(&file).unwrap();
         assert_eq!(
             got["external-ca"],

@@ -1,4 +1,8 @@
-//! `netctl status`: everything on one screen.
+//! `netctl status`: nodes, networks, services and problems on one screen.
+//!
+//! Most of it comes from one request, as a [`Status`]. Further requests fill in the [`Extras`]. A
+//! *revision* is a position in the history of the cluster's state, and a *backend* is an address to which a
+//! service sends connections.
 
 use std::{
     io::{self, IsTerminal},
@@ -13,7 +17,7 @@ use model::{
 use tokio::time::sleep;
 
 use crate::{
-    Run,
+    CommandResult,
     commands::{address, datapath, endpoint, names, network, node, service, upgrade},
     context::Context,
     output::{self, Cell, Column, Format, Output, Table, Tone, cell, column, paint},
@@ -29,32 +33,44 @@ pub(crate) struct StatusArgs {
 }
 
 /// Poll interval of `--watch`.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(crate) async fn run(cx: &Context, args: StatusArgs) -> Run {
-    if !args.watch {
-        let (status, extras) = fetch(cx).await?;
-        output::stdout(&render(&status, &extras, cx.out)?)?;
-        if status.revision >= super::recovery::FIRST_REVISION {
-            super::recovery::name_recent_losses(cx).await;
-        }
-        // Only table output signals degradation in the exit code; programs judge the response themselves.
-        return match matches!(cx.out.format, Format::Table | Format::Wide) && is_degraded(&status) {
-            true => Err(ApiError::new(Code::Degraded, "", "")),
-            false => Ok(()),
-        };
+pub(crate) async fn run(cx: &Context, args: StatusArgs) -> CommandResult {
+    if args.watch {
+        watch_status(cx).await
+    } else {
+        print_status(cx).await
     }
+}
+
+async fn print_status(cx: &Context) -> CommandResult {
+    let (status, extras) = fetch_status(cx).await?;
+    output::stdout(&render(&status, &extras, cx.out)?)?;
+    if status.revision >= super::recovery::FIRST_REVISION {
+        super::recovery::print_recent_losses(cx).await;
+    }
+
+    // Only table output signals degradation in the exit code; programs judge the response themselves.
+    if matches!(cx.out.format, Format::Table | Format::Wide) && is_degraded(&status) {
+        return Err(ApiError::new(Code::Degraded, "", ""));
+    }
+    Ok(())
+}
+
+/// Redraws the status whenever it changes.
+async fn watch_status(cx: &Context) -> CommandResult {
     let terminal = io::stdout().is_terminal();
     let mut last = String::new();
     loop {
         // Keep watching while the daemon restarts.
-        let fetched = fetch(cx).await;
+        let fetched = fetch_status(cx).await;
         let is_for_stderr = fetched.is_err() && matches!(cx.out.format, Format::Json | Format::Name);
         let text = match fetched {
             Ok((status, extras)) => render(&status, &extras, cx.out)?,
             Err(e) if e.retryable => format!("{}\n", e.message),
             Err(e) => return Err(e),
         };
+
         if text != last {
             // Home, then clear to the end of the screen (ECMA-48 CUP, ED): without a flicker.
             let clear = if terminal { "\x1b[H\x1b[J" } else { "" };
@@ -65,7 +81,7 @@ pub(crate) async fn run(cx: &Context, args: StatusArgs) -> Run {
             }
             last = text;
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -82,19 +98,21 @@ struct Extras {
     left_data: String,
 }
 
+/// Fetches the status. netd may omit healthy backends from a summary, but `-o wide` and `-o json` get all.
 async fn fetch_summary(cx: &Context) -> Result<StatusSummary, ApiError> {
-    let whole = async {
+    let full_status = async {
         Ok(StatusSummary {
             status: cx.client.get("/v1/status").await?,
             omitted_backends: 0,
         })
     };
     if matches!(cx.out.format, Format::Json) {
-        return whole.await;
+        return full_status.await;
     }
+
     let mut summary: StatusSummary = match cx.client.get("/v1/status/summary").await {
         // A netd before 0.4.
-        Err(e) if e.code == Code::NotFound => return whole.await,
+        Err(e) if e.code == Code::NotFound => return full_status.await,
         answer => answer?,
     };
     if matches!(cx.out.format, Format::Wide) && summary.omitted_backends > 0 {
@@ -104,37 +122,39 @@ async fn fetch_summary(cx: &Context) -> Result<StatusSummary, ApiError> {
     Ok(summary)
 }
 
-/// Whether the summary has left its backends out, since all serve.
-fn is_summarised(s: &ServiceView) -> bool {
-    s.backends.is_empty() && s.ready > 0 && s.ready == s.wanted
+/// Whether the summary omits this service's backends, because all of them are healthy.
+fn is_summarised(view: &ServiceView) -> bool {
+    view.backends.is_empty() && view.ready > 0 && view.ready == view.wanted
 }
 
-async fn fetch(cx: &Context) -> Result<(Status, Extras), ApiError> {
+async fn fetch_status(cx: &Context) -> Result<(Status, Extras), ApiError> {
     let summary = fetch_summary(cx).await;
     let StatusSummary {
         status,
         omitted_backends,
-    } = summary.map_err(|e| names::with_frozen_table(e, cx.client.target()))?;
+    } = summary.map_err(|e| names::with_table_age(e, cx.client.target()))?;
     let has_names = status
         .services
         .iter()
         .any(|view| !view.service.spec.fields.https.is_empty());
+    let has_volume_policies = status
+        .services
+        .iter()
+        .any(|view| view.service.spec.fields.volumes.is_some());
+
     let extras = Extras {
         omitted_backends,
-        addresses: address::list(cx).await?,
+        addresses: address::fetch_addresses(cx).await?,
         https: match status.converged {
             Some(_) if has_names => cx.client.get("/v1/https").await.unwrap_or_default(),
             _ => Vec::new(),
         },
         upgrade: upgrade::reminder(cx).await?,
-        outages: node::outages(cx).await,
-        left_data: match status
-            .services
-            .iter()
-            .any(|view| view.service.spec.fields.volumes.is_some())
-        {
-            true => super::volume::notes_on_left_data(cx, |_| true).await,
-            false => String::new(),
+        outages: node::fetch_outages(cx).await,
+        left_data: if has_volume_policies {
+            super::volume::notes_on_left_data(cx, |_| true).await
+        } else {
+            String::new()
         },
         // Only the leader knows, and the status says so if that is away.
         bypassed: match status.converged {
@@ -146,54 +166,60 @@ async fn fetch(cx: &Context) -> Result<(Status, Extras), ApiError> {
 }
 
 /// Whether the status screen shows any problem.
-fn is_degraded(s: &Status) -> bool {
-    let dead = |n: &NodeView| matches!(n.health, NodeHealth::Down | NodeHealth::DaemonDown);
-    let short = |s: &ServiceView| {
-        let v = wait::service_progress(s, &[]);
-        !v.job && v.ready < v.wanted && !is_summarised(s)
-    };
-    s.nodes.iter().any(dead) || s.services.iter().any(short) || !trouble(s).is_empty()
+fn is_degraded(status: &Status) -> bool {
+    let has_dead_node = status
+        .nodes
+        .iter()
+        .any(|node| matches!(node.health, NodeHealth::Down | NodeHealth::DaemonDown));
+    has_dead_node || status.services.iter().any(lacks_backends) || !list_problems(status).is_empty()
 }
 
-fn render(s: &Status, extras: &Extras, out: Output) -> Result<String, ApiError> {
+fn lacks_backends(view: &ServiceView) -> bool {
+    let progress = wait::service_progress(view, &[]);
+    !progress.job && progress.ready < progress.wanted && !is_summarised(view)
+}
+
+fn render(status: &Status, extras: &Extras, out: Output) -> Result<String, ApiError> {
     match out.format {
         Format::Json => {
-            let mut text = serde_json::to_string_pretty(s).unwrap_or_default();
+            let mut text = serde_json::to_string_pretty(status).unwrap_or_default();
             text.push('\n');
             Ok(text)
         }
-        Format::Name => Ok(format!("{}\n", s.cluster)),
-        Format::Table | Format::Wide => screen(s, extras, out),
+        Format::Name => Ok(format!("{}\n", status.cluster)),
+        Format::Table | Format::Wide => render_screen(status, extras, out),
     }
 }
 
-fn screen(s: &Status, extras: &Extras, out: Output) -> Result<String, ApiError> {
+fn render_screen(status: &Status, extras: &Extras, out: Output) -> Result<String, ApiError> {
     let mut text = String::new();
-    if s.me.is_none() {
+    if status.me.is_none() {
         text.push_str("this node is in no cluster\ntry: netctl cluster init\ntry: netctl cluster join TOKEN ADDR\n");
-        problems(&mut text, s, extras, out);
+        append_problems(&mut text, status, extras, out);
         return Ok(text);
     }
-    text.push_str(&format!("cluster {}\n", s.cluster));
-    let leader = s
+
+    text.push_str(&format!("cluster {}\n", status.cluster));
+    let leader = status
         .leader
-        .and_then(|id| s.nodes.iter().find(|n| n.id == id))
-        .map_or_else(|| paint("none known", Tone::Bad, out.color), label);
+        .and_then(|id| status.nodes.iter().find(|node| node.id == id))
+        .map_or_else(|| paint("none known", Tone::Bad, out.color), node_label);
     text.push_str(&format!("leader {leader}\n"));
-    let (line, tone) = revision(s);
+    let (line, tone) = describe_revision(status);
     text.push_str(&format!("{}\n", paint(&line, tone, out.color)));
-    section(&mut text, "nodes", &node::table(&s.nodes, &extras.outages), out)?;
+
+    append_section(&mut text, "nodes", &node::table(&status.nodes, &extras.outages), out)?;
     if !extras.addresses.is_empty() {
-        section(&mut text, "addresses", &address::table(&extras.addresses), out)?;
+        append_section(&mut text, "addresses", &address::table(&extras.addresses), out)?;
     }
     if !extras.https.is_empty() {
-        section(&mut text, "https", &super::https::table(&extras.https), out)?;
+        append_section(&mut text, "https", &super::https::table(&extras.https), out)?;
     }
-    if !s.networks.is_empty() {
-        section(&mut text, "networks", &network::table(&s.networks), out)?;
+    if !status.networks.is_empty() {
+        append_section(&mut text, "networks", &network::table(&status.networks), out)?;
     }
-    if !s.services.is_empty() {
-        section(&mut text, "services", &services(&s.services), out)?;
+    if !status.services.is_empty() {
+        append_section(&mut text, "services", &services_table(&status.services), out)?;
     }
     if extras.omitted_backends > 0 {
         text.push_str(&format!(
@@ -201,72 +227,83 @@ fn screen(s: &Status, extras: &Extras, out: Output) -> Result<String, ApiError> 
             extras.omitted_backends
         ));
     }
+
+    append_details(&mut text, status, extras, out);
+    append_problems(&mut text, status, extras, out);
+    Ok(text)
+}
+
+/// Appends the one-line summaries below the tables, and warnings about bypassed firewall rules.
+fn append_details(text: &mut String, status: &Status, extras: &Extras, out: Output) {
     text.push_str(&format!(
         "\nkernel writes  {} in the last of {} reconciles, {} in all\n",
-        s.writes.last, s.writes.runs, s.writes.total
+        status.writes.last, status.writes.runs, status.writes.total
     ));
-    if let Some(line) = s.names.as_ref().and_then(names::summary) {
+    if let Some(line) = status.names.as_ref().and_then(names::summary) {
         text.push_str(&format!("names          {line}\n"));
     }
-    if let Some(encryption) = &s.encryption {
+    if let Some(encryption) = &status.encryption {
         text.push_str(&format!("encryption     {}\n", encryption.summary()));
     }
     if let Some(reminder) = &extras.upgrade {
         text.push_str(&format!("upgrade        {reminder}\n"));
     }
-    let drops = counters(s, true);
+
+    let drops = format_counters(status, true);
     if !drops.is_empty() {
         text.push_str(&format!("drops          {drops}\n"));
     }
-    let others = counters(s, false);
+    let others = format_counters(status, false);
     if !others.is_empty() {
         text.push_str(&format!("counters       {others}\n"));
     }
-    for warning in s
+
+    for warning in status
         .services
         .iter()
-        .filter_map(|view| datapath::warning(view, &extras.bypassed))
+        .filter_map(|view| datapath::bypass_warning(view, &extras.bypassed))
     {
         text.push_str(&format!("\nwarning: {}\n", paint(&warning, Tone::Warn, out.color)));
     }
-    problems(&mut text, s, extras, out);
-    Ok(text)
 }
 
-fn label(n: &NodeView) -> String {
-    format!("{} ({})", n.id, n.hostname)
+fn node_label(node: &NodeView) -> String {
+    format!("{} ({})", node.id, node.hostname)
 }
 
-fn section(text: &mut String, title: &str, table: &Table, out: Output) -> Result<(), ApiError> {
+fn append_section(text: &mut String, title: &str, table: &Table, out: Output) -> Result<(), ApiError> {
     text.push_str(&format!("\n{title}\n"));
-    let within = Output {
+    let indented = Output {
         width: out.width.map(|w| w.saturating_sub(2)),
         ..out
     };
-    for line in table.render(within, &[])?.lines() {
+    for line in table.render(indented, &[])?.lines() {
         text.push_str(&format!("  {line}\n"));
     }
     Ok(())
 }
 
-/// `revision 42 applied on 3/3 living nodes`, plus the lagging and dead nodes.
-fn revision(s: &Status) -> (String, Tone) {
-    let Some(converged) = s.converged else {
+/// Formats `revision 42 applied on 3/3 living nodes`, followed by the lagging and the dead nodes.
+fn describe_revision(status: &Status) -> (String, Tone) {
+    let Some(converged) = status.converged else {
         let line = format!(
             "revision {} known, {} applied here; the state of the other nodes is unknown",
-            s.revision, s.applied
+            status.revision, status.applied
         );
         return (line, Tone::Warn);
     };
-    let (living, dead): (Vec<&NodeView>, Vec<&NodeView>) = s.nodes.iter().partition(|n| n.health == NodeHealth::Ready);
+
+    let (living, dead): (Vec<&NodeView>, Vec<&NodeView>) =
+        status.nodes.iter().partition(|node| node.health == NodeHealth::Ready);
     let lag: Vec<String> = living
         .iter()
-        .filter(|n| n.applied.is_none_or(|a| a < s.revision))
-        .map(|n| label(n))
+        .filter(|node| node.applied.is_none_or(|a| a < status.revision))
+        .map(|node| node_label(node))
         .collect();
+
     let mut line = format!(
         "revision {} applied on {}/{} living nodes",
-        s.revision,
+        status.revision,
         living.len() - lag.len(),
         living.len()
     );
@@ -274,9 +311,10 @@ fn revision(s: &Status) -> (String, Tone) {
         line.push_str(&format!("; not yet on {}", lag.join(", ")));
     }
     if !dead.is_empty() {
-        let names: Vec<String> = dead.iter().map(|n| label(n)).collect();
+        let names: Vec<String> = dead.iter().map(|node| node_label(node)).collect();
         line.push_str(&format!("; not counted: {}", names.join(", ")));
     }
+
     let tone = match (converged, dead.is_empty()) {
         (true, true) => Tone::Good,
         (true, false) => Tone::Warn,
@@ -286,29 +324,34 @@ fn revision(s: &Status) -> (String, Tone) {
 }
 
 /// Formats either the drop counters or the others, largest first.
-fn counters(s: &Status, drops: bool) -> String {
-    let mut picked: Vec<(&String, &u64)> = s
+fn format_counters(status: &Status, drops: bool) -> String {
+    let mut picked: Vec<(&String, &u64)> = status
         .counters
         .iter()
-        .filter(|(k, _)| k.starts_with("drop") == drops)
+        .filter(|(key, _)| key.starts_with("drop") == drops)
         .collect();
     picked.sort_by(|a, b| b.1.cmp(a.1).then(a.0.cmp(b.0)));
+
     let texts: Vec<String> = picked
         .iter()
-        .map(|(k, v)| {
-            let bare = k.trim_start_matches("drops").trim_start_matches("drop");
+        .map(|(key, count)| {
+            let bare = key.trim_start_matches("drops").trim_start_matches("drop");
             let bare = bare.trim_start_matches(['_', '.', '-', '/', ':', ' ']);
-            let name = if drops && !bare.is_empty() { bare } else { k };
-            format!("{name} {v}")
+            let name = if drops && !bare.is_empty() { bare } else { key };
+            format!("{name} {count}")
         })
         .collect();
     texts.join(", ")
 }
 
-fn problems(text: &mut String, s: &Status, extras: &Extras, out: Output) {
-    let backends =
-        s.services.iter().map(|service| service.backends.len()).sum::<usize>() + extras.omitted_backends as usize;
-    for finding in netd_doctor::size::examine(s.nodes.len(), backends) {
+fn append_problems(text: &mut String, status: &Status, extras: &Extras, out: Output) {
+    let backends = status
+        .services
+        .iter()
+        .map(|service| service.backends.len())
+        .sum::<usize>()
+        + extras.omitted_backends as usize;
+    for finding in netd_doctor::size::examine(status.nodes.len(), backends) {
         text.push_str(&format!(
             "\nwarning: {}\n",
             paint(&finding.reason, Tone::Warn, out.color)
@@ -317,22 +360,25 @@ fn problems(text: &mut String, s: &Status, extras: &Extras, out: Output) {
     if !extras.left_data.is_empty() {
         text.push_str(&format!("\n{}", extras.left_data));
     }
+
     // `docker stack deploy` drops the warnings about a new service.
-    for view in &s.services {
+    for view in &status.services {
         for warning in netd_swarm::service::label_warnings(&view.service.spec) {
             text.push_str(&format!("note: service {}: {warning}\n", view.name));
         }
     }
-    let all = trouble(s);
+
+    let all = list_problems(status);
     if !all.is_empty() {
         text.push_str("\nproblems\n");
     }
-    for p in all {
-        text.push_str(&format!("  {}\n", paint(&p, Tone::Bad, out.color)));
+    for problem in all {
+        text.push_str(&format!("  {}\n", paint(&problem, Tone::Bad, out.color)));
     }
-    for view in &s.networks {
+
+    for view in &status.networks {
         if let Some(warning) =
-            netd_swarm::network::unmet_protection(&view.name, &view.annotations, s.encryption.as_ref())
+            netd_swarm::network::unmet_protection(&view.name, &view.annotations, status.encryption.as_ref())
         {
             text.push_str(&format!("\nwarning: {}\n", paint(&warning, Tone::Warn, out.color)));
         }
@@ -340,16 +386,20 @@ fn problems(text: &mut String, s: &Status, extras: &Extras, out: Output) {
 }
 
 /// One line for each problem.
-fn trouble(s: &Status) -> Vec<String> {
-    let own = s.problems.iter().cloned();
-    let others = s.nodes.iter().filter(|n| !n.me);
-    let others = others.flat_map(|n| n.problems.iter().map(|p| format!("{}: {p}", label(n))));
-    let services = s.services.iter();
-    let services = services.filter_map(|v| Some(format!("{}: {}", v.name, v.why()?)));
+fn list_problems(status: &Status) -> Vec<String> {
+    let own = status.problems.iter().cloned();
+    let others = status.nodes.iter().filter(|node| !node.me);
+    let others = others.flat_map(|node| {
+        node.problems
+            .iter()
+            .map(|problem| format!("{}: {problem}", node_label(node)))
+    });
+    let services = status.services.iter();
+    let services = services.filter_map(|view| Some(format!("{}: {}", view.name, view.why()?)));
     own.chain(others).chain(services).collect()
 }
 
-const SERVICES: &[Column] = &[
+const SERVICE_COLUMNS: &[Column] = &[
     column("NAME"),
     column("HEALTHY"),
     column("VIPS / ADDRESSES"),
@@ -359,45 +409,46 @@ const SERVICES: &[Column] = &[
 ];
 
 /// One row for each service, followed by one for each backend.
-fn services(services: &[ServiceView]) -> Table {
-    let mut table = Table::new(SERVICES);
-    for s in services {
-        let ports = s.service.published().texts();
+fn services_table(services: &[ServiceView]) -> Table {
+    let mut table = Table::new(SERVICE_COLUMNS);
+    for view in services {
+        let ports = view.service.published().texts();
         let head = vec![
-            cell(&s.name),
-            match is_summarised(s) {
-                true => Cell::toned(format!("{}/{}", s.ready, s.wanted), Tone::Good),
-                false => service::health_cell(s),
+            cell(&view.name),
+            if is_summarised(view) {
+                Cell::toned(format!("{}/{}", view.ready, view.wanted), Tone::Good)
+            } else {
+                service::health_cell(view)
             },
-            cell(service::vips(&s.service).join(",")),
+            cell(service::vips(&view.service).join(",")),
             cell(ports.join(",")),
             cell(""),
             cell(""),
         ];
-        table.row(&s.name, head, s);
-        for b in &s.backends {
-            table.row(&b.endpoint, backend(b), b);
+        table.row(&view.name, head, view);
+        for backend in &view.backends {
+            table.row(&backend.endpoint, backend_cells(backend), backend);
         }
     }
     table
 }
 
-fn backend(b: &BackendView) -> Vec<Cell> {
-    let v4 = b.v4.map(|a| a.to_string());
-    let v6 = b.v6.map(|a| a.to_string());
+fn backend_cells(backend: &BackendView) -> Vec<Cell> {
+    let v4 = backend.v4.map(|a| a.to_string());
+    let v6 = backend.v6.map(|a| a.to_string());
     let addresses: Vec<String> = v4.into_iter().chain(v6).collect();
-    let (mark, tone) = if b.in_use {
+    let (mark, tone) = if backend.in_use {
         ("in", Tone::Good)
     } else {
         ("out", Tone::Bad)
     };
     vec![
-        cell(format!("  {}", b.endpoint)),
+        cell(format!("  {}", backend.endpoint)),
         Cell::toned(mark, tone),
         cell(addresses.join(",")),
-        cell(format!("{} {}", b.node, b.hostname).trim_end()),
-        endpoint::state_cell(b.state),
-        cell(b.why.as_deref().unwrap_or_default()),
+        cell(format!("{} {}", backend.node, backend.hostname).trim_end()),
+        endpoint::state_cell(backend.state),
+        cell(backend.why.as_deref().unwrap_or_default()),
     ]
 }
 
@@ -414,7 +465,7 @@ mod tests {
 
     #[test]
     fn the_screen() {
-        insta::assert_snapshot!(screen(&fixture::status(), &Extras::default(), PLAIN).unwrap());
+        insta::assert_snapshot!(render_screen(&fixture::status(), &Extras::default(), PLAIN).unwrap());
     }
 
     #[test]
@@ -422,7 +473,7 @@ mod tests {
         let mut s = fixture::status();
         s.me = None;
         s.problems = vec!["no BTF: CONFIG_DEBUG_INFO_BTF is not set".into()];
-        insta::assert_snapshot!(screen(&s, &Extras::default(), PLAIN).unwrap());
+        insta::assert_snapshot!(render_screen(&s, &Extras::default(), PLAIN).unwrap());
     }
 
     #[test]
@@ -433,20 +484,20 @@ mod tests {
             n.applied = Some(42);
         }
         assert_eq!(
-            revision(&s),
+            describe_revision(&s),
             ("revision 42 applied on 3/3 living nodes".into(), Tone::Good)
         );
         s.nodes[1].applied = Some(40);
         s.nodes[2].health = NodeHealth::Down;
         s.converged = Some(false);
-        let (line, tone) = revision(&s);
+        let (line, tone) = describe_revision(&s);
         assert_eq!(
             line,
             "revision 42 applied on 1/2 living nodes; not yet on @2 (beta); not counted: @3 (gamma)"
         );
         assert_eq!(tone, Tone::Bad);
         s.converged = None;
-        assert!(revision(&s).0.contains("other nodes is unknown"));
+        assert!(describe_revision(&s).0.contains("other nodes is unknown"));
     }
 
     #[test]
@@ -482,7 +533,7 @@ mod tests {
     #[test]
     fn colours_mark_what_is_wrong() {
         let color = Output { color: true, ..PLAIN };
-        let text = screen(&fixture::status(), &Extras::default(), color).unwrap();
+        let text = render_screen(&fixture::status(), &Extras::default(), color).unwrap();
         assert!(text.contains("\x1b[31mdown\x1b[0m"), "{text}");
     }
 }

@@ -1,4 +1,7 @@
-//! `netctl task ...`
+//! `netctl task`: lists and inspects tasks, and reads their logs.
+//!
+//! A *task* is one run of a service's process or container. It occupies a *slot*, such as `web.1`, which
+//! its replacement inherits. So one id stands for the current task and its predecessors.
 
 use clap::Subcommand;
 use model::{
@@ -7,7 +10,7 @@ use model::{
 };
 
 use crate::{
-    Run,
+    CommandResult,
     commands::{logs, service::tasks_table},
     context::{Context, ListArgs},
     output,
@@ -37,7 +40,7 @@ pub(crate) enum Verb {
     },
 }
 
-pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
+pub(crate) async fn run(cx: &Context, verb: Verb) -> CommandResult {
     match verb {
         Verb::Ls(list) => {
             let tasks: Vec<TaskView> = cx.client.get("/v1/tasks").await?;
@@ -46,12 +49,12 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
                     "note: the first {MAX_TASKS} are shown; all of a service: netctl service ps NAME\n"
                 ));
             }
-            cx.out.table(&tasks_table(&tasks), &list.filter)
+            cx.out.print_table(&tasks_table(&tasks), &list.filter)
         }
         Verb::Logs { args, task } => logs::run(cx, &format!("/v1/tasks/{task}/logs"), &args).await,
         Verb::Inspect { task } => {
             let tasks: Vec<TaskView> = cx.client.get(&format!("/v1/tasks/{task}")).await?;
-            cx.out.one(task.as_str(), &tasks)
+            cx.out.print_object(task.as_str(), &tasks)
         }
     }
 }

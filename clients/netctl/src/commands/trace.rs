@@ -1,4 +1,7 @@
-//! `netctl trace`
+//! `netctl trace`: has netd follow one connection through the cluster, and prints a row for each *hop*,
+//! that is, each step on its way.
+//!
+//! The first failed hop becomes the command's error.
 
 use std::{net::Ipv6Addr, str::FromStr, time::Duration};
 
@@ -10,8 +13,8 @@ use model::{
 };
 
 use crate::{
-    Run,
-    context::{Context, duration},
+    CommandResult,
+    context::{Context, parse_duration},
     output::{self, Cell, Column, Format, Table, Tone, cell, column, wide},
 };
 
@@ -38,10 +41,11 @@ pub(crate) struct TraceArgs {
     #[arg(short = '6', long)]
     ipv6: bool,
     /// How long to wait for the answer (default 2s), or for a client (default and maximum 20s).
-    #[arg(long, value_parser = duration, value_name = "TIME")]
+    #[arg(long, value_parser = parse_duration, value_name = "TIME")]
     timeout: Option<Duration>,
 }
 
+/// The argument `HOST[:PORT][/PROTO]`. An IPv6 address needs brackets only before a port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Destination {
     host: String,
@@ -53,10 +57,15 @@ impl FromStr for Destination {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Destination, String> {
-        let suffix = text
-            .rsplit_once('/')
-            .and_then(|(rest, proto)| Some((rest, Some(proto.parse().ok()?))));
-        let (rest, proto) = suffix.unwrap_or((text, None));
+        let (rest, proto) = if let Some((rest, suffix)) = text.rsplit_once('/')
+            && let Ok(proto) = suffix.parse()
+        {
+            (rest, Some(proto))
+        } else {
+            (text, None)
+        };
+
+        // The last colon of a bare IPv6 address does not start a port.
         let (host, port) = match rest.rsplit_once(':') {
             Some((host, port)) if !rest.ends_with(']') && rest.parse::<Ipv6Addr>().is_err() => {
                 let number = port
@@ -66,6 +75,7 @@ impl FromStr for Destination {
             }
             _ => (rest, None),
         };
+
         let host = host.trim_matches(['[', ']']).to_owned();
         if host.is_empty() {
             return Err("the name or address is missing; write web:80".to_owned());
@@ -74,13 +84,14 @@ impl FromStr for Destination {
     }
 }
 
-pub(crate) async fn run(cx: &Context, args: TraceArgs) -> Run {
+pub(crate) async fn run(cx: &Context, args: TraceArgs) -> CommandResult {
     if args.from.parse::<std::net::IpAddr>().is_ok() {
         output::stderr(&format!(
             "note: unless {} is a task, connect from there now\n",
             args.from
         ));
     }
+
     let request = TraceRequest {
         from: args.from,
         to: args.to.host,
@@ -95,18 +106,19 @@ pub(crate) async fn run(cx: &Context, args: TraceArgs) -> Run {
         .with_timeout(REQUEST_TIMEOUT)
         .post("/v1/trace", &request)
         .await?;
+
     match cx.out.format {
-        Format::Json => cx.out.one("", &trace)?,
-        _ => cx.out.table(&table(&trace), &[])?,
+        Format::Json => cx.out.print_object("", &trace)?,
+        _ => cx.out.print_table(&table(&trace), &[])?,
     }
-    trace
-        .hops
-        .iter()
-        .find(|hop| hop.state == HopState::Failed)
-        .map_or(Ok(()), |hop| Err(failure(hop)))
+    match trace.hops.iter().find(|hop| hop.state == HopState::Failed) {
+        Some(hop) => Err(hop_error(hop)),
+        None => Ok(()),
+    }
 }
 
-fn kind(hop: &Hop) -> String {
+fn hop_label(hop: &Hop) -> String {
+    // The released API has no kind for a policy hop, so a line of its evidence marks it.
     if v0_4::is_policy_hop(hop) {
         return "policy".to_owned();
     }
@@ -128,12 +140,12 @@ fn table(trace: &Trace) -> Table {
             HopState::Unknown => Cell::toned("unknown", Tone::Warn),
             HopState::Failed => Cell::toned("FAILED", Tone::Bad),
         };
-        // The error has the whole cause, which a terminal's table might cut.
+        // Prefer the short reason, which a terminal will not truncate. The error repeats the whole cause.
         let detail = hop.reason.as_ref().unwrap_or(&hop.detail);
         table.row(
-            kind(hop),
+            hop_label(hop),
             vec![
-                cell(kind(hop)),
+                cell(hop_label(hop)),
                 cell(&hop.node),
                 state,
                 cell(detail),
@@ -145,7 +157,7 @@ fn table(trace: &Trace) -> Table {
     table
 }
 
-fn failure(hop: &Hop) -> ApiError {
+fn hop_error(hop: &Hop) -> ApiError {
     let mut lines = [std::slice::from_ref(&hop.detail), &hop.evidence].concat();
     lines.retain(|line| line != v0_4::POLICY_EVIDENCE);
     ApiError::new(Code::Degraded, lines.join("\n  "), hop.hint.clone().unwrap_or_default())

@@ -1,4 +1,7 @@
-//! `netctl ui`: serves the page.
+//! `netctl ui`: serves the read-only web page of the package `netd-ui`, until it is interrupted.
+//!
+//! A browser needs a token. By default netctl listens on loopback, and prints links that each work once.
+//! With `--token-file`, one lasting token is valid, and any address may be used.
 
 use std::{net::SocketAddr, path::PathBuf};
 
@@ -10,7 +13,7 @@ use serde_json::json;
 use tokio::net::TcpListener;
 
 use crate::{
-    Run,
+    CommandResult,
     context::Context,
     output::{self, Format},
 };
@@ -31,33 +34,39 @@ pub(crate) struct UiArgs {
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
     /// DNS name that browsers may use, besides localhost and IP addresses; may be repeated.
-    #[arg(long, value_name = "NAME", value_parser = host_name)]
+    #[arg(long, value_name = "NAME", value_parser = parse_host_name)]
     host: Vec<String>,
 }
 
-pub(crate) async fn run(cx: &Context, args: UiArgs) -> Run {
+pub(crate) async fn run(cx: &Context, args: UiArgs) -> CommandResult {
     let Some(file) = &args.token_file else {
-        return with_one_time_links(cx, args).await;
+        return serve_with_one_time_links(cx, args).await;
     };
+
     let access = Access::from_file(file, args.host)?;
     let (listener, url) = listen(args.listen).await?;
     if !args.listen.ip().is_loopback() {
         output::stderr("warning: the token and the page travel unencrypted; use a trusted network or a TLS proxy\n");
     }
+
     print_url(cx, &url)?;
+    // The server never returns.
     match netd_ui::serve(listener, cx.client.target().clone(), access).await {}
 }
 
-async fn with_one_time_links(cx: &Context, args: UiArgs) -> Run {
+/// Serves the page, and prints a new link whenever a browser has used the last one.
+async fn serve_with_one_time_links(cx: &Context, args: UiArgs) -> CommandResult {
     if !args.listen.ip().is_loopback() {
         let message = format!("other hosts can reach {}, so the page needs a token file", args.listen);
         return Err(ApiError::new(Code::Invalid, message, "--token-file /etc/netd/ui-token"));
     }
+
     // Report a wrong socket or a missing role here, not in the browser.
     cx.client.get::<IgnoredAny>("/v1/healthz").await?;
     let (access, mut tokens) = Access::one_time(args.host)?;
     let (listener, url) = listen(args.listen).await?;
     let mut server = std::pin::pin!(netd_ui::serve(listener, cx.client.target().clone(), access));
+
     output::stderr("Open this link; it works once. Ctrl-C ends the page.\n");
     loop {
         print_url(cx, &format!("{url}#token={}", *tokens.borrow_and_update()))?;
@@ -68,6 +77,7 @@ async fn with_one_time_links(cx: &Context, args: UiArgs) -> Run {
     }
 }
 
+/// Binds `address`, and returns the listener with its URL, which has the actual port.
 async fn listen(address: SocketAddr) -> Result<(TcpListener, String), ApiError> {
     let failed = |e| {
         ApiError::new(
@@ -81,16 +91,17 @@ async fn listen(address: SocketAddr) -> Result<(TcpListener, String), ApiError> 
     Ok((listener, url))
 }
 
-fn print_url(cx: &Context, url: &str) -> Run {
+fn print_url(cx: &Context, url: &str) -> CommandResult {
     match cx.out.format {
-        Format::Json => output::stdout(&output::line(&json!({ "url": url }))?),
+        Format::Json => output::stdout(&output::json_line(&json!({ "url": url }))?),
         _ => output::stdout(&format!("{url}\n")),
     }
 }
 
-fn host_name(text: &str) -> Result<String, &'static str> {
-    match !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c)) {
-        true => Ok(text.to_owned()),
-        false => Err("give a name without scheme and port, such as netd.example.com"),
+fn parse_host_name(text: &str) -> Result<String, &'static str> {
+    if !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c)) {
+        Ok(text.to_owned())
+    } else {
+        Err("give a name without scheme and port, such as netd.example.com")
     }
 }

@@ -1,4 +1,7 @@
-//! `netctl cluster upgrade`
+//! `netctl cluster upgrade`: shows or finishes the upgrade to a new release.
+//!
+//! A cluster keeps storing its state in the previous release's *format* until the operator finishes the
+//! upgrade. Until then nodes can be downgraded, and features that need the new format are refused.
 
 use clap::Args;
 use model::{
@@ -7,7 +10,7 @@ use model::{
     format::FINISH,
 };
 
-use crate::{Run, context::Context};
+use crate::{CommandResult, context::Context};
 
 const PATH: &str = "/v1/cluster/upgrade";
 
@@ -18,12 +21,13 @@ pub(crate) struct UpgradeArgs {
     finish: bool,
 }
 
-pub(super) async fn run(cx: &Context, args: UpgradeArgs) -> Run {
+pub(super) async fn run(cx: &Context, args: UpgradeArgs) -> CommandResult {
     let view: UpgradeView = cx.client.get(PATH).await.map_err(explain_older_netd)?;
     if args.finish {
         let answer: ChangeAnswer = cx.client.post(PATH, &Done {}).await?;
-        return cx.out.done(&answer.message, &view.release, &answer);
+        return cx.out.print_result(&answer.message, &view.release, &answer);
     }
+
     let text = if view.finished {
         format!(
             "the cluster has the format of {}; there is no upgrade to finish",
@@ -31,21 +35,23 @@ pub(super) async fn run(cx: &Context, args: UpgradeArgs) -> Run {
         )
     } else {
         let nodes: String = view.waits_for.iter().map(|why| format!("\n  {why}")).collect();
-        format!("the upgrade {}{nodes}", summary(&view))
+        format!("the upgrade {}{nodes}", describe_unfinished(&view))
     };
-    cx.out.done(&text, &view.format, &view)
+    cx.out.print_result(&text, &view.format, &view)
 }
 
-/// The line of `netctl status` during an upgrade.
+/// Returns the line that `netctl status` shows during an upgrade, or `None` if there is none to finish.
 pub(super) async fn reminder(cx: &Context) -> Result<Option<String>, ApiError> {
     match cx.client.get::<UpgradeView>(PATH).await {
-        Ok(view) => Ok((!view.finished).then(|| summary(&view))),
+        Ok(view) if view.finished => Ok(None),
+        Ok(view) => Ok(Some(describe_unfinished(&view))),
         Err(e) if matches!(e.code, Code::NotFound | Code::NoCluster) => Ok(None),
         Err(e) => Err(e),
     }
 }
 
-fn summary(view: &UpgradeView) -> String {
+/// Continues a sentence that begins with "the upgrade".
+fn describe_unfinished(view: &UpgradeView) -> String {
     let UpgradeView { release, format, .. } = view;
     let when = if view.waits_for.is_empty() {
         "to finish it".to_owned()
@@ -55,7 +61,7 @@ fn summary(view: &UpgradeView) -> String {
     format!("to {release} is not finished, so nodes can still return to {format}; {when}: {FINISH}")
 }
 
-/// For a route that release 0.4 has added.
+/// Turns "not found" from a route that release 0.4 has added into an error that names the cause.
 pub(super) fn explain_older_netd(e: ApiError) -> ApiError {
     match e.code {
         Code::NotFound => ApiError::new(

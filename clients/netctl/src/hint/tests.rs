@@ -179,9 +179,10 @@ fn is_taken(words: &[String]) -> bool {
     };
     VALUES.iter().any(|value| {
         let mut words = words.to_vec();
-        words[at] = match words[at].contains("{}") {
-            true => words[at].replacen("{}", value, 1),
-            false => (*value).to_owned(),
+        words[at] = if words[at].contains("{}") {
+            words[at].replacen("{}", value, 1)
+        } else {
+            (*value).to_owned()
         };
         is_taken(&words)
     })
@@ -279,16 +280,16 @@ fn a_hint_becomes_the_command_that_was_meant() {
         ),
     ] {
         let typed: Vec<String> = typed.split(' ').map(str::to_owned).collect();
-        assert_eq!(show(hint, &typed), format!("{shown}\n"), "{hint}");
+        assert_eq!(render(hint, &typed), format!("{shown}\n"), "{hint}");
     }
-    assert_eq!(show(" \n\n", &[]), "");
+    assert_eq!(render(" \n\n", &[]), "");
     let typed: Vec<String> = ["cluster", "init"].map(str::to_owned).to_vec();
     assert_eq!(
-        show("--listen-addr 0.0.0.0:12377\n--gossip-port 17946\n--colour red", &typed),
+        render("--listen-addr 0.0.0.0:12377\n--gossip-port 17946\n--colour red", &typed),
         "try: netctl cluster init --listen-addr 0.0.0.0:12377 --gossip-port 17946\nhint: --colour red\n"
     );
     assert_eq!(
-        show("--advertise-addr 192.0.2.1\n--advertise-addr 192.0.2.2", &typed),
+        render("--advertise-addr 192.0.2.1\n--advertise-addr 192.0.2.2", &typed),
         "try: netctl cluster init --advertise-addr 192.0.2.1\ntry: netctl cluster init --advertise-addr 192.0.2.2\n"
     );
 }

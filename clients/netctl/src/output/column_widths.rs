@@ -5,6 +5,9 @@ use std::borrow::Cow;
 /// Blanks between two columns.
 pub(super) const GAP: usize = 2;
 
+/// The passes of [`narrow`]: the first column that may shrink, and the width at which a column stops shrinking.
+const NARROWING_PASSES: [(usize, usize); 4] = [(1, 20), (1, 12), (1, 0), (0, 0)];
+
 /// Replaces control characters with spaces, so that the text stays on one line.
 pub(super) fn one_line(text: &str) -> Cow<'_, str> {
     if !text.contains(char::is_control) {
@@ -16,13 +19,13 @@ pub(super) fn one_line(text: &str) -> Cow<'_, str> {
 
 /// Narrows columns until a line fits in `room` characters. Shrinks the widest first and the name column last, never
 /// below the heading's width.
-pub(super) fn narrow(widths: &mut [usize], heads: &[usize], room: usize) {
+pub(super) fn narrow(widths: &mut [usize], headings: &[usize], room: usize) {
     let gaps = GAP * widths.len().saturating_sub(1);
-    for (first, least) in [(1, 20_usize), (1, 12), (1, 0), (0, 0)] {
+    for (first_column, min_width) in NARROWING_PASSES {
         while widths.iter().sum::<usize>() + gaps > room {
-            let columns = widths.iter_mut().zip(heads).skip(first);
-            let wide = columns.filter(|(width, head)| **width > least.max(**head));
-            match wide.max_by_key(|(width, _)| **width) {
+            let columns = widths.iter_mut().zip(headings).skip(first_column);
+            let shrinkable = columns.filter(|(width, heading)| **width > min_width.max(**heading));
+            match shrinkable.max_by_key(|(width, _)| **width) {
                 Some((width, _)) => *width -= 1,
                 None => break,
             }
@@ -31,20 +34,22 @@ pub(super) fn narrow(widths: &mut [usize], heads: &[usize], room: usize) {
 }
 
 /// Truncates a cell to `width` characters. A list keeps whole items and shows how many were omitted.
-pub(super) fn cut(text: &str, width: usize) -> Cow<'_, str> {
+pub(super) fn truncate_cell(text: &str, width: usize) -> Cow<'_, str> {
     if text.chars().count() <= width {
         return Cow::Borrowed(text);
     }
-    if !text.contains(' ') {
+
+    let may_be_list = !text.contains(' ');
+    if may_be_list {
         let items: Vec<&str> = text.split(',').collect();
-        let some = (1..items.len())
-            .rev()
-            .filter_map(|n| items.get(..n).zip(Some(items.len() - n)));
-        let mut some = some.map(|(shown, more)| format!("{} +{more}", shown.join(",")));
-        if let Some(list) = some.find(|list| list.chars().count() <= width) {
-            return Cow::Owned(list);
+        for kept in (1..items.len()).rev() {
+            let list = format!("{} +{}", items[..kept].join(","), items.len() - kept);
+            if list.chars().count() <= width {
+                return Cow::Owned(list);
+            }
         }
     }
+
     let dots = 3.min(width);
     let start = text.chars().take(width - dots);
     Cow::Owned(start.chain(std::iter::repeat_n('.', dots)).collect())
@@ -82,7 +87,7 @@ mod tests {
             ("web", 2, ".."),
             ("web", 0, ""),
         ] {
-            assert_eq!(cut(text, width), shown, "{text} in {width}");
+            assert_eq!(truncate_cell(text, width), shown, "{text} in {width}");
         }
     }
 
@@ -90,8 +95,8 @@ mod tests {
     fn the_widest_give_way_and_names_stay() {
         let fit = |widths: &[usize], room| {
             let mut widths = widths.to_vec();
-            let heads = vec![4; widths.len()];
-            narrow(&mut widths, &heads, room);
+            let headings = vec![4; widths.len()];
+            narrow(&mut widths, &headings, room);
             widths
         };
         assert_eq!(fit(&[10, 20, 30], 64), [10, 20, 30]);

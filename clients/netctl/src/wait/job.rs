@@ -1,4 +1,7 @@
-//! Waits until a job is over.
+//! Waits for a job: a service whose tasks each run until they have succeeded once.
+//!
+//! A *slot* is one replica's position, and has a task for each attempt. netd lists the tasks by slot, the
+//! newest first. A task's *generation* tells the current run of the job from earlier ones.
 
 use model::{
     ApiError, Name,
@@ -11,22 +14,24 @@ use crate::{
     progress::Progress,
 };
 
-/// Most failures to name.
-const NAMED: usize = 3;
+/// The most failed tasks that one message lists.
+const MAX_LISTED_FAILURES: usize = 3;
 
+/// Summarises a job. It is `hopeless` once all slots have ended and at least one has failed.
 pub(super) fn progress(job: &ServiceView, tasks: &[TaskView]) -> ServiceProgress {
-    let over = job.complete + job.failed >= job.wanted && job.service.problem.is_none();
+    let is_over = job.complete + job.failed >= job.wanted && job.service.problem.is_none();
     let newest = tasks.chunk_by(|a, b| a.slot == b.slot).filter_map(<[_]>::first);
-    let failures = newest.filter(|t| t.generation == job.service.generation && t.state.is_failure());
+    let failures = newest.filter(|task| task.generation == job.service.generation && task.state.is_failure());
     let failures = failures
-        .take(NAMED)
-        .map(|t| format!("{} on {}: {}", t.id, t.hostname, task_summary(t)));
+        .take(MAX_LISTED_FAILURES)
+        .map(|task| format!("{} on {}: {}", task.id, task.hostname, task_summary(task)));
+
     ServiceProgress {
-        done: over && job.failed == 0,
+        done: is_over && job.failed == 0,
         ready: job.complete as usize,
         wanted: job.wanted as usize,
         lag: job.trouble().into_iter().chain(failures).collect(),
-        hopeless: over && job.failed > 0,
+        hopeless: is_over && job.failed > 0,
         job: true,
     }
 }
@@ -34,42 +39,51 @@ pub(super) fn progress(job: &ServiceView, tasks: &[TaskView]) -> ServiceProgress
 /// Whether a task runs whose slot has not failed in this run.
 fn is_working(tasks: &[TaskView]) -> bool {
     tasks.chunk_by(|a, b| a.slot == b.slot).any(|slot| {
-        let running = slot.iter().find(|t| t.desired && t.state == TaskState::Running);
-        running.is_some_and(|now| {
+        let running = slot
+            .iter()
+            .find(|task| task.desired && task.state == TaskState::Running);
+        running.is_some_and(|current| {
             !slot
                 .iter()
-                .any(|t| t.generation == now.generation && t.state.is_failure())
+                .any(|task| task.generation == current.generation && task.state.is_failure())
         })
     })
 }
 
+/// Polls a job until all its tasks have succeeded, or it has failed.
+///
 /// The timeout counts only time without progress, since a job may take any time.
-pub(super) async fn completed(
+pub(super) async fn until_completed(
     cx: &Context,
     args: &WaitArgs,
     name: &Name,
-    shown: &mut Progress,
+    spinner: &mut Progress,
 ) -> Result<ServiceProgress, ApiError> {
-    let (mut poller, mut complete) = (Poller::new(args.timeout), 0);
+    let mut poller = Poller::new(args.timeout);
+    let mut completed_before = 0;
     loop {
-        let late = match read_service_and_tasks(cx, name).await {
+        let timeout_error = match read_service_and_tasks(cx, name).await {
             Ok((job, tasks)) => {
-                let v = progress(&job, &tasks);
-                if v.done {
-                    return Ok(v);
+                let status = progress(&job, &tasks);
+                if status.done {
+                    return Ok(status);
                 }
-                let mut line = format!("{} of {} tasks completed", v.ready, v.wanted);
-                line.extend(v.lag.iter().flat_map(|why| ["; ", why]));
-                if v.hopeless {
+
+                let mut line = format!("{} of {} tasks completed", status.ready, status.wanted);
+                line.extend(status.lag.iter().flat_map(|why| ["; ", why]));
+                if status.hopeless {
                     return Err(not_converged(
                         format!("the job {name} has failed: {line}"),
                         &format!("netctl service logs {name}"),
                     ));
                 }
-                if std::mem::replace(&mut complete, v.ready) < v.ready || is_working(&tasks) {
+
+                if status.ready > completed_before || is_working(&tasks) {
                     poller.grant(args.timeout);
                 }
-                shown.say(&format!("{name}: {line}"));
+                completed_before = status.ready;
+
+                spinner.set_status(&format!("{name}: {line}"));
                 not_converged(
                     format!("the job {name} is accepted, but not over: {line}"),
                     &format!("netctl service ps {name}"),
@@ -78,8 +92,9 @@ pub(super) async fn completed(
             Err(e) if e.retryable => not_converged(e.message, "netctl status"),
             Err(e) => return Err(e),
         };
+
         if !poller.wait().await {
-            return Err(late);
+            return Err(timeout_error);
         }
     }
 }

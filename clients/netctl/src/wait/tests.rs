@@ -57,7 +57,7 @@ fn a_port_that_nobody_listens_on_is_waited_for_while_tasks_are_young() {
     tasks[1].since_s = 90;
     let v = service_progress(&service, &tasks);
     assert!(v.hopeless && !v.done);
-    let e = unready(&service.name, Duration::ZERO, &v);
+    let e = not_ready_error(&service.name, Duration::ZERO, &v);
     assert_eq!(e.code.exit(), 5);
     assert!(e.message.ends_with("\n  nothing listens on 443/tcp"), "{e}");
     // Keep waiting while anything else is missing.
@@ -153,7 +153,7 @@ fn failing_tasks_are_told_with_their_message() {
     tasks[0].message = "exit status 1, next try in 2 s".into();
     let v = service_progress(&service, &tasks);
     assert_eq!(v.lag, ["web.1 on alpha: failed, exit status 1, next try in 2 s"]);
-    let e = unready(&service.name, Duration::from_secs(60), &v);
+    let e = not_ready_error(&service.name, Duration::from_secs(60), &v);
     assert_eq!(e.code.exit(), 3);
     assert!(e.message.contains("0 of 2 is ready after 60 s"), "{e}");
 }

@@ -1,4 +1,7 @@
-//! Carries out the steps of a plan, and stops at the first that fails.
+//! Carries out the steps of an import plan, and stops at the first that fails.
+//!
+//! A *copy* is netd's counterpart of a service of the swarm. While Swarm still holds a published port, the
+//! copy has a *trial port* in its place, with a number that netd chooses.
 
 use model::{
     ApiError, Code, Name, PortRange, PortSpec,
@@ -7,9 +10,9 @@ use model::{
 use netd_swarm::{file, network, service};
 use serde_json::Value;
 
-use super::{plan::ORIGIN, source::text, step::Step, swarm::Manager};
+use super::{plan::ORIGIN, source::json_str, step::Step, swarm::Manager};
 use crate::{
-    Run,
+    CommandResult,
     context::{Context, WaitArgs},
     docker_credentials,
     output::stderr,
@@ -17,33 +20,35 @@ use crate::{
     wait::{self, Poller, RolloutTarget},
 };
 
-const TAKE: &str = "/v1/publish?take_from=dockerd,docker-proxy";
+/// Publishes a port although one of Docker's programs listens on it.
+const TAKE_PORT_PATH: &str = "/v1/publish?take_from=dockerd,docker-proxy";
 
 pub(super) struct Importer<'a> {
     pub(super) cx: &'a Context,
     pub(super) manager: Manager,
     pub(super) with_registry_auth: bool,
+    /// Whether to go on if nothing listens behind a published port within the timeout.
     pub(super) allow_silent_ports: bool,
     pub(super) wait: WaitArgs,
 }
 
 impl Importer<'_> {
-    pub(super) async fn apply(&self, steps: &[Step]) -> Run {
-        // After the first wait, Ctrl-C no longer ends the process by itself.
+    pub(super) async fn apply(&self, steps: &[Step]) -> CommandResult {
+        // The first wait installs a handler for Ctrl-C, which then no longer ends the process by itself.
         let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
         for (number, step) in (1..).zip(steps) {
             stderr(&format!("[{number}/{}] {step}\n", steps.len()));
             let outcome = tokio::select! {
                 biased;
                 Ok(()) = &mut interrupt => Err(ApiError::new(Code::NotConverged, "the import was interrupted", "")),
-                outcome = self.step(step) => outcome,
+                outcome = self.run_step(step) => outcome,
             };
-            outcome.map_err(|error| with_ways_out(error, &steps[..number]))?;
+            outcome.map_err(|error| with_recovery_hint(error, &steps[..number]))?;
         }
         Ok(())
     }
 
-    async fn step(&self, step: &Step) -> Run {
+    async fn run_step(&self, step: &Step) -> CommandResult {
         let client = &self.cx.client;
         match step {
             Step::LabelNode { id, labels, .. } => {
@@ -55,8 +60,8 @@ impl Importer<'_> {
             }
             Step::CreateNetwork(body) => drop(network::create(client, body).await?),
             Step::CreateConfig(body) => drop(file::create(client, FileKind::Config, body).await?),
-            Step::CreateService(body) => drop(service::create(client, body, &self.options(body)?).await?),
-            Step::UpdateService(body) => drop(service::apply(client, body, &self.options(body)?).await?),
+            Step::CreateService(body) => drop(service::create(client, body, &self.service_options(body)?).await?),
+            Step::UpdateService(body) => drop(service::apply(client, body, &self.service_options(body)?).await?),
             Step::SetHomes(name, slots) => {
                 let homes = SlotHomes { slots: slots.clone() };
                 client
@@ -73,20 +78,22 @@ impl Importer<'_> {
         Ok(())
     }
 
-    fn options(&self, body: &Value) -> Result<service::Options, ApiError> {
+    fn service_options(&self, body: &Value) -> Result<service::Options, ApiError> {
         let mut options = service::Options {
             resolve_image: true,
             ..service::Options::default()
         };
         if self.with_registry_auth {
-            let image = text(&body["TaskTemplate"]["ContainerSpec"]["Image"]);
+            let image = json_str(&body["TaskTemplate"]["ContainerSpec"]["Image"]);
             options.registry_auth = docker_credentials::registry_auth(image)?;
         }
         Ok(options)
     }
 
-    async fn await_service(&self, name: &Name) -> Run {
-        let (cx, mut progress) = (self.cx, Progress::new(self.cx.out));
+    /// Waits until a copy could take over: its tasks are stable and listen, and all nodes know its ports.
+    async fn await_service(&self, name: &Name) -> CommandResult {
+        let cx = self.cx;
+        let mut progress = Progress::new(cx.out);
         wait::rolled_out(cx, &self.wait, name, RolloutTarget::Update, &mut progress).await?;
         wait::service_steady(cx, &self.wait, name, &mut progress).await?;
         let view = self.await_listeners(name, &mut progress).await?;
@@ -98,80 +105,90 @@ impl Importer<'_> {
                 format!("netctl service inspect {name}"),
             ));
         }
-        wait::everywhere(cx, &self.wait, view.service.changed, &mut progress).await?;
+
+        wait::until_applied(cx, &self.wait, view.service.changed, &mut progress).await?;
         for port in view.service.ports.values() {
             progress.note(&format!("{name} has port {}", port.spec));
         }
         Ok(())
     }
 
+    /// Waits until the tasks listen on all published ports.
+    ///
     /// A copy counts as ready without listeners, but a port without one would refuse Swarm's clients.
     async fn await_listeners(&self, name: &Name, progress: &mut Progress) -> Result<ServiceView, ApiError> {
         let mut poller = Poller::new(self.wait.timeout);
         loop {
             let view: ServiceView = self.cx.client.get(&format!("/v1/services/{name}")).await?;
-            let Some(silence) = view.silence().map(|silence| format!("{name}: {silence}")) else {
+            let Some(missing_listener) = view.silence().map(|silence| format!("{name}: {silence}")) else {
                 return Ok(view);
             };
-            progress.say(&silence);
-            match poller.wait().await {
-                true => {}
-                false if self.allow_silent_ports => return Ok(view),
-                false => return Err(ApiError::new(Code::Degraded, silence, "--allow-silent-ports")),
+            progress.set_status(&missing_listener);
+            if !poller.wait().await {
+                if self.allow_silent_ports {
+                    return Ok(view);
+                }
+                return Err(ApiError::new(Code::Degraded, missing_listener, "--allow-silent-ports"));
             }
         }
     }
 
-    async fn take_port(&self, name: &Name, port: PortSpec) -> Run {
+    async fn take_port(&self, name: &Name, port: PortSpec) -> CommandResult {
         self.close_trial_ports_at(PortRange::of(&port)).await?;
-        self.change_port(TAKE, name, port).await
+        self.change_port(TAKE_PORT_PATH, name, port).await
     }
 
-    async fn take_range(&self, name: &Name, range: PortRange) -> Run {
+    async fn take_range(&self, name: &Name, range: PortRange) -> CommandResult {
         self.close_trial_ports_at(range).await?;
-        self.change_port(&format!("{TAKE}&last={}", range.last), name, range.port(range.first))
-            .await
+        self.change_port(
+            &format!("{TAKE_PORT_PATH}&last={}", range.last),
+            name,
+            range.port(range.first),
+        )
+        .await
     }
 
-    /// A trial port may have got such a number while Swarm had no listener on it.
-    async fn close_trial_ports_at(&self, place: PortRange) -> Run {
-        if place.numbers().any(|number| PortSpec::AUTO.contains(&number)) {
-            let services: Vec<ServiceView> = self.cx.client.get("/v1/services").await?;
-            for copy in services
-                .iter()
-                .filter(|own| own.service.spec.labels.contains_key(ORIGIN))
-            {
-                for trial in copy
-                    .service
-                    .ports
-                    .values()
-                    .filter(|own| own.auto && PortRange::of(&own.spec).meets(&place))
-                {
-                    self.close_port(&copy.name, trial.asked()).await?;
+    /// Closes the trial ports of all copies within `range`.
+    ///
+    /// netd may have chosen such a number while Swarm had no listener on it.
+    async fn close_trial_ports_at(&self, range: PortRange) -> CommandResult {
+        if !range.numbers().any(|number| PortSpec::AUTO.contains(&number)) {
+            return Ok(());
+        }
+
+        let services: Vec<ServiceView> = self.cx.client.get("/v1/services").await?;
+        let copies = services
+            .iter()
+            .filter(|view| view.service.spec.labels.contains_key(ORIGIN));
+        for copy in copies {
+            for port in copy.service.ports.values() {
+                if port.auto && PortRange::of(&port.spec).meets(&range) {
+                    self.close_port(&copy.name, port.asked()).await?;
                 }
             }
         }
         Ok(())
     }
 
-    async fn close_port(&self, name: &Name, port: PortSpec) -> Run {
+    async fn close_port(&self, name: &Name, port: PortSpec) -> CommandResult {
         match self.change_port("/v1/unpublish", name, port).await {
             Err(error) if error.code == Code::NotFound => Ok(()),
             outcome => outcome,
         }
     }
 
-    async fn change_port(&self, path: &str, name: &Name, port: PortSpec) -> Run {
+    async fn change_port(&self, path: &str, name: &Name, port: PortSpec) -> CommandResult {
         let service = Some(name.clone());
         let answer: PublishAnswer = self.cx.client.post(path, &Publish { service, port }).await?;
         let mut progress = Progress::new(self.cx.out);
-        wait::everywhere(self.cx, &self.wait, answer.revision, &mut progress)
+        wait::until_applied(self.cx, &self.wait, answer.revision, &mut progress)
             .await
             .map(drop)
     }
 }
 
-fn with_ways_out(mut error: ApiError, begun: &[Step]) -> ApiError {
+/// Adds how to continue, and how to go back if one of the `begun` steps has changed the swarm.
+fn with_recovery_hint(mut error: ApiError, begun: &[Step]) -> ApiError {
     error.hint.push_str("\nrepeat the command to continue");
     if begun.iter().any(|step| matches!(step, Step::StopOriginal { .. })) {
         error.hint.push_str(

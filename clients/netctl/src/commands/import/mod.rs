@@ -1,4 +1,11 @@
-//! `netctl import swarm`: reads both clusters, plans, asks, and applies. It stores no progress, so a repeat continues.
+//! `netctl import swarm`: moves the services of a running Docker swarm to netd.
+//!
+//! By default it only creates a *copy* of each service beside the *original*. With `--hand-over`, the
+//! copies also take the published ports, and the originals stop.
+//!
+//! `swarm` reads the swarm into the types of `source`. `plan` compares both clusters and lists each `step`
+//! that is left, and `apply` runs those. No progress is stored: a repeated command plans again, and so
+//! continues.
 
 mod apply;
 mod plan;
@@ -22,8 +29,8 @@ use self::{
     swarm::Manager,
 };
 use crate::{
-    Run,
-    context::{Context, WaitArgs, duration},
+    CommandResult,
+    context::{Context, WaitArgs, parse_duration},
     output::stderr,
 };
 
@@ -56,21 +63,24 @@ pub(crate) struct SwarmArgs {
     #[arg(long)]
     allow_silent_ports: bool,
     /// How long to wait for each service.
-    #[arg(long, default_value = "5m", value_parser = duration, value_name = "TIME")]
+    #[arg(long, default_value = "5m", value_parser = parse_duration, value_name = "TIME")]
     timeout: Duration,
 }
 
-pub(crate) async fn run(cx: &Context, Verb::Swarm(args): Verb) -> Run {
+pub(crate) async fn run(cx: &Context, Verb::Swarm(args): Verb) -> CommandResult {
     let manager = Manager::new(&args.from);
     let plan = Plan::new(&manager.read().await?, &read_cluster(cx).await?, &args.choices)?;
-    show(cx, &plan)?;
-    // Stopping the rest would cut a blocked service off from its peers.
-    if args.dry_run || plan.steps.is_empty() || (args.choices.hand_over && !plan.blocked.is_empty()) {
+    print_plan(cx, &plan)?;
+
+    // A partial hand-over would cut a blocked service off from the peers that it stops.
+    let is_hand_over_blocked = args.choices.hand_over && !plan.blocked.is_empty();
+    if args.dry_run || plan.steps.is_empty() || is_hand_over_blocked {
         return refuse_blocked(&plan);
     }
     if !args.yes {
         confirm()?;
     }
+
     let importer = Importer {
         cx,
         manager,
@@ -82,6 +92,7 @@ pub(crate) async fn run(cx: &Context, Verb::Swarm(args): Verb) -> Run {
         },
     };
     importer.apply(&plan.steps).await?;
+
     refuse_blocked(&plan)?;
     if !args.choices.hand_over {
         stderr("The swarm is unchanged. To move the traffic, repeat the command with --hand-over.\n");
@@ -99,6 +110,7 @@ async fn read_cluster(cx: &Context) -> Result<Cluster, ApiError> {
         has_register: super::volume::has_register(cx).await?,
         bypassed: super::datapath::bypassed_rules(cx).await?,
     };
+
     // The list omits the content.
     for config in &mut cluster.configs {
         *config = cx.client.get(&format!("/v1/configs/{}", config.name)).await?;
@@ -106,7 +118,7 @@ async fn read_cluster(cx: &Context) -> Result<Cluster, ApiError> {
     Ok(cluster)
 }
 
-fn show(cx: &Context, plan: &Plan) -> Run {
+fn print_plan(cx: &Context, plan: &Plan) -> CommandResult {
     let steps: Vec<String> = plan.steps.iter().map(ToString::to_string).collect();
     let mut text = String::from(if steps.is_empty() { "Nothing to do.\n" } else { "" });
     for (title, lines) in [("Plan", &steps), ("Notes", &plan.notes), ("Blocked", &plan.blocked)] {
@@ -114,11 +126,13 @@ fn show(cx: &Context, plan: &Plan) -> Run {
             text.push_str(&format!("{title}:\n  {}\n", lines.join("\n  ")));
         }
     }
+
     let answer = json!({"steps": steps, "notes": plan.notes, "blocked": plan.blocked});
-    cx.out.done(&text, &steps.join("\n"), &answer)
+    cx.out.print_result(&text, &steps.join("\n"), &answer)
 }
 
-fn refuse_blocked(plan: &Plan) -> Run {
+/// Fails if any service cannot be imported. The printed plan has the reasons.
+fn refuse_blocked(plan: &Plan) -> CommandResult {
     if plan.blocked.is_empty() {
         return Ok(());
     }
@@ -129,7 +143,8 @@ fn refuse_blocked(plan: &Plan) -> Run {
     ))
 }
 
-fn confirm() -> Run {
+/// Asks the user to confirm the plan. Without a terminal, the answer is no.
+fn confirm() -> CommandResult {
     let mut answer = String::new();
     if io::stdin().is_terminal() {
         stderr("Apply this plan? [y/N] ");

@@ -1,15 +1,18 @@
-//! A swarm's objects in Docker's JSON, and the facts about a service that decide how it moves.
+//! A swarm's objects in Docker's JSON, and the facts about a service that decide how it moves to netd.
+//!
+//! The *hand-over* of an import stops a service in the swarm, and saves its former state in labels.
+//! [`Original`] restores that state, so that a repeated import sees the same service as the first.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
 /// Label of a service that a hand-over stopped. It holds the former mode and nodes, for a repeated import.
-const STOPPED: &str = "netd.import.stopped";
-/// Beside it: the node of each slot.
-const SLOTS: &str = "netd.import.slots";
+const STOPPED_LABEL: &str = "netd.import.stopped";
+/// Label of a stopped service with data. It holds the former node of each slot.
+const SLOTS_LABEL: &str = "netd.import.slots";
 /// Stops a global service, which cannot be scaled.
-const NOWHERE: &str = "node.id==moved-to-netd";
+const UNSATISFIABLE_CONSTRAINT: &str = "node.id==moved-to-netd";
 /// Bind mounts of these hold no data of a service.
 const SYSTEM_PATHS: [&str; 5] = ["/proc", "/sys", "/dev", "/etc/localtime", "/etc/timezone"];
 
@@ -35,6 +38,7 @@ pub(super) struct Original {
     pub(super) nodes: BTreeSet<String>,
     /// The same by slot, for a replicated service.
     pub(super) slots: BTreeMap<u32, String>,
+    /// Whether a hand-over has stopped it.
     pub(super) is_stopped: bool,
     /// A job, or a service whose tasks have completed and do not restart.
     pub(super) is_job: bool,
@@ -43,21 +47,28 @@ pub(super) struct Original {
 impl Original {
     pub(super) fn new(service: &Value, tasks: &[Value]) -> Original {
         let spec = &service["Spec"];
-        let running: Vec<_> = tasks.iter().filter(|task| task["DesiredState"] == "running").collect();
+        let mut placed: Vec<_> = tasks.iter().filter(|task| task["DesiredState"] == "running").collect();
         let newest = tasks.iter().max_by_key(|task| task["Version"]["Index"].as_u64());
-        let placed = running.iter().copied().chain(newest.filter(|_| running.is_empty()));
-        let restarts = matches!(text(&spec["TaskTemplate"]["RestartPolicy"]["Condition"]), "" | "any");
+        if placed.is_empty() {
+            placed.extend(newest);
+        }
+
+        let restarts = matches!(
+            json_str(&spec["TaskTemplate"]["RestartPolicy"]["Condition"]),
+            "" | "any"
+        );
         let completed = !tasks.iter().any(is_alive) && newest.is_some_and(|task| task["Status"]["State"] == "complete");
         let has_job_mode = ["ReplicatedJob", "GlobalJob"]
             .iter()
             .any(|mode| spec["Mode"][mode].is_object());
+
         let mut original = Original {
-            id: text(&service["ID"]).to_owned(),
-            name: text(&spec["Name"]).to_owned(),
+            id: json_str(&service["ID"]).to_owned(),
+            name: json_str(&spec["Name"]).to_owned(),
             spec: spec.clone(),
-            ports: items(&service["Endpoint"]["Ports"]).to_vec(),
+            ports: json_items(&service["Endpoint"]["Ports"]).to_vec(),
             slots: placed
-                .clone()
+                .iter()
                 .filter_map(|task| {
                     Some((
                         task["Slot"].as_u64()?.try_into().ok()?,
@@ -66,6 +77,7 @@ impl Original {
                 })
                 .collect(),
             nodes: placed
+                .iter()
                 .filter_map(|task| Some(task["NodeID"].as_str()?.to_owned()))
                 .collect(),
             is_stopped: false,
@@ -78,34 +90,42 @@ impl Original {
     /// The specification that runs no task. `docker service rollback` restores the present one.
     pub(super) fn stopped_spec(&self) -> Value {
         let mut spec = self.spec.clone();
-        spec["Labels"][STOPPED] = json!([spec["Mode"], self.nodes]).to_string().into();
+        spec["Labels"][STOPPED_LABEL] = json!([spec["Mode"], self.nodes]).to_string().into();
         if self.data_mounts().next().is_some() {
-            spec["Labels"][SLOTS] = json!(self.slots).to_string().into();
+            spec["Labels"][SLOTS_LABEL] = json!(self.slots).to_string().into();
         }
-        match self.is_global() {
-            true => add_constraint(&mut spec, NOWHERE),
-            false => spec["Mode"]["Replicated"]["Replicas"] = 0.into(),
+        if self.is_global() {
+            add_constraint(&mut spec, UNSATISFIABLE_CONSTRAINT)
+        } else {
+            spec["Mode"]["Replicated"]["Replicas"] = 0.into()
         }
         spec
     }
 
+    /// Reverses [`Self::stopped_spec`] in memory, if a hand-over has stopped the service.
     fn undo_stop(&mut self) {
-        let labels = self.spec.get_mut("Labels").and_then(Value::as_object_mut);
-        let [label, slots] = labels
-            .map(|labels| [STOPPED, SLOTS].map(|key| labels.remove(key).unwrap_or_default()))
-            .unwrap_or_default();
-        let Ok((mode, nodes)) = serde_json::from_str(text(&label)) else {
+        let Some(labels) = self.spec.get_mut("Labels").and_then(Value::as_object_mut) else {
             return;
         };
+        let label = labels.remove(STOPPED_LABEL).unwrap_or_default();
+        let slots = labels.remove(SLOTS_LABEL).unwrap_or_default();
+        let Ok((mode, nodes)) = serde_json::from_str(json_str(&label)) else {
+            return;
+        };
+
         // The user may have started it again and kept the label.
         self.is_stopped = self.spec["Mode"]["Replicated"]["Replicas"] == 0;
         if let Some(Value::Array(constraints)) = self.spec.pointer_mut("/TaskTemplate/Placement/Constraints") {
-            self.is_stopped |= constraints.iter().any(|constraint| constraint == NOWHERE);
-            constraints.retain(|constraint| constraint != NOWHERE);
+            self.is_stopped |= constraints
+                .iter()
+                .any(|constraint| constraint == UNSATISFIABLE_CONSTRAINT);
+            constraints.retain(|constraint| constraint != UNSATISFIABLE_CONSTRAINT);
         }
+
         if self.is_stopped {
-            (self.spec["Mode"], self.nodes) = (Value::Object(mode), nodes);
-            self.slots = serde_json::from_str(text(&slots)).unwrap_or_default();
+            self.spec["Mode"] = Value::Object(mode);
+            self.nodes = nodes;
+            self.slots = serde_json::from_str(json_str(&slots)).unwrap_or_default();
         }
     }
 
@@ -123,30 +143,33 @@ impl Original {
         &self.spec["TaskTemplate"]["ContainerSpec"]
     }
 
-    /// Old clients put the attachments outside the task's template.
+    /// Returns the network attachments. Old clients put them outside the task's template.
     pub(super) fn attachments(&self) -> &[Value] {
-        match items(&self.spec["TaskTemplate"]["Networks"]) {
-            [] => items(&self.spec["Networks"]),
+        match json_items(&self.spec["TaskTemplate"]["Networks"]) {
+            [] => json_items(&self.spec["Networks"]),
             attachments => attachments,
         }
     }
 
     pub(super) fn is_on(&self, network: &Value) -> bool {
-        self.attachments().iter().any(|own| own["Target"] == *network)
+        self.attachments()
+            .iter()
+            .any(|attachment| attachment["Target"] == *network)
     }
 
+    /// Whether `other` is a different service on one of the same networks.
     pub(super) fn is_peer_of(&self, other: &Original) -> bool {
         self.id != other.id && other.attachments().iter().any(|theirs| self.is_on(&theirs["Target"]))
     }
 
-    /// Named volumes and writable folders of the host.
+    /// Returns the mounts that may hold data: named volumes and writable directories of the host.
     pub(super) fn data_mounts(&self) -> impl Iterator<Item = &Value> {
-        items(&self.container()["Mounts"]).iter().filter(|mount| {
-            let source = text(&mount["Source"]);
+        json_items(&self.container()["Mounts"]).iter().filter(|mount| {
+            let source = json_str(&mount["Source"]);
             let is_system = SYSTEM_PATHS
                 .iter()
                 .any(|path| std::path::Path::new(source).starts_with(path));
-            match text(&mount["Type"]) {
+            match json_str(&mount["Type"]) {
                 "bind" => mount["ReadOnly"] != true && !is_system && !source.ends_with(".sock"),
                 _ => !source.is_empty(),
             }
@@ -157,28 +180,29 @@ impl Original {
 /// Whether a task has a container, or is about to get one.
 pub(super) fn is_alive(task: &Value) -> bool {
     matches!(
-        text(&task["Status"]["State"]),
+        json_str(&task["Status"]["State"]),
         "assigned" | "accepted" | "preparing" | "ready" | "starting" | "running"
     )
 }
 
 pub(super) fn add_constraint(spec: &mut Value, constraint: &str) {
     let constraints = &mut spec["TaskTemplate"]["Placement"]["Constraints"];
-    *constraints = [items(constraints), &[constraint.into()]].concat().into();
+    *constraints = [json_items(constraints), &[constraint.into()]].concat().into();
 }
 
-pub(super) fn text(value: &Value) -> &str {
+/// Reads a JSON string. Like the two functions below, it treats a missing or mistyped value as empty.
+pub(super) fn json_str(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-pub(super) fn items(value: &Value) -> &[Value] {
+pub(super) fn json_items(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
-pub(super) fn pairs(value: &Value) -> impl Iterator<Item = (&String, &str)> {
+pub(super) fn json_pairs(value: &Value) -> impl Iterator<Item = (&String, &str)> {
     value
         .as_object()
         .into_iter()
         .flatten()
-        .map(|(key, value)| (key, text(value)))
+        .map(|(key, value)| (key, json_str(value)))
 }

@@ -1,13 +1,13 @@
-//! The steps of an import, and their lines in the plan.
+//! The steps of `netctl import swarm`, and the line that shows each in the plan.
 
 use std::{collections::BTreeMap, fmt, time::Duration};
 
 use model::{Name, NodeId, PortRange, PortSpec};
 use serde_json::Value;
 
-use super::source::{Original, items, text};
+use super::source::{Original, json_items, json_str};
 
-/// Bodies are in Swarm's JSON.
+/// One action of an import. Each `Value` is a request body in Swarm's JSON.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
     LabelNode {
@@ -22,14 +22,19 @@ pub(super) enum Step {
     UpdateService(Value),
     /// Tells netd which node has the data of each slot.
     SetHomes(Name, BTreeMap<u32, NodeId>),
+    /// Waits until the imported service is ready.
     AwaitService(Name),
+    /// Publishes a port that Swarm holds, which moves new connections to netd.
     TakePort(Name, PortSpec),
     TakeRange(Name, PortRange),
+    /// Removes the automatic port that the service had while Swarm held the real one.
     CloseTrialPort(Name, PortSpec),
+    /// Gives Swarm's open connections time to finish.
     Drain(Duration),
-    /// The only step that changes the swarm.
+    /// Stops the service in the swarm. No other step changes the swarm.
     StopOriginal {
         original: Original,
+        /// Whether netd's copy is tied to the original's nodes, which then must not have changed since the plan.
         pinned: bool,
     },
 }
@@ -44,10 +49,10 @@ impl fmt::Display for Step {
                     None => write!(f, " without {key}"),
                 })
             }
-            Step::CreateNetwork(body) => write!(f, "create network {}, with a new subnet", text(&body["Name"])),
-            Step::CreateConfig(body) => write!(f, "create config {}", text(&body["Name"])),
-            Step::CreateService(body) => write!(f, "create service {}", summary(body)),
-            Step::UpdateService(body) => write!(f, "update service {}", summary(body)),
+            Step::CreateNetwork(body) => write!(f, "create network {}, with a new subnet", json_str(&body["Name"])),
+            Step::CreateConfig(body) => write!(f, "create config {}", json_str(&body["Name"])),
+            Step::CreateService(body) => write!(f, "create service {}", summarise_service(body)),
+            Step::UpdateService(body) => write!(f, "update service {}", summarise_service(body)),
             Step::SetHomes(name, _) => write!(f, "keep each slot of {name} on the node with its data"),
             Step::AwaitService(name) => write!(f, "wait until {name} is ready"),
             Step::TakePort(name, port) => write!(f, "take port {} for {name}", port.key()),
@@ -59,20 +64,21 @@ impl fmt::Display for Step {
     }
 }
 
-/// Most ports in a summary.
+/// The most ports that a service's line lists.
 const MAX_PORTS: usize = 20;
 
-/// `web: nginx:1.27, replicas 3, port auto:80, node.role==worker`
-fn summary(body: &Value) -> String {
+/// Describes a service as `web: nginx:1.27, replicas 3, port auto:80, node.role==worker`.
+fn summarise_service(body: &Value) -> String {
     let task = &body["TaskTemplate"];
-    let image = text(&task["ContainerSpec"]["Image"]).split('@').next();
+    let image = json_str(&task["ContainerSpec"]["Image"]).split('@').next();
     let mode = match body["Mode"]["Replicated"]["Replicas"].as_u64() {
         Some(replicas) => format!("replicas {replicas}"),
         None if body["Mode"]["Global"].is_object() => "global".to_owned(),
         None => "job".to_owned(),
     };
     let mut parts = vec![image.unwrap_or_default().to_owned(), mode];
-    let ports = items(&body["EndpointSpec"]["Ports"]);
+
+    let ports = json_items(&body["EndpointSpec"]["Ports"]);
     for port in ports.iter().take(MAX_PORTS) {
         parts.push(match port["PublishedPort"].as_u64() {
             None | Some(0) => format!("port auto:{}", port["TargetPort"]),
@@ -82,10 +88,11 @@ fn summary(body: &Value) -> String {
     if ports.len() > MAX_PORTS {
         parts.push(format!("{} more ports", ports.len() - MAX_PORTS));
     }
+
     parts.extend(
-        items(&task["Placement"]["Constraints"])
+        json_items(&task["Placement"]["Constraints"])
             .iter()
-            .map(|rule| text(rule).to_owned()),
+            .map(|rule| json_str(rule).to_owned()),
     );
-    format!("{}: {}", text(&body["Name"]), parts.join(", "))
+    format!("{}: {}", json_str(&body["Name"]), parts.join(", "))
 }

@@ -1,4 +1,6 @@
-//! Requests to a manager of the swarm. Paths have no version, so the engine omits no field.
+//! Reads a swarm and stops its services, through Docker's API on one of its managers.
+//!
+//! The paths carry no API version, so the engine uses its newest and omits no field.
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
@@ -7,12 +9,13 @@ use netd_client::Client;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::source::{Original, Swarm, is_alive, text};
-use crate::{Run, wait::Poller};
+use super::source::{Original, Swarm, is_alive, json_str};
+use crate::{CommandResult, wait::Poller};
 
-/// Swarm's default.
-const STOP_GRACE: Duration = Duration::from_secs(10);
+/// Swarm's default for the time between the stop signal and `SIGKILL`.
+const DEFAULT_STOP_GRACE: Duration = Duration::from_secs(10);
 
+/// A connection to the Docker socket of a manager. It reuses netd's HTTP client.
 pub(super) struct Manager(Client);
 
 impl Manager {
@@ -24,53 +27,63 @@ impl Manager {
         let services: Vec<Value> = self.get("/services").await?;
         let mut tasks = BTreeMap::<String, Vec<Value>>::new();
         for task in self.get::<Vec<Value>>("/tasks").await? {
-            tasks.entry(text(&task["ServiceID"]).to_owned()).or_default().push(task);
+            tasks
+                .entry(json_str(&task["ServiceID"]).to_owned())
+                .or_default()
+                .push(task);
         }
+
         let original =
-            |service: &Value| Original::new(service, &tasks.remove(text(&service["ID"])).unwrap_or_default());
+            |service: &Value| Original::new(service, &tasks.remove(json_str(&service["ID"])).unwrap_or_default());
         let services: Vec<Original> = services.iter().map(original).collect();
         Ok(Swarm {
             nodes: self.get("/nodes").await?,
-            networks: self.networks(&services).await?,
+            networks: self.read_networks(&services).await?,
             secrets: self.get("/secrets").await?,
             configs: self.get("/configs").await?,
             services,
         })
     }
 
-    async fn networks(&self, services: &[Original]) -> Result<Vec<Value>, ApiError> {
+    /// Returns the swarm's networks except the ingress network, sorted by name.
+    async fn read_networks(&self, services: &[Original]) -> Result<Vec<Value>, ApiError> {
         let mut networks: Vec<Value> = self.get("/networks").await?;
         networks.retain(|network| network["Scope"] == "swarm" && network["Ingress"] != true);
+
         // The list lacks the swarm's ids of `host` and `bridge`.
         for attachment in services.iter().flat_map(Original::attachments) {
-            let id = text(&attachment["Target"]);
+            let id = json_str(&attachment["Target"]);
             if !networks.iter().any(|network| network["Id"] == id) {
                 networks.push(self.get(&format!("/networks/{id}?scope=swarm")).await?);
             }
         }
-        networks.sort_by_key(|network| text(&network["Name"]).to_owned());
+
+        networks.sort_by_key(|network| json_str(&network["Name"]).to_owned());
         Ok(networks)
     }
 
     /// Stops the tasks and waits for their end. With `pinned`, they must still be on the nodes of the plan.
-    pub(super) async fn stop(&self, planned: &Original, pinned: bool, timeout: Duration) -> Run {
+    pub(super) async fn stop(&self, planned: &Original, pinned: bool, timeout: Duration) -> CommandResult {
         let Original { id, name, .. } = planned;
         let service: Value = self.get(&format!("/services/{id}")).await?;
-        let now = Original::new(&service, &self.tasks(id).await?);
-        if now.spec != planned.spec || (pinned && (&now.nodes, &now.slots) != (&planned.nodes, &planned.slots)) {
+        let current = Original::new(&service, &self.read_tasks(id).await?);
+        let has_moved = current.nodes != planned.nodes || current.slots != planned.slots;
+        if current.spec != planned.spec || (pinned && has_moved) {
             let message = format!("{name} has changed in the swarm since the plan was made");
             return Err(ApiError::new(Code::Conflict, message, ""));
         }
-        if !now.is_stopped {
+
+        if !current.is_stopped {
             let path = format!("/services/{id}/update?version={}", service["Version"]["Index"]);
-            let updated = self.0.post::<Value>(&path, &now.stopped_spec()).await;
-            updated.map_err(from_docker)?;
+            let updated = self.0.post::<Value>(&path, &current.stopped_spec()).await;
+            updated.map_err(reword_for_docker)?;
         }
-        let grace = now.container()["StopGracePeriod"]
+
+        let grace = current.container()["StopGracePeriod"]
             .as_u64()
-            .map_or(STOP_GRACE, Duration::from_nanos);
+            .map_or(DEFAULT_STOP_GRACE, Duration::from_nanos);
         let mut poller = Poller::new(timeout + grace);
-        while self.tasks(id).await?.iter().any(is_alive) {
+        while self.read_tasks(id).await?.iter().any(is_alive) {
             if !poller.wait().await {
                 let message = format!("tasks of {name} still run in the swarm, or their node is down");
                 return Err(ApiError::new(
@@ -83,18 +96,19 @@ impl Manager {
         Ok(())
     }
 
-    async fn tasks(&self, service: &str) -> Result<Vec<Value>, ApiError> {
+    async fn read_tasks(&self, service: &str) -> Result<Vec<Value>, ApiError> {
+        // The filter is `{"service":["ID"]}`, percent-encoded.
         self.get(&format!("/tasks?filters=%7B%22service%22:%5B%22{service}%22%5D%7D"))
             .await
     }
 
     async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ApiError> {
-        self.0.get(path).await.map_err(from_docker)
+        self.0.get(path).await.map_err(reword_for_docker)
     }
 }
 
-/// The client's errors name netd as the peer.
-fn from_docker(error: ApiError) -> ApiError {
+/// Corrects the text of an error for the user: netd's client calls any server "netd".
+fn reword_for_docker(error: ApiError) -> ApiError {
     let message = error
         .message
         .replace("reach netd", "reach Docker")

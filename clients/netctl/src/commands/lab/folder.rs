@@ -1,4 +1,8 @@
-//! The files of a lab. Each host has a folder, which it sees as `/run`.
+//! The state of a lab on disk. A lab is a trial cluster whose *hosts* are sets of namespaces on this
+//! machine.
+//!
+//! Each host has a directory `ROOT/LAB/HOST`, which it sees as `/run`. Host 0 is the *client*, which stays
+//! outside the cluster; the others are its nodes.
 
 use std::{
     fs::{self, DirBuilder, File},
@@ -15,13 +19,13 @@ use kernel::netns::Process;
 use model::{ApiError, Code};
 use nix::sys::signal::Signal;
 
-use crate::Run;
+use crate::CommandResult;
 
 pub(crate) const ROOT: &str = "/run/netctl-lab";
 pub(super) const MAX_NODES: u8 = 64;
 pub(super) const CONFIG: &str = "netd.toml";
 /// Holds the pid and the start time of a host's PID 1.
-const INIT: &str = "init.pid";
+const INIT_PID_FILE: &str = "init.pid";
 
 pub(super) struct Lab {
     pub(super) name: String,
@@ -71,18 +75,19 @@ impl Lab {
             .filter(|host| host.folder.exists())
     }
 
-    pub(super) fn expect_present(&self) -> Run {
-        match self.folder.exists() {
-            true => Ok(()),
-            false => Err(ApiError::new(
+    pub(super) fn expect_present(&self) -> CommandResult {
+        if self.folder.exists() {
+            Ok(())
+        } else {
+            Err(ApiError::new(
                 Code::NotFound,
                 format!("there is no lab named {}", self.name),
                 format!("netctl lab ls\nnetctl lab up --name {}", self.name),
-            )),
+            ))
         }
     }
 
-    /// PID 1 of the host with this name.
+    /// Returns PID 1 of the host with this name. Fails if the host does not run.
     pub(super) fn running(&self, name: &str) -> Result<Process, ApiError> {
         self.expect_present()?;
         let host = self.hosts().find(|host| host.name.eq_ignore_ascii_case(name));
@@ -92,10 +97,10 @@ impl Lab {
         })
     }
 
-    /// Creates the lab's folder, and keeps a second `up` or `down` out until the result is dropped.
+    /// Creates the lab's directory, and keeps a second `up` or `down` out until the result is dropped.
     pub(super) fn lock(&self) -> Result<File, ApiError> {
-        let made = DirBuilder::new().recursive(true).mode(0o700).create(&self.folder);
-        let folder = made.and_then(|()| File::open(&self.folder));
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(&self.folder);
+        let folder = created.and_then(|()| File::open(&self.folder));
         let folder = folder.map_err(|e| file_error("create", &self.folder, &e))?;
         folder.try_lock().map(|()| folder).map_err(|_| {
             let message = format!("another command is starting or removing lab {}", self.name);
@@ -103,11 +108,11 @@ impl Lab {
         })
     }
 
-    pub(super) fn remove_hosts(&self) -> Run {
+    pub(super) fn remove_hosts(&self) -> CommandResult {
         self.hosts().try_for_each(|host| host.remove())
     }
 
-    pub(super) fn remove(&self) -> Run {
+    pub(super) fn remove(&self) -> CommandResult {
         self.remove_hosts()?;
         fs::remove_dir_all(&self.folder).map_err(|e| file_error("remove", &self.folder, &e))
     }
@@ -118,39 +123,43 @@ impl Host {
         self.number > 0
     }
 
-    /// From the range for benchmarks (RFC 2544). Labs are not connected, so all use the same addresses.
+    /// Returns the host's address, from the range for benchmarks (RFC 2544). Labs are not connected to each
+    /// other, so all use the same addresses.
     pub(super) fn address(&self) -> Ipv4Addr {
         Ipv4Addr::new(198, 18, 0, if self.is_node() { self.number } else { 254 })
     }
 
-    /// The addresses of its device: IPv6 too, if the kernel has it.
+    /// Returns the addresses of the host's interface, including an IPv6 one if the kernel supports that.
     pub(super) fn prefixes(&self) -> Vec<IpNet> {
-        let six = Ipv6Addr::new(0x2001, 2, 0, 0, 0, 0, 0, self.address().octets()[3].into());
-        let mut all = vec![IpNet::new_assert(IpAddr::V4(self.address()), 24)];
-        all.extend(
-            Path::new("/proc/sys/net/ipv6")
-                .exists()
-                .then(|| IpNet::new_assert(six.into(), 64)),
-        );
-        all
+        let mut prefixes = vec![IpNet::new_assert(IpAddr::V4(self.address()), 24)];
+        if Path::new("/proc/sys/net/ipv6").exists() {
+            let [.., host_part] = self.address().octets();
+            let ipv6 = Ipv6Addr::new(0x2001, 2, 0, 0, 0, 0, 0, host_part.into());
+            prefixes.push(IpNet::new_assert(ipv6.into(), 64));
+        }
+        prefixes
     }
 
     pub(super) fn socket(&self) -> PathBuf {
         self.folder.join("netd/netd.sock")
     }
 
+    /// Saves which process is the host's PID 1. The start time guards against a reused pid.
     pub(super) fn record(&self, init: &Process) -> io::Result<()> {
-        fs::write(self.folder.join(INIT), format!("{} {}", init.pid(), init.start()))
+        fs::write(
+            self.folder.join(INIT_PID_FILE),
+            format!("{} {}", init.pid(), init.start()),
+        )
     }
 
-    /// Its PID 1, while that runs.
+    /// Returns the host's PID 1, or `None` if it has ended.
     pub(super) fn init(&self) -> Option<Process> {
-        let text = fs::read_to_string(self.folder.join(INIT)).ok()?;
+        let text = fs::read_to_string(self.folder.join(INIT_PID_FILE)).ok()?;
         let (pid, start) = text.split_once(' ')?;
         Process::find(pid.parse().ok()?, start.parse().ok()?).ok()?
     }
 
-    fn remove(&self) -> Run {
+    fn remove(&self) -> CommandResult {
         if let Some(init) = self.init() {
             // The kernel ends all other processes of the host first.
             let ended = init
@@ -169,10 +178,10 @@ impl Host {
     }
 }
 
-fn file_error(doing: &str, path: &Path, e: &io::Error) -> ApiError {
+fn file_error(action: &str, path: &Path, e: &io::Error) -> ApiError {
     ApiError::new(
         Code::Internal,
-        format!("cannot {doing} {}: {e}", path.display()),
+        format!("cannot {action} {}: {e}", path.display()),
         "df -h /run",
     )
 }
@@ -180,19 +189,21 @@ fn file_error(doing: &str, path: &Path, e: &io::Error) -> ApiError {
 /// Keeps a command of a lab's host away from the settings and files of a netd that the machine itself may run.
 pub(super) fn set_environment(command: &mut Command) -> io::Result<()> {
     for (key, _) in std::env::vars_os() {
-        let of_machine = ["NETD_", "DOCKER_", "NOTIFY_SOCKET", "WATCHDOG_", "JOURNAL_STREAM"];
-        if of_machine
+        let machine_prefixes = ["NETD_", "DOCKER_", "NOTIFY_SOCKET", "WATCHDOG_", "JOURNAL_STREAM"];
+        if machine_prefixes
             .iter()
             .any(|prefix| key.to_string_lossy().starts_with(prefix))
         {
             command.env_remove(key);
         }
     }
+
     // The programs beside this netctl come first, so that a lab has one version.
     let mut path = std::env::current_exe()?.with_file_name("").into_os_string();
     path.push(":");
     path.push(std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into()));
     path.push(":/usr/sbin:/sbin");
+
     command
         .env("PATH", path)
         .env("NETD_CONFIG", Path::new("/run").join(CONFIG))

@@ -1,4 +1,6 @@
-//! `netctl lab`: a cluster in namespaces of this machine.
+//! `netctl lab`: a trial cluster on one machine, whose hosts are sets of Linux namespaces.
+//!
+//! `up` starts the hosts, `init` is PID 1 of each, and `folder` keeps their state under `/run`.
 
 mod folder;
 mod init;
@@ -17,10 +19,10 @@ use nix::sys::signal::{SigSet, Signal};
 use self::folder::Lab;
 pub(crate) use self::folder::ROOT;
 use crate::{
-    Run,
+    CommandResult,
     context::Context,
     output::{Column, Table, cell, column},
-    shell_words::{quoted, typed},
+    shell_words::{quoted, typed_arguments},
 };
 
 #[derive(Debug, Args)]
@@ -59,29 +61,32 @@ enum Verb {
 
 pub(crate) async fn run(cx: &Context, args: LabArgs) -> Result<ExitCode, ApiError> {
     if !nix::unistd::geteuid().is_root() {
-        let hint = format!("sudo netctl {}", quoted(&typed()));
+        let hint = format!("sudo netctl {}", quoted(&typed_arguments()));
         return Err(ApiError::new(
             Code::Forbidden,
             "a lab consists of namespaces, which need root",
             hint,
         ));
     }
+
     let lab = Lab::named(args.name.as_str());
     match args.verb {
-        Verb::Exec { host, command } => return exec(&lab, &host, &command),
+        Verb::Exec { host, command } => return exec_on_host(&lab, &host, &command),
         Verb::Up(args) => up::run(cx, &lab, &args).await?,
-        Verb::Ls => list(cx, &Lab::all())?,
-        Verb::Down => down(cx, &lab)?,
+        Verb::Ls => list_hosts(cx, &Lab::all())?,
+        Verb::Down => remove_lab(cx, &lab)?,
         Verb::Init { daemons } => init::run(&daemons).map_err(|e| ApiError::new(Code::Internal, e.to_string(), ""))?,
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn exec(lab: &Lab, host: &str, words: &[OsString]) -> Result<ExitCode, ApiError> {
+/// Runs a command, or a shell, in a host's namespaces. Returns its status, or 128 plus the signal that
+/// killed it.
+fn exec_on_host(lab: &Lab, host: &str, words: &[OsString]) -> Result<ExitCode, ApiError> {
     let init = lab.running(host)?;
     let program = words.first().cloned().or_else(|| std::env::var_os("SHELL"));
     let program = program.unwrap_or_else(|| "sh".into());
-    let failed = |e: std::io::Error| {
+    let spawn_error = |e: std::io::Error| {
         let message = format!("cannot run {} on {host}: {e}", program.display());
         ApiError::new(
             Code::NotFound,
@@ -89,20 +94,23 @@ fn exec(lab: &Lab, host: &str, words: &[OsString]) -> Result<ExitCode, ApiError>
             "a lab's hosts have the programs of this machine",
         )
     };
+
     let mut command = Command::new(&program);
-    folder::set_environment(command.args(words.iter().skip(1))).map_err(failed)?;
-    let mut child = kernel::lab_host::enter(&init, &mut command).map_err(failed)?;
+    folder::set_environment(command.args(words.iter().skip(1))).map_err(spawn_error)?;
+    let mut child = kernel::lab_host::enter(&init, &mut command).map_err(spawn_error)?;
+
     // The terminal sends these to the command too, which decides what they mean.
-    let keys = SigSet::from_iter([Signal::SIGINT, Signal::SIGQUIT]);
-    keys.thread_block().map_err(|e| failed(e.into()))?;
-    let status = child.wait().map_err(failed)?;
+    let keyboard_signals = SigSet::from_iter([Signal::SIGINT, Signal::SIGQUIT]);
+    keyboard_signals.thread_block().map_err(|e| spawn_error(e.into()))?;
+
+    let status = child.wait().map_err(spawn_error)?;
     let code = status.code().or(status.signal().map(|signal| 128 + signal));
     Ok(code
         .and_then(|code| u8::try_from(code).ok())
         .map_or(ExitCode::FAILURE, ExitCode::from))
 }
 
-fn list(cx: &Context, labs: &[Lab]) -> Run {
+fn list_hosts(cx: &Context, labs: &[Lab]) -> CommandResult {
     const COLUMNS: &[Column] = &[
         column("LAB"),
         column("HOST"),
@@ -110,11 +118,13 @@ fn list(cx: &Context, labs: &[Lab]) -> Run {
         column("ADDRESS"),
         column("FOLDER"),
     ];
+
     let mut table = Table::new(COLUMNS);
     for lab in labs {
         for host in lab.hosts() {
             let state = if host.init().is_some() { "running" } else { "ended" };
-            let (address, folder) = (host.address(), host.folder.display().to_string());
+            let address = host.address();
+            let folder = host.folder.display().to_string();
             let json = serde_json::json!({
                 "lab": lab.name, "host": host.name, "state": state, "address": address, "folder": folder,
             });
@@ -128,14 +138,14 @@ fn list(cx: &Context, labs: &[Lab]) -> Run {
             table.row(&host.name, cells, &json);
         }
     }
-    cx.out.table(&table, &[])
+    cx.out.print_table(&table, &[])
 }
 
-fn down(cx: &Context, lab: &Lab) -> Run {
+fn remove_lab(cx: &Context, lab: &Lab) -> CommandResult {
     lab.expect_present()?;
     let _lock = lab.lock()?;
     lab.remove()?;
-    cx.out.done(
+    cx.out.print_result(
         &format!("lab {} is removed", lab.name),
         &lab.name,
         &serde_json::json!({ "lab": lab.name }),

@@ -1,4 +1,7 @@
 //! `netctl lab up`: starts the hosts and forms their cluster. A failure removes everything again.
+//!
+//! Host 0, the *client*, stays outside the cluster. It has the bridge that connects the nodes, and is their
+//! gateway and DNS resolver.
 
 use std::{
     error::Error,
@@ -20,10 +23,12 @@ use netd_client::Client;
 use serde_json::{Value, json};
 
 use super::folder::{self, Host, Lab, MAX_NODES};
-use crate::{Run, context::Context, progress::Progress, wait::Poller};
+use crate::{CommandResult, context::Context, progress::Progress, wait::Poller};
 
-/// For each step of each node.
-const PATIENCE: Duration = Duration::from_secs(90);
+/// The time that each node gets for each step of the start.
+const STEP_TIMEOUT: Duration = Duration::from_secs(90);
+/// The number of lines that an error quotes from the end of each log.
+const QUOTED_LOG_LINES: usize = 5;
 
 #[derive(Debug, Args)]
 pub(super) struct UpArgs {
@@ -38,7 +43,7 @@ pub(super) struct UpArgs {
     datapath: String,
 }
 
-pub(super) async fn run(cx: &Context, lab: &Lab, args: &UpArgs) -> Run {
+pub(super) async fn run(cx: &Context, lab: &Lab, args: &UpArgs) -> CommandResult {
     let name = &lab.name;
     if args.managers > args.nodes {
         let message = format!("{} nodes cannot have {} managers", args.nodes, args.managers);
@@ -48,17 +53,20 @@ pub(super) async fn run(cx: &Context, lab: &Lab, args: &UpArgs) -> Run {
             format!("--nodes {}", args.managers),
         ));
     }
+
     let _lock = lab.lock()?;
     if lab.hosts().any(|host| host.init().is_some()) {
         let hint = format!("--name other\nnetctl lab down --name {name}");
         return Err(ApiError::new(Code::Conflict, format!("lab {name} is up already"), hint));
     }
+
     // An interrupted start leaves its files.
     lab.remove_hosts()?;
-    if let Err(e) = build(lab, args, &mut Progress::new(cx.out)).await {
+    if let Err(e) = start_lab(lab, args, &mut Progress::new(cx.out)).await {
         lab.remove()?;
         return Err(e);
     }
+
     let hosts: Vec<String> = lab.hosts().map(|host| host.name).collect();
     let flag = if name == "lab" {
         String::new()
@@ -70,31 +78,38 @@ pub(super) async fn run(cx: &Context, lab: &Lab, args: &UpArgs) -> Run {
         .map(|rest| ["\n  netctl", &verb, rest].join(" "))
         .concat();
     let sentence = format!("lab {name} is up, with the hosts {}{next}", hosts.join(", "));
-    cx.out.done(&sentence, name, &json!({ "lab": name, "hosts": hosts }))
+    cx.out
+        .print_result(&sentence, name, &json!({ "lab": name, "hosts": hosts }))
 }
 
-async fn build(lab: &Lab, args: &UpArgs, progress: &mut Progress) -> Run {
+async fn start_lab(lab: &Lab, args: &UpArgs, progress: &mut Progress) -> CommandResult {
     let hosts: Vec<Host> = (0..=args.nodes).map(|number| lab.host(number)).collect();
-    progress.say("starting the hosts");
-    let mut lifelines = Vec::new();
+    progress.set_status("starting the hosts");
+    let mut init_pipes = Vec::new();
     for host in &hosts {
-        let started = write_files(host, &hosts, args).and_then(|()| start(host, &lab.host(0)));
-        lifelines.push(started.map_err(|e| failed(host, &model::error::chain(&*e)))?);
+        let started = write_files(host, &hosts, args).and_then(|()| start_host(host, &lab.host(0)));
+        init_pipes.push(started.map_err(|e| start_error(host, &model::error::chain(&*e)))?);
     }
+
     form_cluster(lab, args, progress).await?;
-    for (host, mut lifeline) in hosts.iter().zip(lifelines) {
-        writeln!(lifeline).map_err(|_| failed(host, "it has ended"))?;
+    // This second line tells each PID 1 that the lab is complete. Without it, a host ends when its pipe
+    // closes.
+    for (host, mut init_pipe) in hosts.iter().zip(init_pipes) {
+        writeln!(init_pipe).map_err(|_| start_error(host, "it has ended"))?;
     }
     Ok(())
 }
 
-fn write_files(host: &Host, all: &[Host], args: &UpArgs) -> Result<(), Box<dyn Error>> {
-    let names = all.iter().map(|host| format!("{} {}\n", host.address(), host.name));
+/// Creates a host's directory, with its `hosts`, `resolv.conf` and netd configuration.
+fn write_files(host: &Host, hosts: &[Host], args: &UpArgs) -> Result<(), Box<dyn Error>> {
+    let names = hosts.iter().map(|host| format!("{} {}\n", host.address(), host.name));
     let names = format!("127.0.0.1 localhost\n::1 localhost\n{}", names.collect::<String>());
-    let client = all.first().ok_or("the lab has no client")?;
+    let client = hosts.first().ok_or("the lab has no client")?;
     let resolver = format!("nameserver {}\n", client.address());
-    let (address, mode) = (host.address(), args.datapath.to_lowercase());
+    let address = host.address();
+    let mode = args.datapath.to_lowercase();
     let config = format!("[cluster]\nadvertise = \"{address}\"\n\n[datapath]\nmode = \"{mode}\"\n");
+
     // Tasks of any user read these, whatever the caller's umask.
     fs::create_dir(&host.folder)?;
     fs::set_permissions(&host.folder, Permissions::from_mode(0o755))?;
@@ -109,12 +124,14 @@ fn write_files(host: &Host, all: &[Host], args: &UpArgs) -> Result<(), Box<dyn E
     Ok(())
 }
 
-/// Returns the standard input of the host's PID 1. The client must start first: it has the switch.
-fn start(host: &Host, client: &Host) -> Result<ChildStdin, Box<dyn Error>> {
+/// Starts a host and connects it to the bridge, so `client` must start first. Returns the input of its PID
+/// 1.
+fn start_host(host: &Host, client: &Host) -> Result<ChildStdin, Box<dyn Error>> {
+    let daemons: &[&str] = if host.is_node() { &["netd", "netd-run"] } else { &[] };
     let mut command = Command::new(std::env::current_exe()?);
     command
         .args(["lab", "init"])
-        .args(["netd", "netd-run"].iter().filter(|_| host.is_node()))
+        .args(daemons)
         .current_dir("/")
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
@@ -131,23 +148,28 @@ fn start(host: &Host, client: &Host) -> Result<ChildStdin, Box<dyn Error>> {
     } else {
         lab_host::make_switch(&netns, &host.prefixes())?;
     }
-    let mut lifeline = init.stdin.ok_or("it has no standard input")?;
-    writeln!(lifeline)?;
-    Ok(lifeline)
+
+    // The first line tells PID 1 that its network is ready.
+    let mut init_pipe = init.stdin.ok_or("it has no standard input")?;
+    writeln!(init_pipe)?;
+    Ok(init_pipe)
 }
 
-async fn form_cluster(lab: &Lab, args: &UpArgs, progress: &mut Progress) -> Run {
+/// Creates the cluster on node 1, joins the others, and waits until each sees all as ready.
+async fn form_cluster(lab: &Lab, args: &UpArgs, progress: &mut Progress) -> CommandResult {
     let first = await_status(&lab.host(1), |_| true).await?;
     let init = json!({ "settings": { "worker-access": "read" } });
     let cluster: Value = first.post("/v1/cluster/init", &init).await?;
+
     for number in 2..=args.nodes {
-        progress.say(&format!("joining node {number} of {}", args.nodes));
+        progress.set_status(&format!("joining node {number} of {}", args.nodes));
         let role = if number <= args.managers { "manager" } else { "worker" };
         let answer: Value = first.get(&format!("/v1/cluster/token?role={role}")).await?;
         let join = json!({ "token": answer["token"], "addr": cluster["addr"] });
         let node = await_status(&lab.host(number), |_| true).await?;
         node.post::<Value>("/v1/cluster/join", &join).await?;
     }
+
     let all_ready = |status: &Status| {
         let ready = status
             .nodes
@@ -161,26 +183,30 @@ async fn form_cluster(lab: &Lab, args: &UpArgs, progress: &mut Progress) -> Run 
     Ok(())
 }
 
-async fn await_status(host: &Host, wanted: impl Fn(&Status) -> bool) -> Result<Client, ApiError> {
-    let client = Client::new(host.socket()).with_timeout(PATIENCE);
-    let mut poller = Poller::new(PATIENCE);
-    while !client.get("/v1/status").await.is_ok_and(|status| wanted(&status)) {
+/// Polls a node until its status is as expected, and returns a client for it.
+async fn await_status(host: &Host, is_expected: impl Fn(&Status) -> bool) -> Result<Client, ApiError> {
+    let client = Client::new(host.socket()).with_timeout(STEP_TIMEOUT);
+    let mut poller = Poller::new(STEP_TIMEOUT);
+    while !client.get("/v1/status").await.is_ok_and(|status| is_expected(&status)) {
         if host.init().is_none() {
-            return Err(failed(host, "it has ended"));
+            return Err(start_error(host, "it has ended"));
         }
         if !poller.wait().await {
-            return Err(failed(host, &format!("it is not ready after {} s", PATIENCE.as_secs())));
+            return Err(start_error(
+                host,
+                &format!("it is not ready after {} s", STEP_TIMEOUT.as_secs()),
+            ));
         }
     }
     Ok(client)
 }
 
-/// Quotes the host's logs, which go with the lab.
-fn failed(host: &Host, why: &str) -> ApiError {
+/// Builds an error that quotes the host's logs, because they are removed with the failed lab.
+fn start_error(host: &Host, why: &str) -> ApiError {
     let mut message = format!("cannot start host {}: {why}", host.name);
     for log in ["netd.log", "netd-run.log", "init.log"] {
         let text = fs::read_to_string(host.folder.join(log)).unwrap_or_default();
-        let last = text.lines().skip(text.lines().count().saturating_sub(5));
+        let last = text.lines().skip(text.lines().count().saturating_sub(QUOTED_LOG_LINES));
         message.extend(last.map(|line| format!("\n  {log}: {line}")));
     }
     ApiError::new(

@@ -1,4 +1,7 @@
-//! `netctl policy learn`
+//! `netctl policy learn`: prints the rules that would allow the traffic which the nodes have counted.
+//!
+//! Nodes count while a network or service has the mode `audit` or `enforce`. Each *edge* is the traffic
+//! from one client to one server's ports; its field `missing` holds the rule that it lacks.
 
 use clap::Args;
 use model::{
@@ -9,11 +12,11 @@ use policy::{labels, modes};
 use serde_json::json;
 
 use super::{
-    learnt_rule::{command, span},
+    learnt_rule::{format_span, rule_command},
     stack_labels,
 };
 use crate::{
-    Run,
+    CommandResult,
     context::Context,
     output::{self, Format, counted, stderr},
 };
@@ -28,13 +31,15 @@ pub(crate) struct LearnArgs {
     labels: bool,
 }
 
-pub(super) async fn run(cx: &Context, mut view: PolicyView, args: &LearnArgs) -> Run {
+/// Prints the missing rules. Fails afterwards if the counts are incomplete.
+pub(super) async fn run(cx: &Context, mut view: PolicyView, args: &LearnArgs) -> CommandResult {
     if let Some(name) = &args.network {
         let network: NetworkView = cx.client.get(&format!("/v1/networks/{name}")).await?;
         view.edges.retain(|edge| edge.networks.contains(name));
         view.networks.retain(|other, _| other == name);
         view.services.retain(|service, _| network.services.contains(service));
     }
+
     if view.edges.is_empty() && !view.networks.values().chain(view.services.values()).any(modes::is_on) {
         let name = args.network.as_ref().map_or("NETWORK", Name::as_str);
         return Err(ApiError::new(
@@ -43,6 +48,8 @@ pub(super) async fn run(cx: &Context, mut view: PolicyView, args: &LearnArgs) ->
             format!("netctl network update {name} --policy-in audit"),
         ));
     }
+
+    // No rule allows these edges, and netd proposes none.
     for edge in view
         .edges
         .iter()
@@ -53,35 +60,28 @@ pub(super) async fn run(cx: &Context, mut view: PolicyView, args: &LearnArgs) ->
             edge.from, edge.to, edge.ports
         ));
     }
+
     view.edges.retain(|edge| edge.missing.is_some());
     if cx.out.format == Format::Json {
-        cx.out.one(
+        cx.out.print_object(
             "",
             &json!({"edges": view.edges, "gaps": view.gaps, "counted_s": view.counted_s}),
         )?;
     } else if args.labels {
-        let services: Vec<ServiceView> = cx.client.get("/v1/services").await?;
-        let networks: Vec<NetworkView> = cx.client.get("/v1/networks").await?;
-        let specs = services
-            .into_iter()
-            .map(|view| (view.name, view.service.spec))
-            .collect();
-        let stacks_of_networks = networks
-            .into_iter()
-            .filter_map(|view| Some((view.name, labels::stack_in(&view.labels)?)))
-            .collect();
-        output::stdout(&stack_labels::render(&view, &specs, &stacks_of_networks))?;
+        print_labels(cx, &view).await?;
     } else {
-        output::stdout(&String::from_iter(view.edges.iter().map(command)))?;
+        output::stdout(&String::from_iter(view.edges.iter().map(rule_command)))?;
     }
+
     match view.counted_s {
         Some(seconds) => stderr(&format!(
             "note: {} missing; the nodes have counted for {} or longer, and rarer traffic is not known\n",
             counted(view.edges.len() as u64, "rule"),
-            span(seconds)
+            format_span(seconds)
         )),
         None => stderr("note: no task with a mode has run, so nothing is counted yet\n"),
     }
+
     if view.gaps.is_empty() {
         return Ok(());
     }
@@ -90,4 +90,20 @@ pub(super) async fn run(cx: &Context, mut view: PolicyView, args: &LearnArgs) ->
         format!("the picture is incomplete:\n  {}", view.gaps.join("\n  ")),
         "netctl status",
     ))
+}
+
+/// Prints the rules and modes as labels for stack files.
+async fn print_labels(cx: &Context, view: &PolicyView) -> CommandResult {
+    let services: Vec<ServiceView> = cx.client.get("/v1/services").await?;
+    let networks: Vec<NetworkView> = cx.client.get("/v1/networks").await?;
+
+    let specs = services
+        .into_iter()
+        .map(|view| (view.name, view.service.spec))
+        .collect();
+    let stacks_of_networks = networks
+        .into_iter()
+        .filter_map(|view| Some((view.name, labels::stack_in(&view.labels)?)))
+        .collect();
+    output::stdout(&stack_labels::render(view, &specs, &stacks_of_networks))
 }

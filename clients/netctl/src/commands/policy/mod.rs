@@ -1,4 +1,8 @@
-//! `netctl policy ...`
+//! `netctl policy`: manages network policy, which says who may connect to whom.
+//!
+//! A *rule* allows traffic, and is written `FROM TO[:PORTS]`. The *mode* of a network or service decides
+//! about all other traffic: `audit` counts it, and `enforce` denies it. An *edge* is the counted traffic
+//! between one client and one server.
 
 mod learn;
 mod learnt_rule;
@@ -13,7 +17,7 @@ use model::{
 use netd_util::text::and_more;
 
 use crate::{
-    Run,
+    CommandResult,
     context::{Context, ListArgs, WaitArgs},
     output::{Format, stderr},
     progress::Progress,
@@ -61,37 +65,44 @@ pub(crate) struct RuleArgs {
     wait: WaitArgs,
 }
 
-pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
+pub(crate) async fn run(cx: &Context, verb: Verb) -> CommandResult {
     match verb {
-        Verb::Allow(args) => change(cx, &args, true).await,
-        Verb::Rm(args) => change(cx, &args, false).await,
-        Verb::Ls(args) => list::show(cx, &view(cx).await?, &args),
+        Verb::Allow(args) => change_rules(cx, &args, RuleChange::Add).await,
+        Verb::Rm(args) => change_rules(cx, &args, RuleChange::Remove).await,
+        Verb::Ls(args) => list::show(cx, &fetch_policy(cx).await?, &args),
         Verb::Check { from, to } => check(cx, &PolicyQuestion { from, to }).await,
-        Verb::Learn(args) => learn::run(cx, view(cx).await?, &args).await,
+        Verb::Learn(args) => learn::run(cx, fetch_policy(cx).await?, &args).await,
         Verb::Reset => {
             let done: Done = cx.client.post("/v1/policy/reset", &Done {}).await?;
-            cx.out.done("the nodes count anew", "", &done)
+            cx.out.print_result("the nodes count anew", "", &done)
         }
     }
 }
 
-async fn view(cx: &Context) -> Result<PolicyView, ApiError> {
+async fn fetch_policy(cx: &Context) -> Result<PolicyView, ApiError> {
     cx.client.get("/v1/policy").await
 }
 
-async fn change(cx: &Context, args: &RuleArgs, adds: bool) -> Run {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RuleChange {
+    Add,
+    Remove,
+}
+
+/// Adds or removes rules, and waits until all nodes have applied that.
+async fn change_rules(cx: &Context, args: &RuleArgs, kind: RuleChange) -> CommandResult {
     let rules = policy::admission::parse(&[format!("{} {}", args.from, args.to)])?;
     let rules = Vec::from_iter(rules.iter().map(ToString::to_string));
     let mut change = PolicyChange::default();
-    if adds {
-        change.add.clone_from(&rules)
-    } else {
-        change.remove.clone_from(&rules)
+    match kind {
+        RuleChange::Add => change.add.clone_from(&rules),
+        RuleChange::Remove => change.remove.clone_from(&rules),
     }
     let changed: ChangeAnswer = cx.client.post("/v1/policy/rules", &change).await?;
+
     if !args.wait.detach {
-        wait::everywhere(cx, &args.wait, changed.revision, &mut Progress::new(cx.out)).await?;
-        let view = view(cx).await?;
+        wait::until_applied(cx, &args.wait, changed.revision, &mut Progress::new(cx.out)).await?;
+        let view = fetch_policy(cx).await?;
         if let Some(gap) = view.enforcement_failure() {
             return Err(wait::not_converged(
                 format!("the change is stored, but may not hold on {gap}"),
@@ -99,22 +110,24 @@ async fn change(cx: &Context, args: &RuleArgs, adds: bool) -> Run {
             ));
         }
         for rule in view.rules.iter().filter(|rule| rules.contains(&rule.rule)) {
-            match &rule.problem {
-                _ if !adds => stderr(&format!(
+            if kind == RuleChange::Remove {
+                // A label can hold the same rule.
+                stderr(&format!(
                     "warning: the {} still has the rule {}\n",
                     rule.origin, rule.rule
-                )),
-                Some(problem) => stderr(&format!("warning: {problem}\n")),
-                None => {}
+                ));
+            } else if let Some(problem) = &rule.problem {
+                stderr(&format!("warning: {problem}\n"));
             }
         }
     }
-    let lines = Vec::from_iter(
-        rules
-            .iter()
-            .map(|rule| format!("rule {rule} is {}", if adds { "set" } else { "removed" })),
-    );
-    cx.out.done(&lines.join("\n"), &rules.join("\n"), &changed)
+
+    let state = match kind {
+        RuleChange::Add => "set",
+        RuleChange::Remove => "removed",
+    };
+    let lines = Vec::from_iter(rules.iter().map(|rule| format!("rule {rule} is {state}")));
+    cx.out.print_result(&lines.join("\n"), &rules.join("\n"), &changed)
 }
 
 fn allow_command(rule: &str) -> String {
@@ -122,14 +135,16 @@ fn allow_command(rule: &str) -> String {
     format!("netctl policy allow {from} {to}")
 }
 
-async fn check(cx: &Context, question: &PolicyQuestion) -> Run {
+/// Asks whether a connection would pass. A denial is an error, whose hint adds the missing rule.
+async fn check(cx: &Context, question: &PolicyQuestion) -> CommandResult {
     let answer: PolicyAnswer = cx.client.post("/v1/policy/check", question).await?;
     if answer.passes || cx.out.format == Format::Json {
-        cx.out.done(&answer.why, "", &answer)?;
+        cx.out.print_result(&answer.why, "", &answer)?;
     }
     if answer.passes {
         return Ok(());
     }
+
     let hint = answer
         .missing
         .as_deref()
@@ -137,9 +152,9 @@ async fn check(cx: &Context, question: &PolicyQuestion) -> Run {
     Err(ApiError::new(Code::Degraded, format!("denied: {}", answer.why), hint))
 }
 
-/// After a change of a mode: says what now fails, and what stays open.
-pub(super) async fn warn(cx: &Context, network: &model::Name) {
-    let Ok(view) = view(cx).await else { return };
+/// Warns of counted traffic that the network's new mode denies, and of what stays open.
+pub(super) async fn warn_after_mode_change(cx: &Context, network: &model::Name) {
+    let Ok(view) = fetch_policy(cx).await else { return };
     let broken = Vec::from_iter(
         view.edges
             .iter()
@@ -152,14 +167,15 @@ pub(super) async fn warn(cx: &Context, network: &model::Name) {
             "warning: the audit has seen traffic that is denied now: {denied}; try: netctl policy learn\n"
         ));
     }
+
     for warning in view.warnings.iter().chain(&view.gaps) {
         stderr(&format!("warning: {warning}\n"));
     }
 }
 
-/// Release 0.3 lacks the route, and denies nothing.
-pub(super) async fn edges(cx: &Context) -> Result<Vec<PolicyEdge>, ApiError> {
-    match view(cx).await {
+/// Fetches the counted traffic. Release 0.3 lacks the route and denies nothing, so its list is empty.
+pub(super) async fn fetch_edges(cx: &Context) -> Result<Vec<PolicyEdge>, ApiError> {
+    match fetch_policy(cx).await {
         Err(e) if matches!(e.code, Code::NotFound | Code::Unsupported) => Ok(Vec::new()),
         answer => Ok(answer?.edges),
     }

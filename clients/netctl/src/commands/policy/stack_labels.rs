@@ -11,7 +11,7 @@ use model::{
 use policy::{End, Rule, labels};
 use serde_json::json;
 
-use super::learnt_rule::command;
+use super::learnt_rule::rule_command;
 
 type Labels = BTreeMap<&'static str, String>;
 
@@ -22,6 +22,8 @@ struct StackFile {
     networks: BTreeMap<Name, Labels>,
 }
 
+/// Formats the missing rules and the modes as labels. A rule that fits no label becomes a comment.
+///
 /// `stacks_of_networks` has the networks that belong to a stack, with the name of that stack.
 pub(super) fn render(
     view: &PolicyView,
@@ -33,7 +35,7 @@ pub(super) fn render(
     for edge in &view.edges {
         match entry_for(edge, specs) {
             Some((owner, key, entry)) => entries.entry((owner, key)).or_default().push(entry),
-            None => text += &format!("# {}", command(edge).trim_start_matches("# ")),
+            None => text += &format!("# {}", rule_command(edge).trim_start_matches("# ")),
         }
     }
 
@@ -80,7 +82,11 @@ pub(super) fn render(
 ///
 /// A rule goes to its server, or else to its client. Traffic that has never passed gets none.
 fn entry_for(edge: &PolicyEdge, specs: &BTreeMap<Name, ServiceSpec>) -> Option<(Name, &'static str, String)> {
-    let missing = edge.missing.as_deref().filter(|_| edge.connections() > 0)?;
+    if edge.connections() == 0 {
+        return None;
+    }
+
+    let missing = edge.missing.as_deref()?;
     let Rule { from, to, ports } = Rule::parse(missing).ok()?.pop()?;
     let (owner, key, other) = match (from, to) {
         (from, End::Service(owner)) if specs.contains_key(&owner) && owner.as_str() != model::https::PROXY => {

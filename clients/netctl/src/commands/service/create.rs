@@ -1,4 +1,7 @@
-//! `netctl service create`
+//! `netctl service create`: builds a spec from the flags, stores it, and waits until its tasks are stable.
+//!
+//! A service without an image or command has no tasks. Its backends are then endpoints that someone else
+//! attaches.
 
 use clap::Args;
 use model::{
@@ -6,9 +9,9 @@ use model::{
     api::{ChangeAnswer, Preview},
 };
 
-use super::{dry_run, flags::SpecFlags, publish, push_flags::PushFlags, registry::RegistryFlags, settle};
+use super::{dry_run, flags::SpecFlags, publish, push_flags::PushFlags, registry::RegistryFlags, wait_and_report};
 use crate::{
-    Run,
+    CommandResult,
     context::{Context, WaitArgs},
     output::stderr,
     shell_words,
@@ -35,7 +38,8 @@ pub(crate) struct Create {
     command: Vec<String>,
 }
 
-pub(crate) fn spec(args: &Create) -> Result<ServiceSpec, ApiError> {
+/// Applies the command and the flags to the default spec.
+pub(crate) fn build_spec(args: &Create) -> Result<ServiceSpec, ApiError> {
     let mut spec = ServiceSpec {
         command: args.command.clone(),
         ..ServiceSpec::default()
@@ -45,8 +49,8 @@ pub(crate) fn spec(args: &Create) -> Result<ServiceSpec, ApiError> {
 }
 
 /// The error for tasks requested without a command. The user may have typed the program in place of the name.
-fn no_command(name: &Name, typed: &[String]) -> ApiError {
-    let mut words: Vec<String> = typed.iter().filter(|w| *w != "--").cloned().collect();
+fn no_command_error(name: &Name, typed: &[String]) -> ApiError {
+    let mut words: Vec<String> = typed.iter().filter(|word| *word != "--").cloned().collect();
     words.extend(["--".to_owned(), name.to_string()]);
     ApiError::new(
         Code::Invalid,
@@ -59,40 +63,45 @@ fn no_command(name: &Name, typed: &[String]) -> ApiError {
 }
 
 /// The note shown for a service without a command.
-fn attached(name: &Name) -> String {
+fn no_command_note(name: &Name) -> String {
     format!(
         "{name} has no command, so netd starts no tasks; attach endpoints with netctl endpoint add --pid PID --network NETWORK --service {name}, or set \
          a command: netctl service update {name} -- COMMAND\n"
     )
 }
 
-pub(super) async fn run(cx: &Context, args: Create) -> Run {
-    let mut spec = spec(&args)?;
+pub(super) async fn run(cx: &Context, args: Create) -> CommandResult {
+    let mut spec = build_spec(&args)?;
     args.push.apply(cx, &args.name, &mut spec, args.dry_run).await?;
     if !spec.has_tasks() && args.flags.asks_for_tasks() {
-        return Err(no_command(&args.name, &shell_words::typed()));
+        return Err(no_command_error(&args.name, &shell_words::typed_arguments()));
     }
-    let unguarded = super::guard_notes::of_change(&ServiceSpec::default(), &spec);
-    for note in args.flags.surprises().iter().chain(&unguarded) {
+
+    let protection_notes = super::guard_notes::notes_for_change(&ServiceSpec::default(), &spec);
+    for note in args.flags.warnings().iter().chain(&protection_notes) {
         stderr(&format!("note: {note}\n"));
     }
     if args.dry_run {
-        return dry_run::show(cx, &args.name, &Preview::Spec(Box::new(spec))).await;
+        return dry_run::print_preview(cx, &args.name, &Preview::Spec(Box::new(spec))).await;
     }
+
     args.registry.store_credentials(cx, &mut spec).await?;
     let path = format!("/v1/services/{}{}", args.name, args.registry.query());
+    // The header makes the request fail if the service exists.
     let changed: ChangeAnswer = cx.client.with_header("if-none-match", "*").put(&path, &spec).await?;
+
     args.registry.compare_image(cx, &args.name, &spec).await;
-    let given = match spec.publish.iter().any(PortSpec::is_auto) {
-        true => publish::given(cx, &args.name).await?,
-        false => String::new(),
+    let automatic_ports = if spec.publish.iter().any(PortSpec::is_auto) {
+        publish::describe_automatic_ports(cx, &args.name).await?
+    } else {
+        String::new()
     };
     if !spec.has_tasks() {
-        stderr(&format!("note: {}", attached(&args.name)));
+        stderr(&format!("note: {}", no_command_note(&args.name)));
     }
-    let done = format!("service {} created{given}", args.name);
-    crate::commands::datapath::warn(cx, std::slice::from_ref(&args.name)).await;
-    settle(cx, &args.wait, &args.name, &changed, &done).await
+    let sentence = format!("service {} created{automatic_ports}", args.name);
+    crate::commands::datapath::warn_of_bypassed_rules(cx, std::slice::from_ref(&args.name)).await;
+    wait_and_report(cx, &args.wait, &args.name, &changed, &sentence).await
 }
 
 #[cfg(test)]
@@ -109,7 +118,7 @@ mod tests {
 
     fn parse(text: &str) -> Result<ServiceSpec, String> {
         let line = Line::try_parse_from(["x"].into_iter().chain(text.split_whitespace())).map_err(|e| e.to_string())?;
-        spec(&line.create).map_err(|e| e.to_string())
+        build_spec(&line.create).map_err(|e| e.to_string())
     }
 
     #[test]
@@ -169,7 +178,7 @@ mod tests {
         let typed: Vec<String> = ["service", "create", "--replicas", "3", "-p", "8080:80", "nginx"]
             .map(str::to_owned)
             .to_vec();
-        let hint = no_command(&"nginx".parse().unwrap(), &typed).hint;
+        let hint = no_command_error(&"nginx".parse().unwrap(), &typed).hint;
         let command = hint.lines().next().unwrap();
         assert_eq!(command, "netctl service create --replicas 3 -p 8080:80 nginx -- nginx");
         let asks = |text: &str| {
@@ -184,7 +193,7 @@ mod tests {
     fn values_that_surprise_are_told() {
         let surprises = |size| {
             let line = Line::try_parse_from(["x", "web", "--reserve-memory", size]).unwrap();
-            line.create.flags.surprises()
+            line.create.flags.warnings()
         };
         assert!(surprises("512")[0].contains("512 bytes"));
         assert!(surprises("512M").is_empty() && surprises("0").is_empty());

@@ -1,4 +1,7 @@
-//! `--dry-run`: shows the placement that a change would lead to.
+//! `--dry-run` of the service verbs: asks the leader where the tasks would run after a change.
+//!
+//! The table has each node's number of tasks now and afterwards, and the slots (replica numbers) that it
+//! would get.
 
 use model::{
     Name,
@@ -7,18 +10,21 @@ use model::{
 };
 
 use crate::{
-    Run,
+    CommandResult,
     context::Context,
     output::{Cell, Column, Format, Table, Tone, cell, column, stderr},
 };
 
+const MAX_SLOT_RANGES: usize = 8;
+
 /// Prints the placement that a change would produce.
-pub(super) async fn show(cx: &Context, name: &Name, change: &Preview) -> Run {
+pub(super) async fn print_preview(cx: &Context, name: &Name, change: &Preview) -> CommandResult {
     let view: PlacementView = cx.client.post(&format!("/v1/services/{name}/preview"), change).await?;
     match cx.out.format {
-        Format::Json => return cx.out.one(name.as_str(), &view),
-        _ => cx.out.table(&table(&view), &[])?,
+        Format::Json => return cx.out.print_object(name.as_str(), &view),
+        _ => cx.out.print_table(&table(&view), &[])?,
     }
+
     let moved = match view.moved {
         0 => "no task would move".to_owned(),
         1 => "1 task would move".to_owned(),
@@ -41,36 +47,40 @@ const COLUMNS: &[Column] = &[
 
 fn table(view: &PlacementView) -> Table {
     let mut table = Table::new(COLUMNS);
-    for n in &view.nodes {
-        let (now, then) = (n.before.len(), n.after.len());
+    for node in &view.nodes {
+        let now = node.before.len();
+        let then = node.after.len();
         let tone = match then.cmp(&now) {
             std::cmp::Ordering::Greater => Tone::Good,
             std::cmp::Ordering::Less => Tone::Warn,
             std::cmp::Ordering::Equal => Tone::Plain,
         };
         let cells = vec![
-            cell(n.node),
-            cell(&n.hostname),
+            cell(node.node),
+            cell(&node.hostname),
             cell(now),
             Cell::toned(then.to_string(), tone),
-            cell(slots(&n.after)),
+            cell(format_slots(&node.after)),
         ];
-        table.row(n.node, cells, n);
+        table.row(node.node, cells, node);
     }
     table
 }
 
-/// `1-3,7`, at most eight ranges.
-fn slots(set: &SlotSet) -> String {
-    let range = |(a, b): &(u32, u32)| match a == b {
-        true => a.to_string(),
-        false => format!("{a}-{b}"),
+/// Formats slots as `1-3,7`, and abbreviates a long list with `..`.
+fn format_slots(set: &SlotSet) -> String {
+    let range = |(first, last): &(u32, u32)| {
+        if first == last {
+            first.to_string()
+        } else {
+            format!("{first}-{last}")
+        }
     };
-    let mut text: Vec<String> = set.0.iter().take(8).map(range).collect();
-    if set.0.len() > 8 {
-        text.push("..".into());
+    let mut ranges: Vec<String> = set.0.iter().take(MAX_SLOT_RANGES).map(range).collect();
+    if set.0.len() > MAX_SLOT_RANGES {
+        ranges.push("..".into());
     }
-    text.join(",")
+    ranges.join(",")
 }
 
 #[cfg(test)]
@@ -99,6 +109,6 @@ mod tests {
         };
         insta::assert_snapshot!(fixture::show(&table(&view)));
         let many: SlotSet = (1..=20).map(|n| n * 2).collect();
-        assert_eq!(slots(&many), "2,4,6,8,10,12,14,16,..");
+        assert_eq!(format_slots(&many), "2,4,6,8,10,12,14,16,..");
     }
 }

@@ -44,7 +44,8 @@ pub(super) fn arrange_update(arg: Arg) -> Arg {
     arrange(arg, &FIRST_IN_UPDATE)
 }
 
-/// clap lists what has no heading first.
+/// Moves positional arguments and the flags in `first` to the top, where clap lists those without a
+/// heading.
 fn arrange(arg: Arg, first: &[&str]) -> Arg {
     if arg.is_positional() {
         return arg.help_heading(None);

@@ -1,4 +1,7 @@
 //! `netctl service publish` and `unpublish` with `https://NAME`.
+//!
+//! A *route* in a service's spec makes netd's HTTPS proxy forward a public name to one port of that
+//! service.
 
 use std::collections::BTreeSet;
 
@@ -11,26 +14,30 @@ use model::{
 use serde_json::json;
 
 use crate::{
-    Run,
+    CommandResult,
     commands::https,
     context::{Context, WaitArgs},
     output::stderr,
     wait::Poller,
 };
 
-/// The named service; else the one that has the name; else the only one.
-async fn find(cx: &Context, service: Option<&str>, name: &str) -> Result<ServiceView, ApiError> {
+/// How long to wait for new tasks to listen, if the user gives no port.
+const PORT_DETECTION_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
+
+/// Returns `service` if given. Otherwise finds the service that has the public `name`, or the only service.
+async fn find_service(cx: &Context, service: Option<&str>, name: &str) -> Result<ServiceView, ApiError> {
     if let Some(service) = service {
         return cx
             .client
             .get(&format!("/v1/services/{}", service.parse::<Name>()?))
             .await;
     }
-    let mut all: Vec<ServiceView> = cx.client.get("/v1/services").await?;
-    all.retain(|view| view.name.as_str() != PROXY);
-    match all
+
+    let mut services: Vec<ServiceView> = cx.client.get("/v1/services").await?;
+    services.retain(|view| view.name.as_str() != PROXY);
+    match services
         .iter()
-        .find(|view| all.len() == 1 || view.service.spec.fields.https.contains_key(name))
+        .find(|view| services.len() == 1 || view.service.spec.fields.https.contains_key(name))
     {
         Some(view) => Ok(view.clone()),
         None => Err(ApiError::new(
@@ -41,9 +48,10 @@ async fn find(cx: &Context, service: Option<&str>, name: &str) -> Result<Service
     }
 }
 
-/// Tasks that have just started may not listen yet.
-async fn only_port(cx: &Context, service: &Name, name: &str, wait: &WaitArgs) -> Result<u16, ApiError> {
-    let mut poller = Poller::new(wait.timeout.min(std::time::Duration::from_secs(10)));
+/// Returns the one TCP port on which the service's tasks listen. Fails if there are several, or none in
+/// time.
+async fn detect_port(cx: &Context, service: &Name, name: &str, wait: &WaitArgs) -> Result<u16, ApiError> {
+    let mut poller = Poller::new(wait.timeout.min(PORT_DETECTION_TIMEOUT));
     loop {
         let view: ServiceView = cx.client.get(&format!("/v1/services/{service}")).await?;
         let listening = view.backends.iter().flat_map(|backend| &backend.listening);
@@ -52,6 +60,7 @@ async fn only_port(cx: &Context, service: &Name, name: &str, wait: &WaitArgs) ->
                 .filter(|(proto, _)| *proto == Proto::Tcp)
                 .map(|(_, port)| *port),
         );
+
         let found = match Vec::from_iter(&ports)[..] {
             [port] => return Ok(*port),
             [] if poller.wait().await => continue,
@@ -70,8 +79,8 @@ async fn only_port(cx: &Context, service: &Name, name: &str, wait: &WaitArgs) ->
     }
 }
 
-/// `None` removes the route.
-async fn store(
+/// Sets the route of `name`, or removes it for `None`. Refuses to contradict a route that a label defines.
+async fn store_route(
     cx: &Context,
     service: &Name,
     spec: &ServiceSpec,
@@ -90,31 +99,35 @@ async fn store(
             "change that label, or the file that sets it",
         ));
     }
+
     let route = route.map(|route| json!({"port": route.port, "certificate": route.certificate}));
     cx.client
         .patch(&format!("/v1/services/{service}"), &json!({"https": {name: route}}))
         .await
 }
 
+/// Adds or changes a route, and waits until it is served. An omitted port or certificate keeps its value.
 pub(super) async fn publish(
     cx: &Context,
     service: Option<&str>,
     url: &str,
     certificate: Option<&str>,
     wait: &WaitArgs,
-) -> Run {
+) -> CommandResult {
     let (name, port) = label::parse_route(url)?;
-    let view = find(cx, service, &name).await?;
-    let had = view.service.spec.fields.https.get(&name);
-    let port = match port.or(had.map(|had| had.port)) {
+    let view = find_service(cx, service, &name).await?;
+
+    let existing = view.service.spec.fields.https.get(&name);
+    let port = match port.or(existing.map(|existing| existing.port)) {
         Some(port) => port,
-        None => only_port(cx, &view.name, &name, wait).await?,
+        None => detect_port(cx, &view.name, &name, wait).await?,
     };
     let certificate = certificate
-        .or(had.and_then(|had| had.certificate.as_deref()))
+        .or(existing.and_then(|existing| existing.certificate.as_deref()))
         .filter(|secret| !secret.is_empty());
     let route = HttpsRoute::new(port, certificate.map(str::to_owned));
-    store(cx, &view.name, &view.service.spec, &name, Some(&route)).await?;
+    store_route(cx, &view.name, &view.service.spec, &name, Some(&route)).await?;
+
     if !view
         .backends
         .iter()
@@ -125,9 +138,10 @@ pub(super) async fn publish(
             view.name
         ));
     }
-    let state = https::retry(cx, &name).await?;
+
+    let state = https::retry_order(cx, &name).await?;
     if wait.detach {
-        return cx.out.done(
+        return cx.out.print_result(
             &format!(
                 "https://{name} -> {}:{port}; not waiting for its certificate",
                 view.name
@@ -136,13 +150,15 @@ pub(super) async fn publish(
             &state,
         );
     }
-    let state = https::served(cx, wait, &state).await?;
-    cx.out.done(&https::sentence(&state), view.name.as_str(), &state)
+    let state = https::wait_until_served(cx, wait, &state).await?;
+    cx.out
+        .print_result(&https::describe_route(&state), view.name.as_str(), &state)
 }
 
-pub(super) async fn unpublish(cx: &Context, service: Option<&str>, url: &str, wait: &WaitArgs) -> Run {
+/// Removes a route, and waits until the proxy has dropped it.
+pub(super) async fn unpublish(cx: &Context, service: Option<&str>, url: &str, wait: &WaitArgs) -> CommandResult {
     let (name, _) = label::parse_route(url)?;
-    let view = find(cx, service, &name).await?;
+    let view = find_service(cx, service, &name).await?;
     if !view.service.spec.fields.https.contains_key(&name) {
         return Err(ApiError::new(
             Code::NotFound,
@@ -150,16 +166,10 @@ pub(super) async fn unpublish(cx: &Context, service: Option<&str>, url: &str, wa
             "netctl https ls",
         ));
     }
-    let changed = store(cx, &view.name, &view.service.spec, &name, None).await?;
+
+    let changed = store_route(cx, &view.name, &view.service.spec, &name, None).await?;
     let mut poller = Poller::new(wait.timeout);
-    while !wait.detach
-        && cx
-            .client
-            .get::<model::api::ProxyView>("/v1/https/proxy")
-            .await?
-            .revision
-            < changed.revision
-    {
+    while !wait.detach && proxy_revision(cx).await? < changed.revision {
         if !poller.wait().await {
             return Err(crate::wait::not_converged(
                 format!("https://{name} is removed, but a task of {PROXY} may still serve it"),
@@ -167,9 +177,15 @@ pub(super) async fn unpublish(cx: &Context, service: Option<&str>, url: &str, wa
             ));
         }
     }
-    cx.out.done(
+
+    cx.out.print_result(
         &format!("https://{name} no longer leads to {}", view.name),
         view.name.as_str(),
         &changed,
     )
+}
+
+async fn proxy_revision(cx: &Context) -> Result<u64, ApiError> {
+    let proxy: model::api::ProxyView = cx.client.get("/v1/https/proxy").await?;
+    Ok(proxy.revision)
 }

@@ -1,4 +1,6 @@
 //! The `--*-add` and `--*-rm` flags of `netctl service update`.
+//!
+//! They change single items of a list, whereas a plain flag such as `--network` replaces the whole list.
 
 use std::{collections::BTreeSet, fmt::Display};
 
@@ -6,7 +8,7 @@ use clap::Args;
 use ipnet::IpNet;
 use model::{ApiError, Code, Name, PortRange, ServiceSpec, spec::PortList};
 
-use super::flags::{Pair, Ports, aliases::Alias, constraint, put, spread_key};
+use super::flags::{Pair, Ports, aliases::Alias, merge_ports, parse_constraint, spread_key};
 
 pub(super) enum PortChange {
     Add,
@@ -14,6 +16,7 @@ pub(super) enum PortChange {
 }
 
 impl PortChange {
+    /// Returns the flags that publish or unpublish `ports`.
     pub(super) fn flags(self, ports: PortList) -> ListFlags {
         let mut flags = ListFlags::default();
         match self {
@@ -56,10 +59,10 @@ pub(super) struct ListFlags {
     #[arg(long, value_name = "[NETWORK:]NAME")]
     alias_rm: Vec<Alias>,
     /// Add a placement constraint.
-    #[arg(long, value_name = "KEY==VALUE", value_parser = constraint)]
+    #[arg(long, value_name = "KEY==VALUE", value_parser = parse_constraint)]
     constraint_add: Vec<String>,
     /// Remove a placement constraint.
-    #[arg(long, value_name = "KEY==VALUE", value_parser = constraint)]
+    #[arg(long, value_name = "KEY==VALUE", value_parser = parse_constraint)]
     constraint_rm: Vec<String>,
     /// Also spread tasks over the values of this node label.
     #[arg(long, value_name = "LABEL")]
@@ -93,30 +96,33 @@ pub(super) struct ListFlags {
     allow_from_rm: Vec<IpNet>,
 }
 
-pub(super) fn missing(name: &Name, what: &str, value: &dyn Display, has: Vec<String>) -> ApiError {
-    let has = match has.is_empty() {
-        true => "none".to_owned(),
-        false => has.join(", "),
+/// Builds the error for removing an item that the service `name` does not have.
+pub(super) fn missing_item_error(name: &Name, item_kind: &str, value: &dyn Display, existing: Vec<String>) -> ApiError {
+    let existing = if existing.is_empty() {
+        "none".to_owned()
+    } else {
+        existing.join(", ")
     };
     ApiError::new(
         Code::Invalid,
-        format!("{name} has no {what} {value}; it has: {has}"),
+        format!("{name} has no {item_kind} {value}; it has: {existing}"),
         format!("netctl service inspect {name}"),
     )
 }
 
 /// Takes values out of a list, then adds those that it lacks.
-pub(super) fn change<T: PartialEq + Clone + Display>(
+pub(super) fn edit_list<T: PartialEq + Clone + Display>(
     name: &Name,
-    what: &str,
+    item_kind: &str,
     list: &mut Vec<T>,
-    out: &[T],
+    remove: &[T],
     add: &[T],
 ) -> Result<(), ApiError> {
-    for value in out {
-        let at = list.iter().position(|has| has == value);
-        let at = at.ok_or_else(|| missing(name, what, value, list.iter().map(T::to_string).collect()))?;
-        list.remove(at);
+    for value in remove {
+        let index = list.iter().position(|existing| existing == value);
+        let index =
+            index.ok_or_else(|| missing_item_error(name, item_kind, value, list.iter().map(T::to_string).collect()))?;
+        list.remove(index);
     }
     for value in add {
         if !list.contains(value) {
@@ -128,13 +134,13 @@ pub(super) fn change<T: PartialEq + Clone + Display>(
 
 fn unpublish(name: &Name, spec: &mut ServiceSpec, given: &PortList) -> Result<(), ApiError> {
     let mut list = PortList::of(spec);
-    let lacks = |what, value: &dyn Display| missing(name, what, value, PortList::of(spec).texts());
+    let lacks = |item_kind, value: &dyn Display| missing_item_error(name, item_kind, value, PortList::of(spec).texts());
     for port in &given.ports {
         // `80` alone means the published port, whatever its target.
         let removed = if port.target == port.published {
             list.remove(&PortRange::of(port))
         } else {
-            list.ports.extract_if(.., |own| own == port).count()
+            list.ports.extract_if(.., |existing| existing == port).count()
         };
         if removed == 0 {
             return Err(lacks("published port", port));
@@ -150,93 +156,105 @@ fn unpublish(name: &Name, spec: &mut ServiceSpec, given: &PortList) -> Result<()
 }
 
 impl ListFlags {
+    /// Applies the flags to `spec`, removals first in each list. Fails if an item to remove is absent.
     pub(super) fn apply(&self, name: &Name, spec: &mut ServiceSpec) -> Result<(), ApiError> {
-        for (what, map, out, add) in [
+        for (item_kind, map, remove, add) in [
             ("variable", &mut spec.env, &self.env_rm, &self.env_add),
             ("label", &mut spec.labels, &self.label_rm, &self.label_add),
         ] {
-            for key in out {
+            for key in remove {
                 if map.remove(key).is_none() {
-                    return Err(missing(name, what, key, map.keys().cloned().collect()));
+                    return Err(missing_item_error(name, item_kind, key, map.keys().cloned().collect()));
                 }
             }
-            map.extend(add.iter().map(|Pair(k, v)| (k.clone(), v.clone())));
+            map.extend(add.iter().map(|Pair(key, value)| (key.clone(), value.clone())));
         }
+
         if let Some(alias) = self.alias_rm.iter().find(|alias| !alias.remove_from(spec)) {
-            let has = spec
+            let existing = spec
                 .aliases
                 .iter()
-                .flat_map(|(network, all)| all.names().iter().map(move |alias| format!("{network}:{alias}")));
-            return Err(missing(name, "alias", &alias.name, has.collect()));
+                .flat_map(|(network, aliases)| aliases.names().iter().map(move |alias| format!("{network}:{alias}")));
+            return Err(missing_item_error(name, "alias", &alias.name, existing.collect()));
         }
+
         for Ports(given) in &self.publish_rm {
             unpublish(name, spec, given)?;
         }
-        put(spec, &self.publish_add);
-        change(name, "network", &mut spec.networks, &self.network_rm, &self.network_add)?;
-        let p = &mut spec.placement;
-        change(
-            name,
-            "constraint",
-            &mut p.constraints,
-            &self.constraint_rm,
-            &self.constraint_add,
-        )?;
-        let keys = |labels: &[String]| labels.iter().map(|l| spread_key(l)).collect::<Vec<_>>();
-        change(
-            name,
-            "spread over",
-            &mut p.spread,
-            &keys(&self.spread_rm),
-            &keys(&self.spread_add),
-        )?;
-        change(name, "--near", &mut p.near, &self.near_rm, &self.near_add)?;
-        change(name, "--apart", &mut p.apart, &self.apart_rm, &self.apart_add)?;
-        change(name, "--after", &mut p.after, &self.after_rm, &self.after_add)?;
-        let mut from: Vec<IpNet> = spec.traffic.allow_from.iter().copied().collect();
-        change(
+        merge_ports(spec, &self.publish_add);
+        edit_list(name, "network", &mut spec.networks, &self.network_rm, &self.network_add)?;
+
+        self.apply_placement(name, spec)?;
+
+        let mut sources: Vec<IpNet> = spec.traffic.allow_from.iter().copied().collect();
+        edit_list(
             name,
             "allowed source",
-            &mut from,
+            &mut sources,
             &self.allow_from_rm,
             &self.allow_from_add,
         )?;
-        spec.traffic.allow_from = from.into_iter().collect();
+        spec.traffic.allow_from = sources.into_iter().collect();
         Ok(())
+    }
+
+    fn apply_placement(&self, name: &Name, spec: &mut ServiceSpec) -> Result<(), ApiError> {
+        let placement = &mut spec.placement;
+        edit_list(
+            name,
+            "constraint",
+            &mut placement.constraints,
+            &self.constraint_rm,
+            &self.constraint_add,
+        )?;
+        let keys = |labels: &[String]| labels.iter().map(|label| spread_key(label)).collect::<Vec<_>>();
+        edit_list(
+            name,
+            "spread over",
+            &mut placement.spread,
+            &keys(&self.spread_rm),
+            &keys(&self.spread_add),
+        )?;
+        edit_list(name, "--near", &mut placement.near, &self.near_rm, &self.near_add)?;
+        edit_list(name, "--apart", &mut placement.apart, &self.apart_rm, &self.apart_add)?;
+        edit_list(name, "--after", &mut placement.after, &self.after_rm, &self.after_add)
     }
 }
 
-/// One note for each list that lost items.
-pub(super) fn gone(before: &ServiceSpec, after: &ServiceSpec) -> Vec<String> {
+/// Returns the items of each list in `spec`, with the name of its flag.
+fn lists_by_flag(spec: &ServiceSpec) -> Vec<(&'static str, Vec<String>)> {
     fn texts<T: ToString>(list: impl IntoIterator<Item = T>) -> Vec<String> {
-        list.into_iter().map(|t| t.to_string()).collect()
+        list.into_iter().map(|item| item.to_string()).collect()
     }
-    let lists = |s: &ServiceSpec| {
-        let p = &s.placement;
-        [
-            ("publish", PortList::of(s).texts()),
-            ("network", texts(&s.networks)),
-            ("constraint", texts(&p.constraints)),
-            ("spread", texts(&p.spread)),
-            ("near", texts(&p.near)),
-            ("apart", texts(&p.apart)),
-            ("after", texts(&p.after)),
-            ("allow-from", texts(&s.traffic.allow_from)),
-            ("secret", texts(s.run().secrets.iter().map(|r| &r.source))),
-            ("config", texts(s.run().configs.iter().map(|r| &r.source))),
-            ("device", texts(&s.fields.host_access.devices)),
-            ("env", texts(s.env.keys())),
-            ("label", texts(s.labels.keys())),
-        ]
-    };
+
+    let placement = &spec.placement;
+    vec![
+        ("publish", PortList::of(spec).texts()),
+        ("network", texts(&spec.networks)),
+        ("constraint", texts(&placement.constraints)),
+        ("spread", texts(&placement.spread)),
+        ("near", texts(&placement.near)),
+        ("apart", texts(&placement.apart)),
+        ("after", texts(&placement.after)),
+        ("allow-from", texts(&spec.traffic.allow_from)),
+        ("secret", texts(spec.run().secrets.iter().map(|file| &file.source))),
+        ("config", texts(spec.run().configs.iter().map(|file| &file.source))),
+        ("device", texts(&spec.fields.host_access.devices)),
+        ("env", texts(spec.env.keys())),
+        ("label", texts(spec.labels.keys())),
+    ]
+}
+
+/// Returns a note for each list that has lost items, since the user may have meant to add to it.
+pub(super) fn notes_on_replaced_items(before: &ServiceSpec, after: &ServiceSpec) -> Vec<String> {
     let mut notes = Vec::new();
-    for ((flag, before), (_, after)) in lists(before).into_iter().zip(lists(after)) {
+    for ((flag, before), (_, after)) in lists_by_flag(before).into_iter().zip(lists_by_flag(after)) {
         let after: BTreeSet<String> = after.into_iter().collect();
-        let gone: Vec<String> = before.into_iter().filter(|b| !after.contains(b)).collect();
-        if !gone.is_empty() {
+        let lost: Vec<String> = before.into_iter().filter(|item| !after.contains(item)).collect();
+        if !lost.is_empty() {
             notes.push(format!(
                 "--{flag} has replaced {}; --{flag}-add adds to the existing values",
-                gone.join(", ")
+                lost.join(", ")
             ));
         }
     }

@@ -1,4 +1,8 @@
-//! `netctl service ...`
+//! `netctl service`: declares the verbs for services, and has the tables of services and tasks.
+//!
+//! A *service* is a set of tasks that share a name, a virtual address (VIP) on each network, and published
+//! ports. The larger verbs have modules of their own. `flags` holds the flags that `create` and `update`
+//! share.
 
 pub(crate) mod create;
 mod dry_run;
@@ -16,7 +20,7 @@ mod run_lists;
 mod update;
 
 pub(super) use flags::Pair;
-pub(super) use remove::tasks_ended;
+pub(super) use remove::wait_for_tasks_to_end;
 
 use std::str::FromStr;
 
@@ -29,10 +33,10 @@ use model::{
 };
 
 use crate::{
-    Run,
+    CommandResult,
     commands::logs,
     context::{Context, ListArgs, WaitArgs},
-    output::{Cell, Column, Table, Tone, cell, column, maybe, optional, wide},
+    output::{Cell, Column, Table, Tone, cell, column, optional, optional_cell, wide},
     progress::Progress,
     wait,
     words::state_word,
@@ -137,7 +141,7 @@ struct Inspected {
     policies: model::spec::Policies,
 }
 
-/// `web=5`.
+/// An argument of `service scale`, such as `web=5`.
 #[derive(Debug, Clone)]
 pub(crate) struct ScaleTo {
     name: Name,
@@ -160,17 +164,17 @@ impl FromStr for ScaleTo {
     }
 }
 
-pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
+pub(crate) async fn run(cx: &Context, verb: Verb) -> CommandResult {
     match verb {
         Verb::Create(args) => create::run(cx, *args).await,
         Verb::Ls(list) => {
             let services: Vec<ServiceView> = cx.client.get("/v1/services").await?;
-            cx.out.table(&table(&services), &list.filter)
+            cx.out.print_table(&table(&services), &list.filter)
         }
         Verb::Ps { name, list } => {
             let tasks: Vec<TaskView> = cx.client.get(&format!("/v1/services/{name}/tasks")).await?;
-            cx.out.table(&tasks_table(&tasks), &list.filter)?;
-            // A slot without a node has no row.
+            cx.out.print_table(&tasks_table(&tasks), &list.filter)?;
+            // A replica that could not be placed has no row, so show the service's own problem too.
             let view = cx.client.get::<ServiceView>(&format!("/v1/services/{name}")).await;
             if let Some(trouble) = view.ok().and_then(|view| view.trouble()) {
                 crate::output::stderr(&format!("warning: {trouble}\n"));
@@ -182,7 +186,7 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
         Verb::Inspect { name } => {
             let view: ServiceView = cx.client.get(&format!("/v1/services/{name}")).await?;
             let policies = view.service.spec.policies();
-            cx.out.one(name.as_str(), &Inspected { view, policies })
+            cx.out.print_object(name.as_str(), &Inspected { view, policies })
         }
         Verb::Update(args) => update::update(cx, *args).await,
         Verb::Restart(args) => update::restart(cx, args).await,
@@ -190,8 +194,8 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
         Verb::Scale {
             targets, dry_run: true, ..
         } => {
-            for t in &targets {
-                dry_run::show(cx, &t.name, &Preview::Replicas(t.replicas)).await?;
+            for target in &targets {
+                dry_run::print_preview(cx, &target.name, &Preview::Replicas(target.replicas)).await?;
             }
             Ok(())
         }
@@ -204,20 +208,23 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
 }
 
 /// Sends all requests before waiting, so that the services scale concurrently.
-async fn scale(cx: &Context, targets: &[ScaleTo], wait: &WaitArgs) -> Run {
+async fn scale(cx: &Context, targets: &[ScaleTo], wait: &WaitArgs) -> CommandResult {
     let mut changes = Vec::new();
-    for t in targets {
-        let body = Scale { replicas: t.replicas };
-        let path = format!("/v1/services/{}/scale", t.name);
+    for target in targets {
+        let body = Scale {
+            replicas: target.replicas,
+        };
+        let path = format!("/v1/services/{}/scale", target.name);
         changes.push(cx.client.post::<ChangeAnswer>(&path, &body).await?);
     }
-    for (t, changed) in targets.iter().zip(&changes) {
-        settle(
+
+    for (target, changed) in targets.iter().zip(&changes) {
+        wait_and_report(
             cx,
             wait,
-            &t.name,
+            &target.name,
             changed,
-            &format!("{} scaled to {}", t.name, t.replicas),
+            &format!("{} scaled to {}", target.name, target.replicas),
         )
         .await?;
     }
@@ -225,33 +232,41 @@ async fn scale(cx: &Context, targets: &[ScaleTo], wait: &WaitArgs) -> Run {
 }
 
 /// Waits for a service change to take effect, then prints the result.
-async fn settle(cx: &Context, wait: &WaitArgs, name: &Name, changed: &ChangeAnswer, done: &str) -> Run {
-    settle_at(cx, wait, name, changed.revision, done, changed).await
+async fn wait_and_report(
+    cx: &Context,
+    wait: &WaitArgs,
+    name: &Name,
+    changed: &ChangeAnswer,
+    summary: &str,
+) -> CommandResult {
+    wait_and_report_at(cx, wait, name, changed.revision, summary, changed).await
 }
 
-/// Like `settle`, for any response type.
-async fn settle_at<T: serde::Serialize>(
+/// Like [`wait_and_report`], for any response type.
+async fn wait_and_report_at<T: serde::Serialize>(
     cx: &Context,
     wait: &WaitArgs,
     name: &Name,
     revision: u64,
-    done: &str,
+    summary: &str,
     changed: &T,
-) -> Run {
+) -> CommandResult {
     if wait.detach {
-        return cx.out.done(
-            &format!("{done}; not waiting for its tasks (revision {revision})"),
+        return cx.out.print_result(
+            &format!("{summary}; not waiting for its tasks (revision {revision})"),
             name.as_str(),
             changed,
         );
     }
+
     let mut progress = Progress::new(cx.out);
-    wait::everywhere(cx, wait, revision, &mut progress).await?;
-    let v = wait::service_steady(cx, wait, name, &mut progress).await?;
+    wait::until_applied(cx, wait, revision, &mut progress).await?;
+    let readiness = wait::service_steady(cx, wait, name, &mut progress).await?;
     drop(progress);
-    let state = if v.job { "completed" } else { "healthy" };
-    let sentence = format!("{done} ({}/{} {state})", v.ready, v.wanted);
-    cx.out.done(&sentence, name.as_str(), changed)
+
+    let state = if readiness.job { "completed" } else { "healthy" };
+    let sentence = format!("{summary} ({}/{} {state})", readiness.ready, readiness.wanted);
+    cx.out.print_result(&sentence, name.as_str(), changed)
 }
 
 fn state_cell(state: TaskState) -> Cell {
@@ -269,37 +284,38 @@ pub(crate) fn vips(service: &Service) -> Vec<String> {
     let order = service.spec.networks.iter();
     order
         .filter_map(|n| service.vips.get(n))
-        .flat_map(|v| [Some(v.v4.to_string()), v.v6.map(|a| a.to_string())])
+        .flat_map(|vip| [Some(vip.v4.to_string()), vip.v6.map(|a| a.to_string())])
         .flatten()
         .collect()
 }
 
-/// `2/2`, coloured by health, or `complete` if all tasks have succeeded. A job shows `1/2 completed`.
+/// Shows ready and wanted tasks as `2/2`, or `complete` if all have succeeded. A job shows `1/2 completed`.
 pub(crate) fn health_cell(view: &ServiceView) -> Cell {
-    let v = wait::service_progress(view, &[]);
-    if v.job {
-        let tone = match (v.done, view.failed) {
+    let readiness = wait::service_progress(view, &[]);
+    if readiness.job {
+        let tone = match (readiness.done, view.failed) {
             (true, _) => Tone::Good,
             (_, 0) => Tone::Plain,
             _ => Tone::Bad,
         };
-        return Cell::toned(format!("{}/{} completed", v.ready, v.wanted), tone);
+        return Cell::toned(format!("{}/{} completed", readiness.ready, readiness.wanted), tone);
     }
-    let tone = match (v.ready, v.wanted) {
+
+    let tone = match (readiness.ready, readiness.wanted) {
         (0, 0) if view.complete > 0 => return Cell::toned("complete", Tone::Good),
-        (r, w) if r == w => Tone::Good,
+        (ready, wanted) if ready == wanted => Tone::Good,
         (0, _) => Tone::Bad,
         _ => Tone::Warn,
     };
-    Cell::toned(format!("{}/{}", v.ready, v.wanted), tone)
+    Cell::toned(format!("{}/{}", readiness.ready, readiness.wanted), tone)
 }
 
 /// The progress of the service's last rollout, if noteworthy.
-fn change_cell(service: &Service) -> Cell {
-    let Some(r) = &service.rollout else {
+fn rollout_cell(service: &Service) -> Cell {
+    let Some(rollout) = &service.rollout else {
         return cell("");
     };
-    let (word, tone) = match r.state {
+    let (word, tone) = match rollout.state {
         RolloutState::Completed => ("", Tone::Plain),
         RolloutState::Updating => ("updating", Tone::Warn),
         RolloutState::Paused => ("update-paused", Tone::Bad),
@@ -324,26 +340,26 @@ const COLUMNS: &[Column] = &[
 
 pub(super) fn table(services: &[ServiceView]) -> Table {
     let mut table = Table::new(COLUMNS);
-    for s in services {
-        let networks: Vec<&str> = s.service.spec.networks.iter().map(Name::as_str).collect();
-        let ports = s.service.published().texts();
+    for view in services {
+        let networks: Vec<&str> = view.service.spec.networks.iter().map(Name::as_str).collect();
+        let ports = view.service.published().texts();
         let cells = vec![
-            cell(&s.name),
-            health_cell(s),
-            cell(vips(&s.service).join(",")),
+            cell(&view.name),
+            health_cell(view),
+            cell(vips(&view.service).join(",")),
             cell(ports.join(",")),
             cell(networks.join(",")),
-            maybe(s.service.spec.run().image.as_deref().map(without_digest)),
-            change_cell(&s.service),
-            Cell::toned(s.why().unwrap_or_default(), Tone::Bad),
-            cell(s.service.spec.command.join(" ")),
+            optional_cell(view.service.spec.run().image.as_deref().map(without_digest)),
+            rollout_cell(&view.service),
+            Cell::toned(view.why().unwrap_or_default(), Tone::Bad),
+            cell(view.service.spec.command.join(" ")),
         ];
-        table.row(&s.name, cells, s);
+        table.row(&view.name, cells, view);
     }
     table
 }
 
-const TASKS: &[Column] = &[
+const TASK_COLUMNS: &[Column] = &[
     column("TASK"),
     column("NODE"),
     column("WANTED"),
@@ -359,28 +375,28 @@ const TASKS: &[Column] = &[
 ];
 
 pub(crate) fn tasks_table(tasks: &[TaskView]) -> Table {
-    let mut table = Table::new(TASKS);
-    for t in tasks {
+    let mut table = Table::new(TASK_COLUMNS);
+    for task in tasks {
         let cells = vec![
-            cell(&t.id),
-            cell(format!("{} {}", t.node, t.hostname).trim_end()),
-            cell(if t.desired { "yes" } else { "no" }),
-            state_cell(t.state),
-            cell(ago(t.since_s)),
-            cell(t.addresses.join(",")),
-            maybe(t.image.as_deref().map(without_digest)),
-            cell(&t.message),
-            cell(t.restarts),
-            cell(t.generation),
-            health_word(t.health),
-            maybe(t.pid),
+            cell(&task.id),
+            cell(format!("{} {}", task.node, task.hostname).trim_end()),
+            cell(if task.desired { "yes" } else { "no" }),
+            state_cell(task.state),
+            cell(format_age(task.since_s)),
+            cell(task.addresses.join(",")),
+            optional_cell(task.image.as_deref().map(without_digest)),
+            cell(&task.message),
+            cell(task.restarts),
+            cell(task.generation),
+            task_health_cell(task.health),
+            optional_cell(task.pid),
         ];
-        table.row(&t.id, cells, t);
+        table.row(&task.id, cells, task);
     }
     table
 }
 
-fn health_word(health: Option<bool>) -> Cell {
+fn task_health_cell(health: Option<bool>) -> Cell {
     match health {
         Some(true) => Cell::toned("healthy", Tone::Good),
         Some(false) => Cell::toned("unhealthy", Tone::Bad),
@@ -388,13 +404,13 @@ fn health_word(health: Option<bool>) -> Cell {
     }
 }
 
-/// `5s`, `3m`, `2h`, `4d`: the largest unit is enough for a column.
-fn ago(s: u64) -> String {
-    match s {
-        0..60 => format!("{s}s"),
-        60..3600 => format!("{}m", s / 60),
-        3600..86_400 => format!("{}h", s / 3600),
-        _ => format!("{}d", s / 86_400),
+/// Formats an age in its largest unit only: `5s`, `3m`, `2h`, `4d`.
+fn format_age(seconds: u64) -> String {
+    match seconds {
+        0..60 => format!("{seconds}s"),
+        60..3600 => format!("{}m", seconds / 60),
+        3600..86_400 => format!("{}h", seconds / 3600),
+        _ => format!("{}d", seconds / 86_400),
     }
 }
 
@@ -424,7 +440,7 @@ mod tests {
 
     #[test]
     fn spans_of_time() {
-        let texts = [0, 59, 60, 3600, 86_400 * 3].map(ago);
+        let texts = [0, 59, 60, 3600, 86_400 * 3].map(format_age);
         assert_eq!(texts, ["0s", "59s", "1m", "1h", "3d"]);
     }
 }

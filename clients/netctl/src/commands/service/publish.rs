@@ -1,4 +1,7 @@
-//! `netctl service publish` and `unpublish`
+//! `netctl service publish` and `unpublish`.
+//!
+//! The last argument is a single port, a range of ports, or `https://NAME`. A single port has routes of its
+//! own in the API, a range is sent as an update of the service, and [`https_routes`] handles names.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -11,7 +14,7 @@ use model::{
 
 use super::{https_routes, list_flags::PortChange, update};
 use crate::{
-    Run,
+    CommandResult,
     context::{Context, WaitArgs},
     progress::Progress,
     wait::{self, ServiceProgress},
@@ -43,24 +46,32 @@ pub(crate) struct Ports {
 }
 
 impl Ports {
-    /// The service and the URL, if a name is meant and not a port.
-    fn url(&self) -> Result<Option<(Option<&str>, &str)>, ApiError> {
-        let last = self.port.as_deref().or(self.service.as_deref());
-        let url = last.filter(|word| word.contains("://"));
-        let misfit = match url {
-            Some(_) if self.mode.is_some() || self.address.is_some() || self.interface.is_some() => {
-                "--mode, --address and --interface apply only to ports"
-            }
-            None if self.certificate.is_some() => "--certificate applies only to https://NAME",
-            _ => return Ok(url.map(|url| (self.port.as_ref().and(self.service.as_deref()), url))),
-        };
-        Err(ApiError::new(Code::Invalid, misfit, "leave the flag out"))
+    /// Returns the port or URL. If the service is omitted, clap puts this argument into the field `service`.
+    fn port_argument(&self) -> Option<&str> {
+        self.port.as_deref().or(self.service.as_deref())
+    }
+
+    /// Returns the service's name, if there are two arguments.
+    fn service_argument(&self) -> Option<&str> {
+        self.port.as_ref().and(self.service.as_deref())
+    }
+
+    /// Returns the service and the URL, or `None` if the argument is a port. Fails if a flag does not suit it.
+    fn https_target(&self) -> Result<Option<(Option<&str>, &str)>, ApiError> {
+        let misplaced_flag = |message| ApiError::new(Code::Invalid, message, "leave the flag out");
+        let has_port_flags = self.mode.is_some() || self.address.is_some() || self.interface.is_some();
+        match self.port_argument().filter(|word| word.contains("://")) {
+            Some(_) if has_port_flags => Err(misplaced_flag("--mode, --address and --interface apply only to ports")),
+            Some(url) => Ok(Some((self.service_argument(), url))),
+            None if self.certificate.is_some() => Err(misplaced_flag("--certificate applies only to https://NAME")),
+            None => Ok(None),
+        }
     }
 
     fn request(&self) -> Result<Publish, ApiError> {
         let (service, port) = match (&self.service, &self.port) {
-            (Some(port), None) => (None, parse(port)?),
-            (Some(service), Some(port)) => (Some(service.parse()?), parse(port)?),
+            (Some(port), None) => (None, parse_port(port)?),
+            (Some(service), Some(port)) => (Some(service.parse()?), parse_port(port)?),
             (None, _) => {
                 return Err(ApiError::new(
                     Code::Invalid,
@@ -71,12 +82,12 @@ impl Ports {
         };
         Ok(Publish {
             service,
-            port: self.laid_over(port)?,
+            port: self.apply_flags(port)?,
         })
     }
 
     /// Applies the flags to `port`.
-    fn laid_over(&self, mut port: PortSpec) -> Result<PortSpec, ApiError> {
+    fn apply_flags(&self, mut port: PortSpec) -> Result<PortSpec, ApiError> {
         let on = match (self.address, self.interface) {
             (Some(ip), _) => PublishAddress::address(ip)?,
             (None, Some(device)) => PublishAddress::Device(device),
@@ -89,6 +100,7 @@ impl Ports {
                 "give the address only once",
             ));
         }
+
         if on != PublishAddress::All {
             port.on = on;
         }
@@ -97,8 +109,8 @@ impl Ports {
     }
 }
 
-/// A single argument that is not a port is probably a service name with the port missing.
-fn parse(port: &str) -> Result<PortSpec, ApiError> {
+/// Parses a port. If it looks like a service's name instead, the hint adds the missing port.
+fn parse_port(port: &str) -> Result<PortSpec, ApiError> {
     port.parse().map_err(|e| match port.parse::<Name>() {
         Ok(name) if !port.starts_with(|c: char| c.is_ascii_digit()) => ApiError::new(
             Code::Invalid,
@@ -111,91 +123,104 @@ fn parse(port: &str) -> Result<PortSpec, ApiError> {
 
 /// Changes a range of ports as `service update` does, all at once. Returns `false` if `ports` is no range.
 async fn change_range(cx: &Context, ports: &Ports, change: PortChange) -> Result<bool, ApiError> {
-    let Some(word) = ports.port.as_ref().or(ports.service.as_ref()) else {
+    let Some(word) = ports.port_argument() else {
         return Ok(false);
     };
-    // A service's name alone gets its error from `parse`.
+    // A service's name alone gets its error from `parse_port`.
     let is_name = word.parse::<Name>().is_ok() && !word.starts_with(|c: char| c.is_ascii_digit());
     if is_name || word.parse::<PortSpec>().is_ok() {
         return Ok(false);
     }
+
     let mut list: PortList = word.parse()?;
     for port in &mut list.ports {
-        *port = ports.laid_over(*port)?;
+        *port = ports.apply_flags(*port)?;
     }
     for range in &mut list.ranges {
         *range = PortRange {
             last: range.last,
-            ..PortRange::of(&ports.laid_over(range.port(range.first))?)
+            ..PortRange::of(&ports.apply_flags(range.port(range.first))?)
         };
     }
-    let service = match ports.port.as_ref().and(ports.service.as_ref()) {
+
+    let service = match ports.service_argument() {
         Some(name) => name.parse()?,
-        None => service_of(cx, word, &list, &change).await?,
+        None => find_service_for_range(cx, word, &list, &change).await?,
     };
-    update::ports(cx, &service, list, change, &ports.wait).await?;
+    update::change_ports(cx, &service, list, change, &ports.wait).await?;
     Ok(true)
 }
 
 /// The service that listens within a range to add, or publishes one to remove. Failing that, the only service.
-async fn service_of(cx: &Context, word: &str, list: &PortList, change: &PortChange) -> Result<Name, ApiError> {
-    let all: Vec<ServiceView> = cx.client.get("/v1/services").await?;
+async fn find_service_for_range(
+    cx: &Context,
+    word: &str,
+    list: &PortList,
+    change: &PortChange,
+) -> Result<Name, ApiError> {
+    let services: Vec<ServiceView> = cx.client.get("/v1/services").await?;
     let targets: BTreeSet<_> = list.expanded().map(|port| (port.proto, port.target)).collect();
     let fits = |view: &&ServiceView| match change {
         PortChange::Add => view
             .backends
             .iter()
-            .flat_map(|b| &b.listening)
+            .flat_map(|backend| &backend.listening)
             .any(|port| targets.contains(port)),
         PortChange::Remove => PortList::of(&view.service.spec)
             .places()
             .any(|own| list.places().any(|place| own.meets(&place))),
     };
-    match (&Vec::from_iter(all.iter().filter(fits))[..], &all[..]) {
-        (&[one], _) | (_, [one]) => Ok(one.name.clone()),
-        (fitting, _) => {
-            let message = format!(
-                "{} services fit the range {word}, so it needs the service's name",
-                fitting.len()
-            );
-            Err(ApiError::new(Code::Invalid, message, "netctl service ls"))
-        }
+
+    let fitting = Vec::from_iter(services.iter().filter(fits));
+    if let [only] = fitting.as_slice() {
+        return Ok(only.name.clone());
     }
+    if let [only] = services.as_slice() {
+        return Ok(only.name.clone());
+    }
+    let message = format!(
+        "{} services fit the range {word}, so it needs the service's name",
+        fitting.len()
+    );
+    Err(ApiError::new(Code::Invalid, message, "netctl service ls"))
 }
 
-pub(super) async fn publish(cx: &Context, ports: Ports) -> Run {
-    if let Some((service, url)) = ports.url()? {
+pub(super) async fn publish(cx: &Context, ports: Ports) -> CommandResult {
+    if let Some((service, url)) = ports.https_target()? {
         return https_routes::publish(cx, service, url, ports.certificate.as_deref(), &ports.wait).await;
     }
     if change_range(cx, &ports, PortChange::Add).await? {
         return Ok(());
     }
+
     let answer: PublishAnswer = cx.client.post("/v1/publish", &ports.request()?).await?;
-    crate::commands::datapath::warn(cx, std::slice::from_ref(&answer.service)).await;
+    crate::commands::datapath::warn_of_bypassed_rules(cx, std::slice::from_ref(&answer.service)).await;
     if ports.wait.detach {
         let sentence = format!(
             "{} -> {}; not waiting for the nodes (revision {})",
             port_label(answer.port),
-            backend(&answer),
+            target_label(&answer),
             answer.revision
         );
-        return cx.out.done(&sentence, answer.service.as_str(), &answer);
+        return cx.out.print_result(&sentence, answer.service.as_str(), &answer);
     }
+
     let mut progress = Progress::new(cx.out);
-    let nodes = wait::everywhere(cx, &ports.wait, answer.revision, &mut progress).await?;
+    let nodes = wait::until_applied(cx, &ports.wait, answer.revision, &mut progress).await?;
     let ready = wait::service_ready(cx, &ports.wait, &answer.service, &mut progress).await?;
     // The suggested command is optional: omit it if the nodes cannot be listed.
-    let all: Vec<NodeView> = cx.client.get("/v1/nodes").await.unwrap_or_default();
+    let all_nodes: Vec<NodeView> = cx.client.get("/v1/nodes").await.unwrap_or_default();
     drop(progress);
-    let homes = match answer.port.mode {
+
+    let task_hosts = match answer.port.mode {
         PublishMode::Ingress => Vec::new(),
-        PublishMode::Host => homes(cx, &answer.service).await?,
+        PublishMode::Host => hosts_with_tasks(cx, &answer.service).await?,
     };
-    let sentence = sentence(&answer, nodes.have, &ready, &all, &homes);
-    cx.out.done(&sentence, answer.service.as_str(), &answer)
+    let sentence = describe_published(&answer, nodes.have, &ready, &all_nodes, &task_hosts);
+    cx.out.print_result(&sentence, answer.service.as_str(), &answer)
 }
 
-pub(super) async fn unpublish(cx: &Context, ports: Ports) -> Run {
+pub(super) async fn unpublish(cx: &Context, ports: Ports) -> CommandResult {
     if ports.certificate.is_some() {
         return Err(ApiError::new(
             Code::Invalid,
@@ -203,42 +228,43 @@ pub(super) async fn unpublish(cx: &Context, ports: Ports) -> Run {
             "leave the flag out",
         ));
     }
-    if let Some((service, url)) = ports.url()? {
+    if let Some((service, url)) = ports.https_target()? {
         return https_routes::unpublish(cx, service, url, &ports.wait).await;
     }
     if change_range(cx, &ports, PortChange::Remove).await? {
         return Ok(());
     }
+
     let answer: PublishAnswer = cx.client.post("/v1/unpublish", &ports.request()?).await?;
     if !ports.wait.detach {
         let mut progress = Progress::new(cx.out);
-        wait::everywhere(cx, &ports.wait, answer.revision, &mut progress).await?;
+        wait::until_applied(cx, &ports.wait, answer.revision, &mut progress).await?;
     }
     let sentence = format!("{} no longer leads to {}", port_label(answer.port), answer.service);
-    cx.out.done(&sentence, answer.service.as_str(), &answer)
+    cx.out.print_result(&sentence, answer.service.as_str(), &answer)
 }
 
 /// Formats a service's automatically allocated ports: `, :31004 -> 80`.
-pub(super) async fn given(cx: &Context, service: &Name) -> Result<String, ApiError> {
+pub(super) async fn describe_automatic_ports(cx: &Context, service: &Name) -> Result<String, ApiError> {
     let view: ServiceView = cx.client.get(&format!("/v1/services/{service}")).await?;
-    let autos = view.service.ports.values().filter(|p| p.auto);
+    let autos = view.service.ports.values().filter(|port| port.auto);
     Ok(autos
-        .map(|p| format!(", {} -> {}", port_label(p.spec), p.spec.target))
+        .map(|port| format!(", {} -> {}", port_label(port.spec), port.spec.target))
         .collect())
 }
 
 /// Host names of the nodes that have a task, without repetition.
-async fn homes(cx: &Context, service: &Name) -> Result<Vec<String>, ApiError> {
+async fn hosts_with_tasks(cx: &Context, service: &Name) -> Result<Vec<String>, ApiError> {
     let view: ServiceView = cx.client.get(&format!("/v1/services/{service}")).await?;
-    let used = view.backends.into_iter().filter(|b| b.in_use);
-    let names: BTreeSet<String> = used.map(|b| b.hostname).collect();
+    let in_use = view.backends.into_iter().filter(|backend| backend.in_use);
+    let names: BTreeSet<String> = in_use.map(|backend| backend.hostname).collect();
     Ok(names.into_iter().collect())
 }
 
-/// `:80`, `:53/udp`, `192.0.2.1:80`, `eth0:80`.
+/// Formats the published side of a port: `:80`, `:53/udp`, `192.0.2.1:80` or `eth0:80`.
 pub(super) fn port_label(port: PortSpec) -> String {
     let on = match port.on {
-        PublishAddress::Address(IpAddr::V6(a)) => format!("[{a}]"),
+        PublishAddress::Address(IpAddr::V6(address)) => format!("[{address}]"),
         on => on.to_string(),
     };
     match port.proto {
@@ -247,8 +273,8 @@ pub(super) fn port_label(port: PortSpec) -> String {
     }
 }
 
-/// `web`, `web:8080`.
-fn backend(answer: &PublishAnswer) -> String {
+/// Formats the service's side: `web`, or `web:8080` if the numbers differ.
+fn target_label(answer: &PublishAnswer) -> String {
     if answer.port.published == answer.port.target {
         answer.service.to_string()
     } else {
@@ -256,54 +282,57 @@ fn backend(answer: &PublishAnswer) -> String {
     }
 }
 
-fn sentence(
+/// Says where a port is open and where it leads, with a command to try it. `nodes` have applied the change.
+fn describe_published(
     answer: &PublishAnswer,
     nodes: usize,
     ready: &ServiceProgress,
-    all: &[NodeView],
-    homes: &[String],
+    all_nodes: &[NodeView],
+    task_hosts: &[String],
 ) -> String {
     let port = answer.port;
     let on = match (port.mode, port.on) {
-        (PublishMode::Host, _) if homes.is_empty() => "on no node yet".to_owned(),
-        (PublishMode::Host, _) => format!("on {}", homes.join(", ")),
+        (PublishMode::Host, _) if task_hosts.is_empty() => "on no node yet".to_owned(),
+        (PublishMode::Host, _) => format!("on {}", task_hosts.join(", ")),
         (PublishMode::Ingress, PublishAddress::All) => format!("on {nodes} node{}", if nodes == 1 { "" } else { "s" }),
         (PublishMode::Ingress, PublishAddress::Address(_)) => "where a node has it".to_owned(),
-        (PublishMode::Ingress, PublishAddress::Device(d)) => format!("on the nodes that have {d}"),
+        (PublishMode::Ingress, PublishAddress::Device(device)) => format!("on the nodes that have {device}"),
     };
+
     let mut text = format!(
         "{} {on} -> {} ({}/{} healthy)",
         port_label(port),
-        backend(answer),
+        target_label(answer),
         ready.ready,
         ready.wanted
     );
     if port.mode == PublishMode::Host {
         text.push_str("\neach node forwards to its own task; an update stops a task before it starts the next one");
     }
-    let fits = |n: &&NodeView| match (port.mode, port.on) {
-        (PublishMode::Host, _) => homes.contains(&n.hostname),
-        (PublishMode::Ingress, PublishAddress::All) => n.me,
+
+    let fits = |node: &&NodeView| match (port.mode, port.on) {
+        (PublishMode::Host, _) => task_hosts.contains(&node.hostname),
+        (PublishMode::Ingress, PublishAddress::All) => node.me,
         _ => false,
     };
-    let at = match port.on {
-        PublishAddress::Address(a) => Some(a.to_string()),
-        PublishAddress::All => all.iter().find(fits).and_then(|n| n.addr.clone()),
+    let address = match port.on {
+        PublishAddress::Address(address) => Some(address.to_string()),
+        PublishAddress::All => all_nodes.iter().find(fits).and_then(|node| node.addr.clone()),
         PublishAddress::Device(_) => None,
     };
-    if let Some(addr) = at {
-        text.push_str(&format!("\ntry: {}", knock(&addr, port)));
+    if let Some(addr) = address {
+        text.push_str(&format!("\ntry: {}", test_command(&addr, port)));
     }
     text
 }
 
 /// A command that tries a published port.
-fn knock(addr: &str, port: PortSpec) -> String {
+fn test_command(addr: &str, port: PortSpec) -> String {
     match port.proto {
         Proto::Udp => format!("nc -u {addr} {}", port.published),
         Proto::Sctp => format!("ncat --sctp {addr} {}", port.published),
         Proto::Tcp => match addr.parse::<IpAddr>() {
-            Ok(IpAddr::V6(a)) => format!("curl 'http://[{a}]:{}/'", port.published),
+            Ok(IpAddr::V6(address)) => format!("curl 'http://[{address}]:{}/'", port.published),
             _ => format!("curl http://{addr}:{}/", port.published),
         },
     }
@@ -389,29 +418,32 @@ mod tests {
         };
         let nodes = fixture::nodes();
         assert_eq!(
-            sentence(&answer, 3, &ready, &nodes, &[]),
+            describe_published(&answer, 3, &ready, &nodes, &[]),
             ":80 on 3 nodes -> web (2/2 healthy)\ntry: curl http://198.18.0.1:80/"
         );
         answer.port = "53:5353/udp".parse().unwrap();
         assert_eq!(
-            sentence(&answer, 1, &ready, &nodes, &[]),
+            describe_published(&answer, 1, &ready, &nodes, &[]),
             ":53/udp on 1 node -> web:5353 (2/2 healthy)\ntry: nc -u 198.18.0.1 53"
         );
         answer.port = "31004:80".parse().unwrap();
-        let text = sentence(&answer, 3, &ready, &nodes, &[]);
+        let text = describe_published(&answer, 3, &ready, &nodes, &[]);
         assert!(text.starts_with(":31004 on 3 nodes -> web:80 (2/2 healthy)"), "{text}");
         answer.port = "192.0.2.1:80".parse().unwrap();
         assert_eq!(
-            sentence(&answer, 3, &ready, &nodes, &[]),
+            describe_published(&answer, 3, &ready, &nodes, &[]),
             "192.0.2.1:80 where a node has it -> web (2/2 healthy)\ntry: curl http://192.0.2.1:80/"
         );
         answer.port = "80,mode=host".parse().unwrap();
-        let text = sentence(&answer, 3, &ready, &nodes, &["beta".to_owned()]);
+        let text = describe_published(&answer, 3, &ready, &nodes, &["beta".to_owned()]);
         assert!(
             text.starts_with(":80 on beta -> web (2/2 healthy)\neach node") && text.contains("http://198.18.0.2:80/"),
             "{text}"
         );
-        assert_eq!(knock("fd00::1", "80".parse().unwrap()), "curl 'http://[fd00::1]:80/'");
-        assert!(!sentence(&answer, 1, &ready, &[], &[]).contains("try"));
+        assert_eq!(
+            test_command("fd00::1", "80".parse().unwrap()),
+            "curl 'http://[fd00::1]:80/'"
+        );
+        assert!(!describe_published(&answer, 1, &ready, &[], &[]).contains("try"));
     }
 }

@@ -1,14 +1,15 @@
-//! Flags that bring a service's image from this host into the cluster.
+//! `--push` and `--build` of `service create` and `update`, which copy an image from this host into the
+//! cluster.
 
 use std::{path::PathBuf, process::Command};
 
 use clap::Args;
 use model::{ApiError, Code, Name, ServiceSpec, pushed_image, spec::image::without_digest};
 
-use crate::{Run, context::Context, push};
+use crate::{CommandResult, context::Context, push};
 
-/// Holds the local name of the pushed image, so that the next `--push` needs no `--image`.
-const SOURCE: &str = "netd.pushed-from";
+/// Holds `CLUSTER_NAME LOCAL_NAME` of the pushed image, so that the next `--push` needs no `--image`.
+const SOURCE_ANNOTATION: &str = "netd.pushed-from";
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Registry")]
@@ -22,10 +23,18 @@ pub(super) struct PushFlags {
 }
 
 impl PushFlags {
-    pub(super) async fn apply(&self, cx: &Context, service: &Name, spec: &mut ServiceSpec, dry_run: bool) -> Run {
+    /// Builds and pushes the image as the flags ask, and makes `spec` refer to the pushed image.
+    pub(super) async fn apply(
+        &self,
+        cx: &Context,
+        service: &Name,
+        spec: &mut ServiceSpec,
+        dry_run: bool,
+    ) -> CommandResult {
         if !self.push && self.build.is_none() {
             return Ok(());
         }
+
         let local = match local_name(spec) {
             Some(local) => local,
             None if self.build.is_some() => service.to_string(),
@@ -37,26 +46,34 @@ impl PushFlags {
                 ));
             }
         };
-        if let Some(folder) = &self.build {
-            push::build(
+        if let Some(directory) = &self.build {
+            push::run_build(
                 Command::new("docker")
                     .args(["build", &format!("--tag={local}"), "--"])
-                    .arg(folder),
+                    .arg(directory),
             )?;
         }
+
         let image = push::for_service(cx, &local, dry_run).await?;
         spec.annotations
-            .insert(SOURCE.into(), format!("{} {local}", image.name));
+            .insert(SOURCE_ANNOTATION.into(), format!("{} {local}", image.name));
         spec.run_mut().image = Some(image.name);
         spec.fields.platforms = [image.platform].into();
         Ok(())
     }
 }
 
+/// Returns the name that the spec's image has in this host's Docker, if that is known.
 fn local_name(spec: &ServiceSpec) -> Option<String> {
     let image = spec.run().image.as_deref()?;
     if pushed_image::digest(image).is_none() {
         return Some(without_digest(image).to_owned());
     }
-    Some(spec.annotations.get(SOURCE)?.strip_prefix(image)?.trim().to_owned())
+    Some(
+        spec.annotations
+            .get(SOURCE_ANNOTATION)?
+            .strip_prefix(image)?
+            .trim()
+            .to_owned(),
+    )
 }

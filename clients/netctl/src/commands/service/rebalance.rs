@@ -1,4 +1,7 @@
-//! `netctl service rebalance`
+//! `netctl service rebalance`: moves running tasks to where a fresh placement would put them.
+//!
+//! A node that joins gets only new tasks, so a service can be spread unevenly. The leader chooses which
+//! tasks move, within the user's *budget*.
 
 use clap::Args;
 use model::{
@@ -7,9 +10,9 @@ use model::{
     spec::Order,
 };
 
-use super::{dry_run, settle_at};
+use super::{dry_run, wait_and_report_at};
 use crate::{
-    Run,
+    CommandResult,
     context::{Context, WaitArgs},
     progress::Progress,
     wait,
@@ -29,30 +32,35 @@ pub(crate) struct RebalanceArgs {
     wait: WaitArgs,
 }
 
-pub(super) async fn run(cx: &Context, args: RebalanceArgs) -> Run {
+pub(super) async fn run(cx: &Context, args: RebalanceArgs) -> CommandResult {
     if args.dry_run {
-        return dry_run::show(cx, &args.name, &Preview::Rebalance(args.budget)).await;
+        return dry_run::print_preview(cx, &args.name, &Preview::Rebalance(args.budget)).await;
     }
     let answer = move_in_batches(cx, &args).await?;
-    let done = match answer.moved {
+    let summary = match answer.moved {
         0 => format!("{} is balanced: nothing moves", args.name),
         1 => format!("{}: 1 task moves", args.name),
         n => format!("{}: {n} tasks move", args.name),
     };
-    settle_at(cx, &args.wait, &args.name, answer.revision, &done, &answer).await
+    wait_and_report_at(cx, &args.wait, &args.name, answer.revision, &summary, &answer).await
 }
 
-/// Tasks that stop before their successors start move like an update, a few at a time. The caller awaits the last batch.
+/// Moves up to the budget, and returns the total. The caller waits for the last batch.
+///
+/// Tasks that stop before their successors start move a few at a time, as in an update. Others move in one
+/// batch.
 async fn move_in_batches(cx: &Context, args: &RebalanceArgs) -> Result<Rebalanced, ApiError> {
     let path = format!("/v1/services/{}", args.name);
     let spec = cx.client.get::<ServiceView>(&path).await?.service.spec;
-    let batch = match (spec.policies().move_order, spec.update.parallelism) {
+    let batch_size = match (spec.policies().move_order, spec.update.parallelism) {
         (Order::StopFirst, parallelism @ 1..) if !args.wait.detach => parallelism,
         _ => args.budget,
     };
-    let (mut moved, mut progress) = (0, Progress::new(cx.out));
+
+    let mut moved = 0;
+    let mut progress = Progress::new(cx.out);
     loop {
-        let budget = batch.min(args.budget - moved);
+        let budget = batch_size.min(args.budget - moved);
         let answer: Rebalanced = cx
             .client
             .post(&format!("{path}/rebalance"), &Rebalance { budget })
@@ -61,10 +69,12 @@ async fn move_in_batches(cx: &Context, args: &RebalanceArgs) -> Result<Rebalance
         if answer.moved < budget || moved >= args.budget {
             return Ok(Rebalanced { moved, ..answer });
         }
-        if moved == answer.moved {
+
+        let is_first_batch = moved == answer.moved;
+        if is_first_batch {
             progress.note("note: the tasks move in batches; if you interrupt this, run it again for the rest");
         }
-        wait::everywhere(cx, &args.wait, answer.revision, &mut progress).await?;
+        wait::until_applied(cx, &args.wait, answer.revision, &mut progress).await?;
         wait::service_steady(cx, &args.wait, &args.name, &mut progress).await?;
     }
 }

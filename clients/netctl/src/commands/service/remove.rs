@@ -1,4 +1,4 @@
-//! `netctl service rm`
+//! `netctl service rm`: removes a service, and waits until its tasks have drained and stopped.
 
 use model::{
     ApiError, Code, Name,
@@ -6,62 +6,71 @@ use model::{
 };
 
 use crate::{
-    Run,
+    CommandResult,
     context::{Context, WaitArgs},
     progress::Progress,
     wait::{self, Poller},
 };
 
-pub(super) async fn run(cx: &Context, name: &Name, wait: &WaitArgs) -> Run {
+pub(super) async fn run(cx: &Context, name: &Name, wait: &WaitArgs) -> CommandResult {
     let changed: ChangeAnswer = cx
         .client
         .with_header("if-match", "*")
         .delete(&format!("/v1/services/{name}"))
         .await?;
+
     if !wait.detach {
         let mut progress = Progress::new(cx.out);
-        wait::everywhere(cx, wait, changed.revision, &mut progress).await?;
-        tasks_ended(cx, name, wait, &mut progress).await?;
+        wait::until_applied(cx, wait, changed.revision, &mut progress).await?;
+        wait_for_tasks_to_end(cx, name, wait, &mut progress).await?;
     }
-    cx.out.done(&changed.message, name.as_str(), &changed)
+    cx.out.print_result(&changed.message, name.as_str(), &changed)
 }
 
 /// Waits until a removed service's tasks have stopped. The timeout restarts whenever one stops. Lists tasks on
 /// unreachable nodes on standard error instead of waiting for them.
-pub(crate) async fn tasks_ended(cx: &Context, name: &Name, args: &WaitArgs, progress: &mut Progress) -> Run {
+pub(crate) async fn wait_for_tasks_to_end(
+    cx: &Context,
+    name: &Name,
+    args: &WaitArgs,
+    progress: &mut Progress,
+) -> CommandResult {
     let path = format!("/v1/services/{name}/ending");
     let mut poller = Poller::new(args.timeout);
-    let mut last = usize::MAX;
+    let mut fewest = usize::MAX;
+
     loop {
         let tasks: Vec<EndingTask> = match cx.client.get(&path).await {
             Ok(tasks) => tasks,
             Err(e) if e.retryable && poller.wait().await => continue,
             Err(e) => return Err(e),
         };
-        let (awaited, silent): (Vec<_>, Vec<_>) = tasks.iter().partition(|t| t.answers);
+
+        let (awaited, unreachable): (Vec<_>, Vec<_>) = tasks.iter().partition(|task| task.answers);
         if awaited.is_empty() {
-            for t in silent {
+            for task in unreachable {
                 progress.note(&format!(
                     "note: {} may still run on {}, whose netd does not answer",
-                    t.id, t.hostname
+                    task.id, task.hostname
                 ));
             }
             return Ok(());
         }
-        if awaited.len() < last {
-            last = awaited.len();
+
+        if awaited.len() < fewest {
+            fewest = awaited.len();
             poller.extend(args.timeout);
         }
-        progress.say(&left(name, &awaited));
+        progress.set_status(&describe_remaining(name, &awaited));
         if !poller.wait().await {
-            return Err(late(name, &awaited));
+            return Err(timeout_error(name, &awaited));
         }
     }
 }
 
-/// `web: 2 tasks still run (web.1 on alpha)`
-fn left(name: &Name, tasks: &[&EndingTask]) -> String {
-    let first = tasks.first().map(|t| format!(" ({} on {})", t.id, t.hostname));
+/// Formats a line such as `web: 2 tasks still run (web.1 on alpha)`.
+fn describe_remaining(name: &Name, tasks: &[&EndingTask]) -> String {
+    let first = tasks.first().map(|task| format!(" ({} on {})", task.id, task.hostname));
     let count = match tasks.len() {
         1 => "1 task still runs".to_owned(),
         n => format!("{n} tasks still run"),
@@ -69,13 +78,13 @@ fn left(name: &Name, tasks: &[&EndingTask]) -> String {
     format!("{name}: {count}{}", first.unwrap_or_default())
 }
 
-fn late(name: &Name, tasks: &[&EndingTask]) -> ApiError {
-    let host = tasks.first().map(|t| t.hostname.as_str()).unwrap_or_default();
+fn timeout_error(name: &Name, tasks: &[&EndingTask]) -> ApiError {
+    let host = tasks.first().map(|task| task.hostname.as_str()).unwrap_or_default();
     ApiError::new(
         Code::NotConverged,
         format!(
             "service {name} is removed, but not all of its tasks have ended; {}",
-            left(name, tasks)
+            describe_remaining(name, tasks)
         ),
         format!("on {host}: systemctl status netd-run"),
     )
@@ -95,8 +104,11 @@ mod tests {
         };
         let (one, two) = (task(1, "alpha"), task(2, "beta"));
         let name = "web".parse().unwrap();
-        assert_eq!(left(&name, &[&two]), "web: 1 task still runs (web.2 on beta)");
-        let e = late(&name, &[&one, &two]);
+        assert_eq!(
+            describe_remaining(&name, &[&two]),
+            "web: 1 task still runs (web.2 on beta)"
+        );
+        let e = timeout_error(&name, &[&one, &two]);
         assert_eq!(e.code.exit(), 3);
         assert!(e.message.ends_with("web: 2 tasks still run (web.1 on alpha)"), "{e}");
         assert!(e.hint.contains("alpha"), "{e}");

@@ -1,4 +1,5 @@
-//! The `--*-add` and `--*-rm` flags for how a task runs.
+//! The `--*-add` and `--*-rm` flags of `service update` for how a task runs: its mounts, devices, limits
+//! and DNS.
 
 use std::{collections::BTreeMap, net::IpAddr, path::Path};
 
@@ -10,7 +11,7 @@ use model::{
 
 use super::{
     flags::{Pair, add_hosts, add_mounts, run_values},
-    list_flags::{change, missing},
+    list_flags::{edit_list, missing_item_error},
 };
 
 #[derive(Debug, Args)]
@@ -23,7 +24,7 @@ pub(super) struct RunListFlags {
     #[arg(long, value_name = "GROUP")]
     group_rm: Vec<String>,
     /// Add or replace a mount.
-    #[arg(long, value_name = "MOUNT", value_parser = run_values::mount)]
+    #[arg(long, value_name = "MOUNT", value_parser = run_values::parse_mount)]
     mount_add: Vec<Mount>,
     /// Remove a mount.
     #[arg(long, value_name = "TARGET")]
@@ -35,7 +36,7 @@ pub(super) struct RunListFlags {
     #[arg(long, value_name = "DEVICE")]
     device_rm: Vec<String>,
     /// Add or replace a ulimit.
-    #[arg(long, value_name = "NAME=SOFT[:HARD]", value_parser = run_values::ulimit)]
+    #[arg(long, value_name = "NAME=SOFT[:HARD]", value_parser = run_values::parse_ulimit)]
     ulimit_add: Vec<(String, Ulimit)>,
     /// Remove a ulimit.
     #[arg(long, value_name = "NAME")]
@@ -47,7 +48,7 @@ pub(super) struct RunListFlags {
     #[arg(long, value_name = "KEY")]
     sysctl_rm: Vec<String>,
     /// Add an entry of /etc/hosts.
-    #[arg(long, value_name = "NAME:ADDRESS", value_parser = run_values::host)]
+    #[arg(long, value_name = "NAME:ADDRESS", value_parser = run_values::parse_host)]
     host_add: Vec<run_values::HostEntry>,
     /// Remove an entry of /etc/hosts.
     #[arg(long, value_name = "NAME[:ADDRESS]")]
@@ -73,100 +74,117 @@ pub(super) struct RunListFlags {
 }
 
 impl RunListFlags {
+    /// Applies the flags to `spec`, removals first in each list. Fails if an item to remove is absent.
     pub(super) fn apply(&self, name: &Name, spec: &mut ServiceSpec) -> Result<(), ApiError> {
         let run = spec.run_mut();
-        for (what, list, out, add) in [
-            ("group", &mut run.groups, &self.group_rm, &self.group_add),
-            (
-                "search domain",
-                &mut run.dns_search,
-                &self.dns_search_rm,
-                &self.dns_search_add,
-            ),
-            (
-                "DNS option",
-                &mut run.dns_options,
-                &self.dns_option_rm,
-                &self.dns_option_add,
-            ),
-        ] {
-            change(name, what, list, out, add)?;
+        edit_list(name, "group", &mut run.groups, &self.group_rm, &self.group_add)?;
+        edit_list(
+            name,
+            "search domain",
+            &mut run.dns_search,
+            &self.dns_search_rm,
+            &self.dns_search_add,
+        )?;
+        edit_list(
+            name,
+            "DNS option",
+            &mut run.dns_options,
+            &self.dns_option_rm,
+            &self.dns_option_add,
+        )?;
+        edit_list(name, "DNS server", &mut run.dns, &self.dns_rm, &self.dns_add)?;
+
+        for key in &self.ulimit_rm {
+            remove_key(name, "ulimit", &mut run.ulimits, key)?;
         }
-        change(name, "DNS server", &mut run.dns, &self.dns_rm, &self.dns_add)?;
-        self.ulimit_rm
-            .iter()
-            .try_for_each(|key| remove(name, "ulimit", &mut run.ulimits, key))?;
-        self.sysctl_rm
-            .iter()
-            .try_for_each(|key| remove(name, "sysctl", &mut run.sysctls, key))?;
-        self.mount_rm
-            .iter()
-            .try_for_each(|target| remove_mount(name, run, target))?;
+        for key in &self.sysctl_rm {
+            remove_key(name, "sysctl", &mut run.sysctls, key)?;
+        }
+        for target in &self.mount_rm {
+            remove_mount(name, run, target)?;
+        }
         run.ulimits.extend(self.ulimit_add.iter().cloned());
         run.sysctls
             .extend(self.sysctl_add.iter().cloned().map(|Pair(k, v)| (k, v)));
         add_mounts(run, &self.mount_add);
-        self.host_rm
-            .iter()
-            .try_for_each(|entry| remove_host(name, spec, entry))?;
+
+        for entry in &self.host_rm {
+            remove_host(name, spec, entry)?;
+        }
         add_hosts(spec, &self.host_add);
+
         let access = &mut spec.fields.host_access;
-        self.device_rm
-            .iter()
-            .try_for_each(|text| remove_device(name, &mut access.devices, text))?;
-        self.device_add
-            .iter()
-            .for_each(|device| access.add_device(device.clone()));
+        for device in &self.device_rm {
+            remove_device(name, &mut access.devices, device)?;
+        }
+        for device in &self.device_add {
+            access.add_device(device.clone());
+        }
+
+        // `run_mut` has created the section if it was absent. Do not store an empty one.
         spec.run.take_if(|run| **run == RunSpec::default());
         Ok(())
     }
 }
 
-/// Takes `KEY` or `KEY=VALUE`, as Docker does.
-fn remove<T>(name: &Name, what: &str, map: &mut BTreeMap<String, T>, text: &str) -> Result<(), ApiError> {
+/// Removes an entry that is given as `KEY` or `KEY=VALUE`. The value is ignored, as in Docker.
+fn remove_key<T>(name: &Name, item_kind: &str, map: &mut BTreeMap<String, T>, text: &str) -> Result<(), ApiError> {
     let key = text.split_once('=').map_or(text, |(key, _)| key);
     let removed = map.remove(key).map(drop);
-    removed.ok_or_else(|| missing(name, what, &key, map.keys().cloned().collect()))
+    removed.ok_or_else(|| missing_item_error(name, item_kind, &key, map.keys().cloned().collect()))
 }
 
 fn remove_mount(name: &Name, run: &mut RunSpec, target: &str) -> Result<(), ApiError> {
     let targets: Vec<String> = run.mounts.iter().map(|mount| mount.target.clone()).collect();
-    let at = targets.iter().position(|has| Path::new(has) == Path::new(target));
+    let at = targets
+        .iter()
+        .position(|existing| Path::new(existing) == Path::new(target));
     run.mounts
-        .remove(at.ok_or_else(|| missing(name, "mount at", &target, targets))?);
+        .remove(at.ok_or_else(|| missing_item_error(name, "mount at", &target, targets))?);
     Ok(())
 }
 
 fn remove_device(name: &Name, devices: &mut Vec<HostDevice>, text: &str) -> Result<(), ApiError> {
-    let whole = text.parse::<HostDevice>().ok();
-    let is_meant = |has: &HostDevice| Some(has) == whole.as_ref() || [has.source(), has.target()].contains(&text);
-    if !devices.iter().any(is_meant) {
-        return Err(missing(
+    let parsed = text.parse::<HostDevice>().ok();
+    let is_match = |existing: &HostDevice| {
+        Some(existing) == parsed.as_ref() || [existing.source(), existing.target()].contains(&text)
+    };
+    if !devices.iter().any(is_match) {
+        return Err(missing_item_error(
             name,
             "device",
             &text,
             devices.iter().map(HostDevice::to_string).collect(),
         ));
     }
-    devices.retain(|has| !is_meant(has));
+    devices.retain(|existing| !is_match(existing));
     Ok(())
 }
 
+/// Removes `NAME:ADDRESS` or `NAME:host-gateway` from `/etc/hosts`. A bare `NAME` removes all its entries.
 fn remove_host(name: &Name, spec: &mut ServiceSpec, entry: &str) -> Result<(), ApiError> {
     let gateways = &mut spec.fields.gateway_hosts;
-    let (host, address) = match run_values::host(entry) {
+    let (host, address) = match run_values::parse_host(entry) {
         Ok((host, Some(address))) => (host, address),
         Ok((host, None)) if gateways.remove(&host) => return Ok(()),
-        Ok(_) => return Err(missing(name, "hosts entry", &entry, gateways.iter().cloned().collect())),
+        Ok(_) => {
+            return Err(missing_item_error(
+                name,
+                "hosts entry",
+                &entry,
+                gateways.iter().cloned().collect(),
+            ));
+        }
         Err(_) => {
             let was_gateway = gateways.remove(entry);
-            let removed = remove(name, "hosts entry", &mut spec.run_mut().hosts, entry);
+            let removed = remove_key(name, "hosts entry", &mut spec.run_mut().hosts, entry);
             return if was_gateway { Ok(()) } else { removed };
         }
     };
+
     let run = spec.run_mut();
-    let what = format!("hosts entry {host} with");
-    change(name, &what, run.hosts.entry(host).or_default(), &[address], &[])?;
+    let item_kind = format!("hosts entry {host} with");
+    edit_list(name, &item_kind, run.hosts.entry(host).or_default(), &[address], &[])?;
     run.hosts.retain(|_, addresses| !addresses.is_empty());
     Ok(())
 }

@@ -1,4 +1,7 @@
-//! `netctl service update`, `restart` and `rollback`
+//! `netctl service update`, `restart` and `rollback`.
+//!
+//! An update reads the service, edits its spec here, and sends the whole spec back. netd then replaces the
+//! tasks in batches, if the change requires that. This is the *rollout* that the commands wait for.
 
 use clap::Args;
 use model::{
@@ -16,7 +19,7 @@ use super::{
     run_lists::RunListFlags,
 };
 use crate::{
-    Run,
+    CommandResult,
     context::{Context, WaitArgs},
     output::stderr,
     progress::Progress,
@@ -53,14 +56,15 @@ pub(crate) struct Update {
 }
 
 /// Returns the new spec, and notes on values that the flags replaced implicitly.
-fn changed(args: &Update, mut spec: ServiceSpec) -> Result<(ServiceSpec, Vec<String>), ApiError> {
+fn apply_flags(args: &Update, mut spec: ServiceSpec) -> Result<(ServiceSpec, Vec<String>), ApiError> {
     let before = spec.clone();
     args.flags.apply(&mut spec)?;
-    let gone = list_flags::gone(&before, &spec);
+    let notes = list_flags::notes_on_replaced_items(&before, &spec);
     args.files.apply(&args.name, &mut spec)?;
     args.parts.apply(&args.name, &mut spec)?;
     args.run_parts.apply(&args.name, &mut spec)?;
-    // A mount that goes or changes takes its options along.
+
+    // Some options of mounts are stored apart, by target. Drop those of each removed or changed mount.
     let dropped = before
         .run()
         .mounts
@@ -70,51 +74,62 @@ fn changed(args: &Update, mut spec: ServiceSpec) -> Result<(ServiceSpec, Vec<Str
         spec.fields.bind_options.remove(&mount.target);
         spec.fields.tmpfs_owners.remove(&mount.target);
     }
+
     if !args.command.is_empty() {
         spec.command.clone_from(&args.command);
     }
-    Ok((spec, gone))
+    Ok((spec, notes))
 }
 
-pub(super) async fn update(cx: &Context, args: Update) -> Run {
+pub(super) async fn update(cx: &Context, args: Update) -> CommandResult {
     let path = format!("/v1/services/{}", args.name);
     let view: ServiceView = cx.client.get(&path).await?;
-    let (mut spec, gone) = changed(&args, view.service.spec.clone())?;
+    let (mut spec, notes) = apply_flags(&args, view.service.spec.clone())?;
     args.push.apply(cx, &args.name, &mut spec, args.dry_run).await?;
-    let unguarded = super::guard_notes::of_change(&view.service.spec, &spec);
-    for note in gone.iter().chain(&args.flags.surprises()).chain(&unguarded) {
+
+    let protection_notes = super::guard_notes::notes_for_change(&view.service.spec, &spec);
+    for note in notes.iter().chain(&args.flags.warnings()).chain(&protection_notes) {
         stderr(&format!("note: {note}\n"));
     }
     if args.dry_run {
-        return dry_run::show(cx, &args.name, &Preview::Spec(Box::new(spec))).await;
+        return dry_run::print_preview(cx, &args.name, &Preview::Spec(Box::new(spec))).await;
     }
+
     if args.force {
-        again(&mut spec, view.service.changed);
+        force_restart(&mut spec, view.service.changed);
     }
     args.registry.store_credentials(cx, &mut spec).await?;
     let path = format!("{path}/update{}", args.registry.query());
     let body = Replace::new(&view.service, spec.clone());
-    let done: ChangeAnswer = cx.client.post(&path, &body).await?;
+    let answer: ChangeAnswer = cx.client.post(&path, &body).await?;
+
     args.registry.compare_image(cx, &args.name, &spec).await;
     let sentence = format!("service {} updated", args.name);
-    settle(cx, &args.wait, &args.name, &done, &sentence, RolloutTarget::Update).await
+    wait_for_rollout(cx, &args.wait, &args.name, &answer, &sentence, RolloutTarget::Update).await
 }
 
 /// Publishes or unpublishes several ports in one update.
-pub(super) async fn ports(cx: &Context, name: &Name, ports: PortList, change: PortChange, wait: &WaitArgs) -> Run {
+pub(super) async fn change_ports(
+    cx: &Context,
+    name: &Name,
+    ports: PortList,
+    change: PortChange,
+    wait: &WaitArgs,
+) -> CommandResult {
     let path = format!("/v1/services/{name}");
     let view: ServiceView = cx.client.get(&path).await?;
     let mut spec = view.service.spec.clone();
     change.flags(ports).apply(name, &mut spec)?;
+
     let body = Replace::new(&view.service, spec);
-    let done: ChangeAnswer = cx.client.post(&format!("{path}/update"), &body).await?;
+    let answer: ChangeAnswer = cx.client.post(&format!("{path}/update"), &body).await?;
     let sentence = format!("service {name} updated");
-    settle(cx, wait, name, &done, &sentence, RolloutTarget::Update).await
+    wait_for_rollout(cx, wait, name, &answer, &sentence, RolloutTarget::Update).await
 }
 
-/// Forces replacement of the tasks by making the spec differ from that at revision `seen`.
-fn again(spec: &mut ServiceSpec, seen: u64) {
-    spec.env.insert(ServiceSpec::RESTART.to_owned(), seen.to_string());
+/// Forces replacement of the tasks by making the spec differ from that at revision `revision`.
+fn force_restart(spec: &mut ServiceSpec, revision: u64) {
+    spec.env.insert(ServiceSpec::RESTART.to_owned(), revision.to_string());
 }
 
 #[derive(Debug, Args)]
@@ -127,12 +142,12 @@ pub(crate) struct Restart {
 }
 
 /// Sends all requests before waiting, so that the services restart concurrently.
-pub(super) async fn restart(cx: &Context, args: Restart) -> Run {
+pub(super) async fn restart(cx: &Context, args: Restart) -> CommandResult {
     let mut changes = Vec::new();
     for name in &args.names {
         let path = format!("/v1/services/{name}");
         let view: ServiceView = cx.client.get(&path).await?;
-        let (mut spec, seen) = (view.service.spec.clone(), view.service.changed);
+        let mut spec = view.service.spec.clone();
         if !spec.has_tasks() {
             return Err(ApiError::new(
                 Code::Invalid,
@@ -140,16 +155,17 @@ pub(super) async fn restart(cx: &Context, args: Restart) -> Run {
                 format!("netctl service ps {name}"),
             ));
         }
-        again(&mut spec, seen);
-        let done: ChangeAnswer = cx
+        force_restart(&mut spec, view.service.changed);
+        let answer: ChangeAnswer = cx
             .client
             .post(&format!("{path}/update"), &Replace::new(&view.service, spec))
             .await?;
-        changes.push(done);
+        changes.push(answer);
     }
-    for (name, done) in args.names.iter().zip(&changes) {
+
+    for (name, answer) in args.names.iter().zip(&changes) {
         let sentence = format!("service {name} restarted");
-        settle(cx, &args.wait, name, done, &sentence, RolloutTarget::Update).await?;
+        wait_for_rollout(cx, &args.wait, name, answer, &sentence, RolloutTarget::Update).await?;
     }
     Ok(())
 }
@@ -162,49 +178,52 @@ pub(crate) struct Rollback {
     wait: WaitArgs,
 }
 
-pub(super) async fn rollback(cx: &Context, args: Rollback) -> Run {
+pub(super) async fn rollback(cx: &Context, args: Rollback) -> CommandResult {
     let before = cx
         .client
         .get::<ServiceView>(&format!("/v1/services/{}", args.name))
         .await;
     let path = format!("/v1/services/{}/rollback", args.name);
-    let done: ChangeAnswer = cx.client.post(&path, &serde_json::json!({})).await?;
+    let answer: ChangeAnswer = cx.client.post(&path, &serde_json::json!({})).await?;
+
     if let Ok(ServiceView { service, .. }) = before
         && let Some(previous) = service.previous
     {
-        if policy::modes::of_service(&previous) != policy::modes::of_service(&service.spec) {
-            stderr("note: the last change set a mode of policy, so this rollback undoes that\n");
-        }
-        for name in service
-            .spec
-            .fields
-            .https
-            .keys()
-            .filter(|name| !previous.fields.https.contains_key(*name))
-        {
+        note_side_effects_of_rollback(&service.spec, &previous);
+    }
+    let sentence = format!("service {} rolled back", args.name);
+    wait_for_rollout(cx, &args.wait, &args.name, &answer, &sentence, RolloutTarget::Rollback).await
+}
+
+/// Points out that a rollback also reverts policy modes and public names.
+fn note_side_effects_of_rollback(current: &ServiceSpec, previous: &ServiceSpec) {
+    if policy::modes::of_service(previous) != policy::modes::of_service(current) {
+        stderr("note: the last change set a mode of policy, so this rollback undoes that\n");
+    }
+    for name in current.fields.https.keys() {
+        if !previous.fields.https.contains_key(name) {
             stderr(&format!(
                 "note: the last change added https://{name}, so this rollback removes it\n"
             ));
         }
     }
-    let sentence = format!("service {} rolled back", args.name);
-    settle(cx, &args.wait, &args.name, &done, &sentence, RolloutTarget::Rollback).await
 }
 
-async fn settle(
+/// Waits until the rollout has ended and the tasks are stable, then prints `summary`.
+async fn wait_for_rollout(
     cx: &Context,
     wait: &WaitArgs,
     name: &Name,
     changed: &ChangeAnswer,
-    done: &str,
-    aim: RolloutTarget,
-) -> Run {
-    crate::commands::datapath::warn(cx, std::slice::from_ref(name)).await;
+    summary: &str,
+    target: RolloutTarget,
+) -> CommandResult {
+    crate::commands::datapath::warn_of_bypassed_rules(cx, std::slice::from_ref(name)).await;
     if !wait.detach {
         let mut progress = Progress::new(cx.out);
-        wait::rolled_out(cx, wait, name, aim, &mut progress).await?;
+        wait::rolled_out(cx, wait, name, target, &mut progress).await?;
     }
-    super::settle(cx, wait, name, changed, done).await
+    super::wait_and_report(cx, wait, name, changed, summary).await
 }
 
 #[cfg(test)]
@@ -238,7 +257,7 @@ mod tests {
             },
             ..ServiceSpec::default()
         };
-        changed(&line.update, spec)
+        apply_flags(&line.update, spec)
             .map(|(spec, _)| spec)
             .map_err(|e| e.to_string())
     }
@@ -277,7 +296,7 @@ mod tests {
             publish: vec!["80:8080".parse().unwrap()],
             ..ServiceSpec::default()
         };
-        let (spec, gone) = changed(&line.update, spec).unwrap();
+        let (spec, gone) = apply_flags(&line.update, spec).unwrap();
         assert!(spec.publish.is_empty());
         assert_eq!(gone.len(), 2, "{gone:?}");
         assert!(

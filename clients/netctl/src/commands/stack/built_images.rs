@@ -1,4 +1,7 @@
-//! Refuses a service with `build` unless the nodes can pull its image.
+//! Refuses a deployment whose images exist only on this host, before it changes anything.
+//!
+//! These checks run unless `--build` or `--push` is given. Those flags create *pushed images*, which netctl
+//! copies to the nodes without a registry.
 
 use model::{ApiError, Code, pushed_image};
 use netd_compose::Conversion;
@@ -6,13 +9,17 @@ use netd_compose::Conversion;
 use super::{
     compose::Loaded,
     inventory::Inventory,
-    plan::{image_in, name_in},
+    plan::{image_of, name_of},
 };
-use crate::{Run, local_image};
+use crate::{CommandResult, local_image};
 
+/// Fails unless each service with `build` names an image that is in a registry.
+///
 /// Without `ask_registry`, the user vouches that the nodes have each named image.
-pub(super) async fn check(loaded: &Loaded, ask_registry: bool) -> Run {
-    let (mut keys, mut faults, mut hint) = (Vec::new(), Vec::new(), String::new());
+pub(super) async fn check_pullable(loaded: &Loaded, ask_registry: bool) -> CommandResult {
+    let mut failed_services = Vec::new();
+    let mut faults = Vec::new();
+    let mut hint = String::new();
     for (key, image) in loaded.project.built_images() {
         // Nobody can push to a name without a slash: those are Docker's official images.
         let fault = if image.is_empty() || (ask_registry && !image.contains('/')) {
@@ -27,30 +34,32 @@ pub(super) async fn check(loaded: &Loaded, ask_registry: bool) -> Run {
             continue;
         };
         faults.push(format!("service {key} has `build`, but {fault}"));
-        keys.push(key);
+        failed_services.push(key);
     }
-    if keys.is_empty() {
+    if failed_services.is_empty() {
         return Ok(());
     }
-    let (compose, keys) = (&loaded.command, keys.join(" "));
+
+    let compose = &loaded.command;
+    let keys = failed_services.join(" ");
     hint.push_str(&format!("{compose} build {keys} && {compose} push {keys}"));
     hint.push_str("\nor deploy with --build, which needs no registry");
     Err(ApiError::new(Code::Invalid, faults.join("\n"), hint))
 }
 
 /// Refuses to replace a pushed image by one that no node can pull. The user has probably forgotten a flag.
-pub(super) async fn check_replacements(cluster: &Inventory, wanted: &Conversion) -> Run {
-    for info in cluster
-        .services
-        .iter()
-        .filter(|info| pushed_image::of_spec(&info.service.spec).is_some())
-    {
+pub(super) async fn check_replacements(cluster: &Inventory, wanted: &Conversion) -> CommandResult {
+    for info in &cluster.services {
+        if pushed_image::of_spec(&info.service.spec).is_none() {
+            continue;
+        }
+
         let body = wanted
             .requests
             .services
             .iter()
-            .find(|body| name_in(body).eq_ignore_ascii_case(info.name.as_str()));
-        if let Some(image) = body.map(image_in).filter(|image| pushed_image::digest(image).is_none())
+            .find(|body| name_of(body).eq_ignore_ascii_case(info.name.as_str()));
+        if let Some(image) = body.map(image_of).filter(|image| pushed_image::digest(image).is_none())
             && let Some(why) = local_image::why_not_in_registry(image).await?
         {
             let message = format!(

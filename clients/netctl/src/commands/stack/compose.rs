@@ -1,4 +1,7 @@
-//! `--spec compose`: lets Docker Compose read the files.
+//! Loads a project for `stack deploy --spec compose`.
+//!
+//! netctl does not parse such files itself. It runs `docker compose config`, which merges them, substitutes
+//! variables and prints JSON. That output may also be piped in from another host.
 
 use std::{
     env,
@@ -12,7 +15,7 @@ use model::{ApiError, Code};
 use netd_compose::{Conversion, Dialect, Project, Variables};
 use serde_json::{Value, json};
 
-use super::files::{refused, variables};
+use super::files::{environment_variables, invalid_file_error};
 use crate::{output::stderr, shell_words::quoted};
 
 const DEFAULT_FILES: [&str; 4] = [
@@ -37,7 +40,7 @@ impl ComposeArgs {
         !self.profile.is_empty() || !self.env_file.is_empty()
     }
 
-    fn words(&self, files: &[PathBuf]) -> Vec<String> {
+    fn to_arguments(&self, files: &[PathBuf]) -> Vec<String> {
         let files = files.iter().map(|file| format!("--file={}", file.display()));
         let profiles = self.profile.iter().map(|name| format!("--profile={name}"));
         let env_files = self.env_file.iter().map(|file| format!("--env-file={file}"));
@@ -50,13 +53,14 @@ pub(super) struct Loaded {
     pub(super) project: Project,
     /// How the user calls Compose on this project.
     pub(super) command: String,
-    folder: PathBuf,
+    directory: PathBuf,
     variables: Variables,
 }
 
 impl Loaded {
+    /// Resolves `files` with Compose, unless standard input holds JSON that Compose has resolved already.
     pub(super) fn load(files: &[PathBuf], args: &ComposeArgs, stack: Option<&str>) -> Result<Loaded, ApiError> {
-        let folder = project_folder(files).map_err(refused)?;
+        let directory = project_directory(files).map_err(invalid_file_error)?;
         let input = read_input(files)?;
         if files.len() == 1 && input.trim_start().starts_with('{') {
             if args.are_given() {
@@ -64,39 +68,44 @@ impl Loaded {
                 return Err(invalid(message, "give them to `docker compose` instead"));
             }
             return Ok(Loaded {
-                project: Project::parse(&input).map_err(refused)?,
+                project: Project::parse(&input).map_err(invalid_file_error)?,
                 command: "docker compose".into(),
-                folder,
-                variables: variables(),
+                directory,
+                variables: environment_variables(),
             });
         }
-        let (plugin, mut words) = (Plugin::find()?, args.words(files));
-        words.extend(stack.map(|stack| format!("--project-name={}", stack.to_lowercase())));
-        let (json, warnings) = plugin.config(&words, &input)?;
+
+        let plugin = Plugin::find()?;
+        let mut arguments = args.to_arguments(files);
+        arguments.extend(stack.map(|stack| format!("--project-name={}", stack.to_lowercase())));
+        let (json, warnings) = plugin.run_config(&arguments, &input)?;
         stderr(&warnings);
-        let mut project = Project::parse(&json).map_err(refused)?;
-        project.learn_dialect(&plugin.probe(args, &folder)?);
+
+        let mut project = Project::parse(&json).map_err(invalid_file_error)?;
+        project.learn_dialect(&plugin.probe_dialect(args, &directory)?);
         Ok(Loaded {
-            command: format!("{} {}", plugin.0.join(" "), quoted(&words)).trim_end().into(),
-            variables: plugin.variables(&project, args, &folder)?,
+            command: format!("{} {}", plugin.0.join(" "), quoted(&arguments))
+                .trim_end()
+                .into(),
+            variables: plugin.resolve_variables(&project, args, &directory)?,
             project,
-            folder,
+            directory,
         })
     }
 
     pub(super) fn convert(&self, stack: &str) -> Result<Conversion, ApiError> {
         self.project
-            .convert(stack, &self.folder, &self.variables)
-            .map_err(refused)
+            .convert(stack, &self.directory, &self.variables)
+            .map_err(invalid_file_error)
     }
 }
 
 /// Runs `docker compose build`.
 pub(super) fn build(files: &[PathBuf], args: &ComposeArgs, project: &str) -> Result<(), ApiError> {
     let mut command = Plugin::find()?.command();
-    crate::push::build(
+    crate::push::run_build(
         command
-            .args(args.words(files))
+            .args(args.to_arguments(files))
             .args([&format!("--project-name={project}"), "build"]),
     )
 }
@@ -105,11 +114,12 @@ fn invalid(message: impl Into<String>, hint: &str) -> ApiError {
     ApiError::new(Code::Invalid, message.into(), hint)
 }
 
+/// Reads standard input if one of the files is `-`. Otherwise returns an empty string.
 fn read_input(files: &[PathBuf]) -> Result<String, ApiError> {
     if !files.iter().any(|file| file == Path::new("-")) {
         return Ok(String::new());
     }
-    let input = Project::read_stdin().map_err(refused)?;
+    let input = Project::read_stdin().map_err(invalid_file_error)?;
     match input.trim() {
         "" => Err(invalid(
             "standard input is empty",
@@ -119,18 +129,20 @@ fn read_input(files: &[PathBuf]) -> Result<String, ApiError> {
     }
 }
 
-/// That of the first file, spelled as Compose does. Without a file, Compose searches upwards.
-fn project_folder(files: &[PathBuf]) -> Result<PathBuf, netd_compose::Error> {
+/// Returns the directory of the first file, spelled as Compose does. Without a file, searches upwards like
+/// Compose.
+fn project_directory(files: &[PathBuf]) -> Result<PathBuf, netd_compose::Error> {
     let listed = env::var_os("COMPOSE_FILE").and_then(|list| env::split_paths(&list).next());
     if let Some(first) = files.first().or(listed.as_ref()) {
-        return netd_compose::folder_of(first, &variables());
+        return netd_compose::folder_of(first, &environment_variables());
     }
-    let here = netd_compose::folder_of(Path::new(DEFAULT_FILES[0]), &variables())?;
-    let has_file = |folder: &&Path| DEFAULT_FILES.iter().any(|name| folder.join(name).exists());
-    Ok(here.ancestors().find(has_file).unwrap_or(&here).to_owned())
+
+    let current = netd_compose::folder_of(Path::new(DEFAULT_FILES[0]), &environment_variables())?;
+    let has_file = |directory: &&Path| DEFAULT_FILES.iter().any(|name| directory.join(name).exists());
+    Ok(current.ancestors().find(has_file).unwrap_or(&current).to_owned())
 }
 
-/// The words that start Compose.
+/// An installation of Compose: the program and arguments that start it.
 struct Plugin(&'static [&'static str]);
 
 impl Plugin {
@@ -158,58 +170,70 @@ impl Plugin {
         command
     }
 
-    /// Returns the JSON, and Compose's warnings.
-    fn config(&self, words: &[String], input: &str) -> Result<(String, String), ApiError> {
+    /// Runs `compose config` with `input` on its standard input. Returns the JSON, and Compose's warnings.
+    fn run_config(&self, arguments: &[String], input: &str) -> Result<(String, String), ApiError> {
         let failed = |why: &str| invalid(format!("{} config: {}", self.0.join(" "), why.trim()), "");
-        let run = || -> io::Result<_> {
-            let mut command = self.command();
-            command.args(words).args(["config", "--format", "json"]);
-            let mut child = command
-                .stdin(Stdio::piped())
-                .stdout(Stdio::piped())
-                .stderr(Stdio::piped())
-                .spawn()?;
-            let stdin = child.stdin.take();
-            std::thread::scope(|scope| {
-                // Compose may fail without reading.
-                scope.spawn(move || stdin.map(|mut stdin| stdin.write_all(input.as_bytes())));
-                child.wait_with_output()
-            })
-        };
-        let output = run().map_err(|e| failed(&e.to_string()))?;
-        let [json, said] = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        let mut command = self.command();
+        command.args(arguments).args(["config", "--format", "json"]);
+        let output = run_with_input(&mut command, input).map_err(|e| failed(&e.to_string()))?;
+
+        let [json, diagnostics] =
+            [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
         match output.status.success() {
-            true => Ok((json, said)),
-            false if said.is_empty() => Err(failed(&output.status.to_string())),
-            false => Err(failed(&said)),
+            true => Ok((json, diagnostics)),
+            false if diagnostics.is_empty() => Err(failed(&output.status.to_string())),
+            false => Err(failed(&diagnostics)),
         }
     }
 
-    fn probe(&self, args: &ComposeArgs, folder: &Path) -> Result<Project, ApiError> {
-        self.resolve("probe", &Dialect::probe(), args, folder)
+    /// Resolves a fixed file, whose output shows what this version of Compose means by an omitted key.
+    fn probe_dialect(&self, args: &ComposeArgs, directory: &Path) -> Result<Project, ApiError> {
+        self.resolve("probe", &Dialect::probe(), args, directory)
     }
 
-    /// Resolves a file of ours in the project's surroundings.
-    fn resolve(&self, name: &str, file: &str, args: &ComposeArgs, folder: &Path) -> Result<Project, ApiError> {
-        let mut words = args.words(&["-".into()]);
-        words.extend([
+    /// Resolves the generated text `file` with the project's directory, profiles and env files.
+    fn resolve(&self, name: &str, file: &str, args: &ComposeArgs, directory: &Path) -> Result<Project, ApiError> {
+        let mut arguments = args.to_arguments(&["-".into()]);
+        arguments.extend([
             format!("--project-name={name}"),
-            format!("--project-directory={}", folder.display()),
+            format!("--project-directory={}", directory.display()),
         ]);
-        Project::parse(&self.config(&words, file)?.0).map_err(refused)
+        Project::parse(&self.run_config(&arguments, file)?.0).map_err(invalid_file_error)
     }
 
-    /// Has Compose insert the variables into a file of ours, so that `.env` counts. `config --environment` is
+    /// Returns the values of the variables that the project needs, including those from `.env`.
+    ///
+    /// Compose substitutes them into a generated file, because the output of `config --environment` is
     /// ambiguous for a value of several lines, such as a key.
-    fn variables(&self, project: &Project, args: &ComposeArgs, folder: &Path) -> Result<Variables, ApiError> {
+    fn resolve_variables(
+        &self,
+        project: &Project,
+        args: &ComposeArgs,
+        directory: &Path,
+    ) -> Result<Variables, ApiError> {
         let names = project.needed_variables();
         if names.is_empty() {
             return Ok(Variables::new());
         }
+
         let references = Value::from_iter(names.iter().map(|name| (*name, format!("${{{name}-}}"))));
         let probe = json!({"services": {"probe": {"image": "none", "environment": references}}});
         Ok(self
-            .resolve(project.name(), &probe.to_string(), args, folder)?
+            .resolve(project.name(), &probe.to_string(), args, directory)?
             .environment("probe"))
     }
+}
+
+fn run_with_input(command: &mut Command, input: &str) -> io::Result<std::process::Output> {
+    let mut child = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()?;
+    let stdin = child.stdin.take();
+    std::thread::scope(|scope| {
+        // A failed write is ignored, since Compose may fail without reading.
+        scope.spawn(move || stdin.map(|mut stdin| stdin.write_all(input.as_bytes())));
+        child.wait_with_output()
+    })
 }

@@ -1,4 +1,8 @@
-//! Holds back a service until those that it depends on meet their conditions.
+//! Compose's `depends_on`: holds back a service until its dependencies have started, are healthy or have
+//! completed.
+//!
+//! `stack deploy` runs a [`Step`] for each service concurrently. A step caches the result of each wait for
+//! it, so that several dependants share one poll.
 
 use std::time::Duration;
 
@@ -12,7 +16,7 @@ use tokio::sync::{OnceCell, SetOnce};
 
 use super::plan::PlannedService;
 use crate::{
-    Run,
+    CommandResult,
     context::{Context, WaitArgs},
     output::{Format, Output, stderr},
     progress::Progress,
@@ -22,10 +26,12 @@ use crate::{
 /// A service of a deployment, and what the others wait for.
 pub(super) struct Step<'a> {
     pub(super) planned: &'a PlannedService<'a>,
+    /// The stored service, once this deployment has written it.
     pub(super) deployed: SetOnce<ServiceInfo>,
-    started: OnceCell<Run>,
-    /// Healthy, or completed if it is a job.
-    ready: OnceCell<Run>,
+    /// The result of waiting for its first task.
+    started: OnceCell<CommandResult>,
+    /// The result of waiting until it is healthy, or has completed if it is a job.
+    ready: OnceCell<CommandResult>,
 }
 
 impl<'a> Step<'a> {
@@ -38,31 +44,39 @@ impl<'a> Step<'a> {
         }
     }
 
+    /// Whether this deployment has replaced the service's tasks.
     pub(super) fn has_new_tasks(&self) -> bool {
         self.deployed
             .get()
             .is_some_and(|info| self.planned.is_replaced_by(&info.service.spec))
     }
 
-    /// Returns a warning for each optional dependency that has failed.
+    /// Waits for all services that must come first. Returns a warning for each optional dependency that has
+    /// failed.
     pub(super) async fn wait_for_turn(
         &self,
         cx: &Context,
         args: &WaitArgs,
-        all: &[Step<'_>],
+        steps: &[Step<'_>],
     ) -> Result<Vec<String>, ApiError> {
         let mut warnings = Vec::new();
-        for other in all.iter().filter(|other| self.planned.comes_after(other.planned)) {
+        for other in steps.iter().filter(|other| self.planned.comes_after(other.planned)) {
             let info = other.deployed.wait().await;
+            // Without a dependency, the other service only had to give up a port or a public name.
             let Some(dependency) = self.planned.dependency_on(&info.name) else {
                 continue;
             };
+
             let result = match dependency.condition {
                 Condition::Started => &other.started,
                 Condition::Healthy | Condition::Completed => &other.ready,
             };
+            // This poller only detects Ctrl-C, which must not pass for the failure of an optional dependency.
             let mut poller = Poller::new(args.timeout);
-            let Err(e) = result.get_or_init(|| meet(cx, args, info, dependency.condition)).await else {
+            let Err(e) = result
+                .get_or_init(|| wait_for_condition(cx, args, info, dependency.condition))
+                .await
+            else {
                 continue;
             };
             if dependency.required || poller.was_interrupted().await {
@@ -75,37 +89,43 @@ impl<'a> Step<'a> {
     }
 }
 
-async fn meet(cx: &Context, args: &WaitArgs, info: &ServiceInfo, condition: Condition) -> Run {
+async fn wait_for_condition(cx: &Context, args: &WaitArgs, info: &ServiceInfo, condition: Condition) -> CommandResult {
     if cx.out.format != Format::Name {
-        let aim = match condition {
+        let goal = match condition {
             Condition::Started => "has started",
             Condition::Healthy => "is healthy",
             Condition::Completed => "has completed",
         };
-        stderr(&format!("waiting until {} {aim}\n", info.name));
+        stderr(&format!("waiting until {} {goal}\n", info.name));
     }
+
     // Several waits run at once, and their lines of progress would overwrite each other.
     let progress = &mut Progress::new(Output::new(Format::Name));
     let args = &with_time_for_health(args, &info.service.spec);
     if condition == Condition::Started {
-        return started(cx, args, info).await;
+        return wait_until_started(cx, args, info).await;
     }
-    rolled_out(cx, args, info, progress).await?;
+    wait_for_rollout(cx, args, info, progress).await?;
     // For a job, this waits for its end.
     wait::service_ready(cx, args, &info.name, progress).await.map(drop)
 }
 
-/// Compose waits for as long as the health check may still pass.
+/// Extends the timeout by the time in which the health check may still pass, since Compose waits that long.
 pub(super) fn with_time_for_health(args: &WaitArgs, spec: &ServiceSpec) -> WaitArgs {
     let checks = spec.health.iter();
-    let ms = checks.map(|check| check.start_period_ms + check.interval_ms * u64::from(check.retries));
+    let check_times_ms = checks.map(|check| check.start_period_ms + check.interval_ms * u64::from(check.retries));
     WaitArgs {
-        timeout: args.timeout + Duration::from_millis(ms.sum()),
+        timeout: args.timeout + Duration::from_millis(check_times_ms.sum()),
         ..*args
     }
 }
 
-pub(super) async fn rolled_out(cx: &Context, args: &WaitArgs, info: &ServiceInfo, progress: &mut Progress) -> Run {
+pub(super) async fn wait_for_rollout(
+    cx: &Context,
+    args: &WaitArgs,
+    info: &ServiceInfo,
+    progress: &mut Progress,
+) -> CommandResult {
     match info.service.rollout.as_ref().map(|rollout| rollout.state) {
         // A rollback that is complete already belongs to an earlier change.
         None | Some(RolloutState::RollbackCompleted) => Ok(()),
@@ -113,26 +133,29 @@ pub(super) async fn rolled_out(cx: &Context, args: &WaitArgs, info: &ServiceInfo
     }
 }
 
-/// Waits for the first task of today's specification, whatever becomes of it.
-async fn started(cx: &Context, args: &WaitArgs, info: &ServiceInfo) -> Run {
-    let (name, mut poller) = (&info.name, Poller::new(args.timeout));
+/// Waits until a task of the current spec has run, whether or not it has failed since.
+async fn wait_until_started(cx: &Context, args: &WaitArgs, info: &ServiceInfo) -> CommandResult {
+    let name = &info.name;
+    let mut poller = Poller::new(args.timeout);
     let has_run = |task: &TaskView| {
         task.generation >= info.service.generation
             && matches!(task.state, TaskState::Running | TaskState::Complete | TaskState::Failed)
     };
+
     loop {
         let lag = match wait::read_service_and_tasks(cx, name).await {
             Ok((view, tasks)) => {
-                let seen = wait::service_progress(&view, &tasks);
-                let is_settled = seen.done && wait::rollout_progress(&view, RolloutTarget::Rollback).done;
+                let progress = wait::service_progress(&view, &tasks);
+                let is_settled = progress.done && wait::rollout_progress(&view, RolloutTarget::Rollback).done;
                 if is_settled || tasks.iter().any(has_run) {
                     return Ok(());
                 }
-                seen.lag
+                progress.lag
             }
             Err(e) if e.retryable => vec![e.message],
             Err(e) => return Err(e),
         };
+
         let line = [vec![format!("{name} has not started")], lag].concat().join("; ");
         if !poller.wait().await {
             return Err(wait::not_converged(line, &format!("netctl service ps {name}")));

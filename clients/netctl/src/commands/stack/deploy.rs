@@ -1,4 +1,8 @@
-//! `netctl stack deploy`
+//! `netctl stack deploy`: creates or updates the objects that a stack file or a Compose project describes.
+//!
+//! The files are converted to *bodies*, requests in Swarm's JSON. Those are adjusted to the cluster and its
+//! data, and checked as a whole, which gives a [`Plan`]. Only then are networks, secrets, configs and
+//! services written.
 
 use clap::{Arg, ArgAction, Args, ValueEnum};
 use futures_util::{TryStreamExt, stream::FuturesUnordered};
@@ -20,15 +24,15 @@ use super::{
     files::Files,
     inventory::{Inventory, stack_of},
     older_release,
-    plan::{Plan, PlannedService, Planner, image_in, name_in, restart},
+    plan::{Plan, PlannedService, Planner, force_restart, image_of, name_of},
     pre_start::PreStart,
     pushed_images::PushArgs,
-    remove::remove,
-    report::{Report, about},
+    remove::remove_objects,
+    report::{Report, with_object_name},
 };
 use crate::{
-    Run,
-    commands::{https, service::tasks_ended, volume::has_register},
+    CommandResult,
+    commands::{https, service::wait_for_tasks_to_end, volume::has_register},
     context::{Context, WaitArgs},
     docker_credentials, local_image,
     output::stderr,
@@ -82,7 +86,7 @@ enum Resolve {
     Never,
 }
 
-/// Scripts for `docker stack` say `--detach=false`.
+/// Lets a boolean flag take a value, because scripts for `docker stack` say `--detach=false`.
 pub(super) fn with_optional_value(flag: Arg) -> Arg {
     let flag = flag
         .action(ArgAction::Set)
@@ -94,16 +98,18 @@ pub(super) fn with_optional_value(flag: Arg) -> Arg {
         .value_name("BOOL")
 }
 
-pub(super) async fn run(cx: &Context, args: &Deploy) -> Run {
-    let (stack, mut wanted) = read(cx, args).await?;
-    let (netd, cluster) = (&cx.client, &Inventory::read(&cx.client).await?);
+pub(super) async fn run(cx: &Context, args: &Deploy) -> CommandResult {
+    let (stack, mut wanted) = read_files(cx, args).await?;
+    let netd = &cx.client;
+    let cluster = &Inventory::read(netd).await?;
     if !args.images.are_given() && args.resolve_image != Resolve::Never {
         built_images::check_replacements(cluster, &wanted).await?;
     }
+
     let mut notes = std::mem::take(&mut wanted.notes);
     if args.spec == Some(Spec::Compose) {
         if !has_register(cx).await? {
-            notes.extend(older_release::fit_format(&mut wanted.requests.services)?);
+            notes.extend(older_release::downgrade_to_format_0_3(&mut wanted.requests.services)?);
         }
         let pull = match (args.dry_run, args.with_registry_auth) {
             (true, _) => Pull::Never,
@@ -111,19 +117,24 @@ pub(super) async fn run(cx: &Context, args: &Deploy) -> Run {
             (false, true) => Pull::WithLogin,
         };
         notes.extend(data::add_image_volumes(netd, cluster, pull, &mut wanted.requests.services).await?);
-        file_versions::choose(netd, cluster, &mut wanted.requests).await?;
-        compose_names::add(&stack, cluster, &mut wanted);
+        file_versions::assign_versions(netd, cluster, &mut wanted.requests).await?;
+        compose_names::add_to_services(&stack, cluster, &mut wanted);
     }
+
     notes.extend(data::protect(netd, &stack, cluster, &args.data, args.prune, &mut wanted).await?);
     if args.spec == Some(Spec::Compose) {
-        notes.extend(older_release::spare_tasks(netd, cluster, &mut wanted).await?);
+        notes.extend(older_release::keep_tasks_of_0_3(netd, cluster, &mut wanted).await?);
     }
-    notes.iter().for_each(|note| stderr(&format!("note: {note}\n")));
+    for note in &notes {
+        stderr(&format!("note: {note}\n"));
+    }
+
     let planner = Planner::new(netd, &stack, &wanted, cluster);
     let mut plan = planner.plan(args.prune).await?;
     if args.spec == Some(Spec::Compose) {
         plan.find_ended(cx).await?;
     }
+
     plan.deployment = data::describe_deployment(&stack, cluster, &plan, &args.data).into();
     let mut data_notes = data::check_kept_volumes(netd, &stack, cluster, &plan).await?;
     data_notes.extend(data::note_renames(&plan, &plan.deployment));
@@ -131,22 +142,28 @@ pub(super) async fn run(cx: &Context, args: &Deploy) -> Run {
         stderr(&format!("note: {note}\n"));
         notes.push(note);
     }
-    match args.dry_run {
-        true => dry_run::show(cx, &planner, &plan, &notes).await,
-        false => deploy(cx, args, &stack, cluster, &plan).await,
+
+    if args.dry_run {
+        dry_run::print_changes(cx, &planner, &plan, &notes).await
+    } else {
+        deploy(cx, args, &stack, cluster, &plan).await
     }
 }
 
-/// Returns the stack's name too. Needs netd only to push images.
-async fn read(cx: &Context, args: &Deploy) -> Result<(String, Conversion), ApiError> {
-    let (stack, files) = (args.stack.as_deref(), &args.files.compose_file);
+/// Converts the files, and builds and pushes images if asked to. Returns the stack's name too.
+///
+/// It needs netd only to push images.
+async fn read_files(cx: &Context, args: &Deploy) -> Result<(String, Conversion), ApiError> {
+    let stack = args.stack.as_deref();
+    let files = &args.files.compose_file;
     args.images.check_files(files)?;
+
     if args.spec == Some(Spec::Compose) {
         let mut loaded = Loaded::load(files, &args.compose, stack)?;
         if args.images.are_given() {
             loaded.project.name_built_images();
         } else {
-            built_images::check(&loaded, args.resolve_image != Resolve::Never).await?;
+            built_images::check_pullable(&loaded, args.resolve_image != Resolve::Never).await?;
         }
         let stack = stack.unwrap_or(loaded.project.name());
         let mut wanted = loaded.convert(stack)?;
@@ -154,10 +171,12 @@ async fn read(cx: &Context, args: &Deploy) -> Result<(String, Conversion), ApiEr
         args.images.apply(cx, built, &mut wanted, args.dry_run).await?;
         return Ok((stack.to_owned(), wanted));
     }
+
     if args.compose.are_given() || !args.data.data_on.is_empty() {
         let message = "a stack file takes none of --profile, --env-file and --data-on";
         return Err(ApiError::new(Code::Invalid, message, "--spec compose"));
     }
+
     let stack = stack.unwrap_or_default();
     let mut wanted = args.files.convert(stack, args.images.build)?;
     let mut built = Default::default();
@@ -170,17 +189,20 @@ async fn read(cx: &Context, args: &Deploy) -> Result<(String, Conversion), ApiEr
     Ok((stack.to_owned(), wanted))
 }
 
-async fn deploy(cx: &Context, args: &Deploy, stack: &str, cluster: &Inventory, plan: &Plan<'_>) -> Run {
+/// Applies the plan, waits for its tasks, and prints the report.
+async fn deploy(cx: &Context, args: &Deploy, stack: &str, cluster: &Inventory, plan: &Plan<'_>) -> CommandResult {
     let mut report = Report::new(cx, stack);
-    let services = match apply(cx, args, plan, &mut report).await {
+    let services = match apply_plan(cx, args, plan, &mut report).await {
         Ok(services) => services,
         Err(mut error) => {
             let existed = cluster
                 .services
                 .iter()
                 .any(|info| stack_of(&info.service.spec.labels) == Some(stack));
-            // The logs of a failed dependency would go with it.
-            if existed || error.code == Code::NotConverged || undo(cx, &args.wait, &mut report).await.is_err() {
+            // Undo only a first deployment, and not after a failed dependency, whose logs would be removed with it.
+            let should_undo = !existed && error.code != Code::NotConverged;
+            let is_undone = should_undo && remove_created(cx, &args.wait, &mut report).await.is_ok();
+            if !is_undone {
                 error
                     .hint
                     .push_str("\nthe changes listed above stay; deploy again to make the others");
@@ -188,29 +210,36 @@ async fn deploy(cx: &Context, args: &Deploy, stack: &str, cluster: &Inventory, p
             return Err(error);
         }
     };
+
     for (name, modes) in &plan.modes {
         let changed: model::api::ChangeAnswer = cx
             .client
             .post(&format!("/v1/networks/{name}/policy"), modes)
             .await
-            .map_err(about("network", name))?;
+            .map_err(with_object_name("network", name))?;
         report.revision = report.revision.max(changed.revision);
         report.add("network", name.to_string(), "updated", &[]);
     }
-    crate::commands::datapath::warn(cx, &Vec::from_iter(services.iter().map(|info| info.name.clone()))).await;
+    crate::commands::datapath::warn_of_bypassed_rules(
+        cx,
+        &Vec::from_iter(services.iter().map(|info| info.name.clone())),
+    )
+    .await;
+
     if args.wait.detach {
         return report.print(
             cx,
             &format!("deployed; not waiting for its tasks (revision {})", report.revision),
         );
     }
-    let (healthy, wanted) = settle(cx, args, plan, &services, report.revision).await?;
-    https::labels_served(cx, &args.wait, services.iter().map(|info| &info.service.spec)).await?;
+
+    let (healthy, wanted) = wait_for_services(cx, args, plan, &services, report.revision).await?;
+    https::wait_for_labelled_names(cx, &args.wait, services.iter().map(|info| &info.service.spec)).await?;
     report.print(cx, &format!("deployed ({healthy}/{wanted} healthy)"))
 }
 
-/// Returns the stack's services as netd has stored them.
-async fn apply(
+/// Makes the plan's changes, except its policy modes. Returns the stack's services as netd has stored them.
+async fn apply_plan(
     cx: &Context,
     args: &Deploy,
     plan: &Plan<'_>,
@@ -220,31 +249,36 @@ async fn apply(
     let requests: Vec<_> = plan
         .services
         .iter()
-        .map(|planned| request(args, plan, planned))
+        .map(|planned| build_request(args, plan, planned))
         .collect::<Result<_, _>>()?;
+
     for info in &plan.earlier_jobs {
         pre_start(cx, args).remove_earlier(info).await?;
         report.add("job", info.name.to_string(), "removed", &[]);
     }
+
     for (name, body) in &plan.networks {
-        let created = network::create(netd, body).await.map_err(about("network", name))?;
+        let created = network::create(netd, body)
+            .await
+            .map_err(with_object_name("network", name))?;
         report.add("network", name.to_string(), "created", &created.warnings);
     }
     for &(kind, body) in &plan.files {
         let outcome = file::apply(netd, kind, body)
             .await
-            .map_err(about(kind.noun(), name_in(body)))?;
+            .map_err(with_object_name(kind.noun(), name_of(body)))?;
         if outcome.created {
             report.add_outcome(kind.noun(), "created", outcome);
         }
     }
+
     for info in &plan.pruned {
         report.add_outcome("service", "removed", service::remove(netd, info).await?);
         data::note_adopted(info);
     }
-    // A service that was renamed must not meet its former self on its data.
+    // A renamed service must not start while the tasks of its old name still write to its data.
     for info in plan.pruned.iter().filter(|info| plan.mounts_data_of(info)) {
-        tasks_ended(cx, &info.name, &args.wait, &mut Progress::new(cx.out)).await?;
+        wait_for_tasks_to_end(cx, &info.name, &args.wait, &mut Progress::new(cx.out)).await?;
     }
     apply_services(cx, args, plan, requests, report).await
 }
@@ -258,7 +292,10 @@ fn pre_start<'a>(cx: &'a Context, args: &'a Deploy) -> PreStart<'a> {
     }
 }
 
-/// All services wait at once, since one may become healthy only through another. They are written one at a time.
+/// Writes each service once its dependencies allow.
+///
+/// All services wait concurrently, since one may become healthy only through another. The lock on the
+/// report makes them write one at a time.
 async fn apply_services(
     cx: &Context,
     args: &Deploy,
@@ -270,7 +307,9 @@ async fn apply_services(
     let wait = &args.wait;
     let pre_start = &pre_start(cx, args);
     let report = &Mutex::new(report);
+    // Each service holds this for reading while it changes. Locking it for writing waits for all such changes.
     let changes = &RwLock::new(());
+
     let turns = steps
         .iter()
         .zip(requests)
@@ -278,19 +317,22 @@ async fn apply_services(
             let planned = step.planned;
             let turn = async {
                 let warnings = step.wait_for_turn(cx, wait, steps).await?;
+
                 let _changing = changes.read().await;
                 let replaced = steps.iter().filter(|other| other.has_new_tasks());
                 if planned.restarts_with(&Vec::from_iter(replaced.map(|other| &other.planned.name))) {
-                    restart(&mut body);
+                    force_restart(&mut body);
                 }
                 planned.ended.revive(cx, wait, &planned.name).await?;
                 pre_start.run(planned, &mut body, &options).await?;
+
                 let mut report = report.lock().await;
-                let now = apply_service(cx, planned, &body, &options, warnings, &mut report).await?;
-                // Nobody else sets it.
-                let _ = step.deployed.set(now.clone());
-                Ok::<_, ApiError>(now)
+                let stored_now = apply_service(cx, planned, &body, &options, warnings, &mut report).await?;
+                // This cannot fail, since nobody else sets it.
+                let _ = step.deployed.set(stored_now.clone());
+                Ok::<_, ApiError>(stored_now)
             };
+
             let result = turn.await;
             if result.is_err() {
                 // A failure cancels the other turns. None may be left in mid-change, such as scaled down.
@@ -303,33 +345,39 @@ async fn apply_services(
 
 async fn apply_service(
     cx: &Context,
-    PlannedService {
-        name, stored, ended, ..
-    }: &PlannedService<'_>,
+    planned: &PlannedService<'_>,
     body: &Value,
     options: &service::Options,
     warnings: Vec<String>,
     report: &mut Report,
 ) -> Result<ServiceInfo, ApiError> {
+    let PlannedService {
+        name, stored, ended, ..
+    } = planned;
     let mut outcome = service::apply(&cx.client, body, options)
         .await
-        .map_err(about("service", name))?;
-    let now: ServiceInfo = cx.client.get(&format!("/v1/services/{name}")).await?;
+        .map_err(with_object_name("service", name))?;
+    let stored_now: ServiceInfo = cx.client.get(&format!("/v1/services/{name}")).await?;
     if options.resolve_image {
-        local_image::note_difference(&now.service.spec).await;
+        local_image::note_difference(&stored_now.service.spec).await;
     }
+
     let action = match stored {
         _ if outcome.created => "created",
-        Some(before) if before.service.spec != now.service.spec => "updated",
+        Some(before) if before.service.spec != stored_now.service.spec => "updated",
         _ if *ended != Ended::None => "partly restarted",
         _ => "unchanged",
     };
     outcome.warnings.extend(warnings);
     report.add_outcome("service", action, outcome);
-    Ok(now)
+    Ok(stored_now)
 }
 
-fn request(args: &Deploy, plan: &Plan<'_>, planned: &PlannedService) -> Result<(Value, service::Options), ApiError> {
+fn build_request(
+    args: &Deploy,
+    plan: &Plan<'_>,
+    planned: &PlannedService,
+) -> Result<(Value, service::Options), ApiError> {
     let body = planned.next_body(args.resolve_image != Resolve::Always);
     let mut options = service::Options {
         resolve_image: match args.resolve_image {
@@ -341,13 +389,16 @@ fn request(args: &Deploy, plan: &Plan<'_>, planned: &PlannedService) -> Result<(
         ..Default::default()
     };
     if args.with_registry_auth {
-        options.registry_auth = docker_credentials::registry_auth(image_in(planned.body))?;
+        options.registry_auth = docker_credentials::registry_auth(image_of(planned.body))?;
     }
     Ok((body, options))
 }
 
-/// Removes the objects that this command has created. netd refuses an image or a bind source only at its turn.
-async fn undo(cx: &Context, wait: &WaitArgs, report: &mut Report) -> Run {
+/// Removes the objects that this command has created.
+///
+/// The plan cannot foresee every failure: netd refuses an image or a bind source only when the service is
+/// written.
+async fn remove_created(cx: &Context, wait: &WaitArgs, report: &mut Report) -> CommandResult {
     let mut objects = Inventory::read(&cx.client).await?;
     objects
         .services
@@ -358,11 +409,12 @@ async fn undo(cx: &Context, wait: &WaitArgs, report: &mut Report) -> Run {
     objects
         .files
         .retain(|(kind, file)| report.created(kind.noun(), &file.name));
-    remove(cx, &objects, wait, report).await
+    remove_objects(cx, &objects, wait, report).await
 }
 
-/// Returns the numbers of healthy and of wanted tasks.
-async fn settle(
+/// Waits until all services are stable and the pruned ones are gone. Returns the numbers of healthy and
+/// wanted tasks.
+async fn wait_for_services(
     cx: &Context,
     Deploy { wait: args, spec, .. }: &Deploy,
     plan: &Plan<'_>,
@@ -370,19 +422,24 @@ async fn settle(
     revision: u64,
 ) -> Result<(usize, usize), ApiError> {
     let progress = &mut Progress::new(cx.out);
-    wait::everywhere(cx, args, revision, progress).await?;
-    let (mut healthy, mut wanted) = (0, 0);
+    wait::until_applied(cx, args, revision, progress).await?;
+
+    let mut healthy = 0;
+    let mut wanted = 0;
     for info in services {
         let args = &match spec {
             Some(Spec::Compose) => depends_on::with_time_for_health(args, &info.service.spec),
             _ => args.clone(),
         };
         let steady = async {
-            depends_on::rolled_out(cx, args, info, progress).await?;
+            depends_on::wait_for_rollout(cx, args, info, progress).await?;
             wait::service_steady(cx, args, &info.name, progress).await
         };
         match steady.await {
-            Ok(tasks) => (healthy, wanted) = (healthy + tasks.ready, wanted + tasks.wanted),
+            Ok(tasks) => {
+                healthy += tasks.ready;
+                wanted += tasks.wanted;
+            }
             Err(e) if plan.is_optional(&info.name) => {
                 stderr(&format!("warning: {}\n", e.message));
                 wanted += info.service.spec.replicas as usize;
@@ -390,8 +447,9 @@ async fn settle(
             Err(e) => return Err(e),
         }
     }
+
     for info in &plan.pruned {
-        tasks_ended(cx, &info.name, args, progress).await?;
+        wait_for_tasks_to_end(cx, &info.name, args, progress).await?;
     }
     Ok((healthy, wanted))
 }

@@ -1,21 +1,22 @@
-//! `stack deploy --dry-run`
+//! `stack deploy --dry-run`: lists what a plan would create, update, run and remove.
 
 use std::collections::BTreeSet;
 
+use model::ApiError;
 use netd_swarm::service;
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::ended::Ended;
-use super::plan::{Plan, Planner, name_in, restart};
-use crate::{Run, context::Context, output::stderr};
+use super::plan::{Plan, Planner, force_restart, name_of};
+use crate::{CommandResult, context::Context, output::stderr};
 
 #[derive(Serialize)]
 struct Change {
     kind: &'static str,
     name: String,
     action: &'static str,
-    /// Their values stay out, since variables may hold passwords.
+    /// The paths of the changed fields. Their values are left out, since variables may hold passwords.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     fields: Vec<String>,
 }
@@ -42,73 +43,96 @@ impl Change {
     }
 }
 
-pub(super) async fn show(cx: &Context, planner: &Planner<'_>, plan: &Plan<'_>, notes: &[String]) -> Run {
-    let mut changes = Vec::from_iter(
-        plan.networks
-            .iter()
-            .map(|(name, _)| Change::new("network", name, "created")),
-    );
-    let new_files = plan
-        .files
-        .iter()
-        .filter(|(kind, body)| !planner.cluster.has_file(*kind, name_in(body)));
-    changes.extend(new_files.map(|(kind, body)| Change::new(kind.noun(), name_in(body), "created")));
-    changes.extend(
-        plan.earlier_jobs
-            .iter()
-            .map(|info| Change::new("job", &info.name, "removed")),
-    );
-    changes.extend(
-        plan.pruned
-            .iter()
-            .map(|info| Change::new("service", &info.name, "removed")),
-    );
+pub(super) async fn print_changes(
+    cx: &Context,
+    planner: &Planner<'_>,
+    plan: &Plan<'_>,
+    notes: &[String],
+) -> CommandResult {
+    let mut changes = Vec::new();
+    for (name, _) in &plan.networks {
+        changes.push(Change::new("network", name, "created"));
+    }
+    for (kind, body) in &plan.files {
+        if !planner.cluster.has_file(*kind, name_of(body)) {
+            changes.push(Change::new(kind.noun(), name_of(body), "created"));
+        }
+    }
+    for info in &plan.earlier_jobs {
+        changes.push(Change::new("job", &info.name, "removed"));
+    }
+    for info in &plan.pruned {
+        changes.push(Change::new("service", &info.name, "removed"));
+    }
+    changes.extend(service_changes(cx, plan).await?);
+    for (name, _) in &plan.modes {
+        changes.push(Change {
+            fields: vec!["policy".to_owned()],
+            ..Change::new("network", name, "updated")
+        });
+    }
+
+    let lines = String::from_iter(changes.iter().map(Change::line));
+    let answer = json!({"stack": planner.stack, "objects": changes, "notes": notes});
+    cx.out
+        .print_result(&format!("{lines}nothing was changed"), planner.stack, &answer)
+}
+
+/// Predicts what happens to each service, and which of its `pre_start` jobs run before it.
+async fn service_changes(cx: &Context, plan: &Plan<'_>) -> Result<Vec<Change>, ApiError> {
+    let mut changes = Vec::new();
+    // The services so far whose tasks would be replaced. Their dependants may restart with them.
     let mut replaced = Vec::new();
     for planned in &plan.services {
         for warning in service::label_warnings(planned.spec()) {
             stderr(&format!("warning: service {}: {warning}\n", planned.name));
         }
+
         let mut change = Change::new("service", &planned.name, "created");
         let mut starts_anew = planned.body["Mode"]["Replicated"]["Replicas"] != 0;
         if let Some(stored) = planned.stored {
             let mut body = planned.next_body(true);
             let (_, mut spec) = service::dry_run(&cx.client, &body).await?;
-            change.fields = differences("", &json!(stored.service.spec), &json!(spec));
-            change.action = match change.fields.is_empty() {
-                false => "updated",
-                true if spec.job.is_some() => "run again",
-                true if planned.restarts_with(&replaced) => "restarted",
-                true if planned.ended != Ended::None => "partly restarted",
-                true => "unchanged",
+            change.fields = changed_fields("", &json!(stored.service.spec), &json!(spec));
+            change.action = if !change.fields.is_empty() {
+                "updated"
+            } else if spec.job.is_some() {
+                "run again"
+            } else if planned.restarts_with(&replaced) {
+                "restarted"
+            } else if planned.ended != Ended::None {
+                "partly restarted"
+            } else {
+                "unchanged"
             };
+
             if planned.restarts_with(&replaced) {
-                restart(&mut body);
+                force_restart(&mut body);
                 spec = service::dry_run(&cx.client, &body).await?.1;
             }
             starts_anew = planned.starts_anew_with(&spec);
-            replaced.extend(planned.is_replaced_by(&spec).then_some(&planned.name));
+            if planned.is_replaced_by(&spec) {
+                replaced.push(&planned.name);
+            }
         }
-        let hooks = planned.hooks.iter().filter(|_| starts_anew);
-        changes.extend(hooks.map(|hook| Change::new("job", name_in(&hook.job(planned.body)), "run")));
+
+        if starts_anew {
+            for hook in planned.hooks {
+                changes.push(Change::new("job", name_of(&hook.job(planned.body)), "run"));
+            }
+        }
         changes.push(change);
     }
-    changes.extend(plan.modes.iter().map(|(name, _)| Change {
-        fields: vec!["policy".to_owned()],
-        ..Change::new("network", name, "updated")
-    }));
-    let lines = String::from_iter(changes.iter().map(Change::line));
-    let answer = json!({"stack": planner.stack, "objects": changes, "notes": notes});
-    cx.out
-        .done(&format!("{lines}nothing was changed"), planner.stack, &answer)
+    Ok(changes)
 }
 
-/// The paths of the fields that differ.
-fn differences(path: &str, old: &Value, new: &Value) -> Vec<String> {
+/// Returns the dotted paths of the fields that differ below `path`, ignoring annotations.
+fn changed_fields(path: &str, old: &Value, new: &Value) -> Vec<String> {
     match (old, new) {
         _ if old == new || path == ".annotations" => Vec::new(),
         (Value::Object(before), Value::Object(after)) => {
             let keys = BTreeSet::from_iter(before.keys().chain(after.keys())).into_iter();
-            keys.flat_map(|key| differences(&format!("{path}.{key}"), &old[key], &new[key]))
+            keys.flat_map(|key| changed_fields(&format!("{path}.{key}"), &old[key], &new[key]))
                 .collect()
         }
         _ => vec![path.trim_start_matches('.').to_owned()],

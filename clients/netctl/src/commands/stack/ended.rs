@@ -1,4 +1,7 @@
-//! `docker compose up` starts each container that has stopped, whatever its restart policy.
+//! Restarts the tasks of a Compose project that have ended for good.
+//!
+//! `docker compose up` starts each stopped container, whatever its restart policy. `stack deploy --spec
+//! compose` does the same, and leaves the running tasks alone.
 
 use model::{
     ApiError, Name,
@@ -9,7 +12,7 @@ use netd_swarm::service;
 
 use super::scale;
 use crate::{
-    Run,
+    CommandResult,
     context::{Context, WaitArgs},
     output::stderr,
     wait,
@@ -19,7 +22,12 @@ use crate::{
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Ended {
     None,
-    Some { living: u32, replicas: u32 },
+    /// Only `living` of the `replicas` still run. [`Ended::revive`] restarts the others.
+    Some {
+        living: u32,
+        replicas: u32,
+    },
+    /// No task runs, so the deployment restarts the whole service.
     All,
 }
 
@@ -30,31 +38,37 @@ impl Ended {
         if !tasks.is_empty() && tasks.iter().all(|task| !task.desired || task.state.is_end()) {
             return Ok(Ended::All);
         }
+
         let never_restarts = service::spec(name, spec, &())["TaskTemplate"]["RestartPolicy"]["Condition"] == "none";
         let is_given_up =
             |task: &&TaskView| task.desired && task.state == TaskState::Failed && (task.exhausted || never_restarts);
-        Ok(match view.complete + tasks.iter().filter(is_given_up).count() as u32 {
+        let ended = view.complete + tasks.iter().filter(is_given_up).count() as u32;
+        Ok(match ended {
             0 => Ended::None,
+            // A global service cannot be scaled, so single tasks cannot be revived.
             _ if spec.mode == Mode::Global => {
                 stderr(&format!(
                     "note: some tasks of {name} have ended; to replace all: netctl service restart {name}\n"
                 ));
                 Ended::None
             }
-            ended => Ended::Some {
+            _ => Ended::Some {
                 living: spec.replicas.saturating_sub(ended),
                 replicas: spec.replicas,
             },
         })
     }
 
-    /// Scaling down removes the ended slots first, while a restart would replace the living tasks too. Scaling up
-    /// is not left to the update, whose rollback would then lose replicas.
-    pub(super) async fn revive(self, cx: &Context, args: &WaitArgs, name: &Name) -> Run {
+    /// Replaces only the ended tasks, by scaling down and up again: scaling down removes them first.
+    ///
+    /// Scaling up is not left to the following update, whose rollback would then lose replicas.
+    pub(super) async fn revive(self, cx: &Context, args: &WaitArgs, name: &Name) -> CommandResult {
         let Ended::Some { living, replicas } = self else {
             return Ok(());
         };
-        let removed = scale::to(cx, args, name, living).await;
-        scale::to(cx, args, name, replicas).await.and(removed)
+
+        // Scale up even if scaling down has failed.
+        let scaled_down = scale::set_replicas(cx, args, name, living).await;
+        scale::set_replicas(cx, args, name, replicas).await.and(scaled_down)
     }
 }

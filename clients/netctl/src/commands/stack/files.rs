@@ -1,4 +1,6 @@
-//! The Compose files on the command line.
+//! The flag `--compose-file`, and the reading of those files by the rules of `docker stack`.
+//!
+//! With `--spec compose`, the module `compose` reads them instead.
 
 use std::path::PathBuf;
 
@@ -7,7 +9,7 @@ use model::{ApiError, Code};
 use netd_compose::{Conversion, Options, StackFile, Variables};
 
 use crate::{
-    Run,
+    CommandResult,
     context::Context,
     output::{Format, stderr, stdout},
 };
@@ -24,61 +26,70 @@ impl Files {
         StackFile::load(
             &self.compose_file,
             &Options {
-                variables: variables(),
+                variables: environment_variables(),
                 skip_interpolation,
                 keep_port_addresses: true,
             },
         )
     }
 
-    pub(super) fn print(&self, cx: &Context, skip_interpolation: bool) -> Run {
-        let file = self.load(skip_interpolation).map_err(refused)?;
+    /// Prints the merged files, for `stack config`.
+    pub(super) fn print(&self, cx: &Context, skip_interpolation: bool) -> CommandResult {
+        let file = self.load(skip_interpolation).map_err(invalid_file_error)?;
         match cx.out.format {
-            Format::Json => cx.out.one("", &file.to_json()),
+            Format::Json => cx.out.print_object("", &file.to_json()),
             Format::Name => Ok(()),
             _ => stdout(&file.to_yaml()),
         }
     }
 
-    /// Also prints the notices of Docker's client.
+    /// Converts the files to requests, and prints the notices that Docker's client would.
+    ///
+    /// With `builds`, netctl handles the key `build`, so that gets no notice.
     pub(super) fn convert(&self, stack: &str, builds: bool) -> Result<Conversion, ApiError> {
         let file = self.load(false).map_err(suggest_compose)?;
         let handled: &[&str] = if builds { &["build"] } else { &[] };
         for notice in file.notices_except(handled) {
             stderr(&format!("{notice}\n"));
         }
-        let ignored = |key| format!("the key {key} has no effect in a stack without --spec compose");
-        let labelled = |key: &str| {
-            format!(
+
+        let mut notes = Vec::new();
+        for key in file.keys_without_effect() {
+            notes.push(format!("the key {key} has no effect in a stack without --spec compose"));
+        }
+        for key in file.keys_with_labels() {
+            notes.push(format!(
                 "the key {key} needs --spec compose, or netd.{} under deploy.labels",
                 key.replace('_', "-")
-            )
-        };
-        let notes = file.keys_without_effect().into_iter().map(ignored);
+            ));
+        }
+
         Ok(Conversion {
             requests: file.requests(stack).map_err(suggest_compose)?,
-            notes: notes.chain(file.keys_with_labels().into_iter().map(labelled)).collect(),
+            notes,
             ..Conversion::default()
         })
     }
 }
 
-/// Compose has more keys, more forms of them, and the variables of `.env`. It cannot mend an unreadable file.
+/// Converts an error, and suggests `--spec compose` unless the file is unreadable.
+///
+/// Compose accepts more keys and more forms of them, and reads the variables of `.env`.
 fn suggest_compose(cause: netd_compose::Error) -> ApiError {
     let compose_may_help = !cause.is_unusable_input();
-    let mut error = refused(cause);
+    let mut error = invalid_file_error(cause);
     if compose_may_help {
         error.hint = "if the file is written for `docker compose`, add --spec compose".into();
     }
     error
 }
 
-pub(super) fn variables() -> Variables {
+pub(super) fn environment_variables() -> Variables {
     std::env::vars_os()
         .map(|(name, value)| (name.to_string_lossy().into(), value.to_string_lossy().into()))
         .collect()
 }
 
-pub(super) fn refused(error: netd_compose::Error) -> ApiError {
+pub(super) fn invalid_file_error(error: netd_compose::Error) -> ApiError {
     ApiError::new(Code::Invalid, error.to_string(), "")
 }

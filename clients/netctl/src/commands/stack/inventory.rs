@@ -1,4 +1,5 @@
-//! The cluster's objects, and the stacks that they belong to.
+//! A snapshot of the cluster's services, networks, secrets and configs, from which `stack deploy` and `rm`
+//! work.
 
 use std::collections::BTreeMap;
 
@@ -9,6 +10,7 @@ use model::{
 use netd_client::Client;
 use netd_compose::STACK_LABEL;
 
+/// Returns the stack that an object with these labels belongs to.
 pub(super) fn stack_of(labels: &BTreeMap<String, String>) -> Option<&str> {
     labels.get(STACK_LABEL).map(String::as_str)
 }
@@ -17,6 +19,7 @@ pub(super) fn stack_of(labels: &BTreeMap<String, String>) -> Option<&str> {
 pub(super) struct Inventory {
     pub(super) services: Vec<ServiceInfo>,
     pub(super) networks: Vec<NetworkInfo>,
+    /// Secrets and configs.
     pub(super) files: Vec<(FileKind, FileView)>,
 }
 
@@ -34,6 +37,7 @@ impl Inventory {
         })
     }
 
+    /// Keeps only the objects of `stack`.
     pub(super) fn only(mut self, stack: &str) -> Self {
         self.services
             .retain(|info| stack_of(&info.service.spec.labels) == Some(stack));
@@ -50,7 +54,7 @@ impl Inventory {
         self.services.iter().find(|service| service.name == *name)
     }
 
-    /// The service that a deployment's body would update.
+    /// Returns the existing service that `body`, a spec in Swarm's JSON, would update.
     pub(super) fn deployed(&self, body: &serde_json::Value) -> Option<&ServiceInfo> {
         self.service(&body["Name"].as_str()?.parse().ok()?)
     }
@@ -62,6 +66,6 @@ impl Inventory {
     pub(super) fn has_file(&self, kind: FileKind, name: &str) -> bool {
         self.files
             .iter()
-            .any(|(its_kind, file)| *its_kind == kind && file.name == name)
+            .any(|(stored_kind, file)| *stored_kind == kind && file.name == name)
     }
 }

@@ -1,4 +1,7 @@
-//! `netctl stack ls`, `services` and `ps`
+//! `netctl stack ls`, `services` and `ps`.
+//!
+//! netd stores no object for a stack, so these commands read all services and group them by their stack
+//! label.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +13,7 @@ use serde::Serialize;
 
 use super::inventory::stack_of;
 use crate::{
-    Run,
+    CommandResult,
     commands::service,
     context::{Context, ListArgs},
     output::{Cell, Column, Table, Tone, cell, column},
@@ -19,6 +22,7 @@ use crate::{
 
 const COLUMNS: &[Column] = &[column("NAME"), column("SERVICES"), column("HEALTHY")];
 
+/// A row of `stack ls`. `healthy` and `wanted` count the tasks of all its services.
 #[derive(Default, Serialize)]
 struct Summary<'a> {
     name: &'a str,
@@ -27,7 +31,7 @@ struct Summary<'a> {
     wanted: usize,
 }
 
-pub(super) async fn stacks(cx: &Context, list: &ListArgs) -> Run {
+pub(super) async fn print_stacks(cx: &Context, list: &ListArgs) -> CommandResult {
     let services: Vec<ServiceView> = cx.client.get("/v1/services").await?;
     let mut stacks = BTreeMap::new();
     for view in &services {
@@ -42,6 +46,7 @@ pub(super) async fn stacks(cx: &Context, list: &ListArgs) -> Run {
             stack.wanted += tasks.wanted;
         }
     }
+
     let mut table = Table::new(COLUMNS);
     for (name, stack) in &stacks {
         let tone = if stack.healthy == stack.wanted {
@@ -52,21 +57,21 @@ pub(super) async fn stacks(cx: &Context, list: &ListArgs) -> Run {
         let health = Cell::toned(format!("{}/{}", stack.healthy, stack.wanted), tone);
         table.row(name, vec![cell(name), cell(stack.services), health], stack);
     }
-    cx.out.table(&table, &list.filter)
+    cx.out.print_table(&table, &list.filter)
 }
 
-pub(super) async fn services(cx: &Context, stack: &str, list: &ListArgs) -> Run {
+pub(super) async fn print_services(cx: &Context, stack: &str, list: &ListArgs) -> CommandResult {
     cx.out
-        .table(&service::table(&services_of(cx, stack).await?), &list.filter)
+        .print_table(&service::table(&services_of(cx, stack).await?), &list.filter)
 }
 
-pub(super) async fn tasks(cx: &Context, stack: &str, list: &ListArgs) -> Run {
+pub(super) async fn print_tasks(cx: &Context, stack: &str, list: &ListArgs) -> CommandResult {
     let mut tasks: Vec<TaskView> = Vec::new();
     let services = services_of(cx, stack).await?;
     for view in &services {
         tasks.append(&mut cx.client.get(&format!("/v1/services/{}/tasks", view.name)).await?);
     }
-    cx.out.table(&service::tasks_table(&tasks), &list.filter)?;
+    cx.out.print_table(&service::tasks_table(&tasks), &list.filter)?;
 
     // No row shows a slot that waits for its data, or the data that a task has left behind.
     for trouble in services.iter().filter_map(ServiceView::trouble) {
@@ -77,6 +82,7 @@ pub(super) async fn tasks(cx: &Context, stack: &str, list: &ListArgs) -> Run {
     Ok(())
 }
 
+/// Returns the services of a stack. Fails if it has none.
 async fn services_of(cx: &Context, stack: &str) -> Result<Vec<ServiceView>, ApiError> {
     let mut services: Vec<ServiceView> = cx.client.get("/v1/services").await?;
     services.retain(|view| stack_of(&view.service.spec.labels) == Some(stack));

@@ -1,4 +1,11 @@
-//! `netctl stack ...`. A stack is the objects that bear its name in a label, as in Swarm.
+//! `netctl stack`. A stack consists of the objects that bear its name in a label, as in Swarm.
+//!
+//! `list`, `remove` and `deploy` implement the verbs. A deployment goes through these stages:
+//!
+//! 1. read the files and images: `files`, `compose`, `built_images`, `pushed_images`;
+//! 2. adjust the requests to the cluster's `inventory`: `data`, `file_versions`, `compose_names`, `older_release`;
+//! 3. check and order them: `plan`, `public_names`, and `dry_run` to print the result;
+//! 4. apply them: `depends_on`, `pre_start`, `ended`, `scale`, `report`.
 
 mod built_images;
 mod compose;
@@ -24,7 +31,7 @@ mod scale;
 use clap::Subcommand;
 
 use crate::{
-    Run,
+    CommandResult,
     context::{Context, ListArgs, WaitArgs},
 };
 
@@ -76,12 +83,12 @@ pub(crate) enum Verb {
     },
 }
 
-pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
+pub(crate) async fn run(cx: &Context, verb: Verb) -> CommandResult {
     match verb {
         Verb::Deploy(args) => deploy::run(cx, &args).await,
-        Verb::Ls(list) => list::stacks(cx, &list).await,
-        Verb::Ps { stack, list } => list::tasks(cx, &stack, &list).await,
-        Verb::Services { stack, list } => list::services(cx, &stack, &list).await,
+        Verb::Ls(list) => list::print_stacks(cx, &list).await,
+        Verb::Ps { stack, list } => list::print_tasks(cx, &stack, &list).await,
+        Verb::Services { stack, list } => list::print_services(cx, &stack, &list).await,
         Verb::Rm { stacks, wait } => remove::run(cx, &stacks, &wait).await,
         Verb::Config {
             files,

@@ -1,4 +1,8 @@
-//! Fits a Compose project to a cluster in the format 0.3, and to the services that netctl 0.3 has deployed.
+//! Compatibility of `stack deploy --spec compose` with release 0.3.
+//!
+//! A cluster whose upgrade is not finished still stores its state in the *format* of 0.3, which lacks some
+//! settings. And a service that netctl 0.3 has deployed must not restart only because this release converts
+//! its file differently. Both cases edit *bodies*, the services' specs in Swarm's JSON.
 
 use model::{ApiError, Release};
 use netd_client::Client;
@@ -8,38 +12,40 @@ use serde_json::Value;
 
 use super::{
     inventory::Inventory,
-    plan::{name_in, next_body},
-    report::about,
+    plan::{name_of, next_body},
+    report::with_object_name,
 };
 
 const MOUNTS: &str = "/TaskTemplate/ContainerSpec/Mounts";
 const GPUS_LABEL: &str = "netd.gpus";
 
-/// Removes the labels that the format 0.3 cannot store. Returns notes.
-pub(super) fn fit_format(bodies: &mut [Value]) -> Result<Vec<String>, ApiError> {
+/// Removes the labels that the format 0.3 cannot store, and returns notes on them. Fails for shared
+/// namespaces.
+pub(super) fn downgrade_to_format_0_3(bodies: &mut [Value]) -> Result<Vec<String>, ApiError> {
     let until = "until the cluster's upgrade to 0.4 is finished";
     let mut notes = vec![format!(
         "{until}, a task that fails its health check is replaced even during its first start"
     )];
     for body in bodies {
         if let Some(other) = joined_services(body).next() {
-            let what = format!("a namespace that {} shares with {other}", name_in(body));
+            let what = format!("a namespace that {} shares with {other}", name_of(body));
             return Err(model::format::unfinished(&what, Release(0, 4), Release(0, 3)));
         }
         remove_label(body, SLOW_START_LABEL);
-        if open_tmpfs(body) {
+        if drop_tmpfs_owners(body) {
             notes.push(format!(
                 "{until}, a tmpfs of {} has no uid or gid, and is open to all users",
-                name_in(body)
+                name_of(body)
             ));
         }
     }
     Ok(notes)
 }
 
-/// Release 0.3 read three keys differently. Its reading stays until the file replaces the tasks anyway. Such a service
-/// is known by the lack of [`SLOW_START_LABEL`]. Returns notes.
-pub(super) async fn spare_tasks(
+/// Keeps the conversion of 0.3 for its services, until the file replaces their tasks anyway. Returns notes.
+///
+/// Such a service is recognised by the lack of [`SLOW_START_LABEL`].
+pub(super) async fn keep_tasks_of_0_3(
     netd: &Client,
     cluster: &Inventory,
     wanted: &mut Conversion,
@@ -50,43 +56,51 @@ pub(super) async fn spare_tasks(
         let Some(info) = deployed.filter(|info| !info.service.spec.labels.contains_key(SLOW_START_LABEL)) else {
             continue;
         };
-        let (name, had) = (&info.name, &info.service.spec);
-        let mut former = body.clone();
-        let keys = read_as_before(
-            &mut former,
-            &service::spec(name, had, &()),
-            wanted.zero_gpus.contains(name_in(body)),
+
+        let name = &info.name;
+        let deployed_spec = &info.service.spec;
+        let mut legacy_body = body.clone();
+        let keys = convert_like_0_3(
+            &mut legacy_body,
+            &service::spec(name, deployed_spec, &()),
+            wanted.zero_gpus.contains(name_of(body)),
         );
         if keys.is_empty() {
             continue;
         }
-        let (_, spec) = service::dry_run(netd, &next_body(&former, info, true))
+
+        let (_, spec) = service::dry_run(netd, &next_body(&legacy_body, info, true))
             .await
-            .map_err(about("service", name))?;
-        if !had.replaces(&spec) {
+            .map_err(with_object_name("service", name))?;
+        if !deployed_spec.replaces(&spec) {
             notes.push(format!(
                 "{name} keeps its tasks; it gets {} when a change of the file replaces them",
                 keys.join(" and ")
             ));
-            *body = former;
+            *body = legacy_body;
         }
     }
     Ok(notes)
 }
 
-/// Returns the keys that have lost their effect.
-fn read_as_before(body: &mut Value, deployed: &Value, has_zero_gpus: bool) -> Vec<&'static str> {
+/// Reverts the three keys that 0.3 read differently. Returns those that thereby lose their effect.
+fn convert_like_0_3(body: &mut Value, deployed: &Value, has_zero_gpus: bool) -> Vec<&'static str> {
     remove_label(body, SLOW_START_LABEL);
-    let mut keys = Vec::from_iter(open_tmpfs(body).then_some("the owner of its tmpfs"));
+    let mut keys = Vec::new();
+    if drop_tmpfs_owners(body) {
+        keys.push("the owner of its tmpfs");
+    }
+
     let gpus = &deployed["Labels"][GPUS_LABEL];
     if has_zero_gpus && gpus.is_string() && body["Labels"][GPUS_LABEL] != *gpus {
         body["Labels"][GPUS_LABEL] = gpus.clone();
         keys.push("count: 0");
     }
+
     let creates = |mount: &Value| mount["BindOptions"]["CreateMountpoint"] == true;
     for mount in mounts_mut(body).filter(|mount| mount["BindOptions"].is_object() && !creates(mount)) {
-        let mut had = deployed.pointer(MOUNTS).and_then(Value::as_array).into_iter().flatten();
-        if had.any(|had| had["Target"] == mount["Target"] && creates(had)) {
+        let mut deployed_mounts = deployed.pointer(MOUNTS).and_then(Value::as_array).into_iter().flatten();
+        if deployed_mounts.any(|old| old["Target"] == mount["Target"] && creates(old)) {
             mount["BindOptions"]["CreateMountpoint"] = true.into();
             keys.push("create_host_path: false");
         }
@@ -96,7 +110,7 @@ fn read_as_before(body: &mut Value, deployed: &Value, has_zero_gpus: bool) -> Ve
 }
 
 /// Leaves each tmpfs to root, with a mode that lets its intended owner in. Returns whether one had an owner.
-fn open_tmpfs(body: &mut Value) -> bool {
+fn drop_tmpfs_owners(body: &mut Value) -> bool {
     let mut labels = body["Labels"].take();
     let mut had_owner = false;
     for mount in mounts_mut(body) {
@@ -145,11 +159,11 @@ mod tests {
     #[test]
     fn the_format_0_3_gets_no_newer_label() {
         let mut bodies = [of_today()];
-        assert_eq!(fit_format(&mut bodies).unwrap().len(), 2);
+        assert_eq!(downgrade_to_format_0_3(&mut bodies).unwrap().len(), 2);
         assert_eq!(bodies, [body(json!({}), 0o1777, json!({}))]);
         bodies[0]["Labels"]["netd.pid"] = "service:db".into();
         assert!(
-            fit_format(&mut bodies)
+            downgrade_to_format_0_3(&mut bodies)
                 .unwrap_err()
                 .message
                 .contains("app shares with db")
@@ -164,9 +178,9 @@ mod tests {
             json!({"CreateMountpoint": true}),
         );
         for has_zero_gpus in [true, false] {
-            let mut former = of_today();
-            read_as_before(&mut former, &deployed, has_zero_gpus);
-            assert_eq!(former == deployed, has_zero_gpus);
+            let mut legacy_body = of_today();
+            convert_like_0_3(&mut legacy_body, &deployed, has_zero_gpus);
+            assert_eq!(legacy_body == deployed, has_zero_gpus);
         }
     }
 }

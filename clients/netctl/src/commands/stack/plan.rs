@@ -1,4 +1,9 @@
-//! Checks a whole stack against the cluster, without changing anything.
+//! Checks a whole stack against the cluster and orders its changes, without changing anything.
+//!
+//! The [`Planner`] takes *bodies*, the requests in Swarm's JSON that were made from the files. It has the
+//! leader validate each, and itself checks what spans several services, such as a port that passes from one
+//! to another. A *hook* is a step of a service's `pre_start`, which runs as a job before the service
+//! starts.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -16,19 +21,22 @@ use super::{
     ended::Ended,
     inventory::{Inventory, stack_of},
     public_names,
-    report::about,
+    report::with_object_name,
 };
-use crate::{Run, context::Context, output::stderr};
+use crate::{CommandResult, context::Context, output::stderr};
 
 /// The steps of a deployment, in their order. Bodies are Swarm's JSON.
 pub(super) struct Plan<'a> {
+    /// The networks to create.
     pub(super) networks: Vec<(Name, &'a Value)>,
+    /// The stack's secrets and configs.
     pub(super) files: Vec<(FileKind, &'a Value)>,
     /// The jobs of `pre_start` that an earlier deployment has left, because they failed or took too long.
     pub(super) earlier_jobs: Vec<&'a ServiceInfo>,
+    /// The services that `--prune` removes.
     pub(super) pruned: Vec<&'a ServiceInfo>,
     pub(super) services: Vec<PlannedService<'a>>,
-    /// Stricter modes of existing networks. They come after the services, whose labels have the rules.
+    /// Stricter policy modes of existing networks. They come after the services, whose labels have the rules.
     pub(super) modes: Vec<(Name, PolicyModes)>,
     /// How the services relate to those outside the file. The caller fills it in.
     pub(super) deployment: Arc<service::Deployment>,
@@ -37,15 +45,18 @@ pub(super) struct Plan<'a> {
 pub(super) struct PlannedService<'a> {
     pub(super) name: Name,
     pub(super) body: &'a Value,
+    /// The service as it is deployed, or `None` if it is new.
     pub(super) stored: Option<&'a ServiceInfo>,
     dependencies: Vec<&'a Dependency>,
+    /// `body`, translated to netd's form.
     spec: ServiceSpec,
     pub(super) hooks: &'a [Hook],
     pub(super) ended: Ended,
 }
 
 impl Plan<'_> {
-    pub(super) async fn find_ended(&mut self, cx: &Context) -> Run {
+    /// Records which deployed services have ended tasks that should run again.
+    pub(super) async fn find_ended(&mut self, cx: &Context) -> CommandResult {
         for planned in &mut self.services {
             if planned.stored.is_some() && planned.spec.job.is_none() && planned.spec.replicas > 0 {
                 planned.ended = Ended::read(cx, &planned.name).await?;
@@ -57,24 +68,20 @@ impl Plan<'_> {
     /// Whether a service of the plan writes to a source that `other` writes to.
     pub(super) fn mounts_data_of(&self, other: &ServiceInfo) -> bool {
         let writes = |mount: &&Mount| !mount.read_only && !mount.source.is_empty();
-        let theirs = Vec::from_iter(
-            other
-                .service
-                .spec
-                .run()
-                .mounts
-                .iter()
-                .filter(writes)
-                .map(|mount| &mount.source),
-        );
+        let their_mounts = &other.service.spec.run().mounts;
+        let theirs = Vec::from_iter(their_mounts.iter().filter(writes).map(|mount| &mount.source));
         let ours = self.services.iter().flat_map(|planned| &planned.spec.run().mounts);
         ours.filter(writes).any(|mount| theirs.contains(&&mount.source))
     }
 
     /// Whether others depend on the service, but none requires it.
     pub(super) fn is_optional(&self, name: &Name) -> bool {
-        let dependencies = self.services.iter().filter_map(|planned| planned.dependency_on(name));
-        dependencies.map(|dependency| dependency.required).max() == Some(false)
+        let mut dependencies = self
+            .services
+            .iter()
+            .filter_map(|planned| planned.dependency_on(name))
+            .peekable();
+        dependencies.peek().is_some() && dependencies.all(|dependency| !dependency.required)
     }
 }
 
@@ -92,30 +99,35 @@ impl PlannedService<'_> {
         takes_port_of(self, other) || self.dependency_on(&other.name).is_some()
     }
 
+    /// Whether the service must restart even if its spec is unchanged, given the services whose tasks were
+    /// `replaced`.
     pub(super) fn restarts_with(&self, replaced: &[&Name]) -> bool {
         let mut affected = replaced.iter().filter_map(|other| self.dependency_on(other));
         self.ended == Ended::All
-            || self.has_other_hooks()
+            || self.has_changed_hooks()
             || (self.stored.is_some() && affected.any(|dependency| dependency.restart))
     }
 
-    /// Release 0.3 skipped `pre_start`, and set neither label. Its services keep their tasks.
-    fn has_other_hooks(&self) -> bool {
+    /// Whether the checksum of the hooks differs from the deployed one.
+    fn has_changed_hooks(&self) -> bool {
         let Some((stored, checksum)) = self.stored.zip(self.spec.labels.get(Hook::LABEL)) else {
             return false;
         };
         let labels = &stored.service.spec.labels;
-        labels
-            .get(Hook::LABEL)
-            .map_or(labels.contains_key(SLOW_START_LABEL), |had| had != checksum)
+        match labels.get(Hook::LABEL) {
+            Some(deployed) => deployed != checksum,
+            // Release 0.3 skipped `pre_start`, and set neither label. Its services keep their tasks.
+            None => labels.contains_key(SLOW_START_LABEL),
+        }
     }
 
-    /// Whether the service gets tasks, and keeps none.
+    /// Whether the service has tasks under `spec`, and all of them are new. Its hooks then run.
     pub(super) fn starts_anew_with(&self, spec: &ServiceSpec) -> bool {
-        let had = self.stored.map(|stored| &stored.service.spec);
-        spec.replicas > 0 && had.is_none_or(|had| had.replicas == 0 || had.replaces(spec))
+        let current = self.stored.map(|stored| &stored.service.spec);
+        spec.replicas > 0 && current.is_none_or(|current| current.replicas == 0 || current.replaces(spec))
     }
 
+    /// Whether `spec` replaces the tasks of the deployed service. Never true for a job.
     pub(super) fn is_replaced_by(&self, spec: &ServiceSpec) -> bool {
         self.stored
             .is_some_and(|stored| spec.job.is_none() && stored.service.spec.replaces(spec))
@@ -141,7 +153,9 @@ fn has_same_image(body: &Value, stored: &ServiceInfo) -> bool {
 pub(super) fn next_body(body: &Value, stored: &ServiceInfo, keep_digest: bool) -> Value {
     let mut next = body.clone();
     let old = service::spec(&stored.name, &stored.service.spec, &());
-    let (task, old_task) = (&mut next["TaskTemplate"], &old["TaskTemplate"]);
+    let old_task = &old["TaskTemplate"];
+
+    let task = &mut next["TaskTemplate"];
     task["ForceUpdate"] = old_task["ForceUpdate"].clone();
     if has_same_image(body, stored) {
         task["Placement"]["Platforms"] = old_task["Placement"]["Platforms"].clone();
@@ -152,16 +166,17 @@ pub(super) fn next_body(body: &Value, stored: &ServiceInfo, keep_digest: bool) -
     next
 }
 
-pub(super) fn restart(body: &mut Value) {
+/// Increments Swarm's `ForceUpdate` counter, so that the update replaces the tasks.
+pub(super) fn force_restart(body: &mut Value) {
     let count = &mut body["TaskTemplate"]["ForceUpdate"];
     *count = count.as_u64().unwrap_or(0).wrapping_add(1).into();
 }
 
-pub(super) fn name_in(body: &Value) -> &str {
+pub(super) fn name_of(body: &Value) -> &str {
     body["Name"].as_str().unwrap_or_default()
 }
 
-pub(super) fn image_in(body: &Value) -> &str {
+pub(super) fn image_of(body: &Value) -> &str {
     body["TaskTemplate"]["ContainerSpec"]["Image"]
         .as_str()
         .unwrap_or_default()
@@ -188,18 +203,23 @@ impl<'a> Planner<'a> {
         }
     }
 
+    /// Builds the plan, or returns the first conflict. With `prune`, it removes the services that have left the
+    /// file.
     pub(super) async fn plan(&self, prune: bool) -> Result<Plan<'a>, ApiError> {
         self.check_external_networks()?;
         let mut plan = Plan {
             networks: self.missing_networks()?,
-            files: self.files().await?,
+            files: self.plan_files().await?,
             earlier_jobs: Vec::new(),
             pruned: Vec::new(),
-            services: self.services().await?,
+            services: self.plan_services().await?,
             modes: self.changed_modes().await?,
             deployment: Arc::default(),
         };
-        let (mut ports, mut specs) = (Vec::new(), Vec::new());
+
+        // Services outside the file are either removed, or keep their ports and public names.
+        let mut ports = Vec::new();
+        let mut specs = Vec::new();
         for info in &self.cluster.services {
             if plan.services.iter().any(|planned| planned.name == info.name) {
                 continue;
@@ -215,6 +235,7 @@ impl<'a> Planner<'a> {
                 specs.push((&info.name, &info.service.spec));
             }
         }
+
         check_ports(&plan.services, ports)?;
         specs.extend(plan.services.iter().map(|planned| (&planned.name, &planned.spec)));
         if plan
@@ -222,13 +243,14 @@ impl<'a> Planner<'a> {
             .iter()
             .any(|planned| !planned.spec.fields.https.is_empty())
         {
-            public_names::check(&specs)?;
+            public_names::check_conflicts(&specs)?;
         }
-        order_by_ports(&mut plan.services)?;
+
+        sort_for_deployment(&mut plan.services)?;
         Ok(plan)
     }
 
-    fn check_external_networks(&self) -> Run {
+    fn check_external_networks(&self) -> CommandResult {
         let mut names = self.requests.external_networks.iter();
         let Some(name) = names.find(|name| network::find(&self.cluster.networks, name).is_err()) else {
             return Ok(());
@@ -248,10 +270,12 @@ impl<'a> Planner<'a> {
         let mut missing = Vec::new();
         for body in &self.requests.networks {
             let network::Creation { name, spec, .. } =
-                network::from_docker(body).map_err(about("network", name_in(body)))?;
+                network::from_docker(body).map_err(with_object_name("network", name_of(body)))?;
             match self.cluster.network(&name) {
                 None => missing.push((name, body)),
-                Some(info) if stack_of(&info.labels) != Some(self.stack) => return Err(self.taken("network", &name)),
+                Some(info) if stack_of(&info.labels) != Some(self.stack) => {
+                    return Err(self.name_taken_error("network", &name));
+                }
                 Some(info) if info.network.internal != spec.internal => stderr(&format!(
                     "warning: network {name} keeps internal: {}; to change that, remove the stack first\n",
                     info.network.internal
@@ -262,31 +286,29 @@ impl<'a> Planner<'a> {
         Ok(missing)
     }
 
+    /// Returns the policy modes that the file makes stricter on existing networks.
     async fn changed_modes(&self) -> Result<Vec<(Name, PolicyModes)>, ApiError> {
         let mut changed = Vec::new();
         for body in &self.requests.networks {
             let network::Creation { name, spec, .. } =
-                network::from_docker(body).map_err(about("network", name_in(body)))?;
-            let mut wanted = policy::labels::of_network(&spec.labels).map_err(about("network", &name))?;
+                network::from_docker(body).map_err(with_object_name("network", name_of(body)))?;
+            let mut wanted = policy::labels::of_network(&spec.labels).map_err(with_object_name("network", &name))?;
             if wanted == PolicyModes::default() || self.cluster.network(&name).is_none() {
                 continue;
             }
-            let had = self
-                .netd
-                .get::<PolicyView>("/v1/policy")
-                .await?
-                .networks
-                .remove(&name)
-                .unwrap_or_default();
-            for (way, wanted, had) in [
-                ("in", &mut wanted.policy_in, had.policy_in),
-                ("out", &mut wanted.policy_out, had.policy_out),
+
+            let mut policy: PolicyView = self.netd.get("/v1/policy").await?;
+            let current = policy.networks.remove(&name).unwrap_or_default();
+            for (direction, wanted, current) in [
+                ("in", &mut wanted.policy_in, current.policy_in),
+                ("out", &mut wanted.policy_out, current.policy_out),
             ] {
-                let had = had.unwrap_or(model::spec::PolicyMode::Off);
-                // The file may be older than an operator's command.
-                if wanted.take_if(|mode| *mode <= had).is_some_and(|mode| mode < had) {
+                let current = current.unwrap_or(model::spec::PolicyMode::Off);
+                // Never loosen a mode: the file may be older than an operator's command.
+                let dropped = wanted.take_if(|mode| *mode <= current);
+                if dropped.is_some_and(|mode| mode < current) {
                     stderr(&format!(
-                        "note: network {name} keeps policy-{way} {had}, since a deployment opens no network\n"
+                        "note: network {name} keeps policy-{direction} {current}, since a deployment opens no network\n"
                     ));
                 }
             }
@@ -297,12 +319,12 @@ impl<'a> Planner<'a> {
         Ok(changed)
     }
 
-    fn taken(&self, kind: &str, name: &Name) -> ApiError {
+    fn name_taken_error(&self, kind: &str, name: &Name) -> ApiError {
         let message = format!("{kind} {name} already exists, and is not part of stack {}", self.stack);
         ApiError::new(Code::Conflict, message, format!("netctl {kind} inspect {name}"))
     }
 
-    async fn files(&self) -> Result<Vec<(FileKind, &'a Value)>, ApiError> {
+    async fn plan_files(&self) -> Result<Vec<(FileKind, &'a Value)>, ApiError> {
         let mut files = Vec::new();
         for (kind, bodies) in [
             (FileKind::Secret, &self.requests.secrets),
@@ -311,31 +333,32 @@ impl<'a> Planner<'a> {
             for body in bodies {
                 file::dry_run(self.netd, kind, body)
                     .await
-                    .map_err(about(kind.noun(), name_in(body)))?;
+                    .map_err(with_object_name(kind.noun(), name_of(body)))?;
                 files.push((kind, body));
             }
         }
         Ok(files)
     }
 
-    async fn services(&self) -> Result<Vec<PlannedService<'a>>, ApiError> {
+    async fn plan_services(&self) -> Result<Vec<PlannedService<'a>>, ApiError> {
         let mut services: Vec<PlannedService> = Vec::new();
         for body in &self.requests.services {
             let (name, mut spec) = service::dry_run(self.netd, body)
                 .await
-                .map_err(about("service", name_in(body)))?;
+                .map_err(with_object_name("service", name_of(body)))?;
             let stored = self.cluster.service(&name);
-            public_names::read(&mut spec, stored).map_err(about("service", &name))?;
+            public_names::add_routes_from_labels(&mut spec, stored).map_err(with_object_name("service", &name))?;
             if stored.is_some_and(|info| stack_of(&info.service.spec.labels) != Some(self.stack)) {
-                return Err(self.taken("service", &name));
+                return Err(self.name_taken_error("service", &name));
             }
             if services.iter().any(|other| other.name == name) {
                 let message = format!("two services are named {name}, since netd ignores case");
                 return Err(ApiError::new(Code::Invalid, message, "rename one of them"));
             }
+
             self.preview(&name, spec.clone())
                 .await
-                .map_err(about("service", &name))?;
+                .map_err(with_object_name("service", &name))?;
             services.push(PlannedService {
                 name,
                 body,
@@ -343,57 +366,66 @@ impl<'a> Planner<'a> {
                 dependencies: self
                     .dependencies
                     .iter()
-                    .filter(|d| d.service == name_in(body))
+                    .filter(|dependency| dependency.service == name_of(body))
                     .collect(),
                 spec,
-                hooks: self.hooks_of(body).await?,
+                hooks: self.check_hooks(body).await?,
                 ended: Ended::None,
             });
         }
         Ok(services)
     }
 
-    /// Checks their jobs. Each replaces a service of its name, which must therefore be such a job too.
-    async fn hooks_of(&self, body: &Value) -> Result<&'a [Hook], ApiError> {
-        let hooks = self.hooks.get(name_in(body)).map_or(&[][..], Vec::as_slice);
+    /// Returns a service's hooks, after validating their jobs.
+    ///
+    /// Each job replaces any service of its name, which must therefore be such a job too.
+    async fn check_hooks(&self, body: &Value) -> Result<&'a [Hook], ApiError> {
+        let hooks = self.hooks.get(name_of(body)).map_or(&[][..], Vec::as_slice);
         for job in hooks.iter().map(|hook| hook.job(body)) {
-            let name = name_in(&job);
+            let name = name_of(&job);
             let earlier = self.cluster.deployed(&job).map(|info| &info.service.spec.labels);
-            if earlier.is_some_and(|labels| {
-                labels.get(Hook::LABEL).map(String::as_str) != job["Labels"][Hook::LABEL].as_str()
-            }) || self
+            let job_label = job["Labels"][Hook::LABEL].as_str();
+            let is_taken_in_cluster =
+                earlier.is_some_and(|labels| labels.get(Hook::LABEL).map(String::as_str) != job_label);
+            let is_taken_in_file = self
                 .requests
                 .services
                 .iter()
-                .any(|other| name_in(other).eq_ignore_ascii_case(name))
-            {
+                .any(|other| name_of(other).eq_ignore_ascii_case(name));
+            if is_taken_in_cluster || is_taken_in_file {
                 let message = format!(
                     "pre_start of {} needs the name {name}, which a service has",
-                    name_in(body)
+                    name_of(body)
                 );
                 return Err(ApiError::new(Code::Conflict, message, "rename one of the two services"));
             }
+
             if earlier.is_none() {
-                let (name, spec) = service::dry_run(self.netd, &job).await.map_err(about("job", name))?;
-                self.preview(&name, spec).await.map_err(about("job", &name))?;
+                let (name, spec) = service::dry_run(self.netd, &job)
+                    .await
+                    .map_err(with_object_name("job", name))?;
+                self.preview(&name, spec)
+                    .await
+                    .map_err(with_object_name("job", &name))?;
             }
         }
         Ok(hooks)
     }
 
-    /// Why some of the service's tasks would have no node.
+    /// Returns why some of the service's tasks would have no node, or `None` if all can be placed.
     pub(super) async fn placement_problem(&self, body: &Value) -> Result<Option<String>, ApiError> {
         let (name, spec) = service::dry_run(self.netd, body).await?;
         Ok(self.preview(&name, spec).await?.problem)
     }
 
-    fn is_held(&self, port: &PortRange, except: &Name) -> bool {
+    fn is_published_by_other(&self, port: &PortRange, except: &Name) -> bool {
         let mut others = self.cluster.services.iter().filter(|info| info.name != *except);
-        others.any(|info| holds(info, port))
+        others.any(|info| publishes(info, port))
     }
 
     /// Lets the leader check a service, less the parts that depend on earlier steps of the plan.
     async fn preview(&self, name: &Name, mut spec: ServiceSpec) -> Result<PlacementView, ApiError> {
+        // Networks that the plan has yet to create.
         if spec
             .networks
             .iter()
@@ -410,15 +442,22 @@ impl<'a> Planner<'a> {
         spec.fields
             .network_options
             .retain(|network, _| spec.networks.contains(network));
-        spec.publish.retain(|port| !self.is_held(&PortRange::of(port), name));
-        spec.fields.port_ranges.retain(|range| !self.is_held(range, name));
-        public_names::leave_out_moving(name, &mut spec, &self.cluster.services);
+
+        // Ports and names that another service may give up first.
+        spec.publish
+            .retain(|port| !self.is_published_by_other(&PortRange::of(port), name));
+        spec.fields
+            .port_ranges
+            .retain(|range| !self.is_published_by_other(range, name));
+        public_names::remove_contested_names(name, &mut spec, &self.cluster.services);
+
+        // The stack's own secrets and configs. External ones must exist already.
         let run = spec.run_mut();
-        for (kind, references, own) in [
+        for (kind, references, stack_files) in [
             (FileKind::Secret, &mut run.secrets, &self.requests.secrets),
             (FileKind::Config, &mut run.configs, &self.requests.configs),
         ] {
-            references.retain(|reference| own.iter().all(|body| name_in(body) != reference.source));
+            references.retain(|reference| stack_files.iter().all(|body| name_of(body) != reference.source));
             let mut external = references.iter().map(|reference| &reference.source);
             if let Some(absent) = external.find(|source| !self.cluster.has_file(kind, source)) {
                 let hint = format!("netctl {kind} create {absent} FILE");
@@ -429,17 +468,20 @@ impl<'a> Planner<'a> {
                 ));
             }
         }
-        let (path, change) = (format!("/v1/services/{name}/preview"), Preview::Spec(Box::new(spec)));
+
+        let path = format!("/v1/services/{name}/preview");
+        let change = Preview::Spec(Box::new(spec));
         self.netd.post(&path, &change).await
     }
 }
 
-/// A service must give up a port before another takes it, and still comes after those that it depends on.
-fn order_by_ports(services: &mut [PlannedService]) -> Run {
-    for done in 0..services.len() {
-        let rest = &mut services[done..];
-        let is_free = |planned: &PlannedService| !rest.iter().any(|other| planned.comes_after(other));
-        let Some(next) = rest.iter().position(is_free) else {
+/// Sorts topologically: a service follows its dependencies, and those whose ports it takes. Fails on a
+/// cycle.
+fn sort_for_deployment(services: &mut [PlannedService]) -> CommandResult {
+    for sorted in 0..services.len() {
+        let rest = &mut services[sorted..];
+        let is_unblocked = |planned: &PlannedService| !rest.iter().any(|other| planned.comes_after(other));
+        let Some(next) = rest.iter().position(is_unblocked) else {
             let names = Vec::from_iter(rest.iter().map(|planned| planned.name.as_str())).join(", ");
             let message = format!("the services {names} wait for each other's published ports or public names");
             return Err(ApiError::new(
@@ -448,35 +490,39 @@ fn order_by_ports(services: &mut [PlannedService]) -> Run {
                 "deploy once without the ports that move, then with them",
             ));
         };
+        // Move it to the front, and keep the order of the others.
         rest[..=next].rotate_right(1);
     }
     Ok(())
 }
 
+/// Whether `taker` needs a port or a public name that `holder` has before the deployment.
 fn takes_port_of(taker: &PlannedService, holder: &PlannedService) -> bool {
     let takes = |info: &ServiceInfo| {
-        PortList::of(&taker.spec).places().any(|port| holds(info, &port))
-            || public_names::waits_for(&taker.spec, &info.service.spec)
+        PortList::of(&taker.spec).places().any(|port| publishes(info, &port))
+            || public_names::is_blocked_by(&taker.spec, &info.service.spec)
     };
     taker.name != holder.name && holder.stored.is_some_and(takes)
 }
 
-fn holds(info: &ServiceInfo, port: &PortRange) -> bool {
-    info.service.published().places().any(|held| held.clashes(port))
+fn publishes(info: &ServiceInfo, port: &PortRange) -> bool {
+    info.service.published().places().any(|in_use| in_use.clashes(port))
 }
 
-/// `held` lists the ports of the services that the plan leaves alone.
-fn check_ports<'a>(services: &'a [PlannedService], mut held: Vec<(&'a Name, PortRange)>) -> Run {
+/// Fails if two services would publish one port. `in_use` has the ports of those that the plan leaves
+/// alone.
+fn check_ports<'a>(services: &'a [PlannedService], mut in_use: Vec<(&'a Name, PortRange)>) -> CommandResult {
     for PlannedService { name, spec, .. } in services {
+        // 0 stands for a port that netd chooses.
         for port in PortList::of(spec).places().filter(|port| port.first != 0) {
-            if let Some((holder, other)) = held.iter().find(|(_, other)| other.clashes(&port)) {
+            if let Some((holder, other)) = in_use.iter().find(|(_, other)| other.clashes(&port)) {
                 let message = format!(
                     "service {name}: port '{}' is already in use by service '{holder}'",
                     port.within(other).first
                 );
                 return Err(ApiError::new(Code::Conflict, message, "publish another port"));
             }
-            held.push((name, port));
+            in_use.push((name, port));
         }
     }
     Ok(())

@@ -1,4 +1,7 @@
-//! Runs the steps of `pre_start` as jobs, before a service is created or its tasks are replaced.
+//! Runs the steps of a Compose service's `pre_start`, such as a database migration.
+//!
+//! They are due when the service is created or its tasks are replaced. The old tasks stop first. Each step
+//! (*hook*) then runs as a job: a temporary service whose task must succeed.
 
 use model::{
     ApiError, Code, Name,
@@ -8,13 +11,13 @@ use netd_swarm::service;
 use serde_json::{Value, json};
 
 use super::{
-    plan::{PlannedService, image_in, name_in},
-    report::about,
+    plan::{PlannedService, image_of, name_of},
+    report::with_object_name,
     scale,
 };
 use crate::{
-    Run,
-    commands::service::tasks_ended,
+    CommandResult,
+    commands::service::wait_for_tasks_to_end,
     context::{Context, WaitArgs},
     docker_credentials,
     output::{Format, Output, stderr},
@@ -30,31 +33,50 @@ pub(super) struct PreStart<'a> {
 }
 
 impl PreStart<'_> {
-    /// Pins the image in `body` if the update would. A new digest makes the steps due, and they must run on it.
-    pub(super) async fn run(&self, planned: &PlannedService<'_>, body: &mut Value, options: &service::Options) -> Run {
+    /// Runs the service's steps if they are due. `body` is the spec, in Swarm's JSON, that the caller writes
+    /// next.
+    ///
+    /// If that update would pin the image to a digest, this pins it in `body` beforehand: a new digest makes
+    /// the steps due, and they must run on it.
+    pub(super) async fn run(
+        &self,
+        planned: &PlannedService<'_>,
+        body: &mut Value,
+        options: &service::Options,
+    ) -> CommandResult {
         let Some(first) = planned.hooks.first() else {
             return Ok(());
         };
+
         if options.resolve_image {
             let mut job = first.job(body);
-            job["TaskTemplate"]["ContainerSpec"]["Image"] = image_in(body).into();
-            let image = self.check(job).await.map_err(about("service", &planned.name))?;
+            job["TaskTemplate"]["ContainerSpec"]["Image"] = image_of(body).into();
+            let image = self
+                .validate_job(job)
+                .await
+                .map_err(with_object_name("service", &planned.name))?;
             body["TaskTemplate"]["ContainerSpec"]["Image"] = image.into();
         }
+
         let (name, spec) = service::dry_run(&self.cx.client, body).await?;
         if !planned.starts_anew_with(&spec) {
             return Ok(());
         }
+
         let jobs = Vec::from_iter(planned.hooks.iter().map(|hook| hook.job(body)));
         if planned.stored.is_some() && spec.job.is_none() {
+            // Find invalid jobs while the old tasks still run.
             for job in &jobs {
-                self.check(job.clone()).await.map_err(about("job", name_in(job)))?;
+                self.validate_job(job.clone())
+                    .await
+                    .map_err(with_object_name("job", name_of(job)))?;
             }
-            scale::to(self.cx, self.wait, &name, 0).await?;
+            scale::set_replicas(self.cx, self.wait, &name, 0).await?;
         }
         self.check_stopped(&name).await?;
+
         for job in &jobs {
-            self.complete(job).await.map_err(|mut e| {
+            self.run_to_completion(job).await.map_err(|mut e| {
                 e.message = format!(
                     "service {name} does not run, since its pre_start has not succeeded: {}",
                     e.message
@@ -65,56 +87,64 @@ impl PreStart<'_> {
         Ok(())
     }
 
-    /// Returns the pinned image. netd checks and pins one only for a service, so this makes one without tasks.
-    async fn check(&self, mut job: Value) -> Result<Option<String>, ApiError> {
+    /// Has netd validate a job, and returns its image with the digest.
+    ///
+    /// netd checks and pins an image only for a stored service, so this briefly creates one without tasks.
+    async fn validate_job(&self, mut job: Value) -> Result<Option<String>, ApiError> {
         job["Mode"] = json!({"Replicated": {"Replicas": 0}});
-        let info = self.create(&job).await?;
+        let info = self.create_job(&job).await?;
         self.remove(&info).await?;
         Ok(info.service.spec.run().image.clone())
     }
 
-    /// A step must not meet the old tasks on their data.
-    async fn check_stopped(&self, name: &Name) -> Run {
+    /// Fails if an old task may still run, since a step must not use the data at the same time.
+    async fn check_stopped(&self, name: &Name) -> CommandResult {
         let ending: Vec<EndingTask> = self.cx.client.get(&format!("/v1/services/{name}/ending")).await?;
-        ending.first().map_or(Ok(()), |task| {
-            let message = format!(
-                "{} may still run on {}, so pre_start has not begun",
-                task.id, task.hostname
-            );
-            Err(wait::not_converged(message, "deploy again when that node answers"))
-        })
+        let Some(task) = ending.first() else {
+            return Ok(());
+        };
+        let message = format!(
+            "{} may still run on {}, so pre_start has not begun",
+            task.id, task.hostname
+        );
+        Err(wait::not_converged(message, "deploy again when that node answers"))
     }
 
-    /// A job that fails stays, with its logs.
-    async fn complete(&self, job: &Value) -> Run {
-        let info = self.create(job).await?;
+    /// Runs a job, and removes it once it has succeeded. A job that fails stays, with its logs.
+    async fn run_to_completion(&self, job: &Value) -> CommandResult {
+        let info = self.create_job(job).await?;
         if self.cx.out.format != Format::Name {
             stderr(&format!("waiting until {} has completed\n", info.name));
         }
-        let ended = wait::service_ready(self.cx, self.wait, &info.name, &mut silent()).await;
+        let ended = wait::service_ready(self.cx, self.wait, &info.name, &mut silent_progress()).await;
         ended.map_err(|e| wait::not_converged(e.message, &e.hint))?;
         self.remove(&info).await
     }
 
-    async fn create(&self, job: &Value) -> Result<ServiceInfo, ApiError> {
-        let (netd, path) = (&self.cx.client, format!("/v1/services/{}", name_in(job).to_lowercase()));
+    async fn create_job(&self, job: &Value) -> Result<ServiceInfo, ApiError> {
+        let netd = &self.cx.client;
+        let path = format!("/v1/services/{}", name_of(job).to_lowercase());
         match netd.get::<ServiceInfo>(&path).await {
             Err(e) if e.code == Code::NotFound => {}
             earlier => self.remove_earlier(&earlier?).await?,
         }
+
         let mut options = service::Options {
             resolve_image: self.resolve_images,
             ..Default::default()
         };
         if self.with_registry_auth {
-            options.registry_auth = docker_credentials::registry_auth(image_in(job))?;
+            options.registry_auth = docker_credentials::registry_auth(image_of(job))?;
         }
         service::apply(netd, job, &options).await?;
         netd.get(&path).await
     }
 
-    /// An earlier deployment may have given up waiting for a migration, which must not be cut short.
-    pub(super) async fn remove_earlier(&self, info: &ServiceInfo) -> Run {
+    /// Removes a job that an earlier deployment has left.
+    ///
+    /// Fails if it still runs: that deployment may have given up waiting for a migration, which must not be cut
+    /// short.
+    pub(super) async fn remove_earlier(&self, info: &ServiceInfo) -> CommandResult {
         let name = &info.name;
         let (_, tasks) = wait::read_service_and_tasks(self.cx, name).await?;
         if tasks.iter().any(|task| task.state == TaskState::Running) {
@@ -127,13 +157,13 @@ impl PreStart<'_> {
         self.remove(info).await
     }
 
-    async fn remove(&self, info: &ServiceInfo) -> Run {
+    async fn remove(&self, info: &ServiceInfo) -> CommandResult {
         service::remove(&self.cx.client, info).await?;
-        tasks_ended(self.cx, &info.name, self.wait, &mut silent()).await
+        wait_for_tasks_to_end(self.cx, &info.name, self.wait, &mut silent_progress()).await
     }
 }
 
-/// Several services wait at once, and their lines of progress would overwrite each other.
-fn silent() -> Progress {
+/// Shows nothing, because several services wait at once and their lines would overwrite each other.
+fn silent_progress() -> Progress {
     Progress::new(Output::new(Format::Name))
 }

@@ -1,4 +1,7 @@
-//! Names for HTTPS in a plan. Like ports, they may pass from one service to another within a deployment.
+//! Checks the public HTTPS names in a deployment's plan.
+//!
+//! A label of a service routes such a name to it, through netd's proxy on ports 80 and 443. Each name leads
+//! to one service, but like a port it may pass to another within a deployment.
 
 use std::collections::BTreeMap;
 
@@ -9,60 +12,66 @@ use model::{
     spec::PortList,
 };
 
-use crate::Run;
+use crate::CommandResult;
 
 /// Fills in the routes that netd will make of the labels.
-pub(super) fn read(spec: &mut ServiceSpec, stored: Option<&ServiceInfo>) -> Run {
-    let none = ServiceSpec::default();
-    let had = stored.map_or(&none, |info| &info.service.spec);
-    if https::has_dormant_labels(spec, had) {
-        // They must not block the deployment, so netd alone decides whether they take effect.
+pub(super) fn add_routes_from_labels(spec: &mut ServiceSpec, stored: Option<&ServiceInfo>) -> CommandResult {
+    let empty = ServiceSpec::default();
+    let previous = stored.map_or(&empty, |info| &info.service.spec);
+    if https::has_dormant_labels(spec, previous) {
+        // Labels that were stored without effect must not block the deployment. netd alone decides about them.
         return Ok(());
     }
-    https::follow_labels(spec, had)
+    https::follow_labels(spec, previous)
 }
 
-/// A published port that the proxy needs.
-fn port_of_proxy(spec: &ServiceSpec) -> Option<u16> {
+/// Returns port 80 or 443 if `spec` publishes it, and so keeps it from the proxy.
+fn conflicting_proxy_port(spec: &ServiceSpec) -> Option<u16> {
     let ports = PortList::of(spec);
     [80, 443].into_iter().find(|port| {
         ports
             .places()
-            .any(|place| place.proto == Proto::Tcp && (place.first..=place.last).contains(port))
+            .any(|range| range.proto == Proto::Tcp && (range.first..=range.last).contains(port))
     })
 }
 
-/// Whether another service, as `holder`, stands in the way of these names.
-pub(super) fn waits_for(taker: &ServiceSpec, holder: &ServiceSpec) -> bool {
+/// Whether `holder` has one of the names of `taker`, or a port that the proxy needs to serve them.
+pub(super) fn is_blocked_by(taker: &ServiceSpec, holder: &ServiceSpec) -> bool {
     taker
         .fields
         .https
         .keys()
-        .any(|name| holder.fields.https.contains_key(name) || port_of_proxy(holder).is_some())
+        .any(|name| holder.fields.https.contains_key(name) || conflicting_proxy_port(holder).is_some())
 }
 
-/// The leader would judge such names by the cluster before the deployment. [`check`] judges them instead.
-pub(super) fn leave_out_moving(name: &Name, spec: &mut ServiceSpec, all: &[ServiceInfo]) {
+/// Removes the names from a spec that is about to be previewed, if another service still blocks one of
+/// them.
+///
+/// The leader would judge them by the cluster before the deployment. [`check_conflicts`] judges them instead.
+pub(super) fn remove_contested_names(name: &Name, spec: &mut ServiceSpec, services: &[ServiceInfo]) {
     let mut routed = spec.clone();
-    // The leader names a faulty label.
+    // An invalid label is ignored here, since the leader reports it.
     routed.fields.https.extend(https::labelled(spec).unwrap_or_default());
-    let mut others = all
+
+    let mut others = services
         .iter()
         .filter(|info| info.name != *name && info.name.as_str() != PROXY);
-    if others.any(|info| waits_for(&routed, &info.service.spec)) {
-        let is_other = |key: &String, _: &mut String| !key.to_ascii_lowercase().starts_with(https::LABEL);
-        spec.labels.retain(is_other);
-        spec.run_mut().container_labels.retain(is_other);
+    if others.any(|info| is_blocked_by(&routed, &info.service.spec)) {
+        let is_unrelated = |key: &String, _: &mut String| !key.to_ascii_lowercase().starts_with(https::LABEL);
+        spec.labels.retain(is_unrelated);
+        spec.run_mut().container_labels.retain(is_unrelated);
         spec.fields.https.clear();
     }
 }
 
-/// Takes all services as they will be, those of the plan last.
-pub(super) fn check(all: &[(&Name, &ServiceSpec)]) -> Run {
-    let has_proxy = all.iter().any(|(service, _)| service.as_str() == PROXY);
+/// Fails if two services have one name, or one blocks a port of the proxy.
+///
+/// `services` are all services as they will be after the deployment, those of the plan last.
+pub(super) fn check_conflicts(services: &[(&Name, &ServiceSpec)]) -> CommandResult {
+    let has_proxy = services.iter().any(|(service, _)| service.as_str() == PROXY);
     let mut holders = BTreeMap::new();
-    for (service, spec) in all {
-        if let Some(port) = port_of_proxy(spec).filter(|_| !has_proxy) {
+    for (service, spec) in services {
+        if !has_proxy && let Some(port) = conflicting_proxy_port(spec) {
             let message = format!("HTTPS needs port {port}, which the service {service} publishes");
             return Err(ApiError::new(Code::Conflict, message, "take that port from it"));
         }

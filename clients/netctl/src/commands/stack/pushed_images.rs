@@ -1,4 +1,8 @@
-//! `--push` and `--build` of a deployment.
+//! `stack deploy --push` and `--build`: copies images from this host's Docker to the nodes, without a
+//! registry.
+//!
+//! A pushed image gets a new name in the cluster. That name replaces the local one in the services, and in
+//! their hooks (the steps of `pre_start`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,9 +16,9 @@ use serde_json::json;
 
 use super::{
     compose::{self, ComposeArgs, Loaded},
-    plan::image_in,
+    plan::image_of,
 };
-use crate::{Run, context::Context, output::stderr, push};
+use crate::{CommandResult, context::Context, output::stderr, push};
 
 #[derive(Debug, Args)]
 pub(super) struct PushArgs {
@@ -26,7 +30,7 @@ pub(super) struct PushArgs {
     pub(super) build: bool,
 }
 
-/// The conversion writes `shop` as `shop:latest`, and leaves out Docker Hub.
+/// Spells an image as the converted files do: `shop` becomes `shop:latest`, and Docker Hub is left out.
 fn normalized(image: &str) -> String {
     netd_compose::normalize_image(image).unwrap_or_else(|_| image.to_owned())
 }
@@ -36,7 +40,7 @@ impl PushArgs {
         self.push || self.build
     }
 
-    pub(super) fn check_files(&self, files: &[PathBuf]) -> Run {
+    pub(super) fn check_files(&self, files: &[PathBuf]) -> CommandResult {
         if self.build && files.iter().any(|file| file == Path::new("-")) {
             return Err(ApiError::new(
                 Code::Invalid,
@@ -47,7 +51,8 @@ impl PushArgs {
         Ok(())
     }
 
-    /// Returns the images of the services with `build`.
+    /// Runs `docker compose build` if `--build` is given. Either way, returns the images of the services with
+    /// `build`.
     pub(super) fn build(
         &self,
         loaded: &Loaded,
@@ -70,40 +75,43 @@ impl PushArgs {
         built: BTreeSet<String>,
         wanted: &mut Conversion,
         dry_run: bool,
-    ) -> Run {
+    ) -> CommandResult {
         if !self.are_given() {
             return Ok(());
         }
-        let mut of_hooks = Vec::from_iter(wanted.hooks.values_mut().flatten().filter_map(|hook| hook.image_mut()));
-        let of_services = wanted.requests.services.iter().map(image_in);
-        let named = BTreeSet::from_iter(
-            of_services
-                .chain(of_hooks.iter().map(|image| image.as_str()))
+
+        let mut hook_images = Vec::from_iter(wanted.hooks.values_mut().flatten().filter_map(|hook| hook.image_mut()));
+        let service_images = wanted.requests.services.iter().map(image_of);
+        let used = BTreeSet::from_iter(
+            service_images
+                .chain(hook_images.iter().map(|image| image.as_str()))
                 .map(normalized),
         );
-        if let Some(other) = built.difference(&named).next() {
-            // Compose reads `.env`, and `docker stack` does not.
+        if let Some(unused) = built.difference(&used).next() {
+            // The names can differ because Compose reads `.env`, and `docker stack` does not.
             return Err(ApiError::new(
                 Code::Invalid,
-                format!("Compose builds {other}, which no service of the stack runs"),
+                format!("Compose builds {unused}, which no service of the stack runs"),
                 "export the variables in its name, or add --spec compose",
             ));
         }
+
         let mut pushed = BTreeMap::new();
-        for local in named.into_iter().filter(|image| pushed_image::digest(image).is_none()) {
+        for local in used.into_iter().filter(|image| pushed_image::digest(image).is_none()) {
             if built.contains(&local) || (self.push && push::local_id(&local)?.is_some()) {
                 pushed.insert(local.clone(), push::for_service(cx, &local, dry_run).await?);
             } else if self.push {
                 stderr(&format!("note: this host has no image {local}, so the nodes pull it\n"));
             }
         }
-        for name in &mut of_hooks {
+
+        for name in &mut hook_images {
             if let Some(image) = pushed.get(&normalized(name)) {
                 image.name.clone_into(name);
             }
         }
         for body in &mut wanted.requests.services {
-            if let Some(image) = pushed.get(&normalized(image_in(body))) {
+            if let Some(image) = pushed.get(&normalized(image_of(body))) {
                 let (os, architecture) = image.platform.split_once('/').unwrap_or_default();
                 body["TaskTemplate"]["Placement"]["Platforms"] = json!([{"OS": os, "Architecture": architecture}]);
                 body["TaskTemplate"]["ContainerSpec"]["Image"] = json!(image.name);

@@ -1,21 +1,23 @@
-//! `netctl stack rm`
+//! `netctl stack rm`: removes the services of stacks, and then their secrets, configs and networks. Volumes
+//! stay.
 
 use netd_swarm::{file, network, service};
 
 use super::{
     inventory::Inventory,
-    report::{Report, about, fail_with},
+    report::{Report, combine_errors, with_object_name},
 };
 use crate::{
-    Run,
-    commands::service::tasks_ended,
+    CommandResult,
+    commands::service::wait_for_tasks_to_end,
     context::{Context, WaitArgs},
     output::stderr,
     progress::Progress,
     wait,
 };
 
-pub(super) async fn run(cx: &Context, stacks: &[String], wait: &WaitArgs) -> Run {
+/// Removes each stack. A failed removal does not stop the others; the errors are reported together.
+pub(super) async fn run(cx: &Context, stacks: &[String], wait: &WaitArgs) -> CommandResult {
     let mut errors = Vec::new();
     for stack in stacks {
         let objects = Inventory::read(&cx.client).await?.only(stack);
@@ -23,41 +25,50 @@ pub(super) async fn run(cx: &Context, stacks: &[String], wait: &WaitArgs) -> Run
             stderr(&format!("Nothing found in stack: {stack}\n"));
             continue;
         }
+
         let mut report = Report::new(cx, stack);
-        match remove(cx, &objects, wait, &mut report).await {
+        match remove_objects(cx, &objects, wait, &mut report).await {
             Ok(()) => report.print(cx, "removed")?,
             Err(error) => errors.push(error),
         }
     }
-    fail_with(errors)
+    combine_errors(errors)
 }
 
-/// Goes on past a secret, config or network that something else still uses.
-pub(super) async fn remove(cx: &Context, objects: &Inventory, wait: &WaitArgs, report: &mut Report) -> Run {
+/// Removes `objects`. A secret, config or network that is still in use is an error, but the others are
+/// removed.
+pub(super) async fn remove_objects(
+    cx: &Context,
+    objects: &Inventory,
+    wait: &WaitArgs,
+    report: &mut Report,
+) -> CommandResult {
     for info in &objects.services {
         report.add_outcome("service", "removed", service::remove(&cx.client, info).await?);
         super::data::note_adopted(info);
     }
+
     if !wait.detach && !objects.services.is_empty() {
-        // The tasks keep their networks while they drain.
+        // Wait before removing the networks, which the tasks still use while they drain.
         let mut progress = Progress::new(cx.out);
-        wait::everywhere(cx, wait, report.revision, &mut progress).await?;
+        wait::until_applied(cx, wait, report.revision, &mut progress).await?;
         for info in &objects.services {
-            tasks_ended(cx, &info.name, wait, &mut progress).await?;
+            wait_for_tasks_to_end(cx, &info.name, wait, &mut progress).await?;
         }
     }
+
     let mut errors = Vec::new();
     for (kind, view) in &objects.files {
         match file::remove(&cx.client, *kind, &view.name, &view.meta.id).await {
             Ok(outcome) => report.add_outcome(kind.noun(), "removed", outcome),
-            Err(error) => errors.push(about(kind.noun(), &view.name)(error)),
+            Err(error) => errors.push(with_object_name(kind.noun(), &view.name)(error)),
         }
     }
     for info in &objects.networks {
         match network::remove(&cx.client, info).await {
             Ok(()) => report.add("network", info.name.to_string(), "removed", &[]),
-            Err(error) => errors.push(about("network", &info.name)(error)),
+            Err(error) => errors.push(with_object_name("network", &info.name)(error)),
         }
     }
-    fail_with(errors)
+    combine_errors(errors)
 }

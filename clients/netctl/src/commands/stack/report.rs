@@ -1,4 +1,4 @@
-//! The changes that a command has made to a stack.
+//! Records the changes that `stack deploy` and `stack rm` make, and prints each as it happens.
 
 use std::fmt::Display;
 
@@ -7,15 +7,16 @@ use netd_swarm::Outcome;
 use serde::Serialize;
 
 use crate::{
-    Run,
+    CommandResult,
     context::Context,
     output::{Format, stderr},
 };
 
-/// The answer for `-o json`.
+/// The changes so far. `-o json` prints this at the end.
 #[derive(Serialize)]
 pub(super) struct Report {
     pub(super) stack: String,
+    /// The cluster's revision after the last change, which the command waits for.
     pub(super) revision: u64,
     objects: Vec<Object>,
     warnings: Vec<String>,
@@ -58,20 +59,21 @@ impl Report {
         self.add(kind, outcome.name, action, &outcome.warnings);
     }
 
+    /// Whether this command has created the object.
     pub(super) fn created(&self, kind: &str, name: &str) -> bool {
         self.objects
             .iter()
             .any(|object| (object.kind, object.name.as_str(), object.action) == (kind, name, "created"))
     }
 
-    pub(super) fn print(&self, cx: &Context, state: &str) -> Run {
+    pub(super) fn print(&self, cx: &Context, state: &str) -> CommandResult {
         cx.out
-            .done(&format!("stack {} is {state}", self.stack), &self.stack, self)
+            .print_result(&format!("stack {} is {state}", self.stack), &self.stack, self)
     }
 }
 
-/// Puts the object's name in front of an error.
-pub(super) fn about<E: Into<ApiError>>(kind: &str, name: impl Display) -> impl FnOnce(E) -> ApiError {
+/// Returns a function for `map_err` that puts `KIND NAME: ` in front of an error's message.
+pub(super) fn with_object_name<E: Into<ApiError>>(kind: &str, name: impl Display) -> impl FnOnce(E) -> ApiError {
     move |error| {
         let mut error = error.into();
         error.message = format!("{kind} {name}: {}", error.message);
@@ -79,8 +81,8 @@ pub(super) fn about<E: Into<ApiError>>(kind: &str, name: impl Display) -> impl F
     }
 }
 
-/// Fails with all messages, and the code and hint of the first.
-pub(super) fn fail_with(errors: Vec<ApiError>) -> Run {
+/// Joins the messages into one error, with the code and hint of the first. Returns `Ok` if there is none.
+pub(super) fn combine_errors(errors: Vec<ApiError>) -> CommandResult {
     let joined = errors.into_iter().reduce(|mut all, next| {
         all.message = format!("{}\n{}", all.message, next.message);
         all

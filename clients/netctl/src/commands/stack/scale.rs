@@ -1,4 +1,5 @@
-//! Changes the replicas of a deployed service, ahead of its update.
+//! Scales a service ahead of its update in `stack deploy`: to stop it for `pre_start`, or to revive ended
+//! tasks.
 
 use model::{
     Name,
@@ -6,21 +7,24 @@ use model::{
 };
 
 use crate::{
-    Run,
-    commands::service::tasks_ended,
+    CommandResult,
+    commands::service::wait_for_tasks_to_end,
     context::{Context, WaitArgs},
     output::{Format, Output},
     progress::Progress,
     wait,
 };
 
-/// Returns when the surplus tasks are gone.
-pub(super) async fn to(cx: &Context, args: &WaitArgs, name: &Name, replicas: u32) -> Run {
+/// Sets the number of replicas, and waits until any surplus tasks have ended.
+pub(super) async fn set_replicas(cx: &Context, args: &WaitArgs, name: &Name, replicas: u32) -> CommandResult {
     let changed: ChangeAnswer = cx
         .client
         .post(&format!("/v1/services/{name}/scale"), &Scale { replicas })
         .await?;
+
+    // This format shows no progress. Several services wait at once, and their lines would overwrite each
+    // other.
     let progress = &mut Progress::new(Output::new(Format::Name));
-    wait::everywhere(cx, args, changed.revision, progress).await?;
-    tasks_ended(cx, name, args, progress).await
+    wait::until_applied(cx, args, changed.revision, progress).await?;
+    wait_for_tasks_to_end(cx, name, args, progress).await
 }

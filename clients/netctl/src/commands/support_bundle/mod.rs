@@ -1,4 +1,6 @@
-//! `netctl support-bundle`: one archive for a bug report.
+//! `netctl support-bundle`: packs this node's state and logs into one archive for a bug report.
+//!
+//! `sources` collects the parts, and `redact` removes secrets from them before anything is written.
 
 pub(crate) mod redact;
 mod sources;
@@ -16,7 +18,7 @@ use flate2::{Compression, write::GzEncoder};
 use model::{ApiError, Code};
 use netd_util::clock::unix_ms;
 
-use crate::{Run, context::Context, output, progress::Progress, timestamps};
+use crate::{CommandResult, context::Context, output, progress::Progress, timestamps};
 
 /// Lists the parts that could not be read, with the reasons.
 const MISSING: &str = "missing.txt";
@@ -32,51 +34,53 @@ pub(crate) struct BundleArgs {
     file: Option<PathBuf>,
 }
 
-pub(crate) async fn run(cx: &Context, args: BundleArgs) -> Run {
+pub(crate) async fn run(cx: &Context, args: BundleArgs) -> CommandResult {
     let now = unix_ms();
     let time: String = timestamps::rfc3339(now)
         .replace(['-', ':'], "")
         .chars()
-        .take(15)
+        .take("YYYYMMDDThhmmss".len())
         .collect();
-    let folder = format!("netd-support-{time}");
-    let path = args.file.unwrap_or_else(|| format!("{folder}.tar.gz").into());
+    let directory = format!("netd-support-{time}");
+    let path = args.file.unwrap_or_else(|| format!("{directory}.tar.gz").into());
     let name = path.display().to_string();
-    let failed = |e: io::Error| {
-        let hint = format!("netctl support-bundle /var/tmp/{folder}.tar.gz");
+    let write_error = |e: io::Error| {
+        let hint = format!("netctl support-bundle /var/tmp/{directory}.tar.gz");
         ApiError::new(Code::Conflict, format!("cannot write {name}: {e}"), hint)
     };
     if path.exists() {
-        return Err(failed(io::Error::other("it exists already")));
+        return Err(write_error(io::Error::other("it exists already")));
     }
 
-    let (mut files, mut missing) = (BTreeMap::new(), Vec::new());
+    let mut files = BTreeMap::new();
+    let mut missing = Vec::new();
     for (part, content) in sources::read_all(cx.client.target(), &mut Progress::new(cx.out)).await {
         match content {
             Ok(text) => drop(files.insert(part, text)),
             Err(why) => missing.push(format!("{part}: {why}\n")),
         }
     }
-    let found: Vec<&str> = files.keys().copied().collect();
+    let parts: Vec<&str> = files.keys().copied().collect();
     files.insert(MISSING, missing.concat());
-    redact::all(&mut files);
+    redact::redact_files(&mut files);
 
     let file = File::options().write(true).create_new(true).mode(0o600).open(&path);
-    if let Err(e) = write_archive(file.map_err(failed)?, &folder, now / 1000, &files) {
+    if let Err(e) = write_archive(file.map_err(write_error)?, &directory, now / 1000, &files) {
         // The first error is the one to report.
         let _ = fs::remove_file(&path);
-        return Err(failed(e));
+        return Err(write_error(e));
     }
-    let mut sentence = format!("{name} has {}", output::counted(found.len() as u64, "part"));
+
+    let mut sentence = format!("{name} has {}", output::counted(parts.len() as u64, "part"));
     if !missing.is_empty() {
         sentence += &format!("; its {MISSING} names {} that could not be read", missing.len());
     }
     sentence += "\nit shows names and addresses: read it before you pass it on";
     cx.out
-        .done(&sentence, &name, &serde_json::json!({ "file": name, "parts": found }))
+        .print_result(&sentence, &name, &serde_json::json!({ "file": name, "parts": parts }))
 }
 
-fn write_archive(file: File, folder: &str, time: u64, files: &BTreeMap<&str, String>) -> io::Result<()> {
+fn write_archive(file: File, directory: &str, time: u64, files: &BTreeMap<&str, String>) -> io::Result<()> {
     let mut archive = tar::Builder::new(GzEncoder::new(file, Compression::default()));
     for (name, text) in files {
         let mut header = tar::Header::new_gnu();
@@ -85,7 +89,7 @@ fn write_archive(file: File, folder: &str, time: u64, files: &BTreeMap<&str, Str
         header.set_uid(0);
         header.set_gid(0);
         header.set_mtime(time);
-        archive.append_data(&mut header, format!("{folder}/{name}"), text.as_bytes())?;
+        archive.append_data(&mut header, format!("{directory}/{name}"), text.as_bytes())?;
     }
     archive.into_inner()?.finish()?.sync_all()
 }

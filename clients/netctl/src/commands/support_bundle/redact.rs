@@ -1,7 +1,7 @@
 //! Takes everything out of a support bundle that may be a secret.
 //!
-//! Users put passwords into variables, arguments and labels, so all their values go. Messages may quote such a value,
-//! so its longer words go from all other text too.
+//! Users put passwords into variables, arguments and labels, so all such values are hidden. Messages may
+//! quote them, so their longer words are hidden in all other text too.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use serde_json::Value;
 
 const HIDDEN: &str = "[hidden]";
 /// Endings of the JSON keys below which users write free text. `path` is that of a health check.
-const FREE_TEXT: &[&str] = &[
+const FREE_TEXT_KEYS: &[&str] = &[
     "env",
     "command",
     "entrypoint",
@@ -19,21 +19,24 @@ const FREE_TEXT: &[&str] = &[
     "path",
 ];
 /// Beginnings of join tokens and unlock keys.
-const TOKENS: &[&str] = &["NETD1-", "NETDKEY-"];
+const TOKEN_PREFIXES: &[&str] = &["NETD1-", "NETDKEY-"];
 /// Shorter words, such as `true` or `8080`, are too common to remove from logs.
-const SHORTEST: usize = 6;
+const MIN_SECRET_LEN: usize = 6;
 
-pub(crate) fn all(files: &mut BTreeMap<&str, String>) {
-    let (mut secrets, mut names) = (BTreeSet::new(), BTreeSet::new());
+/// Redacts the files of a bundle in place. The keys of `files` are their names.
+pub(crate) fn redact_files(files: &mut BTreeMap<&str, String>) {
+    // First pass: hide the free text in the JSON files, and collect its words.
+    let mut secrets = BTreeSet::new();
+    let mut names = BTreeSet::new();
     let mut documents = BTreeMap::new();
     for (name, text) in files.iter().filter(|(name, _)| name.ends_with(".json")) {
         // Text that is cut off cannot be cleaned, so none of it stays.
         let mut json = serde_json::from_str(text).unwrap_or_else(|e| Value::from(format!("invalid JSON: {e}")));
-        each_string(&mut json, "", &mut |key, text| {
+        visit_strings(&mut json, "", &mut |key, text| {
             if is_free_text(key) {
                 secrets.extend(
                     text.split(is_separator)
-                        .filter(|word| word.len() >= SHORTEST)
+                        .filter(|word| word.len() >= MIN_SECRET_LEN)
                         .map(str::to_owned),
                 );
                 HIDDEN.clone_into(text);
@@ -43,32 +46,35 @@ pub(crate) fn all(files: &mut BTreeMap<&str, String>) {
         });
         documents.insert(*name, json);
     }
+
     // `DB_HOST=postgres` must not hide the service of that name.
     let secrets = &secrets - &names;
+
+    // Second pass: hide those words everywhere else.
     for (name, text) in files {
         *text = match documents.remove(name) {
             Some(mut json) => {
-                each_string(&mut json, "", &mut |_, text| *text = clean(text, &secrets));
+                visit_strings(&mut json, "", &mut |_, text| *text = redact_text(text, &secrets));
                 format!("{json:#}\n")
             }
-            None => clean(text, &secrets),
+            None => redact_text(text, &secrets),
         };
     }
 }
 
 fn is_free_text(key: &str) -> bool {
     let ending = key.rsplit('_').next().unwrap_or(key);
-    FREE_TEXT.iter().any(|free| free.eq_ignore_ascii_case(ending))
+    FREE_TEXT_KEYS.iter().any(|free| free.eq_ignore_ascii_case(ending))
 }
 
 /// Visits each string with its key. Everything below a key of free text has that key.
-fn each_string(json: &mut Value, key: &str, visit: &mut impl FnMut(&str, &mut String)) {
+fn visit_strings(json: &mut Value, key: &str, visit: &mut impl FnMut(&str, &mut String)) {
     match json {
         Value::String(text) => visit(key, text),
-        Value::Array(items) => items.iter_mut().for_each(|item| each_string(item, key, visit)),
+        Value::Array(items) => items.iter_mut().for_each(|item| visit_strings(item, key, visit)),
         Value::Object(fields) => {
             for (inner, value) in fields {
-                each_string(value, if is_free_text(key) { key } else { inner }, visit);
+                visit_strings(value, if is_free_text(key) { key } else { inner }, visit);
             }
         }
         _ => {}
@@ -79,27 +85,32 @@ fn is_separator(c: char) -> bool {
     c.is_whitespace() || "\"'`\\=,:;@/?&()[]{}<>.".contains(c)
 }
 
-fn clean(text: &str, secrets: &BTreeSet<String>) -> String {
+/// Hides the output of health checks, credentials in URLs, tokens, and each word that is in `secrets`.
+fn redact_text(text: &str, secrets: &BTreeSet<String>) -> String {
     let text: String = text.split_inclusive('\n').map(without_check_output).collect();
     let text: String = text
         .split_inclusive(char::is_whitespace)
         .map(without_credentials)
         .collect();
+
     let pieces = text.split_inclusive(is_separator).flat_map(|piece| {
         let (word, separator) = piece.split_at(piece.trim_end_matches(is_separator).len());
         let upper = word.to_ascii_uppercase();
-        let secret = secrets.contains(word) || TOKENS.iter().any(|token| upper.contains(token));
-        [if secret { HIDDEN } else { word }, separator]
+        let is_secret = secrets.contains(word) || TOKEN_PREFIXES.iter().any(|token| upper.contains(token));
+        [if is_secret { HIDDEN } else { word }, separator]
     });
     pieces.collect()
 }
 
 /// Hides the last line of a health check's output, which netd-run puts after its exit status.
+///
+/// The input includes journals, which carry no typed reasons. So this depends on netd-run's wording.
 fn without_check_output(line: &str) -> String {
-    let ends = ["exit status ", "killed by "]
+    let status_start = ["exit status ", "killed by "]
         .iter()
-        .filter_map(|words| line.find(words));
-    let output = ends.min().and_then(|at| Some(at + line[at..].find(": ")?));
+        .filter_map(|words| line.find(words))
+        .min();
+    let output = status_start.and_then(|start| Some(start + line[start..].find(": ")?));
     match output {
         Some(at) => format!("{}: {HIDDEN}{}", &line[..at], &line[line.trim_end().len()..]),
         None => line.to_owned(),
@@ -111,13 +122,13 @@ fn without_credentials(word: &str) -> String {
     let Some((scheme, rest)) = word.split_once("://") else {
         return word.to_owned();
     };
-    let (rest, blank) = rest.split_at(rest.trim_end().len());
+    let (rest, whitespace) = rest.split_at(rest.trim_end().len());
     let rest = rest
         .rsplit_once('@')
         .map_or(rest.to_owned(), |(_, host)| format!("{HIDDEN}@{host}"));
     match rest.split_once('?') {
-        Some((path, _)) => format!("{scheme}://{path}?{HIDDEN}{blank}"),
-        None => format!("{scheme}://{rest}{blank}"),
+        Some((path, _)) => format!("{scheme}://{path}?{HIDDEN}{whitespace}"),
+        None => format!("{scheme}://{rest}{whitespace}"),
     }
 }
 
@@ -149,7 +160,7 @@ mod tests {
             ("node @2 at 198.51.100.1:123", "node @2 at 198.51.100.1:123"),
         ] {
             let mut files = BTreeMap::from([("status.json", status.to_string()), ("log.txt", line.to_owned())]);
-            all(&mut files);
+            redact_files(&mut files);
             assert_eq!(files["log.txt"], cleaned);
             let expected = json!({"name": "postgres", "datapath": "ebpf", "spec": {
                 "env": {"PIN": HIDDEN, "URL": HIDDEN},
@@ -162,7 +173,7 @@ mod tests {
     #[test]
     fn json_that_is_cut_off_goes_whole() {
         let mut files = BTreeMap::from([("status.json", r#"{"env": {"A": "hunter22""#.to_owned())]);
-        all(&mut files);
+        redact_files(&mut files);
         assert!(!files["status.json"].contains("hunter22"));
     }
 }

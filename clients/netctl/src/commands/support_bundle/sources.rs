@@ -1,4 +1,6 @@
-//! The parts of a support bundle. Each may fail alone: the bundle matters most when netd is down.
+//! Collects the parts of a support bundle, by running netctl and the host's tools concurrently.
+//!
+//! A part that fails does not stop the others, because the bundle matters most when netd is down.
 
 use std::{path::Path, process::Stdio, time::Duration};
 
@@ -7,9 +9,10 @@ use tokio::{process::Command, task::JoinSet};
 
 use crate::{commands::lab, progress::Progress};
 
-const PATIENCE: Duration = Duration::from_secs(45);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(45);
 
-const VERBS: &[(&str, &str)] = &[
+/// The name of each part, and the arguments with which netctl prints it.
+const NETCTL_COMMANDS: &[(&str, &str)] = &[
     ("netctl-version.txt", "--version"),
     ("status.json", "status -o json"),
     ("status.txt", "status"),
@@ -22,7 +25,7 @@ const VERBS: &[(&str, &str)] = &[
 ];
 
 /// Commands of the node's host. None of them changes anything or prints keys, as `ip xfrm state` would.
-const COMMANDS: &[(&str, &str)] = &[
+const HOST_COMMANDS: &[(&str, &str)] = &[
     ("host/uname.txt", "uname -a"),
     ("host/os-release.txt", "cat /etc/os-release"),
     ("host/modules.txt", "cat /proc/modules"),
@@ -47,7 +50,7 @@ const COMMANDS: &[(&str, &str)] = &[
     ),
 ];
 
-/// The daemons of a lab's host write to files.
+/// Log files of a host in `netctl lab`, whose daemons do not write to the journal.
 const LAB_LOGS: &[(&str, &str)] = &[
     ("logs/netd.txt", "/run/netd.log"),
     ("logs/netd-run.txt", "/run/netd-run.log"),
@@ -56,53 +59,59 @@ const LAB_LOGS: &[(&str, &str)] = &[
 /// Returns the name of each part, and its text or the reason why it is missing.
 pub(super) async fn read_all(socket: &Target, progress: &mut Progress) -> Vec<(&'static str, Result<String, String>)> {
     let mut commands = Vec::new();
-    for (part, words) in VERBS {
-        let mut netctl = command(&format!("/proc/self/exe {words}"));
+    for (part, words) in NETCTL_COMMANDS {
+        let mut netctl = build_command(&format!("/proc/self/exe {words}"));
         netctl.env(netd_client::SOCKET_ENV, socket.to_string());
         commands.push((*part, netctl));
     }
+
     let mut parts = Vec::new();
-    if matches!(socket, Target::Unix(path) if !path.starts_with(lab::ROOT)) {
-        commands.extend(COMMANDS.iter().map(|(part, words)| (*part, command(words))));
+    let is_on_this_host = matches!(socket, Target::Unix(path) if !path.starts_with(lab::ROOT));
+    if is_on_this_host {
+        commands.extend(HOST_COMMANDS.iter().map(|(part, words)| (*part, build_command(words))));
         let logs = LAB_LOGS.iter().filter(|(_, file)| Path::new(file).exists());
-        commands.extend(logs.map(|(part, file)| (*part, command(&format!("tail -n 20000 {file}")))));
-        parts.push(("config.toml", configuration()));
+        commands.extend(logs.map(|(part, file)| (*part, build_command(&format!("tail -n 20000 {file}")))));
+        parts.push(("config.toml", read_configuration()));
     } else {
         parts.push(("host", Err("netd runs on another host; make a bundle there".to_owned())));
     }
-    progress.say("reading the cluster, the host and the logs");
+
+    progress.set_status("reading the cluster, the host and the logs");
     let reads = commands
         .into_iter()
-        .map(|(part, command)| async move { (part, output(command).await) });
+        .map(|(part, command)| async move { (part, capture_output(command).await) });
     parts.extend(reads.collect::<JoinSet<_>>().join_all().await);
     parts.sort();
     parts
 }
 
-fn command(line: &str) -> Command {
+fn build_command(line: &str) -> Command {
     let mut words = line.split(' ');
     let mut command = Command::new(words.next().unwrap_or_default());
     command.args(words).stdin(Stdio::null()).kill_on_drop(true);
     command
 }
 
-async fn output(mut command: Command) -> Result<String, String> {
+async fn capture_output(mut command: Command) -> Result<String, String> {
     let program = command.as_std().get_program().display().to_string();
-    let ended = tokio::time::timeout(PATIENCE, command.output()).await;
-    let ended = ended.map_err(|_| format!("no answer in {} s", PATIENCE.as_secs()))?;
+    let ended = tokio::time::timeout(COMMAND_TIMEOUT, command.output()).await;
+    let ended = ended.map_err(|_| format!("no answer in {} s", COMMAND_TIMEOUT.as_secs()))?;
     let output = ended.map_err(|e| format!("cannot run {program}: {e}"))?;
-    // On a degraded cluster, verbs print their result and fail.
-    match output.status.success() || !output.stdout.is_empty() {
-        true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
-        false => Err(String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ")),
+
+    // On a degraded cluster, netctl prints its result and still exits with a failure.
+    if output.status.success() || !output.stdout.is_empty() {
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    } else {
+        Err(String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; "))
     }
 }
 
-/// The node's file without its comments, where people note passwords.
-fn configuration() -> Result<String, String> {
+/// Reads netd's configuration without its comments, where people note passwords.
+fn read_configuration() -> Result<String, String> {
     let path = std::env::var("NETD_CONFIG").unwrap_or_else(|_| "/etc/netd/config.toml".to_owned());
     let bytes = std::fs::read(&path).map_err(|e| format!("cannot read {path}: {e}"))?;
     let text = model::text::decode(&bytes).map_err(|e| format!("cannot read {path}: {e}"))?;
+
     let settings = text
         .lines()
         .filter_map(|line| line.split('#').next())

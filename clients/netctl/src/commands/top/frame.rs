@@ -1,4 +1,5 @@
-//! Lays out one frame of the full screen.
+//! Lays out one frame of `netctl top`: a summary, a warning, the table and a footer of keys. It does no
+//! I/O.
 
 use console::Style;
 use model::api::{NodeHealth, TerminalSize};
@@ -6,27 +7,29 @@ use netd_ui::overview::{BackendState, Overview};
 
 use super::{
     keys::Key,
-    rows::{FIGURES, Order, Row, caveats, figures, printable, rows, short},
+    rows::{FIGURES, Order, Row, build_rows, caveats, figures, format_compact, printable},
 };
 use crate::output::counted;
 
 /// Readings in the column TREND.
-const TREND: usize = 12;
+const TREND_READINGS: usize = 12;
 /// Narrower terminals leave out the trend.
-const WIDE: usize = 110;
+const MIN_WIDTH_FOR_TREND: usize = 110;
 const BARS: [char; 7] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇'];
 
+/// The styled pieces of one line.
 type Line = Vec<(String, Style)>;
 
-/// The user's choices.
+/// The state of the display that the user controls with keys.
 pub(super) struct View {
     order: Order,
+    /// Whether each service is followed by rows for its backends.
     backends: bool,
     color: bool,
     /// Index of the first visible row.
     top: usize,
     /// Rows that fitted into the last frame.
-    page: usize,
+    page_rows: usize,
 }
 
 impl View {
@@ -36,31 +39,45 @@ impl View {
             backends: true,
             color,
             top: 0,
-            page: 0,
+            page_rows: 0,
         }
     }
 
     pub(super) fn press(&mut self, key: Key) {
         match key {
-            Key::Sort => (self.order, self.top) = (self.order.next(), 0),
-            Key::Backends => (self.backends, self.top) = (!self.backends, 0),
-            Key::Lines(n) => self.top = self.top.saturating_add_signed(n),
-            Key::Pages(n) => self.top = self.top.saturating_add_signed(n * self.page.cast_signed()),
+            Key::Sort => {
+                self.order = self.order.next();
+                self.top = 0;
+            }
+            Key::Backends => {
+                self.backends = !self.backends;
+                self.top = 0;
+            }
+            Key::Lines(count) => self.top = self.top.saturating_add_signed(count),
+            Key::Pages(count) => self.top = self.top.saturating_add_signed(count * self.page_rows.cast_signed()),
             Key::Quit | Key::Suspend | Key::Pause => {}
         }
     }
 
     /// Returns one line for each row of the terminal. A `banner` says that the overview is old.
     pub(super) fn render(&mut self, overview: &Overview, banner: Option<&str>, size: TerminalSize) -> Vec<String> {
-        let (height, width) = (usize::from(size.rows), usize::from(size.columns));
-        let mut rows = rows(overview, self.order);
+        let height = usize::from(size.rows);
+        let width = usize::from(size.columns);
+        let mut rows = build_rows(overview, self.order);
         rows.retain(|row| self.backends || row.backend.is_none());
         let widths = Widths::of(&rows, width);
-        let mut lines = vec![summary(overview), warning(overview, banner), widths.heading(width)];
-        self.page = height.saturating_sub(lines.len() + 1);
-        self.top = self.top.min(rows.len().saturating_sub(self.page));
-        let visible = rows.iter().skip(self.top).take(self.page);
+        let mut lines = vec![
+            summary_line(overview),
+            warning_line(overview, banner),
+            widths.heading(width),
+        ];
+
+        // One line is reserved for the footer.
+        self.page_rows = height.saturating_sub(lines.len() + 1);
+        self.top = self.top.min(rows.len().saturating_sub(self.page_rows));
+        let visible = rows.iter().skip(self.top).take(self.page_rows);
         lines.extend(visible.map(|row| widths.line(row, overview.measured)));
+
         lines.resize(height.saturating_sub(1), Line::new());
         lines.push(self.footer(rows.len()));
         lines.into_iter().map(|line| self.paint(line, width)).collect()
@@ -68,24 +85,25 @@ impl View {
 
     fn footer(&self, rows: usize) -> Line {
         let sort = format!("sort: {:?}", self.order).to_lowercase();
-        let scroll = format!("{}-{} of {rows}", self.top + 1, self.top + self.page);
-        let keys = [("q", "quit"), ("s", &sort), ("b", "backends"), ("p", "pause")];
-        let keys = keys
-            .into_iter()
-            .chain((rows > self.page).then_some(("↑↓", scroll.as_str())));
-        keys.flat_map(|(key, effect)| {
-            [
-                (key.to_owned(), Style::new().bold()),
-                (format!(" {effect}   "), Style::new().dim()),
-            ]
-        })
-        .collect()
+        let scroll = format!("{}-{} of {rows}", self.top + 1, self.top + self.page_rows);
+        let mut keys = vec![("q", "quit"), ("s", &sort), ("b", "backends"), ("p", "pause")];
+        if rows > self.page_rows {
+            keys.push(("↑↓", &scroll));
+        }
+
+        let mut line = Line::new();
+        for (key, effect) in keys {
+            line.push((key.to_owned(), Style::new().bold()));
+            line.push((format!(" {effect}   "), Style::new().dim()));
+        }
+        line
     }
 
+    /// Applies the styles, and truncates the line to `room` characters.
     fn paint(&self, line: Line, mut room: usize) -> String {
         let mut painted = String::new();
         for (text, style) in line {
-            let text = cut(&printable(&text), room);
+            let text = truncate(&printable(&text), room);
             room -= text.chars().count();
             painted += &style.force_styling(self.color).apply_to(text).to_string();
         }
@@ -93,25 +111,29 @@ impl View {
     }
 }
 
-fn summary(overview: &Overview) -> Line {
-    let (nodes, services) = (&overview.nodes, counted(overview.services.len() as u64, "service"));
+fn summary_line(overview: &Overview) -> Line {
+    let nodes = &overview.nodes;
+    let services = counted(overview.services.len() as u64, "service");
     let ready = nodes.iter().filter(|node| node.health == NodeHealth::Ready).count();
     let health = if ready == nodes.len() {
         Style::new().green()
     } else {
         Style::new().red()
     };
-    let [connections, bytes_in, bytes_out, _, drops] = figures(&overview.rates).map(short);
+
+    let [connections, bytes_in, bytes_out, _, drops] = figures(&overview.rates).map(format_compact);
     let totals = format!("  {connections} conn/s  in {bytes_in}B/s  out {bytes_out}B/s  {drops} drops/s");
     let mut line = vec![
         (format!("{ready}/{} nodes ready", nodes.len()), health),
         (format!("  {services}"), Style::new()),
     ];
-    line.extend(overview.measured.then(|| (totals, Style::new().bold())));
+    if overview.measured {
+        line.push((totals, Style::new().bold()));
+    }
     line
 }
 
-fn warning(overview: &Overview, banner: Option<&str>) -> Line {
+fn warning_line(overview: &Overview, banner: Option<&str>) -> Line {
     let style = Style::new().yellow();
     match (banner, caveats(overview).as_slice()) {
         (Some(banner), _) => vec![(banner.to_owned(), style.reverse())],
@@ -128,6 +150,7 @@ fn warning(overview: &Overview, banner: Option<&str>) -> Line {
 /// Widths of the columns that depend on the names and the terminal.
 struct Widths {
     name: usize,
+    /// The column UP/NODE: a service's ready tasks, or a backend's node.
     place: usize,
     trend: usize,
 }
@@ -136,45 +159,55 @@ impl Widths {
     fn of(rows: &[Row], width: usize) -> Widths {
         let widest = |text: fn(&Row) -> String| rows.iter().map(|row| text(row).chars().count()).max().unwrap_or(0);
         Widths {
-            name: widest(name).min(width / 4).max("(no service)".len()),
-            place: widest(place).min(width / 7).max("UP/NODE".len()),
-            trend: if width >= WIDE { TREND + 2 } else { 0 },
+            name: widest(name_text).min(width / 4).max("(no service)".len()),
+            place: widest(place_text).min(width / 7).max("UP/NODE".len()),
+            trend: if width >= MIN_WIDTH_FOR_TREND {
+                TREND_READINGS + 2
+            } else {
+                0
+            },
         }
     }
 
     fn heading(&self, width: usize) -> Line {
         let figures = FIGURES.map(|head| format!("{head:>8}")).concat();
-        let (name, place, trend) = (
-            fit("SERVICE", self.name),
-            fit("UP/NODE", self.place),
-            fit("  TREND", self.trend),
-        );
+        let name = pad_or_truncate("SERVICE", self.name);
+        let place = pad_or_truncate("UP/NODE", self.place);
+        let trend = pad_or_truncate("  TREND", self.trend);
         vec![(
-            fit(&format!("{name} {place}{figures}{trend}  NOTE"), width),
+            pad_or_truncate(&format!("{name} {place}{figures}{trend}  NOTE"), width),
             Style::new().reverse(),
         )]
     }
 
+    /// Lays out a row. Until the rates are `measured`, dashes stand in for them.
     fn line(&self, row: &Row, measured: bool) -> Line {
-        let total = row.service.filter(|_| row.backend.is_none());
+        // Only the row with a service's total is bold, and has a trend.
+        let total = if row.backend.is_none() { row.service } else { None };
         let base = if total.is_some() {
             Style::new().bold()
         } else {
             Style::new()
         };
         let mut line = vec![
-            (fit(&name(row), self.name) + " ", base.clone()),
-            (fit(&place(row), self.place), Style::new()),
+            (pad_or_truncate(&name_text(row), self.name) + " ", base.clone()),
+            (pad_or_truncate(&place_text(row), self.place), Style::new()),
         ];
-        line.extend(figures(row.rates).map(|n| {
-            let text = if measured { short(n) } else { "-".to_owned() };
+
+        line.extend(figures(row.rates).map(|rate| {
+            let text = if measured { format_compact(rate) } else { "-".to_owned() };
             (
                 format!("{text:>8}"),
-                if n > 0.0 { base.clone() } else { Style::new().dim() },
+                if rate > 0.0 { base.clone() } else { Style::new().dim() },
             )
         }));
-        let bars = total.map(|service| trend(&service.history)).unwrap_or_default();
-        line.push((fit(&format!("  {bars:>TREND$}"), self.trend), Style::new().cyan()));
+
+        let bars = total.map(|service| sparkline(&service.history)).unwrap_or_default();
+        line.push((
+            pad_or_truncate(&format!("  {bars:>TREND_READINGS$}"), self.trend),
+            Style::new().cyan(),
+        ));
+
         let failed = !row.rates.drops.is_empty() || row.backend.is_some_and(|b| b.state == BackendState::Failed);
         line.push((
             format!("  {}", row.note()),
@@ -188,7 +221,7 @@ impl Widths {
     }
 }
 
-fn name(row: &Row) -> String {
+fn name_text(row: &Row) -> String {
     match (row.service, row.backend) {
         (_, Some(backend)) => format!("  {}", backend.name),
         (Some(service), None) => service.name.to_string(),
@@ -196,31 +229,36 @@ fn name(row: &Row) -> String {
     }
 }
 
-fn place(row: &Row) -> String {
+fn place_text(row: &Row) -> String {
     match (row.service, row.backend) {
         (Some(service), None) => format!("{}/{}", service.ready, service.wanted),
         _ => row.node.unwrap_or_default().to_owned(),
     }
 }
 
-fn trend(history: &[f32]) -> String {
-    let recent = &history[history.len().saturating_sub(TREND)..];
+/// Draws the latest readings as bars, scaled to their peak.
+fn sparkline(history: &[f32]) -> String {
+    let recent = &history[history.len().saturating_sub(TREND_READINGS)..];
     let peak = recent.iter().copied().fold(0.0, f32::max);
-    let bar = |n: &f32| match *n > 0.0 {
-        true => BARS[(n / peak * (BARS.len() - 1) as f32).round() as usize],
-        false => ' ',
+    let bar = |rate: &f32| {
+        if *rate > 0.0 {
+            BARS[(rate / peak * (BARS.len() - 1) as f32).round() as usize]
+        } else {
+            ' '
+        }
     };
     recent.iter().map(bar).collect()
 }
 
-fn fit(text: &str, width: usize) -> String {
-    format!("{:width$}", cut(text, width))
+fn pad_or_truncate(text: &str, width: usize) -> String {
+    format!("{:width$}", truncate(text, width))
 }
 
-fn cut(text: &str, width: usize) -> String {
-    match text.trim_end().chars().count() > width && width > 0 {
-        true => text.chars().take(width - 1).chain(['…']).collect(),
-        false => text.chars().take(width).collect(),
+fn truncate(text: &str, width: usize) -> String {
+    if text.trim_end().chars().count() > width && width > 0 {
+        text.chars().take(width - 1).chain(['…']).collect()
+    } else {
+        text.chars().take(width).collect()
     }
 }
 

@@ -1,4 +1,7 @@
 //! `netctl top`: live traffic by service and backend.
+//!
+//! `readings` polls the cluster, and `rows` turns each reading into a table. On a terminal, `screen` shows it
+//! interactively, using `frame` and `keys`. Otherwise `plain` prints it as lines.
 
 mod frame;
 pub(crate) mod keys;
@@ -16,8 +19,8 @@ use clap::Args;
 use model::Name;
 
 use crate::{
-    Run,
-    context::{Context, duration},
+    CommandResult,
+    context::{Context, parse_duration},
     output::Format,
 };
 
@@ -39,27 +42,29 @@ pub(crate) struct TopArgs {
     #[arg(long, value_enum, default_value_t, value_name = "COLUMN")]
     sort: rows::Order,
     /// Time between readings. IPVS updates its counters only every 2s.
-    #[arg(long, default_value = "2s", value_parser = interval, value_name = "TIME")]
+    #[arg(long, default_value = "2s", value_parser = parse_interval, value_name = "TIME")]
     interval: Duration,
     /// Print this many readings as plain lines, then exit.
     #[arg(short = 'n', long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
 }
 
-pub(crate) async fn run(cx: &Context, args: TopArgs) -> Run {
+pub(crate) async fn run(cx: &Context, args: TopArgs) -> CommandResult {
     let readings = readings::start(cx.client.target().clone(), args.service, args.interval).await?;
-    let terminal = stdin().is_terminal() && stdout().is_terminal() && std::env::var("TERM").is_ok_and(|t| t != "dumb");
-    if terminal && args.count.is_none() && matches!(cx.out.format, Format::Table | Format::Wide) {
+    let is_interactive =
+        stdin().is_terminal() && stdout().is_terminal() && std::env::var("TERM").is_ok_and(|term| term != "dumb");
+    if is_interactive && args.count.is_none() && matches!(cx.out.format, Format::Table | Format::Wide) {
         screen::run(readings, args.sort, cx.out.color).await
     } else {
         plain::run(readings, args.sort, args.count, cx.out.format).await
     }
 }
 
-fn interval(text: &str) -> Result<Duration, String> {
-    let interval = duration(text)?;
-    match interval >= Duration::from_millis(500) {
-        true => Ok(interval),
-        false => Err("each reading asks every node; use 500ms or more".to_owned()),
+fn parse_interval(text: &str) -> Result<Duration, String> {
+    let interval = parse_duration(text)?;
+    if interval >= Duration::from_millis(500) {
+        Ok(interval)
+    } else {
+        Err("each reading asks every node; use 500ms or more".to_owned())
     }
 }

@@ -1,4 +1,5 @@
-//! Lines for a pipe: figures without prefixes, and a dash for each empty column.
+//! The output of `netctl top` for pipes and scripts: plain lines with unscaled figures, and a dash for each
+//! empty column.
 
 use model::{ApiError, Code};
 use netd_ui::overview::Overview;
@@ -7,33 +8,42 @@ use serde_json::json;
 
 use super::{
     readings::Readings,
-    rows::{FIGURES, Order, Row, caveats, figures, printable, rows},
+    rows::{FIGURES, Order, Row, build_rows, caveats, figures, printable},
 };
 use crate::{
-    Run,
+    CommandResult,
     output::{self, Format},
     timestamps,
 };
 
+/// Prints `count` readings, or goes on until standard output is closed.
+///
 /// With a `count`, a failed reading is an error. Without one, it is a note, so that netd may restart.
-pub(super) async fn run(mut readings: Readings, order: Order, count: Option<u64>, format: Format) -> Run {
-    let (mut printed, mut noted) = (0, Vec::new());
+pub(super) async fn run(mut readings: Readings, order: Order, count: Option<u64>, format: Format) -> CommandResult {
+    let mut printed = 0;
+    let mut previous_notes = Vec::new();
     while count != Some(printed) {
-        let reading = readings.later.recv().await.ok_or_else(super::readings::lost)?;
-        let overview = match reading.and_then(with_counters) {
+        let reading = readings
+            .later
+            .recv()
+            .await
+            .ok_or_else(super::readings::reader_lost_error)?;
+        let overview = match reading.and_then(require_counters) {
             Ok(overview) => overview,
             Err(e) if e.retryable && count.is_none() => {
-                note(vec![e.message], &mut noted);
+                print_new_notes(vec![e.message], &mut previous_notes);
                 continue;
             }
             Err(e) => return Err(e),
         };
-        note(caveats(&overview), &mut noted);
+
+        print_new_notes(caveats(&overview), &mut previous_notes);
         if !overview.measured {
             continue;
         }
+
         let text = render(&overview, order, format, printed == 0);
-        if !output::stdout_while_read(&text)? {
+        if !output::stdout_if_open(&text)? {
             break;
         }
         printed += 1;
@@ -41,7 +51,8 @@ pub(super) async fn run(mut readings: Readings, order: Order, count: Option<u64>
     Ok(())
 }
 
-fn with_counters(overview: Overview) -> Result<Overview, ApiError> {
+/// Fails if the reading has no rates because counters could not be read.
+fn require_counters(overview: Overview) -> Result<Overview, ApiError> {
     match overview.gaps.first() {
         Some(why) if !overview.measured => Err(ApiError::new(Code::Unavailable, why, "netctl status")),
         _ => Ok(overview),
@@ -49,22 +60,22 @@ fn with_counters(overview: Overview) -> Result<Overview, ApiError> {
 }
 
 /// Prints the notes that the last reading did not have.
-fn note(notes: Vec<String>, noted: &mut Vec<String>) {
-    for note in notes.iter().filter(|note| !noted.contains(note)) {
+fn print_new_notes(notes: Vec<String>, previous_notes: &mut Vec<String>) {
+    for note in notes.iter().filter(|note| !previous_notes.contains(note)) {
         output::stderr(&format!("note: {}\n", printable(note)));
     }
-    *noted = notes;
+    *previous_notes = notes;
 }
 
-fn render(overview: &Overview, order: Order, format: Format, first: bool) -> String {
+fn render(overview: &Overview, order: Order, format: Format, with_heading: bool) -> String {
     let time = timestamps::rfc3339(unix_ms());
-    let rows = rows(overview, order);
+    let rows = build_rows(overview, order);
     let lines: Vec<String> = match format {
         Format::Json => vec![
             json!({
                 "time": time,
                 "gaps": overview.gaps,
-                "rows": rows.iter().map(object).collect::<Vec<_>>(),
+                "rows": rows.iter().map(row_json).collect::<Vec<_>>(),
             })
             .to_string(),
         ],
@@ -73,23 +84,22 @@ fn render(overview: &Overview, order: Order, format: Format, first: bool) -> Str
             totals.filter_map(|row| Some(row.service?.name.to_string())).collect()
         }
         Format::Table | Format::Wide => {
-            let heading = first.then(|| {
-                columns(
+            let mut lines = Vec::new();
+            if with_heading {
+                lines.push(align_columns(
                     ["TIME", "SERVICE", "BACKEND", "NODE"],
                     FIGURES.map(str::to_owned),
                     "NOTE",
-                )
-            });
-            heading
-                .into_iter()
-                .chain(rows.iter().map(|row| line(&time, row)))
-                .collect()
+                ));
+            }
+            lines.extend(rows.iter().map(|row| format_row(&time, row)));
+            lines
         }
     };
     lines.into_iter().map(|line| line + "\n").collect()
 }
 
-fn object(row: &Row) -> serde_json::Value {
+fn row_json(row: &Row) -> serde_json::Value {
     json!({
         "service": row.service.map(|service| &service.name),
         "backend": row.backend.map(|backend| &backend.name),
@@ -99,15 +109,15 @@ fn object(row: &Row) -> serde_json::Value {
     })
 }
 
-fn line(time: &str, row: &Row) -> String {
+fn format_row(time: &str, row: &Row) -> String {
     let service = row.service.map_or("-", |service| service.name.as_str());
     let backend = row.backend.map_or("-", |backend| backend.name.as_str());
     let figures = figures(row.rates).map(|n| format!("{n:.1}"));
-    columns([time, service, backend, row.node.unwrap_or("-")], figures, &row.note())
+    align_columns([time, service, backend, row.node.unwrap_or("-")], figures, &row.note())
 }
 
-/// Widths are fixed, so that the lines of all readings align.
-fn columns([time, service, backend, node]: [&str; 4], figures: [String; 5], note: &str) -> String {
+/// Pads the columns to fixed widths, so that the lines of all readings align.
+fn align_columns([time, service, backend, node]: [&str; 4], figures: [String; 5], note: &str) -> String {
     let figures = figures.map(|figure| format!("{figure:>10}")).join(" ");
     printable(format!("{time:24} {service:14} {backend:16} {node:10} {figures}  {note}").trim_end())
 }

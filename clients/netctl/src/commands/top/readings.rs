@@ -1,4 +1,4 @@
-//! Reads the cluster in the background, so that keys work while netd is slow.
+//! Polls the cluster for `netctl top` in a background task, so that keys work while netd is slow.
 
 use std::time::Duration;
 
@@ -11,34 +11,37 @@ use tokio::{
 };
 
 pub(super) struct Readings {
-    /// Has no rates yet.
+    /// The initial reading. It has no rates, since those need two readings.
     pub(super) first: Overview,
     pub(super) later: mpsc::Receiver<Result<Overview, ApiError>>,
     pub(super) interval: Duration,
 }
 
 /// The error for a closed channel. Only a panic ends the reader.
-pub(super) fn lost() -> ApiError {
+pub(super) fn reader_lost_error() -> ApiError {
     ApiError::new(Code::Internal, "the reader of the cluster has failed", "netctl top")
 }
 
-/// Fails if the first reading does.
+/// Takes the first reading, and spawns the task that takes the others. Fails if the first reading does.
 pub(super) async fn start(target: Target, service: Option<Name>, interval: Duration) -> Result<Readings, ApiError> {
     let mut monitor = Monitor::new(target);
-    let first = read(&mut monitor, service.as_ref()).await?;
+    let first = read_overview(&mut monitor, service.as_ref()).await?;
+
     let (sender, later) = mpsc::channel(1);
     tokio::spawn(async move {
         let mut ticks = interval_at(Instant::now() + interval, interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        while let Ok(place) = sender.reserve().await {
+        // Waiting for room first means that a slow consumer pauses the polling.
+        while let Ok(permit) = sender.reserve().await {
             ticks.tick().await;
-            place.send(read(&mut monitor, service.as_ref()).await);
+            permit.send(read_overview(&mut monitor, service.as_ref()).await);
         }
     });
     Ok(Readings { first, later, interval })
 }
 
-async fn read(monitor: &mut Monitor, only: Option<&Name>) -> Result<Overview, ApiError> {
+/// Takes one reading. With `only`, narrows its rows and totals to that service.
+async fn read_overview(monitor: &mut Monitor, only: Option<&Name>) -> Result<Overview, ApiError> {
     let mut overview = monitor.read().await?;
     if let Some(name) = only {
         overview.services.retain(|service| service.name == *name);

@@ -1,4 +1,8 @@
-//! `netctl volume ls | inspect`
+//! `netctl volume ls` and `inspect`.
+//!
+//! Volumes are local, so one name can have a *copy* on each node. The list merges two sources: the nodes'
+//! reports of what is on their disks, and the *register*, the managers' record of which copies hold a
+//! service's data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,10 +15,10 @@ use model::{
 use serde::Serialize;
 
 use crate::{
-    Run,
+    CommandResult,
     commands::upgrade::explain_older_netd,
     context::{Context, ListArgs},
-    output::{Cell, Column, Table, Tone, cell, column, maybe},
+    output::{Cell, Column, Table, Tone, cell, column, optional_cell},
 };
 
 /// A volume on one node.
@@ -34,9 +38,16 @@ const IN_USE: &str = "in-use";
 const UNUSED: &str = "unused";
 /// It holds data that nobody uses, while another node's volume of its name is in use.
 const LEFT_BEHIND: &str = "left-behind";
+/// It is the target of a move that is not finished.
 const INCOMING: &str = "incoming";
+/// It is in the register, and its node does not answer.
 const UNREACHABLE: &str = "unreachable";
+/// The register has it as a service's data, but its node does not report it.
 const MISSING: &str = "missing";
+/// It is the source of a finished move.
+const OUTDATED: &str = "outdated";
+/// No task runs on it, but it holds a service's data.
+const RESERVED: &str = "reserved";
 
 const COLUMNS: &[Column] = &[
     column("NAME"),
@@ -47,7 +58,7 @@ const COLUMNS: &[Column] = &[
     column("USERS"),
 ];
 
-async fn read(cx: &Context, path: &str) -> Result<(Vec<DataReport>, Vec<RecordedCopy>), ApiError> {
+async fn fetch_volumes(cx: &Context, path: &str) -> Result<(Vec<DataReport>, Vec<RecordedCopy>), ApiError> {
     let reports = cx.client.get(path).await.map_err(explain_older_netd)?;
     match cx.client.get("/v1/volumes/register").await {
         // The managers have an older release, or no leader. The nodes' answers still hold.
@@ -56,30 +67,32 @@ async fn read(cx: &Context, path: &str) -> Result<(Vec<DataReport>, Vec<Recorded
     }
 }
 
-pub(super) async fn list(cx: &Context, list: &ListArgs) -> Run {
-    let (reports, register) = read(cx, "/v1/volumes").await?;
-    cx.out.table(&table(&copies(&reports, &register)), &list.filter)?;
-    require_all(&reports)
+pub(super) async fn list(cx: &Context, list: &ListArgs) -> CommandResult {
+    let (reports, register) = fetch_volumes(cx, "/v1/volumes").await?;
+    cx.out
+        .print_table(&table(&collect_copies(&reports, &register)), &list.filter)?;
+    require_all_answered(&reports)
 }
 
-pub(super) async fn inspect(cx: &Context, name: &str) -> Run {
-    let (reports, mut register) = read(cx, &format!("/v1/volumes?name={name}")).await?;
+pub(super) async fn inspect(cx: &Context, name: &str) -> CommandResult {
+    let (reports, mut register) = fetch_volumes(cx, &format!("/v1/volumes?name={name}")).await?;
     register.retain(|copy| copy.name == name);
-    let copies = copies(&reports, &register);
+    let copies = collect_copies(&reports, &register);
     if copies.is_empty() {
-        require_all(&reports)?;
+        require_all_answered(&reports)?;
         return Err(ApiError::new(
             Code::NotFound,
             format!("no node has a volume {name}"),
             "netctl volume ls",
         ));
     }
-    cx.out.one(name, &copies)?;
-    require_all(&reports)
+
+    cx.out.print_object(name, &copies)?;
+    require_all_answered(&reports)
 }
 
-/// No script must take a silent node for an empty one.
-fn require_all(reports: &[DataReport]) -> Run {
+/// Fails if a node did not report, so that no script takes it for a node without volumes.
+fn require_all_answered(reports: &[DataReport]) -> CommandResult {
     let gap = |report: &DataReport| {
         Some(format!(
             "the volumes of {} are unknown: {}",
@@ -99,7 +112,8 @@ fn running_users(store: &DataStore) -> BTreeSet<&str> {
     running.map(|user| user.name.as_str()).collect()
 }
 
-fn copies<'a>(reports: &'a [DataReport], register: &'a [RecordedCopy]) -> Vec<VolumeCopy<'a>> {
+/// Returns all copies with their states, sorted by name and node.
+fn collect_copies<'a>(reports: &'a [DataReport], register: &'a [RecordedCopy]) -> Vec<VolumeCopy<'a>> {
     let mut copies = Vec::new();
     for report in reports {
         let Some(data) = &report.data else { continue };
@@ -118,6 +132,7 @@ fn copies<'a>(reports: &'a [DataReport], register: &'a [RecordedCopy]) -> Vec<Vo
             }));
         }
     }
+
     let in_use = copies.iter().filter(|copy| copy.state == IN_USE);
     let in_use = BTreeSet::from_iter(in_use.map(|copy| (copy.kind, copy.name)));
     for copy in copies.iter_mut().filter(|copy| copy.state == UNUSED) {
@@ -125,14 +140,15 @@ fn copies<'a>(reports: &'a [DataReport], register: &'a [RecordedCopy]) -> Vec<Vo
             copy.state = LEFT_BEHIND;
         }
     }
-    add_register(&mut copies, reports, register);
+
+    merge_register(&mut copies, reports, register);
     copies.sort_by_key(|copy| (copy.name, copy.node));
     copies
 }
 
-/// The log knows why a copy is unused, and which copies the silent nodes had.
-fn add_register<'a>(copies: &mut Vec<VolumeCopy<'a>>, reports: &[DataReport], register: &'a [RecordedCopy]) {
-    static UNSEEN: DataStore = DataStore {
+/// Refines the states by the register, and adds the recorded copies that no node has reported.
+fn merge_register<'a>(copies: &mut Vec<VolumeCopy<'a>>, reports: &[DataReport], register: &'a [RecordedCopy]) {
+    static UNKNOWN_STORE: DataStore = DataStore {
         path: None,
         remote: false,
         external: false,
@@ -140,6 +156,7 @@ fn add_register<'a>(copies: &mut Vec<VolumeCopy<'a>>, reports: &[DataReport], re
         bytes: None,
         users: Vec::new(),
     };
+
     let mut recorded = BTreeMap::from_iter(register.iter().map(|copy| ((copy.name.as_str(), copy.node), copy)));
     for copy in copies.iter_mut() {
         let Some(record) = recorded.remove(&(copy.name, copy.node)) else {
@@ -147,13 +164,14 @@ fn add_register<'a>(copies: &mut Vec<VolumeCopy<'a>>, reports: &[DataReport], re
         };
         copy.state = match record.state {
             CopyState::Incoming => INCOMING,
-            CopyState::Outdated => "outdated",
+            CopyState::Outdated => OUTDATED,
             _ if copy.state == IN_USE => IN_USE,
-            _ if !record.services.is_empty() => "reserved",
+            _ if !record.services.is_empty() => RESERVED,
             _ if !record.left_by.is_empty() => LEFT_BEHIND,
             _ => copy.state,
         };
     }
+
     let answered = BTreeSet::from_iter(
         reports
             .iter()
@@ -174,7 +192,7 @@ fn add_register<'a>(copies: &mut Vec<VolumeCopy<'a>>, reports: &[DataReport], re
             hostname: &record.hostname,
             kind: "",
             state,
-            store: &UNSEEN,
+            store: &UNKNOWN_STORE,
         });
     }
 }
@@ -190,7 +208,7 @@ fn table(copies: &[VolumeCopy]) -> Table {
             cell(copy.name),
             cell(copy.hostname),
             cell(copy.kind),
-            maybe(copy.store.bytes.map(HumanBytes)),
+            optional_cell(copy.store.bytes.map(HumanBytes)),
             state,
             cell(Vec::from_iter(running_users(copy.store)).join(",")),
         ];

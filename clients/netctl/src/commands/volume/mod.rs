@@ -1,4 +1,8 @@
-//! `netctl volume ...`
+//! `netctl volume`: lists, moves and deletes the volumes on the nodes.
+//!
+//! Volumes are local, so one name can have a *copy* on each node. The *register* is the managers' record of
+//! which copies hold a service's data. It exists once the cluster stores its state in the *format* of
+//! release 0.4 or later.
 
 mod list;
 mod moves;
@@ -11,16 +15,16 @@ use model::{
     ApiError, Code, Name, Release,
     api::{ChangeAnswer, LeftBehind, RecordedCopy, RemoveVolume, UpgradeView, UseVolume, check_volume_name},
 };
-pub(super) use moves::{move_all_from, name_kept_volumes, prepare_drain};
+pub(super) use moves::{move_all_from, prepare_drain, warn_of_kept_volumes};
 
 use crate::{
-    Run,
+    CommandResult,
     context::{Context, ListArgs, WaitArgs},
     progress::Progress,
     wait,
 };
 
-/// The answer comes when the files are deleted.
+/// netd responds to a removal only once the files are deleted.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, Subcommand)]
@@ -35,7 +39,7 @@ pub(crate) enum Verb {
     #[command(after_help = "Example:\n  netctl volume inspect shop_data")]
     Inspect {
         /// Volume name.
-        #[arg(value_parser = volume_name)]
+        #[arg(value_parser = parse_volume_name)]
         name: String,
     },
     /// Stop a volume's tasks, copy it to another node, and start them there. The source is kept.
@@ -45,7 +49,7 @@ pub(crate) enum Verb {
     #[command(after_help = "Example:\n  netctl volume use shop_data n2")]
     Use {
         /// Volume name.
-        #[arg(value_parser = volume_name)]
+        #[arg(value_parser = parse_volume_name)]
         name: String,
         /// Node id (@2) or host name.
         node: String,
@@ -59,7 +63,7 @@ pub(crate) enum Verb {
     )]
     Rm {
         /// Volume name.
-        #[arg(value_parser = volume_name)]
+        #[arg(value_parser = parse_volume_name)]
         name: String,
         /// Node id (@2) or host name; default: the source of the volume's move.
         #[arg(long)]
@@ -70,7 +74,7 @@ pub(crate) enum Verb {
     },
 }
 
-fn volume_name(text: &str) -> Result<String, String> {
+fn parse_volume_name(text: &str) -> Result<String, String> {
     check_volume_name(text.trim()).map_err(|e| e.message)?;
     Ok(text.trim().to_owned())
 }
@@ -80,6 +84,7 @@ pub(super) async fn has_register(cx: &Context) -> Result<bool, ApiError> {
     has_format(cx, Release(0, 4)).await
 }
 
+/// Whether the cluster has finished its upgrade to `needed`, or to a later release.
 async fn has_format(cx: &Context, needed: Release) -> Result<bool, ApiError> {
     match cx.client.get::<UpgradeView>("/v1/cluster/upgrade").await {
         Err(e) if e.code == Code::NotFound => Ok(false),
@@ -99,47 +104,51 @@ pub(super) async fn notes_on_left_data(cx: &Context, is_wanted: impl Fn(&Name) -
         .collect()
 }
 
-pub(super) async fn require_register(cx: &Context) -> Run {
-    match has_register(cx).await? {
-        true => Ok(()),
-        false => Err(model::format::unfinished(
+pub(super) async fn require_register(cx: &Context) -> CommandResult {
+    if has_register(cx).await? {
+        Ok(())
+    } else {
+        Err(model::format::unfinished(
             "a change of volumes",
             Release(0, 4),
             Release(0, 3),
-        )),
+        ))
     }
 }
 
-pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
+pub(crate) async fn run(cx: &Context, verb: Verb) -> CommandResult {
     if !matches!(verb, Verb::Ls(_) | Verb::Inspect { .. }) {
         require_register(cx).await?;
     }
+
     match verb {
         Verb::Ls(args) => list::list(cx, &args).await,
         Verb::Inspect { name } => list::inspect(cx, &name).await,
         Verb::Move(args) => moves::run(cx, args).await,
-        Verb::Use { name, node, wait } => choose(cx, &name, node, &wait).await,
+        Verb::Use { name, node, wait } => use_copy(cx, &name, node, &wait).await,
         Verb::Rm { name, node, forget } => {
             let mut progress = Progress::new(cx.out);
-            progress.say(&format!("deleting {name}"));
+            progress.set_status(&format!("deleting {name}"));
             let client = cx.client.clone().with_timeout(REMOVAL_TIMEOUT);
             let answer: ChangeAnswer = client
                 .post(&format!("/v1/volumes/{name}/remove"), &RemoveVolume { node, forget })
                 .await?;
             drop(progress);
-            cx.out.done(&answer.message, &name, &answer)
+            cx.out.print_result(&answer.message, &name, &answer)
         }
     }
 }
 
-async fn choose(cx: &Context, name: &str, node: String, args: &WaitArgs) -> Run {
+/// Sends a volume's tasks to the copy on `node`, and waits until they are ready there.
+async fn use_copy(cx: &Context, name: &str, node: String, args: &WaitArgs) -> CommandResult {
     let answer: ChangeAnswer = cx
         .client
         .post(&format!("/v1/volumes/{name}/use"), &UseVolume { node })
         .await?;
+
     if !args.detach {
         let mut progress = Progress::new(cx.out);
-        wait::everywhere(cx, args, answer.revision, &mut progress).await?;
+        wait::until_applied(cx, args, answer.revision, &mut progress).await?;
         let register: Vec<RecordedCopy> = cx.client.get("/v1/volumes/register").await?;
         for service in register
             .iter()
@@ -149,5 +158,5 @@ async fn choose(cx: &Context, name: &str, node: String, args: &WaitArgs) -> Run 
             wait::service_ready(cx, args, service, &mut progress).await?;
         }
     }
-    cx.out.done(&answer.message, name, &answer)
+    cx.out.print_result(&answer.message, name, &answer)
 }

@@ -1,4 +1,8 @@
-//! `netctl volume move`, and the volumes of a drained node.
+//! `netctl volume move`, and the handling of volumes in `netctl node drain`.
+//!
+//! The leader does the work: it stops the volume's tasks, copies the data, and starts them on the target.
+//! netctl starts a move and follows it. The *register* is the managers' record of which node has the
+//! current copy.
 
 use std::{
     collections::BTreeSet,
@@ -17,8 +21,8 @@ use model::{
 
 use super::{has_format, older_format};
 use crate::{
-    Run,
-    commands::managers::in_path,
+    CommandResult,
+    commands::managers::node_path_segment,
     context::{Context, WaitArgs},
     output::stderr,
     progress::Progress,
@@ -31,7 +35,7 @@ const PREPARATION_TIMEOUT: Duration = Duration::from_secs(600);
 #[derive(Debug, Args)]
 pub(crate) struct Move {
     /// Volume name.
-    #[arg(value_parser = super::volume_name)]
+    #[arg(value_parser = super::parse_volume_name)]
     name: String,
     /// The target: a node id (@2) or host name.
     #[arg(required_unless_present = "cancel")]
@@ -49,7 +53,7 @@ pub(crate) struct Move {
     wait: WaitArgs,
 }
 
-pub(super) async fn run(cx: &Context, args: Move) -> Run {
+pub(super) async fn run(cx: &Context, args: Move) -> CommandResult {
     let Move {
         name,
         node: to,
@@ -59,12 +63,13 @@ pub(super) async fn run(cx: &Context, args: Move) -> Run {
         wait,
     } = args;
     if cancel {
-        let answer: ChangeAnswer = cx.client.delete(&path(&name)).await?;
+        let answer: ChangeAnswer = cx.client.delete(&move_path(&name)).await?;
         if !wait.detach {
-            wait::everywhere(cx, &wait, answer.revision, &mut Progress::new(cx.out)).await?;
+            wait::until_applied(cx, &wait, answer.revision, &mut Progress::new(cx.out)).await?;
         }
-        return cx.out.done(&answer.message, &name, &answer);
+        return cx.out.print_result(&answer.message, &name, &answer);
     }
+
     if !has_format(cx, task_data::RELEASE).await? {
         let source = match &from {
             Some(node) => Some(node_view(cx, node).await?.id),
@@ -72,80 +77,95 @@ pub(super) async fn run(cx: &Context, args: Move) -> Run {
         };
         older_format::check_move(cx, &name, source).await?;
     }
-    let begun = carry_out(cx, &name, &MoveVolume { to, from, ignore_binds }, &wait).await?;
+
+    let started = run_move(cx, &name, &MoveVolume { to, from, ignore_binds }, &wait).await?;
     if !wait.detach {
-        await_tasks(cx, &begun.services, &wait).await.map_err(|mut e| {
-            e.message = format!("{}\n{}", outcome(&name, &begun, false), e.message);
+        await_tasks(cx, &started.services, &wait).await.map_err(|mut e| {
+            e.message = format!("{}\n{}", describe_move(&name, &started, false), e.message);
             e
         })?;
     }
-    cx.out.done(&outcome(&name, &begun, wait.detach), &name, &begun)
+    cx.out
+        .print_result(&describe_move(&name, &started, wait.detach), &name, &started)
 }
 
-fn path(name: &str) -> String {
+fn move_path(name: &str) -> String {
     format!("/v1/volumes/{name}/move")
 }
 
-fn outcome(name: &str, begun: &MoveView, detach: bool) -> String {
-    let MoveView { from, to, volumes, .. } = begun;
+fn describe_move(name: &str, started: &MoveView, detach: bool) -> String {
+    let MoveView { from, to, volumes, .. } = started;
     if volumes.is_empty() {
         return format!("{name} is on {to} already");
     }
-    let line = |name| match detach {
-        true => format!("{name} is moving from {from} to {to}"),
-        false => {
+    let line = |name| {
+        if detach {
+            format!("{name} is moving from {from} to {to}")
+        } else {
             format!("{name} is on {to}, and verified; to delete the source: netctl volume rm {name} --node {from}")
         }
     };
     Vec::from_iter(volumes.iter().map(line)).join("\n")
 }
 
-async fn carry_out(cx: &Context, name: &str, request: &MoveVolume, args: &WaitArgs) -> Result<MoveView, ApiError> {
+/// Starts a move, and waits for its end unless detached. A move without volumes has nothing to do.
+async fn run_move(cx: &Context, name: &str, request: &MoveVolume, args: &WaitArgs) -> Result<MoveView, ApiError> {
     let mut progress = Progress::new(cx.out);
-    progress.say(&format!("{name}: checking the nodes"));
-    let mut begun: MoveView = cx.client.post(&path(name), request).await?;
-    if !args.detach && !begun.volumes.is_empty() {
-        follow(cx, name, &begun, args, &mut progress).await?;
+    progress.set_status(&format!("{name}: checking the nodes"));
+    let mut started: MoveView = cx.client.post(&move_path(name), request).await?;
+    if !args.detach && !started.volumes.is_empty() {
+        wait_for_move(cx, name, &started, args, &mut progress).await?;
     }
-    if !args.detach || begun.volumes.is_empty() {
-        "done".clone_into(&mut begun.step);
+    if !args.detach || started.volumes.is_empty() {
+        "done".clone_into(&mut started.step);
     }
-    Ok(begun)
+    Ok(started)
 }
 
-/// The timeout counts only while no leader answers. The leader gives up a copy that stalls.
-async fn follow(cx: &Context, name: &str, begun: &MoveView, args: &WaitArgs, progress: &mut Progress) -> Run {
-    let MoveView { from, to, .. } = begun;
-    let ways = format!("the same command again\nnetctl volume move {name} --cancel");
-    let (mut poller, mut shown) = (Poller::new(args.timeout), None::<Instant>);
+/// Shows a move's progress until it ends. Fails if it has failed or was cancelled.
+///
+/// The timeout counts only while no leader answers, since the leader itself gives up a copy that stalls.
+async fn wait_for_move(
+    cx: &Context,
+    name: &str,
+    started: &MoveView,
+    args: &WaitArgs,
+    progress: &mut Progress,
+) -> CommandResult {
+    let MoveView { from, to, .. } = started;
+    let hint = format!("the same command again\nnetctl volume move {name} --cancel");
+    let mut poller = Poller::new(args.timeout);
+    let mut last_report: Option<Instant> = None;
     loop {
-        match cx.client.get::<MoveView>(&path(name)).await {
+        match cx.client.get::<MoveView>(&move_path(name)).await {
             Ok(MoveView { failure: Some(why), .. }) => {
                 return Err(ApiError::new(
                     Code::Conflict,
                     format!("{name} stays on {from}, since the move has failed: {why}"),
-                    ways,
+                    hint,
                 ));
             }
             Ok(view) => {
                 poller.extend(args.timeout);
-                if shown.is_none_or(|shown| shown.elapsed() > Duration::from_secs(1)) {
-                    progress.say(&format!("{from} to {to}: {}{}", view.step, amount(&view)));
-                    shown = Some(Instant::now());
+                if last_report.is_none_or(|at| at.elapsed() > Duration::from_secs(1)) {
+                    progress.set_status(&format!("{from} to {to}: {}{}", view.step, describe_amount(&view)));
+                    last_report = Some(Instant::now());
                 }
             }
             Err(e) if e.code == Code::NotFound => break,
-            Err(e) if e.retryable => progress.say(&e.message),
+            Err(e) if e.retryable => progress.set_status(&e.message),
             Err(e) => return Err(e),
         }
         if !poller.wait().await {
-            return Err(not_converged(format!("the move of {name} to {to} goes on"), &ways));
+            return Err(not_converged(format!("the move of {name} to {to} goes on"), &hint));
         }
     }
+
+    // The move no longer exists. Only the register tells whether it has succeeded.
     let register: Vec<RecordedCopy> = cx.client.get("/v1/volumes/register").await?;
     if register
         .iter()
-        .any(|copy| copy.name == name && copy.node == begun.node && copy.state == CopyState::Current)
+        .any(|copy| copy.name == name && copy.node == started.node && copy.state == CopyState::Current)
     {
         return Ok(());
     }
@@ -156,7 +176,7 @@ async fn follow(cx: &Context, name: &str, begun: &MoveView, args: &WaitArgs, pro
     ))
 }
 
-fn amount(view: &MoveView) -> String {
+fn describe_amount(view: &MoveView) -> String {
     match (view.sent, view.bytes) {
         (0, _) => String::new(),
         (sent, Some(bytes)) if sent <= bytes => format!(", {} of about {}", HumanBytes(sent), HumanBytes(bytes)),
@@ -164,7 +184,7 @@ fn amount(view: &MoveView) -> String {
     }
 }
 
-async fn await_tasks(cx: &Context, services: &BTreeSet<Name>, args: &WaitArgs) -> Run {
+async fn await_tasks(cx: &Context, services: &BTreeSet<Name>, args: &WaitArgs) -> CommandResult {
     let mut progress = Progress::new(cx.out);
     for service in services {
         wait::service_ready(cx, args, service, &mut progress).await?;
@@ -173,7 +193,7 @@ async fn await_tasks(cx: &Context, services: &BTreeSet<Name>, args: &WaitArgs) -
 }
 
 async fn node_view(cx: &Context, node: &str) -> Result<NodeView, ApiError> {
-    cx.client.get(&format!("/v1/nodes/{}", in_path(node)?)).await
+    cx.client.get(&format!("/v1/nodes/{}", node_path_segment(node)?)).await
 }
 
 /// The node's copies that services have their data in, or have left.
@@ -185,9 +205,9 @@ async fn copies_on(cx: &Context, node: &str) -> Result<Vec<RecordedCopy>, ApiErr
 }
 
 /// Refuses unless all data of the node's tasks can move. From then on, their unnamed volumes are in the register.
-pub(crate) async fn prepare_drain(cx: &Context, node: &str, ignore_binds: bool) -> Run {
-    let is_finished = has_format(cx, task_data::RELEASE).await?;
-    if !is_finished {
+pub(crate) async fn prepare_drain(cx: &Context, node: &str, ignore_binds: bool) -> CommandResult {
+    let is_upgraded = has_format(cx, task_data::RELEASE).await?;
+    if !is_upgraded {
         older_format::check_drain(cx, &node_view(cx, node).await?, ignore_binds).await?;
     }
 
@@ -198,13 +218,13 @@ pub(crate) async fn prepare_drain(cx: &Context, node: &str, ignore_binds: bool) 
     let client = cx.client.clone().with_timeout(PREPARATION_TIMEOUT);
     match client.post::<Done>("/v1/volumes/prepare-drain", &request).await {
         // Release 0.4 lacks the route, and checks each move only when it begins.
-        Err(e) if !is_finished && matches!(e.code, Code::NotFound | Code::Unsupported) => Ok(()),
+        Err(e) if !is_upgraded && matches!(e.code, Code::NotFound | Code::Unsupported) => Ok(()),
         answer => answer.map(drop),
     }
 }
 
-/// Moves one group of volumes at a time, so that replicas are not down together.
-pub(crate) async fn move_all_from(cx: &Context, node: &str, ignore_binds: bool, args: &WaitArgs) -> Run {
+/// Moves all volumes off a node, one group at a time, so that replicas are not down together.
+pub(crate) async fn move_all_from(cx: &Context, node: &str, ignore_binds: bool, args: &WaitArgs) -> CommandResult {
     loop {
         // The volumes of a global service stay, since each node has its own.
         let services: Vec<ServiceView> = cx.client.get("/v1/services").await?;
@@ -217,36 +237,37 @@ pub(crate) async fn move_all_from(cx: &Context, node: &str, ignore_binds: bool, 
             return Ok(());
         };
 
-        // A service that is unwell already would never end the wait.
-        let well = services
+        // Wait only for services that were healthy before. Another might never become ready.
+        let healthy = services
             .into_iter()
             .filter(|service| service.ready + service.complete >= service.wanted);
-        let well = BTreeSet::from_iter(well.map(|service| service.name));
+        let healthy = BTreeSet::from_iter(healthy.map(|service| service.name));
         let request = MoveVolume {
             from: Some(copy.node.to_string()),
             to: None,
             ignore_binds,
         };
-        let moved = carry_out(cx, &copy.name, &request, args).await?;
-        stderr(&format!("{}\n", outcome(&copy.name, &moved, false)));
-        await_tasks(cx, &(&moved.services & &well), args).await?;
+        let moved = run_move(cx, &copy.name, &request, args).await?;
+        stderr(&format!("{}\n", describe_move(&copy.name, &moved, false)));
+        await_tasks(cx, &(&moved.services & &healthy), args).await?;
     }
 }
 
-/// Names the data on a drained node, and what its services do without it.
-pub(crate) async fn name_kept_volumes(cx: &Context, node: &str) {
-    let mut named = BTreeSet::new();
+/// Warns of the data that stays on a drained node, and says what its services do without it.
+pub(crate) async fn warn_of_kept_volumes(cx: &Context, node: &str) {
+    let mut warned = BTreeSet::new();
     // An older netd has no register.
     for copy in copies_on(cx, node).await.unwrap_or_default() {
         for name in copy.services.union(&copy.left_by) {
             let view = cx.client.get::<ServiceView>(&format!("/v1/services/{name}")).await;
+            // The service's own problem is the better warning, but only if it names this volume.
             let trouble = view
                 .ok()
                 .and_then(|view| view.trouble())
                 .filter(|text| text.contains(&copy.name));
             let plain = || format!("the volume {} of {name} stays on {}", copy.name, copy.hostname);
             stderr(&format!("warning: {}\n", trouble.unwrap_or_else(plain)));
-            named.insert(name.clone());
+            warned.insert(name.clone());
         }
     }
 
@@ -254,10 +275,9 @@ pub(crate) async fn name_kept_volumes(cx: &Context, node: &str) {
     let services = cx.client.list::<ServiceInfo>("/v1/services").await;
     for info in services.map(|list| list.items).unwrap_or_default() {
         let has_data_bind = info.service.spec.run().mounts.iter().any(task_data::is_data_bind);
-        if let Some(problem) = info
-            .service
-            .problem
-            .filter(|_| has_data_bind && !named.contains(&info.name))
+        if has_data_bind
+            && !warned.contains(&info.name)
+            && let Some(problem) = info.service.problem
         {
             stderr(&format!("warning: {problem}\n"));
         }

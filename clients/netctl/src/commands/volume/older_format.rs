@@ -1,4 +1,4 @@
-//! The checks before a move in a cluster whose upgrade to 0.5 is not finished.
+//! Checks that a move of volumes loses no data, in a cluster whose upgrade to 0.5 is not finished.
 //!
 //! Its leader may be of release 0.4, which stops tasks without regard to their unnamed volumes. So netctl asks the
 //! nodes itself.
@@ -13,10 +13,10 @@ use model::{
 };
 use netd_compose::STACK_LABEL;
 
-use crate::{Run, context::Context};
+use crate::{CommandResult, context::Context};
 
 /// Refuses a drain that would lose an unnamed volume, or leave the files of a bind behind.
-pub(super) async fn check_drain(cx: &Context, node: &NodeView, ignore_binds: bool) -> Run {
+pub(super) async fn check_drain(cx: &Context, node: &NodeView, ignore_binds: bool) -> CommandResult {
     let services = services_on(cx, node.id).await?;
     let refusals = find_losses(cx, node.id, &node.hostname, &services, ignore_binds).await?;
     let outcome = format!("not all data on {} can move, so no task was stopped", node.hostname);
@@ -24,7 +24,7 @@ pub(super) async fn check_drain(cx: &Context, node: &NodeView, ignore_binds: boo
 }
 
 /// Refuses a move whose tasks would lose an unnamed volume. Any leader checks their binds.
-pub(super) async fn check_move(cx: &Context, volume: &str, from: Option<NodeId>) -> Run {
+pub(super) async fn check_move(cx: &Context, volume: &str, from: Option<NodeId>) -> CommandResult {
     let register: Vec<RecordedCopy> = cx.client.get("/v1/volumes/register").await?;
     let used = register
         .iter()
@@ -33,7 +33,7 @@ pub(super) async fn check_move(cx: &Context, volume: &str, from: Option<NodeId>)
     let mut refusals = Vec::new();
     for copy in used.filter(|copy| from.is_none_or(|from| from == copy.node)) {
         let on_node = Vec::from_iter(register.iter().filter(|other| other.node == copy.node));
-        let services = moving_with(copy, &on_node, services_on(cx, copy.node).await?);
+        let services = services_moving_with(copy, &on_node, services_on(cx, copy.node).await?);
         refusals.extend(find_losses(cx, copy.node, &copy.hostname, &services, true).await?);
     }
     task_data::refuse_all(
@@ -43,10 +43,16 @@ pub(super) async fn check_move(cx: &Context, volume: &str, from: Option<NodeId>)
 }
 
 /// The users of `copy`, and the services that share a volume or a Compose project with one that moves.
-fn moving_with(copy: &RecordedCopy, on_node: &[&RecordedCopy], mut others: Vec<ServiceView>) -> Vec<ServiceView> {
+fn services_moving_with(
+    copy: &RecordedCopy,
+    on_node: &[&RecordedCopy],
+    mut others: Vec<ServiceView>,
+) -> Vec<ServiceView> {
     let mut names = copy.services.clone();
     let mut projects = BTreeSet::new();
     let mut moving = Vec::new();
+
+    // Each service that moves can draw in further ones, so repeat until none is left to add.
     while let Some(position) = others.iter().position(|view| {
         names.contains(&view.name) || project_of(view).is_some_and(|project| projects.contains(project))
     }) {
@@ -59,11 +65,14 @@ fn moving_with(copy: &RecordedCopy, on_node: &[&RecordedCopy], mut others: Vec<S
     moving
 }
 
+/// Returns the service's Compose project. It counts only if the service has the home label.
 fn project_of(view: &ServiceView) -> Option<&String> {
     let labels = &view.service.spec.labels;
-    labels
-        .get(STACK_LABEL)
-        .filter(|_| labels.contains_key(ServiceSpec::HOME_LABEL))
+    if labels.contains_key(ServiceSpec::HOME_LABEL) {
+        labels.get(STACK_LABEL)
+    } else {
+        None
+    }
 }
 
 async fn services_on(cx: &Context, node: NodeId) -> Result<Vec<ServiceView>, ApiError> {
@@ -71,7 +80,7 @@ async fn services_on(cx: &Context, node: NodeId) -> Result<Vec<ServiceView>, Api
         .client
         .get(&format!(
             "/v1/nodes/{}/tasks",
-            crate::commands::managers::in_path(&node.to_string())?
+            crate::commands::managers::node_path_segment(&node.to_string())?
         ))
         .await?;
     let mut services: Vec<ServiceView> = cx.client.get("/v1/services").await?;
@@ -79,6 +88,9 @@ async fn services_on(cx: &Context, node: NodeId) -> Result<Vec<ServiceView>, Api
     Ok(services)
 }
 
+/// Returns a refusal for each unnamed volume or bind mount whose files `services` would leave on `node`.
+///
+/// The outer error means that the node could not be asked.
 async fn find_losses(
     cx: &Context,
     node: NodeId,
@@ -89,18 +101,14 @@ async fn find_losses(
     if services.is_empty() {
         return Ok(Vec::new());
     }
+
     let mut binds = Vec::new();
     for view in services
         .iter()
         .filter(|view| !ignore_binds && view.service.spec.mode == Mode::Replicated)
     {
-        let written = view
-            .service
-            .spec
-            .run()
-            .mounts
-            .iter()
-            .filter(|mount| task_data::is_data_bind(mount));
+        let mounts = &view.service.spec.run().mounts;
+        let written = mounts.iter().filter(|mount| task_data::is_data_bind(mount));
         binds.extend(written.map(|mount| (&view.name, &mount.source)));
     }
     let search = DataSearch {
@@ -108,7 +116,7 @@ async fn find_losses(
         paths: binds.iter().map(|(_, path)| (*path).clone()).collect(),
         ..DataSearch::default()
     };
-    let data = data_on(cx, node, host, &search).await?;
+    let data = search_node(cx, node, host, &search).await?;
 
     let mut refusals = Vec::new();
     for view in services.iter().filter(|view| view.service.spec.job.is_none()) {
@@ -124,7 +132,7 @@ async fn find_losses(
     Ok(refusals)
 }
 
-async fn data_on(cx: &Context, node: NodeId, host: &str, search: &DataSearch) -> Result<NodeData, ApiError> {
+async fn search_node(cx: &Context, node: NodeId, host: &str, search: &DataSearch) -> Result<NodeData, ApiError> {
     let reports: Vec<DataReport> = cx.client.post("/v1/volumes/search", search).await?;
     let report = reports.into_iter().find(|report| report.node == node);
     let (data, error) = report.map_or((None, None), |report| (report.data, report.error));

@@ -1,4 +1,6 @@
-//! The two clusters and the user's choices, from which a plan is made.
+//! The input of an import plan: the swarm, the netd cluster, and the user's choices.
+//!
+//! Both clusters may run on the same hosts. The swarm's objects are in Docker's JSON.
 
 use std::time::Duration;
 
@@ -7,8 +9,8 @@ use model::api::{FileView, NetworkView, NodeView, ServiceView};
 use serde_json::Value;
 
 use crate::{
-    commands::import::source::{Swarm, text},
-    context::duration,
+    commands::import::source::{Swarm, json_str},
+    context::parse_duration,
 };
 
 #[derive(Debug, Default, Args)]
@@ -20,7 +22,7 @@ pub(crate) struct Choices {
     #[arg(long)]
     pub(crate) hand_over: bool,
     /// How long the swarm keeps its open connections after netd has taken the ports.
-    #[arg(long, default_value = "30s", value_parser = duration, value_name = "TIME", requires = "hand_over")]
+    #[arg(long, default_value = "30s", value_parser = parse_duration, value_name = "TIME", requires = "hand_over")]
     pub(crate) drain: Duration,
     /// Never run this service in both clusters at once; may be repeated. Default: those that write to a volume.
     #[arg(long, value_name = "NAME")]
@@ -30,7 +32,7 @@ pub(crate) struct Choices {
     pub(crate) run_both: Vec<String>,
 }
 
-/// netd's objects.
+/// The objects that exist in the netd cluster already.
 #[derive(Default)]
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<NodeView>,
@@ -40,6 +42,7 @@ pub(crate) struct Cluster {
     pub(crate) configs: Vec<FileView>,
     /// Whether netd can be told which node has each slot's data.
     pub(crate) has_register: bool,
+    /// The hosts' firewall rules that netd's published ports bypass.
     pub(crate) bypassed: Vec<model::api::BypassedRules>,
 }
 
@@ -51,26 +54,27 @@ pub(super) struct Inputs<'a> {
 }
 
 impl<'a> Inputs<'a> {
-    /// netd's node on the same host as a node of the swarm.
-    pub(super) fn twin(self, node: &Value) -> Option<&'a NodeView> {
+    /// Finds netd's node on the same host as a node of the swarm, by address or else by host name.
+    pub(super) fn netd_node_for(self, node: &Value) -> Option<&'a NodeView> {
         let nodes = || self.cluster.nodes.iter();
-        let by_address = nodes().find(|own| own.addr.as_deref() == Some(text(&node["Status"]["Addr"])));
-        by_address.or_else(|| nodes().find(|own| own.hostname.eq_ignore_ascii_case(hostname(node))))
+        let by_address = nodes().find(|candidate| candidate.addr.as_deref() == Some(json_str(&node["Status"]["Addr"])));
+        by_address.or_else(|| nodes().find(|candidate| candidate.hostname.eq_ignore_ascii_case(hostname(node))))
     }
 
+    /// Whether any host is in both clusters, so that they compete for its ports.
     pub(super) fn shares_hosts(self) -> bool {
-        self.swarm.nodes.iter().any(|node| self.twin(node).is_some())
+        self.swarm.nodes.iter().any(|node| self.netd_node_for(node).is_some())
     }
 
-    /// The swarm's node with this id or host name, or null.
-    pub(super) fn node(self, term: &str) -> &'a Value {
+    /// Returns the swarm's node with this id or host name, or JSON's null if there is none.
+    pub(super) fn node(self, id_or_hostname: &str) -> &'a Value {
         let mut nodes = self.swarm.nodes.iter();
         nodes
-            .find(|node| node["ID"] == term || hostname(node) == term)
+            .find(|node| node["ID"] == id_or_hostname || hostname(node) == id_or_hostname)
             .unwrap_or(&Value::Null)
     }
 }
 
 pub(super) fn hostname(node: &Value) -> &str {
-    text(&node["Description"]["Hostname"])
+    json_str(&node["Description"]["Hostname"])
 }

@@ -1,4 +1,11 @@
-//! Plans the move of one service.
+//! Plans the move of one service from the swarm to netd.
+//!
+//! The swarm's service is the *original*, and netd's is its *copy*. Both run until the *hand-over*, in
+//! which the copy takes the published ports and the original stops. Before that, the copy has *trial
+//! ports*, whose numbers netd chooses. A copy that must not run beside its original is created on
+//! *standby*, with no replicas.
+//!
+//! An import can be repeated, so the methods return only the steps that are still to do.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +16,7 @@ use serde_json::Value;
 
 use super::inputs::{Inputs, hostname};
 use crate::commands::import::{
-    source::{Original, add_constraint, text},
+    source::{Original, add_constraint, json_str},
     step::Step,
 };
 
@@ -17,6 +24,7 @@ use crate::commands::import::{
 pub(crate) const ORIGIN: &str = "netd.import.origin";
 const STANDBY: &str = ":standby";
 
+/// The plan for one service.
 pub(super) struct Move<'a> {
     pub(super) original: &'a Original,
     pub(super) name: Name,
@@ -29,17 +37,21 @@ pub(super) struct Move<'a> {
     pub(super) notes: Vec<String>,
     /// The copy in Swarm's JSON, with trial ports.
     body: Value,
+    /// The value of the copy's label [`ORIGIN`].
     origin: String,
     /// The ports after the hand-over.
     ports: Vec<PortSpec>,
     /// Those of them that Swarm still holds.
-    held_ports: Vec<PortSpec>,
+    ports_to_take: Vec<PortSpec>,
     /// The same for ranges, which get no trial ports.
-    held_ranges: Vec<PortRange>,
+    ranges_to_take: Vec<PortRange>,
+    /// The copy that an earlier import has created.
     existing: Option<&'a ServiceSpec>,
 }
 
 impl<'a> Move<'a> {
+    /// Plans the move, or says why the service is blocked.
+    ///
     /// Returns `None` if the service has moved, and its user has deployed it anew since.
     pub(super) fn new(inputs: Inputs<'a>, original: &'a Original) -> Result<Option<Move<'a>>, String> {
         let body = portable_spec(inputs, original);
@@ -52,31 +64,29 @@ impl<'a> Move<'a> {
         {
             notes.push("it mounts Docker's socket, so its nodes need netd-docker-api".to_owned());
         }
+
         let existing = inputs
             .cluster
             .services
             .iter()
-            .find(|own| own.name == name)
-            .map(|own| &own.service.spec);
-        if existing.is_some_and(|own| {
-            !own.labels
-                .get(ORIGIN)
-                .is_some_and(|origin| origin.starts_with(&original.id))
-        }) {
-            return match original.is_stopped {
-                true => Ok(None),
-                false => Err(format!(
+            .find(|view| view.name == name)
+            .map(|view| &view.service.spec);
+        if existing.is_some_and(|existing| !is_copy_of(existing, original)) {
+            return if original.is_stopped {
+                Ok(None)
+            } else {
+                Err(format!(
                     "a service of this name exists here and is no copy; try: netctl service inspect {name}"
-                )),
+                ))
             };
         }
-        if existing
-            .into_iter()
-            .chain([&spec])
-            .all(|spec| spec.traffic.allow_from.is_empty())
-        {
+
+        let has_allow_list = !spec.traffic.allow_from.is_empty()
+            || existing.is_some_and(|existing| !existing.traffic.allow_from.is_empty());
+        if !has_allow_list {
             notes.extend(firewall_notes(inputs, original, &spec));
         }
+
         let mut planned = Move {
             original,
             name,
@@ -87,12 +97,13 @@ impl<'a> Move<'a> {
             body,
             origin: String::new(),
             ports: spec.publish,
-            held_ports: Vec::new(),
-            held_ranges: Vec::new(),
+            ports_to_take: Vec::new(),
+            ranges_to_take: Vec::new(),
             existing,
         };
+
         planned.choose_order(inputs);
-        planned.pin(inputs)?;
+        planned.pin_to_nodes(inputs)?;
         planned.origin = format!(
             "{}:{}",
             original.id,
@@ -104,21 +115,31 @@ impl<'a> Move<'a> {
         Ok(Some(planned))
     }
 
+    /// Decides whether the original must stop before the copy starts.
     fn choose_order(&mut self, Inputs { swarm, choices, .. }: Inputs) {
         let original = self.original;
+        if original.is_job {
+            self.notes.push("this job runs again when it is imported".to_owned());
+            return;
+        }
+
         let written = original.data_mounts().find(|mount| mount["ReadOnly"] != true);
         let on_host = swarm
             .networks
             .iter()
             .any(|network| network["Name"] == "host" && original.is_on(&network["Id"]));
-        let reason = match written {
-            _ if original.is_job => return self.notes.push("this job runs again when it is imported".to_owned()),
-            _ if original.is_among(&choices.stop_first) => "has --stop-first".to_owned(),
-            _ if original.is_among(&choices.run_both) => return,
-            Some(mount) => format!("writes to {}", text(&mount["Source"])),
-            None if on_host => "uses the host's network".to_owned(),
-            None => return,
+        let reason = if original.is_among(&choices.stop_first) {
+            "has --stop-first".to_owned()
+        } else if original.is_among(&choices.run_both) {
+            return;
+        } else if let Some(mount) = written {
+            format!("writes to {}", json_str(&mount["Source"]))
+        } else if on_host {
+            "uses the host's network".to_owned()
+        } else {
+            return;
         };
+
         self.stop_first = true;
         self.notes.push(format!(
             "it {reason}, so it starts only in the hand-over, and is down for that moment"
@@ -126,27 +147,31 @@ impl<'a> Move<'a> {
     }
 
     /// Keeps the tasks on the nodes that have their data, or on which clients expect their host ports.
-    fn pin(&mut self, inputs: Inputs) -> Result<(), String> {
+    fn pin_to_nodes(&mut self, inputs: Inputs) -> Result<(), String> {
         let original = self.original;
-        let data = original.data_mounts().next().map(|mount| text(&mount["Source"]));
+        let data = original.data_mounts().next().map(|mount| json_str(&mount["Source"]));
         if data.is_none() && !original.ports.iter().any(|port| port["PublishMode"] == "host") {
             return Ok(());
         }
+
         let nodes = || original.nodes.iter().map(|id| inputs.node(id));
-        if let Some(absent) = nodes().find(|node| inputs.twin(node).is_none()) {
-            return match data.filter(|_| !original.is_among(&inputs.choices.run_both)) {
-                Some(data) => Err(format!(
+        if let Some(absent) = nodes().find(|node| inputs.netd_node_for(node).is_none()) {
+            return match data {
+                Some(data) if !original.is_among(&inputs.choices.run_both) => Err(format!(
                     "{data} is on {}, which is not in this cluster; join that node, or copy the data and add --run-both {}",
                     hostname(absent),
                     original.name
                 )),
-                None => Ok(()),
+                _ => Ok(()),
             };
         }
         if original.is_global() {
             return Ok(());
         }
-        self.homes = nodes().filter_map(|node| Some(inputs.twin(node)?.id)).collect();
+
+        self.homes = nodes()
+            .filter_map(|node| Some(inputs.netd_node_for(node)?.id))
+            .collect();
         if data.is_some() && !original.is_job {
             self.keep_slots(inputs);
         }
@@ -157,22 +182,26 @@ impl<'a> Move<'a> {
         Ok(())
     }
 
-    /// Swarm's numbers may have gaps, which matter if a volume's name has them.
+    /// Keeps each slot (replica number) on the node with its data.
+    ///
+    /// That is needed on several nodes, or if Swarm's numbers have gaps, since a volume's name may contain
+    /// them.
     fn keep_slots(&mut self, inputs: Inputs) {
         let slots = &self.original.slots;
         if self.homes.len() <= 1 && slots.keys().all(|slot| *slot as usize <= slots.len()) {
             return;
         }
         if !inputs.cluster.has_register || slots.is_empty() {
-            return self
-                .notes
+            self.notes
                 .push("its slots may swap nodes, and then find each other's volumes, or empty ones".to_owned());
+            return;
         }
+
         self.slots = slots
             .iter()
-            .filter_map(|(slot, id)| Some((*slot, inputs.twin(inputs.node(id))?.id)))
+            .filter_map(|(slot, id)| Some((*slot, inputs.netd_node_for(inputs.node(id))?.id)))
             .collect();
-        // Only such a service keeps to its binds too.
+        // Only with this label does a slot stay with its bind mounts too.
         if self.body["Labels"]["netd.volumes"].is_null() {
             self.body["Labels"]["netd.volumes"] = "stay".into();
         }
@@ -180,11 +209,16 @@ impl<'a> Move<'a> {
 
     /// The steps that make the copy, and start it unless it must wait for the hand-over.
     pub(super) fn copy(&self) -> Vec<Step> {
-        let mut steps = Vec::from_iter(self.stand_by().filter(|_| self.begins_without_tasks()));
+        let mut steps = Vec::new();
+        if self.begins_without_tasks() {
+            steps.extend(self.stand_by());
+        }
         if !self.slots.is_empty() && self.start().is_some() {
             steps.push(Step::SetHomes(self.name.clone(), self.slots.clone()));
         }
-        steps.extend(self.start().filter(|_| !self.stop_first));
+        if !self.stop_first {
+            steps.extend(self.start());
+        }
         steps
     }
 
@@ -192,35 +226,47 @@ impl<'a> Move<'a> {
         self.stop_first || (!self.slots.is_empty() && self.existing.is_none())
     }
 
+    /// The node label that marks the nodes to which the copy is pinned.
     pub(super) fn home_label(&self) -> String {
         format!("home.{}", self.name)
     }
 
     /// Replaces the ports that Swarm holds by automatic ones, which show that the copy listens.
     fn use_trial_ports(&mut self, mut ranges: Vec<PortRange>) {
-        ranges.retain(|range| !self.existing.is_some_and(|own| own.fields.port_ranges.contains(range)));
-        self.held_ranges = ranges;
-        let is_held =
-            |port: &&PortSpec| !port.is_auto() && !self.existing.is_some_and(|own| own.publish.contains(port));
-        self.held_ports = self.ports.iter().filter(is_held).copied().collect();
+        ranges.retain(|range| {
+            !self
+                .existing
+                .is_some_and(|existing| existing.fields.port_ranges.contains(range))
+        });
+        self.ranges_to_take = ranges;
+        let is_held = |port: &&PortSpec| {
+            !port.is_auto() && !self.existing.is_some_and(|existing| existing.publish.contains(port))
+        };
+        self.ports_to_take = self.ports.iter().filter(is_held).copied().collect();
+
         let mut ports: Vec<Value> = Vec::new();
         for mut port in self.original.ports.iter().cloned() {
             let number = port["PublishedPort"]
                 .as_u64()
                 .and_then(|n| u16::try_from(n).ok())
                 .unwrap_or(0);
-            if self
-                .held_ranges
+            let is_in_range_to_take = self
+                .ranges_to_take
                 .iter()
-                .any(|held| held.numbers().contains(&number) && port["Protocol"] == held.proto.to_string())
-            {
+                .any(|range| range.numbers().contains(&number) && port["Protocol"] == range.proto.to_string());
+            if is_in_range_to_take {
                 continue;
             }
-            let is_this =
-                |held: &PortSpec| port["PublishedPort"] == held.published && port["Protocol"] == held.proto.to_string();
-            if self.held_ports.iter().any(is_this) {
+
+            let is_port_to_take = self
+                .ports_to_take
+                .iter()
+                .any(|taken| port["PublishedPort"] == taken.published && port["Protocol"] == taken.proto.to_string());
+            if is_port_to_take {
+                // 0 lets netd choose the number.
                 port["PublishedPort"] = 0.into();
             }
+            // Two published ports with the same target need only one trial port.
             if port["PublishedPort"] != 0 || !ports.contains(&port) {
                 ports.push(port);
             }
@@ -245,26 +291,32 @@ impl<'a> Move<'a> {
     fn stand_by(&self) -> Option<Step> {
         let mut body = self.body.clone();
         *body.pointer_mut("/Mode/Replicated/Replicas")? = 0.into();
-        self.put(body, format!("{}{STANDBY}", self.origin))
+        self.create_or_update(body, format!("{}{STANDBY}", self.origin))
     }
 
+    /// The step that gives the copy its full spec, and so starts its tasks.
     pub(super) fn start(&self) -> Option<Step> {
         let stands_by = self.begins_without_tasks() && self.stand_by().is_some();
-        let (body, origin) = (self.body.clone(), self.origin.clone());
-        match stands_by {
-            true => Some(Step::UpdateService(labelled(body, origin))),
-            false => self.put(body, origin),
+        let body = self.body.clone();
+        let origin = self.origin.clone();
+        if stands_by {
+            Some(Step::UpdateService(with_origin(body, origin)))
+        } else {
+            self.create_or_update(body, origin)
         }
     }
 
-    fn put(&self, body: Value, origin: String) -> Option<Step> {
+    fn create_or_update(&self, body: Value, origin: String) -> Option<Step> {
         let is_current = self.has_taken_over() || self.present_origin() == Some(&origin);
-        let step = if self.existing.is_some() {
-            Step::UpdateService
-        } else {
-            Step::CreateService
-        };
-        (!is_current).then(|| step(labelled(body, origin)))
+        if is_current {
+            return None;
+        }
+
+        let body = with_origin(body, origin);
+        Some(match self.existing {
+            Some(_) => Step::UpdateService(body),
+            None => Step::CreateService(body),
+        })
     }
 
     pub(super) fn await_ready(&self) -> Option<Step> {
@@ -275,11 +327,11 @@ impl<'a> Move<'a> {
     }
 
     pub(super) fn take_ports(&self) -> impl Iterator<Item = Step> {
-        self.held_ports
+        self.ports_to_take
             .iter()
             .map(|port| Step::TakePort(self.name.clone(), *port))
             .chain(
-                self.held_ranges
+                self.ranges_to_take
                     .iter()
                     .map(|range| Step::TakeRange(self.name.clone(), *range)),
             )
@@ -287,34 +339,49 @@ impl<'a> Move<'a> {
 
     pub(super) fn close_trial_ports(&self) -> impl Iterator<Item = Step> {
         let trial = |port: &PortSpec| PortSpec { published: 0, ..*port };
-        let open: BTreeSet<PortSpec> = match self.existing.filter(|_| self.start().is_none()) {
-            Some(own) => self
+        let open: BTreeSet<PortSpec> = match self.existing {
+            // The plan leaves the copy's spec alone, so its trial ports are those of an earlier import.
+            Some(existing) if self.start().is_none() => self
                 .ports
                 .iter()
                 .map(trial)
-                .filter(|port| own.publish.contains(port))
+                .filter(|port| existing.publish.contains(port))
                 .collect(),
-            None => self.held_ports.iter().map(trial).collect(),
+            _ => self.ports_to_take.iter().map(trial).collect(),
         };
         let unwanted = open.into_iter().filter(|port| !self.ports.contains(port));
         unwanted.map(|port| Step::CloseTrialPort(self.name.clone(), port))
     }
 
     pub(super) fn stop_original(&self) -> Option<Step> {
-        (!self.original.is_job && !self.has_taken_over()).then(|| Step::StopOriginal {
+        if self.original.is_job || self.has_taken_over() {
+            return None;
+        }
+        Some(Step::StopOriginal {
             original: self.original.clone(),
             pinned: !self.homes.is_empty(),
         })
     }
 }
 
-/// The hosts' rules that would no longer guard the service's ports.
+fn is_copy_of(spec: &ServiceSpec, original: &Original) -> bool {
+    spec.labels
+        .get(ORIGIN)
+        .is_some_and(|origin| origin.starts_with(&original.id))
+}
+
+/// Returns notes on the hosts' firewall rules that would no longer guard the service's ports.
 fn firewall_notes(inputs: Inputs, original: &Original, spec: &ServiceSpec) -> Vec<String> {
     let mut notes = Vec::new();
     if let Some(bypass) = Bypass::of_ports(&PortList::of(spec), &inputs.cluster.bypassed) {
         let list = bypass.allow_list().unwrap_or_else(|| "SUBNET".to_owned());
-        notes.push(format!("after the import, {bypass}. Its trial ports are open at once. To give the copy --allow-from {list} from its start, first run in the swarm: docker service update --label-add netd.allow-from={list} {}", original.name));
+        notes.push(format!(
+            "after the import, {bypass}. Its trial ports are open at once. To give the copy --allow-from {list} from \
+             its start, first run in the swarm: docker service update --label-add netd.allow-from={list} {}",
+            original.name
+        ));
     }
+
     let has_ipvs = inputs
         .cluster
         .nodes
@@ -324,22 +391,26 @@ fn firewall_notes(inputs: Inputs, original: &Original, spec: &ServiceSpec) -> Ve
     if let Some(PortSpec { published, target, .. }) = spec.publish.iter().find(is_renumbered)
         && has_ipvs
     {
-        notes.push(format!("if a rule in DOCKER-USER guards it by --dport {published}, make that -m conntrack --ctorigdstport {published}: with IPVS, --dport sees {target}"));
+        notes.push(format!(
+            "if a rule in DOCKER-USER guards it by --dport {published}, make that -m conntrack --ctorigdstport \
+             {published}: with IPVS, --dport sees {target}"
+        ));
     }
     notes
 }
 
-fn labelled(mut body: Value, origin: String) -> Value {
+fn with_origin(mut body: Value, origin: String) -> Value {
     body["Labels"][ORIGIN] = origin.into();
     body
 }
 
-/// The specification with names for the swarm's ids.
+/// Returns the original's spec, with the swarm's ids of networks and nodes replaced by names.
 fn portable_spec(inputs: Inputs, original: &Original) -> Value {
     let mut spec = original.spec.clone();
     spec["EndpointSpec"]["Ports"] = original.ports.clone().into();
     spec["Networks"] = Value::Null;
     spec["TaskTemplate"]["Networks"] = original.attachments().into();
+
     for attachment in items_at(&mut spec, "/TaskTemplate/Networks") {
         if let Some(network) = inputs
             .swarm
@@ -351,14 +422,14 @@ fn portable_spec(inputs: Inputs, original: &Original) -> Value {
         }
     }
     for constraint in items_at(&mut spec, "/TaskTemplate/Placement/Constraints") {
-        if let Some(portable) = portable_constraint(inputs, text(constraint)) {
+        if let Some(portable) = portable_constraint(inputs, json_str(constraint)) {
             *constraint = portable.into();
         }
     }
     spec
 }
 
-/// Returns `None` if the constraint needs no change.
+/// Rewrites a constraint on a node of the swarm to that host's name in netd. `None` if it needs no change.
 fn portable_constraint(inputs: Inputs, constraint: &str) -> Option<String> {
     let operator = ["==", "!="]
         .into_iter()
@@ -366,8 +437,11 @@ fn portable_constraint(inputs: Inputs, constraint: &str) -> Option<String> {
     let (key, value) = constraint
         .split_once(operator)
         .map(|(key, value)| (key.trim(), value.trim()))?;
+
     let node = inputs.node(value);
-    let name = inputs.twin(node).map_or(hostname(node), |twin| &twin.hostname);
+    let name = inputs
+        .netd_node_for(node)
+        .map_or(hostname(node), |netd_node| &netd_node.hostname);
     let names_node = matches!(key.to_lowercase().as_str(), "node.id" | "node.hostname") && !node.is_null();
     (names_node && name != value).then(|| format!("node.hostname{operator}{name}"))
 }

@@ -1,4 +1,8 @@
-//! Flags for fixed addresses.
+//! `--vip` and `--ip` of `service create` and `update`, which fix addresses that netd would otherwise
+//! choose.
+//!
+//! A *VIP* is the virtual address that balances over a service's tasks. A *slot* is one replica's position,
+//! which outlives the tasks in it.
 
 use clap::Args;
 use model::{ApiError, ServiceSpec};
@@ -16,6 +20,7 @@ pub(super) struct AddressFlags {
 }
 
 impl AddressFlags {
+    /// Writes the given flags into `spec`. Repeating a flag is the same as separating its values by commas.
     pub(super) fn apply(&self, spec: &mut ServiceSpec) -> Result<(), ApiError> {
         if !self.vip.is_empty() {
             spec.fields.set_vips(&self.vip.join(","))?;

@@ -1,12 +1,15 @@
-//! Flags for further DNS names of a service.
+//! The value of `--alias` and `--alias-rm`: an additional DNS name of a service.
+//!
+//! An alias with a `*` is not a valid host name, so the spec stores it apart, in `literal_aliases`.
 
 use std::str::FromStr;
 
 use model::{ApiError, BadValue, Name, ServiceSpec, row::Aliases};
 
-/// `[NETWORK:]ALIAS`.
+/// A validated `[NETWORK:]ALIAS`, in lower case.
 #[derive(Debug, Clone)]
 pub(crate) struct Alias {
+    /// `None` stands for all networks of the service.
     network: Option<Name>,
     pub(crate) name: String,
 }
@@ -18,9 +21,12 @@ impl FromStr for Alias {
             Some((network, name)) => (Some(network.parse()?), name),
             None => (None, text),
         };
-        match name.contains('*') {
-            true => Aliases::check_literal(&name.to_ascii_lowercase())?,
-            false => Aliases::default().add(name)?,
+
+        if name.contains('*') {
+            Aliases::check_literal(&name.to_ascii_lowercase())?;
+        } else {
+            // Adding the name to an empty set validates it.
+            Aliases::default().add(name)?;
         }
         Ok(Alias {
             network,
@@ -36,6 +42,7 @@ impl Alias {
             None if spec.networks.is_empty() => vec!["default".parse()?],
             None => spec.networks.clone(),
         };
+
         for network in networks {
             if self.name.contains('*') {
                 let literal = spec.fields.literal_aliases.entry(network);
@@ -47,17 +54,21 @@ impl Alias {
         Ok(())
     }
 
-    /// Returns whether the service had it.
+    /// Removes the alias from `spec`. Returns whether the service had it.
     pub(crate) fn remove_from(&self, spec: &mut ServiceSpec) -> bool {
         let mut found = false;
         spec.fields.literal_aliases.retain(|network, aliases| {
-            found |= self.network.as_ref().is_none_or(|only| only == network) && aliases.remove(&self.name);
+            found |= self.applies_to(network) && aliases.remove(&self.name);
             !aliases.is_empty()
         });
         spec.aliases.retain(|network, aliases| {
-            found |= self.network.as_ref().is_none_or(|only| only == network) && aliases.remove(&self.name);
+            found |= self.applies_to(network) && aliases.remove(&self.name);
             !aliases.names().is_empty()
         });
         found
+    }
+
+    fn applies_to(&self, network: &Name) -> bool {
+        self.network.as_ref().is_none_or(|only| only == network)
     }
 }

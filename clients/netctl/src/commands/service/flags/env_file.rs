@@ -6,19 +6,21 @@ use model::{ApiError, Code, text};
 
 use crate::output::stderr;
 
-/// Bytes. A larger file would not fit in a request.
-const MAX: u64 = 1 << 20;
+/// A larger file would not fit in a request.
+const MAX_FILE_BYTES: u64 = 1 << 20;
 
+/// Returns a file's variables in order. Prints a note for each value that a shell would read differently.
 pub(super) fn read(path: &Path) -> Result<Vec<(String, String)>, ApiError> {
-    let variables = load(path).and_then(|text| parse(&text, |name| std::env::var(name).ok()));
+    let variables = read_text(path).and_then(|text| parse(&text, |name| std::env::var(name).ok()));
     for (name, value) in variables.iter().flatten() {
-        if let Some(part) = surprise(value) {
+        if let Some(part) = part_a_shell_would_strip(value) {
             stderr(&format!(
                 "note: {name} in {} keeps its {part}, as with Docker\n",
                 path.display()
             ));
         }
     }
+
     variables.map_err(|why| {
         let message = format!("cannot read --env-file {}: {why}", path.display());
         ApiError::new(
@@ -30,23 +32,29 @@ pub(super) fn read(path: &Path) -> Result<Vec<(String, String)>, ApiError> {
 }
 
 /// The part of a value that a shell would have removed.
-fn surprise(value: &str) -> Option<&'static str> {
-    match value {
-        _ if value.trim() != value => Some("outer blanks"),
-        _ if text::unquoted(value) != value => Some("quotes"),
-        _ => value.contains(" #").then_some("# and the text after it"),
+fn part_a_shell_would_strip(value: &str) -> Option<&'static str> {
+    if value.trim() != value {
+        Some("outer blanks")
+    } else if text::unquoted(value) != value {
+        Some("quotes")
+    } else if value.contains(" #") {
+        Some("# and the text after it")
+    } else {
+        None
     }
 }
 
-fn load(path: &Path) -> Result<String, String> {
+fn read_text(path: &Path) -> Result<String, String> {
     let mut bytes = Vec::new();
-    let read = File::open(path).and_then(|file| file.take(MAX + 1).read_to_end(&mut bytes));
-    if read.map_err(|e| e.to_string())? as u64 > MAX {
+    let read = File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
+    if read.map_err(|e| e.to_string())? as u64 > MAX_FILE_BYTES {
         return Err("it is larger than 1 MiB".into());
     }
     text::decode(&bytes).map_err(|e| e.to_string())
 }
 
+/// Parses lines of `NAME=VALUE`. A bare `NAME` gets its value from `inherited`, or is skipped.
+///
 /// Values are literal, with their quotes and blanks. Errors quote no line, since it may hold a password.
 pub(crate) fn parse(text: &str, inherited: impl Fn(&str) -> Option<String>) -> Result<Vec<(String, String)>, String> {
     let mut variables = Vec::new();
@@ -56,6 +64,7 @@ pub(crate) fn parse(text: &str, inherited: impl Fn(&str) -> Option<String>) -> R
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
+
         let (name, value) = match line.split_once('=') {
             Some((name, value)) => (name, Some(value.to_owned())),
             None => (line.trim_end(), inherited(line.trim_end())),
@@ -84,7 +93,7 @@ mod tests {
         let found: Vec<String> = found.iter().map(|(k, v)| format!("{k}:{v}")).collect();
         assert_eq!(found, ["A:\"x\" # y", "B:", "SET:1", "C:a=b"]);
         assert_eq!(
-            ["a ", "'a'", "a # b", "a#b c"].map(|v| surprise(v).is_some()),
+            ["a ", "'a'", "a # b", "a#b c"].map(|v| part_a_shell_would_strip(v).is_some()),
             [true, true, true, false]
         );
         for line in ["=hidden", "A = hidden", "export A=hidden", "A: hidden"] {

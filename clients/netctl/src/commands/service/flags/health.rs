@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use model::spec::{Health, Probe};
 
-use crate::{context::duration, timestamps::ms};
+use crate::{context::parse_duration, timestamps::as_millis};
 
 const HINT: &str = "use http:8080/healthz,interval=5s, tcp:5432 or 'cmd:pg_isready -q'";
 
@@ -14,26 +14,27 @@ pub(super) struct HealthFlag(pub(super) Health);
 
 impl FromStr for HealthFlag {
     type Err = String;
-    fn from_str(s: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, String> {
         // A path or command may contain commas, so strip only trailing parts that look like our options.
-        let mut head = s;
+        let mut head = text;
         let mut options = Vec::new();
         while let Some((before, last)) = head.rsplit_once(',') {
-            let Some((key, value)) = last.split_once('=').filter(|(k, _)| KEYS.contains(k)) else {
+            let Some((key, value)) = last.split_once('=').filter(|(key, _)| OPTION_KEYS.contains(key)) else {
                 break;
             };
             options.push((key, value));
             head = before;
         }
-        let mut health = Health::of(probe(head)?);
+
+        let mut health = Health::of(parse_probe(head)?);
         for (key, value) in options {
             match key {
-                "interval" => health.interval_ms = ms(duration(value)?),
-                "timeout" => health.timeout_ms = ms(duration(value)?),
-                "start" => health.start_period_ms = ms(duration(value)?),
+                "interval" => health.interval_ms = as_millis(parse_duration(value)?),
+                "timeout" => health.timeout_ms = as_millis(parse_duration(value)?),
+                "start" => health.start_period_ms = as_millis(parse_duration(value)?),
                 _ => {
-                    let bad = |_| format!("retries={value} is not a number; {HINT}");
-                    health.retries = value.parse().map_err(bad)?;
+                    let invalid = |_| format!("retries={value} is not a number; {HINT}");
+                    health.retries = value.parse().map_err(invalid)?;
                 }
             }
         }
@@ -41,52 +42,61 @@ impl FromStr for HealthFlag {
     }
 }
 
-const KEYS: [&str; 4] = ["interval", "timeout", "retries", "start"];
+const OPTION_KEYS: [&str; 4] = ["interval", "timeout", "retries", "start"];
 
-fn probe(text: &str) -> Result<Probe, String> {
-    let bad = |why: &str| format!("{text:?} {why}; {HINT}");
-    let port = |p: &str| match p.parse::<u16>() {
-        Ok(0) | Err(_) => Err(bad("has no port from 1 to 65535")),
-        Ok(p) => Ok(p),
+fn parse_probe(text: &str) -> Result<Probe, String> {
+    let invalid = |why: &str| format!("{text:?} {why}; {HINT}");
+    let parse_port = |port: &str| match port.parse::<u16>() {
+        Ok(0) | Err(_) => Err(invalid("has no port from 1 to 65535")),
+        Ok(port) => Ok(port),
     };
+
     match text.split_once(':') {
         Some(("http", rest)) => {
             let at = rest.find('/').unwrap_or(rest.len());
             let (number, path) = rest.split_at(at);
             Ok(Probe::Http {
-                port: port(number)?,
+                port: parse_port(number)?,
                 path: if path.is_empty() { "/" } else { path }.to_owned(),
             })
         }
-        Some(("tcp", number)) => Ok(Probe::Tcp { port: port(number)? }),
-        Some(("cmd", line)) => match words(line) {
+        Some(("tcp", number)) => Ok(Probe::Tcp {
+            port: parse_port(number)?,
+        }),
+        Some(("cmd", line)) => match split_words(line) {
             Some(words) if !words.is_empty() => Ok(Probe::Command(words)),
-            Some(_) => Err(bad("has no command")),
-            None => Err(bad("has an unclosed quote")),
+            Some(_) => Err(invalid("has no command")),
+            None => Err(invalid("has an unclosed quote")),
         },
-        _ => Err(bad("is neither http:, tcp: nor cmd:")),
+        _ => Err(invalid("is neither http:, tcp: nor cmd:")),
     }
 }
 
-/// Splits on whitespace, honouring single and double quotes. No shell runs; `cmd:sh -c '...'` provides one.
-fn words(line: &str) -> Option<Vec<String>> {
-    let (mut out, mut word, mut quote) = (Vec::new(), None::<String>, None);
+/// Splits on whitespace, honouring single and double quotes. Returns `None` if a quote is left open.
+///
+/// No shell runs the command; `cmd:sh -c '...'` provides one.
+fn split_words(line: &str) -> Option<Vec<String>> {
+    let mut words = Vec::new();
+    // `None` between words, so that `""` yields an empty word.
+    let mut word: Option<String> = None;
+    let mut quote = None;
     for c in line.chars() {
         match (quote, c) {
-            (Some(q), c) if q == c => quote = None,
+            (Some(open), c) if open == c => quote = None,
             (None, '\'' | '"') => {
                 quote = Some(c);
                 word.get_or_insert_default();
             }
-            (None, c) if c.is_whitespace() => out.extend(word.take()),
+            (None, c) if c.is_whitespace() => words.extend(word.take()),
             (_, c) => word.get_or_insert_default().push(c),
         }
     }
+
     if quote.is_some() {
         return None;
     }
-    out.extend(word);
-    Some(out)
+    words.extend(word);
+    Some(words)
 }
 
 #[cfg(test)]

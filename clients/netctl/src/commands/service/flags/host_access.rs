@@ -1,4 +1,5 @@
-//! Flags for devices and privileges of containers.
+//! Flags of `service create` and `update` that give containers devices, namespaces or privileges of their
+//! host.
 
 use clap::Args;
 use model::{ApiError, Code, spec::HostAccess};
@@ -30,26 +31,41 @@ pub(super) struct HostAccessFlags {
 }
 
 impl HostAccessFlags {
+    /// Writes the given flags into `access`, whose setters parse the values.
     pub(super) fn apply(&self, access: &mut HostAccess) -> Result<(), ApiError> {
         access.privileged = self.privileged.unwrap_or(access.privileged);
-        let joined = |values: &[String], separator: &str| (!values.is_empty()).then(|| values.join(separator));
-        let mut set = |flag: &str,
-                       example: &str,
-                       text: &Option<String>,
-                       setter: fn(&mut HostAccess, &str) -> Result<(), String>| {
-            let result = text.as_ref().map_or(Ok(()), |text| setter(access, text.trim()));
-            result.map_err(|why| ApiError::new(Code::Invalid, format!("{flag}: {why}"), format!("{flag} {example}")))
-        };
-        set(
-            "--device",
-            "/dev/fuse",
-            &joined(&self.device, ","),
-            HostAccess::set_devices,
-        )?;
-        set("--gpus", "1", &joined(&self.gpus, ";"), HostAccess::set_gpus)?;
-        set("--shm-size", "1G", &self.shm_size, HostAccess::set_shm_size)?;
-        set("--pid", "host", &self.pid, HostAccess::set_pid)?;
-        set("--ipc", "host", &self.ipc, HostAccess::set_ipc)?;
-        set("--runtime", "nvidia", &self.runtime, HostAccess::set_runtime)
+
+        if !self.device.is_empty() {
+            access
+                .set_devices(self.device.join(",").trim())
+                .map_err(flag_error("--device", "/dev/fuse"))?;
+        }
+        if !self.gpus.is_empty() {
+            access
+                .set_gpus(self.gpus.join(";").trim())
+                .map_err(flag_error("--gpus", "1"))?;
+        }
+        if let Some(size) = &self.shm_size {
+            access
+                .set_shm_size(size.trim())
+                .map_err(flag_error("--shm-size", "1G"))?;
+        }
+        if let Some(mode) = &self.pid {
+            access.set_pid(mode.trim()).map_err(flag_error("--pid", "host"))?;
+        }
+        if let Some(mode) = &self.ipc {
+            access.set_ipc(mode.trim()).map_err(flag_error("--ipc", "host"))?;
+        }
+        if let Some(name) = &self.runtime {
+            access
+                .set_runtime(name.trim())
+                .map_err(flag_error("--runtime", "nvidia"))?;
+        }
+        Ok(())
     }
+}
+
+/// Turns a setter's message into an error that names the flag, and suggests a valid value.
+fn flag_error(flag: &str, example: &str) -> impl FnOnce(String) -> ApiError {
+    move |why| ApiError::new(Code::Invalid, format!("{flag}: {why}"), format!("{flag} {example}"))
 }

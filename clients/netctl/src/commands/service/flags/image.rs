@@ -1,9 +1,10 @@
-//! Flags for tasks that are containers.
+//! Flags of `service create` and `update` for tasks that are containers. Without an image, tasks are
+//! processes.
 
 use clap::Args;
 use model::{ApiError, Code, ServiceSpec, spec::RunSpec};
 
-use super::task::{Pair, pairs};
+use super::task::{Pair, insert_pairs};
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Containers")]
@@ -50,20 +51,24 @@ pub(super) struct ImageFlags {
 }
 
 impl ImageFlags {
+    /// Writes the given flags into `spec`, and leaves its other values alone.
     pub(super) fn apply(&self, spec: &mut ServiceSpec) -> Result<(), ApiError> {
         let mut run = spec.run().clone();
         match self.image.as_deref() {
             Some("") => {
-                (run.image, run.entrypoint, run.registry_secret) = (None, None, None);
+                run.image = None;
+                run.entrypoint = None;
+                run.registry_secret = None;
                 run.container_labels.clear();
             }
             Some(image) => run.image = Some(image.to_owned()),
             None => {}
         }
         if run.image != spec.run().image {
-            // netd fills them in when it pins the image.
+            // They belong to the old image. netd fills them in again when it resolves the new one.
             spec.fields.platforms.clear();
         }
+
         if !self.env_unset.is_empty() {
             spec.fields.unset_env = self.env_unset.iter().filter(|name| !name.is_empty()).cloned().collect();
         }
@@ -72,16 +77,20 @@ impl ImageFlags {
                 let message = format!("--entrypoint {line:?} ends inside a quotation");
                 ApiError::new(Code::Invalid, message, "close the quotation")
             };
-            run.entrypoint = Some(words(line).ok_or_else(unclosed)?);
+            run.entrypoint = Some(split_words(line).ok_or_else(unclosed)?);
         }
+
         if self.no_healthcheck == Some(true) {
             spec.health = None;
         }
         run.no_healthcheck = run.image.is_some() && self.no_healthcheck.unwrap_or(run.no_healthcheck);
+
         run.container_labels
             .retain(|name, _| !self.container_label_rm.contains(name));
-        pairs("--container-label", &self.container_label, &mut run.container_labels)?;
+        insert_pairs("--container-label", &self.container_label, &mut run.container_labels)?;
         self.apply_engine_settings(&mut run)?;
+
+        // `run_mut` would add an empty section to a spec that has none.
         if run != *spec.run() {
             *spec.run_mut() = run;
         }
@@ -94,18 +103,27 @@ impl ImageFlags {
             run.log_options.clear();
         }
         if !self.security_opt.is_empty() {
-            run.security_options = self.security_opt.iter().filter(|o| !o.is_empty()).cloned().collect();
+            run.security_options = self
+                .security_opt
+                .iter()
+                .filter(|option| !option.is_empty())
+                .cloned()
+                .collect();
         }
         run.open_stdin = self.open_stdin.unwrap_or(run.open_stdin);
         run.oom_score_adj = self.oom_score_adj.unwrap_or(run.oom_score_adj);
         run.host_network = self.host_network.unwrap_or(run.host_network);
-        pairs("--log-opt", &self.log_opt, &mut run.log_options)
+        insert_pairs("--log-opt", &self.log_opt, &mut run.log_options)
     }
 }
 
 /// Splits at white space outside of quotes. Returns `None` if a quote or an escape is left open.
-fn words(line: &str) -> Option<Vec<String>> {
-    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
+fn split_words(line: &str) -> Option<Vec<String>> {
+    let mut words = Vec::new();
+    // `None` between words, so that `""` yields an empty word.
+    let mut word: Option<String> = None;
+    let mut quote = None;
+
     let mut chars = line.chars();
     while let Some(c) = chars.next() {
         match (c, quote) {
@@ -119,6 +137,7 @@ fn words(line: &str) -> Option<Vec<String>> {
             _ => word.get_or_insert_default().push(c),
         }
     }
+
     words.extend(word);
     quote.is_none().then_some(words)
 }
@@ -130,10 +149,10 @@ mod tests {
     #[test]
     fn an_entry_point_is_split_like_a_shells_line() {
         assert_eq!(
-            words(r#" sh -c 'a "b"' c\ d """#).unwrap(),
+            split_words(r#" sh -c 'a "b"' c\ d """#).unwrap(),
             ["sh", "-c", "a \"b\"", "c d", ""]
         );
-        assert_eq!(words(""), Some(Vec::new()));
-        assert_eq!(words("a 'b"), None);
+        assert_eq!(split_words(""), Some(Vec::new()));
+        assert_eq!(split_words("a 'b"), None);
     }
 }

@@ -1,4 +1,7 @@
-//! `--mode` and the flags of jobs.
+//! `--mode` and `--max-concurrent` of `service create` and `update`.
+//!
+//! Swarm's four modes are two independent fields in netd: whether the service is replicated or global (one
+//! task on each node), and whether it is a *job*, whose tasks run until they have succeeded.
 
 use std::num::NonZeroU32;
 
@@ -38,6 +41,7 @@ impl JobFlags {
     }
 
     pub(super) fn apply(&self, spec: &mut ServiceSpec) -> Result<(), ApiError> {
+        // A service that is a job already keeps its job settings.
         let job = Some(spec.job.unwrap_or_default());
         match self.mode {
             Some(ModeArg::Replicated) => (spec.mode, spec.job) = (Mode::Replicated, None),
@@ -48,15 +52,16 @@ impl JobFlags {
             Some(ModeArg::Dnsrr) => spec.endpoint_mode = EndpointMode::Dnsrr,
             None => {}
         }
-        if let Some(most) = self.max_concurrent {
-            let no_job = || {
+
+        if let Some(limit) = self.max_concurrent {
+            let not_a_job = || {
                 ApiError::new(
                     Code::Invalid,
                     "--max-concurrent applies to jobs only",
                     "--mode replicated-job",
                 )
             };
-            spec.job.as_mut().ok_or_else(no_job)?.max_concurrent = NonZeroU32::new(most);
+            spec.job.as_mut().ok_or_else(not_a_job)?.max_concurrent = NonZeroU32::new(limit);
         }
         Ok(())
     }

@@ -1,4 +1,6 @@
 //! Flags of a service spec. `create` applies them to the defaults, `update` to the current spec.
+//!
+//! Each submodule declares a group of flags, with a method `apply` that writes them into a [`ServiceSpec`].
 
 mod addresses;
 pub(super) mod aliases;
@@ -18,8 +20,8 @@ mod task;
 mod traffic;
 
 pub(super) use files::FileListFlags;
-pub(super) use placement::{constraint, key as spread_key};
-pub(super) use publish::{Ports, put};
+pub(super) use placement::{parse_constraint, spread_key};
+pub(super) use publish::{Ports, merge_ports};
 pub(super) use run::{add_hosts, add_mounts};
 pub(crate) use task::Pair;
 
@@ -70,12 +72,10 @@ impl SpecFlags {
         self.job.apply(spec)?;
         self.rolling.apply(spec)
     }
-}
 
-impl SpecFlags {
     /// Warnings about values that are probably mistakes.
-    pub(super) fn surprises(&self) -> Vec<String> {
-        self.placement.surprises()
+    pub(super) fn warnings(&self) -> Vec<String> {
+        self.placement.warnings()
     }
 
     /// Whether the flags request a number of tasks.
@@ -84,7 +84,7 @@ impl SpecFlags {
     }
 }
 
-fn twice(flag: &str, value: &str) -> ApiError {
+fn duplicate_flag_error(flag: &str, value: &str) -> ApiError {
     ApiError::new(
         Code::Invalid,
         format!("{flag} is given twice"),

@@ -1,4 +1,5 @@
-//! Placement flags of a service.
+//! Flags of `service create` and `update` that decide on which nodes the tasks run, and the parsers of
+//! their values.
 
 use clap::Args;
 use model::{
@@ -15,43 +16,43 @@ pub(super) struct PlacementFlags {
     global: Option<bool>,
     /// Run only on nodes that match, e.g. node.labels.zone==a, node.hostname!=db*, node.role==worker,
     /// node.address==10.0.0.0/8, node.platform.arch==/x86.*/; may be repeated, and all must match; '' clears the list.
-    #[arg(long, value_name = "KEY==VALUE", value_parser = constraint)]
+    #[arg(long, value_name = "KEY==VALUE", value_parser = parse_constraint)]
     constraint: Vec<String>,
     /// Run only on nodes that have a task of the named service; may be repeated; '' clears the list.
-    #[arg(long, value_name = "SERVICE", value_parser = service)]
+    #[arg(long, value_name = "SERVICE", value_parser = parse_service)]
     near: Vec<Option<Name>>,
     /// Run only on nodes that have no task of the named service; the service's own name means one task per node; may be
     /// repeated; '' clears the list.
-    #[arg(long, value_name = "SERVICE", value_parser = service)]
+    #[arg(long, value_name = "SERVICE", value_parser = parse_service)]
     apart: Vec<Option<Name>>,
     /// Place tasks only after the named service is placed; may be repeated; '' clears the list.
-    #[arg(long, value_name = "SERVICE", value_parser = service)]
+    #[arg(long, value_name = "SERVICE", value_parser = parse_service)]
     after: Vec<Option<Name>>,
     /// Spread tasks evenly over the values of a node label, e.g. zone or node.hostname; may be repeated, in order of
     /// priority; '' clears the list.
     #[arg(long, value_name = "LABEL")]
     spread: Vec<String>,
     /// How to choose a node: spread (the emptiest), binpack (the fullest with room) or random; default: spread.
-    #[arg(long, value_name = "NAME", value_parser = strategy)]
+    #[arg(long, value_name = "NAME", value_parser = parse_strategy)]
     strategy: Option<Strategy>,
     /// Maximum number of this service's tasks on one node; 0: no limit.
     #[arg(long, value_name = "N")]
     max_per_node: Option<u32>,
     /// CPUs to reserve for each task during placement, e.g. 0.5; 0: none.
-    #[arg(long, value_name = "CPUS", value_parser = cpus)]
+    #[arg(long, value_name = "CPUS", value_parser = parse_cpus)]
     reserve_cpu: Option<u64>,
     /// Memory to reserve for each task during placement, e.g. 512M or 2G; 0: none.
-    #[arg(long, value_name = "SIZE", value_parser = size)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     reserve_memory: Option<u64>,
     /// Amount of the engine's node-generic-resources to reserve for each container, e.g. gpu=1; may be repeated; 0: none.
-    #[arg(long, alias = "generic-resource-add", value_name = "KIND=N", value_parser = generic_resource)]
+    #[arg(long, alias = "generic-resource-add", value_name = "KIND=N", value_parser = parse_generic_resource)]
     generic_resource: Vec<(String, u64)>,
     /// Place tasks as Swarm does: values of constraints match in any case, and limits exclude no small machine.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     swarm_placement: Option<bool>,
 }
 
-fn generic_resource(text: &str) -> Result<(String, u64), String> {
+fn parse_generic_resource(text: &str) -> Result<(String, u64), String> {
     let parsed = text
         .split_once('=')
         .and_then(|(kind, count)| Some((kind.to_owned(), count.parse().ok()?)));
@@ -59,7 +60,7 @@ fn generic_resource(text: &str) -> Result<(String, u64), String> {
 }
 
 /// Normalises a constraint: `node.id==@2` becomes `node.id==n2`, which managers of every release accept.
-pub(crate) fn constraint(text: &str) -> Result<String, String> {
+pub(crate) fn parse_constraint(text: &str) -> Result<String, String> {
     let Some(rest) = text.trim_start().strip_prefix("node.id") else {
         return Ok(text.to_owned());
     };
@@ -68,8 +69,10 @@ pub(crate) fn constraint(text: &str) -> Result<String, String> {
         Some((op @ ("==" | "!="), value)) => (op, value.trim()),
         _ => return Ok(text.to_owned()),
     };
+
     match value.parse::<NodeId>() {
         Ok(id) => Ok(format!("node.id{op}{}", id.plain())),
+        // An empty value, a glob or a regular expression is left for netd to judge.
         Err(_) if value.is_empty() || value.contains(['*', '?', '/']) => Ok(text.to_owned()),
         Err(_) => Err(format!(
             "{value:?} is not the id of a node; write node.id{op}@2, or node.hostname{op}{value}"
@@ -78,14 +81,14 @@ pub(crate) fn constraint(text: &str) -> Result<String, String> {
 }
 
 /// Parses a service name; an empty one gives `None`.
-fn service(text: &str) -> Result<Option<Name>, String> {
+fn parse_service(text: &str) -> Result<Option<Name>, String> {
     match text {
         "" => Ok(None),
         _ => text.parse().map(Some).map_err(|e: model::BadValue| e.to_string()),
     }
 }
 
-fn strategy(text: &str) -> Result<Strategy, String> {
+fn parse_strategy(text: &str) -> Result<Strategy, String> {
     match text {
         "spread" => Ok(Strategy::Spread),
         "binpack" => Ok(Strategy::Binpack),
@@ -97,32 +100,34 @@ fn strategy(text: &str) -> Result<Strategy, String> {
 }
 
 /// Parses `2`, `0.5` or `.25` into thousandths of a CPU.
-pub(super) fn cpus(text: &str) -> Result<u64, String> {
-    let bad = || format!("{text:?} is not a number of CPUs in thousandths; use 0.5");
-    let (whole, part) = text.split_once('.').unwrap_or((text, ""));
-    if part.len() > 3 || (whole.is_empty() && part.is_empty()) {
-        return Err(bad());
+pub(super) fn parse_cpus(text: &str) -> Result<u64, String> {
+    let invalid = || format!("{text:?} is not a number of CPUs in thousandths; use 0.5");
+    let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
+    if fraction.len() > 3 || (whole.is_empty() && fraction.is_empty()) {
+        return Err(invalid());
     }
-    let number = |t: &str| match t.bytes().all(|b| b.is_ascii_digit()) {
-        true if t.is_empty() => Ok(0),
-        true => t.parse::<u64>().map_err(|_| bad()),
-        false => Err(bad()),
+
+    let number = |text: &str| match text.bytes().all(|b| b.is_ascii_digit()) {
+        true if text.is_empty() => Ok(0),
+        true => text.parse::<u64>().map_err(|_| invalid()),
+        false => Err(invalid()),
     };
     let milli = number(whole)?.checked_mul(1000);
-    let part = number(&format!("{part:0<3}"))?;
-    milli.and_then(|m| m.checked_add(part)).ok_or_else(bad)
+    let fraction = number(&format!("{fraction:0<3}"))?;
+    milli.and_then(|m| m.checked_add(fraction)).ok_or_else(invalid)
 }
 
 /// Parses a size into bytes.
-pub(super) fn size(text: &str) -> Result<u64, String> {
+pub(super) fn parse_size(text: &str) -> Result<u64, String> {
     units::parse_size(text).ok_or_else(|| format!("{text:?} is not a size; use {}", units::SIZE_EXAMPLES))
 }
 
-/// `zone` stands for `node.labels.zone`.
-pub(crate) fn key(text: &str) -> String {
-    match text.starts_with("node.") || text.starts_with("engine.labels.") {
-        true => text.to_owned(),
-        false => format!("node.labels.{text}"),
+/// Expands the short form of `--spread`: `zone` stands for `node.labels.zone`.
+pub(crate) fn spread_key(text: &str) -> String {
+    if text.starts_with("node.") || text.starts_with("engine.labels.") {
+        text.to_owned()
+    } else {
+        format!("node.labels.{text}")
     }
 }
 
@@ -132,39 +137,47 @@ impl PlacementFlags {
     }
 
     /// Warns about a reservation below one megabyte: the user probably forgot the unit.
-    pub(super) fn surprises(&self) -> Vec<String> {
-        let small = self.reserve_memory.filter(|n| (1..1 << 20).contains(n));
-        let told = |n| format!("--reserve-memory {n} is {n} bytes; for megabytes: --reserve-memory {n}M");
-        small.map(told).into_iter().collect()
+    pub(super) fn warnings(&self) -> Vec<String> {
+        const MEGABYTE: u64 = 1 << 20;
+        match self.reserve_memory {
+            Some(n @ 1..MEGABYTE) => vec![format!(
+                "--reserve-memory {n} is {n} bytes; for megabytes: --reserve-memory {n}M"
+            )],
+            _ => Vec::new(),
+        }
     }
 
     pub(super) fn apply(&self, spec: &mut ServiceSpec) -> Result<(), ApiError> {
         if let Some(global) = self.global {
             spec.mode = if global { Mode::Global } else { Mode::Replicated };
         }
-        let p = &mut spec.placement;
-        let some = |list: &[String]| list.iter().filter(|t| !t.is_empty()).cloned().collect::<Vec<_>>();
+
+        // A flag that is given replaces its list. Empty values are dropped, so `''` clears it.
+        let placement = &mut spec.placement;
+        let non_empty = |list: &[String]| list.iter().filter(|text| !text.is_empty()).cloned().collect::<Vec<_>>();
         if !self.constraint.is_empty() {
-            p.constraints = some(&self.constraint);
+            placement.constraints = non_empty(&self.constraint);
         }
         if !self.spread.is_empty() {
-            p.spread = some(&self.spread).iter().map(|t| key(t)).collect();
+            placement.spread = non_empty(&self.spread).iter().map(|text| spread_key(text)).collect();
         }
-        for (given, kept) in [
-            (&self.near, &mut p.near),
-            (&self.apart, &mut p.apart),
-            (&self.after, &mut p.after),
+        for (given, stored) in [
+            (&self.near, &mut placement.near),
+            (&self.apart, &mut placement.apart),
+            (&self.after, &mut placement.after),
         ] {
             if !given.is_empty() {
-                *kept = given.iter().flatten().cloned().collect();
+                *stored = given.iter().flatten().cloned().collect();
             }
         }
-        p.strategy = self.strategy.unwrap_or(p.strategy);
-        if let Some(n) = self.max_per_node {
-            p.max_per_node = (n > 0).then_some(n);
+
+        placement.strategy = self.strategy.unwrap_or(placement.strategy);
+        if let Some(limit) = self.max_per_node {
+            placement.max_per_node = (limit > 0).then_some(limit);
         }
-        p.reserve.cpu_milli = self.reserve_cpu.unwrap_or(p.reserve.cpu_milli);
-        p.reserve.memory = self.reserve_memory.unwrap_or(p.reserve.memory);
+        placement.reserve.cpu_milli = self.reserve_cpu.unwrap_or(placement.reserve.cpu_milli);
+        placement.reserve.memory = self.reserve_memory.unwrap_or(placement.reserve.memory);
+
         let fields = &mut spec.fields;
         fields.generic_resources.extend(self.generic_resource.iter().cloned());
         fields.generic_resources.retain(|_, count| *count > 0);
@@ -258,7 +271,7 @@ mod tests {
 
     #[test]
     fn ids_in_constraints() {
-        for (given, kept) in [
+        for (given, stored) in [
             ("node.id==@2", "node.id==n2"),
             ("node.id != @12", "node.id!=n12"),
             ("node.id==n2", "node.id==n2"),
@@ -266,9 +279,13 @@ mod tests {
             ("node.hostname==n2", "node.hostname==n2"),
             ("", ""),
         ] {
-            assert_eq!(constraint(given).as_deref(), Ok(kept));
+            assert_eq!(parse_constraint(given).as_deref(), Ok(stored));
         }
-        assert!(constraint("node.id==beta").unwrap_err().contains("node.hostname==beta"));
+        assert!(
+            parse_constraint("node.id==beta")
+                .unwrap_err()
+                .contains("node.hostname==beta")
+        );
     }
 
     #[test]
@@ -281,7 +298,7 @@ mod tests {
             ("0", 0),
             ("1.125", 1125),
         ] {
-            assert_eq!(cpus(text), Ok(milli), "{text}");
+            assert_eq!(parse_cpus(text), Ok(milli), "{text}");
         }
         for (text, octets) in [
             ("0", 0),
@@ -291,13 +308,13 @@ mod tests {
             ("1.5G", 3 << 29),
             ("3mb", 3 << 20),
         ] {
-            assert_eq!(size(text), Ok(octets), "{text}");
+            assert_eq!(parse_size(text), Ok(octets), "{text}");
         }
         for bad in ["", ".", "-1", "1.0001", "a", "1m", "99999999999999999999"] {
-            assert!(cpus(bad).is_err(), "{bad}");
+            assert!(parse_cpus(bad).is_err(), "{bad}");
         }
         for bad in ["", "M", "-1", "1.3", "1X", "99999999999T"] {
-            assert!(size(bad).is_err(), "{bad}");
+            assert!(parse_size(bad).is_err(), "{bad}");
         }
     }
 }

@@ -1,4 +1,7 @@
-//! Flags for the policies whose default depends on the service.
+//! Flags for settings that a spec may leave unset, because their default depends on the service.
+//!
+//! Such a flag has three cases: omitted keeps the stored value, `default` unsets it, and any other value
+//! sets it.
 
 use clap::{Args, ValueEnum};
 use model::{
@@ -8,7 +11,7 @@ use model::{
 };
 
 use super::task::LIFECYCLE;
-use crate::{context::duration, timestamps::ms};
+use crate::{context::parse_duration, timestamps::as_millis};
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = LIFECYCLE)]
@@ -39,7 +42,7 @@ pub(super) struct PolicyFlags {
     share_data: Option<bool>,
     /// Stop a task whose node has heard from no leader for this long, and start its successor only after that; 1s to
     /// 1h, or never; default: never.
-    #[arg(long, value_name = "TIME", value_parser = cut_off)]
+    #[arg(long, value_name = "TIME", value_parser = parse_cut_off)]
     stop_when_cut_off: Option<CutOffMs>,
     /// Let a task take any time to pass its first health check.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
@@ -55,18 +58,19 @@ pub(super) struct PolicyFlags {
     policy_out: Option<ModeArg>,
 }
 
+/// The value of `--stop-when-cut-off` in milliseconds. `None` means never.
 #[derive(Debug, Clone, Copy)]
 struct CutOffMs(Option<u64>);
 
-fn cut_off(text: &str) -> Result<CutOffMs, String> {
+fn parse_cut_off(text: &str) -> Result<CutOffMs, String> {
     match text {
         "never" | "default" => Ok(CutOffMs(None)),
-        time => Ok(CutOffMs(Some(ms(duration(time)?)))),
+        time => Ok(CutOffMs(Some(as_millis(parse_duration(time)?)))),
     }
 }
 
 /// Declares a flag's values: those of a field, and `default`, which unsets it.
-macro_rules! values {
+macro_rules! optional_value_enum {
     ($arg:ident for $field:ident: $($value:ident),+) => {
         #[derive(Debug, Clone, Copy, ValueEnum)]
         enum $arg {
@@ -85,12 +89,12 @@ macro_rules! values {
     };
 }
 
-values!(BehaviourArg for Behaviour: Netd, Swarm);
-values!(ScopeArg for RestartScope: Node, Slot);
-values!(BackoffArg for RestartBackoff: Double, Constant);
-values!(OrderArg for Order: StopFirst, StartFirst);
-values!(UnplacedArg for Unplaced: Keep, Stop);
-values!(ModeArg for PolicyMode: Off, Audit, Enforce);
+optional_value_enum!(BehaviourArg for Behaviour: Netd, Swarm);
+optional_value_enum!(ScopeArg for RestartScope: Node, Slot);
+optional_value_enum!(BackoffArg for RestartBackoff: Double, Constant);
+optional_value_enum!(OrderArg for Order: StopFirst, StartFirst);
+optional_value_enum!(UnplacedArg for Unplaced: Keep, Stop);
+optional_value_enum!(ModeArg for PolicyMode: Off, Audit, Enforce);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum VolumesArg {
@@ -108,6 +112,7 @@ impl PolicyFlags {
         fields.restart_backoff = self.restart_backoff.map_or(fields.restart_backoff, Into::into);
         fields.move_order = self.move_order.map_or(fields.move_order, Into::into);
         fields.unplaced = self.unplaced.map_or(fields.unplaced, Into::into);
+
         if let Some(policy) = self.volumes {
             fields.volumes = match policy {
                 VolumesArg::Move => Some(VolumePolicy::Move),
@@ -116,6 +121,7 @@ impl PolicyFlags {
             };
             fields.stay_all = policy == VolumesArg::StayAll;
         }
+
         fields.stop_when_cut_off_ms = self
             .stop_when_cut_off
             .map_or(fields.stop_when_cut_off_ms, |time| time.0);

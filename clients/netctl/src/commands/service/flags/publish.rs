@@ -1,4 +1,4 @@
-//! Flags for published ports, load balancing and name resolution.
+//! Flags of `service create` and `update` for published ports, and for what the service's name resolves to.
 
 use std::str::FromStr;
 
@@ -51,13 +51,14 @@ impl FromStr for Ports {
 }
 
 /// Merges `given` into `spec`. A port replaces one with the same published port; an empty value clears the list.
-pub(crate) fn put(spec: &mut ServiceSpec, given: &[Ports]) {
+pub(crate) fn merge_ports(spec: &mut ServiceSpec, given: &[Ports]) {
     let clears = given.iter().any(|Ports(list)| list.is_empty());
     let mut list = if clears {
         PortList::default()
     } else {
         PortList::of(spec)
     };
+
     list.put(PortList {
         ports: given.iter().flat_map(|Ports(list)| &list.ports).copied().collect(),
         ranges: given.iter().flat_map(|Ports(list)| &list.ranges).copied().collect(),
@@ -73,7 +74,7 @@ enum EndpointModeArg {
 
 impl PublishFlags {
     pub(super) fn apply(&self, spec: &mut ServiceSpec) -> Result<(), ApiError> {
-        put(spec, &self.publish);
+        merge_ports(spec, &self.publish);
         match self.endpoint_mode {
             Some(EndpointModeArg::Vip) => spec.endpoint_mode = EndpointMode::Vip,
             Some(EndpointModeArg::Dnsrr) => spec.endpoint_mode = EndpointMode::Dnsrr,

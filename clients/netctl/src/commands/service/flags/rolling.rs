@@ -1,4 +1,4 @@
-//! Flags for rolling updates and rollbacks.
+//! The `--update-*` and `--rollback-*` flags, which say how a service's tasks are replaced in batches.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use model::{
     spec::{FailureAction, Order, RollingUpdate},
 };
 
-use crate::{context::duration, timestamps::ms};
+use crate::{context::parse_duration, timestamps::as_millis};
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Updates and rollbacks")]
@@ -17,7 +17,7 @@ pub(super) struct RollingFlags {
     #[arg(long, value_name = "N")]
     update_parallelism: Option<u32>,
     /// Delay between batches of an update; default: 0s.
-    #[arg(long, value_parser = duration, value_name = "TIME")]
+    #[arg(long, value_parser = parse_duration, value_name = "TIME")]
     update_delay: Option<Duration>,
     /// Order of replacement: stop-first drains and stops a task before starting the new one; start-first keeps the
     /// requested number of tasks ready; default: stop-first.
@@ -25,10 +25,10 @@ pub(super) struct RollingFlags {
     update_order: Option<OrderArg>,
     /// How long to watch new tasks for failure once they are ready; default: 5s, but 1s between batches after the
     /// first.
-    #[arg(long, env = "NETD_UPDATE_MONITOR", value_parser = duration, value_name = "TIME")]
+    #[arg(long, env = "NETD_UPDATE_MONITOR", value_parser = parse_duration, value_name = "TIME")]
     update_monitor: Option<Duration>,
     /// Fraction of tasks that may fail during an update, 0.0 to 1.0; default: 0.
-    #[arg(long, value_parser = ratio, value_name = "RATIO")]
+    #[arg(long, value_parser = parse_permille, value_name = "RATIO")]
     update_max_failure_ratio: Option<u16>,
     /// Action when too many tasks fail during an update: pause, continue or rollback; default: pause.
     #[arg(long, value_name = "ACTION")]
@@ -37,20 +37,20 @@ pub(super) struct RollingFlags {
     #[arg(long, value_name = "N")]
     rollback_parallelism: Option<u32>,
     /// Like --update-delay, for a rollback.
-    #[arg(long, value_parser = duration, value_name = "TIME")]
+    #[arg(long, value_parser = parse_duration, value_name = "TIME")]
     rollback_delay: Option<Duration>,
     /// Like --update-order, for a rollback.
     #[arg(long, value_name = "ORDER")]
     rollback_order: Option<OrderArg>,
     /// Like --update-monitor, for a rollback; default: 1s.
-    #[arg(long, value_parser = duration, value_name = "TIME")]
+    #[arg(long, value_parser = parse_duration, value_name = "TIME")]
     rollback_monitor: Option<Duration>,
     /// Like --update-max-failure-ratio, for a rollback.
-    #[arg(long, value_parser = ratio, value_name = "RATIO")]
+    #[arg(long, value_parser = parse_permille, value_name = "RATIO")]
     rollback_max_failure_ratio: Option<u16>,
     /// Action when too many tasks fail during a rollback: pause or continue; default: pause.
     #[arg(long, value_name = "ACTION")]
-    rollback_failure_action: Option<BackArg>,
+    rollback_failure_action: Option<RollbackActionArg>,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -67,14 +67,14 @@ enum ActionArg {
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum BackArg {
+enum RollbackActionArg {
     Pause,
     Continue,
 }
 
 impl From<OrderArg> for Order {
-    fn from(o: OrderArg) -> Order {
-        match o {
+    fn from(order: OrderArg) -> Order {
+        match order {
             OrderArg::StopFirst => Order::StopFirst,
             OrderArg::StartFirst => Order::StartFirst,
         }
@@ -82,8 +82,8 @@ impl From<OrderArg> for Order {
 }
 
 impl From<ActionArg> for FailureAction {
-    fn from(a: ActionArg) -> FailureAction {
-        match a {
+    fn from(action: ActionArg) -> FailureAction {
+        match action {
             ActionArg::Pause => FailureAction::Pause,
             ActionArg::Continue => FailureAction::Continue,
             ActionArg::Rollback => FailureAction::Rollback,
@@ -91,31 +91,32 @@ impl From<ActionArg> for FailureAction {
     }
 }
 
-impl From<BackArg> for FailureAction {
-    fn from(a: BackArg) -> FailureAction {
-        match a {
-            BackArg::Pause => FailureAction::Pause,
-            BackArg::Continue => FailureAction::Continue,
+impl From<RollbackActionArg> for FailureAction {
+    fn from(action: RollbackActionArg) -> FailureAction {
+        match action {
+            RollbackActionArg::Pause => FailureAction::Pause,
+            RollbackActionArg::Continue => FailureAction::Continue,
         }
     }
 }
 
-/// `0.25` as thousandths.
-fn ratio(text: &str) -> Result<u16, String> {
-    let bad = || format!("{text:?} is not a share from 0.0 to 1.0, in thousandths; use 0.25");
-    let (whole, part) = text.split_once('.').unwrap_or((text, "0"));
-    let digits = |t: &str| !t.is_empty() && t.bytes().all(|b| b.is_ascii_digit());
-    if !digits(whole) || !digits(part) || part.len() > 3 {
-        return Err(bad());
+/// Parses a ratio from 0 to 1 into thousandths: `0.25` gives 250.
+fn parse_permille(text: &str) -> Result<u16, String> {
+    let invalid = || format!("{text:?} is not a share from 0.0 to 1.0, in thousandths; use 0.25");
+    let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
+    let is_number = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
+    if !is_number(whole) || !is_number(fraction) || fraction.len() > 3 {
+        return Err(invalid());
     }
-    let whole: u16 = whole.parse().map_err(|_| bad())?;
-    let part: u16 = format!("{part:0<3}").parse().map_err(|_| bad())?;
-    let all = whole.checked_mul(1000).and_then(|w| w.checked_add(part));
-    all.filter(|n| *n <= 1000).ok_or_else(bad)
+
+    let whole: u16 = whole.parse().map_err(|_| invalid())?;
+    let fraction: u16 = format!("{fraction:0<3}").parse().map_err(|_| invalid())?;
+    let permille = whole.checked_mul(1000).and_then(|w| w.checked_add(fraction));
+    permille.filter(|n| *n <= 1000).ok_or_else(invalid)
 }
 
 /// Either the `--update-*` or the `--rollback-*` flags.
-struct Given {
+struct RolloutOverrides {
     parallelism: Option<u32>,
     delay: Option<Duration>,
     order: Option<Order>,
@@ -124,13 +125,13 @@ struct Given {
     action: Option<FailureAction>,
 }
 
-impl Given {
+impl RolloutOverrides {
     fn apply(self, rules: &mut RollingUpdate) {
         rules.parallelism = self.parallelism.unwrap_or(rules.parallelism);
-        rules.delay_ms = self.delay.map_or(rules.delay_ms, ms);
+        rules.delay_ms = self.delay.map_or(rules.delay_ms, as_millis);
         rules.order = self.order.unwrap_or(rules.order);
         if let Some(time) = self.monitor {
-            rules.watch_for(ms(time));
+            rules.watch_for(as_millis(time));
         }
         rules.max_failure_permille = self.ratio.unwrap_or(rules.max_failure_permille);
         rules.failure_action = self.action.unwrap_or(rules.failure_action);
@@ -139,7 +140,7 @@ impl Given {
 
 impl RollingFlags {
     pub(super) fn apply(&self, spec: &mut ServiceSpec) -> Result<(), ApiError> {
-        Given {
+        RolloutOverrides {
             parallelism: self.update_parallelism,
             delay: self.update_delay,
             order: self.update_order.map(Order::from),
@@ -148,7 +149,8 @@ impl RollingFlags {
             action: self.update_failure_action.map(FailureAction::from),
         }
         .apply(&mut spec.update);
-        Given {
+
+        RolloutOverrides {
             parallelism: self.rollback_parallelism,
             delay: self.rollback_delay,
             order: self.rollback_order.map(Order::from),
@@ -175,10 +177,10 @@ mod tests {
             ("0.25", 250),
             ("0.005", 5),
         ] {
-            assert_eq!(ratio(text), Ok(n), "{text}");
+            assert_eq!(parse_permille(text), Ok(n), "{text}");
         }
         for text in ["", ".", "1.1", "2", "-0.1", "0.2500", "a", "0.x", ".5"] {
-            assert!(ratio(text).is_err(), "{text}");
+            assert!(parse_permille(text).is_err(), "{text}");
         }
     }
 }

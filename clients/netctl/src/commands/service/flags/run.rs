@@ -9,7 +9,7 @@ use model::{
 };
 
 use super::{
-    placement::{cpus, size},
+    placement::{parse_cpus, parse_size},
     run_values::{self, HostEntry},
     task::Pair,
 };
@@ -27,16 +27,16 @@ pub(super) struct RunFlags {
     #[arg(short, long, value_name = "PATH")]
     workdir: Option<String>,
     /// CPUs that each task may use, e.g. 0.5; 0: no limit.
-    #[arg(long, value_name = "CPUS", value_parser = cpus)]
+    #[arg(long, value_name = "CPUS", value_parser = parse_cpus)]
     limit_cpu: Option<u64>,
     /// Memory that each task may use, e.g. 512M; 0: no limit.
-    #[arg(long, value_name = "SIZE", value_parser = size)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     limit_memory: Option<u64>,
     /// Processes and threads that each task may have; 0: no limit.
     #[arg(long, value_name = "N")]
     limit_pids: Option<u64>,
     /// Bind mount, volume or tmpfs, e.g. type=bind,source=/srv,target=/data,readonly; may be repeated.
-    #[arg(long, value_name = "MOUNT", value_parser = run_values::mount)]
+    #[arg(long, value_name = "MOUNT", value_parser = run_values::parse_mount)]
     mount: Vec<Mount>,
     /// Forbid writes outside of the mounts.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
@@ -51,7 +51,7 @@ pub(super) struct RunFlags {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     no_new_privileges: Option<bool>,
     /// Resource limit, e.g. nofile=1024:4096; -1: no limit; may be repeated.
-    #[arg(long, value_name = "NAME=SOFT[:HARD]", value_parser = run_values::ulimit)]
+    #[arg(long, value_name = "NAME=SOFT[:HARD]", value_parser = run_values::parse_ulimit)]
     ulimit: Vec<(String, Ulimit)>,
     /// Kernel parameter of the task's namespaces, e.g. net.core.somaxconn=1024; may be repeated.
     #[arg(long, value_name = "KEY=VALUE")]
@@ -66,7 +66,7 @@ pub(super) struct RunFlags {
     #[arg(short, long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     tty: Option<bool>,
     /// Entry for the tasks' /etc/hosts; the address host-gateway stands for their host; may be repeated.
-    #[arg(long = "host", value_name = "NAME:ADDRESS", value_parser = run_values::host)]
+    #[arg(long = "host", value_name = "NAME:ADDRESS", value_parser = run_values::parse_host)]
     hosts: Vec<HostEntry>,
     /// DNS server for names outside the cluster; may be repeated; default: the host's.
     #[arg(long, value_name = "ADDRESS")]
@@ -86,23 +86,28 @@ impl RunFlags {
         limits.memory = self.limit_memory.unwrap_or(limits.memory);
         limits.pids = self.limit_pids.unwrap_or(limits.pids);
         add_hosts(spec, &self.hosts);
+
         let run = spec.run_mut();
         self.set_values(run);
         self.extend_lists(run);
         self.change_capabilities(run);
+
+        // `run_mut` has created the section if it was absent. Do not store an empty one.
         spec.run.take_if(|run| **run == RunSpec::default());
     }
 
+    /// Sets the single values. An empty string restores the default.
     fn set_values(&self, run: &mut RunSpec) {
-        for (given, kept) in [
+        for (given, stored) in [
             (&self.user, &mut run.user),
             (&self.workdir, &mut run.workdir),
             (&self.stop_signal, &mut run.stop_signal),
         ] {
             if given.is_some() {
-                *kept = given.clone().filter(|text| !text.is_empty());
+                *stored = given.clone().filter(|text| !text.is_empty());
             }
         }
+
         run.read_only = self.read_only.unwrap_or(run.read_only);
         run.no_new_privileges = self.no_new_privileges.unwrap_or(run.no_new_privileges);
         run.init = self.init.unwrap_or(run.init);
@@ -110,23 +115,23 @@ impl RunFlags {
     }
 
     fn extend_lists(&self, run: &mut RunSpec) {
-        add(&mut run.groups, &self.group);
-        add(&mut run.dns, &self.dns);
-        add(&mut run.dns_search, &self.dns_search);
-        add(&mut run.dns_options, &self.dns_option);
+        add_missing(&mut run.groups, &self.group);
+        add_missing(&mut run.dns, &self.dns);
+        add_missing(&mut run.dns_search, &self.dns_search);
+        add_missing(&mut run.dns_options, &self.dns_option);
         add_mounts(run, &self.mount);
         run.ulimits.extend(self.ulimit.iter().cloned());
         run.sysctls.extend(self.sysctl.iter().cloned().map(|Pair(k, v)| (k, v)));
     }
 
-    /// A capability leaves the opposite list. If both flags name it, it is added.
+    /// Applies `--cap-drop` and `--cap-add`. Each takes a capability out of the other's list, and adding wins.
     fn change_capabilities(&self, run: &mut RunSpec) {
         let change = |given: &[String], list: &mut Vec<String>, opposite: &mut Vec<String>| {
             for name in given.iter().map(|name| linux::capability_name(name)) {
                 opposite.retain(|other| linux::capability_name(other) != name);
                 match name.as_str() {
                     "CAP_RESET" => list.clear(),
-                    _ => add(list, &[name]),
+                    _ => add_missing(list, &[name]),
                 }
             }
         };
@@ -135,7 +140,7 @@ impl RunFlags {
     }
 }
 
-fn add<T: PartialEq + Clone>(list: &mut Vec<T>, values: &[T]) {
+fn add_missing<T: PartialEq + Clone>(list: &mut Vec<T>, values: &[T]) {
     for value in values {
         if !list.contains(value) {
             list.push(value.clone());
@@ -147,13 +152,14 @@ fn add<T: PartialEq + Clone>(list: &mut Vec<T>, values: &[T]) {
 pub(crate) fn add_mounts(run: &mut RunSpec, mounts: &[Mount]) {
     run.mounts
         .retain(|old| mounts.iter().all(|new| new == old || new.target != old.target));
-    add(&mut run.mounts, mounts);
+    add_missing(&mut run.mounts, mounts);
 }
 
+/// Adds entries for `/etc/hosts`. Those for `host-gateway` are stored apart, without an address.
 pub(crate) fn add_hosts(spec: &mut ServiceSpec, hosts: &[HostEntry]) {
     for (name, address) in hosts {
         match address {
-            Some(address) => add(spec.run_mut().hosts.entry(name.clone()).or_default(), &[*address]),
+            Some(address) => add_missing(spec.run_mut().hosts.entry(name.clone()).or_default(), &[*address]),
             None => drop(spec.fields.gateway_hosts.insert(name.clone())),
         }
     }

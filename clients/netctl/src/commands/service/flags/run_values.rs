@@ -4,73 +4,85 @@ use std::net::IpAddr;
 
 use model::spec::{Mount, MountKind, Ulimit};
 
-use super::placement::size;
+use super::placement::parse_size;
 
 const MOUNT_KEYS: &str = "type, source, target, readonly, bind-propagation, tmpfs-size, tmpfs-mode, volume-nocopy, \
     bind-nonrecursive, tmpfs-exec, volume-subpath, volume-driver, volume-opt or volume-label";
 
-pub(crate) fn mount(text: &str) -> Result<Mount, String> {
-    if let Some((source, rest)) = text.split_once(':').filter(|_| !text.contains('=')) {
+/// Parses options such as `type=bind,source=/srv,target=/data,readonly`.
+pub(crate) fn parse_mount(text: &str) -> Result<Mount, String> {
+    // The short form of `docker run -v` is refused, with its translation.
+    if !text.contains('=')
+        && let Some((source, rest)) = text.split_once(':')
+    {
         let kind = if source.contains('/') { "bind" } else { "volume" };
         return Err(format!(
             "write it as type={kind},source={source},target={}",
             rest.replace(':', ",")
         ));
     }
+
     let mut mount = Mount::default();
-    for field in fields(text)? {
+    for field in split_fields(text)? {
         let (key, value) = field.split_once('=').unwrap_or((&field, ""));
-        set(&mut mount, &key.trim().to_ascii_lowercase(), value)?;
+        set_mount_option(&mut mount, &key.trim().to_ascii_lowercase(), value)?;
     }
-    match mount.target.is_empty() {
-        true => Err("it has no target; add target=/data".into()),
-        false => Ok(mount),
+    if mount.target.is_empty() {
+        Err("it has no target; add target=/data".into())
+    } else {
+        Ok(mount)
     }
 }
 
 /// Splits at the commas outside of double quotes (RFC 4180).
-fn fields(text: &str) -> Result<Vec<String>, String> {
-    let (mut all, mut field, mut quoted) = (Vec::new(), String::new(), false);
+fn split_fields(text: &str) -> Result<Vec<String>, String> {
+    let mut fields = Vec::new();
+    let mut field = String::new();
+    let mut quoted = false;
+
     let mut chars = text.chars().peekable();
     while let Some(c) = chars.next() {
         match c {
             '"' if quoted && chars.next_if_eq(&'"').is_some() => field.push(c),
             '"' => quoted = !quoted,
-            ',' if !quoted => all.push(std::mem::take(&mut field)),
+            ',' if !quoted => fields.push(std::mem::take(&mut field)),
             _ => field.push(c),
         }
     }
-    all.push(field);
+
+    fields.push(field);
     if quoted {
         Err("a quote is not closed".into())
     } else {
-        Ok(all)
+        Ok(fields)
     }
 }
 
-fn set(mount: &mut Mount, key: &str, value: &str) -> Result<(), String> {
+fn set_mount_option(mount: &mut Mount, key: &str, value: &str) -> Result<(), String> {
     let lower = value.to_ascii_lowercase();
-    let switch = || match lower.as_str() {
+    let parse_bool = || match lower.as_str() {
         "" | "1" | "true" => Ok(true),
         "0" | "false" => Ok(false),
         _ => Err(format!("{key} is true or false, not {value:?}")),
     };
+    // The values of `volume-opt` and `volume-label` are pairs themselves.
     let (name, setting) = value.split_once('=').unwrap_or((value, ""));
+
     match key {
-        "type" => mount.kind = kind(&lower)?,
+        "type" => mount.kind = parse_mount_kind(&lower)?,
         "source" | "src" => mount.source = value.into(),
         "target" | "dst" | "destination" => mount.target = value.into(),
-        "readonly" | "ro" => mount.read_only = switch()?,
+        "readonly" | "ro" => mount.read_only = parse_bool()?,
         "bind-propagation" => mount.propagation = Some(lower),
-        "tmpfs-size" => mount.size = size(value)?,
+        "tmpfs-size" => mount.size = parse_size(value)?,
         "tmpfs-mode" => {
             let mode = u32::from_str_radix(value, 8);
             mount.mode = Some(mode.map_err(|_| format!("{value:?} is not an octal mode; use 1770"))?);
         }
-        "volume-nocopy" => mount.no_copy = switch()?,
+        "volume-nocopy" => mount.no_copy = parse_bool()?,
         "volume-subpath" => mount.subpath = Some(value.into()),
-        "bind-nonrecursive" => mount.non_recursive = switch()?,
-        "tmpfs-exec" => mount.exec = switch()?,
+        "bind-nonrecursive" => mount.non_recursive = parse_bool()?,
+        "tmpfs-exec" => mount.exec = parse_bool()?,
         "volume-driver" => mount.driver = Some(value.into()),
         "volume-opt" => drop(mount.driver_options.insert(name.into(), setting.into())),
         "volume-label" => drop(mount.labels.insert(name.into(), setting.into())),
@@ -81,7 +93,7 @@ fn set(mount: &mut Mount, key: &str, value: &str) -> Result<(), String> {
     Ok(())
 }
 
-fn kind(text: &str) -> Result<MountKind, String> {
+fn parse_mount_kind(text: &str) -> Result<MountKind, String> {
     match text {
         "bind" => Ok(MountKind::Bind),
         "volume" => Ok(MountKind::Volume),
@@ -90,8 +102,8 @@ fn kind(text: &str) -> Result<MountKind, String> {
     }
 }
 
-pub(crate) fn ulimit(text: &str) -> Result<(String, Ulimit), String> {
-    let number = |text: &str| {
+pub(crate) fn parse_ulimit(text: &str) -> Result<(String, Ulimit), String> {
+    let parse_limit = |text: &str| {
         if text == "unlimited" {
             Some(-1)
         } else {
@@ -100,16 +112,21 @@ pub(crate) fn ulimit(text: &str) -> Result<(String, Ulimit), String> {
     };
     let parsed = text.split_once('=').and_then(|(name, values)| {
         let (soft, hard) = values.split_once(':').unwrap_or((values, values));
-        let (soft, hard) = (number(soft)?, number(hard)?);
-        Some((name.to_ascii_lowercase(), Ulimit { soft, hard }))
+        Some((
+            name.to_ascii_lowercase(),
+            Ulimit {
+                soft: parse_limit(soft)?,
+                hard: parse_limit(hard)?,
+            },
+        ))
     });
     parsed.ok_or_else(|| format!("{text:?} is not NAME=SOFT[:HARD]; use nofile=1024:4096"))
 }
 
-/// A name and its address; none stands for `host-gateway`.
+/// A host name and its address. `None` stands for `host-gateway`, the address of the task's host.
 pub(crate) type HostEntry = (String, Option<IpAddr>);
 
-pub(crate) fn host(text: &str) -> Result<HostEntry, String> {
+pub(crate) fn parse_host(text: &str) -> Result<HostEntry, String> {
     let parsed = text.split_once([':', '=']).and_then(|(name, address)| match address {
         "host-gateway" => Some((name.to_owned(), None)),
         _ => Some((name.to_owned(), Some(address.trim_matches(['[', ']']).parse().ok()?))),
@@ -123,11 +140,11 @@ mod tests {
 
     #[test]
     fn dockers_forms_are_read() {
-        let nfs = mount(r#"src=a,DST=/b,ro,"volume-opt=o=addr=192.0.2.1,rw""#).unwrap();
+        let nfs = parse_mount(r#"src=a,DST=/b,ro,"volume-opt=o=addr=192.0.2.1,rw""#).unwrap();
         assert_eq!((nfs.kind, nfs.read_only), (MountKind::Volume, true));
         assert_eq!(nfs.driver_options["o"], "addr=192.0.2.1,rw");
         assert!(
-            mount("/a:/b:ro")
+            parse_mount("/a:/b:ro")
                 .unwrap_err()
                 .ends_with("type=bind,source=/a,target=/b,ro")
         );
@@ -139,9 +156,12 @@ mod tests {
             "\"dst=/a",
             "dst=/a,size=1",
         ] {
-            assert!(mount(bad).is_err(), "{bad}");
+            assert!(parse_mount(bad).is_err(), "{bad}");
         }
-        assert_eq!(host("db=[2001:db8::1]").unwrap(), host("db:2001:db8::1").unwrap());
-        assert_eq!(ulimit("core=-1").unwrap().1, Ulimit { soft: -1, hard: -1 });
+        assert_eq!(
+            parse_host("db=[2001:db8::1]").unwrap(),
+            parse_host("db:2001:db8::1").unwrap()
+        );
+        assert_eq!(parse_ulimit("core=-1").unwrap().1, Ulimit { soft: -1, hard: -1 });
     }
 }

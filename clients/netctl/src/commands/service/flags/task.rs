@@ -5,8 +5,8 @@ use std::{collections::BTreeSet, path::PathBuf, str::FromStr, time::Duration};
 use clap::{Args, ValueEnum};
 use model::{ApiError, Name, ServiceSpec, spec::Condition};
 
-use super::{aliases::Alias, env_file, health::HealthFlag, twice};
-use crate::{context::duration, timestamps::ms};
+use super::{aliases::Alias, duplicate_flag_error, env_file, health::HealthFlag};
+use crate::{context::parse_duration, timestamps::as_millis};
 
 pub(super) const LIFECYCLE: &str = "Health, restarts and stopping";
 
@@ -47,36 +47,36 @@ pub(super) struct TaskFlags {
     no_health: bool,
     /// When to restart a task that has exited; default: any.
     #[arg(long, value_enum, value_name = "WHEN", help_heading = LIFECYCLE)]
-    restart_condition: Option<When>,
+    restart_condition: Option<ConditionArg>,
     /// Delay before a restart, see --restart-backoff; default: 100ms.
-    #[arg(long, value_parser = duration, value_name = "TIME", help_heading = LIFECYCLE)]
+    #[arg(long, value_parser = parse_duration, value_name = "TIME", help_heading = LIFECYCLE)]
     restart_delay: Option<Duration>,
     /// Most restarts of a task, see --restart-scope; default: 0 (no limit).
     #[arg(long, value_name = "N", help_heading = LIFECYCLE)]
     restart_max_attempts: Option<u32>,
     /// Time window in which restarts are counted; default: 0s (unlimited).
-    #[arg(long, value_parser = duration, value_name = "TIME", help_heading = LIFECYCLE)]
+    #[arg(long, value_parser = parse_duration, value_name = "TIME", help_heading = LIFECYCLE)]
     restart_window: Option<Duration>,
     /// Time between the stop signal and SIGKILL when a task is stopped; default: 10s.
-    #[arg(long, value_parser = duration, value_name = "TIME", help_heading = LIFECYCLE)]
+    #[arg(long, value_parser = parse_duration, value_name = "TIME", help_heading = LIFECYCLE)]
     stop_grace: Option<Duration>,
     /// How long established connections may continue before a task is stopped; default: 10s.
-    #[arg(long, value_parser = duration, value_name = "TIME", help_heading = LIFECYCLE)]
+    #[arg(long, value_parser = parse_duration, value_name = "TIME", help_heading = LIFECYCLE)]
     drain_timeout: Option<Duration>,
     /// How long a task that leaves keeps serving proxies that poll for its address; up to 10m; default: 0s.
-    #[arg(long, value_parser = duration, value_name = "TIME", help_heading = LIFECYCLE)]
+    #[arg(long, value_parser = parse_duration, value_name = "TIME", help_heading = LIFECYCLE)]
     drain_delay: Option<Duration>,
 }
 
 /// Restart conditions, named as in Docker Swarm.
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum When {
+enum ConditionArg {
     Any,
     OnFailure,
     None,
 }
 
-/// `NAME=VALUE`.
+/// A flag's value of the form `NAME=VALUE`.
 #[derive(Debug, Clone)]
 pub(crate) struct Pair(pub(crate) String, pub(crate) String);
 
@@ -84,7 +84,7 @@ impl FromStr for Pair {
     type Err = String;
     fn from_str(s: &str) -> Result<Self, String> {
         match s.split_once('=') {
-            Some((k, v)) if !k.is_empty() => Ok(Pair(k.to_owned(), v.to_owned())),
+            Some((key, value)) if !key.is_empty() => Ok(Pair(key.to_owned(), value.to_owned())),
             _ => Err(format!("{s:?} is not NAME=VALUE; use LEVEL=debug")),
         }
     }
@@ -95,16 +95,19 @@ impl TaskFlags {
         self.replicas.is_some_and(|n| n > 0)
     }
 
+    /// Writes the given flags into `spec`, and leaves its other values alone.
     pub(super) fn apply(&self, spec: &mut ServiceSpec) -> Result<(), ApiError> {
         for file in &self.env_file {
             spec.env.extend(env_file::read(file)?);
         }
-        pairs("--env", &self.env, &mut spec.env)?;
-        pairs("--label", &self.labels, &mut spec.labels)?;
+        insert_pairs("--env", &self.env, &mut spec.env)?;
+        insert_pairs("--label", &self.labels, &mut spec.labels)?;
+
         if !self.networks.is_empty() {
             spec.networks.clone_from(&self.networks);
         }
         self.alias.iter().try_for_each(|alias| alias.add_to(spec))?;
+
         spec.replicas = self.replicas.unwrap_or(spec.replicas);
         if let Some(name) = &self.runner {
             spec.runner = (name.as_str() != ServiceSpec::DEFAULT_RUNNER).then(|| name.clone());
@@ -112,41 +115,45 @@ impl TaskFlags {
         if let Some(name) = &self.hostname {
             spec.hostname = Some(name.clone()).filter(|n| !n.is_empty());
         }
+
         if let Some(HealthFlag(health)) = &self.health {
             spec.health = Some(health.clone());
         } else if self.no_health {
             spec.health = None;
         }
-        if let Some(when) = self.restart_condition {
-            spec.restart.condition = match when {
-                When::Any => Condition::Any,
-                When::OnFailure => Condition::OnFailure,
-                When::None => Condition::None,
+
+        if let Some(condition) = self.restart_condition {
+            spec.restart.condition = match condition {
+                ConditionArg::Any => Condition::Any,
+                ConditionArg::OnFailure => Condition::OnFailure,
+                ConditionArg::None => Condition::None,
             };
         }
-        spec.restart.delay_ms = self.restart_delay.map_or(spec.restart.delay_ms, ms);
-        if let Some(n) = self.restart_max_attempts {
-            spec.restart.max_attempts = (n > 0).then_some(n);
+        spec.restart.delay_ms = self.restart_delay.map_or(spec.restart.delay_ms, as_millis);
+        if let Some(attempts) = self.restart_max_attempts {
+            spec.restart.max_attempts = (attempts > 0).then_some(attempts);
         }
-        spec.restart.window_ms = self.restart_window.map_or(spec.restart.window_ms, ms);
-        spec.stop_grace_ms = self.stop_grace.map_or(spec.stop_grace_ms, ms);
-        spec.drain_timeout_ms = self.drain_timeout.map_or(spec.drain_timeout_ms, ms);
-        spec.fields.drain_delay_ms = self.drain_delay.map_or(spec.fields.drain_delay_ms, ms);
+        spec.restart.window_ms = self.restart_window.map_or(spec.restart.window_ms, as_millis);
+
+        spec.stop_grace_ms = self.stop_grace.map_or(spec.stop_grace_ms, as_millis);
+        spec.drain_timeout_ms = self.drain_timeout.map_or(spec.drain_timeout_ms, as_millis);
+        spec.fields.drain_delay_ms = self.drain_delay.map_or(spec.fields.drain_delay_ms, as_millis);
         Ok(())
     }
 }
 
-pub(super) fn pairs(
+/// Inserts the values of a repeated `flag` into `map`. Fails if it gives one name twice.
+pub(super) fn insert_pairs(
     flag: &str,
     given: &[Pair],
-    into: &mut std::collections::BTreeMap<String, String>,
+    map: &mut std::collections::BTreeMap<String, String>,
 ) -> Result<(), ApiError> {
     let mut seen = BTreeSet::new();
-    for Pair(k, v) in given {
-        if !seen.insert(k) {
-            return Err(twice(&format!("{flag} {k}"), v));
+    for Pair(key, value) in given {
+        if !seen.insert(key) {
+            return Err(duplicate_flag_error(&format!("{flag} {key}"), value));
         }
-        into.insert(k.clone(), v.clone());
+        map.insert(key.clone(), value.clone());
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! Flags for a service's traffic: balancing, source addresses, allowed clients and idle timeouts.
 
-use std::{str::FromStr, time::Duration};
+use std::str::FromStr;
 
 use clap::Args;
 use ipnet::IpNet;
@@ -9,8 +9,8 @@ use model::{
     spec::{Lb, Locality, SourceIp, Sticky, Timeouts},
 };
 
-use super::twice;
-use crate::context::duration;
+use super::duplicate_flag_error;
+use crate::context::parse_duration;
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Load balancing")]
@@ -54,7 +54,7 @@ fn lb_help() -> String {
     )
 }
 
-/// `192.0.2.0/24`, `192.0.2.7`, `all`.
+/// A value of `--allow-from`: `192.0.2.0/24`, `192.0.2.7` or `all`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Source {
     All,
@@ -67,19 +67,21 @@ impl FromStr for Source {
         if s == "all" {
             return Ok(Source::All);
         }
+
         let address = s.parse::<std::net::IpAddr>().map(IpNet::from);
         let net: IpNet = s
             .parse()
             .or(address)
             .map_err(|_| format!("{s:?} is neither a network nor an address; use --allow-from 192.0.2.0/24"))?;
-        match net.trunc() == net {
-            true => Ok(Source::Net(net)),
-            false => Err(format!("{s} has host bits set; use --allow-from {}", net.trunc())),
+        if net.trunc() == net {
+            Ok(Source::Net(net))
+        } else {
+            Err(format!("{s} has host bits set; use --allow-from {}", net.trunc()))
         }
     }
 }
 
-/// `source-ip`, `source-ip=10m`, `none`.
+/// The value of `--sticky`: `source-ip`, `source-ip=10m` or `none`.
 #[derive(Debug, Clone, Copy)]
 struct Stickiness(Option<Sticky>);
 
@@ -90,7 +92,7 @@ impl FromStr for Stickiness {
             ("none", _) => None,
             ("source-ip", _) => Some(Sticky::default()),
             (_, Some(time)) => Some(Sticky {
-                timeout_s: seconds(time, "--sticky source-ip")?,
+                timeout_s: parse_seconds(time, "--sticky source-ip")?,
             }),
             _ => {
                 return Err(format!(
@@ -102,10 +104,10 @@ impl FromStr for Stickiness {
 }
 
 /// Parses the TIME of `flag=TIME`.
-fn seconds(time: &str, flag: &str) -> Result<u32, String> {
-    let whole = |t: Duration| u32::try_from(t.as_secs()).ok().filter(|_| t.subsec_millis() == 0);
-    match whole(duration(time)?) {
-        Some(s @ 1..=Timeouts::MAX) => Ok(s),
+fn parse_seconds(time: &str, flag: &str) -> Result<u32, String> {
+    let parsed = parse_duration(time)?;
+    match u32::try_from(parsed.as_secs()) {
+        Ok(seconds @ 1..=Timeouts::MAX) if parsed.subsec_millis() == 0 => Ok(seconds),
         _ => Err(format!(
             "{time:?} is not whole seconds between 1 s and {} h; use {flag}=2h",
             Timeouts::MAX / 3600
@@ -113,10 +115,11 @@ fn seconds(time: &str, flag: &str) -> Result<u32, String> {
     }
 }
 
-/// `tcp=15m`
+/// A value of `--idle-timeout`, such as `tcp=15m`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Timeout {
-    of: &'static str,
+    kind: &'static str,
+    /// `None` restores the default.
     seconds: Option<u32>,
 }
 
@@ -124,18 +127,19 @@ impl FromStr for Timeout {
     type Err = String;
     fn from_str(s: &str) -> Result<Self, String> {
         const KINDS: [&str; 3] = ["tcp", "tcp-fin", "udp"];
-        let (of, time) = s
+        let (kind, time) = s
             .split_once('=')
             .ok_or_else(|| format!("{s:?} is not KIND=TIME; use --idle-timeout tcp=2h,udp=5m"))?;
-        let of = KINDS
+        let kind = KINDS
             .into_iter()
-            .find(|k| *k == of)
-            .ok_or_else(|| format!("{of:?} is not one of {}; use --idle-timeout tcp=2h", KINDS.join(", ")))?;
+            .find(|k| *k == kind)
+            .ok_or_else(|| format!("{kind:?} is not one of {}; use --idle-timeout tcp=2h", KINDS.join(", ")))?;
+
         if time == "usual" {
-            return Ok(Timeout { of, seconds: None });
+            return Ok(Timeout { kind, seconds: None });
         }
-        let seconds = Some(seconds(time, &format!("--idle-timeout {of}"))?);
-        Ok(Timeout { of, seconds })
+        let seconds = Some(parse_seconds(time, &format!("--idle-timeout {kind}"))?);
+        Ok(Timeout { kind, seconds })
     }
 }
 
@@ -152,34 +156,45 @@ impl TrafficFlags {
                     )
                 })?;
         }
+
         if !self.prefer.is_empty() {
             spec.fields.prefer = Locality::parse_list(&self.prefer.join(","))?;
         }
         spec.traffic.sticky = self.sticky.map_or(spec.traffic.sticky, |sticky| sticky.0);
         spec.traffic.source_ip = self.source_ip.unwrap_or(spec.traffic.source_ip);
+
         if !self.allow_from.is_empty() {
             spec.traffic.allow_from = match &*self.allow_from {
                 [Source::All] => Default::default(),
-                some => some.iter().map(net).collect::<Result<_, _>>()?,
+                sources => sources.iter().map(require_subnet).collect::<Result<_, _>>()?,
             };
         }
-        for (n, t) in self.idle_timeout.iter().enumerate() {
-            if self.idle_timeout.iter().take(n).any(|before| before.of == t.of) {
-                return Err(twice(&format!("--idle-timeout {}", t.of), "TIME"));
+
+        for (index, timeout) in self.idle_timeout.iter().enumerate() {
+            if self
+                .idle_timeout
+                .iter()
+                .take(index)
+                .any(|before| before.kind == timeout.kind)
+            {
+                return Err(duplicate_flag_error(
+                    &format!("--idle-timeout {}", timeout.kind),
+                    "TIME",
+                ));
             }
-            match t.of {
-                "tcp" => spec.traffic.timeouts.tcp_s = t.seconds,
-                "tcp-fin" => spec.traffic.timeouts.tcp_fin_s = t.seconds,
-                _ => spec.traffic.timeouts.udp_s = t.seconds,
+            match timeout.kind {
+                "tcp" => spec.traffic.timeouts.tcp_s = timeout.seconds,
+                "tcp-fin" => spec.traffic.timeouts.tcp_fin_s = timeout.seconds,
+                _ => spec.traffic.timeouts.udp_s = timeout.seconds,
             }
         }
         Ok(())
     }
 }
 
-fn net(from: &Source) -> Result<IpNet, ApiError> {
-    match from {
-        Source::Net(n) => Ok(*n),
+fn require_subnet(source: &Source) -> Result<IpNet, ApiError> {
+    match source {
+        Source::Net(subnet) => Ok(*subnet),
         Source::All => Err(ApiError::new(
             Code::Invalid,
             "--allow-from all cannot be combined with other sources",

@@ -1,4 +1,12 @@
-//! Services that need one node's disk, and the nodes that have their data.
+//! Groups the services of a Compose project that must share a node, and finds the node with each group's
+//! data.
+//!
+//! Services form a [`Group`] if they mount the same local *source* (a volume or a host path), or share a
+//! namespace. The node that has the group's data is its *holder*; `homes` then binds the services to it.
+//!
+//! A *body* is a service's spec in Swarm's JSON. The [`Survey`] has each node's report of its data, and the
+//! *register*: the managers' record of which copy of a volume is current. `data_on` is the flag
+//! `--data-on`.
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -7,16 +15,16 @@ use netd_compose::joined_services;
 use serde_json::Value;
 
 use super::{
-    listed,
-    mounts::{self, DataMount, Source, text},
-    survey::{Survey, silence, stores},
+    join_with_commas,
+    mounts::{self, DataMount, Source, json_str},
+    survey::{Survey, failure_to_answer, stores_of},
 };
-use crate::commands::stack::plan::name_in;
+use crate::commands::stack::plan::name_of;
 
 /// Names the node to which netctl has bound a service. In a file, the value `any` forbids that.
 pub(super) const HOME_LABEL: &str = ServiceSpec::HOME_LABEL;
 pub(super) const ANY_HOME: &str = "any";
-const CHOOSE: &str = "name the node whose data counts: add --data-on NODE";
+const CHOOSE_NODE_HINT: &str = "name the node whose data counts: add --data-on NODE";
 
 /// Services that are connected by the local data that they mount, or by the namespaces that they share.
 #[derive(Debug, Default)]
@@ -29,45 +37,49 @@ pub(super) struct Group {
     pub(super) constraints: BTreeSet<String>,
 }
 
-/// The constraints that the file has, without the one that stands for `platform`.
-fn constraints(body: &Value) -> BTreeSet<String> {
-    let all = body["TaskTemplate"]["Placement"]["Constraints"]
+/// Returns the file's placement constraints without blanks, except those generated from the key `platform`.
+fn file_constraints(body: &Value) -> BTreeSet<String> {
+    let constraints = body["TaskTemplate"]["Placement"]["Constraints"]
         .as_array()
         .into_iter()
         .flatten();
-    let all = all.map(|constraint| text(constraint).replace(' ', ""));
-    all.filter(|constraint| !constraint.starts_with("node.platform."))
+    let constraints = constraints.map(|constraint| json_str(constraint).replace(' ', ""));
+    constraints
+        .filter(|constraint| !constraint.starts_with("node.platform."))
         .collect()
 }
 
 /// Whether the file says anything about the service's nodes.
 pub(super) fn is_placed(body: &Value) -> bool {
     let placement = &body["TaskTemplate"]["Placement"];
-    is_everywhere(body)
-        || !constraints(body).is_empty()
+    may_run_anywhere(body)
+        || !file_constraints(body).is_empty()
         || placement["Preferences"].get(0).is_some()
         || placement["MaxReplicas"].as_u64() > Some(0)
 }
 
-fn is_everywhere(body: &Value) -> bool {
+fn may_run_anywhere(body: &Value) -> bool {
     body["Mode"]["Global"].is_object()
         || body["Mode"]["GlobalJob"].is_object()
         || body["Labels"][HOME_LABEL] == ANY_HOME
 }
 
-fn partners<'b>(body: &'b Value, bodies: &'b [Value]) -> impl Iterator<Item = &'b Value> {
-    let named = joined_services(body).filter_map(|name| bodies.iter().find(|other| name_in(other) == name));
+/// Returns the services whose namespaces `body` joins, except global ones.
+fn namespace_partners<'b>(body: &'b Value, bodies: &'b [Value]) -> impl Iterator<Item = &'b Value> {
+    let named = joined_services(body).filter_map(|name| bodies.iter().find(|other| name_of(other) == name));
     named.filter(|other| !other["Mode"]["Global"].is_object())
 }
 
 /// Refuses to bind only one of two services that share a namespace.
 pub(super) fn check_partners(bodies: &[Value]) -> Result<(), ApiError> {
     for body in bodies {
-        if let Some(other) = partners(body, bodies).find(|other| is_everywhere(other) != is_everywhere(body)) {
+        if let Some(other) =
+            namespace_partners(body, bodies).find(|other| may_run_anywhere(other) != may_run_anywhere(body))
+        {
             let message = format!(
                 "{} joins a namespace of {}, but only one of them may run on any node",
-                name_in(body),
-                name_in(other)
+                name_of(body),
+                name_of(other)
             );
             let hint = format!("give `mode: global` or `{HOME_LABEL}: {ANY_HOME}` to both or to neither");
             return Err(ApiError::new(Code::Invalid, message, hint));
@@ -76,19 +88,30 @@ pub(super) fn check_partners(bodies: &[Value]) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Leaves out a group whose replicas the file spreads, unless one of its services `has_home` already.
-pub(super) fn find(bodies: &[Value], folder: &Path, survey: &Survey, has_home: impl Fn(&Value) -> bool) -> Vec<Group> {
+/// Partitions the services into groups, and returns those that need a single node.
+///
+/// A group whose replicas the file spreads over nodes is left out, unless one of its services `has_home`
+/// already.
+pub(super) fn find_groups(
+    bodies: &[Value],
+    project_dir: &Path,
+    survey: &Survey,
+    has_home: impl Fn(&Value) -> bool,
+) -> Vec<Group> {
     let mut groups: Vec<Group> = Vec::new();
-    for body in bodies.iter().filter(|body| !is_everywhere(body)) {
-        let mounts = mounts::with_data(body, Some(folder)).into_iter();
+    for body in bodies.iter().filter(|body| !may_run_anywhere(body)) {
+        let mounts = mounts::data_mounts(body, Some(project_dir)).into_iter();
         let mut group = Group {
-            services: [name_in(body).to_owned()].into(),
-            mounts: mounts.filter(|mount| is_local(mount, folder, survey)).collect(),
-            partners: partners(body, bodies).map(|other| name_in(other).to_owned()).collect(),
-            constraints: constraints(body),
+            services: [name_of(body).to_owned()].into(),
+            mounts: mounts.filter(|mount| is_local(mount, project_dir, survey)).collect(),
+            partners: namespace_partners(body, bodies)
+                .map(|other| name_of(other).to_owned())
+                .collect(),
+            constraints: file_constraints(body),
         };
-        while let Some(at) = groups.iter().position(|other| other.shares_with(&group)) {
-            let other = groups.remove(at);
+        // This service may connect several earlier groups.
+        while let Some(index) = groups.iter().position(|other| other.shares_with(&group)) {
+            let other = groups.remove(index);
             group.services.extend(other.services);
             group.mounts.extend(other.mounts);
             group.partners.extend(other.partners);
@@ -96,56 +119,76 @@ pub(super) fn find(bodies: &[Value], folder: &Path, survey: &Survey, has_home: i
         }
         groups.push(group);
     }
+
     let is_spread =
         |body: &&Value| is_placed(body) && body["Mode"]["Replicated"]["Replicas"].as_u64() > Some(1) && !has_home(body);
-    let spread = BTreeSet::from_iter(bodies.iter().filter(is_spread).map(|body| name_in(body).to_owned()));
-    groups
-        .retain(|group| !group.partners.is_empty() || !(group.mounts.is_empty() || group.services.is_subset(&spread)));
+    let spread = BTreeSet::from_iter(bodies.iter().filter(is_spread).map(|body| name_of(body).to_owned()));
+    groups.retain(|group| {
+        let has_data_on_one_node = !group.mounts.is_empty() && !group.services.is_subset(&spread);
+        has_data_on_one_node || !group.partners.is_empty()
+    });
     groups
 }
 
 /// Whether it matters on which node a task with this mount runs.
-fn is_local(mount: &DataMount, folder: &Path, survey: &Survey) -> bool {
-    let is_host_file = matches!(mount.source, Source::Path(_)) && !mount.writes && !mount.source.is_in(folder);
-    let will_do = |report| {
-        stores(report, &mount.source)
+///
+/// It does not for network storage, or for a read-only file of the host that every node has.
+fn is_local(mount: &DataMount, project_dir: &Path, survey: &Survey) -> bool {
+    let is_host_file = matches!(mount.source, Source::Path(_)) && !mount.writes && !mount.source.is_in(project_dir);
+    let has_usable_copy = |report| {
+        stores_of(report, &mount.source)
             .iter()
             .any(|store| store.remote || (is_host_file && !store.empty))
     };
     let answered = Vec::from_iter(survey.reports.iter().filter(|report| report.data.is_some()));
-    !mount.is_remote && (answered.is_empty() || !answered.into_iter().all(will_do))
+    !mount.is_remote && (answered.is_empty() || !answered.into_iter().all(has_usable_copy))
+}
+
+fn has_files(report: &DataReport, source: &Source) -> bool {
+    stores_of(report, source).iter().any(|store| !store.empty)
 }
 
 impl Group {
+    /// Whether two groups must be merged, because they share a namespace or a copy of a source.
     fn shares_with(&self, other: &Group) -> bool {
-        let agree =
+        let constraints_agree =
             self.constraints.is_empty() || other.constraints.is_empty() || self.constraints == other.constraints;
-        let joins = |a: &Group, b: &Group| !a.partners.is_disjoint(&b.services);
-        joins(self, other) || joins(other, self) || (agree && self.mounts.iter().any(|mount| other.uses(&mount.source)))
+        let shares_namespace =
+            !self.partners.is_disjoint(&other.services) || !other.partners.is_disjoint(&self.services);
+        shares_namespace || (constraints_agree && self.mounts.iter().any(|mount| other.uses(&mount.source)))
     }
 
     pub(super) fn uses(&self, source: &Source) -> bool {
         self.mounts.iter().any(|mount| mount.source.overlaps(source))
     }
 
-    /// The sources for which one node's copy cannot stand for another's. Files that are only read may be on many nodes.
-    pub(super) fn changing(&self) -> impl Iterator<Item = &Source> {
+    /// Returns the sources for which one node's copy cannot replace another's: volumes, and paths that are
+    /// written.
+    pub(super) fn stateful_sources(&self) -> impl Iterator<Item = &Source> {
         let changes = |mount: &&DataMount| mount.writes || matches!(mount.source, Source::Volume(_));
         self.mounts.iter().filter(changes).map(|mount| &mount.source)
     }
 
-    /// Those of them in which this node has data.
+    /// Returns the stateful sources in which the reporting node has local files.
     pub(super) fn data_on(&self, report: &DataReport) -> BTreeSet<&Source> {
-        let has_data = |source: &&Source| stores(report, source).iter().any(|store| !store.empty && !store.remote);
-        self.changing().filter(has_data).collect()
+        let has_data = |source: &&Source| {
+            stores_of(report, source)
+                .iter()
+                .any(|store| !store.empty && !store.remote)
+        };
+        self.stateful_sources().filter(has_data).collect()
     }
 
-    /// The node that the operator or the file has chosen among the copies. Naming a node never abandons data for none.
+    /// Returns the node that the file or `--data-on` names, if it may have the group's data.
+    ///
+    /// A named node that is known to have none is ignored, so that naming a node never trades data for an empty
+    /// copy.
     pub(super) fn named_holder<'s>(&self, survey: &'s Survey, data_on: &[String]) -> Option<&'s str> {
         let may_hold = |report: &&DataReport| {
-            let is_too_old_to_say = report.data.is_none() && silence(report).is_none();
-            is_too_old_to_say || !self.data_on(report).is_empty() || self.changing().next().is_none()
+            let is_too_old_to_say = report.data.is_none() && failure_to_answer(report).is_none();
+            is_too_old_to_say || !self.data_on(report).is_empty() || self.stateful_sources().next().is_none()
         };
+
         let mut named = self
             .host_in_file()
             .into_iter()
@@ -162,20 +205,21 @@ impl Group {
 
     /// Refuses a node that has only a part of the group's data, since the rest would start empty there.
     pub(super) fn require_whole_copy(&self, survey: &Survey, host: &str) -> Result<(), ApiError> {
-        let Some(own) = survey
+        let Some(host_report) = survey
             .reports
             .iter()
             .find(|report| report.hostname == host && report.data.is_some())
         else {
             return Ok(());
         };
+
         for other in &survey.reports {
-            let lacking = &self.data_on(other) - &self.data_on(own);
+            let lacking = &self.data_on(other) - &self.data_on(host_report);
             if !lacking.is_empty() {
                 let message = format!(
                     "{host} has only a part of the data of {}: it lacks {}, which {} has",
-                    listed(&self.services),
-                    listed(lacking),
+                    join_with_commas(&self.services),
+                    join_with_commas(lacking),
                     other.hostname
                 );
                 let hint = format!(
@@ -194,39 +238,51 @@ impl Group {
             .find_map(|constraint| constraint.strip_prefix("node.hostname=="))
     }
 
-    /// A source that this node would replace by an empty one.
+    /// Returns a source that must exist, but that the reporting node would create empty: an external volume, or
+    /// a read-only path that has files on a trusted node. Returns `None` also if the node did not answer.
     pub(super) fn missing_on(&self, report: &DataReport, survey: &Survey) -> Option<&Source> {
         report.data.as_ref()?;
-        let is_missing = |mount: &&DataMount| {
-            let has_files = |report: &DataReport| stores(report, &mount.source).iter().any(|store| !store.empty);
-            let is_read_elsewhere = !mount.writes
-                && matches!(mount.source, Source::Path(_))
-                && survey.reports.iter().any(|other| !other.confined && has_files(other));
-            (mount.is_external && stores(report, &mount.source).is_empty()) || (is_read_elsewhere && !has_files(report))
-        };
-        self.mounts.iter().find(is_missing).map(|mount| &mount.source)
+
+        let missing = self.mounts.iter().find(|mount| {
+            let lacks_external_volume = mount.is_external && stores_of(report, &mount.source).is_empty();
+            let is_read_only_path = !mount.writes && matches!(mount.source, Source::Path(_));
+            let exists_elsewhere = is_read_only_path
+                && survey
+                    .reports
+                    .iter()
+                    .any(|other| !other.confined && has_files(other, &mount.source));
+            lacks_external_volume || (exists_elsewhere && !has_files(report, &mount.source))
+        })?;
+        Some(&missing.source)
     }
 
     /// The node that the register names for the group's volumes, if it has all of the data.
     fn recorded_holder<'s>(&self, survey: &'s Survey) -> Option<&'s str> {
-        let home = self.changing().find_map(|source| survey.chosen(source))?;
-        let all_answer = survey.reports.iter().all(|report| silence(report).is_none());
+        let home = self
+            .stateful_sources()
+            .find_map(|source| survey.authoritative_node(source))?;
+        let all_answer = survey.reports.iter().all(|report| failure_to_answer(report).is_none());
+        // A source that the register does not place could be on a node that has not answered.
         let agrees = |source| {
             survey
-                .chosen(source)
+                .authoritative_node(source)
                 .map_or(all_answer, |other| other.node == home.node)
         };
-        let is_whole = !self.data_on(home).is_empty() && self.require_whole_copy(survey, &home.hostname).is_ok();
-        (is_whole && self.changing().all(agrees)).then_some(&home.hostname)
+        let is_complete = !self.data_on(home).is_empty() && self.require_whole_copy(survey, &home.hostname).is_ok();
+        (is_complete && self.stateful_sources().all(agrees)).then_some(&home.hostname)
     }
 
     /// Refuses to start empty after a volume has moved to a node that is gone.
     fn require_no_lost_copy(&self, survey: &Survey) -> Result<(), ApiError> {
-        let mut lost = self.changing().filter(|source| survey.chosen(source).is_none());
+        let mut lost = self
+            .stateful_sources()
+            .filter(|source| survey.authoritative_node(source).is_none());
         let Some(copy) = lost.find_map(|source| survey.unusable_copy(source)) else {
             return Ok(());
         };
-        let (name, host) = (&copy.name, &copy.hostname);
+
+        let name = &copy.name;
+        let host = &copy.hostname;
         let message = format!("no node has the current copy of the volume {name}; a move has left another on {host}");
         let hint = format!(
             "to run on that: netctl volume use {name} {host}\nto start empty: netctl volume rm {name} --node {host}"
@@ -236,7 +292,7 @@ impl Group {
 
     /// The node that has the group's data; `None` if it has none yet. Refuses where only the operator can know.
     pub(super) fn holder<'s>(&self, survey: &'s Survey, data_on: &[String]) -> Result<Option<&'s str>, ApiError> {
-        let services = listed(&self.services);
+        let services = join_with_commas(&self.services);
         let holders = Vec::from_iter(survey.reports.iter().filter(|report| !self.data_on(report).is_empty()));
         if let Some(named) = self.named_holder(survey, data_on) {
             return Ok(Some(named));
@@ -244,13 +300,16 @@ impl Group {
         if let Some(chosen) = self.recorded_holder(survey) {
             return Ok(Some(chosen));
         }
-        let is_open = data_on.is_empty() && self.host_in_file().is_none() && self.changing().next().is_some();
+
+        // Do not guess while a node that may have the data has not answered.
+        let may_be_anywhere =
+            data_on.is_empty() && self.host_in_file().is_none() && self.stateful_sources().next().is_some();
         for report in survey
             .reports
             .iter()
-            .filter(|report| is_open || data_on.contains(&report.hostname))
+            .filter(|report| may_be_anywhere || data_on.contains(&report.hostname))
         {
-            if let Some(why) = silence(report) {
+            if let Some(why) = failure_to_answer(report) {
                 let host = &report.hostname;
                 let message = format!("{host} may have data of {services}, but does not say: {why}");
                 let hint =
@@ -258,13 +317,16 @@ impl Group {
                 return Err(ApiError::new(Code::Conflict, message, hint));
             }
         }
-        let has = |report: &&DataReport| format!("{} has {}", report.hostname, listed(self.data_on(report)));
+
+        let describe_copy =
+            |report: &&DataReport| format!("{} has {}", report.hostname, join_with_commas(self.data_on(report)));
         match holders[..] {
             [] => self.require_no_lost_copy(survey).map(|()| None),
+            // A confined worker is not trusted: it could attract tasks and secrets by claiming to have their data.
             [only] if only.confined => {
                 let message = format!(
                     "by its own word, the confined worker {}; it would get the tasks and secrets of {services}",
-                    has(&only)
+                    describe_copy(&only)
                 );
                 Err(ApiError::new(
                     Code::Conflict,
@@ -274,12 +336,16 @@ impl Group {
             }
             [only] => Ok(Some(&only.hostname)),
             _ => {
-                let copies = Vec::from_iter(holders.iter().map(has)).join("; ");
+                let copies = Vec::from_iter(holders.iter().map(describe_copy)).join("; ");
                 let message = format!("the data of {services} is on several nodes: {copies}");
                 let shared = format!(
                     "if all nodes mount the same storage there, set `{HOME_LABEL}: {ANY_HOME}` in deploy.labels"
                 );
-                Err(ApiError::new(Code::Conflict, message, format!("{CHOOSE}\n{shared}")))
+                Err(ApiError::new(
+                    Code::Conflict,
+                    message,
+                    format!("{CHOOSE_NODE_HINT}\n{shared}"),
+                ))
             }
         }
     }

@@ -1,10 +1,18 @@
-//! Binds the services of a Compose project to the node that has their data: their home.
+//! Binds the services of a Compose project to the node that has their data: their *home*.
+//!
+//! Volumes and bind mounts (*sources*) are local, so a task on another node would start with empty ones.
+//! Each [`Group`] of services that share data stays where it is deployed, or else goes to the node with its
+//! data, or else gets a new home. The home is stored as a label and a constraint in the service's *body*,
+//! its spec in Swarm's JSON.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use model::{
     ApiError, Code,
-    api::{NodeView, ServiceInfo, TaskView},
+    api::{DataReport, NodeView, ServiceInfo, TaskView},
     spec::Mode,
 };
 use netd_client::Target;
@@ -14,27 +22,44 @@ use serde_json::{Value, json};
 
 use super::{
     groups::{self, ANY_HOME, Group, HOME_LABEL},
-    listed,
-    mounts::{self, Source, text},
-    survey::{Survey, silence, stores},
+    join_with_commas,
+    mounts::{self, Source, json_str},
+    survey::{Survey, failure_to_answer, stores_of},
 };
-use crate::commands::stack::plan::{Planner, name_in};
+use crate::commands::stack::plan::{Planner, name_of};
 
-struct Homes<'a> {
+struct HomePlanner<'a> {
     planner: &'a Planner<'a>,
+    /// What each node has of the project's data.
     survey: &'a Survey,
-    /// The operator's word.
+    /// The hosts that the user has named with `--data-on`.
     data_on: &'a [String],
     origin: &'a Origin,
-    /// netctl's own node.
-    here: Option<&'a str>,
+    /// The node on which netctl runs. `None` over ssh.
+    local_host: Option<&'a str>,
     /// The home of each service that has one so far.
     chosen: BTreeMap<String, String>,
     notes: &'a mut Vec<String>,
 }
 
+/// How well a node suits a group without data. Earlier fields weigh more, and the greatest value is best.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Suitability {
+    runs_namespace_partner: bool,
+    is_named_by_user: bool,
+    /// The managers record one of the volumes there. A volume that was moved may still be empty.
+    has_recorded_volume: bool,
+    /// One of the sources exists there, and the node is trusted.
+    is_prepared: bool,
+    hosts_project: bool,
+    /// netctl runs there, so Compose would run the project there.
+    is_local: bool,
+    /// Breaks ties in the same way at every deployment.
+    hash: Reverse<String>,
+}
+
 /// Returns the bodies of all services, with a constraint in those that have a home.
-pub(super) async fn pin(
+pub(super) async fn pin_to_homes(
     planner: &Planner<'_>,
     origin: &Origin,
     survey: &Survey,
@@ -52,68 +77,75 @@ pub(super) async fn pin(
             "netctl node ls",
         ));
     }
+
     let is_local = matches!(planner.netd.target(), Target::Unix(_));
-    let here = nodes
+    let local_host = nodes
         .iter()
         .find(|node| node.me && is_local)
         .map(|node| node.hostname.as_str());
-    let mut homes = Homes {
+    let mut homes = HomePlanner {
         planner,
         survey,
         data_on,
         origin,
-        here,
+        local_host,
         chosen: BTreeMap::new(),
         notes,
     };
+
     let mut bodies = planner.requests.services.clone();
     groups::check_partners(&bodies)?;
     let mut new_groups = Vec::new();
     let has_home = |body: &Value| planner.cluster.deployed(body).and_then(home_of).is_some();
-    for group in groups::find(&bodies, &origin.folder, survey, has_home) {
-        if !homes.keep_or_find(&group).await? {
+    for group in groups::find_groups(&bodies, &origin.folder, survey, has_home) {
+        if !homes.assign_existing_home(&group).await? {
             new_groups.push(group);
         }
     }
-    // These come last, so that they can join the others.
+
+    // Groups without data come last, so that they can join the homes of the others.
     for group in new_groups {
-        let home = homes.choose(&group).await?;
-        homes.settle(&group, &home);
+        let home = homes.choose_new_home(&group).await?;
+        homes.assign_home(&group, &home);
     }
     homes.keep_together().await?;
+
     for body in &mut bodies {
-        let home = homes.chosen.get(name_in(body)).map(String::as_str);
+        let home = homes.chosen.get(name_of(body)).map(String::as_str);
         if let Some(home) = home {
-            constrain(body, home);
+            pin_to_host(body, home);
         }
-        require_sources(
+        forbid_creating_project_paths(
             body,
             origin,
             planner.cluster.deployed(body),
-            here.is_some() && home == here,
+            local_host.is_some() && home == local_host,
         );
     }
     Ok(bodies)
 }
 
-impl<'a> Homes<'a> {
+impl<'a> HomePlanner<'a> {
     fn bodies(&self, group: &Group) -> impl Iterator<Item = &'a Value> {
-        let all = self.planner.requests.services.iter();
-        all.filter(|body| group.services.contains(name_in(body)))
+        let services = self.planner.requests.services.iter();
+        services.filter(|body| group.services.contains(name_of(body)))
     }
 
     /// Leaves a deployed group where it is, or takes one to its data. Returns false if it has neither tasks nor data.
-    async fn keep_or_find(&mut self, group: &Group) -> Result<bool, ApiError> {
+    async fn assign_existing_home(&mut self, group: &Group) -> Result<bool, ApiError> {
         if group.mounts.is_empty() {
             return Ok(false);
         }
-        let services = listed(&group.services);
+
+        let services = join_with_commas(&group.services);
         let present = self.present_homes(group).await?;
         if present.len() > 1 {
             return self.keep_apart(group, &present).map(|()| true);
         }
+
+        // A deployed group moves to a named node only if its present home cannot run it.
         let home = match (present.first(), group.named_holder(self.survey, self.data_on)) {
-            (Some(home), Some(named)) if self.obstacle(group, home).await?.is_some() => named,
+            (Some(home), Some(named)) if self.find_obstacle(group, home).await?.is_some() => named,
             (Some(home), _) => {
                 self.check_new_sources(group, home)?;
                 home
@@ -123,11 +155,12 @@ impl<'a> Homes<'a> {
                 None => return Ok(false),
             },
         };
+
         if !present.contains(home) && self.data_on.iter().any(|named| named == home) {
             group.require_whole_copy(self.survey, home)?;
         }
-        if let Some(why) = self.obstacle(group, home).await? {
-            // A fault that no choice of a node mends has a better message of its own.
+        if let Some(why) = self.find_obstacle(group, home).await? {
+            // If no choice of node can make the stack valid, planning it fails with a better message.
             self.planner.plan(true).await?;
             let message =
                 format!("the tasks of {services} belong with their data on {home}, but cannot run there: {why}");
@@ -137,6 +170,7 @@ impl<'a> Homes<'a> {
             );
             return Err(ApiError::new(Code::Conflict, message, hint));
         }
+
         if group
             .named_holder(self.survey, self.data_on)
             .is_some_and(|named| named != home)
@@ -145,34 +179,40 @@ impl<'a> Homes<'a> {
                 "--data-on does not move {services} while {home} can run the tasks"
             ));
         }
-        self.settle(group, home);
+        self.assign_home(group, home);
         Ok(true)
     }
 
     fn is_deployed_with(&self, body: &Value, source: &Source) -> bool {
         let deployed = self.planner.cluster.deployed(body);
-        deployed.is_some_and(|info| mounts::of_deployed(info).any(|had| had == *source))
+        deployed.is_some_and(|info| mounts::deployed_sources(info).any(|mounted| mounted == *source))
     }
 
-    /// Services that share a source on several nodes, such as a mounted NFS folder, each stay as they are.
+    /// Leaves each service of a group where it is, when they run on several nodes already, for example on a
+    /// shared NFS mount. Fails if they share a namespace, or if one mounts a new source.
     fn keep_apart(&mut self, group: &Group, present: &BTreeSet<String>) -> Result<(), ApiError> {
-        let fact = format!("the tasks of {} run on {}", listed(&group.services), listed(present));
+        let situation = format!(
+            "the tasks of {} run on {}",
+            join_with_commas(&group.services),
+            join_with_commas(present)
+        );
         if !group.partners.is_empty() {
             let message = format!(
-                "{fact}, but need one node to share the namespaces of {}",
-                listed(&group.partners)
+                "{situation}, but need one node to share the namespaces of {}",
+                join_with_commas(&group.partners)
             );
             let hint = "bring their data together with `netctl volume move NAME NODE`";
             return Err(ApiError::new(Code::Conflict, message, hint));
         }
+
         for body in Vec::from_iter(self.bodies(group)) {
-            let name = name_in(body);
-            let mut own = mounts::with_data(body, Some(&self.origin.folder))
+            let name = name_of(body);
+            let mut own = mounts::data_mounts(body, Some(&self.origin.folder))
                 .into_iter()
                 .filter(|mount| group.mounts.contains(mount));
             if let Some(new) = own.find(|mount| !self.is_deployed_with(body, &mount.source)) {
                 let message = format!(
-                    "{fact}, so it is unclear on which node {name} is to mount {}",
+                    "{situation}, so it is unclear on which node {name} is to mount {}",
                     new.source
                 );
                 let hint = "say where each runs, with deploy.placement.constraints: [node.hostname==NAME]";
@@ -182,14 +222,14 @@ impl<'a> Homes<'a> {
             self.chosen.extend(home.map(|home| (name.to_owned(), home.clone())));
         }
         self.notes
-            .push(format!("{fact}, and each mounts what its own node has"));
+            .push(format!("{situation}, and each mounts what its own node has"));
         Ok(())
     }
 
     /// Refuses to give a deployed group an empty source while another node has that source's data.
     fn check_new_sources(&self, group: &Group, home: &String) -> Result<(), ApiError> {
         let is_new = |source: &&Source| self.bodies(group).all(|body| !self.is_deployed_with(body, source));
-        for source in group.changing().filter(is_new) {
+        for source in group.stateful_sources().filter(is_new) {
             let holders = self
                 .survey
                 .reports
@@ -197,54 +237,56 @@ impl<'a> Homes<'a> {
                 .filter(|report| group.data_on(report).contains(source));
             let holders = Vec::from_iter(holders.map(|report| &report.hostname));
             if !holders.is_empty() && !holders.contains(&home) && !self.data_on.contains(home) {
-                let services = listed(&group.services);
+                let services = join_with_commas(&group.services);
                 let message = format!(
                     "the tasks of {services} belong on {home}, but {source} has its data on {}",
-                    listed(holders)
+                    join_with_commas(holders)
                 );
-                let bring = match source {
+                let remedy = match source {
                     Source::Volume(name) => format!("netctl volume move {name} {home}"),
                     Source::Path(_) => format!("copy it to {home}"),
                 };
-                let hint = format!("{bring}\nto start with an empty one, add --data-on {home}");
+                let hint = format!("{remedy}\nto start with an empty one, add --data-on {home}");
                 return Err(ApiError::new(Code::Conflict, message, hint));
             }
         }
         Ok(())
     }
 
-    /// The nodes on which services use the group's data already. They may have other names than today.
+    /// Returns the nodes on which deployed services use the group's data.
+    ///
+    /// If no member of the group does, the home of other users of its volumes counts: a member may have been
+    /// renamed.
     async fn present_homes(&self, group: &Group) -> Result<BTreeSet<String>, ApiError> {
-        let mut of_members = BTreeSet::new();
-        let mut of_others = BTreeSet::new();
+        let mut member_homes = BTreeSet::new();
+        let mut other_homes = BTreeSet::new();
         for info in &self.planner.cluster.services {
             let spec = &info.service.spec;
-            let shared = Vec::from_iter(mounts::of_deployed(info).filter(|source| group.uses(source)));
+            let shared = Vec::from_iter(mounts::deployed_sources(info).filter(|source| group.uses(source)));
             if shared.is_empty() || spec.mode == Mode::Global {
                 continue;
             }
-            if !group
+
+            let is_member = group
                 .services
                 .iter()
-                .any(|name| name.eq_ignore_ascii_case(info.name.as_str()))
-            {
-                let shares_volume = shared.iter().any(|source| matches!(source, Source::Volume(_)));
-                of_others.extend(
-                    home_of(info)
-                        .filter(|_| shares_volume && group.constraints.is_empty())
-                        .cloned(),
-                );
-            } else {
-                of_members.extend(self.nodes_of(info).await?);
+                .any(|name| name.eq_ignore_ascii_case(info.name.as_str()));
+            let shares_volume = shared.iter().any(|source| matches!(source, Source::Volume(_)));
+            if is_member {
+                member_homes.extend(self.nodes_of(info).await?);
+            } else if shares_volume && group.constraints.is_empty() {
+                other_homes.extend(home_of(info).cloned());
             }
         }
-        Ok(if of_members.is_empty() && of_others.len() == 1 {
-            of_others
+
+        Ok(if member_homes.is_empty() && other_homes.len() == 1 {
+            other_homes
         } else {
-            of_members
+            member_homes
         })
     }
 
+    /// Returns a deployed service's home, or the nodes of its tasks if it has none.
     async fn nodes_of(&self, info: &ServiceInfo) -> Result<Vec<String>, ApiError> {
         if let Some(home) = home_of(info) {
             return Ok(vec![home.clone()]);
@@ -260,94 +302,108 @@ impl<'a> Homes<'a> {
         Ok(placed.map(|task| task.hostname).collect())
     }
 
-    /// The home of a group without data: beside the rest of the project, else where Compose would run it.
-    async fn choose(&self, group: &Group) -> Result<String, ApiError> {
+    /// Returns the candidates for the home of a group without data, the most suitable first.
+    fn rank_hosts(&self, group: &Group, partner_hosts: &[String]) -> Vec<&'a DataReport> {
         let own_volume = group.mounts.iter().find_map(|mount| match &mount.source {
             Source::Volume(name) if !mount.is_external && !name.ends_with('*') => Some(name.as_str()),
             _ => None,
         });
         // Nodes of 0.3 cannot be asked. That release chose by the hash alone, so the hash finds their volumes again.
-        let follows_hash = own_volume.is_some()
-            && self
-                .survey
+        let has_old_node = self
+            .survey
+            .reports
+            .iter()
+            .any(|report| report.data.is_none() && failure_to_answer(report).is_none());
+        let mounts_project_files = group.mounts.iter().any(|mount| mount.source.is_in(&self.origin.folder));
+        let follows_hash = own_volume.is_some() && has_old_node && !mounts_project_files;
+
+        // On a node that has not answered, somebody else may be writing.
+        let mut hosts = Vec::from_iter(
+            self.survey
                 .reports
                 .iter()
-                .any(|report| report.data.is_none() && silence(report).is_none())
-            && !group.mounts.iter().any(|mount| mount.source.is_in(&self.origin.folder));
-        let mut of_partners = Vec::new();
-        let partners = self.bodies(group).filter(|body| group.partners.contains(name_in(body)));
-        for info in partners.filter_map(|body| self.planner.cluster.deployed(body)) {
-            of_partners.extend(self.nodes_of(info).await?);
-        }
-        // On a silent node somebody else may be writing.
-        let mut hosts = Vec::from_iter(self.survey.reports.iter().filter(|report| silence(report).is_none()));
+                .filter(|report| failure_to_answer(report).is_none()),
+        );
         hosts.sort_by_cached_key(|report| {
             let host = report.hostname.as_str();
-            let is_prepared = !report.confined
-                && group
-                    .mounts
-                    .iter()
-                    .any(|mount| !stores(report, &mount.source).is_empty());
-            let reasons = [
-                is_prepared,
-                self.chosen.values().any(|home| home == host),
-                self.here == Some(host),
-            ];
-            (
-                !of_partners.contains(&report.hostname),
-                !self.data_on.contains(&report.hostname),
-                // A moved volume may be empty.
-                !group
-                    .changing()
-                    .filter_map(|source| self.survey.chosen(source))
-                    .any(|chosen| chosen.node == report.node),
-                reasons.map(|reason| follows_hash || !reason),
-                derived_id(&[own_volume.unwrap_or(self.planner.stack), host]),
-            )
+            let has_source = group
+                .mounts
+                .iter()
+                .any(|mount| !stores_of(report, &mount.source).is_empty());
+            let mut recorded = group
+                .stateful_sources()
+                .filter_map(|source| self.survey.authoritative_node(source));
+            Reverse(Suitability {
+                runs_namespace_partner: partner_hosts.contains(&report.hostname),
+                is_named_by_user: self.data_on.contains(&report.hostname),
+                has_recorded_volume: recorded.any(|holder| holder.node == report.node),
+                is_prepared: !follows_hash && !report.confined && has_source,
+                hosts_project: !follows_hash && self.chosen.values().any(|home| home == host),
+                is_local: !follows_hash && self.local_host == Some(host),
+                hash: Reverse(derived_id(&[own_volume.unwrap_or(self.planner.stack), host])),
+            })
         });
+        hosts
+    }
+
+    /// Returns the most suitable node that can run a group without data.
+    async fn choose_new_home(&self, group: &Group) -> Result<String, ApiError> {
+        let mut partner_hosts = Vec::new();
+        let partners = self.bodies(group).filter(|body| group.partners.contains(name_of(body)));
+        for info in partners.filter_map(|body| self.planner.cluster.deployed(body)) {
+            partner_hosts.extend(self.nodes_of(info).await?);
+        }
+
+        let hosts = self.rank_hosts(group, &partner_hosts);
         let mut first_obstacle = None;
         for host in hosts.iter().map(|report| &report.hostname) {
-            match self.obstacle(group, host).await? {
+            match self.find_obstacle(group, host).await? {
                 None => return Ok(host.clone()),
                 Some(why) => first_obstacle = first_obstacle.or(Some(format!("; on {host}, {why}"))),
             }
         }
+
+        // If no choice of node can make the stack valid, planning it fails with a better message.
         self.planner.plan(true).await?;
         let why = first_obstacle.unwrap_or_default();
         let message = format!(
             "no single node can run {} with all volumes and binds{why}",
-            listed(&group.services)
+            join_with_commas(&group.services)
         );
         let hint =
             "create what is missing on one node, or say where each service runs, with deploy.placement.constraints";
         Err(ApiError::new(Code::Conflict, message, hint))
     }
 
-    async fn obstacle(&self, group: &Group, host: &str) -> Result<Option<String>, ApiError> {
+    /// Returns why the group cannot run on `host`, or `None` if it can.
+    async fn find_obstacle(&self, group: &Group, host: &str) -> Result<Option<String>, ApiError> {
         let report = self.survey.reports.iter().find(|report| report.hostname == host);
         if let Some(source) = report.and_then(|report| group.missing_on(report, self.survey)) {
             return Ok(Some(format!("{source} is missing")));
         }
+
         for mut body in self.bodies(group).cloned() {
-            constrain(&mut body, host);
+            pin_to_host(&mut body, host);
             let why = match self.planner.placement_problem(&body).await {
                 Ok(None) => continue,
                 Ok(Some(problem)) => problem,
                 Err(e) if e.retryable => return Err(e),
                 Err(e) => e.message,
             };
-            return Ok(Some(format!("{}: {why}", name_in(&body))));
+            return Ok(Some(format!("{}: {why}", name_of(&body))));
         }
         Ok(None)
     }
 
-    fn settle(&mut self, group: &Group, home: &str) {
-        let services = listed(&group.services);
+    /// Records the group's home, with notes on it and on unused copies of the data.
+    fn assign_home(&mut self, group: &Group, home: &str) {
+        let services = join_with_commas(&group.services);
         self.chosen
             .extend(group.services.iter().map(|name| (name.clone(), home.to_owned())));
+
         for report in &self.survey.reports {
             let host = &report.hostname;
-            let data = listed(group.data_on(report));
+            let data = join_with_commas(group.data_on(report));
             self.notes.push(match (host == home, data.is_empty()) {
                 (true, false) => format!("{host} holds {data}, so the tasks of {services} stay there"),
                 (true, true) if group.mounts.is_empty() => {
@@ -360,41 +416,47 @@ impl<'a> Homes<'a> {
         }
     }
 
-    /// Under Compose all containers share one host, and many files rely on that. So the other services join the data,
-    /// unless the file places them or the project is deployed on several nodes already.
+    /// Gives the services without data the home of the rest of the project.
+    ///
+    /// Under Compose all containers share one host, and many files rely on that. This does not apply to
+    /// services that the file places, or if the project is deployed on several nodes already.
     async fn keep_together(&mut self) -> Result<(), ApiError> {
         let cluster = self.planner.cluster;
-        let all = &self.planner.requests.services;
-        let free = Vec::from_iter(all.iter().filter(|body| !groups::is_placed(body)));
-        let has_socket = free.iter().any(|body| mounts::has_docker_socket(body));
+        let services = &self.planner.requests.services;
+        let unplaced = Vec::from_iter(services.iter().filter(|body| !groups::is_placed(body)));
+        let has_socket = unplaced.iter().any(|body| mounts::has_docker_socket(body));
         if self.chosen.is_empty() && !has_socket {
             return Ok(());
         }
-        let deployed = Vec::from_iter(free.iter().filter_map(|body| cluster.deployed(body)));
+
+        let deployed = Vec::from_iter(unplaced.iter().filter_map(|body| cluster.deployed(body)));
         let is_together = deployed.iter().all(|info| home_of(info).is_some());
         let earlier = deployed.iter().find_map(|info| home_of(info)).map(String::as_str);
-        let beside_data = free
+        let beside_data = unplaced
             .iter()
-            .find_map(|body| self.chosen.get(name_in(body)))
+            .find_map(|body| self.chosen.get(name_of(body)))
             .or(self.chosen.values().next())
             .cloned();
-        let mut common = beside_data.or(earlier.map(str::to_owned));
-        for body in free {
-            let name = name_in(body);
-            let own = cluster.deployed(body).and_then(home_of);
-            if self.chosen.contains_key(name) || !(is_together || own.is_some()) {
+        let mut project_home = beside_data.or(earlier.map(str::to_owned));
+
+        for body in unplaced {
+            let name = name_of(body);
+            let current_home = cluster.deployed(body).and_then(home_of);
+            if self.chosen.contains_key(name) || !(is_together || current_home.is_some()) {
                 continue;
             }
+
             let alone = Group {
                 services: [name.to_owned()].into(),
                 ..Group::default()
             };
-            if common.is_none() {
-                common = Some(self.choose(&alone).await?);
+            if project_home.is_none() {
+                project_home = Some(self.choose_new_home(&alone).await?);
             }
+
             let mut last_obstacle = None;
-            for home in own.into_iter().chain(&common) {
-                last_obstacle = self.obstacle(&alone, home).await?;
+            for home in current_home.into_iter().chain(&project_home) {
+                last_obstacle = self.find_obstacle(&alone, home).await?;
                 if last_obstacle.is_none() {
                     self.chosen.insert(name.to_owned(), home.clone());
                     self.notes
@@ -417,38 +479,48 @@ fn home_of(info: &ServiceInfo) -> Option<&String> {
         .filter(|home| *home != ANY_HOME)
 }
 
-fn constrain(body: &mut Value, host: &str) {
+fn pin_to_host(body: &mut Value, host: &str) {
     body["Labels"][HOME_LABEL] = host.into();
     let constraints = &mut body["TaskTemplate"]["Placement"]["Constraints"];
-    let written = constraints.as_array().into_iter().flatten().cloned();
-    *constraints = written.chain([json!(format!("node.hostname=={host}"))]).collect();
+    let existing = constraints.as_array().into_iter().flatten().cloned();
+    *constraints = existing.chain([json!(format!("node.hostname=={host}"))]).collect();
 }
 
-/// Another node must not put an empty folder in the place of the project's files.
-fn require_sources(body: &mut Value, origin: &Origin, deployed: Option<&ServiceInfo>, runs_here: bool) {
-    // A change of the option would replace the tasks.
-    let was_required = |mount: &Value| {
-        let spec = &deployed?.service.spec;
-        let target = text(&mount["Target"]);
-        spec.run()
-            .mounts
-            .iter()
-            .find(|had| had.target == target && mount["Source"] == had.source)?;
-        Some(
-            !spec
-                .fields
-                .bind_options
-                .get(target)
-                .is_some_and(|options| options.create_source),
-        )
-    };
-    let mut all = mounts::all(body).to_vec();
-    for mount in &mut all {
-        let is_project_file = Source::parse(text(&mount["Source"])).is_some_and(|source| source.is_in(&origin.folder));
-        let creates = mount["BindOptions"]["CreateMountpoint"] == true;
-        if is_project_file && creates && was_required(mount).unwrap_or(!runs_here) {
-            mount["BindOptions"]["CreateMountpoint"] = false.into();
+/// Stops another node from creating an empty directory in place of a bind-mounted path of the project.
+fn forbid_creating_project_paths(body: &mut Value, origin: &Origin, deployed: Option<&ServiceInfo>, runs_here: bool) {
+    let mut edited = mounts::of_body(body).to_vec();
+    for mount in &mut edited {
+        let is_project_file =
+            Source::parse(json_str(&mount["Source"])).is_some_and(|source| source.is_in(&origin.folder));
+        if !is_project_file || mount["BindOptions"]["CreateMountpoint"] != true {
+            continue;
         }
+
+        // A deployed mount keeps its option, since a change would replace the tasks.
+        let may_create = deployed
+            .and_then(|info| creates_source(info, mount))
+            .unwrap_or(runs_here);
+        mount["BindOptions"]["CreateMountpoint"] = may_create.into();
     }
-    mounts::set(body, all);
+    mounts::replace(body, edited);
+}
+
+/// Whether the deployed service creates the missing source of `mount`. `None` if it lacks that mount.
+fn creates_source(deployed: &ServiceInfo, mount: &Value) -> Option<bool> {
+    let spec = &deployed.service.spec;
+    let target = json_str(&mount["Target"]);
+    let is_mounted = spec
+        .run()
+        .mounts
+        .iter()
+        .any(|existing| existing.target == target && mount["Source"] == existing.source);
+    if !is_mounted {
+        return None;
+    }
+    Some(
+        spec.fields
+            .bind_options
+            .get(target)
+            .is_some_and(|options| options.create_source),
+    )
 }

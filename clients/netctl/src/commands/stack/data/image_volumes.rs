@@ -1,11 +1,15 @@
-//! Makes each `VOLUME` of a new service's image an unnamed volume of the file, so that it gets a name.
+//! Keeps the data of the volumes that an image declares with `VOLUME`.
+//!
+//! Such a volume would be deleted with its task, whereas Compose passes it on to the next container. So
+//! netctl asks the nodes which paths the image of a new service declares, and mounts a named volume at
+//! each.
 
 use std::{collections::BTreeSet, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE};
 use model::{
     ApiError, Code,
-    api::{DataSearch, DeclaredVolumes, ImageQuestion, Payload, RecordedCopy},
+    api::{DataReport, DataSearch, DeclaredVolumes, ImageQuestion, Payload, RecordedCopy},
 };
 use netd_client::Client;
 use serde_json::Value;
@@ -14,7 +18,7 @@ use super::{survey::Survey, unnamed_volumes};
 use crate::{
     commands::stack::{
         inventory::Inventory,
-        plan::{image_in, name_in},
+        plan::{image_of, name_of},
     },
     docker_credentials,
     output::stderr,
@@ -31,6 +35,8 @@ pub(in crate::commands::stack) enum Pull {
     WithLogin,
 }
 
+/// Adds the images' volumes to those `bodies` (specs in Swarm's JSON) that are not deployed yet.
+///
 /// Returns a note for each service whose image could not be read.
 pub(in crate::commands::stack) async fn add_image_volumes(
     netd: &Client,
@@ -38,38 +44,32 @@ pub(in crate::commands::stack) async fn add_image_volumes(
     pull: Pull,
     bodies: &mut [Value],
 ) -> Result<Vec<String>, ApiError> {
-    let mut new = Vec::from_iter(bodies.iter_mut().filter(|body| cluster.deployed(body).is_none()));
+    let mut new_services = Vec::from_iter(bodies.iter_mut().filter(|body| cluster.deployed(body).is_none()));
     let search = DataSearch {
-        images: new.iter().map(|body| image_in(body).to_owned()).collect(),
+        images: new_services.iter().map(|body| image_of(body).to_owned()).collect(),
         ..DataSearch::default()
     };
     let survey = Survey::ask(netd, &search).await?;
+
     let mut notes = Vec::new();
     for image in &search.images {
-        let known = |confined| {
-            let mut reports = survey.reports.iter().filter(|report| report.confined == confined);
-            reports.find_map(|report| report.data.as_ref()?.images.get(image).cloned())
-        };
-        let targets = match known(false) {
-            Some(targets) => Ok(targets),
-            None => declared(netd, image, pull).await.or_else(|why| known(true).ok_or(why)),
-        };
-        for body in new.iter_mut().filter(|body| image_in(body) == image) {
+        let targets = find_volume_paths(netd, &survey, image, pull).await;
+        for body in new_services.iter_mut().filter(|body| image_of(body) == image) {
             if let Err(why) = &targets
                 && pull != Pull::Never
             {
-                refuse_to_hide(netd, body, why).await?;
+                refuse_to_orphan_volume(netd, body, why).await?;
             }
             match &targets {
                 Ok(targets) => targets.iter().for_each(|target| unnamed_volumes::declare(body, target)),
                 Err(why) if pull == Pull::Never => notes.push(format!(
                     "the image of {} was not checked for volumes: {why}",
-                    name_in(body)
+                    name_of(body)
                 )),
                 Err(why) => notes.push(format!(
                     "if {image} declares volumes, they end with each task of {}, unless the file lists them; \
                      the image could not be read: {why}",
-                    name_in(body)
+                    name_of(body)
                 )),
             }
         }
@@ -77,8 +77,31 @@ pub(in crate::commands::stack) async fn add_image_volumes(
     Ok(notes)
 }
 
-/// An earlier service of this name may have its data in a volume that only the image tells of.
-async fn refuse_to_hide(netd: &Client, body: &Value, why: &str) -> Result<(), ApiError> {
+/// Returns the paths that `image` declares as volumes, or why they are unknown.
+///
+/// A confined worker is not trusted, so its report counts only if no other node has the image or can pull it.
+async fn find_volume_paths(
+    netd: &Client,
+    survey: &Survey,
+    image: &str,
+    pull: Pull,
+) -> Result<BTreeSet<String>, String> {
+    let reported = |report: &DataReport| report.data.as_ref()?.images.get(image).cloned();
+    let mut trusted = survey.reports.iter().filter(|report| !report.confined);
+    if let Some(targets) = trusted.find_map(reported) {
+        return Ok(targets);
+    }
+
+    let mut confined = survey.reports.iter().filter(|report| report.confined);
+    pull_and_read_volumes(netd, image, pull)
+        .await
+        .or_else(|why| confined.find_map(reported).ok_or(why))
+}
+
+/// Fails if an earlier service of this name has left a volume that `body` does not mount.
+///
+/// Only the image, which could not be read, tells where that volume belongs.
+async fn refuse_to_orphan_volume(netd: &Client, body: &Value, why: &str) -> Result<(), ApiError> {
     let register: Vec<RecordedCopy> = match netd.get("/v1/volumes/register").await {
         Err(e) if matches!(e.code, Code::NotFound | Code::Unsupported) => return Ok(()),
         register => register?,
@@ -89,9 +112,10 @@ async fn refuse_to_hide(netd: &Client, body: &Value, why: &str) -> Result<(), Ap
     else {
         return Ok(());
     };
+
     let message = format!(
         "{} may have data in the volume {}, but its image could not be read: {why}",
-        name_in(body),
+        name_of(body),
         copy.name
     );
     Err(ApiError::new(
@@ -101,7 +125,7 @@ async fn refuse_to_hide(netd: &Client, body: &Value, why: &str) -> Result<(), Ap
     ))
 }
 
-async fn declared(netd: &Client, image: &str, pull: Pull) -> Result<BTreeSet<String>, String> {
+async fn pull_and_read_volumes(netd: &Client, image: &str, pull: Pull) -> Result<BTreeSet<String>, String> {
     let header = match pull {
         Pull::Never => return Err("a dry run pulls nothing".into()),
         Pull::Anonymously => None,
@@ -111,6 +135,7 @@ async fn declared(netd: &Client, image: &str, pull: Pull) -> Result<BTreeSet<Str
         image: image.to_owned(),
         registry_auth: header.and_then(|header| URL_SAFE.decode(header).ok()).map(Payload),
     };
+
     stderr(&format!("pulling {image} to find its volumes\n"));
     let netd = netd.clone().with_timeout(PULL_TIMEOUT);
     let answer = netd.post::<DeclaredVolumes>("/v1/volumes/declared", &question).await;

@@ -1,6 +1,8 @@
-//! Finds the volumes that netd keeps for a service, and that a deployment would leave without a task.
+//! Finds the *kept volumes* that a deployment would leave without a task.
 //!
-//! Such a volume belongs to its service's name, and no file mentions it. So a renamed service would start empty.
+//! A kept volume is an unnamed volume that netd passes from one task to the next, and lists in its
+//! *register* of volumes. It belongs to its service's name, and no file mentions it. So a renamed service
+//! would start empty.
 
 use model::{
     ApiError, Code, Name, ServiceSpec,
@@ -52,11 +54,11 @@ pub(in crate::commands::stack) async fn check_kept_volumes(
 
     match netd.get::<Vec<RecordedCopy>>("/v1/volumes/register").await {
         Err(e) if matches!(e.code, Code::NotFound | Code::Unsupported) => Ok(Vec::new()),
-        register => check(&changes, &register?),
+        register => check_changes(&changes, &register?),
     }
 }
 
-fn check(changes: &[Change<'_>], register: &[RecordedCopy]) -> Result<Vec<String>, ApiError> {
+fn check_changes(changes: &[Change<'_>], register: &[RecordedCopy]) -> Result<Vec<String>, ApiError> {
     let mut notes = Vec::new();
     for copy in register.iter().filter(|copy| copy.state == CopyState::Current) {
         let owner = changes.iter().find(|change| copy.services.contains(change.name));
@@ -66,6 +68,7 @@ fn check(changes: &[Change<'_>], register: &[RecordedCopy]) -> Result<Vec<String
         let Some(before) = owner.before else {
             continue;
         };
+
         let mut mounts = changes
             .iter()
             .flat_map(|change| change.after)
@@ -76,27 +79,14 @@ fn check(changes: &[Change<'_>], register: &[RecordedCopy]) -> Result<Vec<String
         }
 
         match owner.after {
-            Some(after) if hides(after, target) && !hides(before, target) => notes.push(format!(
+            Some(after) if mounts_over(after, target) && !mounts_over(before, target) => notes.push(format!(
                 "the new mount of {} at {target} hides its files there; they stay in the volume {} on {}",
                 owner.name, copy.name, copy.hostname
             )),
             Some(_) => {}
             None => {
-                let is_successor = |change: &&Change<'_>| {
-                    let runs_its_program = |after| Program::of(after).survives_rename_as(&Program::of(before));
-                    change.before.is_none() && change.after.is_some_and(runs_its_program)
-                };
-                if let Some(successor) = changes.iter().find(is_successor) {
-                    let is_of_other_slot = |other: &RecordedCopy| {
-                        other.name != copy.name
-                            && other.unnamed_target == copy.unnamed_target
-                            && other.services.contains(owner.name)
-                    };
-                    let source = if register.iter().any(is_of_other_slot) {
-                        template_of(owner.name, &copy.name)
-                    } else {
-                        Some(copy.name.clone())
-                    };
+                if let Some(successor) = find_renamed(changes, before) {
+                    let source = mount_source_for(owner.name, copy, register);
                     return Err(refuse_rename(
                         owner.name,
                         successor.name,
@@ -109,6 +99,26 @@ fn check(changes: &[Change<'_>], register: &[RecordedCopy]) -> Result<Vec<String
         }
     }
     Ok(notes)
+}
+
+/// Finds a new service that runs the same program as `former`, and so is probably its new name.
+fn find_renamed<'c, 'a>(changes: &'c [Change<'a>], former: &ServiceSpec) -> Option<&'c Change<'a>> {
+    changes.iter().find(|change| match (change.before, change.after) {
+        (None, Some(after)) => Program::of(after).survives_rename_as(&Program::of(former)),
+        _ => false,
+    })
+}
+
+/// Returns the source by which another service can mount `copy`, and its counterparts in the other slots.
+fn mount_source_for(owner: &Name, copy: &RecordedCopy, register: &[RecordedCopy]) -> Option<String> {
+    let has_other_slots = register.iter().any(|other| {
+        other.name != copy.name && other.unnamed_target == copy.unnamed_target && other.services.contains(owner)
+    });
+    if has_other_slots {
+        template_of(owner, &copy.name)
+    } else {
+        Some(copy.name.clone())
+    }
 }
 
 /// Whether a mount's source is `volume`, or becomes it in some slot.
@@ -127,11 +137,15 @@ fn template_of(service: &Name, volume: &str) -> Option<String> {
     Some(format!("{without_slot}{SLOT_TEMPLATE}"))
 }
 
-fn hides(spec: &ServiceSpec, target: &str) -> bool {
+/// Whether `spec` mounts anything but an unnamed volume at `target`.
+fn mounts_over(spec: &ServiceSpec, target: &str) -> bool {
     mount_at(&spec.run().mounts, target).is_some_and(|mount| !is_unnamed_volume(mount))
 }
 
-/// `source` is what the successor has to mount. `None` if no single source stands for the volumes of all slots.
+/// Builds the error for a rename that would start empty.
+///
+/// `source` is what the successor has to mount, or `None` if no single source covers the volumes of all
+/// slots.
 fn refuse_rename(former: &Name, successor: &Name, target: &str, copy: &RecordedCopy, source: Option<&str>) -> ApiError {
     let volume = &copy.name;
     let message = format!(
@@ -194,7 +208,7 @@ mod tests {
                 });
             }
 
-            let found = check(&changes, &register).ok().map(|notes| notes.len());
+            let found = check_changes(&changes, &register).ok().map(|notes| notes.len());
             assert_eq!(found, notes, "{name} {image} {volume:?}");
         }
     }
@@ -219,7 +233,7 @@ mod tests {
                 after: Some(&spec),
             },
         ];
-        assert_eq!(check(&changes, &register).unwrap(), Vec::<String>::new());
+        assert_eq!(check_changes(&changes, &register).unwrap(), Vec::<String>::new());
     }
 
     #[test]
@@ -244,7 +258,7 @@ mod tests {
                 })
             }));
             let register: Vec<RecordedCopy> = serde_json::from_value(copies.into()).unwrap();
-            let hint = check(&changes, &register).unwrap_err().hint;
+            let hint = check_changes(&changes, &register).unwrap_err().hint;
             assert!(hint.contains(advice), "{hint}");
         }
     }

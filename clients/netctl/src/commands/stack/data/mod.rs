@@ -1,5 +1,12 @@
-//! Before a deployment changes anything, finds its data on the nodes: nobody else may write it, and the services of a
-//! Compose project must run beside it.
+//! Protects a stack's data before `stack deploy` changes anything.
+//!
+//! Volumes and bind mounts are local to a node. A deployment must not start a service on empty ones while its data
+//! is elsewhere, nor beside another writer. The modules work on *bodies*, the services' specs in Swarm's JSON:
+//!
+//! - `mounts` reads a body's mounts, and `survey` asks the nodes what they have of them;
+//! - `unnamed_volumes`, `image_volumes` and `kept_volumes` look after volumes that the file does not name;
+//! - `writers` and `relations` prevent a second writer;
+//! - `groups` and `homes` bind the services of a Compose project to the node with their data.
 
 mod groups;
 mod homes;
@@ -27,7 +34,7 @@ pub(super) use unnamed_volumes::note_adopted;
 
 use super::{
     inventory::Inventory,
-    plan::{Planner, name_in},
+    plan::{Planner, name_of},
 };
 
 #[derive(Debug, Args)]
@@ -52,23 +59,27 @@ pub(super) async fn protect(
     wanted: &mut Conversion,
 ) -> Result<Vec<String>, ApiError> {
     let mut notes = Vec::new();
+    // Only a Compose project has an origin. A plain stack file is just checked for other writers.
     let origin = wanted.origin.as_ref();
     let bodies = &mut wanted.requests.services;
+
     let mut still_unnamed = BTreeMap::new();
     if origin.is_some() {
         for body in bodies.iter_mut() {
             let deployed = cluster.deployed(body).map(|info| &info.service.spec);
-            let targets = unnamed_volumes::name(body, deployed)?;
-            still_unnamed.insert(name_in(body).to_owned(), targets);
+            let targets = unnamed_volumes::assign_names(body, deployed)?;
+            still_unnamed.insert(name_of(body).to_owned(), targets);
         }
     }
+
     let survey = Survey::take(netd, bodies, origin).await?;
     notes.extend(survey.gaps());
+
     if let Some(origin) = origin {
         for body in bodies.iter_mut() {
             if let Some(deployed) = cluster.deployed(body) {
                 let targets = still_unnamed
-                    .get(name_in(body))
+                    .get(name_of(body))
                     .into_iter()
                     .flatten()
                     .map(String::as_str);
@@ -79,18 +90,20 @@ pub(super) async fn protect(
                 notes.extend(unnamed_volumes::adopt(body, origin, &survey, &args.data_on)?);
             }
         }
-        notes.extend(bodies.iter_mut().filter_map(unnamed_volumes::stop_first));
+        notes.extend(bodies.iter_mut().filter_map(unnamed_volumes::force_stop_first));
     }
+
     if !args.share_data {
         notes.extend(writers::check(stack, bodies, origin, cluster, &survey, prune)?);
     }
+
     if let Some(origin) = origin {
         let planner = Planner::new(netd, stack, wanted, cluster);
-        wanted.requests.services = homes::pin(&planner, origin, &survey, &args.data_on, &mut notes).await?;
+        wanted.requests.services = homes::pin_to_homes(&planner, origin, &survey, &args.data_on, &mut notes).await?;
     }
     Ok(notes)
 }
 
-fn listed(items: impl IntoIterator<Item = impl ToString>) -> String {
+fn join_with_commas(items: impl IntoIterator<Item = impl ToString>) -> String {
     Vec::from_iter(items.into_iter().map(|item| item.to_string())).join(", ")
 }

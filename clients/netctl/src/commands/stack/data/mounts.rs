@@ -1,4 +1,4 @@
-//! The mounts of a service's body that can hold data.
+//! Finds the mounts that can hold data in a service's *body*, its spec in Swarm's JSON.
 
 use std::{fmt, path::Path};
 
@@ -6,15 +6,17 @@ use model::api::ServiceInfo;
 use netd_compose::is_remote_volume;
 use serde_json::{Value, json};
 
+/// Where a mount's files are on a node: in a named volume, or at a path of the host.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Source {
-    /// A name with a template ends with `*` at that place.
+    /// A volume's name. One with a template is a pattern: `db_{{.Task.Slot}}` becomes `db_*`.
     Volume(String),
     Path(String),
 }
 
 impl Source {
-    /// `None` for an unnamed volume, and where a template leaves nothing to look for.
+    /// Parses a mount's source. Returns `None` for an unnamed volume, and if a template leaves nothing to
+    /// search for.
     pub(super) fn parse(text: &str) -> Option<Source> {
         match text.split_once("{{") {
             None if text.starts_with('/') => Some(Source::Path(text.to_owned())),
@@ -26,6 +28,7 @@ impl Source {
         }
     }
 
+    /// Whether both are the same volume, or one path contains the other.
     pub(super) fn overlaps(&self, other: &Source) -> bool {
         match (self, other) {
             (Source::Path(a), Source::Path(b)) => Path::new(a).starts_with(b) || Path::new(b).starts_with(a),
@@ -33,9 +36,10 @@ impl Source {
         }
     }
 
-    /// A project that is deployed from `/` does not own every path.
-    pub(super) fn is_in(&self, folder: &Path) -> bool {
-        matches!(self, Source::Path(path) if folder.parent().is_some() && Path::new(path).starts_with(folder))
+    /// Whether this is a path inside the project's directory. A project deployed from `/` does not own every
+    /// path.
+    pub(super) fn is_in(&self, project_dir: &Path) -> bool {
+        matches!(self, Source::Path(path) if project_dir.parent().is_some() && Path::new(path).starts_with(project_dir))
     }
 
     fn is_of_the_system(&self) -> bool {
@@ -56,67 +60,75 @@ impl fmt::Display for Source {
 pub(super) struct DataMount {
     pub(super) source: Source,
     pub(super) writes: bool,
-    /// The file declares a volume on a server.
+    /// The file declares the volume on network storage.
     pub(super) is_remote: bool,
     /// The volume must exist before the deployment.
     pub(super) is_external: bool,
 }
 
-pub(super) fn all(body: &Value) -> &[Value] {
+pub(super) fn of_body(body: &Value) -> &[Value] {
     body["TaskTemplate"]["ContainerSpec"]["Mounts"]
         .as_array()
         .map_or(&[], Vec::as_slice)
 }
 
-pub(super) fn set(body: &mut Value, mounts: Vec<Value>) {
-    if mounts != all(body) {
+/// Sets the body's mounts. A body without any does not gain an empty list.
+pub(super) fn replace(body: &mut Value, mounts: Vec<Value>) {
+    if mounts != of_body(body) {
         body["TaskTemplate"]["ContainerSpec"]["Mounts"] = mounts.into();
     }
 }
 
-pub(super) fn text(value: &Value) -> &str {
+pub(super) fn json_str(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-/// `folder` is the project's.
-pub(super) fn with_data(body: &Value, folder: Option<&Path>) -> Vec<DataMount> {
-    let read = |mount: &Value| {
-        let source = Source::parse(text(&mount["Source"]))?;
-        let options = &mount["VolumeOptions"];
-        let driver = &options["DriverConfig"];
-        let holds_data = !source.is_of_the_system() || folder.is_some_and(|folder| source.is_in(folder));
-        holds_data.then(|| DataMount {
-            writes: mount["ReadOnly"] != true,
-            is_remote: is_remote_volume(text(&driver["Name"]), text(&driver["Options"]["type"])),
-            // Each volume that the stack creates bears the stack's label.
-            is_external: matches!(source, Source::Volume(_)) && options["Labels"].is_null(),
-            source,
-        })
-    };
-    // A volume with `o: bind` is another name of a folder.
-    let folder_behind = |mount: &Value| {
+/// Returns the mounts that may hold data. System paths do not, unless they are inside `project_dir`.
+pub(super) fn data_mounts(body: &Value, project_dir: Option<&Path>) -> Vec<DataMount> {
+    let mut found = Vec::new();
+    for mount in of_body(body) {
+        found.extend(parse_data_mount(mount, project_dir));
+
+        // A volume with `o: bind` is another name for a directory, so that directory counts too.
         let options = &mount["VolumeOptions"]["DriverConfig"]["Options"];
-        let is_bind = text(&options["o"])
+        let is_bind = json_str(&options["o"])
             .split(',')
             .any(|flag| matches!(flag, "bind" | "rbind"));
-        read(&json!({"Source": options["device"], "ReadOnly": mount["ReadOnly"]})).filter(|_| is_bind)
-    };
-    all(body)
-        .iter()
-        .flat_map(|mount| [read(mount), folder_behind(mount)])
-        .flatten()
-        .collect()
+        if is_bind {
+            let bind = json!({"Source": options["device"], "ReadOnly": mount["ReadOnly"]});
+            found.extend(parse_data_mount(&bind, project_dir));
+        }
+    }
+    found
 }
 
-/// Such a service looks for the project's other containers on its own host.
+fn parse_data_mount(mount: &Value, project_dir: Option<&Path>) -> Option<DataMount> {
+    let source = Source::parse(json_str(&mount["Source"]))?;
+    if source.is_of_the_system() && !project_dir.is_some_and(|dir| source.is_in(dir)) {
+        return None;
+    }
+
+    let options = &mount["VolumeOptions"];
+    let driver = &options["DriverConfig"];
+    Some(DataMount {
+        writes: mount["ReadOnly"] != true,
+        is_remote: is_remote_volume(json_str(&driver["Name"]), json_str(&driver["Options"]["type"])),
+        // Each volume that the stack creates bears the stack's label.
+        is_external: matches!(source, Source::Volume(_)) && options["Labels"].is_null(),
+        source,
+    })
+}
+
+/// Whether the service mounts Docker's socket. It then looks for the project's other containers on its own
+/// host.
 pub(super) fn has_docker_socket(body: &Value) -> bool {
-    all(body)
+    of_body(body)
         .iter()
-        .any(|mount| text(&mount["Source"]).ends_with("/docker.sock"))
+        .any(|mount| json_str(&mount["Source"]).ends_with("/docker.sock"))
 }
 
 /// The sources that a deployed service mounts, with the folders behind its volumes.
-pub(super) fn of_deployed(info: &ServiceInfo) -> impl Iterator<Item = Source> {
+pub(super) fn deployed_sources(info: &ServiceInfo) -> impl Iterator<Item = Source> {
     let mounts = info.service.spec.run().mounts.iter();
     let sources = mounts.flat_map(|mount| [Some(&mount.source), mount.driver_options.get("device")]);
     sources.filter_map(|source| Source::parse(source?))
@@ -124,14 +136,20 @@ pub(super) fn of_deployed(info: &ServiceInfo) -> impl Iterator<Item = Source> {
 
 /// A note for each writable mount that gets another source, as when a project is deployed from another folder.
 pub(super) fn changed_sources(body: &Value, deployed: &ServiceInfo) -> Vec<String> {
-    let written = deployed.service.spec.run().mounts.iter().filter(|had| !had.read_only);
-    let changed = written.filter_map(|had| {
-        let old = Source::parse(&had.source)?;
-        let mount = all(body).iter().find(|mount| mount["Target"] == had.target)?;
-        let new = Source::parse(text(&mount["Source"])).filter(|new| *new != old)?;
+    let written = deployed
+        .service
+        .spec
+        .run()
+        .mounts
+        .iter()
+        .filter(|old_mount| !old_mount.read_only);
+    let changed = written.filter_map(|old_mount| {
+        let old = Source::parse(&old_mount.source)?;
+        let mount = of_body(body).iter().find(|mount| mount["Target"] == old_mount.target)?;
+        let new = Source::parse(json_str(&mount["Source"])).filter(|new| *new != old)?;
         Some(format!(
             "{} of {} becomes {new}; its files so far stay in {old}",
-            had.target, deployed.name
+            old_mount.target, deployed.name
         ))
     });
     changed.collect()

@@ -1,4 +1,8 @@
-//! Tells the nodes, through the deployed services, which services have left the file and which may share their data.
+//! Works out how the services of a deployment relate to those outside its file.
+//!
+//! A node holds back a task while another service runs the same program on the same data, as happens after
+//! a rename. The deployed specs tell the nodes which services have left the file, and which may share data
+//! by `--share-data`.
 
 use std::collections::BTreeMap;
 
@@ -10,6 +14,8 @@ use crate::commands::stack::{
     plan::Plan,
 };
 
+/// Lists the services that are in the file, those that have left it but are not pruned, and those that may
+/// share data.
 pub(in crate::commands::stack) fn describe_deployment(
     stack: &str,
     cluster: &Inventory,
@@ -48,7 +54,7 @@ pub(in crate::commands::stack) fn describe_deployment(
     deployment
 }
 
-/// A note for each new service that looks like a renamed one, whose former self stays.
+/// Returns a note for each new service that looks like a renamed one, while the old service is not removed.
 pub(in crate::commands::stack) fn note_renames(plan: &Plan<'_>, deployment: &Deployment) -> Vec<String> {
     let mut notes = Vec::new();
     for planned in plan.services.iter().filter(|planned| planned.stored.is_none()) {

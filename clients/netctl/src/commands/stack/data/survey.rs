@@ -1,4 +1,8 @@
-//! What the nodes have of a stack's data.
+//! Asks all nodes what they have of a stack's volumes and bind-mounted paths (its *sources*).
+//!
+//! The nodes' reports say what is on their disks. The *register* is the managers' record of each node's
+//! *copy* of a volume: which services use it, and whether a move has made it outdated. A [`Survey`]
+//! combines both.
 
 use model::{
     ApiError, Code, Name,
@@ -11,11 +15,11 @@ use netd_compose::Origin;
 use serde_json::Value;
 
 use super::mounts::{self, Source};
-use crate::commands::stack::plan::name_in;
+use crate::commands::stack::plan::name_of;
 
 #[derive(Default)]
 pub(super) struct Survey {
-    /// One for each node.
+    /// One report for each node, with either its data or an error.
     pub(super) reports: Vec<DataReport>,
     register: Vec<RecordedCopy>,
 }
@@ -28,18 +32,21 @@ impl Survey {
         }
     }
 
+    /// Searches for all data that `bodies` mount. Only a Compose project, which has an `origin`, needs the
+    /// register.
     pub(super) async fn take(netd: &Client, bodies: &[Value], origin: Option<&Origin>) -> Result<Survey, ApiError> {
         let mut search = DataSearch {
             project: origin.map(|origin| origin.project.clone()),
             ..DataSearch::default()
         };
-        let folder = origin.map(|origin| &*origin.folder);
-        for mount in bodies.iter().flat_map(|body| mounts::with_data(body, folder)) {
+        let project_dir = origin.map(|origin| &*origin.folder);
+        for mount in bodies.iter().flat_map(|body| mounts::data_mounts(body, project_dir)) {
             match mount.source {
                 Source::Volume(name) => search.volumes.insert(name),
                 Source::Path(path) => search.paths.insert(path),
             };
         }
+
         let register: Vec<RecordedCopy> = match origin {
             None => Vec::new(),
             Some(_) => match netd.get("/v1/volumes/register").await {
@@ -47,14 +54,15 @@ impl Survey {
                 register => register?,
             },
         };
+
         // The file does not name the unnamed volumes that an earlier deployment took over.
         for body in bodies {
-            let former = register.iter().filter(|copy| is_former_unnamed(copy, name_in(body)));
+            let former = register.iter().filter(|copy| is_former_unnamed(copy, name_of(body)));
             search.volumes.extend(former.map(|copy| copy.name.clone()));
         }
 
         let mut survey = Survey::ask(netd, &search).await?;
-        survey.follow(register);
+        survey.apply_register(register);
         Ok(survey)
     }
 
@@ -78,19 +86,21 @@ impl Survey {
             .any(|copy| copy.services.contains(service) && copy.unnamed_target == target)
     }
 
+    /// Sends `search` to all nodes, unless it is empty. The result has no register.
     pub(super) async fn ask(netd: &Client, search: &DataSearch) -> Result<Survey, ApiError> {
         if *search == DataSearch::default() {
             return Ok(Survey::default());
         }
         let reports = match netd.post("/v1/volumes/search", search).await {
-            Err(e) if e.code == Code::NotFound => Survey::through_older_netd(netd).await?,
+            Err(e) if e.code == Code::NotFound => Survey::unsupported_reports(netd).await?,
             reports => reports?,
         };
         Ok(Survey::new(reports))
     }
 
-    /// From now on the source of a finished move, and the target of an unfinished one, count as empty.
-    pub(super) fn follow(&mut self, register: Vec<RecordedCopy>) {
+    /// Adds the register. The source of a finished move and the target of an unfinished one then count as
+    /// empty.
+    pub(super) fn apply_register(&mut self, register: Vec<RecordedCopy>) {
         for copy in register.iter().filter(|copy| is_unusable(copy)) {
             let report = self.reports.iter_mut().find(|report| report.node == copy.node);
             if let Some(store) = report.and_then(|report| report.data.as_mut()?.volumes.get_mut(&copy.name)) {
@@ -101,30 +111,41 @@ impl Survey {
     }
 
     fn recorded(&self, source: &Source) -> impl Iterator<Item = &RecordedCopy> {
-        let is_meant = move |copy: &&RecordedCopy| matches!(source, Source::Volume(pattern) if DataSearch::matches(pattern, &copy.name));
-        self.register.iter().filter(is_meant)
+        self.register.iter().filter(move |copy| match source {
+            Source::Volume(pattern) => DataSearch::matches(pattern, &copy.name),
+            Source::Path(_) => false,
+        })
     }
 
     pub(super) fn unusable_copy(&self, source: &Source) -> Option<&RecordedCopy> {
         self.recorded(source).find(|copy| is_unusable(copy))
     }
 
-    /// The one node whose copy counts for the managers: tasks used it last, or the operator chose it.
-    pub(super) fn chosen(&self, source: &Source) -> Option<&DataReport> {
+    /// Returns the report of the node whose copy counts for the managers: tasks used it last, or the operator
+    /// chose it.
+    ///
+    /// Returns `None` if the register names no such node, or several.
+    pub(super) fn authoritative_node(&self, source: &Source) -> Option<&DataReport> {
         let mut copies = Vec::from_iter(self.recorded(source).filter(|copy| !is_unusable(copy)));
         // The register names no removed service as a user, but still tells which copies it has left.
-        match copies.iter().any(|copy| !copy.services.is_empty()) {
-            true => copies.retain(|copy| !copy.services.is_empty()),
-            false => copies.retain(|copy| copy.left_by.is_empty()),
+        if copies.iter().any(|copy| !copy.services.is_empty()) {
+            copies.retain(|copy| !copy.services.is_empty())
+        } else {
+            copies.retain(|copy| copy.left_by.is_empty())
         }
+
         let node = copies.first()?.node;
         let is_clear = copies
             .iter()
             .all(|copy| copy.node == node && copy.state == CopyState::Current);
-        self.reports.iter().find(|report| is_clear && report.node == node)
+        if !is_clear {
+            return None;
+        }
+        self.reports.iter().find(|report| report.node == node)
     }
 
-    async fn through_older_netd(netd: &Client) -> Result<Vec<DataReport>, ApiError> {
+    /// Makes up an error report for each node, for a netd that lacks the search route.
+    async fn unsupported_reports(netd: &Client) -> Result<Vec<DataReport>, ApiError> {
         let unasked = |node: NodeView| DataReport {
             node: node.id,
             hostname: node.hostname,
@@ -151,6 +172,7 @@ impl Survey {
     }
 }
 
+/// Whether `copy` is a usable unnamed volume that a removed service of this name had.
 fn is_former_unnamed(copy: &RecordedCopy, service: &str) -> bool {
     // A leader of 0.4 does not tell whose it was, so it may have been this service's.
     let was_user = match &copy.former_users {
@@ -164,14 +186,15 @@ fn is_unusable(copy: &RecordedCopy) -> bool {
     matches!(copy.state, CopyState::Outdated | CopyState::Incoming)
 }
 
-/// Why a node that could answer has not. An older one cannot, and must not hold up what worked on its release.
-pub(super) fn silence(report: &DataReport) -> Option<&str> {
+/// Returns why a node has not answered. A node that is too old to answer gives `None`, because it must not
+/// hold up a deployment that worked on its release.
+pub(super) fn failure_to_answer(report: &DataReport) -> Option<&str> {
     let error = report.error.as_ref().filter(|error| error.code != Code::Unsupported)?;
     Some(&error.message)
 }
 
-/// What one node has of a source. A name with a template can stand for several volumes.
-pub(super) fn stores<'r>(report: &'r DataReport, source: &Source) -> Vec<&'r DataStore> {
+/// Returns what one node has of a source. A name with a template can match several volumes.
+pub(super) fn stores_of<'r>(report: &'r DataReport, source: &Source) -> Vec<&'r DataStore> {
     let Some(data) = &report.data else { return Vec::new() };
     match source {
         Source::Path(path) => data.paths.get(path).into_iter().collect(),

@@ -72,9 +72,9 @@ fn shared_data_joins_services_and_paths_of_the_system_join_none() {
         body("d", &["/shop/conf:ro", "/var/run/docker.sock"]),
         body("e", &["/etc/localtime", "/var/run/docker.sock"]),
     ];
-    let groups = groups::find(&bodies, Path::new("/shop"), &survey("data", "none", &[]), |_| false);
+    let groups = groups::find_groups(&bodies, Path::new("/shop"), &survey("data", "none", &[]), |_| false);
     assert_eq!(
-        Vec::from_iter(groups.iter().map(|group| listed(&group.services))),
+        Vec::from_iter(groups.iter().map(|group| join_with_commas(&group.services))),
         ["a, b, c", "d"]
     );
 }
@@ -99,7 +99,7 @@ fn a_home_is_taken_only_from_clear_evidence() {
         let nodes = parts.next().unwrap();
         let data_on = Vec::from_iter(parts.map(str::to_owned));
         let survey = survey("data", nodes, &[]);
-        let groups = groups::find(&[body("db", &["data"])], Path::new("/shop"), &survey, |_| false);
+        let groups = groups::find_groups(&[body("db", &["data"])], Path::new("/shop"), &survey, |_| false);
         match (groups[0].holder(&survey, &data_on), expected) {
             (Ok(found), Ok(expected)) => assert_eq!(found, expected, "{nodes}"),
             (Err(refusal), Err(words)) => assert!(refusal.message.contains(words), "{refusal}"),
@@ -212,11 +212,11 @@ fn an_unnamed_volume_of_compose_is_adopted_and_kept() {
     for (sources, expected) in [(&[""][..], &*volume), (&[], &volume), (&["named"], "named")] {
         let mut first = body("shop_db", sources);
         let mut second = first.clone();
-        unnamed_volumes::name(&mut first, None).unwrap();
+        unnamed_volumes::assign_names(&mut first, None).unwrap();
         unnamed_volumes::adopt(&mut first, &origin(), &survey(&volume, "full", &[under_compose()]), &[]).unwrap();
-        unnamed_volumes::name(&mut second, Some(&deployed)).unwrap();
+        unnamed_volumes::assign_names(&mut second, Some(&deployed)).unwrap();
         assert_eq!(
-            Vec::from_iter(mounts::all(&first).iter().map(|mount| &mount["Source"])),
+            Vec::from_iter(mounts::of_body(&first).iter().map(|mount| &mount["Source"])),
             [expected]
         );
         assert_eq!(first, second);
@@ -241,13 +241,13 @@ fn a_volume_that_was_taken_over_is_found_again_or_named_in_a_refusal() {
             "former_users": former_users, "unnamed_target": target,
         });
         let mut survey = survey(&volume, nodes, &[]);
-        survey.follow(vec![serde_json::from_value(copy).unwrap()]);
+        survey.apply_register(vec![serde_json::from_value(copy).unwrap()]);
         let mut body = body("shop_db", &[""]);
-        unnamed_volumes::name(&mut body, None).unwrap();
+        unnamed_volumes::assign_names(&mut body, None).unwrap();
 
         match unnamed_volumes::adopt(&mut body, &origin(), &survey, &[]) {
             Ok(_) => assert_eq!(
-                mounts::all(&body)[0]["Source"].as_str(),
+                mounts::of_body(&body)[0]["Source"].as_str(),
                 expected,
                 "{nodes} {former_users}"
             ),
@@ -260,7 +260,12 @@ fn a_volume_that_was_taken_over_is_found_again_or_named_in_a_refusal() {
 fn a_task_that_runs_on_an_unnamed_volume_is_not_replaced_for_a_name() {
     let deployed = serde_json::from_value(json!({"run": {"mounts": [{"target": "/data"}]}})).unwrap();
     let mut named = body("shop_db", &[""]);
-    assert_eq!(unnamed_volumes::name(&mut named, Some(&deployed)).unwrap().len(), 1);
+    assert_eq!(
+        unnamed_volumes::assign_names(&mut named, Some(&deployed))
+            .unwrap()
+            .len(),
+        1
+    );
     assert_eq!(named, body("shop_db", &[""]));
 }
 
@@ -269,8 +274,8 @@ fn two_tasks_never_meet_on_an_unnamed_volume() {
     for (source, order) in [("", "stop-first"), ("data", "start-first")] {
         let mut body = body("shop_db", &[source]);
         body["UpdateConfig"]["Order"] = "start-first".into();
-        unnamed_volumes::name(&mut body, None).unwrap();
-        unnamed_volumes::stop_first(&mut body);
+        unnamed_volumes::assign_names(&mut body, None).unwrap();
+        unnamed_volumes::force_stop_first(&mut body);
         assert_eq!(body["UpdateConfig"]["Order"], order);
     }
 }
@@ -298,8 +303,8 @@ fn the_register_chooses_among_copies() {
             serde_json::from_value(copy).unwrap()
         };
         let mut survey = survey("data", nodes, &[]);
-        survey.follow(states.split(' ').zip(1..).map(copy).collect());
-        let groups = groups::find(&[body("db", &["data"])], Path::new("/shop"), &survey, |_| false);
+        survey.apply_register(states.split(' ').zip(1..).map(copy).collect());
+        let groups = groups::find_groups(&[body("db", &["data"])], Path::new("/shop"), &survey, |_| false);
         match (groups[0].holder(&survey, &[]), expected) {
             (Ok(found), Ok(expected)) => assert_eq!(found, Some(expected), "{states}"),
             (Err(refusal), Err(words)) => assert!(refusal.message.contains(words), "{refusal}"),
@@ -312,9 +317,9 @@ fn the_register_chooses_among_copies() {
 fn a_shared_namespace_joins_services() {
     let mut bodies = [body("vpn", &[]), body("app", &[]), body("web", &[])];
     bodies[1]["Labels"]["netd.network"] = "service:vpn".into();
-    let groups = groups::find(&bodies, Path::new("/shop"), &Survey::default(), |_| false);
+    let groups = groups::find_groups(&bodies, Path::new("/shop"), &Survey::default(), |_| false);
     assert_eq!(
-        Vec::from_iter(groups.iter().map(|group| listed(&group.services))),
+        Vec::from_iter(groups.iter().map(|group| join_with_commas(&group.services))),
         ["app, vpn"]
     );
     bodies[1]["Mode"]["Global"] = json!({});

@@ -1,4 +1,6 @@
 //! Refuses to start a second writer on data that is in use. Two servers on one database's files destroy it.
+//!
+//! For each volume or host path (*source*), the nodes report its *users*: the tasks and plain containers that mount it.
 
 use std::collections::BTreeSet;
 
@@ -11,14 +13,16 @@ use serde_json::Value;
 
 use super::{
     mounts::{self, Source},
-    survey::{Survey, stores},
+    survey::{Survey, stores_of},
 };
 use crate::commands::stack::{
     inventory::{Inventory, stack_of},
-    plan::name_in,
+    plan::name_of,
 };
 
-/// Returns a note for each such writer that a deployed service has beside it already.
+/// Fails if a service in `bodies` would begin to write to a source that has another writer.
+///
+/// If the deployed service writes there already, returns a note instead.
 pub(super) fn check(
     stack: &str,
     bodies: &[Value],
@@ -29,29 +33,31 @@ pub(super) fn check(
 ) -> Result<Vec<String>, ApiError> {
     let mut notes = Vec::new();
     let mut conflicts = Vec::new();
-    let rivals = Rivals {
+    let search = WriterSearch {
         stack,
         origin,
         cluster,
         bodies,
         prune,
     };
+
     for body in bodies {
         let deployed = cluster
             .deployed(body)
             .map_or(&[][..], |info| &info.service.spec.run().mounts);
-        let written = mounts::with_data(body, origin.map(|origin| &*origin.folder))
+        let written = mounts::data_mounts(body, origin.map(|origin| &*origin.folder))
             .into_iter()
             .filter(|mount| mount.writes);
         for source in written.map(|mount| mount.source) {
-            let had_it = deployed
+            let already_writes = deployed
                 .iter()
                 .any(|mount| !mount.read_only && Source::parse(&mount.source).as_ref() == Some(&source));
-            for (report, user) in rivals.of(&source, survey) {
-                // Somebody has gone back to Compose for a while, perhaps with the service scaled to 0.
-                if !had_it || rivals.is_of_this_project(user) {
+            for (report, user) in search.writers_of(&source, survey) {
+                // The project's own container is always a conflict. Somebody has gone back to Compose for a while,
+                // perhaps with the service scaled to 0.
+                if !already_writes || search.is_of_this_project(user) {
                     conflicts.push(Conflict {
-                        service: name_in(body),
+                        service: name_of(body),
                         source: source.to_string(),
                         host: &report.hostname,
                         user,
@@ -62,7 +68,7 @@ pub(super) fn check(
                     "{} on {} writes to {source}, as {} does",
                     user.name,
                     report.hostname,
-                    name_in(body)
+                    name_of(body)
                 ));
             }
         }
@@ -71,11 +77,12 @@ pub(super) fn check(
     if conflicts.is_empty() {
         Ok(notes)
     } else {
-        Err(refusal(&conflicts))
+        Err(conflict_error(&conflicts))
     }
 }
 
-struct Rivals<'a> {
+/// Decides which users of a source are writers outside the deployment.
+struct WriterSearch<'a> {
     stack: &'a str,
     origin: Option<&'a Origin>,
     cluster: &'a Inventory,
@@ -84,17 +91,22 @@ struct Rivals<'a> {
     prune: bool,
 }
 
-impl Rivals<'_> {
-    /// Looks on all nodes, since a path may be on a shared file system.
-    fn of<'s>(&self, source: &Source, survey: &'s Survey) -> Vec<(&'s DataReport, &'s DataUser)> {
+impl WriterSearch<'_> {
+    /// Returns the other writers of `source` on all nodes, since a path may be on a shared file system.
+    fn writers_of<'s>(&self, source: &Source, survey: &'s Survey) -> Vec<(&'s DataReport, &'s DataUser)> {
         let mut found = Vec::new();
         for report in &survey.reports {
-            let users = stores(report, source).into_iter().flat_map(|store| &store.users);
-            found.extend(users.filter(|user| self.is_rival(user)).map(|user| (report, user)));
+            let users = stores_of(report, source).into_iter().flat_map(|store| &store.users);
+            found.extend(
+                users
+                    .filter(|user| self.is_other_writer(user))
+                    .map(|user| (report, user)),
+            );
         }
         found
     }
 
+    /// Whether `user` is a container that Compose has started for this same project.
     fn is_of_this_project(&self, user: &DataUser) -> bool {
         let project = self.origin.map_or(self.stack, |origin| &origin.project);
         user.service.is_none()
@@ -104,17 +116,20 @@ impl Rivals<'_> {
                 .is_some_and(|own| own.eq_ignore_ascii_case(project))
     }
 
-    fn is_rival(&self, user: &DataUser) -> bool {
+    fn is_other_writer(&self, user: &DataUser) -> bool {
         if !user.writes || !(user.running || user.starts_again) {
             return false;
         }
         if self.is_of_this_project(user) {
             return true;
         }
-        // Stack files share data with others as on Swarm. Backup programs and file managers mount the folders above it.
+
+        // A plain stack file may share data with others, as on Swarm. A nested user is no conflict either: backup
+        // programs and file managers mount the directories above the data.
         if self.origin.is_none() || user.nested {
             return false;
         }
+
         user.service.as_ref().is_none_or(|service| {
             let owner = self
                 .cluster
@@ -123,7 +138,7 @@ impl Rivals<'_> {
             let is_in_file = self
                 .bodies
                 .iter()
-                .any(|body| name_in(body).eq_ignore_ascii_case(service.as_str()));
+                .any(|body| name_of(body).eq_ignore_ascii_case(service.as_str()));
             // A task of a removed service may still be stopping.
             owner != Some(self.stack) || !(is_in_file || self.prune)
         })
@@ -139,7 +154,7 @@ struct Conflict<'a> {
 }
 
 impl Conflict<'_> {
-    fn fact(&self) -> String {
+    fn describe(&self) -> String {
         let Conflict { source, host, user, .. } = self;
         let name = &user.name;
         match (&user.service, user.running) {
@@ -151,9 +166,11 @@ impl Conflict<'_> {
         }
     }
 
-    /// The same for all containers of a project, so that one round of commands clears them all.
-    fn way_out(&self) -> String {
-        let (host, name) = (self.host, &self.user.name);
+    /// Says how to stop the writer. All containers of a project get the same text, so one round of commands
+    /// suffices.
+    fn remedy(&self) -> String {
+        let host = self.host;
+        let name = &self.user.name;
         match (&self.user.service, &self.user.project) {
             (Some(other), _) => format!("netctl service rm {other}\nif you have renamed that service, add --prune"),
             // After `down`, nothing tells whose an unnamed volume was.
@@ -169,23 +186,24 @@ impl Conflict<'_> {
     }
 }
 
-/// Names every other writer at once. The user may have stopped a site for this deployment.
-fn refusal(conflicts: &[Conflict<'_>]) -> ApiError {
-    let facts = distinct(conflicts.iter().map(Conflict::fact));
+/// Builds an error that names every other writer at once. The user may have stopped a site for this
+/// deployment.
+fn conflict_error(conflicts: &[Conflict<'_>]) -> ApiError {
+    let descriptions = distinct(conflicts.iter().map(Conflict::describe));
     let services = distinct(conflicts.iter().map(|conflict| conflict.service.to_owned()));
-    let ways_out = distinct(conflicts.iter().map(Conflict::way_out));
+    let remedies = distinct(conflicts.iter().map(Conflict::remedy));
     ApiError::new(
         Code::Conflict,
         format!(
             "{}; {} would be a second writer, so nothing was changed",
-            facts.join("; "),
+            descriptions.join("; "),
             services.join(" or ")
         ),
-        format!("{}\nif both may write there, add --share-data", ways_out.join("\n")),
+        format!("{}\nif both may write there, add --share-data", remedies.join("\n")),
     )
 }
 
-/// Keeps the first of equal texts.
+/// Removes duplicates, and keeps the order.
 fn distinct(texts: impl Iterator<Item = String>) -> Vec<String> {
     let mut seen = BTreeSet::new();
     texts.filter(|text| seen.insert(text.clone())).collect()
