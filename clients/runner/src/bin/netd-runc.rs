@@ -25,7 +25,7 @@ use serde_json::{Value, json};
 const NETNS_VARIABLE: &str = "NETD_NETNS=";
 /// Docker adds interfaces of its own to this container's namespace.
 const DOCKER_NETWORKS_VARIABLE: &str = "NETD_DOCKER_NETWORKS=1";
-/// The folder in a bundle where this program stands in for the shim's `prepare_as_runtime`.
+/// The folder in a bundle where this program stands in for the shim's `runc`.
 const SHIM_PATH: &str = "netd-bin";
 /// The file in a bundle with the runtime's words, a line each. Calls after `create` do not name the bundle.
 const RUNTIME_FILE: &str = "netd-runtime";
@@ -261,8 +261,8 @@ fn join_namespace(config: &mut Value) -> anyhow::Result<(PathBuf, String)> {
 }
 
 fn array_at<'a>(config: &'a mut Value, pointer: &str) -> anyhow::Result<&'a mut Vec<Value>> {
-    let array_at = config.pointer_mut(pointer).and_then(Value::as_array_mut);
-    array_at.with_context(|| format!("config.json has no {pointer}"))
+    let array = config.pointer_mut(pointer).and_then(Value::as_array_mut);
+    array.with_context(|| format!("config.json has no {pointer}"))
 }
 
 #[cfg(test)]
