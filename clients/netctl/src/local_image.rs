@@ -3,10 +3,10 @@
 //! When netd stores a service, it *pins* the image: it appends the digest that the tag has in the registry.
 //! The tasks run that digest, whatever this host has under the tag.
 
-use std::time::Duration;
+use std::{path::Path, time::Duration};
 
 use model::{ApiError, ServiceSpec, pushed_image, spec::image::without_digest};
-use netd_client::Client;
+use netd_docker_client::Docker;
 use serde_json::Value;
 
 use crate::{docker_credentials::registry_auth, output::stderr};
@@ -24,7 +24,7 @@ pub(crate) async fn note_difference(stored: &ServiceSpec) {
         return;
     }
 
-    let docker = Client::new(DOCKER_SOCKET).with_timeout(INSPECT_TIMEOUT);
+    let docker = Docker::unversioned(Path::new(DOCKER_SOCKET), INSPECT_TIMEOUT);
     let local = docker.get(&format!("/images/{}/json", without_digest(pinned))).await;
     if let Some(note) = local.ok().and_then(|local| describe_difference(pinned, &local)) {
         stderr(&note);
@@ -35,20 +35,15 @@ pub(crate) async fn note_difference(stored: &ServiceSpec) {
 ///
 /// Returns `None` if the registry has the image, or if this host has no Docker to ask it.
 pub(crate) async fn why_not_in_registry(image: &str) -> Result<Option<String>, ApiError> {
-    let docker = Client::new(DOCKER_SOCKET).with_timeout(REGISTRY_TIMEOUT);
+    let docker = Docker::unversioned(Path::new(DOCKER_SOCKET), REGISTRY_TIMEOUT);
     if docker.get::<Value>("/version").await.is_err() {
         return Ok(None);
     }
 
-    let docker = docker.with_header("x-registry-auth", &registry_auth(image)?.unwrap_or_default());
-    let answer = docker.get::<Value>(&format!("/distribution/{image}/json")).await;
-    Ok(answer.err().map(extract_docker_message))
-}
-
-/// Extracts Docker's message from an error of netd's client, which quotes the start of a foreign response.
-fn extract_docker_message(error: ApiError) -> String {
-    let message = error.message.rsplit(r#"{"message":""#).next().unwrap_or_default();
-    message.trim_end_matches(['"', '}']).to_owned()
+    let credentials = registry_auth(image)?.unwrap_or_default();
+    let path = format!("/distribution/{image}/json");
+    let answer = docker.get_bytes(&path, &[("x-registry-auth", &credentials)]).await;
+    Ok(answer.err().map(|error| error.to_string()))
 }
 
 /// Returns a note unless `local`, Docker's description of an image, has the digest in `pinned`.

@@ -8,7 +8,7 @@
 //! | modules | job |
 //! |---|---|
 //! | `task`, `supervisor`, `messages` | the state machine, and the event loop that drives it |
-//! | `process`, `container`, `docker` | the two ways to run a task, and the client of Docker's API |
+//! | `process`, `container`, `docker` | the two ways to run a task, and the meaning of Docker's errors |
 //! | `record`, `run`, `files`, `secret_files`, `logs` | what is stored for each task |
 //! | `health`, `leases`, `data_guard` | whether a task works, may keep running, and may start on its data |
 //! | `netd`, `report`, `vitals` | requests, reports and heartbeats to netd |

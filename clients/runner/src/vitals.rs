@@ -8,7 +8,6 @@ use std::{
     time::Duration,
 };
 
-use hyper::Method;
 use kernel::netns::Process;
 use netd_sync::watch;
 use netd_witness::{
@@ -22,7 +21,7 @@ use tokio::{
 };
 
 use crate::{
-    docker::{Docker, DockerError, with_timeout},
+    docker::{Docker, DockerError, Method, with_timeout},
     record::{RecordStore, TaskRecord},
 };
 

@@ -11,7 +11,7 @@ use std::{
 
 use kernel::socket_activation::SocketActivation;
 use model::{ApiError, Code, row::Aliases};
-use netd_client::Client;
+use netd_docker_client::{Docker, DockerError};
 use serde::{Deserialize, de::DeserializeOwned};
 
 use crate::{
@@ -62,7 +62,7 @@ struct Attachment {
 
 pub(crate) async fn run(driver: &Driver, socket: PathBuf) {
     let activation = SocketActivation::new(&socket, "dockerd");
-    let docker = Client::new(socket).with_timeout(REQUEST_TIMEOUT);
+    let docker = Docker::unversioned(&socket, REQUEST_TIMEOUT);
     // A request would start a stopped dockerd through docker.socket.
     let unless_stopped = async || {
         if activation.is_asleep() {
@@ -75,7 +75,7 @@ pub(crate) async fn run(driver: &Driver, socket: PathBuf) {
 }
 
 /// Compares every joined endpoint with Docker, and returns a message for each problem.
-async fn sync_all(driver: &Driver, docker: &Client) -> BTreeSet<String> {
+async fn sync_all(driver: &Driver, docker: &Docker) -> BTreeSet<String> {
     // Docker stores an endpoint before it calls `Join`, and is asked after this copy is taken. So an endpoint that its
     // response lacks has really been removed.
     let mut by_network: BTreeMap<String, Vec<(String, Endpoint)>> = BTreeMap::new();
@@ -109,7 +109,7 @@ async fn sync_all(driver: &Driver, docker: &Client) -> BTreeSet<String> {
 /// Updates the record of one endpoint. `network` is `None` if Docker does not know the endpoint's network.
 async fn sync_endpoint(
     driver: &Driver,
-    docker: &Client,
+    docker: &Docker,
     network: Option<&Network>,
     id: &str,
     endpoint: &Endpoint,
@@ -120,7 +120,7 @@ async fn sync_endpoint(
         None if network.is_none() && endpoint.container.is_none() => {
             let message = format!(
                 "Docker on {} does not know the network of endpoint {id}",
-                docker.target()
+                docker.socket().display()
             );
             return Err(ApiError::new(
                 Code::NotFound,
@@ -162,21 +162,19 @@ fn collect_aliases(container: Container, member: &Member) -> Option<Aliases> {
 }
 
 /// Fetches an object from Docker, or `None` if it does not exist.
-///
-/// netd's client serves for this, since it speaks plain HTTP and JSON. Its errors are reworded, because they would
-/// name the wrong daemon.
-async fn get<T: DeserializeOwned>(docker: &Client, path: &str) -> Result<Option<T>, ApiError> {
-    match docker.get(path).await {
-        Ok(answer) => Ok(Some(answer)),
-        Err(e) if e.code == Code::NotFound => Ok(None),
-        Err(e) => {
-            let what = if e.code == Code::Unreachable {
-                "no"
-            } else {
-                "an unusable"
-            };
-            let message = format!("Docker on {} gave {what} answer to GET {path}", docker.target());
-            Err(ApiError::new(e.code, message, "systemctl status docker"))
-        }
-    }
+async fn get<T: DeserializeOwned>(docker: &Docker, path: &str) -> Result<Option<T>, ApiError> {
+    let (code, what) = match docker.get_bytes(path, &[]).await {
+        Ok(body) => match serde_json::from_slice(&body) {
+            Ok(object) => return Ok(Some(object)),
+            Err(_) => (Code::Internal, "an unusable"),
+        },
+        Err(DockerError::Refused { status: 404, .. }) => return Ok(None),
+        Err(DockerError::Refused { .. }) => (Code::Internal, "an unusable"),
+        Err(DockerError::Unreachable(_)) => (Code::Unreachable, "no"),
+    };
+    let message = format!(
+        "Docker on {} gave {what} answer to GET {path}",
+        docker.socket().display()
+    );
+    Err(ApiError::new(code, message, "systemctl status docker"))
 }

@@ -39,7 +39,7 @@ impl Engine {
             let body = json!({"Container": container, "EndpointConfig": {"DriverOpts": network.options}});
             match self.docker.post::<()>(&path, &body).await {
                 // An interrupted try has connected it.
-                Err(e) if e.is_caused_by(Refusal::AlreadyConnected) => {}
+                Err(e) if Refusal::AlreadyConnected.is_cause_of(&e) => {}
                 connected => connected?,
             }
         }

@@ -94,9 +94,9 @@ impl From<DockerError> for StartError {
         let text = error.to_string();
         match error {
             DockerError::Unreachable(_) => StartError::Unavailable(format!("{text}; try: systemctl status docker")),
-            _ if error.is_caused_by(Refusal::NoWrapper) => StartError::Unfit(NO_WRAPPER),
-            _ if error.is_caused_by(Refusal::NoGpuDriver) => StartError::Failed(NO_GPU_DRIVER.into()),
-            _ if error.is_caused_by(Refusal::NoContainerd) => {
+            _ if Refusal::NoWrapper.is_cause_of(&error) => StartError::Unfit(NO_WRAPPER),
+            _ if Refusal::NoGpuDriver.is_cause_of(&error) => StartError::Failed(NO_GPU_DRIVER.into()),
+            _ if Refusal::NoContainerd.is_cause_of(&error) => {
                 StartError::Unavailable(format!("containerd does not answer: {text}"))
             }
             _ => StartError::Failed(strip_runtime_context(&text).to_owned()),

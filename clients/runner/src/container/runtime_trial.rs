@@ -54,8 +54,8 @@ pub(super) async fn reaches_wrapper(docker: &Docker, runtime: &str) -> Result<bo
     }
 
     match started {
-        Err(e) if e.is_caused_by(Refusal::NotATask) => Ok(true),
-        Err(e) if !e.is_caused_by(Refusal::NoWrapper) => Err(e),
+        Err(e) if Refusal::NotATask.is_cause_of(&e) => Ok(true),
+        Err(e) if !Refusal::NoWrapper.is_cause_of(&e) => Err(e),
         _ => Ok(false),
     }
 }

@@ -12,8 +12,6 @@ pub(crate) const SHIM_PROGRAM: &str = "containerd-shim-netd-v2";
 /// A known cause of a [`DockerError`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Refusal {
-    /// The engine no longer serves the requested version of its API.
-    ApiTooOld,
     /// The container is on the network already. Meaningful only for a request to connect it.
     AlreadyConnected,
     /// netd-runc ran, and refused a container that is no task. dockerd passes on only the runtime's text.
@@ -26,12 +24,11 @@ pub(crate) enum Refusal {
     NoContainerd,
 }
 
-impl DockerError {
-    /// Whether the error has this cause. Each layer below dockerd adds its words, so several causes may fit.
-    pub(crate) fn is_caused_by(&self, refusal: Refusal) -> bool {
-        let (DockerError::Unreachable(message) | DockerError::Refused { message, .. }) = self;
-        match refusal {
-            Refusal::ApiTooOld => message.contains("is too old"),
+impl Refusal {
+    /// Whether `error` has this cause. Each layer below dockerd adds its words, so several causes may fit.
+    pub(crate) fn is_cause_of(self, error: &DockerError) -> bool {
+        let (DockerError::Unreachable(message) | DockerError::Refused { message, .. }) = error;
+        match self {
             Refusal::AlreadyConnected => message.contains("already"),
             Refusal::NotATask => message.contains("only for netd's tasks"),
             Refusal::NoWrapper => lacks_wrapper(message),

@@ -5,7 +5,7 @@
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
 use model::{ApiError, Code};
-use netd_client::Client;
+use netd_docker_client::{Docker, DockerError};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -14,13 +14,14 @@ use crate::{CommandResult, wait::Poller};
 
 /// Swarm's default for the time between the stop signal and `SIGKILL`.
 const DEFAULT_STOP_GRACE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A connection to the Docker socket of a manager. It reuses netd's HTTP client.
-pub(super) struct Manager(Client);
+/// A client of the Docker socket of a manager.
+pub(super) struct Manager(Docker);
 
 impl Manager {
     pub(super) fn new(socket: &Path) -> Manager {
-        Manager(Client::new(socket))
+        Manager(Docker::unversioned(socket, REQUEST_TIMEOUT))
     }
 
     pub(super) async fn read(&self) -> Result<Swarm, ApiError> {
@@ -76,7 +77,7 @@ impl Manager {
         if !current.is_stopped {
             let path = format!("/services/{id}/update?version={}", service["Version"]["Index"]);
             let updated = self.0.post::<Value>(&path, &current.stopped_spec()).await;
-            updated.map_err(reword_for_docker)?;
+            updated.map_err(|error| self.explain("POST", &path, error))?;
         }
 
         let grace = current.container()["StopGracePeriod"]
@@ -103,16 +104,21 @@ impl Manager {
     }
 
     async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ApiError> {
-        self.0.get(path).await.map_err(reword_for_docker)
+        self.0.get(path).await.map_err(|error| self.explain("GET", path, error))
     }
-}
 
-/// Corrects the text of an error for the user: netd's client calls any server "netd".
-fn reword_for_docker(error: ApiError) -> ApiError {
-    let message = error
-        .message
-        .replace("reach netd", "reach Docker")
-        .replace("netd ", "Docker ");
-    let hint = "run this as root on a manager of the swarm, or give such a manager's socket with --from";
-    ApiError::new(Code::Unavailable, message, hint)
+    /// Words the failure of a request for the user.
+    fn explain(&self, method: &str, path: &str, error: DockerError) -> ApiError {
+        let socket = self.0.socket();
+        let message = match error {
+            DockerError::Unreachable(_) if matches!(socket.try_exists(), Ok(false)) => format!(
+                "cannot reach Docker: there is no socket {}, so it is not running here",
+                socket.display()
+            ),
+            DockerError::Unreachable(why) => format!("cannot reach Docker: {why}"),
+            DockerError::Refused { status, message } => format!("{method} {path}: Docker answered {status} {message}"),
+        };
+        let hint = "run this as root on a manager of the swarm, or give such a manager's socket with --from";
+        ApiError::new(Code::Unavailable, message, hint)
+    }
 }

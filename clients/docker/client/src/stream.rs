@@ -7,27 +7,29 @@ use hyper::{Response, body::Incoming};
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-use super::{DockerError, unreachable_error};
+use crate::{DockerError, decode_body, unreachable_error};
 
-/// Most bytes of an answer, a line or a frame.
-const MAX_BYTES: usize = 32 << 20;
+const MAX_FRAME_BYTES: usize = 32 << 20;
 
 /// The body of an answer.
-pub(crate) struct Stream {
+pub struct Stream {
     body: Incoming,
     unread: Vec<u8>,
+    /// Most bytes of the body, or of a line if it is read by lines.
+    max_bytes: usize,
 }
 
 impl Stream {
-    pub(super) fn new(response: Response<Incoming>) -> Stream {
+    pub(crate) fn new(response: Response<Incoming>, max_bytes: usize) -> Stream {
         Stream {
             body: response.into_body(),
             unread: Vec::new(),
+            max_bytes,
         }
     }
 
     /// The next bytes, or `None` at the end.
-    pub(crate) async fn chunk(&mut self) -> Result<Option<Vec<u8>>, DockerError> {
+    pub async fn chunk(&mut self) -> Result<Option<Vec<u8>>, DockerError> {
         if self.unread.is_empty() && !self.fill().await? {
             return Ok(None);
         }
@@ -35,7 +37,7 @@ impl Stream {
     }
 
     /// The next complete line, or `None` at the end.
-    pub(crate) async fn line(&mut self) -> Result<Option<Vec<u8>>, DockerError> {
+    pub async fn line(&mut self) -> Result<Option<Vec<u8>>, DockerError> {
         loop {
             if let Some(end) = self.unread.iter().position(|b| *b == b'\n') {
                 return Ok(Some(self.unread.drain(..=end).collect()));
@@ -46,22 +48,20 @@ impl Stream {
         }
     }
 
-    pub(crate) async fn bytes(mut self) -> Result<Vec<u8>, DockerError> {
+    pub async fn bytes(mut self) -> Result<Vec<u8>, DockerError> {
         while self.fill().await? {}
         Ok(self.unread)
     }
 
     /// Decodes the whole body as JSON. An empty body counts as `null`.
-    pub(crate) async fn json<T: DeserializeOwned>(self) -> Result<T, DockerError> {
-        let bytes = self.bytes().await?;
-        let json: &[u8] = if bytes.is_empty() { b"null" } else { &bytes };
-        serde_json::from_slice(json).map_err(|e| unreachable_error(format!("unreadable answer: {e}")))
+    pub async fn json<T: DeserializeOwned>(self) -> Result<T, DockerError> {
+        decode_body(&self.bytes().await?)
     }
 
     /// Buffers the next part of the body. Returns `false` at its end.
     async fn fill(&mut self) -> Result<bool, DockerError> {
-        if self.unread.len() > MAX_BYTES {
-            return Err(unreachable_error(format!("an answer exceeds {MAX_BYTES} bytes")));
+        if self.unread.len() > self.max_bytes {
+            return Err(unreachable_error(format!("an answer exceeds {} bytes", self.max_bytes)));
         }
         let Some(frame) = self.body.frame().await else {
             return Ok(false);
@@ -79,7 +79,7 @@ fn parse_frame_header([stream, _, _, _, length @ ..]: [u8; 8]) -> (u8, usize) {
 }
 
 /// Takes a frame off the front of `bytes`, if it is complete.
-pub(crate) fn split_frame<'a>(bytes: &mut &'a [u8]) -> Option<(u8, &'a [u8])> {
+pub fn split_frame<'a>(bytes: &mut &'a [u8]) -> Option<(u8, &'a [u8])> {
     let (header, rest) = bytes.split_first_chunk()?;
     let (stream, length) = parse_frame_header(*header);
     let (data, rest) = rest.split_at_checked(length)?;
@@ -88,7 +88,7 @@ pub(crate) fn split_frame<'a>(bytes: &mut &'a [u8]) -> Option<(u8, &'a [u8])> {
 }
 
 /// Reads a frame of a process without a terminal. Returns `None` at the end.
-pub(crate) async fn read_frame(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<(u8, Vec<u8>)>> {
+pub async fn read_frame(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<(u8, Vec<u8>)>> {
     let mut header = [0; 8];
     match from.read_exact(&mut header).await {
         Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
@@ -96,7 +96,7 @@ pub(crate) async fn read_frame(from: &mut (impl AsyncRead + Unpin)) -> io::Resul
     };
 
     let (stream, length) = parse_frame_header(header);
-    if length > MAX_BYTES {
+    if length > MAX_FRAME_BYTES {
         return Err(io::Error::other(format!("Docker sent a frame of {length} bytes")));
     }
     let mut data = vec![0; length];

@@ -12,13 +12,13 @@ use tokio::io::{AsyncRead, DuplexStream, ReadBuf};
 const CHUNK_BYTES: usize = 128 << 10;
 
 /// Streams whatever is written to the other end of a pipe, until that end is closed.
-pub(super) struct PipedBody {
+pub(crate) struct PipedBody {
     pipe: DuplexStream,
     buffer: Vec<u8>,
 }
 
 impl PipedBody {
-    pub(super) fn new(pipe: DuplexStream) -> PipedBody {
+    pub(crate) fn new(pipe: DuplexStream) -> PipedBody {
         PipedBody {
             pipe,
             buffer: vec![0; CHUNK_BYTES],
