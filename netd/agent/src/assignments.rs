@@ -1,5 +1,8 @@
 //! Remembers the revision of the newest assignments that a runner has read.
 //!
+//! The *runner* is the program that starts this node's tasks. Its *assignments* list those tasks, and come
+//! from the *intent*, the cluster state that the managers replicate.
+//!
 //! After a restart, netd may hold an older intent until a manager answers. A runner would stop the tasks missing from
 //! it, so netd waits for an intent at least as new.
 
@@ -13,7 +16,7 @@ use model::Intent;
 use netd_util::IgnorePoison;
 use serde::{Deserialize, Serialize};
 
-/// In the run directory. A reboot clears it, but then no task runs and any intent is safe.
+/// The file's name in the run directory. A reboot clears it, but then no task runs and any intent is safe.
 const FILE: &str = "assigned.json";
 
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,6 +25,7 @@ struct LatestAssignments {
     revision: u64,
 }
 
+/// Keeps a runner from receiving older assignments than it already has.
 #[derive(Debug)]
 pub struct AssignmentWatch {
     file: PathBuf,
@@ -41,7 +45,7 @@ fn read_latest(file: &Path) -> io::Result<LatestAssignments> {
 }
 
 impl AssignmentWatch {
-    /// Reads what an earlier netd left in the run folder.
+    /// Loads the revision that an earlier netd left in the run directory.
     pub fn open(run_dir: &Path) -> AssignmentWatch {
         let file = run_dir.join(FILE);
         let newest = read_latest(&file);
@@ -59,21 +63,22 @@ impl AssignmentWatch {
         intent.revision > 0 && (newest.cluster != intent.cluster || newest.revision <= intent.revision)
     }
 
-    /// Call before sending this intent's assignments to a runner.
+    /// Records the revision of `intent`. Call this before sending its assignments to a runner.
     pub fn record_sent(&self, intent: &Intent) {
-        let now = LatestAssignments {
+        let sent = LatestAssignments {
             cluster: intent.cluster.clone(),
             revision: intent.revision,
         };
         let mut newest = self.newest.lock().ignore_poison();
-        if *newest == now {
+        if *newest == sent {
             return;
         }
-        let written = serde_json::to_vec(&now)
+
+        let written = serde_json::to_vec(&sent)
             .map_err(std::io::Error::other)
             .and_then(|bytes| netd_config::write_atomic(&self.file, &bytes, 0o600));
         netd_config::failures::note(&format!("write {}", self.file.display()), "df -h", &written);
-        *newest = now;
+        *newest = sent;
     }
 }
 

@@ -1,4 +1,7 @@
 //! Fetches the rows and the intent that a starting node has missed.
+//!
+//! *Rows* are the records of nodes and endpoints that spread by gossip. The *intent* is the cluster state that
+//! the managers replicate. A node saves both, so each wait here is short and falls back to the saved copy.
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -21,12 +24,18 @@ const PEERS_ASKED: usize = 8;
 /// pass would withdraw whatever is missing. One answer suffices; with none, the saved view is used.
 pub(crate) async fn sync_with_peers(gossip: &Gossip, facts: &Facts, me: NodeId, seeds: &[SocketAddr]) {
     let mut peers = Vec::from_iter(facts.rows.keys().filter(|id| **id != me));
-    // Each node prefers other peers, in case that all start at once.
+    // Reachable peers come first. Each node starts after its own id, to spread the load if all start at once.
     peers.sort_by_cached_key(|id| (!view::is_reached(facts, **id), id.0.wrapping_sub(me.0)));
-    let address = |id: &NodeId| Some(gossip.way_to(*id, view::node_row(facts, *id)?.gossip));
-    let known = peers.into_iter().filter_map(address).take(PEERS_ASKED);
-    let all: BTreeSet<SocketAddr> = seeds.iter().copied().chain(known).collect();
-    let mut attempts: FuturesUnordered<_> = all
+    let known = peers
+        .into_iter()
+        .filter_map(|id| {
+            let row = view::node_row(facts, *id)?;
+            Some(gossip.way_to(*id, row.gossip))
+        })
+        .take(PEERS_ASKED);
+    let addresses: BTreeSet<SocketAddr> = seeds.iter().copied().chain(known).collect();
+
+    let mut attempts: FuturesUnordered<_> = addresses
         .iter()
         .map(|addr| {
             let gossip = gossip.clone();
@@ -40,12 +49,14 @@ pub(crate) async fn sync_with_peers(gossip: &Gossip, facts: &Facts, me: NodeId, 
                 return true;
             }
         }
-        all.is_empty()
+        // A node without peers has missed nothing.
+        addresses.is_empty()
     };
-    if !tokio::time::timeout(CATCH_UP_TIMEOUT, any_answers)
+
+    let caught_up = tokio::time::timeout(CATCH_UP_TIMEOUT, any_answers)
         .await
-        .unwrap_or(false)
-    {
+        .unwrap_or(false);
+    if !caught_up {
         tracing::info!("no other node answers yet: continuing from the last view");
     }
 }
@@ -56,7 +67,7 @@ pub(crate) async fn wait_for_current_intent(to_manager: &DispatcherClient, mut i
     intent.mark_unchanged();
     let mut connected = to_manager.connected();
     let current = async {
-        if connected.wait_for(|c| *c).await.is_ok() {
+        if connected.wait_for(|connected| *connected).await.is_ok() {
             // An increment comes right behind the greeting, or not at all.
             let _ = tokio::time::timeout(DELTA_TIMEOUT, intent.changed()).await;
         }

@@ -1,4 +1,7 @@
-//! Tells the users of a confined worker what the other nodes will not accept from it. Those nodes enforce the rules.
+//! Explains to the users of a confined worker what the other nodes will not accept from it.
+//!
+//! A worker is *confined* if the cluster trusts it only with its own tasks. The other nodes enforce that by
+//! ignoring what it may not announce. The checks here only turn that into a visible error.
 
 use cluster::rows::names::NameCheck;
 use model::{
@@ -14,25 +17,27 @@ fn refusal(intent: &Intent, me: NodeId, action: &str) -> ApiError {
     confined(intent.nodes.get(&me).map_or("NODE", |node| &node.hostname), action)
 }
 
+/// The error for attaching a backend to `service` by hand.
 pub(crate) fn backend_refusal(intent: &Intent, me: NodeId, service: &Name) -> ApiError {
     refusal(intent, me, &format!("add a backend to the service {service}"))
 }
 
-/// Refuses the first of `aliases` that would not count for this endpoint.
+/// Fails if other nodes would ignore one of `aliases` for this endpoint.
 pub(crate) fn check_aliases(
     intent: &Intent,
     names: &NameCheck,
     me: NodeId,
-    e: &Endpoint,
+    endpoint: &Endpoint,
     aliases: &Aliases,
 ) -> Result<(), ApiError> {
+    // The check takes the endpoint in the form that peers receive. Addresses and state are placeholders.
     let row = EndpointRow {
-        vni: e.vni,
+        vni: endpoint.vni,
         v4: None,
         v6: None,
         mac: Mac([0; 6]),
-        service: e.service.clone(),
-        slot: e.slot,
+        service: endpoint.service.clone(),
+        slot: endpoint.slot,
         state: EndpointState::Ready,
         listening: Vec::new(),
         ipv4_only: false,
@@ -50,24 +55,31 @@ pub(crate) fn check_aliases(
 }
 
 impl Agent {
-    /// What this node announces in vain.
+    /// Lists the host name, backends and aliases that this node announces, and that its peers ignore.
     pub fn confinement_problems(&self) -> Vec<String> {
         let intent = self.intent();
-        let Some(node) = intent.nodes.get(&self.me).filter(|_| intent.is_confined(self.me)) else {
+        if !intent.is_confined(self.me) {
+            return Vec::new();
+        }
+        let Some(node) = intent.nodes.get(&self.me) else {
             return Vec::new();
         };
+
         let mut problems = Vec::new();
         if node.hostname != self.hostname {
             let refusal = refusal(&intent, self.me, &format!("change its name to {}", self.hostname));
             problems.push(hint::inline(&refusal.message, &refusal.hint));
         }
+
         let names = NameCheck::default();
-        for (id, e) in self.endpoints().all() {
-            let checked = match (&e.service, e.slot) {
-                _ if e.draining => continue,
+        for (id, endpoint) in self.endpoints().all() {
+            if endpoint.draining {
+                continue;
+            }
+            let checked = match (&endpoint.service, endpoint.slot) {
                 (Some(service), None) => Err(backend_refusal(&intent, self.me, service)),
-                _ if e.extras.aliases.names().is_empty() => continue,
-                _ => check_aliases(&intent, &names, self.me, e, &e.extras.aliases),
+                _ if endpoint.extras.aliases.names().is_empty() => continue,
+                _ => check_aliases(&intent, &names, self.me, endpoint, &endpoint.extras.aliases),
             };
             if let Err(refusal) = checked {
                 problems.push(hint::inline(

@@ -1,4 +1,8 @@
-//! The border between a node and the part that writes the kernel: what it works from, and what it reports.
+//! The interface between the agent and the reconciler, which programs the kernel.
+//!
+//! The reconciler works in *passes*. Each reads the [`DatapathInputs`], makes the kernel match them, and
+//! publishes a [`Reconciled`]. `netd-reconcile` depends on this package, so the agent reaches it only through
+//! [`OpenDatapath`] and the trait [`Reconcile`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,16 +23,23 @@ use netd_sync::watch;
 
 use crate::endpoints::Endpoints;
 
-/// Interval of the periodic checks that visit each endpoint. It grows with them, so that their share of a core does not.
+/// Returns the interval of periodic checks that visit each endpoint. It grows with the number of endpoints,
+/// to keep the checks' CPU use level.
 pub fn check_interval(endpoints: usize) -> Duration {
-    (Duration::from_millis(50) * endpoints as u32).clamp(Duration::from_secs(10), Duration::from_secs(60))
+    const PER_ENDPOINT: Duration = Duration::from_millis(50);
+    const MIN: Duration = Duration::from_secs(10);
+    const MAX: Duration = Duration::from_secs(60);
+    (PER_ENDPOINT * endpoints as u32).clamp(MIN, MAX)
 }
 
+/// Everything from which the reconciler derives the kernel's state.
 pub struct DatapathInputs {
     pub me: NodeId,
     pub config: Config,
     pub addresses: watch::Receiver<NodeAddresses>,
+    /// The cluster state that the managers replicate: nodes, networks and services.
     pub intent: watch::Receiver<Arc<Intent>>,
+    /// What gossip says about each node's endpoints and health.
     pub facts: watch::Receiver<Arc<Facts>>,
     /// Endpoints of this node.
     pub endpoints: Arc<Mutex<Endpoints>>,
@@ -46,11 +57,11 @@ pub struct Reconciled {
     pub applied: u64,
     /// Revision of the intent that was tried last.
     pub tried: u64,
-    /// Highest version that the kernel holds, of each owner with a draining endpoint.
+    /// For each node with a draining endpoint, the newest version of its gossip that the kernel reflects.
     pub held: BTreeMap<NodeId, u64>,
     pub writes: KernelWrites,
     pub problems: Vec<String>,
-    /// Those of the problems that are other programs' chains.
+    /// The subset of `problems` that other programs' firewall chains cause.
     pub obstacles: Vec<String>,
     /// The rules of the host that published ports bypass.
     pub bypassed: Vec<model::api::PortGuard>,
@@ -58,7 +69,7 @@ pub struct Reconciled {
     pub endpoints: BTreeMap<EndpointId, String>,
     /// Host-side interface index of each fully attached endpoint.
     pub attached: Map<EndpointId, u32>,
-    /// The endpoints that policy lets reach nothing outside.
+    /// The endpoints to which policy denies all outside destinations.
     pub shut_in: BTreeSet<EndpointId>,
     /// The first problem that keeps this node from enforcing policy.
     pub policy_failure: Option<String>,
@@ -76,13 +87,14 @@ pub struct Reconciled {
 }
 
 impl Reconciled {
-    /// Those of the node, and those of its endpoints.
+    /// Returns the node's problems, followed by those of its endpoints.
     pub fn all_problems(&self) -> Vec<String> {
         let of_endpoints = self.endpoints.iter().map(|(id, why)| format!("endpoint {id}: {why}"));
         self.problems.iter().cloned().chain(of_endpoints).collect()
     }
 }
 
+/// The state of this node's WireGuard tunnels.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct EncryptionStatus {
     pub report: EncryptionReport,
@@ -96,15 +108,16 @@ pub struct EncryptionStatus {
     pub handshakes: BTreeMap<NodeId, u64>,
     /// Those of the pass's problems that concern WireGuard.
     pub problems: Vec<String>,
-    /// Those that name a peer behind another NAT.
+    /// The problems about peers that are behind another NAT.
     pub apart: Vec<String>,
 }
 
+/// Where in the kernel the data path keeps its rules.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RuleLocations {
-    /// In the host's namespace; none: nothing is there yet.
+    /// The rules in the host's namespace, or `None` if there are none yet.
     pub host: Option<DatapathLocation>,
-    /// By network.
+    /// The rules of each network.
     pub networks: BTreeMap<Vni, DatapathLocation>,
 }
 
@@ -116,30 +129,31 @@ pub struct ChosenDatapath {
     pub why: String,
 }
 
-/// Makes the kernel match what this node knows. The program plugs it in.
+/// Controls a running reconciler.
 pub trait Reconcile: Send + Sync {
     /// Reads all objects in the kernel again, and writes what differs.
     fn resync(&self);
-    /// Facts or this node's endpoints have changed.
+    /// Schedules a pass because the facts or this node's endpoints have changed.
     fn facts_changed(&self);
-    /// The same, and a client waits for the pass.
+    /// Like [`Self::facts_changed`], for when a client is waiting for the pass.
     fn hurry(&self);
-    /// The intent has changed.
+    /// Schedules a pass because the intent has changed.
     fn intent_changed(&self);
     fn chosen(&self) -> &ChosenDatapath;
+    /// Subscribes to the results of passes.
     fn status(&self) -> watch::Receiver<Arc<Reconciled>>;
-    /// Counters of the kernel, read now.
+    /// Reads the kernel's counters.
     fn counters(&self) -> BTreeMap<String, u64>;
-    /// Ends; the kernel keeps what it holds.
+    /// Stops the reconciler, and leaves the kernel as it is.
     fn stop(&self);
-    /// Ends, and takes everything of netd's out of the kernel.
+    /// Stops the reconciler, and removes all of netd's objects from the kernel.
     fn unload(&self) -> Result<(), String>;
 }
 
 /// Starts what [`OpenDatapath`] has opened.
 pub type StartDatapath = Box<dyn FnOnce(DatapathInputs) -> std::io::Result<Arc<dyn Reconcile>> + Send>;
 
-/// Opens the kernel, before anything else of the node starts. With `true` it will only add objects, and remove none.
+/// Prepares the data path, before anything else of the node starts. The flag is [`DatapathInputs::only_add`].
 pub type OpenDatapath = fn(&Config, bool) -> Result<StartDatapath, ApiError>;
 
 /// Calls `open` on a thread that may block.

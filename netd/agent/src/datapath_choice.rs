@@ -1,4 +1,7 @@
 //! Chooses the node's data path, and remembers it across restarts.
+//!
+//! The *data path* is the kernel mechanism that balances and forwards packets: IPVS or eBPF. The mode `auto`
+//! prefers IPVS if the kernel supports it.
 
 use std::path::{Path, PathBuf};
 
@@ -31,46 +34,52 @@ pub struct DatapathLeftovers {
 impl ChosenDatapath {
     /// Chooses from the settings and the kernel's capabilities. If IPVS is required but unsupported, the error names
     /// what the kernel lacks.
-    pub fn new(mode: Mode, before: DatapathLeftovers) -> Result<(ChosenDatapath, DatapathSupport), String> {
-        Self::choose(mode, before, probe_ipvs)
+    pub fn new(mode: Mode, leftovers: DatapathLeftovers) -> Result<(ChosenDatapath, DatapathSupport), String> {
+        Self::choose(mode, leftovers, probe_ipvs)
     }
 
     fn choose(
         mode: Mode,
-        before: DatapathLeftovers,
+        leftovers: DatapathLeftovers,
         probe: impl Fn() -> Result<Abilities, String>,
     ) -> Result<(ChosenDatapath, DatapathSupport), String> {
-        let (chosen, support) = Self::for_mode(mode, before, &probe)?;
-        if !before.only_add || chosen.datapath == before.last {
+        let (chosen, support) = Self::for_mode(mode, leftovers, &probe)?;
+        if !leftovers.only_add || chosen.datapath == leftovers.last {
             return Ok((chosen, support));
         }
+
+        // A switch would remove the old data path's objects, so a locked manager stays with it.
         let why = format!(
             "this manager is locked and changes nothing ({}); try: netctl cluster unlock",
             chosen.why
         );
-        match before.last {
+        match leftovers.last {
             Datapath::Ebpf => Ok(Self::ebpf(why)),
-            // The kernel may have changed since then.
-            Datapath::Ipvs => Ok(probe().map_or((chosen, support), |has| Self::ipvs(why, has))),
+            Datapath::Ipvs => match probe() {
+                Ok(abilities) => Ok(Self::ipvs(why, abilities)),
+                // The kernel has lost IPVS since the last run.
+                Err(_) => Ok((chosen, support)),
+            },
         }
     }
 
     fn for_mode(
         mode: Mode,
-        before: DatapathLeftovers,
+        leftovers: DatapathLeftovers,
         probe: impl Fn() -> Result<Abilities, String>,
     ) -> Result<(ChosenDatapath, DatapathSupport), String> {
-        let said = |mode: &str, has: &Abilities| format!("datapath.mode is {mode}, and the kernel has {has}");
+        let explain =
+            |mode: &str, abilities: &Abilities| format!("datapath.mode is {mode}, and the kernel has {abilities}");
         match mode {
             Mode::Ebpf => Ok(Self::ebpf("datapath.mode is ebpf".to_owned())),
-            Mode::Ipvs => probe().map(|has| Self::ipvs(said("ipvs", &has), has)),
+            Mode::Ipvs => probe().map(|abilities| Self::ipvs(explain("ipvs", &abilities), abilities)),
             Mode::Auto => Ok(match probe() {
                 // Do not cut running connections just because an upgrade or a new module enabled IPVS.
-                Ok(has) if before.last == Datapath::Ebpf && before.endpoints > 0 => Self::ebpf(format!(
-                    "datapath.mode is auto, and this node used eBPF when its {} endpoints came, so it stays with it although the kernel has {has}; hint: restart netd when no task is left: netctl node drain NODE",
-                    before.endpoints
+                Ok(abilities) if leftovers.last == Datapath::Ebpf && leftovers.endpoints > 0 => Self::ebpf(format!(
+                    "datapath.mode is auto, and this node used eBPF when its {} endpoints came, so it stays with it although the kernel has {abilities}; hint: restart netd when no task is left: netctl node drain NODE",
+                    leftovers.endpoints
                 )),
-                Ok(has) => Self::ipvs(said("auto", &has), has),
+                Ok(abilities) => Self::ipvs(explain("auto", &abilities), abilities),
                 Err(why) => Self::ebpf(format!("datapath.mode is auto, and IPVS is not available: {why}")),
             }),
         }
@@ -81,13 +90,13 @@ impl ChosenDatapath {
         (ChosenDatapath { datapath, why }, DatapathSupport::Ebpf)
     }
 
-    fn ipvs(why: String, has: Abilities) -> (ChosenDatapath, DatapathSupport) {
+    fn ipvs(why: String, abilities: Abilities) -> (ChosenDatapath, DatapathSupport) {
         let datapath = Datapath::Ipvs;
-        (ChosenDatapath { datapath, why }, DatapathSupport::Ipvs(has))
+        (ChosenDatapath { datapath, why }, DatapathSupport::Ipvs(abilities))
     }
 }
 
-/// Checks early, without writing, that the kernel supports the configured mode. Fails with [`KernelError::NoIpvs`].
+/// Checks early, without writing, that the kernel supports the configured mode. The error names what it lacks.
 pub fn check_mode(mode: Mode) -> Result<(), String> {
     match mode {
         Mode::Ipvs => probe_ipvs().map(drop),
@@ -96,6 +105,8 @@ pub fn check_mode(mode: Mode) -> Result<(), String> {
 }
 
 /// Records the data path on disk, so that a switch can clean up the previous one.
+///
+/// The file holds one name, such as `ipvs`, or `ipvs after ebpf` during a switch.
 pub struct LastDatapath {
     file: PathBuf,
     last: Datapath,
@@ -104,7 +115,7 @@ pub struct LastDatapath {
 }
 
 impl LastDatapath {
-    /// A missing file means eBPF, the only data path of releases that do not write the file.
+    /// Reads the record. A missing file means eBPF, the only data path of releases that do not write it.
     pub fn open(state_dir: &Path) -> LastDatapath {
         let file = state_dir.join("datapath");
         let text = std::fs::read_to_string(&file).unwrap_or_default();
@@ -123,12 +134,12 @@ impl LastDatapath {
         self.leaving
     }
 
-    /// Call before creating anything in the kernel.
-    pub fn begin_switch(&mut self, now: Datapath) -> Result<(), LastDatapathError> {
-        if now == self.last {
+    /// Records that `current` is in use. Call this before creating anything in the kernel.
+    pub fn begin_switch(&mut self, current: Datapath) -> Result<(), LastDatapathError> {
+        if current == self.last {
             return Ok(());
         }
-        self.write(now, Some(self.last))
+        self.write(current, Some(self.last))
     }
 
     /// Records that the previous data path is fully removed.
@@ -136,14 +147,14 @@ impl LastDatapath {
         self.write(self.last, None)
     }
 
-    fn write(&mut self, now: Datapath, leaving: Option<Datapath>) -> Result<(), LastDatapathError> {
+    fn write(&mut self, current: Datapath, leaving: Option<Datapath>) -> Result<(), LastDatapathError> {
         let text = match leaving {
-            None => format!("{}\n", config_name(now)),
-            Some(old) => format!("{} after {}\n", config_name(now), config_name(old)),
+            None => format!("{}\n", config_name(current)),
+            Some(old) => format!("{} after {}\n", config_name(current), config_name(old)),
         };
         netd_config::write_atomic(&self.file, text.as_bytes(), 0o600)
             .map_err(|e| LastDatapathError(self.file.clone(), e))?;
-        self.last = now;
+        self.last = current;
         self.leaving = leaving;
         Ok(())
     }
@@ -160,7 +171,7 @@ pub fn config_name(datapath: Datapath) -> &'static str {
 fn parse_name(text: &str) -> Option<Datapath> {
     [Datapath::Ebpf, Datapath::Ipvs]
         .into_iter()
-        .find(|d| config_name(*d) == text)
+        .find(|datapath| config_name(*datapath) == text)
 }
 
 /// Probes the kernel's IPVS capabilities. The error says why this data path is unavailable.

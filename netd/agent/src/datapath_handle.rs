@@ -1,4 +1,7 @@
 //! The agent's handle to the running reconciler: wakes it, and reads the results of its passes.
+//!
+//! The reconciler programs the kernel. A *pass* is one run in which it makes the kernel match this node's
+//! view of the cluster.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -48,6 +51,7 @@ impl DatapathHandle {
             .unwrap_or_default()
     }
 
+    /// Requests a pass for which a client is waiting.
     pub(crate) fn hurry(&self) {
         self.reconciler.hurry();
     }
@@ -74,9 +78,12 @@ impl DatapathHandle {
         AttachmentChanges::new(self.status_changes())
     }
 
-    /// Fails if the reconciler ends before its first pass does.
+    /// Waits until one pass has finished. Fails if the reconciler stops before that.
     pub(crate) async fn wait_for_first_pass(&self) -> Result<(), watch::error::RecvError> {
-        self.status_changes().wait_for(|s| s.writes.runs > 0).await.map(drop)
+        self.status_changes()
+            .wait_for(|pass| pass.writes.runs > 0)
+            .await
+            .map(drop)
     }
 
     /// Wakes the reconciler whenever one of its inputs changes.
@@ -85,12 +92,12 @@ impl DatapathHandle {
         let mut facts = view.facts_changes();
         let mut endpoints = endpoints.changes();
         loop {
-            let r = tokio::select! {
-                r = intent.changed() => r.map(|()| self.reconciler.intent_changed()),
-                r = facts.changed() => r.map(|()| self.reconciler.facts_changed()),
-                r = endpoints.changed() => r.map(|()| self.reconciler.facts_changed()),
+            let changed = tokio::select! {
+                changed = intent.changed() => changed.map(|()| self.reconciler.intent_changed()),
+                changed = facts.changed() => changed.map(|()| self.reconciler.facts_changed()),
+                changed = endpoints.changed() => changed.map(|()| self.reconciler.facts_changed()),
             };
-            if r.is_err() {
+            if changed.is_err() {
                 return;
             }
         }
@@ -100,23 +107,23 @@ impl DatapathHandle {
 /// Watches [`Reconciled::attached`] and [`Reconciled::shut_in`] alone. Most passes leave them as they are.
 pub(crate) struct AttachmentChanges {
     status: watch::Receiver<Arc<Reconciled>>,
-    seen: Arc<Reconciled>,
+    previous: Arc<Reconciled>,
 }
 
 impl AttachmentChanges {
     fn new(status: watch::Receiver<Arc<Reconciled>>) -> Self {
-        let seen = status.borrow().clone();
-        AttachmentChanges { status, seen }
+        let previous = status.borrow().clone();
+        AttachmentChanges { status, previous }
     }
 
     /// Waits for a change since the last call. Cancel safe.
     pub(crate) async fn changed(&mut self) -> Result<(), watch::error::RecvError> {
-        let now = self
+        let current = self
             .status
-            .wait_for(|now| now.attached != self.seen.attached || now.shut_in != self.seen.shut_in)
+            .wait_for(|current| current.attached != self.previous.attached || current.shut_in != self.previous.shut_in)
             .await?
             .clone();
-        self.seen = now;
+        self.previous = current;
         Ok(())
     }
 }

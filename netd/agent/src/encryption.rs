@@ -1,4 +1,7 @@
-//! What this node tells users about encryption between nodes.
+//! Reports the state of the WireGuard encryption between nodes, and holds back endpoints that need it.
+//!
+//! A *switch* turns encryption on or off. The leader moves the cluster through its phases, and waits for the
+//! nodes in each. The tunnels themselves are the reconciler's work. See `docs/design/encryption.md`.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -11,11 +14,11 @@ use netd_util::clock::unix_secs;
 use crate::Agent;
 
 /// Interval between questions to the leader during a switch.
-const ASK_INTERVAL: Duration = Duration::from_secs(2);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a new endpoint waits for a switch. It covers two lost handshakes, and is below the clients' timeouts.
-const ATTACH_WAIT: Duration = Duration::from_secs(15);
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Refuses a host without WireGuard.
+/// Fails if this host's kernel lacks WireGuard.
 pub async fn check_host(hostname: &str) -> Result<(), ApiError> {
     let checked = tokio::task::spawn_blocking(kernel::wireguard::check_available).await;
     checked
@@ -31,17 +34,22 @@ pub async fn check_host(hostname: &str) -> Result<(), ApiError> {
         })
 }
 
-/// Keeps the reason why a switch waits, for this node's tasks and its status. Only the leader knows it.
+/// During a switch, polls the leader for what the switch is waiting for. The node's status and its waiting
+/// tasks show that reason.
 pub(crate) async fn follow_switch(agent: Arc<Agent>) {
     let mut intent = agent.intent_changes();
     while intent
-        .wait_for(|i| i.fields.next_encryption_phase().is_some())
+        .wait_for(|intent| intent.fields.next_encryption_phase().is_some())
         .await
         .is_ok()
     {
-        let ends = intent.wait_for(|i| i.fields.next_encryption_phase().is_none());
-        let lasts = tokio::time::timeout(ASK_INTERVAL, ends).await.is_err();
-        let reason = if lasts { ask_leader(&agent).await } else { None };
+        let switch_ends = intent.wait_for(|intent| intent.fields.next_encryption_phase().is_none());
+        let still_switching = tokio::time::timeout(LEADER_POLL_INTERVAL, switch_ends).await.is_err();
+        let reason = if still_switching {
+            fetch_wait_reason(&agent).await
+        } else {
+            None
+        };
         agent
             .tasks
             .encryption_wait
@@ -49,24 +57,25 @@ pub(crate) async fn follow_switch(agent: Arc<Agent>) {
     }
 }
 
-/// Tells gossip which peers answer through WireGuard. Balancing and names follow its facts.
+/// Tells gossip which peers answer probes through WireGuard, so that load balancing and DNS avoid the others.
 pub(crate) async fn follow_probes(agent: Arc<Agent>) {
     let mut passes = agent.reconcile_changes();
-    let mut told = BTreeMap::new();
+    let mut reported = BTreeMap::new();
     loop {
-        let mut verdicts = BTreeMap::new();
-        let seen = passes.borrow_and_update().encryption.clone();
-        if let Some(status) = &seen {
-            verdicts.extend(status.reached.iter().map(|id| (*id, true)));
-            verdicts.extend(status.silent.iter().map(|id| (*id, false)));
+        let mut reachability = BTreeMap::new();
+        let previous = passes.borrow_and_update().encryption.clone();
+        if let Some(status) = &previous {
+            reachability.extend(status.reached.iter().map(|id| (*id, true)));
+            reachability.extend(status.silent.iter().map(|id| (*id, false)));
         }
-        if verdicts != told {
-            agent.gossip.set_probed(&verdicts);
-            told = verdicts;
+        if reachability != reported {
+            agent.gossip.set_probed(&reachability);
+            reported = reachability;
         }
-        let is_new = |pass: &Arc<crate::datapath::Reconciled>| match (&pass.encryption, &seen) {
-            (Some(now), Some(seen)) => !now.same(seen),
-            (now, seen) => now != seen,
+
+        let is_new = |pass: &Arc<crate::datapath::Reconciled>| match (&pass.encryption, &previous) {
+            (Some(current), Some(previous)) => !current.same(previous),
+            (current, previous) => current != previous,
         };
         if passes.wait_for(is_new).await.is_err() {
             return;
@@ -74,14 +83,14 @@ pub(crate) async fn follow_probes(agent: Arc<Agent>) {
     }
 }
 
-async fn ask_leader(agent: &Agent) -> Option<String> {
+async fn fetch_wait_reason(agent: &Agent) -> Option<String> {
     let (_, body) = agent.to_manager.query("/v1/cluster/encryption").await.ok()?;
     let progress: EncryptionProgress = serde_json::from_str(&body).ok()?;
     progress.waits_for.into_iter().next().map(|wait| wait.reason)
 }
 
 impl Agent {
-    /// `None` while encryption is off.
+    /// Describes this node's encryption for the API. Returns `None` while encryption is off.
     pub fn encryption(&self) -> Option<EncryptionView> {
         let reconciled = self.reconciled();
         let status = reconciled.encryption.as_ref()?;
@@ -89,6 +98,7 @@ impl Agent {
         let facts = self.facts();
         let phase = status.report.phase;
         let now = unix_secs();
+
         let others = intent
             .nodes
             .iter()
@@ -101,6 +111,7 @@ impl Agent {
             withheld: facts.unreached.contains(id),
             handshake_age_s: status.handshakes.get(id).map(|at| now.saturating_sub(*at)),
         });
+
         Some(EncryptionView {
             phase,
             port: status.report.port,
@@ -112,20 +123,21 @@ impl Agent {
         })
     }
 
-    /// Set while a switch waits for a node.
+    /// Returns why a switch is waiting for a node, or `None` if none is.
     pub fn encryption_switch_problem(&self) -> Option<String> {
         self.intent().fields.next_encryption_phase()?;
         let reason = self.tasks.encryption_wait.borrow().clone()?;
         Some(format!("the switch of encryption waits: {reason}"))
     }
 
-    /// Returns the refusal of an endpoint if its network still lacks encryption after a while.
+    /// Waits until `network` has the encryption that it requires. Fails after [`ATTACH_TIMEOUT`].
     pub(crate) async fn wait_for_encryption(&self, network: &Name) -> Result<(), ApiError> {
         let mut intent = self.intent_changes();
-        let ready = intent.wait_for(|i| !i.fields.awaits_encryption(network));
-        if tokio::time::timeout(ATTACH_WAIT, ready).await.is_ok() {
+        let ready = intent.wait_for(|intent| !intent.fields.awaits_encryption(network));
+        if tokio::time::timeout(ATTACH_TIMEOUT, ready).await.is_ok() {
             return Ok(());
         }
+
         let text = self.tasks.encryption_message();
         let message = format!("network {network} {}", model::hint::split(&text).0);
         Err(ApiError::new(Code::Conflict, message, "netctl status")

@@ -1,7 +1,10 @@
-//! The last reports of this node's slots that have ended for good, on disk.
+//! Stores the final status of this node's tasks that must not run again.
 //!
-//! They keep a task from running again if the node reboots before the managers have heard of its end. They also name
-//! its log after the runner has forgotten it.
+//! A *slot* is one numbered place of a service, in which tasks run. It ends for good when, for example, its
+//! job has completed. Its *generation* is the version of the specification that its task was started with.
+//!
+//! The stored reports keep a task from running again if the node reboots before the managers have heard of its
+//! end. They also name its log after the runner, which starts the tasks, has forgotten it.
 
 #[cfg(test)]
 mod tests;
@@ -24,22 +27,25 @@ use serde::{Deserialize, Serialize};
 
 use crate::{local_tasks::is_placed_on, task_history_file::interrupted};
 
-/// In the state folder.
+/// The file's name in the state directory.
 pub const FILE: &str = "ended-jobs.json";
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Stored {
     cluster: String,
+    /// The final report of each ended slot.
     tasks: BTreeMap<EndpointId, TaskStatus>,
     /// Tasks that may run only once, and have begun.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     begun: BTreeMap<EndpointId, TaskStatus>,
-    /// For the tasks of lasting services. Scaling can bring their slots back with the same generation.
+    /// Kept only for services that are not jobs. Scaling can bring their slots back with the same generation,
+    /// and such a slot must run again.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     stays: BTreeMap<EndpointId, Stay>,
 }
 
-/// The revisions between which a slot was on this node. After a reboot the intent may be older than either.
+/// The revisions of the cluster state between which a slot was on this node. After a reboot, the node's copy
+/// of that state may be older than either.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 struct Stay {
     from: u64,
@@ -62,22 +68,27 @@ pub struct EndedJobs {
 }
 
 impl EndedJobs {
-    /// `rebooted`: no task has run since the host started.
+    /// Loads the file. If the host has `rebooted` since a task last ran, begun tasks count as interrupted.
     pub(crate) fn open(state_dir: &Path, cluster: &str, intent: &Intent, me: NodeId, rebooted: bool) -> EndedJobs {
         let file = state_dir.join(FILE);
-        let (mut stored, damage) = match read(&file) {
+        let (mut stored, damage) = match read_file(&file) {
             Ok(stored) if stored.cluster == cluster => (stored, None),
             Ok(_) => (Stored::default(), None),
             Err(e) => {
-                let (why, doubted) = (e.to_string(), can_end(intent, me));
-                (Stored::default(), Some(Damage { why, doubted }))
+                let damage = Damage {
+                    why: e.to_string(),
+                    doubted: slots_that_can_end(intent, me),
+                };
+                (Stored::default(), Some(damage))
             }
         };
+
         stored.cluster = cluster.to_owned();
         if rebooted {
             let begun = std::mem::take(&mut stored.begun).into_iter();
             stored.tasks.extend(begun.map(|(id, status)| (id, interrupted(status))));
         }
+
         let ended = EndedJobs {
             file,
             stored: Mutex::new(stored),
@@ -96,20 +107,27 @@ impl EndedJobs {
     /// The last report of a slot that has ended here, and has not been asked to run again.
     pub fn get(&self, intent: &Intent, id: &EndpointId) -> Option<TaskStatus> {
         let stored = self.lock();
-        let left = stored.stays.get(id).and_then(|stay| stay.until);
-        let status = stored.tasks.get(id).filter(|status| is_final(intent, id, status));
-        status.filter(|_| left.is_none_or(|at| intent.revision < at)).cloned()
+        let left_at = stored.stays.get(id).and_then(|stay| stay.until);
+        if left_at.is_some_and(|revision| revision <= intent.revision) {
+            return None;
+        }
+        stored
+            .tasks
+            .get(id)
+            .filter(|status| is_final(intent, id, status))
+            .cloned()
     }
 
     /// Whether the unreadable file may have held this slot's end.
-    pub(crate) fn is_doubted(&self, id: &EndpointId, generation: u64) -> bool {
+    pub(crate) fn may_have_ended(&self, id: &EndpointId, generation: u64) -> bool {
         self.damage
             .as_ref()
             .is_some_and(|damage| damage.doubted.get(id) == Some(&generation))
     }
 
     pub(crate) fn problem(&self) -> Option<String> {
-        let (why, file) = (&self.damage.as_ref()?.why, self.file.display());
+        let why = &self.damage.as_ref()?.why;
+        let file = self.file.display();
         Some(format!(
             "{file} cannot be read: {why}; tasks that may have ended here are not started; \
              hint: restore the file, or delete it to let them run, then restart netd"
@@ -122,29 +140,26 @@ impl EndedJobs {
             return Ok(());
         };
         let mut stored = self.lock();
-        let lasting = service.spec.job.is_none();
-        let begins = matches!(status.state, TaskState::Starting | TaskState::Running)
+        let is_long_running = service.spec.job.is_none();
+        let begins_single_run = matches!(status.state, TaskState::Starting | TaskState::Running)
             && status.generation == service.generation
             && job::runs_at_most_once(service, slot);
+
         if job::is_final(service, slot, status) {
             stored.begun.remove(id);
             stored.tasks.insert(id.clone(), status.clone());
-        } else if begins
-            && stored
-                .begun
-                .get(id)
-                .is_none_or(|known| (known.state, known.generation) != (status.state, status.generation))
-        {
+        } else if begins_single_run && !stored.has_recorded_start(id, status) {
             stored.tasks.remove(id);
             stored.begun.insert(id.clone(), status.clone());
-        } else if lasting && !status.state.is_end() && stored.tasks.remove(id).is_some() {
+        } else if is_long_running && !status.state.is_end() && stored.tasks.remove(id).is_some() {
             // The slot was asked to run again. A rollback must not find the old end.
             stored.stays.remove(id);
             return self.write(&stored);
         } else {
             return Ok(());
         }
-        if lasting {
+
+        if is_long_running {
             let from = intent.revision;
             stored.stays.insert(id.clone(), Stay { from, until: None });
         }
@@ -152,7 +167,7 @@ impl EndedJobs {
         self.write(&stored)
     }
 
-    /// Notes the slots of lasting services that have left this node.
+    /// Records which slots of long-running services have left this node.
     pub(crate) fn follow(&self, intent: &Intent, me: NodeId) {
         let mut stored = self.lock();
         let Stored { stays, begun, .. } = &mut *stored;
@@ -185,22 +200,32 @@ impl EndedJobs {
 }
 
 impl Stored {
+    fn has_recorded_start(&self, id: &EndpointId, status: &TaskStatus) -> bool {
+        self.begun
+            .get(id)
+            .is_some_and(|known| known.state == status.state && known.generation == status.generation)
+    }
+
+    /// Drops the reports that are no longer needed.
     fn prune(&mut self, intent: &Intent, me: NodeId) {
         // After a reboot the intent may be older than a report.
         self.tasks
             .retain(|id, status| status.generation > intent.revision || is_final(intent, id, status));
-        let logged = self.tasks.iter().filter(|(id, _)| !is_placed_on(intent, me, id));
-        let mut logged: Vec<_> = logged.map(|(id, status)| (status.at, id.clone())).collect();
-        logged.sort_unstable();
-        for (_, oldest) in logged.iter().rev().skip(JobProgress::LISTED as usize) {
+
+        // The reports of slots that have left this node only name their logs, so the newest ones suffice.
+        let departed = self.tasks.iter().filter(|(id, _)| !is_placed_on(intent, me, id));
+        let mut departed: Vec<_> = departed.map(|(id, status)| (status.at, id.clone())).collect();
+        departed.sort_unstable();
+        for (_, oldest) in departed.iter().rev().skip(JobProgress::LISTED as usize) {
             self.tasks.remove(oldest);
         }
+
         self.stays
             .retain(|id, _| self.tasks.contains_key(id) || self.begun.contains_key(id));
     }
 }
 
-fn read(file: &Path) -> io::Result<Stored> {
+fn read_file(file: &Path) -> io::Result<Stored> {
     match std::fs::read(file) {
         Ok(bytes) => Ok(serde_json::from_slice(&bytes)?),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(Stored::default()),
@@ -209,7 +234,7 @@ fn read(file: &Path) -> io::Result<Stored> {
 }
 
 /// This node's slots that can end for good, with their generations.
-fn can_end(intent: &Intent, me: NodeId) -> BTreeMap<EndpointId, u64> {
+fn slots_that_can_end(intent: &Intent, me: NodeId) -> BTreeMap<EndpointId, u64> {
     let slots = intent.tasks_on(me).filter_map(|(name, service, slot)| {
         let (spec, generation) = service.template(slot);
         (job::can_complete(spec) || job::can_fail(spec)).then(|| (EndpointId::task(name, slot), generation))

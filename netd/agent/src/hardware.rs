@@ -1,10 +1,10 @@
-//! Describes this machine for placement, and for the sizes of the eBPF maps.
+//! Describes this machine's CPUs and memory. They guide the placement of tasks, and the sizes of the eBPF maps.
 
 use std::{net::IpAddr, sync::OnceLock};
 
 use model::{intent::Machine, spec::Resources};
 
-/// `address` is the current data-path address.
+/// Describes this machine for the managers. `address` is where it receives tunnel traffic.
 pub(crate) fn describe(address: IpAddr) -> Machine {
     Machine {
         os: std::env::consts::OS.into(),
@@ -14,20 +14,20 @@ pub(crate) fn describe(address: IpAddr) -> Machine {
     }
 }
 
-/// Reads the hardware only once.
+/// Returns the CPUs and memory, each 0 if unknown. They are read once and cached.
 pub fn capacity() -> Resources {
     static CAPACITY: OnceLock<Resources> = OnceLock::new();
     *CAPACITY.get_or_init(|| Resources {
         // Count only the CPUs that this process may use; its tasks get no others.
-        cpu_milli: std::thread::available_parallelism().map_or(0, |n| n.get() as u64 * 1000),
+        cpu_milli: std::thread::available_parallelism().map_or(0, |cpus| cpus.get() as u64 * 1000),
         memory: std::fs::read_to_string("/proc/meminfo").map_or(0, |text| total_memory(&text)),
     })
 }
 
 /// Total memory in bytes, or 0 if unknown.
 fn total_memory(meminfo: &str) -> u64 {
-    let line = meminfo.lines().find_map(|l| l.strip_prefix("MemTotal:"));
-    let kib = line.and_then(|l| l.trim().strip_suffix("kB")?.trim().parse::<u64>().ok());
+    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"));
+    let kib = line.and_then(|line| line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok());
     kib.unwrap_or(0).saturating_mul(1024)
 }
 

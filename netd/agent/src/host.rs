@@ -1,4 +1,8 @@
 //! Reads the host's addresses, underlay MTU, uplinks and kernel capabilities.
+//!
+//! The *underlay* is the host's network, which carries the VXLAN tunnel between nodes. The reconciler calls
+//! [`read_host`] before it programs the kernel. The other functions serve the choice of addresses and subnets.
+//! They block on netlink.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,33 +24,33 @@ pub(crate) const PROBE_ADDRESS6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0
 const ETHERNET_MTU: u32 = 1500;
 /// `RT_TABLE_LOCAL` and `RTPROT_KERNEL` of linux/rtnetlink.h.
 const TABLE_LOCAL: u32 = 255;
-const BY_KERNEL: u8 = 2;
+const RTPROT_KERNEL: u8 = 2;
 
-/// Names of devices that netd makes on the host's side.
+/// Whether `name` is one of netd's tunnel devices, or the host's end of one of its veth pairs.
 fn is_netd_device(name: &str) -> bool {
     name == overlay::names::VXLAN || name == overlay::names::ENCRYPTED_VXLAN || name.starts_with("nv")
 }
 
 /// Whether the kernel has IPv6. Constant until reboot.
 pub fn has_ipv6() -> bool {
-    static HAS: OnceLock<bool> = OnceLock::new();
-    *HAS.get_or_init(|| kernel::fabric::abilities().ipv6)
+    static HAS_IPV6: OnceLock<bool> = OnceLock::new();
+    *HAS_IPV6.get_or_init(|| kernel::fabric::abilities().ipv6)
 }
 
-/// Addresses that others may reach this host by, in the kernel's order: not of loopback, link scope or our own devices.
+/// Lists the addresses at which others may reach this host, in the kernel's order.
 pub fn local_addresses() -> Result<Vec<LocalAddress>, RtnlError> {
     let mut rtnl = Rtnl::open()?;
     let links = rtnl.links()?;
-    let all = rtnl.addresses()?;
-    let usable = addresses(&links, &all);
-    let name = |index| links.iter().find(|l| l.index == index).map(|l| l.name.clone());
-    Ok(all
+    let assigned = rtnl.addresses()?;
+    let usable = addresses(&links, &assigned);
+    Ok(assigned
         .iter()
-        .filter(|a| !a.tentative && !a.net.addr().is_loopback() && usable.contains(&a.net.addr()))
-        .filter_map(|a| {
+        .filter(|entry| !entry.tentative && !entry.net.addr().is_loopback() && usable.contains(&entry.net.addr()))
+        .filter_map(|entry| {
+            let link = links.iter().find(|link| link.index == entry.index)?;
             Some(LocalAddress {
-                interface: name(a.index)?,
-                address: a.net.addr(),
+                interface: link.name.clone(),
+                address: entry.net.addr(),
             })
         })
         .collect())
@@ -54,40 +58,56 @@ pub fn local_addresses() -> Result<Vec<LocalAddress>, RtnlError> {
 
 /// Whether this host holds `address` as a floating address.
 pub(crate) fn holds_floating(address: IpAddr) -> bool {
-    let held = Rtnl::open().and_then(|mut rtnl| rtnl.floating_addresses());
-    held.is_ok_and(|held| held.iter().any(|a| a.net.addr() == address))
+    let floating = Rtnl::open().and_then(|mut rtnl| rtnl.floating_addresses());
+    floating.is_ok_and(|floating| floating.iter().any(|entry| entry.net.addr() == address))
 }
 
-/// Address of this host that the kernel would choose to speak to `to`; nothing is sent.
+/// Returns the source address that the kernel would use for packets to `to`. Nothing is sent.
 pub fn source_towards(to: IpAddr) -> Option<IpAddr> {
-    let route = Rtnl::open().and_then(|mut r| r.way_to(to)).ok()?;
-    route.source.filter(|s| !s.is_loopback())
+    let route = Rtnl::open().and_then(|mut rtnl| rtnl.way_to(to)).ok()?;
+    route.source.filter(|source| !source.is_loopback())
 }
 
 /// All local addresses, including 127.0.0.1. Omits tentative ones (RFC 4862 5.4); the kernel sends an event when they
 /// become valid.
-fn addresses(links: &[Link], all: &[Address]) -> BTreeSet<IpAddr> {
-    devices(links, all).into_values().flatten().collect()
+fn addresses(links: &[Link], assigned: &[Address]) -> BTreeSet<IpAddr> {
+    devices(links, assigned).into_values().flatten().collect()
+}
+
+/// Rules out link-local addresses, IPv6 multicast, and all loopback addresses except 127.0.0.1.
+fn is_usable_address(ip: IpAddr) -> bool {
+    match ip {
+        IpAddr::V4(ip) => !ip.is_link_local() && (!ip.is_loopback() || ip == Ipv4Addr::LOCALHOST),
+        IpAddr::V6(ip) => !ip.is_loopback() && !ip.is_unicast_link_local() && !ip.is_multicast(),
+    }
+}
+
+/// Whether a subnet is neither link-local nor multicast.
+fn is_routable(subnet: &IpNet) -> bool {
+    match subnet.network() {
+        IpAddr::V4(ip) => !ip.is_link_local() && !ip.is_multicast(),
+        IpAddr::V6(ip) => !ip.is_unicast_link_local() && !ip.is_multicast(),
+    }
 }
 
 /// [`addresses`] by device.
-fn devices(links: &[Link], all: &[Address]) -> BTreeMap<String, BTreeSet<IpAddr>> {
-    let by_index: BTreeMap<u32, &Link> = links.iter().map(|l| (l.index, l)).collect();
-    let usable = |a: &IpAddr| match a {
-        IpAddr::V4(a) => !a.is_link_local() && (!a.is_loopback() || *a == Ipv4Addr::LOCALHOST),
-        IpAddr::V6(a) => !a.is_loopback() && !a.is_unicast_link_local() && !a.is_multicast(),
-    };
-    let mut out: BTreeMap<String, BTreeSet<IpAddr>> = BTreeMap::new();
-    for a in all.iter().filter(|a| !a.tentative) {
-        let device = by_index.get(&a.index).filter(|l| !is_netd_device(&l.name));
-        if let Some(l) = device.filter(|_| usable(&a.net.addr())) {
-            out.entry(l.name.clone()).or_default().insert(a.net.addr());
+fn devices(links: &[Link], assigned: &[Address]) -> BTreeMap<String, BTreeSet<IpAddr>> {
+    let by_index: BTreeMap<u32, &Link> = links.iter().map(|link| (link.index, link)).collect();
+    let mut by_device: BTreeMap<String, BTreeSet<IpAddr>> = BTreeMap::new();
+    for entry in assigned {
+        let Some(link) = by_index.get(&entry.index) else {
+            continue;
+        };
+        let ip = entry.net.addr();
+        if !entry.tentative && !is_netd_device(&link.name) && is_usable_address(ip) {
+            by_device.entry(link.name.clone()).or_default().insert(ip);
         }
     }
-    out
+    by_device
 }
 
-/// Destinations that only a `local` route makes this host's, each with its device. Google Cloud's balancers use them.
+/// Lists the destinations that belong to this host only by a `local` route, each with its device. Google Cloud's
+/// load balancers use such routes.
 pub fn local_routes() -> Result<BTreeMap<IpNet, String>, RtnlError> {
     let mut rtnl = Rtnl::open()?;
     Ok(local_routes_among(&rtnl.links()?, &rtnl.routes_of_any_kind()?))
@@ -95,16 +115,21 @@ pub fn local_routes() -> Result<BTreeMap<IpNet, String>, RtnlError> {
 
 fn local_routes_among(links: &[Link], routes: &[Route]) -> BTreeMap<IpNet, String> {
     // The kernel's own routes repeat the addresses. Other tables serve transparent proxies, for marked packets alone.
-    let added = routes
-        .iter()
-        .filter(|r| r.kind == RouteKind::Local && r.table == TABLE_LOCAL && r.protocol != BY_KERNEL);
-    let usable = added.filter(|r| !r.to.addr().is_unspecified() && !r.to.addr().is_loopback());
+    let added = routes.iter().filter(|route| {
+        route.kind == RouteKind::Local && route.table == TABLE_LOCAL && route.protocol != RTPROT_KERNEL
+    });
+    let usable = added.filter(|route| !route.to.addr().is_unspecified() && !route.to.addr().is_loopback());
     usable
-        .filter_map(|r| Some((r.to, links.iter().find(|l| l.index == r.index)?.name.clone())))
+        .filter_map(|route| {
+            Some((
+                route.to,
+                links.iter().find(|link| link.index == route.index)?.name.clone(),
+            ))
+        })
         .collect()
 }
 
-/// The host as a pass sees it.
+/// A snapshot of the host's network configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Host {
     /// See [`addresses`].
@@ -129,63 +154,79 @@ pub struct Host {
 
 /// Devices on which packets for tasks may arrive: all with an address or a route, except loopback and ours. Replies may
 /// arrive on a device without a default route, and an unnumbered one (as for BGP) has only routes.
-fn ingress_devices(links: &[Link], all: &[Address], routes: &[Route]) -> BTreeSet<String> {
-    let loopbacks: BTreeSet<&str> = links.iter().filter(|l| l.loopback).map(|l| l.name.as_str()).collect();
-    let mut out: BTreeSet<String> = devices(links, all).into_keys().collect();
-    let is_unicast = |r: &&Route| match r.to {
-        IpNet::V4(to) => !to.network().is_link_local() && !to.network().is_multicast(),
-        IpNet::V6(to) => !to.network().is_unicast_link_local() && !to.network().is_multicast(),
-    };
-    let routed: BTreeSet<u32> = routes.iter().filter(is_unicast).map(|r| r.index).collect();
-    let of_routes = links
+fn ingress_devices(links: &[Link], assigned: &[Address], routes: &[Route]) -> BTreeSet<String> {
+    let loopbacks: BTreeSet<&str> = links
         .iter()
-        .filter(|l| routed.contains(&l.index) && !is_netd_device(&l.name));
-    out.extend(of_routes.map(|l| l.name.clone()));
-    out.retain(|name| !loopbacks.contains(name.as_str()));
-    out
+        .filter(|link| link.loopback)
+        .map(|link| link.name.as_str())
+        .collect();
+    let mut names: BTreeSet<String> = devices(links, assigned).into_keys().collect();
+
+    let routed: BTreeSet<u32> = routes
+        .iter()
+        .filter(|route| is_routable(&route.to))
+        .map(|route| route.index)
+        .collect();
+    let routed_links = links
+        .iter()
+        .filter(|link| routed.contains(&link.index) && !is_netd_device(&link.name));
+    names.extend(routed_links.map(|link| link.name.clone()));
+    names.retain(|name| !loopbacks.contains(name.as_str()));
+    names
 }
 
+/// Reads the host's devices, addresses and routes. `vtep` is the local address of the VXLAN tunnel.
 pub fn read_host(rtnl: &mut Rtnl, vtep: IpAddr) -> Result<Host, RtnlError> {
     let links = rtnl.links()?;
-    let all = rtnl.addresses()?;
-    let by_index: BTreeMap<u32, &Link> = links.iter().map(|l| (l.index, l)).collect();
-    let holder = all
+    let assigned = rtnl.addresses()?;
+    let by_index: BTreeMap<u32, &Link> = links.iter().map(|link| (link.index, link)).collect();
+    let underlay = assigned
         .iter()
-        .find(|a| a.net.addr() == vtep)
-        .and_then(|a| by_index.get(&a.index));
+        .find(|entry| entry.net.addr() == vtep)
+        .and_then(|entry| by_index.get(&entry.index));
+
     let mut routes = rtnl.routes_of_any_kind()?;
     let local_routes = local_routes_among(&links, &routes);
-    routes.retain(|r| r.kind == RouteKind::Unicast);
-    let defaults = routes.iter().filter(|r| r.is_default());
+    routes.retain(|route| route.kind == RouteKind::Unicast);
+    let defaults = routes.iter().filter(|route| route.is_default());
     let mut uplinks: BTreeSet<String> = defaults
-        .filter_map(|r| Some(by_index.get(&r.index)?.name.clone()))
+        .filter_map(|route| Some(by_index.get(&route.index)?.name.clone()))
         .collect();
-    uplinks.extend(holder.filter(|l| !l.loopback).map(|l| l.name.clone()));
-    let with_address: BTreeSet<u32> = all.iter().map(|a| a.index).collect();
+    uplinks.extend(underlay.filter(|link| !link.loopback).map(|link| link.name.clone()));
+
+    let with_address: BTreeSet<u32> = assigned.iter().map(|entry| entry.index).collect();
     let netdevs = links
         .iter()
-        .filter(|l| !l.loopback && !is_netd_device(&l.name) && l.up && with_address.contains(&l.index))
-        .map(|l| l.index)
+        .filter(|link| !link.loopback && !is_netd_device(&link.name) && link.up && with_address.contains(&link.index))
+        .map(|link| link.index)
         .collect();
+
     Ok(Host {
-        addresses: addresses(&links, &all),
-        devices: devices(&links, &all),
+        addresses: addresses(&links, &assigned),
+        devices: devices(&links, &assigned),
         floating: devices(&links, &rtnl.floating_addresses()?),
         local_routes,
         // A lone host without a network has only its loopback. Its tasks must fit the link that comes later.
-        underlay: holder.map(|l| (l.name.clone(), if vtep.is_loopback() { ETHERNET_MTU } else { l.mtu })),
-        ingress_devices: ingress_devices(&links, &all, &routes),
+        underlay: underlay.map(|link| {
+            (
+                link.name.clone(),
+                if vtep.is_loopback() { ETHERNET_MTU } else { link.mtu },
+            )
+        }),
+        ingress_devices: ingress_devices(&links, &assigned, &routes),
         uplinks,
         netdevs,
         l3_devices: links
             .iter()
-            .filter(|l| l.up && l.mac.is_none())
-            .map(|l| l.index)
+            .filter(|link| link.up && link.mac.is_none())
+            .map(|link| link.index)
             .collect(),
     })
 }
 
-/// The device to which the plain tunnel is confined. A missing one counts, since that is when packets would stray.
+/// Returns the device to which the unencrypted tunnel must be bound, or `None` if it may use any.
+///
+/// A missing device is still returned, because that is exactly when packets would leave by another one.
 pub fn tunnel_device(
     rtnl: &mut Rtnl,
     named: &NamedDevice,
@@ -200,27 +241,36 @@ pub fn tunnel_device(
         NamedDevice::Advertised(_) | NamedDevice::Holder(_) => is_vpn(link),
     });
     if confines && matches!(named, NamedDevice::Holder(_)) {
-        // The gateway of a site has some peers on its own side of the VPN.
-        let routes = rtnl.routes()?;
-        let best = |peer: IpAddr| {
-            let matching = routes
-                .iter()
-                .filter(|route| route.to.prefix_len() > 1 && route.to.contains(&peer));
-            matching.max_by_key(|route| route.to.prefix_len())
-        };
-        let (inside, outside): (Vec<_>, Vec<_>) = peers
-            .filter_map(best)
-            .partition(|route| link.as_ref().is_some_and(|link| link.index == route.index));
-        // While the VPN's routes are missing, a wider route through a gateway matches its peers too.
-        confines = outside.iter().all(|route| inside.is_empty() && route.via.is_some());
+        confines = are_peers_behind_vpn(link.as_ref(), &rtnl.routes()?, peers);
     }
     Ok(confines.then(|| name.clone()))
+}
+
+/// Whether all peers are meant to be reached through `vpn`, which is `None` while the device is missing.
+///
+/// That does not hold on the gateway of a site, which has some peers on its own side of the VPN.
+fn are_peers_behind_vpn(vpn: Option<&Link>, routes: &[Route], peers: impl Iterator<Item = IpAddr>) -> bool {
+    let (inside, outside): (Vec<_>, Vec<_>) = peers
+        .filter_map(|peer| most_specific_route(routes, peer))
+        .partition(|route| vpn.is_some_and(|vpn| vpn.index == route.index));
+    // While the VPN's routes are missing, a wider route through a gateway matches its peers too.
+    outside.is_empty() || (inside.is_empty() && outside.iter().all(|route| route.via.is_some()))
+}
+
+/// Finds the longest prefix that matches `to`. Ignores default routes, also when they are split into two /1s.
+fn most_specific_route(routes: &[Route], to: IpAddr) -> Option<&Route> {
+    routes
+        .iter()
+        .filter(|route| route.to.prefix_len() > 1 && route.to.contains(&to))
+        .max_by_key(|route| route.to.prefix_len())
 }
 
 fn is_vpn(link: &Link) -> bool {
     matches!(link.kind.as_deref(), Some("wireguard" | "tun" | "xfrm"))
 }
 
+/// Returns whether a VPN's device is up. A missing device counts as down.
+///
 /// `None` for a device whose peers may lie behind a gateway, such as a card or a tap.
 pub fn vpn_state(rtnl: &mut Rtnl, device: &str) -> Result<Option<overlay::VpnState>, RtnlError> {
     Ok(match rtnl.link(device)? {
@@ -233,45 +283,49 @@ pub fn vpn_state(rtnl: &mut Rtnl, device: &str) -> Result<Option<overlay::VpnSta
 /// Local addresses that policy rules route through a table other than `main`, with that table. Found by a route lookup
 /// for a destination that only default routes match.
 pub fn source_route_tables(rtnl: &mut Rtnl, addresses: &BTreeSet<IpAddr>) -> Result<BTreeMap<IpAddr, u32>, RtnlError> {
-    let by_source = |r: &PolicyRule| r.from.prefix_len() > 0 && r.protocol != kernel::rtnl::PROTOCOL;
+    let by_source = |rule: &PolicyRule| rule.from.prefix_len() > 0 && rule.protocol != kernel::rtnl::PROTOCOL;
     if !rtnl.rules()?.iter().any(by_source) {
         return Ok(BTreeMap::new());
     }
-    let mut table = |a: &IpAddr| {
-        let to = if a.is_ipv4() {
+
+    let mut tables = BTreeMap::new();
+    for &source in addresses.iter().filter(|ip| !ip.is_loopback()) {
+        let to = if source.is_ipv4() {
             PROBE_ADDRESS.into()
         } else {
             PROBE_ADDRESS6.into()
         };
-        // Without a route from that address, no reply leaves anyway.
-        rtnl.way_from(Some(*a), to).ok().map(|route| route.table)
-    };
-    let of = addresses.iter().filter(|a| !a.is_loopback());
-    let all = of.filter_map(|a| Some((*a, table(a)?)));
-    Ok(all.filter(|(_, table)| *table != kernel::rtnl::TABLE_MAIN).collect())
+        // A failed lookup is skipped: without a route from that address, no reply leaves anyway.
+        if let Ok(route) = rtnl.way_from(Some(source), to)
+            && route.table != kernel::rtnl::TABLE_MAIN
+        {
+            tables.insert(source, route.table);
+        }
+    }
+    Ok(tables)
 }
 
 /// Ranges that no network may overlap: the host's routed subnets, except default routes, loopback and ours. Includes
 /// its addresses, which may have no route (Google Cloud assigns /32s).
 pub fn routed_subnets() -> Result<BTreeSet<IpNet>, RtnlError> {
     let mut rtnl = Rtnl::open()?;
-    let links: BTreeMap<u32, Link> = rtnl.links()?.into_iter().map(|l| (l.index, l)).collect();
-    let foreign = |index: u32| {
+    let links: BTreeMap<u32, Link> = rtnl.links()?.into_iter().map(|link| (link.index, link)).collect();
+    let is_foreign = |index: u32| {
         links
             .get(&index)
-            .is_none_or(|l| !is_netd_device(&l.name) && !l.loopback)
+            .is_none_or(|link| !is_netd_device(&link.name) && !link.loopback)
     };
     let own = addresses(&rtnl.links()?, &rtnl.addresses()?);
-    let own = own.into_iter().filter(|a| !a.is_loopback()).map(IpNet::from);
+    let own = own.into_iter().filter(|ip| !ip.is_loopback()).map(IpNet::from);
+
     let routes = rtnl.routes()?;
     Ok(routes
         .into_iter()
-        .filter(|r| r.protocol != kernel::rtnl::PROTOCOL && foreign(r.index) && r.to.prefix_len() > 0)
-        .map(|r| r.to.trunc())
-        .filter(|n| match n {
-            IpNet::V4(n) => !n.network().is_multicast() && !n.network().is_link_local() && !n.network().is_loopback(),
-            IpNet::V6(n) => !n.network().is_multicast() && !n.network().is_unicast_link_local(),
+        .filter(|route| {
+            route.protocol != kernel::rtnl::PROTOCOL && is_foreign(route.index) && route.to.prefix_len() > 0
         })
+        .map(|route| route.to.trunc())
+        .filter(|subnet| is_routable(subnet) && !matches!(subnet.network(), IpAddr::V4(ip) if ip.is_loopback()))
         .chain(own)
         .collect())
 }

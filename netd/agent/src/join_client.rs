@@ -1,4 +1,8 @@
-//! Joining, from the node's side: token -> CA pinned -> certificate -> mTLS -> gossip keys and intent.
+//! Joins a cluster, from the side of the new node.
+//!
+//! 1. The node connects to a manager, and checks its CA against the hash (the *pin*) in the join token.
+//! 2. It presents the token's secret and a signing request, and receives its certificate.
+//! 3. It reconnects with mutual TLS, and receives the gossip keys and the *intent*, the cluster's state.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -10,14 +14,16 @@ use model::{
     error::{ApiError, Code},
     intent::{Availability, Intent},
 };
-use netd_identity::{Credentials, IdentityError, JoinToken, NodeKey, Tls, connect_pinned};
+use netd_identity::{Credentials, IdentityError, JoinToken, NodeKey, PeerId, Tls, connect_pinned};
 use netd_rpc::{
     HANDSHAKE, IntentWatch, MAX_DOWN, MAX_JOIN, frame,
     message::{JoinAnswer, JoinRequest, ListAnswer, Opening, ToManager, ToNode, with},
 };
 use netd_sync::watch;
 use rustls::pki_types::pem::PemObject;
+use serde::de::DeserializeOwned;
 use tokio::{net::TcpStream, time::timeout};
+use tokio_rustls::client::TlsStream;
 
 use crate::dispatcher_client::{DispatcherClient, DispatcherClientConfig};
 
@@ -101,18 +107,15 @@ pub async fn join(
 }
 
 /// Exchanges a token for a certificate, the first half of a join. A known key keeps its node id.
+///
+/// Returns the credentials without gossip keys, and the values of [`Joined::seen`] and [`Joined::gossip`].
 pub async fn request_certificate(
     token: &JoinToken,
     addr: SocketAddr,
     key: &NodeKey,
     offer: &JoinOffer<'_>,
 ) -> Result<(Credentials, IpAddr, Vec<SocketAddr>), JoinError> {
-    let connect = |why: String| JoinError::Connect { addr, why };
-    let timed_out = |_| connect(format!("no answer within {} s", HANDSHAKE.as_secs()));
-    let (mut stream, manager) = timeout(HANDSHAKE, connect_pinned(addr, token.pin))
-        .await
-        .map_err(timed_out)?
-        .map_err(|e| connect_error(addr, e))?;
+    let (mut stream, manager) = connect_with_token(token, addr).await?;
     let request = Opening::Join(JoinRequest {
         secret: token.secret.to_vec(),
         csr: key.csr(offer.hostname)?,
@@ -122,39 +125,20 @@ pub async fn request_certificate(
         behind_nat: offer.behind_nat,
         version: Some(env!("CARGO_PKG_VERSION").to_owned()),
     });
-    let exchange = async {
-        frame::write(&mut stream, &request).await?;
-        frame::read::<Result<JoinAnswer, ApiError>>(&mut stream, MAX_JOIN).await
-    };
-    let answer = timeout(ANSWER_TIMEOUT, exchange)
-        .await
-        .map_err(|_| JoinError::Answer("it did not arrive in time".into()))?
-        .map_err(|e| JoinError::Answer(e.to_string()))?
-        .map_err(JoinError::Refused)?;
+    let answer: JoinAnswer = exchange(&mut stream, &request).await?;
     if answer.cluster != manager.cluster || !matches_pin(&answer.issued.ca, token) {
         return Err(JoinError::Answer("it is for another cluster".into()));
     }
-    let (seen, gossip) = (answer.seen, answer.gossip.clone());
+
+    let seen = answer.seen;
+    let gossip = answer.gossip.clone();
     Ok((answer.into_credentials(addr), seen, gossip))
 }
 
 /// Asks the manager at `addr` for all managers' addresses. Read-only.
 pub async fn list_managers(token: &JoinToken, addr: SocketAddr) -> Result<Vec<String>, JoinError> {
-    let connect = |why: String| JoinError::Connect { addr, why };
-    let timed_out = |_| connect(format!("no answer within {} s", HANDSHAKE.as_secs()));
-    let (mut stream, manager) = timeout(HANDSHAKE, connect_pinned(addr, token.pin))
-        .await
-        .map_err(timed_out)?
-        .map_err(|e| connect_error(addr, e))?;
-    let exchange = async {
-        frame::write(&mut stream, &Opening::List(token.secret.to_vec())).await?;
-        frame::read::<Result<ListAnswer, ApiError>>(&mut stream, MAX_JOIN).await
-    };
-    let answer = timeout(ANSWER_TIMEOUT, exchange)
-        .await
-        .map_err(|_| JoinError::Answer("it did not arrive in time".into()))?
-        .map_err(|e| JoinError::Answer(e.to_string()))?
-        .map_err(JoinError::Refused)?;
+    let (mut stream, manager) = connect_with_token(token, addr).await?;
+    let answer: ListAnswer = exchange(&mut stream, &Opening::List(token.secret.to_vec())).await?;
     if answer.cluster != manager.cluster {
         return Err(JoinError::Answer("it is for another cluster".into()));
     }
@@ -167,11 +151,39 @@ pub async fn leave(credentials: &Credentials, key: &NodeKey) -> Result<(), ApiEr
         me: credentials.node,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         tls: Arc::new(Tls::new(credentials, key)?),
-        seed_managers: credentials.managers.iter().filter_map(|m| m.parse().ok()).collect(),
+        seed_managers: credentials
+            .managers
+            .iter()
+            .filter_map(|address| address.parse().ok())
+            .collect(),
         local: watch::channel(None).1,
         intent: IntentWatch::new(Arc::default()),
     });
     to_manager.leave().await
+}
+
+/// Connects to a manager whose CA matches the token's pin.
+async fn connect_with_token(token: &JoinToken, addr: SocketAddr) -> Result<(TlsStream<TcpStream>, PeerId), JoinError> {
+    match timeout(HANDSHAKE, connect_pinned(addr, token.pin)).await {
+        Ok(connected) => connected.map_err(|e| connect_error(addr, e)),
+        Err(_) => Err(JoinError::Connect {
+            addr,
+            why: format!("no answer within {} s", HANDSHAKE.as_secs()),
+        }),
+    }
+}
+
+/// Sends a request, and reads the manager's answer.
+async fn exchange<T: DeserializeOwned>(stream: &mut TlsStream<TcpStream>, request: &Opening) -> Result<T, JoinError> {
+    let round_trip = async {
+        frame::write(stream, request).await?;
+        frame::read::<Result<T, ApiError>>(stream, MAX_JOIN).await
+    };
+    timeout(ANSWER_TIMEOUT, round_trip)
+        .await
+        .map_err(|_| JoinError::Answer("it did not arrive in time".into()))?
+        .map_err(|e| JoinError::Answer(e.to_string()))?
+        .map_err(JoinError::Refused)
 }
 
 fn connect_error(addr: SocketAddr, e: std::io::Error) -> JoinError {
@@ -192,8 +204,8 @@ fn connect_error(addr: SocketAddr, e: std::io::Error) -> JoinError {
 fn matches_pin(ca: &str, token: &JoinToken) -> bool {
     use ring::digest::{SHA256, digest};
     let mut roots = rustls::pki_types::CertificateDer::pem_slice_iter(ca.as_bytes());
-    // While the CA changes there are two.
-    roots.any(|root| root.is_ok_and(|d| digest(&SHA256, &d).as_ref() == token.pin))
+    // During a rotation of the CA, the bundle has two roots.
+    roots.any(|root| root.is_ok_and(|der| digest(&SHA256, &der).as_ref() == token.pin))
 }
 
 /// Opens a stream and reads the gossip keys and the full intent.
@@ -210,10 +222,11 @@ async fn fetch_keys_and_intent(
         version: env!("CARGO_PKG_VERSION").to_owned(),
     };
     frame::write(&mut stream, &hello).await?;
+
     let mut keys = None;
     loop {
         match frame::read(&mut stream, MAX_DOWN).await? {
-            ToNode::Welcome { keys: k } => keys = Some(k),
+            ToNode::Welcome { keys: received } => keys = Some(received),
             ToNode::Delta(delta) => {
                 let mut intent = Intent::default();
                 let applied = intent.apply(*delta);

@@ -1,4 +1,11 @@
-//! Renews the leases of this node's tasks with `stop_when_cut_off_ms`, and lifts its fences (docs/design/volumes.md#fences).
+//! Keeps a task from running twice when its node is cut off from the managers.
+//!
+//! A task with `stop_when_cut_off_ms` runs under a *lease*. netd renews it by confirming with the leader that
+//! its *intent*, its copy of the cluster state, is current. It writes the time of each renewal to a file, and
+//! netd-run stops a task whose lease has run out.
+//!
+//! When such a task moves away, a *fence* delays its successor. This node lifts the fence as soon as the task
+//! has stopped. See `docs/design/volumes.md#fences`.
 
 use std::{
     collections::BTreeMap,
@@ -15,114 +22,123 @@ use tokio::time::{sleep, timeout};
 use crate::Agent;
 
 /// Interval of checks while this node has a lease or a fence.
-const TICK: Duration = Duration::from_millis(100);
-/// A lease is renewed so often in its time, so that a few failures stop no task.
-const RENEWALS: u32 = 5;
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// Renewals within one lease's duration, so that a few failures stop no task.
+const RENEWALS_PER_LEASE: u32 = 5;
 /// Longest wait for a manager. The next try may reach another one.
-const ASKING: Duration = Duration::from_secs(2);
+const MANAGER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The tasks that this view may run, each with its time.
-fn wanted(agent: &Agent, intent: &Intent) -> BTreeMap<EndpointId, Duration> {
+/// Returns the leased tasks that `intent` lets this node run, each with the duration of its lease.
+fn lease_durations(agent: &Agent, intent: &Intent) -> BTreeMap<EndpointId, Duration> {
     let leased = fences::leased(intent, agent.me);
     leased
         .filter_map(|(name, spec, slot)| {
-            Some((
-                EndpointId::task(name, slot),
-                Duration::from_millis(spec.fields.stop_when_cut_off_ms?),
-            ))
+            let duration = Duration::from_millis(spec.fields.stop_when_cut_off_ms?);
+            Some((EndpointId::task(name, slot), duration))
         })
         .collect()
 }
 
-fn may_run(agent: &Agent, id: &EndpointId) -> bool {
+fn may_be_running(agent: &Agent, id: &EndpointId) -> bool {
     let is_attached = agent.endpoints().get(id).is_some();
     is_attached || agent.tasks.slot_holder(id).is_some()
 }
 
-pub(crate) async fn keep(agent: Arc<Agent>) {
+/// Renews leases and lifts fences. Sleeps while this node has neither.
+pub(crate) async fn renew_leases(agent: Arc<Agent>) {
     let path = agent.config.node.run_dir.join(Leases::FILE);
-    let mut written: Leases = fs::read(&path)
-        .ok()
-        .and_then(|json| serde_json::from_slice(&json).ok())
-        .unwrap_or_default();
-    let (mut intents, mut renewed) = (agent.intent_changes(), None::<Instant>);
-    let (mut revision, mut tasks) = (0, BTreeMap::new());
+    let mut written = read_leases(&path).unwrap_or_default();
+    let mut intents = agent.intent_changes();
+    let mut renewed_at: Option<Instant> = None;
+    let mut revision = 0;
+    let mut tasks = BTreeMap::new();
     loop {
         let intent = intents.borrow_and_update().clone();
         if revision != intent.revision {
-            (revision, tasks) = (intent.revision, wanted(&agent, &intent));
+            revision = intent.revision;
+            tasks = lease_durations(&agent, &intent);
         }
+
         let mut leases = written.clone();
         // A task that is stopping keeps the rest of its lease.
-        leases.0.retain(|id, _| tasks.contains_key(id) || may_run(&agent, id));
-        let is_due = tasks
-            .iter()
-            .any(|(id, time)| !leases.0.contains_key(id) || renewed.is_none_or(|at| at.elapsed() >= *time / RENEWALS));
-        let asked = Instant::now();
-        if is_due && let Some((at_ms, confirmed)) = confirm(&agent).await {
-            leases
-                .0
-                .extend(wanted(&agent, &confirmed).into_keys().map(|id| (id, at_ms)));
-            renewed = Some(asked);
+        leases
+            .0
+            .retain(|id, _| tasks.contains_key(id) || may_be_running(&agent, id));
+        let is_due = tasks.iter().any(|(id, duration)| {
+            !leases.0.contains_key(id) || renewed_at.is_none_or(|at| at.elapsed() >= *duration / RENEWALS_PER_LEASE)
+        });
+        let asked_at = Instant::now();
+        if is_due && let Some((at_ms, confirmed)) = confirm_intent(&agent).await {
+            for id in lease_durations(&agent, &confirmed).into_keys() {
+                leases.0.insert(id, at_ms);
+            }
+            renewed_at = Some(asked_at);
         }
+
         if leases != written {
-            let result = write(&path, &leases);
+            let result = write_leases(&path, &leases);
             let work = format!("write {}, so tasks with --stop-when-cut-off stop", path.display());
             netd_config::failures::note(&work, "df -h", &result);
             if result.is_ok() {
                 written = leases;
             }
         }
+
         lift_fences(&agent, &intent, &written).await;
-        sleep(TICK).await;
+        sleep(CHECK_INTERVAL).await;
+
         let is_fenced = intent
             .register()
             .writers
             .values()
             .any(|writers| writers.fences.contains_key(&agent.me));
-        if tasks.is_empty() && written.0.is_empty() && !is_fenced && intents.changed().await.is_err() {
+        let is_idle = tasks.is_empty() && written.0.is_empty() && !is_fenced;
+        if is_idle && intents.changed().await.is_err() {
             return;
         }
     }
 }
 
-/// Returns a time, and a view that was the newest after it.
-async fn confirm(agent: &Agent) -> Option<(u64, Arc<Intent>)> {
+/// Asks the leader for its revision, and waits for that intent. Returns the lease's start with the intent.
+///
+/// The clock is read before the request, so the intent was the newest at some moment after that time.
+async fn confirm_intent(agent: &Agent) -> Option<(u64, Arc<Intent>)> {
     let at_ms = ms_since_boot()?;
-    let revision = agent.to_manager.lease(ASKING).await.ok()?;
+    let revision = agent.to_manager.lease(MANAGER_TIMEOUT).await.ok()?;
     let mut intents = agent.intent_changes();
-    let confirmed = timeout(ASKING, intents.wait_for(|intent| intent.revision >= revision))
-        .await
-        .ok()?
-        .ok()?
-        .clone();
-    Some((at_ms, confirmed))
+    let arrival = intents.wait_for(|intent| intent.revision >= revision);
+    match timeout(MANAGER_TIMEOUT, arrival).await {
+        Ok(Ok(confirmed)) => Some((at_ms, confirmed.clone())),
+        _ => None,
+    }
 }
 
-/// netd-run reads the same clock. It goes on during a suspend, and nobody sets it.
+/// Reads the clock of leases, which netd-run shares. It keeps running during a suspend, and cannot be set.
 fn ms_since_boot() -> Option<u64> {
-    let seconds: f64 = fs::read_to_string("/proc/uptime")
-        .ok()?
-        .split(' ')
-        .next()?
-        .parse()
-        .ok()?;
+    let uptime = fs::read_to_string("/proc/uptime").ok()?;
+    let seconds: f64 = uptime.split(' ').next()?.parse().ok()?;
     Some((seconds * 1000.0) as u64)
 }
 
-fn write(path: &Path, leases: &Leases) -> io::Result<()> {
+fn read_leases(path: &Path) -> Option<Leases> {
+    serde_json::from_slice(&fs::read(path).ok()?).ok()
+}
+
+fn write_leases(path: &Path, leases: &Leases) -> io::Result<()> {
     let unfinished = path.with_extension("new");
     fs::write(&unfinished, serde_json::to_vec(leases)?)?;
     fs::rename(unfinished, path)
 }
 
+/// Asks the leader to lift one fence whose tasks have stopped.
+///
 /// A failure is harmless: the next round repeats it, and the fence expires by itself.
 async fn lift_fences(agent: &Agent, intent: &Intent, leases: &Leases) {
     let stopped = fences::stopped(intent, agent.me, |name, slot| {
         let id = EndpointId::task(name, slot);
-        leases.0.contains_key(&id) || may_run(agent, &id)
+        leases.0.contains_key(&id) || may_be_running(agent, &id)
     });
     if let Some(fence) = stopped.into_iter().next() {
-        let _ = agent.to_manager.lift_fence(ASKING, fence).await;
+        let _ = agent.to_manager.lift_fence(MANAGER_TIMEOUT, fence).await;
     }
 }

@@ -1,4 +1,23 @@
 //! The work that every node does for itself: endpoints, rows, gossip, names, certificates and reports.
+//!
+//! `netd-lifecycle` starts an [`Agent`] when the node becomes a member of a cluster, and the API's handlers call
+//! it. The agent combines two sources of knowledge:
+//!
+//! - The *intent* is the cluster state that the managers replicate: nodes, networks, services and placements.
+//! - The *facts* spread by gossip. They hold each node's health and *rows*, the records that it publishes about
+//!   itself and its *endpoints*. An endpoint connects a network namespace to an overlay network.
+//!
+//! From both, the *reconciler* programs the kernel. Tasks are started by a separate program, the *runner*.
+//!
+//! | area | modules |
+//! |---|---|
+//! | this host | [`address`], [`host`], [`hardware`], [`node_file`], `port_register` |
+//! | the managers | [`join_client`], [`dispatcher_client`], [`cert_renewal`], `node_report`, `manager_queries` |
+//! | other nodes | [`gossip`], `row_publisher`, `verdict`, [`floating`], [`encryption`] |
+//! | endpoints | [`endpoints`], `attach`, `drain`, `endpoint_settings`, `listener_watch`, `process_watch` |
+//! | the reconciler | [`datapath`], [`datapath_choice`], [`datapath_handle`] |
+//! | DNS | [`name_service`], [`name_table`], [`dns_server`] |
+//! | tasks | [`task_tracker`], [`runner_presence`], [`runner_socket`], [`ended_jobs`], `leases`, `task_logs` |
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 pub mod address;
@@ -89,9 +108,11 @@ const FIRST_INTENT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The values that an agent starts from.
 pub struct AgentParts {
     pub hostname: String,
+    /// This node's current addresses.
     pub now: NodeAddresses,
     /// Gossip addresses of other nodes, learned at the join.
     pub seeds: Vec<SocketAddr>,
+    /// The newest intent that this node has.
     pub known: IntentWatch,
     /// The intent comes from this node's own log, so the start waits for no other manager.
     pub has_log: bool,
@@ -122,7 +143,7 @@ pub struct Agent {
     /// Why the last intent is not on disk.
     pub save_problem: watch::Sender<Option<String>>,
     /// While this node leads: the nodes without a stream to it.
-    pub streamless: watch::Sender<std::collections::BTreeSet<NodeId>>,
+    pub streamless: watch::Sender<BTreeSet<NodeId>>,
     /// [`Agent::observed_problems`], as of the last second.
     reported_problems: watch::Sender<Vec<String>>,
 
@@ -138,7 +159,8 @@ pub struct Agent {
 impl Agent {
     /// Starts gossip, the stream to a manager, the reconciler and the DNS server.
     ///
-    /// The order matters. The agent asks other nodes before the reconciler first compares, or a restart would withdraw backends.
+    /// The agent catches up with other nodes before the reconciler's first pass. With a stale view, a restart
+    /// would withdraw backends from the kernel.
     pub async fn start(
         config: &Config,
         credentials: &Credentials,
@@ -157,7 +179,7 @@ impl Agent {
             start_datapath,
         } = parts;
         let me = credentials.node;
-        let state = config.node.state_dir.clone();
+        let state_dir = config.node.state_dir.clone();
         let addresses = watch::Sender::new(now.clone());
         let intent = known.watch();
         let local = watch::Sender::new(None);
@@ -165,63 +187,52 @@ impl Agent {
             me,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             tls: tls.clone(),
-            seed_managers: credentials.managers.iter().filter_map(|m| m.parse().ok()).collect(),
+            seed_managers: credentials
+                .managers
+                .iter()
+                .filter_map(|address| address.parse().ok())
+                .collect(),
             local: local.subscribe(),
             intent: known.clone(),
         });
 
-        let is_copy = !has_log && to_manager.is_refused_as_duplicate().await;
+        let is_duplicate = !has_log && to_manager.is_refused_as_duplicate().await;
         let gossip_addr = now.gossip;
-        let gossip = Gossip::start(
-            GossipConfig {
-                me,
-                cluster: credentials.cluster.clone(),
-                signer: key.signer(&credentials.cluster)?,
-                listen: wildcard(config.cluster.gossip_port),
-                advertise: gossip_addr,
-                keys: credentials.gossip.clone(),
-                tls: tls.clone(),
-                state_dir: state.clone(),
-                tunnel: config.tunnel_namespace(),
-            },
-            intent.clone(),
-        )
-        .await
-        .map_err(|e| {
-            ApiError::new(
-                Code::Conflict,
-                format!("gossip cannot start: {e}"),
-                "set another cluster.gossip_port, or look who has it: ss -lunp",
-            )
-            .because("port_held")
-            .about("node", "self")
-        })?;
-        let seeds: Vec<SocketAddr> = credentials
-            .managers
-            .iter()
-            .filter_map(|m| m.parse::<SocketAddr>().ok())
-            .map(|m| SocketAddr::new(m.ip(), config.cluster.gossip_port))
-            .chain(seeds)
-            .filter(|a| *a != gossip_addr)
-            .collect();
+        let gossip_config = GossipConfig {
+            me,
+            cluster: credentials.cluster.clone(),
+            signer: key.signer(&credentials.cluster)?,
+            listen: wildcard(config.cluster.gossip_port),
+            advertise: gossip_addr,
+            keys: credentials.gossip.clone(),
+            tls: tls.clone(),
+            state_dir: state_dir.clone(),
+            tunnel: config.tunnel_namespace(),
+        };
+        let gossip = Gossip::start(gossip_config, intent.clone())
+            .await
+            .map_err(gossip_start_error)?;
+        let seeds = gossip_seeds(config, credentials, seeds, gossip_addr);
         let facts = gossip.facts();
-        let last = facts.borrow().clone();
-        if is_copy {
-            // Its rows would replace those of the original. The view is of no further use.
+        let saved_facts = facts.borrow().clone();
+        if is_duplicate {
+            // Another host has this node's identity, and rows from here would replace its rows. A failure to
+            // save the view does not matter then.
             let _ = gossip.stop().await;
         } else {
-            sync_with_peers(&gossip, &last, me, &seeds).await;
+            sync_with_peers(&gossip, &saved_facts, me, &seeds).await;
         }
 
-        let mut endpoints = Endpoints::open(&state).map_err(|e| ApiError::internal("endpoints", e))?;
+        let mut endpoints = Endpoints::open(&state_dir).map_err(|e| ApiError::internal("endpoints", e))?;
         if let Err(e) = endpoints.remove_lost_tasks() {
             tracing::warn!("cannot remove the endpoints of tasks that ended with the last boot: {e}");
         }
-        endpoints.restore_served(last.rows.get(&me).into_iter().flat_map(|rows| rows.iter()));
+        endpoints.restore_served(saved_facts.rows.get(&me).into_iter().flat_map(|rows| rows.iter()));
         let endpoints = Arc::new(Mutex::new(endpoints));
+
         // Before reconciling, refresh the listening ports and fetch the newest intent.
         endpoints::listening_ports::refresh(&endpoints).await;
-        if !has_log && !is_copy {
+        if !has_log && !is_duplicate {
             wait_for_current_intent(&to_manager, intent.clone()).await;
         }
         let inputs = DatapathInputs {
@@ -235,15 +246,18 @@ impl Agent {
             probe_key: Some(key.probe_key()),
         };
         let reconciler = start_datapath(inputs).map_err(|e| ApiError::internal("the reconciler", e))?;
+
         let names = NameService::start(config);
         let view = LocalView::new(me, intent, facts);
         let endpoints = Arc::new(LocalEndpoints::new(endpoints));
         let datapath = DatapathHandle::new(reconciler);
+
         let rebooted = !assignments::were_sent(&config.node.run_dir);
-        let ended_jobs = EndedJobs::open(&state, &credentials.cluster, &view.intent(), me, rebooted);
-        let history = task_history_file::History::load(&state, rebooted);
-        let sharers = older_sharers::OlderSharers::open(&state, &view.intent());
+        let ended_jobs = EndedJobs::open(&state_dir, &credentials.cluster, &view.intent(), me, rebooted);
+        let history = task_history_file::History::load(&state_dir, rebooted);
+        let sharers = older_sharers::OlderSharers::open(&state_dir, &view.intent());
         let tasks = TaskTracker::new(view.clone(), runners, endpoints.clone(), ended_jobs, history, sharers);
+
         let agent = Arc::new(Agent {
             me,
             config: config.clone(),
@@ -271,24 +285,34 @@ impl Agent {
     /// Publishes this node's row and spawns the tasks that keep rows, reports, names and credentials current.
     pub fn run(self: &Arc<Self>, credentials: Credentials) {
         self.publish_node();
-        self.spawn_with(|a| async move { a.rows().keep_node_row().await });
-        self.spawn_with(|a| async move { a.rows().keep_endpoint_rows().await });
+        self.spawn_with(|agent| async move { agent.rows().keep_node_row().await });
+        self.spawn_with(|agent| async move { agent.rows().keep_endpoint_rows().await });
         self.spawn_with(process_watch::watch_processes);
-        self.spawn_with(leases::keep);
+        self.spawn_with(leases::renew_leases);
         self.spawn_with(verdict::run);
         self.spawn_with(attach::reap_attachments);
         self.spawn_with(attach::remove_orphaned_namespaces);
-        self.spawn_with(|a| async move { a.floating.keep(&a.gossip, &a.datapath).await });
+        self.spawn_with(|agent| async move { agent.floating.keep(&agent.gossip, &agent.datapath).await });
         self.spawn_with(encryption::follow_switch);
         self.spawn_with(encryption::follow_probes);
-        self.spawn_with(|a| async move { a.datapath.wake_on_changes(&a.view, &a.endpoints).await });
-        self.spawn_with(|a| async move { node_report::send_reports(&a).await });
-        self.spawn_with(|a| async move { a.names.keep_table(&a.config, &a.view, &a.datapath, &a.rows()).await });
-        self.spawn_with(|a| async move { a.names.keep_namespaces(&a.endpoints, &a.datapath).await });
-        self.spawn_with(|a| async move { release_unused_blocks(&a.endpoints, &a.view, &a.to_manager).await });
-        self.spawn_with(|a| async move { return_addresses(&a.endpoints, &a.view, &a.to_manager).await });
-        self.spawn(manager_outages::log(self.to_manager.connected()));
-        self.spawn_with(|a| async move { a.tasks.keep_history(&a.config.node.state_dir).await });
+        self.spawn_with(|agent| async move { agent.datapath.wake_on_changes(&agent.view, &agent.endpoints).await });
+        self.spawn_with(|agent| async move { node_report::send_reports(&agent).await });
+        self.spawn_with(|agent| async move {
+            agent
+                .names
+                .keep_table(&agent.config, &agent.view, &agent.datapath, &agent.rows())
+                .await
+        });
+        self.spawn_with(|agent| async move { agent.names.keep_namespaces(&agent.endpoints, &agent.datapath).await });
+        self.spawn_with(|agent| async move {
+            release_unused_blocks(&agent.endpoints, &agent.view, &agent.to_manager).await
+        });
+        self.spawn_with(
+            |agent| async move { return_addresses(&agent.endpoints, &agent.view, &agent.to_manager).await },
+        );
+        self.spawn(manager_outages::log_outages(self.to_manager.connected()));
+        self.spawn_with(|agent| async move { agent.tasks.keep_history(&agent.config.node.state_dir).await });
+
         let keeper = self.credentials.keeper(
             credentials,
             &self.view,
@@ -318,6 +342,7 @@ impl Agent {
         .await;
     }
 
+    /// Spawns a task that runs until [`Agent::abort_background_tasks`], or until the agent is dropped.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.background.spawn(task);
     }
@@ -351,7 +376,7 @@ impl Agent {
         &self.tasks
     }
 
-    /// Endpoints of this node. Never held over an await.
+    /// Locks the table of this node's endpoints. Never hold the guard across an await.
     pub fn endpoints(&self) -> MutexGuard<'_, Endpoints> {
         self.endpoints.table()
     }
@@ -386,7 +411,8 @@ impl Agent {
         self.addresses.subscribe()
     }
 
-    /// Returns the previous addresses. Other nodes learn the new ones from [`Agent::publish_node`].
+    /// Replaces this node's addresses, and returns the previous ones. Other nodes learn of the change from
+    /// [`Agent::publish_node`].
     pub fn set_addresses(&self, addresses: NodeAddresses) -> NodeAddresses {
         self.addresses.send_replace(addresses)
     }
@@ -427,7 +453,6 @@ impl Agent {
         let mut problems = cluster::verdict::own_problems(&self.intent(), &self.facts(), self.me);
         problems.extend(netd_config::failures::current());
         problems.extend(self.floating.failure());
-
         problems
     }
 
@@ -444,12 +469,8 @@ impl Agent {
     /// Waits for the first intent after joining.
     pub async fn wait_for_first_intent(&self) -> Result<(), ApiError> {
         let mut intent = self.intent_changes();
-        match tokio::time::timeout(
-            FIRST_INTENT_TIMEOUT,
-            intent.wait_for(|i| i.nodes.contains_key(&self.me)),
-        )
-        .await
-        {
+        let is_member = intent.wait_for(|intent| intent.nodes.contains_key(&self.me));
+        match tokio::time::timeout(FIRST_INTENT_TIMEOUT, is_member).await {
             Ok(Ok(_)) => Ok(()),
             _ => Err(ApiError::new(
                 Code::Unavailable,
@@ -470,24 +491,52 @@ impl Agent {
     pub async fn unload(&self) -> Result<(), String> {
         netd_witness::pulse::end::<netd_witness::pulse::DaemonPulse>(&self.config.socket().with_file_name(""));
         netd_config::failures::clear();
-        let names = self.names.server().unload().await;
-        let owns_netns: BTreeSet<_> = self
+        let names_unloaded = self.names.server().unload().await;
+
+        let owned_namespaces: BTreeSet<_> = self
             .endpoints()
             .all()
             .values()
-            .filter(|e| e.owns_netns)
-            .map(|e| e.netns.clone())
+            .filter(|endpoint| endpoint.owns_netns)
+            .map(|endpoint| endpoint.netns.clone())
             .collect();
         let reconciler = self.datapath.reconciler();
         let cleared = tokio::task::spawn_blocking(move || {
-            let done = reconciler.unload();
-            for path in owns_netns {
+            let unloaded = reconciler.unload();
+            for path in owned_namespaces {
                 if let Err(e) = kernel::netns::remove(&path) {
                     tracing::warn!("{e}");
                 }
             }
-            done
+            unloaded
         });
-        cleared.await.map_err(|e| e.to_string())?.and(names)
+        cleared.await.map_err(|e| e.to_string())?.and(names_unloaded)
     }
+}
+
+fn gossip_start_error(error: gossip::GossipError) -> ApiError {
+    ApiError::new(
+        Code::Conflict,
+        format!("gossip cannot start: {error}"),
+        "set another cluster.gossip_port, or look who has it: ss -lunp",
+    )
+    .because("port_held")
+    .about("node", "self")
+}
+
+/// The addresses to contact first: the managers, on this node's own gossip port, and those learned at the join.
+fn gossip_seeds(
+    config: &Config,
+    credentials: &Credentials,
+    learned: Vec<SocketAddr>,
+    own: SocketAddr,
+) -> Vec<SocketAddr> {
+    credentials
+        .managers
+        .iter()
+        .filter_map(|manager| manager.parse::<SocketAddr>().ok())
+        .map(|manager| SocketAddr::new(manager.ip(), config.cluster.gossip_port))
+        .chain(learned)
+        .filter(|seed| *seed != own)
+        .collect()
 }

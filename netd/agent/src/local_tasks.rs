@@ -1,11 +1,14 @@
-//! This node's tasks, as their runner reported them.
+//! Holds the status and history of this node's tasks, and builds the task list of its report to the managers.
+//!
+//! The statuses come from the *runner*, the program that starts tasks. They are keyed by *slot*, one numbered
+//! place of a service such as `web.1`, in which one task after another runs.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use model::{
-    ApiError, Code, EndpointId, Intent, Map, Name, NodeId, Shared,
+    ApiError, Code, EndpointId, Intent, Map, Name, NodeId,
     api::{TaskState, TaskStatus},
-    intent::{JobProgress, Placed},
+    intent::JobProgress,
 };
 use netd_rpc::task_reports::{PastTasks, follows};
 use netd_util::clock::unix_secs;
@@ -21,15 +24,25 @@ const MAX_JOB_LOGS: usize = JobProgress::LISTED as usize;
 /// Maximum length of a status message, in characters.
 const MAX_MESSAGE_LENGTH: usize = 300;
 
-/// The runner reports the current tasks again after a restart of netd.
+/// The tasks of each slot. Only ended ones are restored after a restart of netd, because the runner reports
+/// the current ones again.
 ///
 /// Each report clones this value in its watch channel, which persistent maps make cheap.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct LocalTasks {
     current: Map<EndpointId, TaskStatus>,
+    /// The ended tasks, newest first.
     past: Map<EndpointId, VecDeque<TaskStatus>>,
     /// The runner behind each status in `current`, unless it is netd-run.
     runners: Map<EndpointId, Name>,
+}
+
+/// The last task of a slot that has left this node. The order is by generation, and then by slot.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct DepartedSlot {
+    generation: u64,
+    slot: u32,
+    ended_at: u64,
 }
 
 impl LocalTasks {
@@ -40,13 +53,14 @@ impl LocalTasks {
         }
     }
 
+    /// Returns the part to save on disk.
     pub(crate) fn history(&self) -> History {
         let running = self
             .current
             .iter()
             .filter(|(_, status)| status.state == TaskState::Running);
-        // Results of health checks would cause a write each.
-        let plain = |status: &TaskStatus| TaskStatus {
+        // Leave out the results of health checks, each of which would cause a write.
+        let without_health = |status: &TaskStatus| TaskStatus {
             message: String::new(),
             reason: None,
             health: None,
@@ -54,7 +68,9 @@ impl LocalTasks {
         };
         History {
             past: self.past.iter().map(|(id, ends)| (id.clone(), ends.clone())).collect(),
-            running: running.map(|(id, status)| (id.clone(), plain(status))).collect(),
+            running: running
+                .map(|(id, status)| (id.clone(), without_health(status)))
+                .collect(),
         }
     }
 
@@ -88,7 +104,7 @@ impl LocalTasks {
             .get(id)
             .into_iter()
             .chain(past)
-            .find_map(|t| t.log.as_deref())
+            .find_map(|status| status.log.as_deref())
     }
 
     /// Records a runner's report, keeping `keep` ended tasks per slot. Refuses an invalid transition.
@@ -100,12 +116,12 @@ impl LocalTasks {
                 "accepted, preparing, ready, starting, running, complete, shutdown, failed or rejected",
             ));
         }
+
         status.message = status.message.chars().take(MAX_MESSAGE_LENGTH).collect();
         // Prefer the runner's timestamp, which survives a restart of netd.
-        status.at = match (status.at, unix_secs()) {
-            (0, now) => now,
-            (reported, now) => reported.min(now),
-        };
+        let now = unix_secs();
+        status.at = if status.at == 0 { now } else { status.at.min(now) };
+
         let before = self.current.get(id);
         if let Some(before) = before {
             if !follows(before, &status) {
@@ -117,15 +133,16 @@ impl LocalTasks {
                 .because("wrong_state")
                 .about("task", id));
             }
-            if (before.state, before.restarts) == (status.state, status.restarts) {
+            if before.state == status.state && before.restarts == status.restarts {
                 status.at = before.at;
             }
         }
+
         if status.state.is_end() {
             let past = self.past.or_default(id.clone());
             // After a restart of netd the runner repeats its last report.
             let repeated = before.or(past.front().filter(|last| last.restarts == status.restarts));
-            if repeated.is_some_and(|b| b.at == status.at && b.state == status.state) {
+            if repeated.is_some_and(|last| last.at == status.at && last.state == status.state) {
                 past.pop_front();
             }
             past.push_front(status.clone());
@@ -137,10 +154,10 @@ impl LocalTasks {
 
     /// Forgets removed services, and the current status of slots that have moved away.
     pub(crate) fn prune(&mut self, intent: &Intent, me: NodeId) {
-        let service = |id: &EndpointId| id.slot().is_some_and(|(s, _)| intent.services.contains_key(&s));
-        retain(&mut self.past, |id, _| service(id));
-        retain(&mut self.current, |id, t| {
-            service(id) && (!t.state.is_end() || is_placed_on(intent, me, id))
+        let service_exists = |id: &EndpointId| id.slot().is_some_and(|(name, _)| intent.services.contains_key(&name));
+        retain(&mut self.past, |id, _| service_exists(id));
+        retain(&mut self.current, |id, status| {
+            service_exists(id) && (!status.state.is_end() || is_placed_on(intent, me, id))
         });
         retain(&mut self.runners, |id, _| self.current.contains_key(id));
         if self.past.len() > MAX_JOB_LOGS + MAX_REPORTED_ENDS {
@@ -148,64 +165,80 @@ impl LocalTasks {
         }
     }
 
-    /// Bounds each service's histories of slots that have left. The highest stay for their logs, the newest for reports.
+    /// Bounds each service's histories of slots that have left this node.
+    ///
+    /// The [`MAX_JOB_LOGS`] highest slots stay for their logs. Of the others, the [`MAX_REPORTED_ENDS`] that
+    /// ended last stay for reports.
     fn evict(&mut self, intent: &Intent, me: NodeId) {
         let mut services = BTreeMap::<Name, Vec<_>>::new();
         for (id, ends) in self.past.iter().filter(|(id, _)| !is_placed_on(intent, me, id)) {
             if let Some(((name, slot), end)) = id.slot().zip(ends.front()) {
-                services.entry(name).or_default().push((end.generation, slot, end.at));
+                services.entry(name).or_default().push(DepartedSlot {
+                    generation: end.generation,
+                    slot,
+                    ended_at: end.at,
+                });
             }
         }
-        for (name, mut ends) in services
-            .into_iter()
-            .filter(|(_, ends)| ends.len() > MAX_JOB_LOGS + MAX_REPORTED_ENDS)
-        {
-            let excess = ends.len() - MAX_JOB_LOGS - MAX_REPORTED_ENDS;
-            let (lower, _, _) = ends.select_nth_unstable(excess + MAX_REPORTED_ENDS);
-            let (oldest, _, _) = lower.select_nth_unstable_by_key(excess, |(_, slot, at)| (*at, *slot));
-            for (_, slot, _) in &*oldest {
-                self.past.remove(&EndpointId::task(&name, *slot));
+
+        for (name, mut slots) in services {
+            let excess = slots.len().saturating_sub(MAX_JOB_LOGS + MAX_REPORTED_ENDS);
+            if excess == 0 {
+                continue;
+            }
+            let (lower, _, _) = slots.select_nth_unstable(excess + MAX_REPORTED_ENDS);
+            let (oldest, _, _) =
+                lower.select_nth_unstable_by_key(excess, |departed| (departed.ended_at, departed.slot));
+            for departed in &*oldest {
+                self.past.remove(&EndpointId::task(&name, departed.slot));
             }
         }
     }
 
     /// The report for the managers: all tasks placed here, even those that no runner has started, and the ended ones.
     pub(crate) fn report(&self, intent: &Intent, me: NodeId) -> (BTreeMap<EndpointId, TaskStatus>, PastTasks) {
-        let mut now = BTreeMap::new();
+        let mut current = BTreeMap::new();
         for (name, nodes) in intent.placements.iter().chain(&intent.leaving) {
-            let slots = nodes.get(&me).into_iter().flat_map(|s| s.iter());
+            let slots = nodes.get(&me).into_iter().flat_map(|slots| slots.iter());
             for id in slots.map(|slot| EndpointId::task(name, slot)) {
                 let status = self.current.get(&id).cloned().unwrap_or_else(|| TaskStatus {
                     message: "its runner has not taken it yet".to_owned(),
                     ..TaskStatus::of(TaskState::Accepted)
                 });
-                now.insert(id, status);
+                current.insert(id, status);
             }
         }
+
         let keep = usize::try_from(intent.settings.task_history_limit).unwrap_or(usize::MAX);
-        let (mut here, mut left) = (Vec::new(), Vec::new());
+        let mut here = Vec::new();
+        let mut departed = Vec::new();
         for (id, ends) in &self.past {
-            let list = if now.contains_key(id) { &mut here } else { &mut left };
+            let list = if current.contains_key(id) {
+                &mut here
+            } else {
+                &mut departed
+            };
             list.extend(ends.iter().take(keep).map(|status| (id, status)));
         }
+
         let mut reported = PastTasks::new();
-        for (mut ends, most) in [(here, MAX_REPORTED_HISTORY), (left, MAX_REPORTED_ENDS)] {
-            ends.sort_by_key(|(_, s)| std::cmp::Reverse(s.at));
-            for (id, status) in ends.into_iter().take(most) {
+        for (mut ends, limit) in [(here, MAX_REPORTED_HISTORY), (departed, MAX_REPORTED_ENDS)] {
+            ends.sort_by_key(|(_, status)| std::cmp::Reverse(status.at));
+            for (id, status) in ends.into_iter().take(limit) {
                 reported.entry(id.clone()).or_default().push(status.clone());
             }
         }
-        (now, reported)
+        (current, reported)
     }
 }
 
 /// Whether a task is placed on node `me`, or is still leaving it.
 pub(crate) fn is_placed_on(intent: &Intent, me: NodeId, id: &EndpointId) -> bool {
-    let placed = |map: &Map<Name, Shared<Placed>>| {
-        let (name, slot) = id.slot()?;
-        map.get(&name)?.get(&me).map(|s| s.contains(slot))
-    };
-    placed(&intent.placements) == Some(true) || placed(&intent.leaving) == Some(true)
+    let Some((name, slot)) = id.slot() else { return false };
+    [&intent.placements, &intent.leaving]
+        .into_iter()
+        .filter_map(|services| services.get(&name)?.get(&me))
+        .any(|slots| slots.contains(slot))
 }
 
 fn retain<V: Clone>(map: &mut Map<EndpointId, V>, keep: impl Fn(&EndpointId, &V) -> bool) {

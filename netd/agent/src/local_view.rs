@@ -1,4 +1,7 @@
 //! The newest intent and facts that this node knows.
+//!
+//! The *intent* is the cluster state that the managers replicate: nodes, networks, services and placements. The
+//! *facts* are what nodes gossip about themselves: their addresses, endpoints and health.
 
 use std::sync::Arc;
 
@@ -39,7 +42,7 @@ impl LocalView {
         NodeFactsChanges {
             me: self.me,
             facts: self.facts_changes(),
-            seen: self.facts(),
+            latest: self.facts(),
         }
     }
 
@@ -48,11 +51,11 @@ impl LocalView {
     }
 }
 
-/// Watches the facts without the endpoints of other nodes.
+/// Watches the facts, but ignores changes that concern only the endpoints of other nodes.
 pub struct NodeFactsChanges {
     me: NodeId,
     facts: watch::Receiver<Arc<Facts>>,
-    seen: Arc<Facts>,
+    latest: Arc<Facts>,
 }
 
 impl NodeFactsChanges {
@@ -60,9 +63,9 @@ impl NodeFactsChanges {
     pub async fn changed(&mut self) -> Result<(), watch::error::RecvError> {
         loop {
             self.facts.changed().await?;
-            let now = self.facts.borrow_and_update().clone();
-            let before = std::mem::replace(&mut self.seen, now);
-            if !differ_in_remote_endpoints_alone(&before, &self.seen, self.me) {
+            let facts = self.facts.borrow_and_update().clone();
+            let before = std::mem::replace(&mut self.latest, facts);
+            if !differ_in_remote_endpoints_alone(&before, &self.latest, self.me) {
                 return Ok(());
             }
         }

@@ -1,4 +1,7 @@
 //! Tells the other nodes that this manager is locked, and not stopped.
+//!
+//! A manager is *locked* after a restart, until a user supplies the key that decrypts its state. It cannot gossip
+//! meanwhile, so a [`LockNotice`] answers one unencrypted question on gossip's port.
 
 use model::{Intent, NodeId};
 use netd_config::Config;
@@ -6,7 +9,9 @@ pub use netd_witness::LockNotice;
 
 use crate::verdict::daemon_pulse;
 
-/// Returns `None` if the notice cannot be given. The other nodes then take this netd for stopped, and treat it the same.
+/// Starts answering, until the result is dropped.
+///
+/// Returns `None` on failure. The other nodes then show this netd as stopped, but treat it no differently.
 pub fn start(config: &Config, last_intent: &Intent, me: NodeId) -> Option<LockNotice> {
     LockNotice::start(daemon_pulse(config, last_intent, me, config.cluster.gossip_port))
         .inspect_err(|error| tracing::warn!(%error, "cannot tell the other nodes that this manager is locked"))

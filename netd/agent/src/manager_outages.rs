@@ -5,16 +5,20 @@ use std::time::Duration;
 use netd_sync::watch;
 use tokio::time::timeout;
 
-/// A new leader, or a manager's restart, takes less.
-const SHORTEST: Duration = Duration::from_secs(5);
+/// Shorter gaps are routine: an election or a manager's restart causes one.
+const MIN_LOGGED_OUTAGE: Duration = Duration::from_secs(5);
 
-pub(crate) async fn log(mut connected: watch::Receiver<bool>) {
-    while connected.wait_for(|is| !is).await.is_ok() {
-        if timeout(SHORTEST, connected.wait_for(|is| *is)).await.is_ok() {
+/// Follows whether this node has a stream to a manager, until the sender is dropped.
+pub(crate) async fn log_outages(mut connected: watch::Receiver<bool>) {
+    while connected.wait_for(|is_connected| !is_connected).await.is_ok() {
+        if timeout(MIN_LOGGED_OUTAGE, connected.wait_for(|is_connected| *is_connected))
+            .await
+            .is_ok()
+        {
             continue;
         }
         tracing::warn!("no manager is reached: tasks and traffic go on, changes wait; try: netctl node ls");
-        if connected.wait_for(|is| *is).await.is_ok() {
+        if connected.wait_for(|is_connected| *is_connected).await.is_ok() {
             tracing::info!("a manager is reached again");
         }
     }

@@ -1,9 +1,11 @@
 //! Answers managers' queries about this node: ports, routes, logs.
+//!
+//! The queries arrive on the node's stream to a manager. For example, the leader asks every node whether a port
+//! is free before it publishes one.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
-    path::PathBuf,
 };
 
 use ipnet::IpNet;
@@ -11,7 +13,7 @@ use model::{EndpointId, reasons::v0_4::NO_LOG_FILE};
 use netd_config::Config;
 use netd_rpc::{
     message::{NodeAnswer, NodeQuery},
-    task_reports::{LogFrom, LogPart},
+    task_reports::LogPart,
 };
 use tokio::sync::oneshot;
 
@@ -22,11 +24,11 @@ use crate::{
     local_view::LocalView,
     port_register::PortRegister,
     task_check,
-    task_logs::{self, ReadLimits},
+    task_logs::{self, LogSource, ReadLimits},
     task_tracker::TaskTracker,
 };
 
-/// Answers requests from managers.
+/// Answers queries until their channel closes. `manager_address` answers [`NodeQuery::ManagerAddress`].
 pub(crate) async fn answer<F: Future<Output = Result<SocketAddr, String>>>(
     config: &Config,
     view: &LocalView,
@@ -36,109 +38,123 @@ pub(crate) async fn answer<F: Future<Output = Result<SocketAddr, String>>>(
     manager_address: impl Fn() -> F,
 ) {
     while let Some((query, reply)) = queries.recv().await {
-        if query == NodeQuery::ManagerAddress {
-            let answer = match manager_address().await {
-                Ok(addr) => NodeAnswer::Address { addr },
-                Err(why) => NodeAnswer::Failed { why },
-            };
-            let _ = reply.send(answer);
-            continue;
-        }
-        if let NodeQuery::Logs {
-            from,
-            since_ms,
-            tail_before_ms,
-            max,
-            follow,
-        } = query
-        {
-            let limits = ReadLimits {
+        match query {
+            NodeQuery::ManagerAddress => {
+                let answer = match manager_address().await {
+                    Ok(addr) => NodeAnswer::Address { addr },
+                    Err(why) => NodeAnswer::Failed { why },
+                };
+                let _ = reply.send(answer);
+            }
+            NodeQuery::Logs {
+                from,
                 since_ms,
                 tail_before_ms,
                 max,
                 follow,
-            };
-            // Reading logs may be slow and must not block the next request.
-            tokio::spawn(read_logs(tasks.log_paths(from), limits, reply));
-            continue;
+            } => {
+                let limits = ReadLimits {
+                    since_ms,
+                    tail_before_ms,
+                    max,
+                    follow,
+                };
+                // Reading logs may be slow and must not block the next request.
+                tokio::spawn(read_logs(tasks.log_paths(from), limits, reply));
+            }
+            NodeQuery::CanRun(task) => {
+                tokio::spawn(task_check::answer(config.clone(), task, reply));
+            }
+            query => {
+                let ports = PortRegister::for_cluster(&view.intent(), &endpoints.table());
+                reply_from_blocking(reply, move || answer_network_query(query, &ports)).await;
+            }
         }
-        if let NodeQuery::CanRun(task) = query {
-            tokio::spawn(task_check::answer(config.clone(), task, reply));
-            continue;
-        }
-        let ports = PortRegister::for_cluster(&view.intent(), &endpoints.table());
-        let found = tokio::task::spawn_blocking(move || match query {
-            NodeQuery::PortFree(port) => ports.check_port(&port),
-            NodeQuery::RangeFree { range, except } => ports.check_range(&range, &except),
-            NodeQuery::PortsInUse => ports.auto_ports_in_use(),
-            NodeQuery::HostRoutes => routes_answer(host::routed_subnets()),
-            NodeQuery::AddressFree(address) => floating::check_free(address),
-            NodeQuery::ManagerAddress | NodeQuery::CanRun(_) | NodeQuery::Logs { .. } => NodeAnswer::Failed {
-                why: "another handler answers this query".into(),
-            },
-        });
-        let _ = reply.send(
-            found
-                .await
-                .unwrap_or_else(|e| NodeAnswer::Failed { why: e.to_string() }),
-        );
+    }
+}
+
+/// Computes an answer on a thread that may block, and sends it.
+async fn reply_from_blocking(reply: oneshot::Sender<NodeAnswer>, work: impl FnOnce() -> NodeAnswer + Send + 'static) {
+    let answer = tokio::task::spawn_blocking(work).await;
+    let _ = reply.send(answer.unwrap_or_else(|e| NodeAnswer::Failed { why: e.to_string() }));
+}
+
+/// Answers a query about the host's ports, routes or addresses. Blocking.
+fn answer_network_query(query: NodeQuery, ports: &PortRegister) -> NodeAnswer {
+    match query {
+        NodeQuery::PortFree(port) => ports.check_port(&port),
+        NodeQuery::RangeFree { range, except } => ports.check_range(&range, &except),
+        NodeQuery::PortsInUse => ports.auto_ports_in_use(),
+        NodeQuery::HostRoutes => routes_answer(host::routed_subnets()),
+        NodeQuery::AddressFree(address) => floating::check_free(address),
+        NodeQuery::ManagerAddress | NodeQuery::CanRun(_) | NodeQuery::Logs { .. } => NodeAnswer::Failed {
+            why: "another handler answers this query".into(),
+        },
     }
 }
 
 /// Bytes of lines after which the other logs wait for the next request.
 const MAX_LOG_ANSWER: usize = 2 << 20;
+/// By how many times all logs together may exceed the size that the manager has asked for.
+const MAX_OVERSHOOT: usize = 16;
 /// Bytes of JSON around a line's text.
 const LINE_OVERHEAD: usize = 40;
 
-async fn read_logs(
-    wanted: Vec<(EndpointId, LogFrom, Option<PathBuf>)>,
-    limits: ReadLimits,
-    reply: oneshot::Sender<NodeAnswer>,
-) {
-    let each = ReadLimits {
+async fn read_logs(wanted: Vec<LogSource>, limits: ReadLimits, reply: oneshot::Sender<NodeAnswer>) {
+    reply_from_blocking(reply, move || collect_logs(wanted, limits)).await;
+}
+
+/// Reads a piece of each log, and shares `limits.max` among them. Blocking.
+fn collect_logs(wanted: Vec<LogSource>, limits: ReadLimits) -> NodeAnswer {
+    let per_log = ReadLimits {
         max: limits.max / wanted.len().max(1),
         ..limits
     };
-    let read = tokio::task::spawn_blocking(move || {
-        let mut parts = BTreeMap::<EndpointId, LogPart>::new();
-        let mut problems = BTreeMap::new();
-        let mut without_log = BTreeSet::new();
-        // Each log gives some lines however small its share is, so many logs would exceed a message.
-        let mut room = limits.max.saturating_mul(16).clamp(1, MAX_LOG_ANSWER);
-        for (id, from, path) in wanted {
-            if room == 0 {
-                parts.values_mut().take(1).for_each(|part| part.more = true);
-                break;
+    let mut parts = BTreeMap::<EndpointId, LogPart>::new();
+    let mut problems = BTreeMap::new();
+    let mut without_log = BTreeSet::new();
+
+    // Each log gives some lines however small its share is, so many logs would exceed a message.
+    let mut room = limits.max.saturating_mul(MAX_OVERSHOOT).clamp(1, MAX_LOG_ANSWER);
+    for LogSource { id, from, path } in wanted {
+        if room == 0 {
+            // Signal that there is more to fetch.
+            if let Some(part) = parts.values_mut().next() {
+                part.more = true;
             }
-            let part = match path {
-                Some(path) => task_logs::read(&path, from, each).map_err(|e| format!("{}: {e}", path.display())),
-                None => {
-                    without_log.insert(id.clone());
-                    Err(format!("its runner {NO_LOG_FILE}"))
-                }
-            };
-            match part {
-                Ok(part) => {
-                    room = room.saturating_sub(part.lines.iter().map(|line| line.text.len() + LINE_OVERHEAD).sum());
-                    parts.insert(id, part);
-                }
-                Err(why) => drop(problems.insert(id, why)),
+            break;
+        }
+
+        let part = match path {
+            Some(path) => task_logs::read(&path, from, per_log).map_err(|e| format!("{}: {e}", path.display())),
+            None => {
+                without_log.insert(id.clone());
+                Err(format!("its runner {NO_LOG_FILE}"))
+            }
+        };
+        match part {
+            Ok(part) => {
+                room = room.saturating_sub(part.lines.iter().map(|line| line.text.len() + LINE_OVERHEAD).sum());
+                parts.insert(id, part);
+            }
+            Err(why) => {
+                problems.insert(id, why);
             }
         }
-        NodeAnswer::Logs {
-            parts,
-            problems,
-            without_log,
-        }
-    });
-    let _ = reply.send(read.await.unwrap_or_else(|e| NodeAnswer::Failed { why: e.to_string() }));
+    }
+
+    NodeAnswer::Logs {
+        parts,
+        problems,
+        without_log,
+    }
 }
 
 /// Wraps subnets in a `NodeAnswer`.
 pub(crate) fn routes_answer(routes: Result<BTreeSet<IpNet>, impl std::fmt::Display>) -> NodeAnswer {
     match routes {
-        Ok(r) => NodeAnswer::Routes {
-            subnets: r.into_iter().collect(),
+        Ok(routes) => NodeAnswer::Routes {
+            subnets: routes.into_iter().collect(),
         },
         Err(e) => NodeAnswer::Failed { why: e.to_string() },
     }
@@ -146,6 +162,8 @@ pub(crate) fn routes_answer(routes: Result<BTreeSet<IpNet>, impl std::fmt::Displ
 
 #[cfg(test)]
 mod tests {
+    use netd_rpc::task_reports::LogFrom;
+
     use super::*;
 
     #[tokio::test]
@@ -163,7 +181,11 @@ mod tests {
         let (mut lines, mut more) = (0, true);
         while more {
             let (reply, answer) = oneshot::channel();
-            let wanted = from.iter().map(|(id, from)| (id.clone(), *from, Some(log.clone())));
+            let wanted = from.iter().map(|(id, from)| LogSource {
+                id: id.clone(),
+                from: *from,
+                path: Some(log.clone()),
+            });
             read_logs(wanted.collect(), limits, reply).await;
             let answer = answer.await.unwrap();
             assert!(serde_json::to_vec(&answer).unwrap().len() < netd_rpc::MAX_UP);

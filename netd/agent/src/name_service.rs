@@ -1,4 +1,7 @@
-//! Keeps the DNS server's table and sockets equal to the view and this node's endpoints.
+//! Keeps the DNS server's name table and sockets current.
+//!
+//! The table follows the *intent* (the cluster state from the managers) and the *facts* (what nodes gossip about
+//! their endpoints). The sockets follow this node's endpoints: the server listens in each of their namespaces.
 
 use std::{
     collections::BTreeSet,
@@ -25,16 +28,39 @@ use crate::{
 };
 
 /// Retry interval for a namespace whose DNS port is taken. No event signals when it becomes free.
-const RETRY: Duration = Duration::from_secs(5);
-/// The names of more nodes take long to update.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// An update that concerns more nodes than this counts as long work.
 const MANY_NODES: usize = 64;
+
+/// The endpoints from which the server's namespaces were set.
+struct SyncedEndpoints {
+    snapshot: EndpointSnapshot,
+    /// The endpoints to which policy denies all outside destinations.
+    shut_in: BTreeSet<EndpointId>,
+}
+
+impl SyncedEndpoints {
+    /// Returns the namespaces whose DNS settings may differ from those in `last`.
+    fn changed_since(&self, last: &SyncedEndpoints) -> Scope {
+        // Comparing the snapshots finds a change of `shut_in` only if the endpoint's device has changed too.
+        let has_hidden_change = last
+            .shut_in
+            .symmetric_difference(&self.shut_in)
+            .any(|id| last.snapshot.devices.get(id) == self.snapshot.devices.get(id));
+        if has_hidden_change {
+            return Scope::All;
+        }
+        self.snapshot
+            .changed_since(&last.snapshot, |old, new| dns_settings(old) != dns_settings(new))
+    }
+}
 
 /// A node's DNS server, and the table that it answers from.
 pub struct NameService {
     /// The server's address inside tasks' namespaces.
     address: Ipv4Addr,
-    /// The endpoints that the server has, and those of them that are shut in. Its lock serialises updates.
-    synced: tokio::sync::Mutex<Option<(EndpointSnapshot, BTreeSet<EndpointId>)>>,
+    /// With `None`, the next sync visits all namespaces. The lock serialises syncs.
+    synced: tokio::sync::Mutex<Option<SyncedEndpoints>>,
     server: DnsServer,
     table: watch::Sender<Arc<dns::NameTable>>,
     /// The table is empty until the first reconciler pass has ended.
@@ -57,7 +83,7 @@ impl NameService {
         &self.server
     }
 
-    /// One problem for each namespace without DNS service, and those of the whole node's names.
+    /// Lists the namespaces without DNS service, and the DNS problems of the whole node.
     pub fn problems(&self) -> Vec<String> {
         let problems = self.server.problems();
         let describe = |(path, why): (&PathBuf, &String)| format!("{} has no DNS: {why}", path.display());
@@ -82,50 +108,55 @@ impl NameService {
 
     /// Makes the server serve exactly the namespaces of this node's endpoints.
     pub(crate) async fn sync_namespaces(&self, endpoints: &LocalEndpoints, datapath: &DatapathHandle) {
-        // Until the first table, no endpoint may count as attached, and the kernel would lose its names.
-        let _ = self.has_table.subscribe().wait_for(|has| *has).await;
+        // Before the first table, endpoints may not count as attached yet. A sync would then remove their names
+        // from the kernel.
+        let _ = self.has_table.subscribe().wait_for(|has_table| *has_table).await;
+
         // Keep an older snapshot from being applied after a newer one.
         let mut synced = self.synced.lock().await;
         let status = datapath.status();
-        let now = EndpointSnapshot {
+        let snapshot = EndpointSnapshot {
             endpoints: endpoints.table().all().clone(),
             devices: status.attached.clone(),
         };
-        // After a cancellation, the next call visits all.
-        let last = synced.take().filter(|(last, shut_in)| {
-            let is_rewired = |id| last.devices.get(id) != now.devices.get(id);
-            shut_in.symmetric_difference(&status.shut_in).all(is_rewired)
-        });
-        let scope = last.map_or(Scope::All, |(last, _)| {
-            now.changed_since(&last, |a, b| dns_settings(a) != dns_settings(b))
-        });
-        let wanted = |scope| name_table::served_namespaces(&now.endpoints, scope, &status.shut_in, self.address);
+        let current = SyncedEndpoints {
+            snapshot,
+            shut_in: status.shut_in.clone(),
+        };
+
+        // Taking the value makes the next call visit all namespaces if this one is cancelled.
+        let scope = synced.take().map_or(Scope::All, |last| current.changed_since(&last));
+        let wanted =
+            |scope| name_table::served_namespaces(&current.snapshot.endpoints, scope, &current.shut_in, self.address);
         // Failures appear in the status of the endpoint and of the node.
         if !scope.is_empty() && self.server.sync_within(&scope, wanted(&scope)).await.is_none() {
             self.server.sync(wanted(&Scope::All)).await;
         }
-        *synced = Some((now, status.shut_in.clone()));
+        *synced = Some(current);
     }
 
     /// Syncs the namespaces whenever endpoints change, and periodically.
     pub(crate) async fn keep_namespaces(&self, endpoints: &LocalEndpoints, datapath: &DatapathHandle) {
         let mut attachments = datapath.attachment_changes();
         let mut endpoint_changes = endpoints.changes();
-        let mut checked = Instant::now();
+        let mut checked_at = Instant::now();
         loop {
             self.sync_namespaces(endpoints, datapath).await;
+
             let failed = !self.server.problems().borrow().is_empty();
-            // Checks that each path still leads to the same namespace, and that its sockets are served.
+            // A full sync checks that each path still leads to the same namespace, and that its sockets are served.
             let resync = check_interval(endpoints.table().all().len());
-            let r = tokio::select! {
-                () = sleep_until(checked + if failed { RETRY } else { resync }) => {
-                    (*self.synced.lock().await, checked) = (None, Instant::now());
+            let interval = if failed { RETRY_INTERVAL } else { resync };
+            let changed = tokio::select! {
+                () = sleep_until(checked_at + interval) => {
+                    checked_at = Instant::now();
+                    *self.synced.lock().await = None;
                     continue;
                 }
-                r = attachments.changed() => r,
-                r = endpoint_changes.changed() => r,
+                changed = attachments.changed() => changed,
+                changed = endpoint_changes.changed() => changed,
             };
-            if r.is_err() {
+            if changed.is_err() {
                 return;
             }
         }
@@ -141,7 +172,8 @@ impl NameService {
     ) {
         let mut intent = view.intent_changes();
         let mut facts = view.facts_changes();
-        // The kernel may hold a newer table than the saved view. So the first one must have this node's current rows.
+        // The kernel may hold a newer table than the view on disk. So wait until this node's own endpoints are
+        // published, and build the first table with them.
         if datapath.wait_for_first_pass().await.is_err() {
             return;
         }
@@ -152,22 +184,23 @@ impl NameService {
         self.table.send_replace(updater.table());
         self.server.serve_host(config).await;
         self.has_table.send_replace(true);
+
         loop {
-            let r = tokio::select! {
-                r = intent.changed() => r,
-                r = facts.changed() => r,
+            let changed = tokio::select! {
+                changed = intent.changed() => changed,
+                changed = facts.changed() => changed,
             };
-            if r.is_err() {
+            if changed.is_err() {
                 return;
             }
-            // Two statements, so that neither channel stays locked during the update.
+
             let new_intent = intent.borrow_and_update().clone();
             let new_facts = facts.borrow_and_update().clone();
             let is_long = updater.concerns_more_nodes(MANY_NODES, &new_intent, &new_facts);
             long_work::run(is_long, || updater.update(new_intent, new_facts));
-            let now = updater.table();
+            let updated = updater.table();
             self.table
-                .send_if_modified(|table| !Arc::ptr_eq(&std::mem::replace(table, now), table));
+                .send_if_modified(|table| !Arc::ptr_eq(&std::mem::replace(table, updated), table));
         }
     }
 }

@@ -1,4 +1,7 @@
-//! Builds this node's DNS name table from the view.
+//! Builds this node's DNS name table, and lists the namespaces in which it is served.
+//!
+//! Services come from the *intent*, the cluster state that the managers replicate. Endpoints come from the
+//! *facts*, in which each has a *row* that its node gossips.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -47,19 +50,22 @@ impl NameTableUpdater {
 
     /// Brings the table up to date.
     pub fn update(&mut self, intent: Arc<Intent>, facts: Arc<Facts>) {
-        let (old, new) = ((&*self.intent, &*self.facts), (&*intent, &*facts));
-        if old.0.networks != intent.networks || old.0.confines_workers() != intent.confines_workers() {
+        let needs_rebuild =
+            self.intent.networks != intent.networks || self.intent.confines_workers() != intent.confines_workers();
+        if needs_rebuild {
             *self = NameTableUpdater::new(intent, facts);
             return;
         }
+
+        let old = (&*self.intent, &*self.facts);
+        let new = (&*intent, &*facts);
         let changes = view::changed_endpoints(&self.facts, &facts, &view::changed_nodes(old, new));
         self.index.follow(&changes);
-        let (mut gone, mut added) = (Vec::new(), Vec::new());
+        let mut gone = Vec::new();
+        let mut added = Vec::new();
         for change in changes {
-            let (before, now) = (
-                named(old, change.node, change.id, change.before),
-                named(new, change.node, change.id, change.now),
-            );
+            let before = resolvable_row(&self.intent, &self.facts, change.node, change.id, change.before);
+            let now = resolvable_row(&intent, &facts, change.node, change.id, change.now);
             if before != now {
                 gone.extend(before);
                 added.extend(now);
@@ -68,84 +74,102 @@ impl NameTableUpdater {
         if !gone.is_empty() || !added.is_empty() {
             replace_rows(Arc::make_mut(&mut self.table), &gone, &added);
         }
-        let changed = self.index.select(view::changed_services(old.0, &intent));
+
+        let changed = self.index.select(view::changed_services(&self.intent, &intent));
         if !changed.services.is_empty() {
-            let alive = endpoints_at(&intent, &facts, &changed.rows).filter(|e| is_usable(&facts, *e));
-            Arc::make_mut(&mut self.table).follow(&intent, &changed.services, alive.map(|e| e.row));
+            let alive = endpoints_at(&intent, &facts, &changed.rows).filter(|endpoint| is_usable(&facts, *endpoint));
+            Arc::make_mut(&mut self.table).follow(&intent, &changed.services, alive.map(|endpoint| endpoint.row));
         }
+
         self.intent = intent;
         self.facts = facts;
     }
 }
 
-/// A row that the table has.
+/// An endpoint's row that belongs in the table.
 #[derive(PartialEq)]
-struct NamedRow<'a> {
+struct ResolvableRow<'a> {
     row: &'a EndpointRow,
     is_untrusted: bool,
 }
 
-fn named<'a>(
-    (intent, facts): (&Intent, &Facts),
+/// Returns the row if it exists, its node is a member, and the endpoint is usable from here.
+fn resolvable_row<'a>(
+    intent: &Intent,
+    facts: &Facts,
     node: NodeId,
     id: &EndpointId,
     row: Option<&'a EndpointRow>,
-) -> Option<NamedRow<'a>> {
-    let row = row.filter(|row| intent.nodes.contains_key(&node) && is_usable(facts, EndpointFact { node, id, row }))?;
-    Some(NamedRow {
+) -> Option<ResolvableRow<'a>> {
+    let row = row?;
+    if !intent.nodes.contains_key(&node) || !is_usable(facts, EndpointFact { node, id, row }) {
+        return None;
+    }
+    Some(ResolvableRow {
         row,
         is_untrusted: is_untrusted(intent, node, row),
     })
 }
 
-fn replace_rows(table: &mut dns::NameTable, gone: &[NamedRow<'_>], added: &[NamedRow<'_>]) {
-    table.replace_endpoints(gone.iter().map(|e| e.row), added.iter().map(|e| e.row));
-    for e in gone {
-        table.remove_aliases(e.row);
-        if e.is_untrusted {
-            table.set_untrusted(e.row, false);
+fn replace_rows(table: &mut dns::NameTable, gone: &[ResolvableRow<'_>], added: &[ResolvableRow<'_>]) {
+    table.replace_endpoints(
+        gone.iter().map(|endpoint| endpoint.row),
+        added.iter().map(|endpoint| endpoint.row),
+    );
+    for endpoint in gone {
+        table.remove_aliases(endpoint.row);
+        if endpoint.is_untrusted {
+            table.set_untrusted(endpoint.row, false);
         }
     }
-    for e in added {
-        table.add_aliases(e.row);
-        if e.is_untrusted {
-            table.set_untrusted(e.row, true);
+    for endpoint in added {
+        table.add_aliases(endpoint.row);
+        if endpoint.is_untrusted {
+            table.set_untrusted(endpoint.row, true);
         }
     }
 }
 
-/// Whether a confined worker has chosen the row's names. Those of a task come from the log.
+/// Whether the row's names were chosen by a *confined* worker, which the cluster trusts only with its own tasks.
+/// The names of a task come from the managers.
 fn is_untrusted(intent: &Intent, node: NodeId, row: &EndpointRow) -> bool {
     row.slot.is_none() && intent.is_confined(node)
 }
 
 /// Builds the whole table. Omits endpoints of dead and unreached nodes, to avoid stale answers.
 pub fn build(intent: &Intent, facts: &Facts) -> dns::NameTable {
-    let reached = || endpoints(intent, facts).filter(|e| is_usable(facts, *e));
-    let mut table = dns::NameTable::new(intent, reached().map(|e| e.row));
-    for e in reached().filter(|e| is_untrusted(intent, e.node, e.row)) {
-        table.set_untrusted(e.row, true);
+    let reached = || endpoints(intent, facts).filter(|endpoint| is_usable(facts, *endpoint));
+    let mut table = dns::NameTable::new(intent, reached().map(|endpoint| endpoint.row));
+    for endpoint in reached().filter(|endpoint| is_untrusted(intent, endpoint.node, endpoint.row)) {
+        table.set_untrusted(endpoint.row, true);
     }
     table
 }
 
-/// All that [`served_namespaces`] reads of an endpoint, except its path.
-pub(crate) fn dns_settings(e: &Endpoint) -> impl PartialEq {
-    let state = (e.attached, e.attachment.is_some(), e.ended, e.problem.is_none());
+/// Returns all that [`served_namespaces`] reads of an endpoint, except its path, as a value to compare.
+pub(crate) fn dns_settings(endpoint: &Endpoint) -> impl PartialEq {
+    let state = (
+        endpoint.attached,
+        endpoint.attachment.is_some(),
+        endpoint.ended,
+        endpoint.problem.is_none(),
+    );
     (
         state,
-        e.slot,
-        &e.primary,
-        &e.interface,
-        &e.network,
-        e.vni,
-        e.docker,
-        &e.dns,
-        e.follows_swarm,
+        endpoint.slot,
+        &endpoint.primary,
+        &endpoint.interface,
+        &endpoint.network,
+        endpoint.vni,
+        endpoint.docker,
+        &endpoint.dns,
+        endpoint.follows_swarm,
     )
 }
 
 /// The namespaces to serve, each with the networks of its endpoints, starting with the first interface's.
+///
+/// `shut_in` has the endpoints to which policy denies all outside destinations.
 pub fn served_namespaces(
     endpoints: &Map<EndpointId, Endpoint>,
     scope: &Scope,
@@ -153,36 +177,42 @@ pub fn served_namespaces(
     address: Ipv4Addr,
 ) -> BTreeMap<EndpointNs, dns::View> {
     // A runtime waits for a new attachment, so its sockets open while the reconciler makes its interface.
-    let is_coming = |e: &Endpoint| e.attachment.is_some() && !e.ended && e.problem.is_none();
+    let is_being_attached =
+        |endpoint: &Endpoint| endpoint.attachment.is_some() && !endpoint.ended && endpoint.problem.is_none();
     let mut sorted: Vec<_> = scope
         .select(endpoints)
-        .filter(|(_, e)| e.attached || is_coming(e))
+        .filter(|(_, endpoint)| endpoint.attached || is_being_attached(endpoint))
         .collect();
-    // A task may choose the names of its interfaces, and its first endpoint has its settings.
-    sorted.sort_by_key(|(_, e)| (e.slot.is_none() || e.primary.is_some(), e.interface.len(), &e.interface));
-    let mut out = BTreeMap::new();
-    for (id, e) in sorted {
+    // A task's primary endpoint comes first whatever its interface is called, because it has the task's settings.
+    // Sorting by length puts `eth2` before `eth10`.
+    sorted.sort_by_key(|(_, endpoint)| {
+        let is_task_primary = endpoint.slot.is_some() && endpoint.primary.is_none();
+        (!is_task_primary, endpoint.interface.len(), &endpoint.interface)
+    });
+
+    let mut namespaces = BTreeMap::new();
+    for (id, endpoint) in sorted {
         let namespace = EndpointNs {
-            path: e.netns.clone(),
-            address: if e.docker { ADDRESS } else { address },
-            servers: e.dns.clone(),
-            docker: e.docker,
-            host_stands_in: !e.follows_swarm,
+            path: endpoint.netns.clone(),
+            address: if endpoint.docker { ADDRESS } else { address },
+            servers: endpoint.dns.clone(),
+            docker: endpoint.docker,
+            falls_back_to_host: !endpoint.follows_swarm,
         };
-        let (_, view) = out.entry(&e.netns).or_insert((
-            namespace,
-            dns::View {
-                networks: Vec::new(),
-                is_shut_in: true,
-            },
-        ));
+        let empty_view = dns::View {
+            networks: Vec::new(),
+            is_shut_in: true,
+        };
+        let (_, view) = namespaces.entry(&endpoint.netns).or_insert((namespace, empty_view));
         view.is_shut_in &= shut_in.contains(id);
-        // Under Swarm, a service without a network resolves no other.
-        if !(e.follows_swarm && e.primary.is_none() && e.network.as_str() == "default") {
-            view.networks.push(e.vni);
+
+        // Under Swarm, a service that names no network resolves no other service. netd puts it on `default`.
+        let is_on_default_network = endpoint.primary.is_none() && endpoint.network.as_str() == "default";
+        if !(endpoint.follows_swarm && is_on_default_network) {
+            view.networks.push(endpoint.vni);
         }
     }
-    out.into_values().collect()
+    namespaces.into_values().collect()
 }
 
 #[cfg(test)]

@@ -1,4 +1,6 @@
-//! This node's key and certificate, and the state of their renewal.
+//! Gives the daemon access to this node's key and certificate, and to the state of their renewal.
+//!
+//! The renewal itself runs in [`cert_renewal`], and publishes its results through the channels here.
 
 use std::sync::Arc;
 
@@ -46,16 +48,17 @@ impl NodeCredentials {
         &self.key
     }
 
+    /// The store that keeps the credentials on disk.
     pub fn vault(&self) -> &Arc<Vault> {
         &self.vault
     }
 
-    /// The certificates and keys that this node holds.
+    /// Subscribes to a summary of the certificates and keys that this node holds.
     pub fn holding_changes(&self) -> watch::Receiver<Holding> {
         self.holding.subscribe()
     }
 
-    /// The role in this node's certificate.
+    /// Subscribes to the role in this node's certificate.
     pub fn role_changes(&self) -> watch::Receiver<Role> {
         self.certified_role.subscribe()
     }
@@ -70,6 +73,7 @@ impl NodeCredentials {
         self.token_certificate.send_replace(Some(issued));
     }
 
+    /// Creates the state of the renewal task, connected to these channels.
     pub(crate) fn keeper(
         &self,
         credentials: Credentials,

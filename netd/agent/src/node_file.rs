@@ -1,6 +1,8 @@
-//! `node.json`: this node's address, and the record that it encrypts.
+//! Reads and writes `node.json`, which holds this node's address settings and whether it encrypts its tunnel.
 //!
-//! An older netd would rebuild the plain tunnel. It cannot start without this file, and cannot read one with the record.
+//! Without encryption, the file is just the address settings. With it, the file has a form that releases before
+//! 0.3 cannot parse. That is deliberate: they would rebuild the unencrypted tunnel, but cannot start without
+//! this file.
 
 use std::{io, path::Path, sync::Mutex};
 
@@ -11,12 +13,13 @@ use serde_json::{Value, json};
 
 const FILE: &str = "node.json";
 /// Older releases expect a number as `port`, and quote this text in their error.
-const REFUSAL: &str = "this node encrypts its tunnel, which needs netd 0.3 or newer";
+const DOWNGRADE_MESSAGE: &str = "this node encrypts its tunnel, which needs netd 0.3 or newer";
 
-/// The agent writes the address, and the reconciler the record.
-static WRITING: Mutex<()> = Mutex::new(());
+/// Serialises updates, because the agent writes the address while the reconciler writes the encryption record.
+static WRITE_LOCK: Mutex<()> = Mutex::new(());
 
-/// The phase that this node entered at a revision. The saved intent may be older.
+/// The encryption phase that this node entered at a revision of the cluster state. The copy of that state on
+/// disk may be older.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EncryptionRecord {
     pub cluster: String,
@@ -31,13 +34,14 @@ pub struct NodeFile {
 }
 
 impl NodeFile {
+    /// Parses either form of the file.
     pub fn parse(bytes: &[u8]) -> serde_json::Result<NodeFile> {
-        let whole: Value = serde_json::from_slice(bytes)?;
-        if whole.get("encryption").is_some() {
-            return serde_json::from_value(whole);
+        let document: Value = serde_json::from_slice(bytes)?;
+        if document.get("encryption").is_some() {
+            return serde_json::from_value(document);
         }
         Ok(NodeFile {
-            address: whole,
+            address: document,
             encryption: None,
         })
     }
@@ -47,11 +51,11 @@ impl NodeFile {
     }
 
     fn write(self, state_dir: &Path) -> io::Result<()> {
-        let whole = match self.encryption {
-            Some(record) => json!({"port": REFUSAL, "encryption": record, "address": self.address}),
+        let document = match self.encryption {
+            Some(record) => json!({"port": DOWNGRADE_MESSAGE, "encryption": record, "address": self.address}),
             None => self.address,
         };
-        netd_config::write_atomic(&state_dir.join(FILE), &serde_json::to_vec(&whole)?, 0o600)
+        netd_config::write_atomic(&state_dir.join(FILE), &serde_json::to_vec(&document)?, 0o600)
     }
 }
 
@@ -59,26 +63,28 @@ pub(crate) fn address<T: DeserializeOwned>(state_dir: &Path) -> io::Result<T> {
     Ok(serde_json::from_value(NodeFile::read(state_dir)?.address)?)
 }
 
+/// Saves the address settings, and keeps the encryption record.
 pub(crate) fn save_address(state_dir: &Path, address: &impl Serialize) -> io::Result<()> {
-    let _turn = WRITING.lock().ignore_poison();
+    let _guard = WRITE_LOCK.lock().ignore_poison();
     let file = NodeFile {
         address: serde_json::to_value(address)?,
         encryption: encryption(state_dir),
     };
-    // Every start saves the address, also on a full disk.
+    // Skip a needless write: every start saves the address, and netd must also start on a full disk.
     if NodeFile::read(state_dir).is_ok_and(|saved| saved.address == file.address) {
         return Ok(());
     }
     file.write(state_dir)
 }
 
-/// An unreadable file has no record. netd does not start with one.
+/// Reads the encryption record. An unreadable file yields `None`, but netd does not start with such a file.
 pub fn encryption(state_dir: &Path) -> Option<EncryptionRecord> {
     NodeFile::read(state_dir).ok()?.encryption
 }
 
+/// Saves or removes the encryption record, and keeps the address settings.
 pub fn save_encryption(state_dir: &Path, record: Option<EncryptionRecord>) -> io::Result<()> {
-    let _turn = WRITING.lock().ignore_poison();
+    let _guard = WRITE_LOCK.lock().ignore_poison();
     let mut file = NodeFile::read(state_dir)?;
     file.encryption = record;
     file.write(state_dir)

@@ -1,18 +1,23 @@
 //! Reports the kernel's progress, this node's problems and the states of its tasks to the managers.
+//!
+//! Each report is complete, and replaces the previous one. The progress comes from the last *pass* of the
+//! reconciler, which programs the kernel from the *intent*, the cluster state that the managers replicate.
 
 use std::{
+    collections::BTreeMap,
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use netd_rpc::message::NodeReport;
+use model::{EndpointId, Intent, api::TaskStatus};
+use netd_rpc::{message::NodeReport, task_reports::TaskReasons};
 
 use crate::{Agent, datapath::Reconciled, hardware};
 
 /// Delay before a report, to coalesce a burst of changes.
 const REPORT_DELAY: Duration = Duration::from_millis(5);
 
-/// A report lists every task. The least time between two grows by this much with each, up to [`MAX_PAUSE`].
+/// A report lists every task, so the pause between two grows by this much per task, up to [`MAX_PAUSE`].
 const PAUSE_PER_TASK: Duration = Duration::from_micros(500);
 const MAX_PAUSE: Duration = Duration::from_millis(500);
 
@@ -20,7 +25,7 @@ const MAX_PAUSE: Duration = Duration::from_millis(500);
 pub(crate) async fn send_reports(agent: &Agent) {
     let mut reconciled = agent.datapath.status_changes();
     let mut tasks = agent.tasks.changes();
-    let mut intent = agent.view.intent_changes();
+    let mut intents = agent.view.intent_changes();
     let mut holding = agent.credentials.holding_changes();
     let mut addresses = agent.address_changes();
     let mut dns_problems = agent.names.server().problems();
@@ -30,30 +35,27 @@ pub(crate) async fn send_reports(agent: &Agent) {
     let mut observed = agent.reported_problems.subscribe();
     let runners = agent.tasks.runners();
     let mut runner_changes = runners.changes();
+
     loop {
         runner_changes.mark_unchanged();
         let now = Instant::now();
-        let deadline = runners.next_deadline(now);
+        let runner_deadline = runners.next_deadline(now);
         let pass = reconciled.borrow_and_update().clone();
-        let placed = intent.borrow_and_update().clone();
-        let (current, past) = agent.tasks.report(&mut tasks, &placed, now);
-        let next_list = now + MAX_PAUSE.min(PAUSE_PER_TASK * current.len() as u32);
-        let mut problems = pass.all_problems();
-        problems.extend(agent.tasks.missing_runners(&placed, current.keys().cloned()));
-        problems.extend(runners.problems());
-        problems.extend(addresses.borrow().problem.clone());
-        problems.extend(agent.tasks.disk_problem());
-        problems.extend(agent.endpoints().address_problems(&placed, agent.me));
-        problems.extend(sweep_problem.borrow_and_update().clone());
-        problems.extend(save_problem.borrow_and_update().clone());
-        problems.extend(observed.borrow_and_update().clone());
-        problems.extend(agent.confinement_problems());
+        let intent = intents.borrow_and_update().clone();
+        let (current, past) = agent.tasks.report(&mut tasks, &intent, now);
+        let next_report_at = now + MAX_PAUSE.min(PAUSE_PER_TASK * current.len() as u32);
+
+        // Marked before the problems are read, so that a change in between causes another report.
+        sweep_problem.mark_unchanged();
+        save_problem.mark_unchanged();
+        observed.mark_unchanged();
         dns_problems.mark_unchanged();
-        problems.extend(agent.names.problems());
+        let problems = collect_problems(agent, &intent, &pass, &current);
+
         agent.to_manager.report(NodeReport {
             applied: pass.applied,
             problems,
-            reasons: netd_rpc::task_reports::TaskReasons::collect(&current, &past),
+            reasons: TaskReasons::collect(&current, &past),
             tasks: current,
             past,
             held: pass.held.clone(),
@@ -63,33 +65,56 @@ pub(crate) async fn send_reports(agent: &Agent) {
             datapath: agent.datapath.chosen().why.clone(),
             engine: runners.engine().map(Box::new),
             encryption: pass.encryption.as_ref().map(|status| status.report.clone()),
-            // Tasks that run here go on without a runner.
-            idle: runners.all_missing(now) && !agent.endpoints().all().values().any(|e| e.slot.is_some()),
+            // A node with tasks is not idle, because they keep running without a runner.
+            idle: runners.all_missing(now) && !agent.endpoints().all().values().any(|endpoint| endpoint.slot.is_some()),
             lacks_netd_run: runners.is_missing(&None, now),
         });
-        let r = tokio::select! {
-            () = tokio::time::sleep_until(deadline.unwrap_or(now).into()), if deadline.is_some() => Ok(()),
-            r = runner_changes.changed() => r,
-            r = holding.changed() => r,
-            r = encryption_wait.changed() => r,
-            r = dns_problems.changed() => r,
-            r = sweep_problem.changed() => r,
-            r = save_problem.changed() => r,
-            r = observed.changed() => r,
-            r = addresses.changed() => r,
-            r = reconciled.changed() => r,
-            r = tasks.changed() => r,
-            r = intent.changed() => r,
+
+        let runner_goes_missing = tokio::time::sleep_until(runner_deadline.unwrap_or(now).into());
+        let changed = tokio::select! {
+            () = runner_goes_missing, if runner_deadline.is_some() => Ok(()),
+            changed = runner_changes.changed() => changed,
+            changed = holding.changed() => changed,
+            changed = encryption_wait.changed() => changed,
+            changed = dns_problems.changed() => changed,
+            changed = sweep_problem.changed() => changed,
+            changed = save_problem.changed() => changed,
+            changed = observed.changed() => changed,
+            changed = addresses.changed() => changed,
+            changed = reconciled.changed() => changed,
+            changed = tasks.changed() => changed,
+            changed = intents.changed() => changed,
         };
-        if r.is_err() {
+        if changed.is_err() {
             return;
         }
-        let pause = netd_rpc::report_interval(&placed).saturating_sub(now.elapsed());
+
+        let pause = netd_rpc::report_interval(&intent).saturating_sub(now.elapsed());
         tokio::time::sleep(pause.max(REPORT_DELAY)).await;
-        // Other nodes and commands wait for these.
-        let acknowledges = |next: &Arc<Reconciled>| next.applied != pass.applied || next.held != pass.held;
-        if Instant::now() < next_list {
-            let _ = tokio::time::timeout_at(next_list.into(), reconciled.wait_for(acknowledges)).await;
+        // Progress of the kernel cuts the remaining pause short, because other nodes and commands wait for it.
+        let has_progress = |next: &Arc<Reconciled>| next.applied != pass.applied || next.held != pass.held;
+        if Instant::now() < next_report_at {
+            let _ = tokio::time::timeout_at(next_report_at.into(), reconciled.wait_for(has_progress)).await;
         }
     }
+}
+
+fn collect_problems(
+    agent: &Agent,
+    intent: &Intent,
+    pass: &Reconciled,
+    tasks: &BTreeMap<EndpointId, TaskStatus>,
+) -> Vec<String> {
+    let mut problems = pass.all_problems();
+    problems.extend(agent.tasks.missing_runners(intent, tasks.keys().cloned()));
+    problems.extend(agent.tasks.runners().problems());
+    problems.extend(agent.addresses.borrow().problem.clone());
+    problems.extend(agent.tasks.disk_problem());
+    problems.extend(agent.endpoints().address_problems(intent, agent.me));
+    problems.extend(agent.sweep_problem());
+    problems.extend(agent.save_problem.borrow().clone());
+    problems.extend(agent.reported_problems.borrow().clone());
+    problems.extend(agent.confinement_problems());
+    problems.extend(agent.names.problems());
+    problems
 }

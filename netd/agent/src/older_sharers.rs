@@ -15,17 +15,17 @@ use model::{Intent, Name, Release, data_sharing, format};
 use netd_config::failures;
 use netd_util::IgnorePoison;
 
-/// In the state folder.
+/// The file's name in the state directory.
 pub const FILE: &str = "older-sharers.json";
 
-/// The index of each service. A later service of the same name has another.
+/// Services by name, each with its index, which distinguishes it from a later service of the same name.
 pub type Services = BTreeMap<Name, u32>;
 
 enum List {
-    NotTaken,
+    Absent,
     Unsaved(Services),
     Saved(Services),
-    /// Making a new list would admit the pairs that have been waiting since the upgrade.
+    /// The file is not replaced, because a new list would admit the pairs that have been waiting since the upgrade.
     Unreadable(io::Error),
 }
 
@@ -35,12 +35,13 @@ pub(crate) struct OlderSharers {
 }
 
 impl OlderSharers {
-    /// `intent` is the one that this node had stored, from before any change that this run of netd hears of.
+    /// Loads or creates the list. `intent` must be the cluster state that this node had stored, from before any
+    /// change that this run of netd hears of.
     pub(crate) fn open(state_dir: &Path, intent: &Intent) -> Self {
         let file = state_dir.join(FILE);
         let list = match read_list(&file) {
             Ok(services) => List::Saved(services),
-            Err(e) if e.kind() == io::ErrorKind::NotFound => List::NotTaken,
+            Err(e) if e.kind() == io::ErrorKind::NotFound => List::Absent,
             Err(e) => List::Unreadable(e),
         };
 
@@ -52,12 +53,12 @@ impl OlderSharers {
         sharers
     }
 
-    /// Returns the list. Takes and stores it first if this is the first intent of a cluster in an older format.
+    /// Returns the list. Creates and stores it first if there is none, and the cluster has an older format.
     pub(crate) fn services(&self, intent: &Intent) -> Services {
         let mut list = self.list.lock().ignore_poison();
 
         let is_older_cluster = intent.revision > 0 && format::of(intent) < Release(0, 5);
-        if matches!(*list, List::NotTaken) && is_older_cluster {
+        if matches!(*list, List::Absent) && is_older_cluster {
             *list = List::Unsaved(data_sharing::services_with_similar(intent));
         }
 
@@ -71,7 +72,7 @@ impl OlderSharers {
 
         match &*list {
             List::Saved(services) | List::Unsaved(services) => services.clone(),
-            List::NotTaken | List::Unreadable(_) => intent.fields.cluster.older_sharers.clone(),
+            List::Absent | List::Unreadable(_) => intent.fields.cluster.older_sharers.clone(),
         }
     }
 

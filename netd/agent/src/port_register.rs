@@ -1,6 +1,8 @@
 //! Knows who holds each port of this node: a service, a container's mapping, netd itself, or a program of the host.
 //!
-//! Every way to gain a port asks here: publishing, a setting, a mapping, and the arrival of a task with a port of mode host.
+//! A *mapping* forwards a host port to one container. Like a published port, it has no socket, so the kernel
+//! cannot report a conflict with it. Every way to gain a port therefore asks here: publishing, a cluster setting,
+//! a mapping, and the arrival of a task with a host-mode port.
 
 use cluster::state::own_ports::own_ports;
 use model::{
@@ -11,76 +13,77 @@ use netd_rpc::message::NodeAnswer;
 
 use crate::{
     address,
-    endpoints::{Endpoints, attachment::place},
+    endpoints::{Endpoints, attachment::reserved_range},
 };
 
-/// The holders that have no socket, each with its name for messages. The kernel is asked for the others.
+/// The ports in use without a socket, each with its holder's name for messages.
 pub(crate) struct PortRegister(Vec<(PortRange, String)>);
 
 impl PortRegister {
-    fn new(intent: &Intent, more: impl Iterator<Item = (PortRange, String)>) -> PortRegister {
+    fn new(intent: &Intent, others: impl Iterator<Item = (PortRange, String)>) -> PortRegister {
         let own = own_ports(intent)
             .into_iter()
             .map(|(setting, port)| (port, format!("netd ({setting})")));
-        PortRegister(own.chain(more).collect())
+        PortRegister(own.chain(others).collect())
     }
 
-    /// For a service or a setting. The log keeps these apart from services.
+    /// The register against which to check the port of a service or a setting. It omits other services, because
+    /// the managers rule those conflicts out.
     pub(crate) fn for_cluster(intent: &Intent, table: &Endpoints) -> PortRegister {
-        let mapped = table.all().iter().flat_map(|(id, e)| {
-            e.mapped_ports()
-                .map(move |(_, port)| (place(&port), format!("the endpoint {id}")))
+        let mapped = table.all().iter().flat_map(|(id, endpoint)| {
+            endpoint
+                .mapped_ports()
+                .map(move |(_, port)| (reserved_range(&port), format!("the endpoint {id}")))
         });
         PortRegister::new(intent, mapped)
     }
 
-    /// For a mapping. Its numbering keeps it apart from other mappings.
+    /// The register against which to check a new mapping. It omits other mappings, which are checked when the
+    /// new one gets its number.
     pub(crate) fn for_mapping(intent: &Intent, me: NodeId) -> PortRegister {
         let mut published = Vec::new();
         for (name, service) in intent.services.iter() {
             let runs_here = intent.slots(name, me).is_some();
-            let is_here = |at: &PortRange| runs_here || at.mode == PublishMode::Ingress;
-            published.extend(
-                service
-                    .published()
-                    .places()
-                    .filter(is_here)
-                    .map(|at| (at, format!("the service {name}"))),
-            );
+            for range in service.published().places() {
+                if runs_here || range.mode == PublishMode::Ingress {
+                    published.push((range, format!("the service {name}")));
+                }
+            }
         }
         PortRegister::new(intent, published.into_iter())
     }
 
-    /// Disregards the host's programs.
+    /// Names the registered holder of any port in `wanted`. Does not look at the host's sockets.
     pub(crate) fn holder(&self, wanted: &PortRange) -> Option<String> {
         self.0
             .iter()
-            .find(|(held, _)| held.meets(wanted))
+            .find(|(range, _)| range.meets(wanted))
             .map(|(_, holder)| holder.clone())
     }
 
-    /// Blocking, like the following.
+    /// Checks a port against the register and the host's sockets. Blocking.
     pub(crate) fn check_port(&self, port: &PortSpec) -> NodeAnswer {
-        self.holder(&PortRange::of(port)).map_or_else(
-            || address::check_publishable(port),
-            |owner| NodeAnswer::Taken { owner, program: None },
-        )
+        match self.holder(&PortRange::of(port)) {
+            Some(owner) => NodeAnswer::Taken { owner, program: None },
+            None => address::check_publishable(port),
+        }
     }
 
-    /// The programs in `except` may hold the range.
+    /// Like [`Self::check_port`] for a range, but ignores the sockets of the programs in `except`. Blocking.
     pub(crate) fn check_range(&self, range: &PortRange, except: &[String]) -> NodeAnswer {
-        self.holder(range).map_or_else(
-            || address::check_range(range, except),
-            |owner| NodeAnswer::Taken { owner, program: None },
-        )
+        match self.holder(range) {
+            Some(owner) => NodeAnswer::Taken { owner, program: None },
+            None => address::check_range(range, except),
+        }
     }
 
+    /// Lists the used ports within the range from which ports are assigned automatically. Blocking.
     pub(crate) fn auto_ports_in_use(&self) -> NodeAnswer {
-        address::auto_ports_in_use(self.0.iter().flat_map(|(held, _)| held.numbers()).collect())
+        address::auto_ports_in_use(self.0.iter().flat_map(|(range, _)| range.numbers()).collect())
     }
 }
 
-pub(crate) fn held(port: &str, holder: &str) -> ApiError {
+pub(crate) fn port_in_use_error(port: &str, holder: &str) -> ApiError {
     let message = format!("port {port} {PORT_IN_USE} {holder}");
     ApiError::new(Code::Conflict, message, "another port of the host")
         .because(ErrorReason::PortHeld.as_str())

@@ -1,4 +1,7 @@
 //! Takes an endpoint out of use when its process ends, and removes it if it is ephemeral.
+//!
+//! A client may attach a network namespace by the id of a process in it. An *ephemeral* endpoint is one that the
+//! client wants removed together with that process.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,11 +18,11 @@ use crate::{
 };
 
 /// Pause after a failure, such as a lack of descriptors.
-const RETRY: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 type Watched = (EndpointId, EndpointProcess);
 
-/// Holds a pidfd for each endpoint that was attached by process id.
+/// Keeps one task waiting for the process of each endpoint that was attached by process id.
 pub(crate) async fn watch_processes(agent: Arc<Agent>) {
     let mut changes = agent.endpoints.changes();
     let mut tasks = JoinSet::new();
@@ -38,6 +41,7 @@ pub(crate) async fn watch_processes(agent: Arc<Agent>) {
                 .entry(key)
                 .or_insert_with_key(|key| tasks.spawn(watch_process(agent.clone(), key.clone())));
         }
+
         while tasks.try_join_next().is_some() {}
         if changes.changed().await.is_err() {
             return;
@@ -47,9 +51,9 @@ pub(crate) async fn watch_processes(agent: Arc<Agent>) {
 
 fn endpoint_processes(endpoints: &LocalEndpoints) -> BTreeSet<Watched> {
     let table = endpoints.table();
-    let primaries = table.all().iter().filter(|(_, e)| e.primary.is_none());
+    let primaries = table.all().iter().filter(|(_, endpoint)| endpoint.primary.is_none());
     primaries
-        .filter_map(|(id, e)| e.process.clone().map(|p| (id.clone(), p)))
+        .filter_map(|(id, endpoint)| endpoint.process.clone().map(|process| (id.clone(), process)))
         .collect()
 }
 
@@ -60,10 +64,12 @@ async fn watch_process(agent: Arc<Agent>, (id, process): Watched) {
         if ended.is_ok() {
             break;
         }
-        tokio::time::sleep(RETRY).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
     mark_ended(&agent.endpoints, &id, &process);
-    // A task of its own, since the removal aborts this one while it must still hold off other attaches.
+
+    // Removing the endpoint aborts this task. So the removal runs in a task of its own, which holds the attach
+    // lock until the kernel has dropped the endpoint.
     agent.clone().spawn(async move {
         loop {
             let removed = remove_ephemeral(&agent, &id).await.map_err(|e| e.message);
@@ -71,21 +77,30 @@ async fn watch_process(agent: Arc<Agent>, (id, process): Watched) {
             if removed.is_ok() {
                 break;
             }
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     });
 }
 
+/// Marks the endpoint and its secondary endpoints, unless their ids have passed to another process.
 fn mark_ended(endpoints: &LocalEndpoints, id: &EndpointId, process: &EndpointProcess) {
     let mut table = endpoints.table();
     for id in table.group(id).keys() {
-        table.update_volatile(id, |e| e.ended |= e.process.as_ref() == Some(process));
+        table.update_volatile(id, |endpoint| {
+            endpoint.ended |= endpoint.process.as_ref() == Some(process)
+        });
     }
     endpoints.notify_changed();
 }
 
 async fn remove_ephemeral(agent: &Agent, id: &EndpointId) -> Result<(), ApiError> {
-    let _turn = agent.endpoints.lock_attach().await;
-    let due = agent.endpoints().get(id).is_some_and(|e| e.ended && e.extras.ephemeral);
-    if due { agent.remove_endpoint(id).await } else { Ok(()) }
+    let _attach_guard = agent.endpoints.lock_attach().await;
+    let should_remove = agent
+        .endpoints()
+        .get(id)
+        .is_some_and(|endpoint| endpoint.ended && endpoint.extras.ephemeral);
+    if should_remove {
+        agent.remove_endpoint(id).await?;
+    }
+    Ok(())
 }

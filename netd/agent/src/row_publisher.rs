@@ -1,4 +1,8 @@
 //! Keeps this node's gossip rows in step with its endpoints and their listening ports.
+//!
+//! A *row* is a record that a node publishes: one about itself, and one for each endpoint with its addresses and
+//! readiness. Other nodes route and balance by them. Rows also depend on the *intent*, the cluster state from
+//! the managers. The *facts* hold all rows as gossip knows them, including this node's own.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,7 +31,7 @@ use crate::{
 /// Delay from a change of the facts to a check of the rows. Peers may return rows of this node's earlier run.
 const FACTS_DELAY: Duration = Duration::from_millis(500);
 /// Interval of that check without a change. It retries a row that gossip has refused.
-const RESYNC: Duration = Duration::from_secs(30);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The parts of the agent that rows are made from. It has no state of its own: gossip holds the rows.
 pub(crate) struct RowPublisher<'a> {
@@ -43,33 +47,26 @@ pub(crate) struct RowPublisher<'a> {
 impl RowPublisher<'_> {
     /// Publishes this node's row.
     pub(crate) fn publish_node(&self) {
-        let now = self.addresses.borrow().clone();
+        let addresses = self.addresses.borrow().clone();
         let row = NodeRow {
             hostname: self.hostname.to_owned(),
-            datapath_addr: now.data_path,
+            datapath_addr: addresses.data_path,
             datapath_port: self.view.intent().settings.data_path_port,
-            gossip: now.gossip,
+            gossip: addresses.gossip,
             mac: node_mac(self.view.me()),
             datapath: self.datapath.chosen().datapath,
             version: env!("CARGO_PKG_VERSION").to_owned(),
         };
-        netd_config::failures::note(
-            "publish this node's row",
-            "",
-            &self.gossip.put(RowKey::Node, RowBody::Node(row)),
-        );
+        let published = self.gossip.put(RowKey::Node, RowBody::Node(row));
+        netd_config::failures::note("publish this node's row", "", &published);
     }
 
     /// Republishes this node's row when the cluster settings change.
     pub(crate) async fn keep_node_row(&self) {
         let mut intent = self.view.intent_changes();
         let mut port = intent.borrow_and_update().settings.data_path_port;
-        while intent
-            .wait_for(|i| i.settings.data_path_port != port)
-            .await
-            .map(|i| port = i.settings.data_path_port)
-            .is_ok()
-        {
+        while let Ok(changed) = intent.wait_for(|intent| intent.settings.data_path_port != port).await {
+            port = changed.settings.data_path_port;
             self.publish_node();
         }
     }
@@ -81,6 +78,7 @@ impl RowPublisher<'_> {
         if self.datapath.status().writes.runs == 0 {
             return;
         }
+
         let group = {
             let mut table = self.endpoints.table();
             let group = table.group(id);
@@ -97,51 +95,53 @@ impl RowPublisher<'_> {
     pub(crate) fn publish_row(&self, id: &EndpointId) -> u64 {
         // Keep the lock, or an older state could get the newer version.
         let table = self.endpoints.table();
-        match table.get(id).and_then(|e| self.row(e)) {
-            Some(row) => {
-                let version = self.gossip.put(RowKey::Endpoint(id.clone()), RowBody::Endpoint(row));
-                netd_config::failures::note(&format!("publish the endpoint {id}"), "", &version);
-                version.unwrap_or(0)
-            }
-            None => 0,
-        }
+        let Some(row) = table.get(id).and_then(|endpoint| self.build_row(endpoint)) else {
+            return 0;
+        };
+        let version = self.gossip.put(RowKey::Endpoint(id.clone()), RowBody::Endpoint(row));
+        netd_config::failures::note(&format!("publish the endpoint {id}"), "", &version);
+        version.unwrap_or(0)
     }
 
-    fn row(&self, e: &Endpoint) -> Option<EndpointRow> {
+    /// Returns `None` if the intent lacks the endpoint's network.
+    fn build_row(&self, endpoint: &Endpoint) -> Option<EndpointRow> {
         let intent = self.view.intent();
-        let (_, network) = intent.network_by_vni(e.vni)?;
-        let v6 = network.v6(e.offset).filter(|_| has_ipv6());
-        let modes = policy::modes::of_endpoint(&intent, e.service.as_ref(), &e.network, &[]);
+        let (_, network) = intent.network_by_vni(endpoint.vni)?;
+        let v6 = match network.v6(endpoint.offset) {
+            Some(address) if has_ipv6() => Some(address),
+            _ => None,
+        };
+        let modes = policy::modes::of_endpoint(&intent, endpoint.service.as_ref(), &endpoint.network, &[]);
         Some(EndpointRow {
-            vni: e.vni,
-            v4: Some(network.v4(e.offset)),
+            vni: endpoint.vni,
+            v4: Some(network.v4(endpoint.offset)),
             v6,
-            mac: endpoint_mac(network, e.offset),
-            service: e.service.clone(),
-            slot: e.slot,
-            state: e.state(&intent),
-            listening: EndpointRow::list(&e.listening, &e.awaited(&intent)),
-            ipv4_only: e.ipv4_only && v6.is_some(),
-            awaits_ack: e.awaits_ack,
+            mac: endpoint_mac(network, endpoint.offset),
+            service: endpoint.service.clone(),
+            slot: endpoint.slot,
+            state: endpoint.state(&intent),
+            listening: EndpointRow::list(&endpoint.listening, &endpoint.expected_ports(&intent)),
+            ipv4_only: endpoint.ipv4_only && v6.is_some(),
+            awaits_ack: endpoint.awaits_ack,
             probe_key: (modes.inward != PolicyMode::Off).then(|| self.key.probe_key()),
-            extras: self.row_extras(e),
+            extras: self.row_extras(endpoint),
         })
     }
 
-    fn row_extras(&self, e: &Endpoint) -> EndpointExtras {
+    fn row_extras(&self, endpoint: &Endpoint) -> EndpointExtras {
         let intent = self.view.intent();
-        let published = if e.loopback.is_empty() {
+        let published = if endpoint.loopback.is_empty() {
             BTreeSet::new()
         } else {
-            e.published(&intent)
+            endpoint.published(&intent)
         };
-        let loopback = e.loopback.intersection(&published).copied();
+        let loopback = endpoint.loopback.intersection(&published).copied();
         EndpointExtras {
-            aliases: e.all_names(),
+            aliases: endpoint.all_names(),
             loopback: loopback.take(EndpointExtras::MAX_LOOPBACK).collect(),
-            // The state already shows a task's passed health check.
-            healthy: e.healthy.filter(|healthy| !healthy).or(e.extras.healthy),
-            ..e.extras.clone()
+            // Only a failed health check is included, because the row's state already shows a passed one.
+            healthy: endpoint.healthy.filter(|healthy| !healthy).or(endpoint.extras.healthy),
+            ..endpoint.extras.clone()
         }
     }
 
@@ -151,29 +151,38 @@ impl RowPublisher<'_> {
         if self.datapath.wait_for_first_pass().await.is_err() {
             return;
         }
+
         let mut intent = self.view.intent_changes();
         let mut endpoints = self.endpoints.changes();
         let mut attachments = self.datapath.attachment_changes();
         let mut listeners = ListenerWatch::new();
-        let (mut last, mut resync_at) = (None, Instant::now());
+        let mut last = None;
+        let mut resync_at = Instant::now();
+
         loop {
             // Mark the inputs as seen first, so that a change during the reading triggers another round.
-            let now = intent.borrow_and_update().clone();
+            let current_intent = intent.borrow_and_update().clone();
             endpoints.mark_unchanged();
             let mut facts = self.view.node_facts_changes();
             if resync_at <= Instant::now() {
-                (last, resync_at) = (None, Instant::now() + RESYNC);
+                last = None;
+                resync_at = Instant::now() + RESYNC_INTERVAL;
             }
-            last = Some(self.publish_changed(last, &now, &mut listeners).await);
+            last = Some(self.publish_changed(last, &current_intent, &mut listeners).await);
+
             let mut check_at = resync_at;
             let woken = loop {
                 tokio::select! {
-                    () = listeners.wait() => if listeners.read_due(self.endpoints, &now).await { break Ok(()) },
+                    () = listeners.wait() => {
+                        if listeners.read_due(self.endpoints, &current_intent).await {
+                            break Ok(());
+                        }
+                    }
                     Ok(()) = facts.changed() => check_at = check_at.min(Instant::now() + FACTS_DELAY),
                     () = sleep_until(check_at) => break Ok(()),
-                    r = intent.changed() => break r,
-                    r = endpoints.changed() => break r,
-                    r = attachments.changed() => break r,
+                    changed = intent.changed() => break changed,
+                    changed = endpoints.changed() => break changed,
+                    changed = attachments.changed() => break changed,
                 }
             };
             if woken.is_err() {
@@ -190,27 +199,30 @@ impl RowPublisher<'_> {
         listeners: &mut ListenerWatch,
     ) -> RowInputs {
         let own_rows = self.view.facts().rows.get(&self.view.me()).cloned().unwrap_or_default();
-        let mut now = RowInputs {
+        let mut inputs = RowInputs {
             intent: intent.clone(),
             own_rows,
             endpoints: self.endpoints.table().all().clone(),
         };
         let mut due = last
-            .and_then(|last| now.changed_since(&last))
+            .and_then(|last| inputs.changed_since(&last))
             .unwrap_or_else(|| self.all_ids());
         self.endpoints.table().apply_intent(intent, &due);
+
         let status = self.datapath.status();
         listeners.follow(&self.endpoints.table(), &status.attached);
         listeners.read_due(self.endpoints, intent).await;
+
+        // Include the endpoints that have changed during the reading.
         {
             let mut table = self.endpoints.table();
-            due.extend(now.endpoints.diff(table.all()).map(|(id, ..)| id.clone()));
+            due.extend(inputs.endpoints.diff(table.all()).map(|(id, ..)| id.clone()));
             table.apply_intent(intent, &due);
             table.update_served(intent, &due);
-            now.endpoints = table.all().clone();
+            inputs.endpoints = table.all().clone();
         }
         self.publish(&due);
-        now
+        inputs
     }
 
     /// Publishes all rows from the newest intent, and makes the local facts include them at once.
@@ -221,14 +233,14 @@ impl RowPublisher<'_> {
         self.gossip.flush_facts();
     }
 
-    /// Those of the table, and those that have a row.
+    /// The ids of all endpoints that are in the table or still have a row.
     fn all_ids(&self) -> BTreeSet<EndpointId> {
         let mut ids: BTreeSet<EndpointId> = self.endpoints.table().all().keys().cloned().collect();
         ids.extend(self.gossip.own_keys().iter().filter_map(endpoint_of));
         ids
     }
 
-    /// Also withdraws the rows of those that have gone.
+    /// Publishes the rows of these endpoints, and withdraws the rows of those that no longer exist.
     fn publish(&self, ids: &BTreeSet<EndpointId>) {
         for id in ids {
             self.publish_row(id);
@@ -240,6 +252,7 @@ impl RowPublisher<'_> {
     }
 }
 
+/// What one round of publishing has worked from.
 struct RowInputs {
     intent: Arc<Intent>,
     own_rows: Arc<BTreeMap<RowKey, Shared<Row>>>,
@@ -249,24 +262,26 @@ struct RowInputs {
 impl RowInputs {
     /// The endpoints whose rows may be outdated. `None` stands for all.
     fn changed_since(&self, last: &RowInputs) -> Option<BTreeSet<EndpointId>> {
-        // The modes of policy decide which rows have a probe key. They are fields, and count from a format on.
+        // Policy modes decide which rows have a probe key. They are stored in the networks' fields, and apply
+        // only once the cluster's format is new enough.
         if self.intent.networks != last.intent.networks
             || self.intent.fields.networks != last.intent.fields.networks
             || self.intent.fields.cluster.format != last.intent.fields.cluster.format
         {
             return None;
         }
+
         let mut ids = BTreeSet::from_iter(last.endpoints.diff(&self.endpoints).map(|(id, ..)| id.clone()));
         if !Arc::ptr_eq(&last.own_rows, &self.own_rows) {
             each_difference(&last.own_rows, &self.own_rows, |key, _, _| ids.extend(endpoint_of(key)));
         }
         let services = changed_services(&last.intent, &self.intent);
         if !services.is_empty() {
-            let of_them = self
+            let affected = self
                 .endpoints
                 .iter()
-                .filter(|(_, e)| e.service.as_ref().is_some_and(|name| services.contains(name)));
-            ids.extend(of_them.map(|(id, _)| id.clone()));
+                .filter(|(_, endpoint)| endpoint.service.as_ref().is_some_and(|name| services.contains(name)));
+            ids.extend(affected.map(|(id, _)| id.clone()));
         }
         Some(ids)
     }

@@ -1,4 +1,7 @@
 //! Tracks which runners, netd-run or others, are watching this node's assignments.
+//!
+//! A *runner* starts this node's tasks. It holds an API request open to watch its *assignments*, the tasks that
+//! it should run. A runner without such a request is reported as missing after a grace period.
 
 use std::{
     collections::BTreeMap,
@@ -19,7 +22,7 @@ const MAX_PROBLEM_LENGTH: usize = 500;
 /// As in a service's specification: `None` is netd-run.
 pub type RunnerName = Option<Name>;
 
-/// A runner as messages name it.
+/// Formats a runner's name for messages.
 pub(crate) fn runner_label(runner: &RunnerName) -> String {
     runner.as_ref().map_or_else(
         || ServiceSpec::DEFAULT_RUNNER.to_owned(),
@@ -50,7 +53,7 @@ pub(crate) struct RunnerState {
     /// Why netd keeps some tasks from this runner.
     withholding: Option<String>,
     connections: usize,
-    /// Without connections, it is missing from then on.
+    /// When the runner starts to count as missing, if it has no connection.
     deadline: Instant,
 }
 
@@ -60,9 +63,12 @@ impl RunnerState {
     }
 }
 
-/// Counts as one runner until dropped.
+/// Counts as one connection of a runner until it is dropped.
 #[derive(Debug)]
-pub struct RunnerGuard(Runners, RunnerName);
+pub struct RunnerGuard {
+    runners: Runners,
+    name: RunnerName,
+}
 
 impl Default for Runners {
     fn default() -> Runners {
@@ -88,26 +94,31 @@ impl Runners {
             };
             states.entry(runner.clone()).or_insert(new).connections += 1;
         });
-        RunnerGuard(self.clone(), runner)
+        RunnerGuard {
+            runners: self.clone(),
+            name: runner,
+        }
     }
 
     /// Replaces a runner's own problems. Does nothing unless the runner is connected.
     pub fn set_problems(&self, runner: &RunnerName, problems: &[String]) {
         let truncated = problems.iter().take(MAX_PROBLEMS);
         let truncated: Vec<String> = truncated
-            .map(|p| p.chars().take(MAX_PROBLEM_LENGTH).collect())
+            .map(|problem| problem.chars().take(MAX_PROBLEM_LENGTH).collect())
             .collect();
-        self.states.send_if_modified(|states| {
-            let changed = states
-                .get_mut(runner)
-                .filter(|s| s.connections > 0 && s.problems != truncated);
-            changed.map(|state| state.problems = truncated).is_some()
+        self.states.send_if_modified(|states| match states.get_mut(runner) {
+            Some(state) if state.connections > 0 && state.problems != truncated => {
+                state.problems = truncated;
+                true
+            }
+            _ => false,
         });
     }
 
     /// Replaces the description of this node's Docker engine.
     pub fn set_engine(&self, engine: EngineDescription) {
         if self.engine.send_replace(Some(engine.clone())) != Some(engine) {
+            // Wake the subscribers of `changes`.
             self.states.send_modify(|_| {});
         }
     }
@@ -122,7 +133,9 @@ impl Runners {
 
     pub(crate) fn problems(&self) -> Vec<String> {
         let states = self.states.borrow();
-        let all = states.values().flat_map(|s| s.problems.iter().chain(&s.withholding));
+        let all = states
+            .values()
+            .flat_map(|state| state.problems.iter().chain(&state.withholding));
         all.cloned().collect()
     }
 
@@ -132,35 +145,49 @@ impl Runners {
     }
 
     pub(crate) fn is_missing(&self, runner: &RunnerName, now: Instant) -> bool {
-        self.first_deadline <= now && self.states.borrow().get(runner).is_none_or(|s| s.is_missing(now))
+        self.first_deadline <= now
+            && self
+                .states
+                .borrow()
+                .get(runner)
+                .is_none_or(|state| state.is_missing(now))
     }
 
     pub(crate) fn all_missing(&self, now: Instant) -> bool {
-        self.first_deadline <= now && self.states.borrow().values().all(|s| s.is_missing(now))
+        self.first_deadline <= now && self.states.borrow().values().all(|state| state.is_missing(now))
     }
 
     /// The next time at which a runner may go missing.
     pub(crate) fn next_deadline(&self, now: Instant) -> Option<Instant> {
         let states = self.states.borrow();
-        let deadlines = states.values().filter(|s| s.connections == 0).map(|s| s.deadline);
+        let deadlines = states
+            .values()
+            .filter(|state| state.connections == 0)
+            .map(|state| state.deadline);
         deadlines.chain([self.first_deadline]).filter(|at| *at > now).min()
     }
 }
 
 impl RunnerGuard {
-    /// Shows among the node's problems why netd keeps tasks from this runner, until the next call or the runner's end.
+    /// Sets the reason why netd keeps tasks from this runner. It shows among the node's problems until the next
+    /// call, or until the runner disconnects.
     pub fn set_withholding(&self, why: Option<String>) {
-        self.0.states.send_if_modified(|states| {
-            let changed = states.get_mut(&self.1).filter(|state| state.withholding != why);
-            changed.map(|state| state.withholding = why).is_some()
-        });
+        self.runners
+            .states
+            .send_if_modified(|states| match states.get_mut(&self.name) {
+                Some(state) if state.withholding != why => {
+                    state.withholding = why;
+                    true
+                }
+                _ => false,
+            });
     }
 }
 
 impl Drop for RunnerGuard {
     fn drop(&mut self) {
-        self.0.states.send_modify(|states| {
-            if let Some(state) = states.get_mut(&self.1) {
+        self.runners.states.send_modify(|states| {
+            if let Some(state) = states.get_mut(&self.name) {
                 state.connections = state.connections.saturating_sub(1);
                 state.problems.clear();
                 state.withholding = None;

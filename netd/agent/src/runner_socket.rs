@@ -1,4 +1,6 @@
-//! Requests to a runner, on the socket that it offers.
+//! Sends requests to a *runner*, the program that starts this node's tasks.
+//!
+//! A runner may listen on a Unix socket in netd's run directory. A request and its answer are one line of JSON each.
 
 use std::{io, time::Duration};
 
@@ -15,17 +17,18 @@ use tokio::{
     time::timeout,
 };
 
-/// Asks a runner of this node; `None` means netd-run.
+/// Sends one request to a runner, and waits at most `limit` for the answer. `None` selects netd-run.
 pub async fn ask<T: DeserializeOwned>(
     config: &Config,
     runner: Option<&Name>,
     request: &RunnerRequest,
     limit: Duration,
 ) -> Result<T, ApiError> {
-    exchange(&mut BufReader::new(connect(config, runner).await?), request, limit).await
+    let mut stream = BufReader::new(connect(config, runner).await?);
+    exchange(&mut stream, request, limit).await
 }
 
-/// Fails with the reason `no_socket` if the runner is down or offers none.
+/// Connects to a runner's socket. Fails with the reason `no_socket` if the runner is down or offers none.
 pub async fn connect(config: &Config, runner: Option<&Name>) -> Result<UnixStream, ApiError> {
     let name = runner.map_or(ServiceSpec::DEFAULT_RUNNER, Name::as_str);
     let path = runner_socket(&config.node.run_dir, name);
@@ -50,10 +53,12 @@ pub async fn exchange<T: DeserializeOwned>(
         line.push(b'\n');
         stream.write_all(&line).await?;
         stream.flush().await?;
+
         line.clear();
         stream.take(MAX_RUNNER_LINE as u64).read_until(b'\n', &mut line).await?;
         io::Result::Ok(serde_json::from_slice(&line)?)
     };
+
     match timeout(limit, exchange).await.unwrap_or_else(|e| Err(e.into())) {
         Ok(RunnerAnswer::Ok(answer)) => Ok(answer),
         Ok(RunnerAnswer::Error(e)) => Err(e),

@@ -1,4 +1,4 @@
-//! This node's ended tasks on disk, so that their history outlives netd and the host.
+//! Stores this node's ended tasks on disk, so that their history survives a restart of netd or of the host.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -13,23 +13,24 @@ use model::{
 use netd_util::clock::unix_secs;
 use serde::{Deserialize, Serialize};
 
-/// In the state folder.
+/// The file's name in the state directory.
 pub const FILE: &str = "task-history.json";
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct History {
-    /// The newest first.
+    /// The ended tasks under each task id, newest first.
     pub(crate) past: BTreeMap<EndpointId, VecDeque<TaskStatus>>,
-    /// A reboot ends these without a report.
+    /// The running tasks. They are saved because a reboot ends them without a report.
     pub(crate) running: BTreeMap<EndpointId, TaskStatus>,
 }
 
 impl History {
+    /// Loads the history. If the host has `rebooted`, the tasks that were running count as failed.
+    ///
     /// No decision depends on the history, so an unreadable one only costs its entries.
     pub(crate) fn load(state_dir: &Path, rebooted: bool) -> History {
         let file = state_dir.join(FILE);
-        let read = || -> io::Result<History> { Ok(serde_json::from_slice(&std::fs::read(&file)?)?) };
-        let mut history = read().unwrap_or_else(|e| {
+        let mut history = read_history(&file).unwrap_or_else(|e| {
             if e.kind() != io::ErrorKind::NotFound {
                 tracing::warn!(
                     "the history of tasks begins anew: {} cannot be read: {e}",
@@ -38,6 +39,7 @@ impl History {
             }
             History::default()
         });
+
         if rebooted {
             for (id, status) in std::mem::take(&mut history.running) {
                 history.past.entry(id).or_default().push_front(interrupted(status));
@@ -51,7 +53,11 @@ impl History {
     }
 }
 
-/// The end of a task that ran when its host went down.
+fn read_history(file: &Path) -> io::Result<History> {
+    Ok(serde_json::from_slice(&std::fs::read(file)?)?)
+}
+
+/// Returns the final status of a task that was running when its host went down.
 pub(crate) fn interrupted(status: TaskStatus) -> TaskStatus {
     TaskStatus {
         state: TaskState::Failed,

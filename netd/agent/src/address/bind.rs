@@ -1,4 +1,6 @@
-//! The addresses that netd's own servers bind.
+//! Chooses and binds the addresses on which netd's own servers listen.
+//!
+//! The *managers' port* is the TCP port on which a manager serves RPC to the other nodes.
 
 use std::{
     io,
@@ -23,10 +25,11 @@ pub(crate) fn wildcard(port: u16) -> SocketAddr {
     }
 }
 
-/// Where the managers' RPC listens: as configured, and on IPv6 too when that is what is advertised.
-pub fn rpc_listen(config: &Config, now: &NodeAddresses) -> SocketAddr {
+/// Returns the listen address of the managers' port. A configured wildcard becomes dual-stack if the node
+/// advertises an IPv6 address.
+pub fn rpc_listen(config: &Config, addresses: &NodeAddresses) -> SocketAddr {
     let listen = config.cluster.listen;
-    if listen.ip().is_unspecified() && now.advertise.is_ipv6() {
+    if listen.ip().is_unspecified() && addresses.advertise.is_ipv6() {
         wildcard(listen.port())
     } else {
         listen
@@ -34,32 +37,34 @@ pub fn rpc_listen(config: &Config, now: &NodeAddresses) -> SocketAddr {
 }
 
 /// Binds the managers' port.
-pub async fn bind_rpc(at: SocketAddr) -> Result<TcpListener, ApiError> {
-    TcpListener::bind(at).await.map_err(|e| cannot_listen(at, &e))
+pub async fn bind_rpc(address: SocketAddr) -> Result<TcpListener, ApiError> {
+    TcpListener::bind(address).await.map_err(|e| cannot_listen(address, &e))
 }
 
-/// Binds it even if the host lacks the address. That may come late, or netd must run to be given another.
-pub fn bind_rpc_ahead(at: SocketAddr) -> Result<TcpListener, ApiError> {
-    let bind = || {
-        let socket = if at.is_ipv4() {
-            TcpSocket::new_v4()
-        } else {
-            TcpSocket::new_v6()
-        }?;
-        socket.set_reuseaddr(true)?;
-        setsockopt(&socket, sockopt::IpFreebind, &true)?;
-        socket.bind(at)?;
-        socket.listen(BACKLOG)
+/// Binds the managers' port even if the host does not have `address`.
+///
+/// The address may appear later. If it never does, netd must still start so that the user can set another.
+pub fn bind_rpc_ahead(address: SocketAddr) -> Result<TcpListener, ApiError> {
+    listen_with_freebind(address).map_err(|e| cannot_listen(address, &e))
+}
+
+fn listen_with_freebind(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
     };
-    bind().map_err(|e| cannot_listen(at, &e))
+    socket.set_reuseaddr(true)?;
+    setsockopt(&socket, sockopt::IpFreebind, &true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
 }
 
-fn cannot_listen(at: SocketAddr, e: &io::Error) -> ApiError {
+fn cannot_listen(address: SocketAddr, e: &io::Error) -> ApiError {
     ApiError::new(
         Code::Conflict,
-        format!("cannot listen on the managers' port {at}: {e}"),
+        format!("cannot listen on the managers' port {address}: {e}"),
         "set another cluster.listen, or look who has it: ss -ltnp",
     )
     .because("port_held")
-    .about("port", format!("{}/tcp", at.port()))
+    .about("port", format!("{}/tcp", address.port()))
 }

@@ -1,7 +1,9 @@
-//! This node's addresses, and checks of the ports that it needs.
+//! Determines and stores the addresses at which other nodes reach this one.
 //!
 //! An address is not part of the node's identity. A configured address stays fixed, while an automatic one follows the
-//! host. `NodeAddress` records how it was chosen.
+//! host. [`NodeAddress`] records the flags of `cluster init` or `join`, and the last choice.
+//!
+//! `choose` has the rules, `bind` opens listeners, and `port_conflicts` checks that ports are free.
 
 mod bind;
 mod choose;
@@ -42,21 +44,26 @@ pub struct ListenAddress {
 
 impl FromStr for ListenAddress {
     type Err = BadValue;
+
     fn from_str(s: &str) -> Result<Self, BadValue> {
         match s.parse::<AddressName>() {
             Ok(at) => return Ok(ListenAddress { at, port: None }),
             Err(e) if s.parse::<IpAddr>().is_ok() => return Err(e),
             Err(_) => {}
         }
-        let bad = |why| BadValue::new("address", s, why, "198.51.100.1:2377, [2001:db8::1]:2377 or eth0:2377");
+
+        let invalid = |why| BadValue::new("address", s, why, "198.51.100.1:2377, [2001:db8::1]:2377 or eth0:2377");
         let (at, port) = s
             .rsplit_once(':')
-            .ok_or_else(|| bad("is neither an IP address nor the name of a device"))?;
-        let port = port.parse::<u16>().ok().filter(|p| *p > 0);
-        let at = at.strip_prefix('[').and_then(|a| a.strip_suffix(']')).unwrap_or(at);
+            .ok_or_else(|| invalid("is neither an IP address nor the name of a device"))?;
+        let port = port.parse::<u16>().ok().filter(|port| *port > 0);
+        let at = at
+            .strip_prefix('[')
+            .and_then(|address| address.strip_suffix(']'))
+            .unwrap_or(at);
         Ok(ListenAddress {
             at: at.parse()?,
-            port: Some(port.ok_or_else(|| bad("has no port between 1 and 65535"))?),
+            port: Some(port.ok_or_else(|| invalid("has no port between 1 and 65535"))?),
         })
     }
 }
@@ -64,12 +71,13 @@ impl FromStr for ListenAddress {
 /// How this node's address was decided, and what it was last. Kept on disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeAddress {
-    /// Address that others reach it by; none: not chosen yet.
+    /// The address at which other nodes reach this one. `None` until it has been chosen.
     pub advertise: Option<IpAddr>,
-    /// Device that had it last.
+    /// The device that last had the advertised address.
     #[serde(default)]
     pub interface: Option<String>,
-    /// The addresses in use that the host itself has had. One that it never had is behind NAT, and cannot be lost.
+    /// Those of the addresses in use that were once assigned to this host. Only these can be reported as
+    /// lost: an address that the host never had belongs to a NAT in front of it.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub held: BTreeSet<IpAddr>,
     /// The configured value. With `None`, the address is chosen again whenever the host's addresses change.
@@ -78,25 +86,25 @@ pub struct NodeAddress {
     /// Port that others reach the managers' RPC at, where it is not the one listened on (NAT).
     #[serde(default)]
     pub port: Option<u16>,
-    /// Where VXLAN is sent to; none: the advertised address.
+    /// Where peers send VXLAN packets. Defaults to the advertised address.
     #[serde(default)]
     pub data_path: Option<AddressName>,
     /// Whether the cluster's tunnels use IPv6. Set once this node has found its own address to be of the other family.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ipv6_tunnels: Option<bool>,
-    /// Where the managers' RPC listens; none: as the configuration says.
+    /// Overrides `cluster.listen`, the listen address of the managers' RPC.
     #[serde(default)]
     pub listen: Option<SocketAddr>,
-    /// Port of gossip; none: as the configuration says.
+    /// Overrides `cluster.gossip_port`.
     #[serde(default)]
     pub gossip_port: Option<u16>,
     /// The manager that this node joined through. Among several addresses, the one that routes there wins.
     #[serde(default)]
     pub toward: Option<IpAddr>,
-    /// Managers' gossip addresses when it joined.
+    /// The managers' gossip addresses at the time when this node joined.
     #[serde(default)]
     pub seeds: Vec<SocketAddr>,
-    /// Registry that this node is announced in; none: as the configuration says.
+    /// Overrides `cluster.announce`, the discovery registry in which this node is listed.
     #[serde(default)]
     pub announce: Option<String>,
     /// The discovery URL used at join. Queried again if all managers have moved.
@@ -127,24 +135,24 @@ impl NodeAddress {
     /// Parses the flags without choosing an address. Fails if one is malformed or names a missing interface.
     pub async fn from_flags(flags: AddressFlags<'_>, config: &Config) -> Result<NodeAddress, ApiError> {
         let advertise: Option<ListenAddress> = flags.advertise.map(str::parse).transpose()?;
-        let listen: Option<ListenAddress> = flags.listen.map(str::parse_listen).transpose()?;
-        let listen = match listen {
+        let listen = match flags.listen.map(parse_listen_address).transpose()? {
             None => None,
             Some(flag) => {
                 let port = flag.port.unwrap_or(config.cluster.listen.port());
                 let ip = match flag.at {
-                    AddressName::Address(a) => a,
+                    AddressName::Address(address) => address,
                     AddressName::Interface(name) => choose::interface_address(&local_addresses().await?, &name)?,
                 };
                 Some(SocketAddr::new(ip, port))
             }
         };
+
         Ok(NodeAddress {
             advertise: None,
             interface: None,
             held: BTreeSet::new(),
-            port: advertise.as_ref().and_then(|a| a.port),
-            asked: advertise.map(|a| a.at),
+            port: advertise.as_ref().and_then(|address| address.port),
+            asked: advertise.map(|address| address.at),
             data_path: flags.data_path.map(str::parse).transpose()?,
             ipv6_tunnels: None,
             listen,
@@ -190,11 +198,11 @@ impl NodeAddress {
         choose(self, config, &local, route_source)
     }
 
-    /// The last known addresses.
+    /// Returns the addresses of the last choice, or `None` if there has been none.
     pub fn last_known(&self, config: &Config) -> Option<NodeAddresses> {
         let advertise = self.advertise?;
         let data_path = match &config.datapath.address {
-            Some(AddressName::Address(a)) => *a,
+            Some(AddressName::Address(address)) => *address,
             _ => advertise,
         };
         Some(NodeAddresses {
@@ -210,49 +218,62 @@ impl NodeAddress {
     }
 
     /// Records the current addresses.
-    pub fn record(&mut self, now: &NodeAddresses) {
-        self.advertise = Some(now.advertise);
-        if now.interface.is_some() || !self.held.contains(&now.advertise) {
-            self.interface.clone_from(&now.interface);
+    pub fn record(&mut self, current: &NodeAddresses) {
+        self.advertise = Some(current.advertise);
+        let is_on_host = current.interface.is_some();
+        // The device of a lost address is remembered, because a replacement is looked for there.
+        if is_on_host || !self.held.contains(&current.advertise) {
+            self.interface.clone_from(&current.interface);
         }
-        self.held.retain(|a| [now.advertise, now.data_path].contains(a));
-        self.held.extend(now.interface.as_ref().map(|_| now.advertise));
-        self.held.extend((now.source == now.data_path).then_some(now.source));
+
+        self.held
+            .retain(|address| [current.advertise, current.data_path].contains(address));
+        if is_on_host {
+            self.held.insert(current.advertise);
+        }
+        if current.source == current.data_path {
+            self.held.insert(current.source);
+        }
     }
 
-    /// These settings with the addresses of `flags`. Those that named the old advertised address move with it.
+    /// Returns the settings and addresses that result from moving this node to the addresses in `flags`.
+    ///
+    /// A listen or data path address that was the old advertised address, or loopback, follows the move.
     pub async fn moved(
         &self,
         flags: AddressFlags<'_>,
         config: &Config,
     ) -> Result<(NodeAddress, NodeAddresses), ApiError> {
         let before = self.effective(config);
-        let asked = NodeAddress::from_flags(flags, &before).await?;
-        let is_old = |a: IpAddr| a.is_loopback() || Some(a) == self.advertise;
-        let data_path_moves = matches!(before.datapath.address, Some(AddressName::Address(a)) if is_old(a));
+        let requested = NodeAddress::from_flags(flags, &before).await?;
+        let follows_move = |ip: IpAddr| ip.is_loopback() || Some(ip) == self.advertise;
+
+        let data_path = match (requested.data_path, &before.datapath.address) {
+            (None, Some(AddressName::Address(ip))) if follows_move(*ip) => requested.asked.clone(),
+            (explicit, _) => explicit,
+        };
         let mut moved = NodeAddress {
             interface: None,
             held: BTreeSet::new(),
-            port: asked.port.or(self.port),
-            listen: asked.listen.or(self.listen),
-            data_path: asked
-                .data_path
-                .or_else(|| asked.asked.clone().filter(|_| data_path_moves))
-                .or_else(|| self.data_path.clone()),
-            asked: asked.asked,
+            port: requested.port.or(self.port),
+            listen: requested.listen.or(self.listen),
+            data_path: data_path.or_else(|| self.data_path.clone()),
+            asked: requested.asked,
             ..self.clone()
         };
-        let now = moved.detect(&moved.effective(config)).await?;
-        if asked.listen.is_none() && is_old(before.cluster.listen.ip()) && Some(now.advertise) != self.advertise {
-            let at = if now.interface.is_some() {
-                now.advertise
+        let current = moved.detect(&moved.effective(config)).await?;
+
+        let address_changed = Some(current.advertise) != self.advertise;
+        if address_changed && requested.listen.is_none() && follows_move(before.cluster.listen.ip()) {
+            let local_ip = if current.interface.is_some() {
+                current.advertise
             } else {
-                now.source
+                current.source
             };
-            moved.listen = Some(SocketAddr::new(at, before.cluster.listen.port()));
+            moved.listen = Some(SocketAddr::new(local_ip, before.cluster.listen.port()));
         }
-        moved.record(&now);
-        Ok((moved, now))
+        moved.record(&current);
+        Ok((moved, current))
     }
 
     pub fn save(&self, config: &Config) -> Result<(), ApiError> {
@@ -267,13 +288,13 @@ impl NodeAddress {
 /// Determines this node's addresses at startup. Falls back to the last ones if that fails (link down, DHCP late), so
 /// forwarding continues. The host's next address change triggers a retry.
 pub async fn startup_addresses(
-    mut addressing: NodeAddress,
+    mut settings: NodeAddress,
     config: &Config,
 ) -> Result<(NodeAddress, NodeAddresses), ApiError> {
-    let now = match (addressing.detect(config).await, addressing.last_known(config)) {
-        (Ok(now), _) => {
-            addressing.record(&now);
-            now
+    let current = match (settings.detect(config).await, settings.last_known(config)) {
+        (Ok(current), _) => {
+            settings.record(&current);
+            current
         }
         (Err(e), Some(last)) => {
             tracing::warn!(
@@ -286,31 +307,28 @@ pub async fn startup_addresses(
         }
         (Err(e), None) => return Err(e),
     };
-    addressing.save(config)?;
-    Ok((addressing, now))
+
+    settings.save(config)?;
+    Ok((settings, current))
 }
 
-trait ParseListen {
-    fn parse_listen(&self) -> Result<ListenAddress, BadValue>;
-}
-
-impl ParseListen for str {
-    /// Also accepts the wildcards `0.0.0.0` and `::`.
-    fn parse_listen(&self) -> Result<ListenAddress, BadValue> {
-        let all = |ip: IpAddr, port| ListenAddress {
+/// Parses `--listen-addr`. Unlike other addresses, it may be one of the wildcards `0.0.0.0` and `::`.
+fn parse_listen_address(text: &str) -> Result<ListenAddress, BadValue> {
+    if let Ok(address) = text.parse::<SocketAddr>()
+        && address.ip().is_unspecified()
+        && address.port() > 0
+    {
+        return Ok(ListenAddress {
+            at: AddressName::Address(address.ip()),
+            port: Some(address.port()),
+        });
+    }
+    match text.parse::<IpAddr>() {
+        Ok(ip) if ip.is_unspecified() => Ok(ListenAddress {
             at: AddressName::Address(ip),
-            port,
-        };
-        if let Ok(a) = self.parse::<SocketAddr>()
-            && a.ip().is_unspecified()
-            && a.port() > 0
-        {
-            return Ok(all(a.ip(), Some(a.port())));
-        }
-        match self.parse::<IpAddr>() {
-            Ok(ip) if ip.is_unspecified() => Ok(all(ip, None)),
-            _ => self.parse(),
-        }
+            port: None,
+        }),
+        _ => text.parse(),
     }
 }
 

@@ -1,5 +1,8 @@
 //! Checks that the ports a node needs are free before anything is created. Errors name the holder, and the flag that
 //! selects another port.
+//!
+//! [`check_ports_free`] covers netd's own ports. The other checks answer a manager that is about to publish
+//! a service's port.
 
 use std::{
     collections::BTreeSet,
@@ -31,33 +34,58 @@ pub struct RequiredPorts {
     pub sandboxes: PathBuf,
 }
 
-/// Refuses if somebody else holds one of them. Blocking.
+/// A required port that another program holds.
+struct Conflict {
+    message: String,
+    /// The flag that would select another port.
+    hint: String,
+}
+
+/// Fails if another program holds one of `ports`, and lists all conflicts. Blocking.
 pub fn check_ports_free(ports: &RequiredPorts) -> Result<(), ApiError> {
-    let any = |port| SocketAddr::from(([0, 0, 0, 0], port));
-    let mut taken = Vec::new();
-    if let Some(at) = ports.rpc {
-        taken.extend(find_conflict(Proto::Tcp, at, "the managers' port", |p| {
-            format!("--listen-addr 0.0.0.0:{p}")
-        })?);
-    }
-    for proto in [Proto::Tcp, Proto::Udp] {
-        let flag = |p| format!("--gossip-port {p}");
-        taken.extend(find_conflict(proto, any(ports.gossip), "gossip's port", flag)?);
-    }
-    if let Some(port) = ports.vxlan
-        && let Some(who) = vxlan_holder(port, &ports.sandboxes)?
+    let mut conflicts = Vec::new();
+    if let Some(address) = ports.rpc
+        && let Some(holder) = find_listener(Proto::Tcp, address)?
     {
-        let what = format!("the data path's port {port}/udp is held by {who}");
-        let free = alternative_port(port);
-        let later = format!("in a cluster that there is: netctl cluster update data-path-port={free}");
-        taken.push((what, format!("--data-path-port {free}\n{later}")));
+        conflicts.push(Conflict {
+            message: format!(
+                "the managers' port {}/{} is held by {holder}",
+                address.port(),
+                Proto::Tcp
+            ),
+            hint: format!("--listen-addr 0.0.0.0:{}", alternative_port(address.port())),
+        });
     }
-    if taken.is_empty() {
+
+    for proto in [Proto::Tcp, Proto::Udp] {
+        if let Some(holder) = find_listener(proto, (Ipv4Addr::UNSPECIFIED, ports.gossip).into())? {
+            conflicts.push(Conflict {
+                message: format!("gossip's port {}/{proto} is held by {holder}", ports.gossip),
+                hint: format!("--gossip-port {}", alternative_port(ports.gossip)),
+            });
+        }
+    }
+
+    if let Some(port) = ports.vxlan
+        && let Some(holder) = vxlan_holder(port, &ports.sandboxes)?
+    {
+        let alternative = alternative_port(port);
+        let update_hint = format!("in a cluster that there is: netctl cluster update data-path-port={alternative}");
+        conflicts.push(Conflict {
+            message: format!("the data path's port {port}/udp is held by {holder}"),
+            hint: format!("--data-path-port {alternative}\n{update_hint}"),
+        });
+    }
+
+    if conflicts.is_empty() {
         return Ok(());
     }
-    let (what, mut flags): (Vec<String>, Vec<String>) = taken.into_iter().unzip();
-    flags.dedup();
-    Err(ApiError::new(Code::Conflict, what.join("\n"), flags.join("\n"))
+    let (messages, mut hints): (Vec<String>, Vec<String>) = conflicts
+        .into_iter()
+        .map(|conflict| (conflict.message, conflict.hint))
+        .unzip();
+    hints.dedup();
+    Err(ApiError::new(Code::Conflict, messages.join("\n"), hints.join("\n"))
         .because("port_held")
         .about("node", "self"))
 }
@@ -65,65 +93,70 @@ pub fn check_ports_free(ports: &RequiredPorts) -> Result<(), ApiError> {
 /// An alternative port to suggest.
 const fn alternative_port(port: u16) -> u16 {
     match port.checked_add(10_000) {
-        Some(p) => p,
+        Some(port) => port,
         None => port - 10_000,
     }
 }
 
-fn find_conflict(
-    proto: Proto,
-    at: SocketAddr,
-    what: &str,
-    flag: impl Fn(u16) -> String,
-) -> Result<Option<(String, String)>, ApiError> {
-    let holders =
-        sockdiag::listening(proto, at.port()).map_err(|e| ApiError::internal("listing the ports in use", e))?;
-    let clash = |h: &&Holder| {
-        let same = |a: IpAddr, b: IpAddr| a.is_unspecified() || b.is_unspecified() || a == b;
-        same(at.ip(), h.at.ip().to_canonical())
-    };
-    Ok(holders.iter().find(clash).map(|h| {
-        let text = format!("{what} {}/{proto} is held by {h}", at.port());
-        (text, flag(alternative_port(at.port())))
+fn listing_failed(error: impl std::fmt::Display) -> ApiError {
+    ApiError::internal("listing the ports in use", error)
+}
+
+/// Finds a socket that would keep netd from binding `address`.
+fn find_listener(proto: Proto, address: SocketAddr) -> Result<Option<Holder>, ApiError> {
+    let holders = sockdiag::listening(proto, address.port()).map_err(listing_failed)?;
+    Ok(holders.into_iter().find(|holder| {
+        let bound = holder.at.ip().to_canonical();
+        address.ip().is_unspecified() || bound.is_unspecified() || address.ip() == bound
     }))
+}
+
+fn is_vxlan_on_port(link: &Link, port: u16) -> bool {
+    link.vxlan.is_some_and(|vxlan| vxlan.port == port)
 }
 
 /// Names the holder of the VXLAN port, unless it is netd's own device.
 fn vxlan_holder(port: u16, sandboxes: &Path) -> Result<Option<String>, ApiError> {
-    let failed = |e| ApiError::internal("listing the ports in use", e);
     let links = Rtnl::open()
-        .and_then(|mut r| r.links())
-        .map_err(|e| failed(e.to_string()))?;
-    let at = |l: &&Link| l.vxlan.is_some_and(|v| v.port == port);
-    let mut tunnels = links.iter().filter(at);
-    if tunnels
+        .and_then(|mut rtnl| rtnl.links())
+        .map_err(|e| listing_failed(e.to_string()))?;
+    let mut tunnels = links.iter().filter(|link| is_vxlan_on_port(link, port));
+    let host_has_own_tunnel = tunnels
         .clone()
-        .any(|l| [names::VXLAN, names::ENCRYPTED_VXLAN].contains(&l.name.as_str()))
-        || any_sandbox_tunnel(sandboxes, &at)
-    {
+        .any(|link| [names::VXLAN, names::ENCRYPTED_VXLAN].contains(&link.name.as_str()));
+    if host_has_own_tunnel || any_sandbox_tunnel(sandboxes, port) {
         return Ok(None);
     }
-    if let Some(l) = tunnels.next() {
-        return Ok(Some(format!("the VXLAN device {}", l.name)));
+    if let Some(link) = tunnels.next() {
+        return Ok(Some(format!("the VXLAN device {}", link.name)));
     }
-    let holders = sockdiag::listening(Proto::Udp, port).map_err(|e| failed(e.to_string()))?;
-    Ok(holders.first().map(|h| match h.pid {
-        Some(_) => h.to_string(),
+
+    let holders = sockdiag::listening(Proto::Udp, port).map_err(|e| listing_failed(e.to_string()))?;
+    Ok(holders.first().map(|holder| match holder.pid {
+        Some(_) => holder.to_string(),
         None => "a VXLAN device in another namespace (dockerd in swarm mode makes such, flannel too)".to_owned(),
     }))
 }
 
-/// Whether `matches` accepts any netd device in a sandbox. An earlier membership may have left some, even if the state
-/// is gone; the first pass adopts or removes them. Skips unreadable sandboxes.
-fn any_sandbox_tunnel(folder: &Path, matches: &dyn Fn(&&Link) -> bool) -> bool {
-    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+/// Whether a network's namespace has one of netd's VXLAN devices on `port`. Skips unreadable namespaces.
+///
+/// An earlier membership may have left such devices, even if its state is gone. The reconciler's first pass
+/// adopts or removes them.
+fn any_sandbox_tunnel(directory: &Path, port: u16) -> bool {
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     entries
-        .map(|e| e.path())
+        .map(|entry| entry.path())
         .filter_map(|path| Some((names::sandbox_of(&path)?, Netns::open(&path).ok()?)))
         .any(|(vni, ns)| {
-            let links = ns.rtnl().ok().and_then(|mut r| r.links().ok()).unwrap_or_default();
-            let ours = |l: &&Link| l.alias.as_deref() == Some(names::tunnel_alias(vni).as_str());
-            links.iter().filter(ours).any(|l| matches(&l))
+            let links = ns
+                .rtnl()
+                .ok()
+                .and_then(|mut rtnl| rtnl.links().ok())
+                .unwrap_or_default();
+            let alias = names::tunnel_alias(vni);
+            links
+                .iter()
+                .any(|link| link.alias.as_deref() == Some(alias.as_str()) && is_vxlan_on_port(link, port))
         })
 }
 
@@ -138,8 +171,10 @@ pub fn check_publishable(port: &PortSpec) -> NodeAnswer {
     })
 }
 
-/// The same for a range, which the programs in `except` may hold. Only listeners count: a wide range nearly always has
-/// some outgoing connection, and that goes on.
+/// Checks whether a range of ports can be published here, ignoring the programs in `except`. Blocking.
+///
+/// Only listeners count. A wide range nearly always contains the port of some outgoing connection, which
+/// keeps working.
 pub fn check_range(range: &PortRange, except: &[String]) -> NodeAnswer {
     check_holders(range.on, || {
         let mut all = sockdiag::listening_within(range.proto, range.numbers())?;
@@ -159,8 +194,9 @@ fn check_holders(
     if selected.as_ref().is_some_and(BTreeSet::is_empty) {
         return NodeAnswer::NotHere;
     }
+
     match holders() {
-        Ok(all) => match all.iter().find(|h| overlaps(h.at.ip(), selected.as_ref())) {
+        Ok(all) => match all.iter().find(|holder| overlaps(holder.at.ip(), selected.as_ref())) {
             Some(holder) => NodeAnswer::Taken {
                 owner: holder.to_string(),
                 program: holder.command.clone(),
@@ -177,37 +213,50 @@ fn overlaps(at: IpAddr, selected: Option<&BTreeSet<IpAddr>>) -> bool {
     let Some(selected) = selected else { return true };
     match at {
         // A wildcard IPv6 socket usually accepts IPv4 too.
-        IpAddr::V6(a) if a.is_unspecified() => true,
-        IpAddr::V4(a) if a.is_unspecified() => selected.iter().any(IpAddr::is_ipv4),
+        IpAddr::V6(ip) if ip.is_unspecified() => true,
+        IpAddr::V4(ip) if ip.is_unspecified() => selected.iter().any(IpAddr::is_ipv4),
         at => selected.contains(&at),
     }
 }
 
 /// The local addresses that `on` selects; `None` stands for all.
 fn selected_addresses(on: PublishAddress) -> Result<Option<BTreeSet<IpAddr>>, String> {
-    let here = || -> Result<Vec<(String, IpAddr)>, String> {
-        let all = host::local_addresses().map_err(|e| e.to_string())?;
-        let own = all.into_iter().map(|l| (l.interface, l.address));
-        let routes = host::local_routes().map_err(|e| e.to_string())?;
-        let routed = routes.into_iter().filter_map(|(prefix, device)| match on {
-            PublishAddress::Address(ip) => prefix.contains(&ip).then_some((device, ip)),
-            _ => (prefix.prefix_len() == prefix.max_prefix_len()).then_some((device, prefix.addr())),
-        });
-        Ok(own
-            .chain(routed)
-            .chain([("lo".to_owned(), Ipv4Addr::LOCALHOST.into())])
-            .collect())
+    let selected = match on {
+        PublishAddress::All => return Ok(None),
+        PublishAddress::Address(ip) if host::holds_floating(ip) => [ip].into(),
+        PublishAddress::Address(ip) => addresses_by_device(on)?
+            .into_iter()
+            .map(|(_, address)| address)
+            .filter(|address| *address == ip)
+            .collect(),
+        PublishAddress::Device(device) => addresses_by_device(on)?
+            .into_iter()
+            .filter(|(name, _)| name == device.as_str())
+            .map(|(_, address)| address)
+            .collect(),
     };
-    let of = |fits: &dyn Fn(&str, IpAddr) -> bool| -> Result<Option<BTreeSet<IpAddr>>, String> {
-        let all = here()?.into_iter().filter(|(name, a)| fits(name, *a));
-        Ok(Some(all.map(|(_, a)| a).collect()))
-    };
-    match on {
-        PublishAddress::All => Ok(None),
-        PublishAddress::Address(ip) if host::holds_floating(ip) => Ok(Some([ip].into())),
-        PublishAddress::Address(ip) => of(&|_, a| a == ip),
-        PublishAddress::Device(d) => of(&|name, _| name == d.as_str()),
+    Ok(Some(selected))
+}
+
+/// Lists the host's addresses with their devices, including those that only a local route provides.
+fn addresses_by_device(on: PublishAddress) -> Result<Vec<(String, IpAddr)>, String> {
+    let assigned = host::local_addresses().map_err(|e| e.to_string())?;
+    let mut addresses: Vec<_> = assigned
+        .into_iter()
+        .map(|entry| (entry.interface, entry.address))
+        .collect();
+
+    for (prefix, device) in host::local_routes().map_err(|e| e.to_string())? {
+        if let PublishAddress::Address(ip) = on {
+            if prefix.contains(&ip) {
+                addresses.push((device, ip));
+            }
+        } else if prefix.prefix_len() == prefix.max_prefix_len() {
+            addresses.push((device, prefix.addr()));
+        }
     }
+    addresses.push(("lo".to_owned(), Ipv4Addr::LOCALHOST.into()));
+    Ok(addresses)
 }
 
 /// The ports of [`PortSpec::AUTO`] that local sockets use, or that are `mapped`. Blocking.
@@ -217,7 +266,7 @@ pub(crate) fn auto_ports_in_use(mapped: Vec<u16>) -> NodeAnswer {
             let ports: BTreeSet<u16> = all
                 .into_iter()
                 .chain(mapped)
-                .filter(|p| PortSpec::AUTO.contains(p))
+                .filter(|port| PortSpec::AUTO.contains(port))
                 .collect();
             NodeAnswer::Ports {
                 ports: ports.into_iter().collect(),

@@ -388,8 +388,8 @@ fn what_is_typed_is_read_or_refused() {
         };
         assert!(got.contains(want), "{text:?}: {got}");
     }
-    assert_eq!("0.0.0.0:9".parse_listen().unwrap().port, Some(9));
-    assert_eq!("::".parse_listen().unwrap().port, None);
+    assert_eq!(parse_listen_address("0.0.0.0:9").unwrap().port, Some(9));
+    assert_eq!(parse_listen_address("::").unwrap().port, None);
 }
 
 #[test]
@@ -492,7 +492,7 @@ proptest! {
     #[test]
     fn no_text_is_a_panic(text in ".{0,40}") {
         let _ = text.parse::<ListenAddress>();
-        let _ = text.as_str().parse_listen();
+        let _ = parse_listen_address(text.as_str());
     }
 
     #[test]

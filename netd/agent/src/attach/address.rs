@@ -1,4 +1,8 @@
 //! Chooses and reserves the addresses of new endpoints, and asks a manager if this node has none.
+//!
+//! An address is an *offset* into its network's subnets. Managers grant offsets to a node in *blocks*, or
+//! singly once the network has a *ledger*. A grant takes effect when it arrives in the *intent*, the cluster
+//! state that the managers replicate. See `docs/design/addresses.md`.
 
 use std::{
     net::{IpAddr, Ipv4Addr},
@@ -14,25 +18,30 @@ use tokio::{
 
 use crate::{
     dispatcher_client::DispatcherClient,
-    endpoints::{LocalEndpoints, RESERVATION, endpoint_mac},
+    endpoints::{LocalEndpoints, RESERVATION_LIFETIME, endpoint_mac},
     local_view::LocalView,
 };
 
 /// Longest wait for a block, and for the intent that has a grant.
 const GRANT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Requests for one address. A new block may be recalled before this node has used it.
-const TRIES: usize = 4;
+/// One request may not suffice, because a new block can be recalled before this node has used it.
+const MAX_REQUESTS_PER_ADDRESS: usize = 4;
 
+/// The parts of the agent that address allocation needs.
 pub(super) struct Addresses<'a> {
     pub(super) endpoints: &'a LocalEndpoints,
     pub(super) view: &'a LocalView,
     pub(super) to_manager: &'a DispatcherClient,
 }
 
-/// An offset, and the revision of the view that granted it.
-pub(super) type Chosen = (u32, u64);
+pub(super) struct ChosenAddress {
+    pub(super) offset: u32,
+    /// The revision of the intent by which this node holds the offset.
+    pub(super) revision: u64,
+}
 
 impl<'a> Addresses<'a> {
+    /// Reserves `address`, or any free address, for an endpoint that a later request creates.
     pub(super) async fn reserve(&self, name: &Name, address: Option<IpAddr>) -> Result<Reservation, ApiError> {
         let intent = self.view.intent();
         let network = super::request::find_network(&intent, name)?;
@@ -40,13 +49,15 @@ impl<'a> Addresses<'a> {
             Some(address) => Want::At(AddressSpace::new(&intent, name, network).fixed_offset(address)?),
             None => Want::Any,
         };
-        let turn = self.endpoints.lock_attach().await;
-        let _turn = self.obtain(turn, &[(network.vni, want.clone())]).await?;
-        let (offset, _) = self.choose(network.vni, &want)?;
+
+        let attach_guard = self.endpoints.lock_attach().await;
+        let _attach_guard = self.obtain(attach_guard, &[(network.vni, want.clone())]).await?;
+        let offset = self.choose(network.vni, &want)?.offset;
         self.endpoints
             .table()
             .reserve(network.vni, offset)
             .map_err(|e| ApiError::internal("cannot save the reservation to disk", e))?;
+
         // The network may have grown meanwhile.
         let intent = self.view.intent();
         let network = super::request::find_network(&intent, name)?;
@@ -54,105 +65,120 @@ impl<'a> Addresses<'a> {
             v4: network.v4(offset),
             v6: network.v6(offset),
             mac: endpoint_mac(network, offset),
-            expires_in_ms: RESERVATION.as_secs() * 1000,
+            expires_in_ms: RESERVATION_LIFETIME.as_secs() * 1000,
         })
     }
 
-    /// Returns the attach lock once this node has all these addresses. It asks for them without that lock, because the
-    /// manager may wait for this node to detach an endpoint or to split a block.
+    /// Requests addresses until this node can satisfy all `wants`, and then returns the attach lock.
+    ///
+    /// The lock is released during each request, because the manager may wait for this node to detach an
+    /// endpoint or to split a block.
     pub(super) async fn obtain(
         &self,
-        mut turn: MutexGuard<'a, ()>,
+        mut attach_guard: MutexGuard<'a, ()>,
         wants: &[(Vni, Want)],
     ) -> Result<MutexGuard<'a, ()>, ApiError> {
-        let mut asking: Option<(Vni, OwnedMutexGuard<()>)> = None;
-        for _ in 0..=(TRIES + 1) * wants.len() {
+        let mut request_guard: Option<(Vni, OwnedMutexGuard<()>)> = None;
+        // Each address takes one more round, to lock its network. The last round confirms that none is missing.
+        for _ in 0..=(MAX_REQUESTS_PER_ADDRESS + 1) * wants.len() {
             let Some((vni, want)) = self.first_missing(wants)? else {
-                return Ok(turn);
+                return Ok(attach_guard);
             };
-            drop(turn);
-            if asking.as_ref().is_some_and(|(held, _)| held == vni) {
-                self.ask(*vni, want).await.map_err(|e| self.as_waiting(*vni, want, e))?;
+
+            drop(attach_guard);
+            if request_guard.as_ref().is_some_and(|(locked_vni, _)| locked_vni == vni) {
+                self.request_address(*vni, want)
+                    .await
+                    .map_err(|e| self.explain_for_task(*vni, want, e))?;
             } else {
-                drop(asking.take());
-                asking = Some((*vni, self.endpoints.lock_asking(*vni).await));
+                // Check again before asking: the previous holder of this lock may have obtained a block.
+                drop(request_guard.take());
+                request_guard = Some((*vni, self.endpoints.lock_address_requests(*vni).await));
             }
-            turn = self.endpoints.lock_attach().await;
+            attach_guard = self.endpoints.lock_attach().await;
         }
         Err(unavailable())
     }
 
-    /// The caller holds the attach lock.
-    pub(super) fn choose(&self, vni: Vni, want: &Want) -> Result<Chosen, ApiError> {
+    /// Picks a free address that this node already holds. The caller holds the attach lock.
+    pub(super) fn choose(&self, vni: Vni, want: &Want) -> Result<ChosenAddress, ApiError> {
         let intent = self.view.intent();
         let offset = self.endpoints.table().choose(&intent, self.view.me(), vni, want)?;
-        Ok((offset.ok_or_else(unavailable)?, intent.revision))
+        Ok(ChosenAddress {
+            offset: offset.ok_or_else(unavailable)?,
+            revision: intent.revision,
+        })
     }
 
-    /// The offset of a reserved or free address. The caller holds the attach lock.
-    pub(super) fn claim(&self, name: &Name, address: Ipv4Addr) -> Result<Chosen, ApiError> {
+    /// Takes `address`, which must be reserved or free. The caller holds the attach lock.
+    pub(super) fn claim(&self, name: &Name, address: Ipv4Addr) -> Result<ChosenAddress, ApiError> {
         let intent = self.view.intent();
         let network = super::request::find_network(&intent, name)?;
-        let may_claim = |offset: &u32| {
+        let claimable = network.offset(address).filter(|offset| {
             self.endpoints
                 .table()
                 .may_claim(&intent, self.view.me(), network.vni, *offset)
-        };
-        if let Some(offset) = network.offset(address).filter(may_claim) {
-            return Ok((offset, intent.revision));
+        });
+        if let Some(offset) = claimable {
+            return Ok(ChosenAddress {
+                offset,
+                revision: intent.revision,
+            });
         }
+
         let message = format!("{address} is neither reserved nor free in this node's blocks of network {name}");
         let refusal = ApiError::new(Code::Conflict, message, "reserve it first, or another address");
         Err(refusal.because("in_use").about("address", address))
     }
 
+    /// Returns the first of `wants` that needs a grant from a manager.
     fn first_missing<'w>(&self, wants: &'w [(Vni, Want)]) -> Result<Option<&'w (Vni, Want)>, ApiError> {
         let intent = self.view.intent();
         for entry @ (vni, want) in wants {
             let chosen = self.endpoints.table().choose(&intent, self.view.me(), *vni, want);
-            if chosen.map_err(|e| self.as_waiting(*vni, want, e))?.is_none() {
+            if chosen.map_err(|e| self.explain_for_task(*vni, want, e))?.is_none() {
                 return Ok(Some(entry));
             }
         }
         Ok(None)
     }
 
-    async fn ask(&self, vni: Vni, want: &Want) -> Result<(), ApiError> {
+    /// Asks a manager for a block or a single address, and waits until the intent shows the grant.
+    async fn request_address(&self, vni: Vni, want: &Want) -> Result<(), ApiError> {
         let intent = self.view.intent();
         if !intent.fields.ledgers.contains_key(&vni) && !matches!(want, Want::At(_)) {
-            let granted = timeout(GRANT_TIMEOUT, self.ask_for_block(vni)).await;
+            let granted = timeout(GRANT_TIMEOUT, self.request_block(vni)).await;
             match granted.map_err(|_| unavailable())? {
                 // No block is left, but other nodes may lend single addresses.
                 Err(full) if full.reason == "exhausted" => {}
                 answer => return answer,
             }
         }
+
         let revision = self
             .to_manager
             .request_addresses(vni, AddressRequest::Take(want.clone()))
             .await?;
         let mut changes = self.view.intent_changes();
-        let arrived = timeout(GRANT_TIMEOUT, changes.wait_for(|now| now.revision >= revision)).await;
+        let arrived = timeout(GRANT_TIMEOUT, changes.wait_for(|intent| intent.revision >= revision)).await;
         arrived.map(drop).map_err(|_| unavailable())
     }
 
-    async fn ask_for_block(&self, vni: Vni) -> Result<(), ApiError> {
+    async fn request_block(&self, vni: Vni) -> Result<(), ApiError> {
         let block = self.to_manager.request_block(vni).await?;
         let is_mine =
             |intent: &Intent| intent.blocks.get(&vni).and_then(|all| all.get(&block)) == Some(&self.view.me());
-        let _ = self.view.intent_changes().wait_for(|now| is_mine(now)).await;
+        let _ = self.view.intent_changes().wait_for(|intent| is_mine(intent)).await;
         Ok(())
     }
 
-    /// A runner tries again, and shows only the message in the task's status.
-    fn as_waiting(&self, vni: Vni, want: &Want, mut error: ApiError) -> ApiError {
+    /// Puts context and hint into the message of a task's error. The task's runner retries, and meanwhile
+    /// shows only the message in the task's status.
+    fn explain_for_task(&self, vni: Vni, want: &Want, mut error: ApiError) -> ApiError {
         if matches!(want, Want::Task(..)) {
             error.message = format!("waits for an address: {}", error.message);
-            if let Some((name, _)) = self
-                .view
-                .intent()
-                .network_by_vni(vni)
-                .filter(|_| error.reason == "exhausted")
+            if error.reason == "exhausted"
+                && let Some((name, _)) = self.view.intent().network_by_vni(vni)
             {
                 error.message += &format!(" ({})", grow_hint(name));
             }

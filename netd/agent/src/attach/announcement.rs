@@ -1,22 +1,27 @@
 //! Lets the other nodes learn a new endpoint before its task starts.
+//!
+//! Network policy identifies a client by its address. Nodes learn who has an address from the endpoint's
+//! *row*, the record that its node gossips. A node without that row would deny the new endpoint's packets, or
+//! mistake it for the address's previous holder.
 
 use model::EndpointId;
 
 use crate::Agent;
 
-/// Marks the rows of endpoints for acknowledgement until it is dropped, which a cancelled request does too.
-struct Awaited<'a> {
+/// Asks other nodes to acknowledge the rows of some endpoints. Dropping it withdraws the request, so a
+/// cancelled attach cleans up too.
+struct AckRequest<'a> {
     agent: &'a Agent,
     group: Vec<EndpointId>,
 }
 
-impl Awaited<'_> {
-    /// Returns the version of the rows.
-    fn mark(&self, awaits_ack: bool) -> u64 {
+impl AckRequest<'_> {
+    /// Sets the flag, publishes the rows, and returns their highest version.
+    fn set_awaits_ack(&self, awaits_ack: bool) -> u64 {
         for id in &self.group {
             self.agent
                 .endpoints()
-                .update_volatile(id, |e| e.awaits_ack = awaits_ack);
+                .update_volatile(id, |endpoint| endpoint.awaits_ack = awaits_ack);
         }
         self.group
             .iter()
@@ -26,30 +31,34 @@ impl Awaited<'_> {
     }
 }
 
-impl Drop for Awaited<'_> {
+impl Drop for AckRequest<'_> {
     fn drop(&mut self) {
-        self.mark(false);
+        self.set_awaits_ack(false);
     }
 }
 
 impl Agent {
-    /// Policy knows a client by its address. A node without the row would deny it, or take it for the former holder.
+    /// Waits until all living nodes know the endpoint, if one of its networks uses policy. A timeout is only
+    /// logged.
     pub(super) async fn announce(&self, id: &EndpointId) {
-        let (intent, group) = (self.intent(), self.endpoints().group(id));
-        if !group.values().any(|e| policy::modes::are_used_on(&intent, &e.network)) {
+        let intent = self.intent();
+        let group = self.endpoints().group(id);
+        if !group
+            .values()
+            .any(|endpoint| policy::modes::are_used_on(&intent, &endpoint.network))
+        {
             return;
         }
-        let awaited = Awaited {
+
+        let request = AckRequest {
             agent: self,
             group: group.into_keys().collect(),
         };
-        let version = awaited.mark(true);
+        let version = request.set_awaits_ack(true);
         self.gossip.flush_facts();
-        if !self
-            .to_manager
-            .wait_for_ack(version, intent.settings.drain_ack_timeout())
-            .await
-        {
+
+        let timeout = intent.settings.drain_ack_timeout();
+        if !self.to_manager.wait_for_ack(version, timeout).await {
             tracing::warn!(endpoint = %id, "not every node has confirmed this endpoint, so policy may deny its first packets");
         }
     }

@@ -1,4 +1,7 @@
 //! Creates and shows attachments: endpoints with a chosen interface, names and port mappings.
+//!
+//! An *endpoint* connects a network namespace to an overlay network. Container runtimes create attachments
+//! through netd-cni. They take the same path as other endpoints, and this module adds the extra checks.
 
 use std::{net::IpAddr, path::Path};
 
@@ -21,24 +24,29 @@ use crate::{
     port_register::PortRegister,
 };
 
-/// In bytes.
-const MAX_OWNER: usize = 255;
+const MAX_OWNER_BYTES: usize = 255;
 
 impl Agent {
-    /// Idempotent, and all-or-nothing. It replaces an attachment of this id in another namespace.
-    pub async fn create_attachment(&self, id: EndpointId, req: AttachmentCreate) -> Result<AttachmentView, ApiError> {
-        if req.owner.len() > MAX_OWNER {
-            let message = format!("the owner of endpoint {id} has more than {MAX_OWNER} bytes");
+    /// Creates an attachment, replacing one with the same id in another namespace. Idempotent, and
+    /// all-or-nothing.
+    pub async fn create_attachment(
+        &self,
+        id: EndpointId,
+        request: AttachmentCreate,
+    ) -> Result<AttachmentView, ApiError> {
+        if request.owner.len() > MAX_OWNER_BYTES {
+            let message = format!("the owner of endpoint {id} has more than {MAX_OWNER_BYTES} bytes");
             return Err(ApiError::new(Code::Invalid, message, "a shorter name"));
         }
-        port_mappings::validate(&req.ports)?;
-        let pid = process_in(&req.netns);
+        port_mappings::validate(&request.ports)?;
+
+        let pid = pid_from_netns_path(&request.netns);
         let endpoint = EndpointCreate {
-            network: req.network.clone(),
-            netns: pid.is_none().then(|| req.netns.clone()),
+            network: request.network.clone(),
+            netns: pid.is_none().then(|| request.netns.clone()),
             pid,
             ephemeral: pid.is_some(),
-            service: req.service.clone(),
+            service: request.service.clone(),
             slot: None,
             further: Vec::new(),
             weight: None,
@@ -46,34 +54,49 @@ impl Agent {
             address: None,
             docker: false,
         };
-        self.attach_with(id.clone(), endpoint, Some(&req)).await?;
+
+        self.attach_with(id.clone(), endpoint, Some(&request)).await?;
         self.rows().publish_now(&id);
         self.announce(&id).await;
         self.attachment(&id)
     }
 
-    /// Makes a new endpoint the requested attachment. The caller holds the attach lock.
-    pub(super) async fn complete_attachment(&self, e: &mut Endpoint, req: &AttachmentCreate) -> Result<(), ApiError> {
+    /// Adds the requested aliases and port mappings to a new endpoint. The caller holds the attach lock.
+    pub(super) async fn complete_attachment(
+        &self,
+        endpoint: &mut Endpoint,
+        request: &AttachmentCreate,
+    ) -> Result<(), ApiError> {
         let intent = self.intent();
-        confinement::check_aliases(&intent, &NameCheck::default(), self.me, e, &req.aliases)?;
-        e.extras.aliases = req.aliases.clone();
-        let is_twin = |other: &Endpoint| other.netns == e.netns && other.vni == e.vni;
-        if let Some((id, _)) = self.endpoints().all().iter().find(|(_, other)| is_twin(other)) {
+        confinement::check_aliases(&intent, &NameCheck::default(), self.me, endpoint, &request.aliases)?;
+        endpoint.extras.aliases = request.aliases.clone();
+
+        let is_duplicate = |other: &Endpoint| other.netns == endpoint.netns && other.vni == endpoint.vni;
+        if let Some((id, _)) = self.endpoints().all().iter().find(|(_, other)| is_duplicate(other)) {
             let message = format!(
                 "{} is on network {} already, as the endpoint {id}",
-                req.netns, e.network
+                request.netns, endpoint.network
             );
             return Err(ApiError::new(Code::Conflict, message, format!("netctl endpoint rm {id}")).because("exists"));
         }
-        let register = (!req.ports.is_empty()).then(|| PortRegister::for_mapping(&intent, self.me));
-        let ports = port_mappings::allocate(&self.endpoints(), &e.netns, &req.ports)?;
-        let (owner, req) = (req.owner.clone(), req.clone());
+
+        let register = if request.ports.is_empty() {
+            None
+        } else {
+            Some(PortRegister::for_mapping(&intent, self.me))
+        };
+        let ports = port_mappings::allocate(&self.endpoints(), &endpoint.netns, &request.ports)?;
+        let owner = request.owner.clone();
+        let request = request.clone();
         let checked = tokio::task::spawn_blocking(move || {
-            register.map_or(Ok(()), |register| port_mappings::check_free(&register, &req.ports))?;
-            identify_namespace(&req)
+            if let Some(register) = register {
+                port_mappings::check_free(&register, &request.ports)?;
+            }
+            identify_namespace(&request)
         });
-        let namespace = checked.await.map_err(unreadable)??;
-        e.attachment = Some(Box::new(Attachment {
+        let namespace = checked.await.map_err(namespace_error)??;
+
+        endpoint.attachment = Some(Box::new(Attachment {
             owner,
             namespace,
             ports,
@@ -85,22 +108,23 @@ impl Agent {
         self.endpoints()
             .all()
             .iter()
-            .filter_map(|(id, e)| self.attachment_view(id, e))
+            .filter_map(|(id, endpoint)| self.attachment_view(id, endpoint))
             .collect()
     }
 
-    /// One attachment. Its `problem` also covers what its namespace lacks at this moment.
+    /// Returns an attachment after inspecting its namespace. A missing interface, address or route shows as
+    /// its `problem`, and triggers a repair.
     pub async fn check_attachment(&self, id: &EndpointId) -> Result<AttachmentView, ApiError> {
         let mut view = self.attachment(id)?;
         let checked = tokio::task::spawn_blocking(move || {
-            view.endpoint.problem = view
-                .endpoint
-                .problem
-                .take()
-                .or_else(|| check_interface(&view).err().map(|e| e.to_string()));
+            if view.endpoint.problem.is_none()
+                && let Err(error) = check_interface(&view)
+            {
+                view.endpoint.problem = Some(error.to_string());
+            }
             view
         });
-        let view = checked.await.map_err(unreadable)?;
+        let view = checked.await.map_err(namespace_error)?;
         if view.endpoint.problem.is_some() {
             self.datapath.resync();
         }
@@ -110,38 +134,45 @@ impl Agent {
     fn attachment(&self, id: &EndpointId) -> Result<AttachmentView, ApiError> {
         self.endpoints()
             .get(id)
-            .and_then(|e| self.attachment_view(id, e))
+            .and_then(|endpoint| self.attachment_view(id, endpoint))
             .ok_or_else(|| not_found(id))
     }
 
-    fn attachment_view(&self, id: &EndpointId, e: &Endpoint) -> Option<AttachmentView> {
-        let attachment = e.attachment.as_ref()?;
-        let (intent, endpoint) = (self.intent(), self.endpoint_view(id, e));
-        let both = [
-            endpoint.v4.map(IpAddr::V4),
-            endpoint.v6.filter(|_| has_ipv6()).map(IpAddr::V6),
-        ];
-        let describe = |address: IpAddr| {
+    /// Describes an endpoint for the API. Returns `None` if it is not an attachment.
+    fn attachment_view(&self, id: &EndpointId, endpoint: &Endpoint) -> Option<AttachmentView> {
+        let attachment = endpoint.attachment.as_ref()?;
+        let intent = self.intent();
+        let view = self.endpoint_view(id, endpoint);
+
+        let mut ips = Vec::from_iter(view.v4.map(IpAddr::V4));
+        if let Some(v6) = view.v6
+            && has_ipv6()
+        {
+            ips.push(IpAddr::V6(v6));
+        }
+        let addresses = ips.into_iter().filter_map(|ip| {
+            let (_, network) = intent.network_by_vni(endpoint.vni)?;
             Some(InterfaceAddress {
-                address: intent.network_by_vni(e.vni)?.1.with_prefix(address),
-                gateway: overlay::names::gateway(address),
+                address: network.with_prefix(ip),
+                gateway: overlay::names::gateway(ip),
             })
-        };
+        });
+
         Some(AttachmentView {
-            endpoint,
+            endpoint: view,
             owner: attachment.owner.clone(),
-            addresses: both.into_iter().flatten().filter_map(describe).collect(),
+            addresses: addresses.collect(),
             ports: attachment.ports.values().copied().collect(),
         })
     }
 }
 
-/// The offset of the fixed address, if the request has one.
-pub(super) fn fixed_offset(intent: &Intent, req: &AttachmentCreate) -> Result<Option<u32>, ApiError> {
-    let Some((first, others)) = req.addresses.split_first() else {
+/// Returns the position of the requested address in its network, or `None` if any address will do.
+pub(super) fn fixed_offset(intent: &Intent, request: &AttachmentCreate) -> Result<Option<u32>, ApiError> {
+    let Some((first, others)) = request.addresses.split_first() else {
         return Ok(None);
     };
-    let space = AddressSpace::new(intent, &req.network, find_network(intent, &req.network)?);
+    let space = AddressSpace::new(intent, &request.network, find_network(intent, &request.network)?);
     let offset = space.fixed_offset(*first)?;
     for other in others {
         if space.fixed_offset(*other)? != offset {
@@ -156,23 +187,25 @@ pub(super) fn fixed_offset(intent: &Intent, req: &AttachmentCreate) -> Result<Op
     Ok(Some(offset))
 }
 
-/// Accepts a request for the existing endpoint `e` if it asks for the same.
+/// Accepts a repeated request if it asks for exactly what `existing` has.
 pub(super) fn check_repeated(
     intent: &Intent,
     id: &EndpointId,
-    e: &Endpoint,
-    req: &AttachmentCreate,
+    existing: &Endpoint,
+    request: &AttachmentCreate,
 ) -> Result<(), ApiError> {
-    let same = e
+    let same_owner_and_ports = existing
         .attachment
         .as_ref()
-        .is_some_and(|a| a.owner == req.owner && a.ports.values().eq(&req.ports))
-        && e.interface == req.interface
-        && e.extras.aliases == req.aliases
-        && fixed_offset(intent, req)?.is_none_or(|offset| offset == e.offset);
-    if same {
+        .is_some_and(|attachment| attachment.owner == request.owner && attachment.ports.values().eq(&request.ports));
+    let same_names = existing.interface == request.interface && existing.extras.aliases == request.aliases;
+    if same_owner_and_ports
+        && same_names
+        && fixed_offset(intent, request)?.is_none_or(|offset| offset == existing.offset)
+    {
         return Ok(());
     }
+
     let message = format!("endpoint {id} exists already, with another interface, address, name or port");
     Err(
         ApiError::new(Code::Conflict, message, format!("netctl endpoint rm {id}"))
@@ -181,21 +214,26 @@ pub(super) fn check_repeated(
     )
 }
 
-fn process_in(netns: &str) -> Option<u32> {
+fn pid_from_netns_path(netns: &str) -> Option<u32> {
     netns.strip_prefix("/proc/")?.strip_suffix("/ns/net")?.parse().ok()
 }
 
-/// Refuses a namespace that has the interface already.
-fn identify_namespace(req: &AttachmentCreate) -> Result<NamespaceIdentity, ApiError> {
-    let netns = Netns::open(Path::new(&req.netns)).map_err(unreadable)?;
-    let links = netns.rtnl().map_err(unreadable)?.links().map_err(unreadable)?;
-    if links.iter().any(|link| link.name == req.interface) {
-        let message = format!("{} has an interface {} already", req.netns, req.interface);
+/// Identifies the requested namespace. Fails if the interface's name is taken there. Blocking.
+fn identify_namespace(request: &AttachmentCreate) -> Result<NamespaceIdentity, ApiError> {
+    let netns = Netns::open(Path::new(&request.netns)).map_err(namespace_error)?;
+    let links = netns
+        .rtnl()
+        .map_err(namespace_error)?
+        .links()
+        .map_err(namespace_error)?;
+    if links.iter().any(|link| link.name == request.interface) {
+        let message = format!("{} has an interface {} already", request.netns, request.interface);
         return Err(ApiError::new(Code::Conflict, message, "another name for the interface").because("exists"));
     }
-    NamespaceIdentity::of(&netns).map_err(unreadable)
+    NamespaceIdentity::of(&netns).map_err(namespace_error)
 }
 
+/// Checks that the interface is up, and has its addresses and routes. Blocking.
 fn check_interface(view: &AttachmentView) -> Result<(), Box<dyn std::error::Error>> {
     let name = &view.endpoint.interface;
     let mut rtnl = Netns::open(Path::new(&view.endpoint.netns))?.rtnl()?;
@@ -203,17 +241,19 @@ fn check_interface(view: &AttachmentView) -> Result<(), Box<dyn std::error::Erro
         .link(name)?
         .filter(|link| link.up)
         .ok_or_else(|| format!("its interface {name} is missing or down"))?;
-    let (addresses, routes) = (rtnl.addresses()?, rtnl.routes()?);
+
+    let addresses = rtnl.addresses()?;
+    let routes = rtnl.routes()?;
     for InterfaceAddress { address, .. } in &view.addresses {
         if !addresses
             .iter()
-            .any(|held| (held.index, held.net) == (link.index, *address))
+            .any(|assigned| assigned.index == link.index && assigned.net == *address)
         {
             return Err(format!("its interface {name} lacks the address {address}").into());
         }
         if !routes
             .iter()
-            .any(|route| (route.index, route.to) == (link.index, address.trunc()))
+            .any(|route| route.index == link.index && route.to == address.trunc())
         {
             return Err(format!("its interface {name} lacks the route to {}", address.trunc()).into());
         }
@@ -221,6 +261,6 @@ fn check_interface(view: &AttachmentView) -> Result<(), Box<dyn std::error::Erro
     Ok(())
 }
 
-fn unreadable(why: impl std::fmt::Display) -> ApiError {
+fn namespace_error(why: impl std::fmt::Display) -> ApiError {
     ApiError::internal("the namespace", why)
 }

@@ -1,4 +1,12 @@
 //! Attaches and detaches endpoints of this node.
+//!
+//! An *endpoint* connects a network namespace to one overlay network. A request that names several networks
+//! creates a *group*: a primary endpoint with the request's id, and a secondary one for each further network.
+//! An *attachment* is an endpoint for which a container runtime chose the interface, names and ports.
+//!
+//! Attaching validates the request (`request`), allocates addresses (`address`), saves the endpoints, and
+//! waits until the reconciler has programmed the kernel. The *attach lock* serialises attaching and
+//! detaching. `reaper` and `orphans` clean up after clients that have gone.
 
 mod address;
 mod announcement;
@@ -30,7 +38,7 @@ use crate::{
     Agent,
     endpoints::{Endpoint, EndpointProcess, TaskOrigin},
 };
-use address::Addresses;
+use address::{Addresses, ChosenAddress};
 use request::RequestedEndpoint;
 
 pub(crate) use orphans::remove_orphaned_namespaces;
@@ -43,9 +51,26 @@ const KERNEL_TIMEOUT: Duration = Duration::from_secs(10);
 const KERNEL_TIMEOUT_PER_NODE: Duration = Duration::from_millis(3);
 /// Clients wait 30 s, and must still get the reason.
 const KERNEL_TIMEOUT_LIMIT: Duration = Duration::from_secs(25);
+/// How many interface names, from `eth0` upwards, are tried in a namespace.
+const MAX_INTERFACES: usize = 1_000;
+
+/// A validated request whose addresses and namespace are ready.
+struct PreparedGroup<'a> {
+    id: &'a EndpointId,
+    req: &'a EndpointCreate,
+    attachment: Option<&'a AttachmentCreate>,
+    /// The endpoints to create, the primary one first.
+    wanted: &'a [RequestedEndpoint],
+    /// One for each of `wanted`.
+    addresses: Vec<ChosenAddress>,
+    netns: PathBuf,
+    owns_netns: bool,
+    runner: Option<Name>,
+    process: Option<EndpointProcess>,
+}
 
 impl Agent {
-    /// Holds this address, or any free one, for a coming endpoint.
+    /// Reserves `address`, or any free address, for an endpoint that a later request creates.
     pub async fn reserve(&self, network: &Name, address: Option<IpAddr>) -> Result<Reservation, ApiError> {
         self.endpoint_addresses().reserve(network, address).await
     }
@@ -75,139 +100,193 @@ impl Agent {
         for network in &req.further {
             self.wait_for_encryption(network).await?;
         }
-        let mut turn = self.endpoints.lock_attach().await;
+
+        let mut attach_guard = self.endpoints.lock_attach().await;
         let wanted = request::validate(&self.intent(), self.me, &id, &req)?;
         let process = request::identify_process(&req)?;
         self.remove_if_ended(&id).await?;
-        let addresses = self.endpoint_addresses();
-        let mut want = req
-            .service
-            .clone()
-            .zip(req.slot)
-            .map_or(Want::Any, |(service, slot)| Want::Task(service, slot));
+
+        let task = req.service.as_ref().zip(req.slot);
+        let mut address_want = task.map_or(Want::Any, |(service, slot)| Want::Task(service.clone(), slot));
         if let Some(attachment) = attachment {
-            want = attachments::fixed_offset(&self.intent(), attachment)?.map_or(want, Want::At);
-            self.make_way(&id, attachment).await?;
+            if let Some(offset) = attachments::fixed_offset(&self.intent(), attachment)? {
+                address_want = Want::At(offset);
+            }
+            self.remove_stale_attachments(&id, attachment).await?;
         }
+
+        let allocator = self.endpoint_addresses();
         if self.endpoints().get(&id).is_none() {
+            // An explicit address is for the primary endpoint, which comes first.
             let unaddressed = wanted.iter().skip(usize::from(req.address.is_some()));
-            let wants: Vec<_> = unaddressed.map(|w| (w.vni, want.clone())).collect();
-            turn = addresses.obtain(turn, &wants).await?;
+            let wants: Vec<_> = unaddressed.map(|part| (part.vni, address_want.clone())).collect();
+            attach_guard = allocator.obtain(attach_guard, &wants).await?;
         }
-        let _turn = turn;
-        let known = self.endpoints().group(&id);
-        if let Some(e) = known.get(&id) {
-            request::check_repeated((&id, e), &known, &req, &wanted, &self.intent())?;
-            attachment.map_or(Ok(()), |a| attachments::check_repeated(&self.intent(), &id, e, a))?;
-            request::check_addresses_kept(&known, &self.intent(), self.me)?;
-            if let Some(weight) = req.weight {
-                self.set_weight(&id, weight)?;
+        let _attach_guard = attach_guard;
+
+        // `obtain` may have released the lock, so look the endpoint up again.
+        let group = self.endpoints().group(&id);
+        if let Some(existing) = group.get(&id) {
+            request::check_repeated(&id, existing, &group, &req, &wanted, &self.intent())?;
+            if let Some(attachment) = attachment {
+                attachments::check_repeated(&self.intent(), &id, existing, attachment)?;
             }
-            if e.owns_netns {
-                self.open_namespace(&req, &id).await?;
-            }
-            self.datapath.resync();
+            request::check_addresses_kept(&group, &self.intent(), self.me)?;
+            self.refresh_existing(&id, existing, &req).await?;
             return self.wait_until_usable(&wanted).await;
         }
-        if let Some(w) = wanted.iter().find(|w| self.endpoints().get(&w.id).is_some()) {
-            return Err(ApiError::new(
-                Code::Conflict,
-                format!("endpoint {} exists already", w.id),
-                format!("netctl endpoint rm {}", w.id),
-            )
-            .because("exists")
-            .about("endpoint", &w.id));
-        }
-        let extras = EndpointExtras {
-            weight: req.weight.unwrap_or_default(),
-            healthy: req.healthy,
-            ephemeral: req.ephemeral,
-            ..EndpointExtras::default()
-        };
-        let task = req.service.as_ref().zip(req.slot);
+
+        self.check_ids_unused(&wanted)?;
+        let mut runner = None;
         if let Some((service, slot)) = task {
             self.check_host_ports(service, slot).await?;
+            runner = self.tasks.acting_runner(&EndpointId::task(service, slot));
         }
-        let runner = task.and_then(|(service, slot)| self.tasks.acting_runner(&EndpointId::task(service, slot)));
-        let choose = |w: &RequestedEndpoint| match req.address {
-            Some(address) if w.id == id => addresses.claim(&w.network, address),
-            _ => addresses.choose(w.vni, &want),
-        };
-        let offsets = wanted.iter().map(choose).collect::<Result<Vec<_>, _>>()?;
-        let (path, owns_netns) = self.open_namespace(&req, &id).await?;
+        let addresses = wanted
+            .iter()
+            .map(|part| match req.address {
+                Some(address) if part.id == id => allocator.claim(&part.network, address),
+                _ => allocator.choose(part.vni, &address_want),
+            })
+            .collect::<Result<Vec<_>, _>>()?;
+
+        let (netns, owns_netns) = self.open_namespace(&req, &id).await?;
         if task.is_none() && attachment.is_none() && !req.docker {
-            request::check_single_path(&path, self.endpoints().all())?;
+            request::check_single_path(&netns, self.endpoints().all())?;
         }
-        let added = async {
-            let chosen = Vec::from_iter(wanted.iter().map(|w| match attachment {
-                Some(attachment) => Some(attachment.interface.clone()),
-                None => request::chosen_interface(&self.intent(), &req, &w.network),
-            }));
-            let interfaces = self
-                .free_interface_names(&path, if req.docker { "netd" } else { "eth" }, &chosen)
-                .await?;
-            let mut group = BTreeMap::new();
-            for ((w, interface), (offset, chosen_at)) in wanted.iter().zip(interfaces).zip(offsets) {
-                let mut endpoint = Endpoint {
-                    vni: w.vni,
-                    network: w.network.clone(),
-                    netns: path.clone(),
-                    owns_netns,
-                    interface,
-                    offset,
-                    chosen_at,
-                    service: req.service.clone(),
-                    slot: req.slot,
-                    primary: (w.id != id).then(|| id.clone()),
-                    extras: extras.clone(),
-                    runner: runner.clone(),
-                    process: process.clone(),
-                    docker: req.docker,
-                    dns: request::dns_servers(&self.intent(), &req).unwrap_or_default(),
-                    ended: false,
-                    draining: false,
-                    cancelled_drains: 0,
-                    attachment: None,
-                    healthy: None,
-                    running: self.tasks.is_running(&id),
-                    origin: TaskOrigin::now(&self.intent(), req.service.as_ref(), req.slot),
-                    listening: Default::default(),
-                    ipv4_only: false,
-                    awaits_ack: false,
-                    served: false,
-                    loopback: Default::default(),
-                    names: Default::default(),
-                    follows_swarm: request::follows_swarm(&self.intent(), &req),
-                    attached: false,
-                    problem: None,
-                };
-                if let Some(attachment) = attachment {
-                    self.complete_attachment(&mut endpoint, attachment).await?;
-                }
-                group.insert(w.id.clone(), endpoint);
-            }
-            self.endpoints()
-                .put(group)
-                .map_err(|e| ApiError::internal("cannot save the endpoint to disk", e))?;
-            self.endpoints.notify_changed();
-            let view = self.wait_until_usable(&wanted).await?;
-            self.endpoints()
-                .consume_reservation(&id)
-                .map_err(|e| ApiError::internal("cannot save the endpoint to disk", e))?;
-            Ok(view)
+
+        let prepared = PreparedGroup {
+            id: &id,
+            req: &req,
+            attachment,
+            wanted: &wanted,
+            addresses,
+            netns,
+            owns_netns,
+            runner,
+            process,
         };
-        match added.await {
-            Ok(view) => Ok(view),
-            Err(e) => {
-                // Roll back the partial attachment.
-                if let Err(undo) = self.remove_endpoint(&id).await {
-                    tracing::warn!(endpoint = %id, "undoing an attach: {}", undo.message);
-                }
-                if owns_netns {
-                    self.remove_namespace(path).await;
-                }
-                Err(e)
+        let result = self.create_group(&prepared).await;
+        if result.is_err() {
+            self.roll_back(prepared).await;
+        }
+        result
+    }
+
+    /// Applies a repeated request: updates the weight, and restores whatever the kernel has lost.
+    async fn refresh_existing(
+        &self,
+        id: &EndpointId,
+        existing: &Endpoint,
+        req: &EndpointCreate,
+    ) -> Result<(), ApiError> {
+        if let Some(weight) = req.weight {
+            self.set_weight(id, weight)?;
+        }
+        if existing.owns_netns {
+            self.open_namespace(req, id).await?;
+        }
+        self.datapath.resync();
+        Ok(())
+    }
+
+    fn check_ids_unused(&self, wanted: &[RequestedEndpoint]) -> Result<(), ApiError> {
+        if let Some(part) = wanted.iter().find(|part| self.endpoints().get(&part.id).is_some()) {
+            return Err(ApiError::new(
+                Code::Conflict,
+                format!("endpoint {} exists already", part.id),
+                format!("netctl endpoint rm {}", part.id),
+            )
+            .because("exists")
+            .about("endpoint", &part.id));
+        }
+        Ok(())
+    }
+
+    /// Saves the new endpoints, and waits until they are usable. The caller rolls back on failure.
+    async fn create_group(&self, prepared: &PreparedGroup<'_>) -> Result<EndpointView, ApiError> {
+        let chosen = Vec::from_iter(prepared.wanted.iter().map(|part| match prepared.attachment {
+            Some(attachment) => Some(attachment.interface.clone()),
+            None => request::chosen_interface(&self.intent(), prepared.req, &part.network),
+        }));
+        let prefix = if prepared.req.docker { "netd" } else { "eth" };
+        let interfaces = self.free_interface_names(&prepared.netns, prefix, &chosen).await?;
+
+        let mut group = BTreeMap::new();
+        for ((part, interface), address) in prepared.wanted.iter().zip(interfaces).zip(&prepared.addresses) {
+            let mut endpoint = self.build_endpoint(prepared, part, interface, address);
+            if let Some(attachment) = prepared.attachment {
+                self.complete_attachment(&mut endpoint, attachment).await?;
             }
+            group.insert(part.id.clone(), endpoint);
+        }
+        self.endpoints()
+            .put(group)
+            .map_err(|e| ApiError::internal("cannot save the endpoint to disk", e))?;
+        self.endpoints.notify_changed();
+
+        let view = self.wait_until_usable(prepared.wanted).await?;
+        self.endpoints()
+            .consume_reservation(prepared.id)
+            .map_err(|e| ApiError::internal("cannot save the endpoint to disk", e))?;
+        Ok(view)
+    }
+
+    fn build_endpoint(
+        &self,
+        prepared: &PreparedGroup<'_>,
+        part: &RequestedEndpoint,
+        interface: String,
+        address: &ChosenAddress,
+    ) -> Endpoint {
+        let PreparedGroup { id, req, .. } = *prepared;
+        Endpoint {
+            vni: part.vni,
+            network: part.network.clone(),
+            netns: prepared.netns.clone(),
+            owns_netns: prepared.owns_netns,
+            interface,
+            offset: address.offset,
+            chosen_at: address.revision,
+            service: req.service.clone(),
+            slot: req.slot,
+            primary: (part.id != *id).then(|| id.clone()),
+            extras: EndpointExtras {
+                weight: req.weight.unwrap_or_default(),
+                healthy: req.healthy,
+                ephemeral: req.ephemeral,
+                ..EndpointExtras::default()
+            },
+            runner: prepared.runner.clone(),
+            process: prepared.process.clone(),
+            docker: req.docker,
+            dns: request::dns_servers(&self.intent(), req).unwrap_or_default(),
+            ended: false,
+            draining: false,
+            cancelled_drains: 0,
+            attachment: None,
+            healthy: None,
+            running: self.tasks.is_running(id),
+            origin: TaskOrigin::now(&self.intent(), req.service.as_ref(), req.slot),
+            listening: Default::default(),
+            ipv4_only: false,
+            awaits_ack: false,
+            served: false,
+            loopback: Default::default(),
+            names: Default::default(),
+            follows_swarm: request::follows_swarm(&self.intent(), req),
+            attached: false,
+            problem: None,
+        }
+    }
+
+    /// Removes what a failed attach has created.
+    async fn roll_back(&self, prepared: PreparedGroup<'_>) {
+        if let Err(error) = self.remove_endpoint(prepared.id).await {
+            tracing::warn!(endpoint = %prepared.id, "undoing an attach: {}", error.message);
+        }
+        if prepared.owns_netns {
+            self.remove_namespace(prepared.netns).await;
         }
     }
 
@@ -232,6 +311,7 @@ impl Agent {
                 "--netns /run/netns/NAME",
             ));
         }
+
         let opened = {
             let path = path.clone();
             tokio::task::spawn_blocking(move || {
@@ -243,6 +323,7 @@ impl Agent {
             })
         };
         let opened = opened.await.map_err(|e| ApiError::internal("the namespace", e))?;
+
         let host = Netns::current().map_err(|e| ApiError::internal("the host's namespace", e))?;
         match opened {
             Ok(ns) if ns.id() == host.id() => Err(ApiError::new(
@@ -250,17 +331,24 @@ impl Agent {
                 format!("{} is the host's own namespace", path.display()),
                 "ip netns add NAME",
             )),
-            Ok(ns) if req.ephemeral => Ok((self.path_of_task(&ns).unwrap_or(path), false)),
+            Ok(ns) if req.ephemeral => Ok((self.task_namespace_path(&ns).unwrap_or(path), false)),
             Ok(_) => Ok((path, owns_netns)),
             Err(e) if e.is_absent() => Err(ApiError::new(Code::NotFound, e.to_string(), "lsns -t net")),
             Err(e) => Err(ApiError::internal("the namespace", e)),
         }
     }
 
+    /// Returns the path under which a task uses `ns`, if one does.
+    ///
     /// The reconciler tells namespaces apart by their paths, so an endpoint that joins a task must use the task's.
-    fn path_of_task(&self, ns: &Netns) -> Option<PathBuf> {
-        let of_task = |e: &Endpoint| (e.slot.is_some() && e.primary.is_none()).then(|| e.netns.clone());
-        let paths: Vec<PathBuf> = self.endpoints().all().values().filter_map(of_task).collect();
+    fn task_namespace_path(&self, ns: &Netns) -> Option<PathBuf> {
+        let paths: Vec<PathBuf> = self
+            .endpoints()
+            .all()
+            .values()
+            .filter(|endpoint| endpoint.slot.is_some() && endpoint.primary.is_none())
+            .map(|endpoint| endpoint.netns.clone())
+            .collect();
         paths
             .into_iter()
             .find(|path| Netns::open(path).is_ok_and(|other| other.id() == ns.id()))
@@ -276,20 +364,9 @@ impl Agent {
         if let Some(all) = chosen.iter().cloned().collect() {
             return Ok(all);
         }
-        let existing = {
-            let path = path.to_owned();
-            tokio::task::spawn_blocking(move || -> Result<Vec<String>, String> {
-                let ns = Netns::open(&path).map_err(|e| e.to_string())?;
-                let mut rtnl = ns.rtnl().map_err(|e| e.to_string())?;
-                Ok(rtnl
-                    .links()
-                    .map_err(|e| e.to_string())?
-                    .into_iter()
-                    .map(|l| l.name)
-                    .collect())
-            })
-        };
-        let mut taken = existing
+
+        let netns_path = path.to_owned();
+        let mut taken = tokio::task::spawn_blocking(move || list_interfaces(&netns_path))
             .await
             .map_err(|e| ApiError::internal("the namespace", e))?
             .map_err(|e| ApiError::internal("the namespace's devices", e))?;
@@ -298,13 +375,14 @@ impl Agent {
             table
                 .all()
                 .values()
-                .filter(|e| e.netns == path)
-                .map(|e| e.interface.clone()),
+                .filter(|endpoint| endpoint.netns == path)
+                .map(|endpoint| endpoint.interface.clone()),
         );
         taken.extend(chosen.iter().flatten().cloned());
-        let mut free = (0..1_000)
+
+        let mut free = (0..MAX_INTERFACES)
             .map(|i| format!("{prefix}{i}"))
-            .filter(|n| !taken.contains(n));
+            .filter(|name| !taken.contains(name));
         let names: Option<Vec<String>> = chosen.iter().map(|name| name.clone().or_else(|| free.next())).collect();
         names.ok_or_else(|| {
             ApiError::new(
@@ -319,9 +397,10 @@ impl Agent {
     async fn wait_until_attached(&self, id: &EndpointId) -> Result<EndpointView, ApiError> {
         self.datapath.hurry();
         let mut status = self.reconcile_changes();
-        let wait = status.wait_for(|s| s.attached.contains_key(id) || s.endpoints.contains_key(id));
+        let wait = status.wait_for(|pass| pass.attached.contains_key(id) || pass.endpoints.contains_key(id));
         let nodes = self.intent().nodes.len() as u32;
         let limit = (KERNEL_TIMEOUT + KERNEL_TIMEOUT_PER_NODE * nodes).min(KERNEL_TIMEOUT_LIMIT);
+
         let mut reason = "";
         let problem = match tokio::time::timeout(limit, wait).await {
             Ok(Ok(pass)) => {
@@ -338,11 +417,12 @@ impl Agent {
                 ApiError::new(Code::Internal, format!("endpoint {id}: {why}"), "netctl status").because(reason),
             );
         }
+
         let table = self.endpoints();
-        let e = table
+        let endpoint = table
             .get(id)
             .ok_or_else(|| ApiError::internal("the endpoint", "it was removed meanwhile"))?;
-        Ok(self.endpoint_view(id, e))
+        Ok(self.endpoint_view(id, endpoint))
     }
 
     /// Waits until all endpoints are attached and their namespace has DNS, so that a task can resolve names at once.
@@ -353,8 +433,9 @@ impl Agent {
             let view = self.wait_until_attached(&part.id).await?;
             first.get_or_insert(view);
         }
+
         self.names.sync_namespaces(&self.endpoints, &self.datapath).await;
-        if let Some(view) = first.as_mut().filter(|v| v.problem.is_none()) {
+        if let Some(view) = first.as_mut().filter(|view| view.problem.is_none()) {
             view.problem = self.names.namespace_problem(Path::new(&view.netns));
         }
         first.ok_or_else(|| ApiError::internal("the endpoint", "no network was named"))
@@ -362,32 +443,48 @@ impl Agent {
 
     /// Detaches an endpoint and its secondary endpoints. Returns `false` if it did not exist.
     pub async fn detach(&self, id: &EndpointId) -> Result<bool, ApiError> {
-        let _turn = self.endpoints.lock_attach().await;
-        let Some(e) = self.endpoints.find_primary(id)? else {
+        let _attach_guard = self.endpoints.lock_attach().await;
+        let Some(endpoint) = self.endpoints.find_primary(id)? else {
             return Ok(false);
         };
         self.remove_endpoint(id).await?;
-        // Those that have joined an ended task must not keep its namespace.
-        let shares = |(id, other): (&EndpointId, &Endpoint)| {
-            (other.extras.ephemeral && other.netns == e.netns).then(|| id.clone())
-        };
-        let guests: Vec<EndpointId> = self.endpoints().all().iter().filter_map(shares).collect();
+
+        // Ephemeral endpoints that joined the task's namespace must not keep it alive once they have ended.
+        let guests: Vec<EndpointId> = self
+            .endpoints()
+            .all()
+            .iter()
+            .filter(|(_, other)| other.extras.ephemeral && other.netns == endpoint.netns)
+            .map(|(id, _)| id.clone())
+            .collect();
         for guest in guests {
             self.remove_if_ended(&guest).await?;
         }
-        if e.owns_netns && !self.endpoints().all().values().any(|o| o.netns == e.netns) {
-            self.remove_namespace(e.netns).await;
+
+        if endpoint.owns_netns
+            && !self
+                .endpoints()
+                .all()
+                .values()
+                .any(|other| other.netns == endpoint.netns)
+        {
+            self.remove_namespace(endpoint.netns).await;
         }
         Ok(true)
     }
 
     /// Frees the id of an endpoint whose process has ended, for its successor.
     async fn remove_if_ended(&self, id: &EndpointId) -> Result<(), ApiError> {
-        let ended = |e: &Endpoint| e.primary.is_none() && e.process.as_ref().is_some_and(EndpointProcess::has_ended);
-        let due = self.endpoints().get(id).is_some_and(ended);
-        if due { self.remove_endpoint(id).await } else { Ok(()) }
+        let has_ended = self.endpoints().get(id).is_some_and(|endpoint| {
+            endpoint.primary.is_none() && endpoint.process.as_ref().is_some_and(EndpointProcess::has_ended)
+        });
+        if has_ended {
+            self.remove_endpoint(id).await?;
+        }
+        Ok(())
     }
 
+    /// Removes an endpoint's group from the table, and waits until it has left the kernel.
     pub(crate) async fn remove_endpoint(&self, id: &EndpointId) -> Result<(), ApiError> {
         let removed = self
             .endpoints()
@@ -396,16 +493,17 @@ impl Agent {
         if removed.is_empty() {
             return Ok(());
         }
+
         self.endpoints.notify_changed();
         self.datapath.hurry();
         let mut status = self.reconcile_changes();
-        let gone = status.wait_for(|s| {
+        let gone = status.wait_for(|pass| {
             removed
                 .keys()
-                .all(|id| !s.attached.contains_key(id) && !s.endpoints.contains_key(id))
+                .all(|id| !pass.attached.contains_key(id) && !pass.endpoints.contains_key(id))
         });
         if tokio::time::timeout(KERNEL_TIMEOUT, gone).await.is_err() {
-            // The next pass may see a successor in its place.
+            // The next pass may find a new endpoint under the same id, and miss the removal.
             self.datapath.resync();
         }
         Ok(())
@@ -419,4 +517,12 @@ impl Agent {
             netd_config::failures::note("remove the namespace of an endpoint", "", &removed);
         }
     }
+}
+
+/// Lists the names of the interfaces in a namespace. Blocking.
+fn list_interfaces(path: &Path) -> Result<Vec<String>, String> {
+    let ns = Netns::open(path).map_err(|e| e.to_string())?;
+    let mut rtnl = ns.rtnl().map_err(|e| e.to_string())?;
+    let links = rtnl.links().map_err(|e| e.to_string())?;
+    Ok(links.into_iter().map(|link| link.name).collect())
 }

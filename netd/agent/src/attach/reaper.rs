@@ -1,4 +1,7 @@
 //! Removes the attachments whose namespaces are gone, and those that a client detached while netd was down.
+//!
+//! An *attachment* is an endpoint that a container runtime created through netd-cni. A client that cannot
+//! reach netd to detach one leaves a marker file, named after the endpoint, in [`DETACH_FOLDER`].
 
 use std::{
     collections::BTreeSet,
@@ -19,80 +22,111 @@ use crate::{
     endpoints::{Endpoint, attachment::NamespaceIdentity},
 };
 
-const INTERVAL: Duration = Duration::from_secs(5);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Sweeps at the start, and then as long as there are attachments or the sweep fails.
 pub(crate) async fn reap_attachments(agent: Arc<Agent>) {
     let mut changes = agent.endpoints.changes();
     loop {
-        let turn = agent.endpoints.lock_attach().await;
+        let attach_guard = agent.endpoints.lock_attach().await;
         let failure = agent.sweep(|_, _| true).await.err();
-        drop(turn);
+        drop(attach_guard);
+
         let problem = failure.map(|e| {
             let message = format!("cannot remove the endpoints of ended containers: {}", e.message);
             model::hint::inline(&message, &e.hint)
         });
         if problem != agent.sweep_problem() {
-            problem.iter().for_each(|problem| tracing::warn!("{problem}"));
+            if let Some(problem) = &problem {
+                tracing::warn!("{problem}");
+            }
             agent.endpoints.sweep_problem.send_replace(problem.clone());
         }
-        while problem.is_none() && agent.endpoints().all().values().all(|e| e.attachment.is_none()) {
+
+        while problem.is_none()
+            && agent
+                .endpoints()
+                .all()
+                .values()
+                .all(|endpoint| endpoint.attachment.is_none())
+        {
             if changes.changed().await.is_err() {
                 return;
             }
         }
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(SWEEP_INTERVAL).await;
     }
 }
 
 impl Agent {
+    /// Returns why the last sweep failed, or `None` if it succeeded.
     pub fn sweep_problem(&self) -> Option<String> {
         self.endpoints.sweep_problem.borrow().clone()
     }
 
     /// Removes the ended attachments that could hold what a request asks for. The caller holds the attach lock.
-    pub(super) async fn make_way(&self, id: &EndpointId, req: &AttachmentCreate) -> Result<(), ApiError> {
+    pub(super) async fn remove_stale_attachments(
+        &self,
+        id: &EndpointId,
+        req: &AttachmentCreate,
+    ) -> Result<(), ApiError> {
         let path = Path::new(&req.netns);
-        let asks_for_more = !req.ports.is_empty() || !req.addresses.is_empty();
-        self.sweep(|other, e| asks_for_more || other == id || e.netns == path)
+        let may_conflict_with_any = !req.ports.is_empty() || !req.addresses.is_empty();
+        self.sweep(|other, endpoint| may_conflict_with_any || other == id || endpoint.netns == path)
             .await?;
-        // A container that restarts keeps its id.
-        let former = self.endpoints().get(id).and_then(|e| e.attachment.clone());
-        let present = || NamespaceIdentity::of(&Netns::open(path).ok()?).ok();
-        if former.is_some_and(|former| present().is_some_and(|present| present != former.namespace)) {
+
+        // A restarted container keeps its id, but has a new namespace.
+        let former = self
+            .endpoints()
+            .get(id)
+            .and_then(|endpoint| endpoint.attachment.clone());
+        if let Some(former) = former
+            && identify_namespace(path).is_some_and(|current| current != former.namespace)
+        {
             self.remove_endpoint(id).await?;
         }
         Ok(())
     }
 
-    /// Checks the namespaces of the attachments that `examine` selects. The caller holds the attach lock.
-    async fn sweep(&self, examine: impl Fn(&EndpointId, &Endpoint) -> bool) -> Result<(), ApiError> {
-        let folder = self.config.socket().with_file_name(DETACH_FOLDER);
-        let notes: BTreeSet<PathBuf> = fs::read_dir(&folder)
+    /// Removes the attachments that have a marker, and those selected by `should_check` whose namespace is
+    /// gone. The caller holds the attach lock.
+    async fn sweep(&self, should_check: impl Fn(&EndpointId, &Endpoint) -> bool) -> Result<(), ApiError> {
+        let marker_dir = self.config.socket().with_file_name(DETACH_FOLDER);
+        let markers: BTreeSet<PathBuf> = fs::read_dir(&marker_dir)
             .into_iter()
             .flatten()
             .flatten()
-            .map(|note| note.path())
+            .map(|marker| marker.path())
             .collect();
         let boot = boot_id().map_err(|e| ApiError::internal("the boot's id", e))?;
+
         let mut ended = Vec::new();
-        // A snapshot, so that neither `examine` nor the checks of the namespaces run under the table's lock.
+        // A snapshot, so that neither `should_check` nor the checks of the namespaces run under the table's lock.
         let endpoints = self.endpoints().all().clone();
-        for (id, e) in endpoints.iter() {
-            if let Some(attachment) = &e.attachment
-                && (notes.contains(&folder.join(id.as_str()))
-                    || examine(id, e) && attachment.namespace.is_gone_from(&e.netns, &boot))
+        for (id, endpoint) in endpoints.iter() {
+            let Some(attachment) = &endpoint.attachment else {
+                continue;
+            };
+            let was_detached = markers.contains(&marker_dir.join(id.as_str()));
+            if was_detached || (should_check(id, endpoint) && attachment.namespace.is_gone_from(&endpoint.netns, &boot))
             {
                 ended.push(id.clone());
             }
         }
+
         for id in ended {
             tracing::info!(endpoint = %id, "removing it, since its container has gone");
             self.remove_endpoint(&id).await?;
         }
-        for note in notes {
-            fs::remove_file(&note).map_err(|e| ApiError::internal(&format!("cannot remove {}", note.display()), e))?;
+        for marker in markers {
+            fs::remove_file(&marker)
+                .map_err(|e| ApiError::internal(&format!("cannot remove {}", marker.display()), e))?;
         }
         Ok(())
     }
+}
+
+fn identify_namespace(path: &Path) -> Option<NamespaceIdentity> {
+    let netns = Netns::open(path).ok()?;
+    NamespaceIdentity::of(&netns).ok()
 }

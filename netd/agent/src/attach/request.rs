@@ -1,4 +1,8 @@
-//! Validates a request to attach a namespace.
+//! Validates a request to attach a network namespace to overlay networks.
+//!
+//! The request is checked against the *intent*, the cluster state that the managers replicate. It yields one
+//! endpoint for each network, which together form a *group*. Attaching is idempotent, so a request for an
+//! existing group is accepted if it asks for the same.
 
 use std::{collections::BTreeMap, net::IpAddr, path::Path};
 
@@ -10,13 +14,16 @@ use crate::{
     endpoints::{Endpoint, EndpointProcess},
 };
 
-fn not_found(what: &str, have: Vec<String>, list: &str) -> ApiError {
-    let have = if have.is_empty() {
+/// How many existing names a "not found" error lists.
+const MAX_LISTED_NAMES: usize = 8;
+
+fn not_found(what: &str, existing: Vec<String>, hint: &str) -> ApiError {
+    let existing = if existing.is_empty() {
         "there is none".to_owned()
     } else {
-        format!("there are: {}", have.join(", "))
+        format!("there are: {}", existing.join(", "))
     };
-    ApiError::new(Code::NotFound, format!("no {what}; {have}"), list)
+    ApiError::new(Code::NotFound, format!("no {what}; {existing}"), hint)
 }
 
 pub(super) struct RequestedEndpoint {
@@ -32,57 +39,69 @@ pub(super) fn validate(
     id: &EndpointId,
     req: &EndpointCreate,
 ) -> Result<Vec<RequestedEndpoint>, ApiError> {
-    let mut parts: Vec<RequestedEndpoint> = Vec::new();
+    let mut endpoints: Vec<RequestedEndpoint> = Vec::new();
     for network in [&req.network].into_iter().chain(&req.further) {
-        let id = if parts.is_empty() {
+        let id = if endpoints.is_empty() {
             id.clone()
         } else {
             // The client's id may be too long to take a suffix.
             id.on(network).as_str().parse()?
         };
+
         let vni = check_membership(intent, me, network, req.service.as_ref(), req.slot)?;
         // The network may have appeared since the caller's wait.
         if intent.fields.awaits_encryption(network) {
             let message = format!("network {network} waits for encryption between nodes");
             return Err(ApiError::new(Code::Unavailable, message, "netctl status"));
         }
-        if parts.iter().any(|p| p.vni == vni) {
+        if endpoints.iter().any(|earlier| earlier.vni == vni) {
             return Err(ApiError::new(
                 Code::Invalid,
                 format!("the network {network} is named twice"),
                 format!("--network {network} once"),
             ));
         }
+
         let network = network.clone();
-        parts.push(RequestedEndpoint { id, network, vni });
+        endpoints.push(RequestedEndpoint { id, network, vni });
     }
-    Ok(parts)
+    Ok(endpoints)
 }
 
-/// Checks that the log grants such an endpoint to this node.
+/// Checks that this node may have an endpoint on the network, for the service and slot if they are given.
+/// Returns the network's VNI.
 pub(crate) fn check_membership(
     intent: &Intent,
     me: NodeId,
-    on: &Name,
+    network_name: &Name,
     service: Option<&Name>,
     slot: Option<u32>,
 ) -> Result<Vni, ApiError> {
-    let network = find_network(intent, on)?;
+    let network = find_network(intent, network_name)?;
     if let Some(name) = service {
         let service = intent.services.get(name).ok_or_else(|| {
-            let have = intent.services.keys().map(|n| n.to_string()).take(8).collect();
-            not_found(&format!("service {name}"), have, "netctl service ls")
+            let existing = intent
+                .services
+                .keys()
+                .map(|name| name.to_string())
+                .take(MAX_LISTED_NAMES)
+                .collect();
+            not_found(&format!("service {name}"), existing, "netctl service ls")
         })?;
-        if !service.networks().any(|n| n == on) {
-            let others: Vec<String> = service.spec.networks.iter().map(|n| n.to_string()).collect();
+        if !service.networks().any(|name| name == network_name) {
+            let others: Vec<String> = service.spec.networks.iter().map(|name| name.to_string()).collect();
             return Err(ApiError::new(
                 Code::Conflict,
-                format!("service {name} is not on network {on} but on {}", others.join(", ")),
+                format!(
+                    "service {name} is not on network {network_name} but on {}",
+                    others.join(", ")
+                ),
                 format!("name only its networks: --network {}", others.join(" --network ")),
             )
             .because("wrong_network")
             .about("service", name));
         }
+
         match slot {
             None if !service.spec.attachable => {
                 return Err(ApiError::new(
@@ -109,8 +128,13 @@ pub(crate) fn check_membership(
 
 pub(super) fn find_network<'a>(intent: &'a Intent, name: &Name) -> Result<&'a Network, ApiError> {
     intent.networks.get(name).ok_or_else(|| {
-        let have = intent.networks.keys().map(|n| n.to_string()).take(8).collect();
-        not_found(&format!("network {name}"), have, "netctl network ls")
+        let existing = intent
+            .networks
+            .keys()
+            .map(|name| name.to_string())
+            .take(MAX_LISTED_NAMES)
+            .collect();
+        not_found(&format!("network {name}"), existing, "netctl network ls")
     })
 }
 
@@ -120,16 +144,15 @@ pub(super) fn dns_servers(intent: &Intent, req: &EndpointCreate) -> Option<Vec<I
     Some(spec.run.as_ref()?.dns.clone())
 }
 
-/// The name that the task's service has chosen for its interface. With a local driver, Docker's interface gets it.
+/// Returns the interface name that the task's service sets for `network`, if any.
 pub(super) fn chosen_interface(intent: &Intent, req: &EndpointCreate, network: &Name) -> Option<String> {
     let (spec, _) = intent.services.get(req.service.as_ref()?)?.template(req.slot?);
     let name = spec.fields.network_options.get(network)?.interface()?;
-    intent
-        .fields
-        .network(network)
-        .docker_network
-        .is_none()
-        .then(|| name.to_owned())
+    if intent.fields.network(network).docker_network.is_some() {
+        // The network has a local Docker driver, whose interface gets the name instead.
+        return None;
+    }
+    Some(name.to_owned())
 }
 
 /// Whether the request is for a task whose names follow Swarm's rules.
@@ -144,6 +167,7 @@ pub(super) fn identify_process(req: &EndpointCreate) -> Result<Option<EndpointPr
         // The id of a thread names a namespace too, but has no pidfd.
         return Ok(req.pid.and_then(|pid| EndpointProcess::identify(pid).ok().flatten()));
     }
+
     let Some(pid) = req.pid else {
         return Err(ApiError::new(
             Code::Invalid,
@@ -161,14 +185,19 @@ fn namespace_at(path: &Path) -> Option<NetnsId> {
     Netns::open(path).ok().map(|netns| netns.id())
 }
 
-/// The reconciler tells namespaces apart by their paths. Under two paths, endpoints would delete each other's addresses.
+/// Fails if another endpoint uses the namespace at `path` under a different path.
+///
+/// The reconciler tells namespaces apart by their paths. Under two paths, endpoints would delete each
+/// other's addresses.
 pub(super) fn check_single_path(path: &Path, endpoints: &Map<EndpointId, Endpoint>) -> Result<(), ApiError> {
     let namespace = namespace_at(path);
-    let has_other_path =
-        |e: &Endpoint| namespace.is_some() && !e.ended && e.netns != path && namespace_at(&e.netns) == namespace;
-    let Some((id, other)) = endpoints.iter().find(|(_, e)| has_other_path(e)) else {
+    let has_other_path = |endpoint: &Endpoint| {
+        namespace.is_some() && !endpoint.ended && endpoint.netns != path && namespace_at(&endpoint.netns) == namespace
+    };
+    let Some((id, other)) = endpoints.iter().find(|(_, endpoint)| has_other_path(endpoint)) else {
         return Ok(());
     };
+
     let message = format!(
         "{} is the namespace of endpoint {id}, which has it under another path",
         path.display()
@@ -180,43 +209,56 @@ pub(super) fn check_single_path(path: &Path, endpoints: &Map<EndpointId, Endpoin
     )
 }
 
-/// Accepts a request for the existing endpoint `e`, whose group is `known`, if it asks for the same.
+/// Whether `req` names the namespace and the process that `endpoint` has.
+fn has_same_namespace(endpoint: &Endpoint, req: &EndpointCreate) -> bool {
+    let wants_new_namespace = req.netns.is_none() && req.pid.is_none();
+    if endpoint.owns_netns != wants_new_namespace {
+        return false;
+    }
+    if endpoint.attachment.is_none()
+        && let Some(path) = &req.netns
+        && namespace_at(Path::new(path)) != namespace_at(&endpoint.netns)
+    {
+        return false;
+    }
+    match (&endpoint.process, req.pid) {
+        (Some(process), Some(pid)) => process.pid == pid,
+        _ => true,
+    }
+}
+
+/// Accepts a repeated request if it asks for exactly what `endpoint` and its `group` have.
 pub(super) fn check_repeated(
-    (id, e): (&EndpointId, &Endpoint),
-    known: &BTreeMap<EndpointId, Endpoint>,
+    id: &EndpointId,
+    endpoint: &Endpoint,
+    group: &BTreeMap<EndpointId, Endpoint>,
     req: &EndpointCreate,
     wanted: &[RequestedEndpoint],
     intent: &Intent,
 ) -> Result<(), ApiError> {
-    let primary = e.primary.as_ref().unwrap_or(id);
-    if e.draining {
+    let primary = endpoint.primary.as_ref().unwrap_or(id);
+    if endpoint.draining {
         let hint = format!("netctl endpoint undrain {primary}\nnetctl endpoint rm {primary}");
         let refusal = ApiError::new(Code::Conflict, format!("endpoint {id} is draining"), hint);
         return Err(refusal.because("draining").about("endpoint", id));
     }
-    let address = intent.network_by_vni(e.vni).map(|(_, n)| n.v4(e.offset));
-    let same = e.primary.is_none()
-        && e.service == req.service
-        && e.slot == req.slot
-        && e.docker == req.docker
-        && (req.address.is_none() || req.address == address)
-        && e.owns_netns == (req.netns.is_none() && req.pid.is_none())
-        && (e.attachment.is_some()
-            || req
-                .netns
-                .as_ref()
-                .is_none_or(|path| namespace_at(Path::new(path)) == namespace_at(&e.netns)))
-        && e.extras.ephemeral == req.ephemeral
-        && e.process
-            .as_ref()
-            .zip(req.pid)
-            .is_none_or(|(watched, pid)| watched.pid == pid)
-        && known.len() == wanted.len()
-        && wanted.iter().all(|w| known.get(&w.id).is_some_and(|e| e.vni == w.vni));
-    if same {
+
+    let same_task = endpoint.service == req.service && endpoint.slot == req.slot;
+    let same_kind =
+        endpoint.primary.is_none() && endpoint.docker == req.docker && endpoint.extras.ephemeral == req.ephemeral;
+    let address = intent
+        .network_by_vni(endpoint.vni)
+        .map(|(_, network)| network.v4(endpoint.offset));
+    let same_address = req.address.is_none() || req.address == address;
+    let same_networks = group.len() == wanted.len()
+        && wanted
+            .iter()
+            .all(|part| group.get(&part.id).is_some_and(|member| member.vni == part.vni));
+    if same_task && same_kind && same_address && same_networks && has_same_namespace(endpoint, req) {
         return Ok(());
     }
-    let networks: Vec<&str> = known.values().map(|e| e.network.as_str()).collect();
+
+    let networks: Vec<&str> = group.values().map(|endpoint| endpoint.network.as_str()).collect();
     let message = format!(
         "endpoint {id} exists already, on network {} with other settings",
         networks.join(", ")
@@ -225,15 +267,15 @@ pub(super) fn check_repeated(
     Err(refusal.because("exists").about("endpoint", id))
 }
 
-/// Refuses a repeated request for endpoints that the kernel will not get again.
+/// Fails if an endpoint of `group` has lost its address, because it cannot be put back into the kernel.
 pub(super) fn check_addresses_kept(
-    known: &BTreeMap<EndpointId, Endpoint>,
+    group: &BTreeMap<EndpointId, Endpoint>,
     intent: &Intent,
     me: NodeId,
 ) -> Result<(), ApiError> {
-    let Some((id, problem)) = known
+    let Some((id, problem)) = group
         .iter()
-        .find_map(|(id, e)| Some((id, e.address_problem(intent, me)?)))
+        .find_map(|(id, endpoint)| Some((id, endpoint.address_problem(intent, me)?)))
     else {
         return Ok(());
     };

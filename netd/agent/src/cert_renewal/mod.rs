@@ -1,15 +1,18 @@
 //! Keeps a node's certificate, trusted roots and gossip keys current.
 //!
-//! The intent states what the node must hold, so a missed update is noticed at the next check. A certificate with the
-//! wrong root or role is renewed at once. Otherwise renewal happens at a random point of its life, to spread the load.
-//! A node whose certificate is rejected exchanges it.
+//! The *intent*, the cluster state that the managers replicate, states what the node must hold. So a missed
+//! update is noticed at the next check. A certificate with the wrong root or role is renewed at once.
+//! Otherwise renewal happens at a random point of its life, to spread the load. A node whose certificate is
+//! rejected exchanges it, which is called a *trade-in*.
+//!
+//! `state_machine` decides what is due, and [`keep_credentials`] does the I/O.
 
 mod state_machine;
 mod trade_in;
 
 use std::{
     sync::Arc,
-    time::{Instant, SystemTime},
+    time::{Duration, Instant, SystemTime},
 };
 
 use cluster::seal::GossipKey;
@@ -27,6 +30,7 @@ use crate::dispatcher_client::DispatcherClient;
 
 pub use trade_in::{replace_expired, trade_in};
 
+/// The state and the channels that [`keep_credentials`] works with.
 pub struct CredentialKeeper {
     /// The credentials in use.
     pub credentials: Credentials,
@@ -49,64 +53,58 @@ pub struct CredentialKeeper {
 }
 
 /// Summarises credentials for the node's report.
-pub(crate) fn holding(c: &Credentials, tls: &Tls) -> Holding {
+pub(crate) fn holding(credentials: &Credentials, tls: &Tls) -> Holding {
     Holding {
-        roots: split_pem(&c.ca).map(|p| fingerprint(&p)).collect(),
-        issuer: c.issuer.clone(),
+        roots: split_pem(&credentials.ca).map(|pem| fingerprint(&pem)).collect(),
+        issuer: credentials.issuer.clone(),
         until: since_epoch(tls.not_after()).as_secs(),
-        gossip: c.gossip.iter().map(|k| k.id).collect(),
+        gossip: credentials.gossip.iter().map(|key| key.id).collect(),
     }
 }
 
-/// The certificates of a PEM one by one.
+/// Splits a PEM bundle into its certificates.
 fn split_pem(all: &str) -> impl Iterator<Item = String> + '_ {
     const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
-    all.split(BEGIN).skip(1).map(|p| format!("{BEGIN}{p}"))
+    all.split(BEGIN).skip(1).map(|pem| format!("{BEGIN}{pem}"))
 }
 
 /// Runs until it is dropped or one of its inputs closes. `use_keys` hands new keys to gossip.
-pub async fn keep_credentials(mut c: CredentialKeeper, use_keys: impl Fn(&[GossipKey]) -> Result<(), String> + Send) {
-    let (mut keys, mut connected) = (c.to_manager.keys(), c.to_manager.connected());
-    let mut machine = RenewalMachine::new(&c.now(), rand::random());
+pub async fn keep_credentials(
+    mut keeper: CredentialKeeper,
+    use_keys: impl Fn(&[GossipKey]) -> Result<(), String> + Send,
+) {
+    let mut keys = keeper.to_manager.keys();
+    let mut connected = keeper.to_manager.connected();
+    let mut machine = RenewalMachine::new(&keeper.now(), rand::random());
     loop {
-        if let Some(issued) = c.issued_for_token() {
-            if let Err(e) = c.install(issued, "the node presented a join token") {
-                c.report_problem(e.to_string());
+        if let Some(issued) = keeper.take_token_certificate() {
+            if let Err(e) = keeper.install(issued, "the node presented a join token") {
+                keeper.report_problem(e.to_string());
             }
-            machine.handle(&c.now(), RenewalEvent::Rejoined);
+            machine.handle(&keeper.now(), RenewalEvent::Rejoined);
         }
-        let intent = c.intent.borrow_and_update().clone();
+
+        let intent = keeper.intent.borrow_and_update().clone();
         let gossip_keys = keys.borrow_and_update().clone();
         // An intent that was loaded from disk may be older than the credentials.
-        let is_connected = *connected.borrow_and_update();
-        let current = (is_connected || c.local_dispatcher().is_some()).then_some(&*intent);
-        if let Err(e) = c.adopt(current, gossip_keys, &use_keys) {
+        let is_current = *connected.borrow_and_update() || keeper.local_dispatcher().is_some();
+        let current_intent = is_current.then_some(&*intent);
+        if let Err(e) = keeper.adopt_roots_and_keys(current_intent, gossip_keys, &use_keys) {
             tracing::warn!("cannot store the new gossip keys or CA roots: {e}");
         }
-        let mut next = Some(RenewalEvent::Check(WantedCertificate {
-            role: current.and_then(|i| i.nodes.get(&c.me)).map(|n| n.role),
-            issuer: current.map(|i| i.trust.issuer.clone()).filter(|i| !i.is_empty()),
-        }));
+
+        let wanted = current_intent.map(|intent| keeper.wanted_certificate(intent));
+        let mut next = Some(RenewalEvent::Check(wanted.unwrap_or_default()));
         while let Some(event) = next.take() {
-            for action in machine.handle(&c.now(), event) {
+            for action in machine.handle(&keeper.now(), event) {
                 match action {
-                    RenewalAction::TradeIn => next = Some(c.trade_in(&intent).await),
-                    RenewalAction::Renew(reason) => next = Some(c.renew(&intent, reason).await),
-                    RenewalAction::ReportProblem(problem) => c.report_problem(problem),
-                    RenewalAction::Wait(longest) => {
-                        let woken = tokio::select! {
-                            () = tokio::time::sleep(longest) => Ok(None),
-                            () = c.tls.refused() => Ok(Some(RenewalEvent::Refused)),
-                            r = c.intent.changed() => r.map(|()| None),
-                            r = keys.changed() => r.map(|()| None),
-                            r = connected.changed() => r.map(|()| None),
-                            r = c.token_certificate.changed() => {
-                                // The next cycle takes the certificate.
-                                c.token_certificate.mark_changed();
-                                r.map(|()| None)
-                            }
+                    RenewalAction::TradeIn => next = Some(keeper.trade_in(&intent).await),
+                    RenewalAction::Renew(reason) => next = Some(keeper.renew(&intent, reason).await),
+                    RenewalAction::ReportProblem(problem) => keeper.report_problem(problem),
+                    RenewalAction::Wait(timeout) => {
+                        let Ok(event) = keeper.wait_for_input(timeout, &mut keys, &mut connected).await else {
+                            return;
                         };
-                        let Ok(event) = woken else { return };
                         next = event;
                     }
                 }
@@ -116,6 +114,35 @@ pub async fn keep_credentials(mut c: CredentialKeeper, use_keys: impl Fn(&[Gossi
 }
 
 impl CredentialKeeper {
+    /// Waits for a refusal, a changed input or the timeout. Only a refusal is an event. Fails if an input closes.
+    async fn wait_for_input(
+        &mut self,
+        timeout: Duration,
+        keys: &mut watch::Receiver<Vec<GossipKey>>,
+        connected: &mut watch::Receiver<bool>,
+    ) -> Result<Option<RenewalEvent>, watch::error::RecvError> {
+        tokio::select! {
+            () = tokio::time::sleep(timeout) => {}
+            () = self.tls.refused() => return Ok(Some(RenewalEvent::Refused)),
+            changed = self.intent.changed() => changed?,
+            changed = keys.changed() => changed?,
+            changed = connected.changed() => changed?,
+            changed = self.token_certificate.changed() => {
+                // The next cycle takes the certificate.
+                self.token_certificate.mark_changed();
+                changed?;
+            }
+        }
+        Ok(None)
+    }
+
+    fn wanted_certificate(&self, intent: &Intent) -> WantedCertificate {
+        WantedCertificate {
+            role: intent.nodes.get(&self.me).map(|node| node.role),
+            issuer: Some(intent.trust.issuer.clone()).filter(|issuer| !issuer.is_empty()),
+        }
+    }
+
     fn now(&self) -> RenewalNow {
         let (from, until) = self.tls.life();
         RenewalNow {
@@ -129,12 +156,17 @@ impl CredentialKeeper {
     }
 
     fn local_dispatcher(&self) -> Option<Arc<dyn LocalDispatcher>> {
-        self.local_manager.borrow().as_ref().map(|l| l.dispatcher.clone())
+        self.local_manager
+            .borrow()
+            .as_ref()
+            .map(|manager| manager.dispatcher.clone())
     }
 
-    fn issued_for_token(&mut self) -> Option<Issued> {
-        let changed = self.token_certificate.has_changed().unwrap_or(false);
-        changed.then(|| self.token_certificate.borrow_and_update().clone())?
+    fn take_token_certificate(&mut self) -> Option<Issued> {
+        if !self.token_certificate.has_changed().unwrap_or(false) {
+            return None;
+        }
+        self.token_certificate.borrow_and_update().clone()
     }
 
     fn report_problem(&self, problem: String) {
@@ -143,14 +175,14 @@ impl CredentialKeeper {
     }
 
     /// Stores and uses new roots and gossip keys, which need no request.
-    fn adopt(
+    fn adopt_roots_and_keys(
         &mut self,
         intent: Option<&Intent>,
         keys: Vec<GossipKey>,
         use_keys: &impl Fn(&[GossipKey]) -> Result<(), String>,
     ) -> Result<(), IdentityError> {
         let mut new = self.credentials.clone();
-        if let Some(intent) = intent.filter(|i| !i.trust.roots.is_empty()) {
+        if let Some(intent) = intent.filter(|intent| !intent.trust.roots.is_empty()) {
             new.ca = intent.trust.roots.concat();
         }
         if !keys.is_empty() && keys != new.gossip {
@@ -159,6 +191,7 @@ impl CredentialKeeper {
                 Err(e) => tracing::error!("the new gossip keys cannot be used: {e}"),
             }
         }
+
         if new != self.credentials {
             // Save first: everything that the node reports must survive a crash.
             new.save(&self.vault)?;
@@ -168,17 +201,20 @@ impl CredentialKeeper {
             }
             self.credentials = new;
         }
-        let now = holding(&self.credentials, &self.tls);
+
+        let summary = holding(&self.credentials, &self.tls);
         self.holding
-            .send_if_modified(|h| std::mem::replace(h, now.clone()) != now);
+            .send_if_modified(|published| std::mem::replace(published, summary.clone()) != summary);
         Ok(())
     }
 
+    /// Saves a new certificate, and starts to use it.
     fn install(&mut self, issued: Issued, reason: &str) -> anyhow::Result<()> {
         let mut new = self.credentials.clone();
         new.take(issued);
         let in_use = new.save(&self.vault).and_then(|()| self.tls.replace(&new, &self.key));
         in_use.map_err(|e| anyhow::anyhow!("the new certificate cannot be used: {e}"))?;
+
         tracing::info!(role = ?new.role, "the certificate was renewed: {reason}");
         self.certified_role.send_replace(new.role);
         self.credentials = new;
@@ -212,15 +248,17 @@ impl CredentialKeeper {
     async fn request_certificate(&self, intent: &Intent) -> anyhow::Result<Issued> {
         let csr = self.key.csr("netd")?;
         let certify = async |local: Arc<dyn LocalDispatcher>| -> anyhow::Result<Issued> {
-            let role = intent.nodes.get(&self.me).map_or(Role::Worker, |n| n.role);
+            let role = intent.nodes.get(&self.me).map_or(Role::Worker, |node| node.role);
             Ok(local.certify(Csr::parse(&csr)?, self.me, role).await?)
         };
-        // No peer admits an expired manager, and all managers may have expired. Its own log is enough.
+
+        // No peer admits an expired manager, and all managers may have expired. So it certifies itself.
         if let Some(local) = self.local_dispatcher()
             && self.tls.not_after() <= SystemTime::now()
         {
             return certify(local).await;
         }
+
         match (self.to_manager.renew(csr.clone()).await, self.local_dispatcher()) {
             (Err(e), Some(local)) => certify(local).await.map_err(|_| e.into()),
             (result, _) => Ok(result?),

@@ -1,5 +1,8 @@
 //! Decides when a node renews its certificate, and when it trades in a refused one. No IO and no clock.
 //!
+//! A *renewal* runs over the node's authenticated stream to a manager. If peers refuse the certificate, there
+//! is no such stream. The node then needs a *trade-in*, in which it proves its identity with its key.
+//!
 //! Each cycle starts with [`RenewalEvent::Check`]. It runs a trade-in if one is due, and ends with a renewal or a wait.
 
 #[cfg(test)]
@@ -20,7 +23,7 @@ const RENEW_PAUSE_MIN: Duration = Duration::from_millis(250);
 const RENEW_PAUSE_MAX: Duration = Duration::from_secs(600);
 /// Pause after the first trade-in. It doubles with each further one.
 const TRADE_PAUSE_MIN: Duration = Duration::from_secs(2);
-/// So long without the need for one, the pauses begin anew.
+/// Longest pause between trade-ins. The backoff also resets once no trade-in was needed for this long.
 const TRADE_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Bounds how long a step of the wall clock goes unnoticed.
 const WAIT_MAX: Duration = Duration::from_secs(60);
@@ -29,6 +32,7 @@ const WAIT_MAX: Duration = Duration::from_secs(60);
 pub(super) struct RenewalNow {
     pub(super) time: Instant,
     pub(super) wall: SystemTime,
+    /// The certificate's period of validity.
     pub(super) life: Range<SystemTime>,
     pub(super) role: Role,
     pub(super) issuer: String,
@@ -36,7 +40,8 @@ pub(super) struct RenewalNow {
     pub(super) runs_manager: bool,
 }
 
-/// The certificate that the log prescribes. `None`: unknown, or the intent may be older than the certificate.
+/// The certificate that the managers prescribe. A field is `None` if this node does not know it, or if its
+/// copy of the cluster state may be older than the certificate.
 #[derive(Default)]
 pub(super) struct WantedCertificate {
     pub(super) role: Option<Role>,
@@ -44,6 +49,7 @@ pub(super) struct WantedCertificate {
 }
 
 pub(super) enum RenewalEvent {
+    /// Starts a cycle.
     Check(WantedCertificate),
     /// A peer refused the certificate during a wait.
     Refused,
@@ -95,6 +101,7 @@ impl RenewalMachine {
         }
     }
 
+    /// Returns the actions to perform. The caller reports the result of each request as the next event.
     pub(super) fn handle(&mut self, now: &RenewalNow, event: RenewalEvent) -> Vec<RenewalAction> {
         let mut actions = Vec::new();
         match event {
@@ -145,18 +152,20 @@ impl RenewalMachine {
     }
 
     fn renew_or_wait(&mut self, now: &RenewalNow) -> RenewalAction {
-        // An expired certificate opens no stream to renew it on.
+        // Renewal needs a stream to a manager, which an expired certificate cannot open.
         self.needs_trade_in |= now.life.end <= now.wall && !now.runs_manager;
+
         let mut wait = match self.reason_to_renew(now) {
-            Some(reason) if self.renewals.left(now.time).is_zero() && !self.trade_in_due(now) => {
+            Some(reason) if self.renewals.remaining(now.time).is_zero() && !self.trade_in_due(now) => {
                 self.reason = reason;
                 return RenewalAction::Renew(reason);
             }
-            Some(_) => self.renewals.left(now.time),
+            Some(_) => self.renewals.remaining(now.time),
             None => self.renew_at.duration_since(now.wall).unwrap_or_default(),
         };
+
         if self.needs_trade_in {
-            wait = wait.min(self.trade_ins.left(now.time));
+            wait = wait.min(self.trade_ins.remaining(now.time));
         }
         RenewalAction::Wait(wait.min(WAIT_MAX))
     }
@@ -166,15 +175,18 @@ impl RenewalMachine {
             Some("the role has changed")
         } else if self.wanted.issuer.as_ref().is_some_and(|issuer| *issuer != now.issuer) {
             Some("the CA has changed")
+        } else if self.renew_at <= now.wall {
+            Some("renewal was due")
         } else {
-            (self.renew_at <= now.wall).then_some("renewal was due")
+            None
         }
     }
 
     fn trade_in_due(&self, now: &RenewalNow) -> bool {
-        self.needs_trade_in && self.trade_ins.left(now.time).is_zero()
+        self.needs_trade_in && self.trade_ins.remaining(now.time).is_zero()
     }
 
+    /// Plans the next renewal after the certificate was replaced.
     fn reschedule(&mut self, now: &RenewalNow) {
         self.renew_at = renewal_time(&now.life, &mut self.rng);
         self.renewals = RetryTimer::default();
@@ -183,9 +195,10 @@ impl RenewalMachine {
 
     fn renewal_failed(&mut self, now: &RenewalNow, error: &str) -> RenewalAction {
         // Retries get more frequent as the expiry nears.
-        let left = now.life.end.duration_since(now.wall).unwrap_or(RENEW_PAUSE_MAX);
-        let longest = (left / 8).clamp(RENEW_PAUSE_MIN * 4, RENEW_PAUSE_MAX);
+        let remaining = now.life.end.duration_since(now.wall).unwrap_or(RENEW_PAUSE_MAX);
+        let longest = (remaining / 8).clamp(RENEW_PAUSE_MIN * 4, RENEW_PAUSE_MAX);
         self.renewals.back_off(now.time, RENEW_PAUSE_MIN, longest);
+
         let cause = self.rejection.as_deref().unwrap_or(error);
         RenewalAction::ReportProblem(format!("the certificate was not renewed ({}): {cause}", self.reason))
     }
@@ -196,14 +209,16 @@ fn renewal_time(life: &Range<SystemTime>, rng: &mut StdRng) -> SystemTime {
     life.start + length.mul_f64(rng.random_range(RENEWAL_WINDOW))
 }
 
+/// An exponential backoff whose bounds may differ from one attempt to the next.
 #[derive(Default)]
 struct RetryTimer {
     pause: Duration,
+    /// The earliest time for the next attempt. `None` allows one at once.
     at: Option<Instant>,
 }
 
 impl RetryTimer {
-    fn left(&self, now: Instant) -> Duration {
+    fn remaining(&self, now: Instant) -> Duration {
         self.at.map_or(Duration::ZERO, |at| at.saturating_duration_since(now))
     }
 

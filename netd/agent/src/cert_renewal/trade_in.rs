@@ -1,4 +1,7 @@
 //! Exchanges a certificate that peers refuse for a new one. The node proves its identity with its key.
+//!
+//! Ordinary renewal needs a valid certificate. For a *trade-in*, the node connects to a manager without one,
+//! and sends the old certificate with a signature that is bound to this TLS session.
 
 use std::{
     collections::BTreeSet,
@@ -28,6 +31,7 @@ pub async fn replace_expired(credentials: &mut Credentials, intent: &Intent, key
     if tls.not_after() > SystemTime::now() {
         return;
     }
+
     match timeout(STARTUP_TIMEOUT, at_any_manager(tls, key, credentials, intent)).await {
         Ok(Ok(issued)) => {
             credentials.take(issued);
@@ -48,23 +52,24 @@ pub(super) async fn at_any_manager(
     credentials: &Credentials,
     intent: &Intent,
 ) -> anyhow::Result<Issued> {
-    let others = intent
+    let other_managers = intent
         .nodes
         .iter()
-        .filter(|(id, n)| n.role == Role::Manager && **id != credentials.node);
-    let known = others.filter_map(|(_, n)| n.rpc.as_ref()?.parse().ok());
-    let first = credentials.managers.iter().filter_map(|m| m.parse().ok());
-    let all: BTreeSet<SocketAddr> = known.chain(first).collect();
-    let mut all: Vec<SocketAddr> = all.into_iter().collect();
-    all.shuffle(&mut rand::rng());
-    let mut last = anyhow::anyhow!("no other manager's address is known");
-    for addr in all {
+        .filter(|(id, node)| node.role == Role::Manager && **id != credentials.node);
+    let from_intent = other_managers.filter_map(|(_, node)| node.rpc.as_ref()?.parse().ok());
+    let from_join = credentials.managers.iter().filter_map(|address| address.parse().ok());
+    let addresses: BTreeSet<SocketAddr> = from_intent.chain(from_join).collect();
+    let mut addresses: Vec<SocketAddr> = addresses.into_iter().collect();
+    addresses.shuffle(&mut rand::rng());
+
+    let mut last_error = anyhow::anyhow!("no other manager's address is known");
+    for addr in addresses {
         match trade_in(tls, addr, key, credentials).await {
             Ok(issued) => return Ok(issued),
-            Err(e) => last = e.context(addr.to_string()),
+            Err(e) => last_error = e.context(addr.to_string()),
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
 /// Trades the certificate in at one manager.
@@ -78,6 +83,7 @@ pub async fn trade_in(tls: &Tls, addr: SocketAddr, key: &NodeKey, old: &Credenti
     if manager.role != Role::Manager || manager.cluster != old.cluster {
         anyhow::bail!(IdentityError::NotOurs("it is not a manager of this cluster"));
     }
+
     let request = Opening::Return(ReturnRequest {
         certificate: old.certificate.clone(),
         csr: key.csr("netd")?,
@@ -89,7 +95,8 @@ pub async fn trade_in(tls: &Tls, addr: SocketAddr, key: &NodeKey, old: &Credenti
     };
     let answer = timeout(ANSWER_TIMEOUT, exchange).await??;
     let answer = answer.map_err(|e| anyhow::anyhow!(model::hint::inline(&e.message, &e.hint)))?;
-    if (&answer.cluster, answer.node) != (&old.cluster, old.node) {
+
+    if answer.cluster != old.cluster || answer.node != old.node {
         anyhow::bail!(IdentityError::NotOurs("its reply names another node or cluster"));
     }
     Ok(answer.issued)

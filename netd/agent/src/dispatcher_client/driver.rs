@@ -1,4 +1,4 @@
-//! Feeds [`ClientMachine`] with events and performs its actions.
+//! Does the I/O of a node's stream to a manager: feeds [`ClientMachine`] with events and performs its actions.
 //!
 //! No event is read while a write or a dial is pending. Without a stream, requests stay in their bounded queue.
 
@@ -36,9 +36,10 @@ use super::{
     state_machine::{ClientAction, ClientEvent, ClientMachine, ClientNow, RemoteManager},
 };
 
+/// Identifies this process, so that a manager can tell a reconnect from a second host with the same identity.
 static INSTANCE: LazyLock<u64> = LazyLock::new(rand::random);
 
-/// Written by the handles.
+/// The channels that [`super::DispatcherClient`] writes and the driver reads.
 pub(super) struct ClientInputs {
     pub(super) report: watch::Receiver<Option<NodeReport>>,
     pub(super) requests: mpsc::Receiver<PendingRequest>,
@@ -48,7 +49,7 @@ pub(super) struct ClientInputs {
     pub(super) address_changed: Arc<Notify>,
 }
 
-/// Read by the handles.
+/// The channels that the driver writes and [`super::DispatcherClient`] reads.
 pub(super) struct ClientOutputs {
     pub(super) queries: mpsc::Sender<ManagerQuery>,
     pub(super) connected: watch::Sender<bool>,
@@ -78,13 +79,14 @@ struct ClientDriver {
     stream: Option<StreamIo>,
 }
 
-/// Runs until the last handle is dropped.
+/// Runs until the last handle is dropped, or a manager refuses this node as a duplicate.
 pub(super) async fn run(config: DispatcherClientConfig, inputs: ClientInputs, outputs: ClientOutputs) {
     let mut machine = ClientMachine::new(config.me, rand::random());
     // Release 0.1 stored the intent without its records.
     if config.intent.now().records.is_empty() {
         machine.require_snapshot();
     }
+
     let mut driver = ClientDriver {
         machine,
         credentials: config.tls.replaced(),
@@ -94,6 +96,7 @@ pub(super) async fn run(config: DispatcherClientConfig, inputs: ClientInputs, ou
         pending: PendingRequests::default(),
         stream: None,
     };
+
     while !driver.inputs.requests.is_closed() && driver.outputs.duplicate.borrow().is_none() {
         let mut next = match driver.machine.next_timer() {
             None => Some(driver.connect_event()),
@@ -115,10 +118,11 @@ impl ClientDriver {
         let mut addresses = self.config.seed_managers.clone();
         addresses.extend(self.inputs.gossiped.borrow().values());
         addresses.extend(self.inputs.discovered.borrow().iter());
-        let leads = leads(&mut self.config.local);
+        let leads = is_local_leader(&mut self.config.local);
         ClientEvent::Connect { leads, addresses }
     }
 
+    /// Waits for the backoff's end, or for news that justify an earlier attempt. Returns `None` at shutdown.
     async fn wait_in_backoff(&mut self, timer: Instant) -> Option<ClientEvent> {
         let inputs = &mut self.inputs;
         Some(tokio::select! {
@@ -126,14 +130,16 @@ impl ClientDriver {
             _ = self.credentials.changed() => ClientEvent::CredentialsReplaced,
             () = inputs.address_changed.notified() => ClientEvent::OwnAddressChanged,
             Ok(()) = inputs.gossiped.changed() => ClientEvent::ManagersGossiped(inputs.gossiped.borrow().clone()),
-            Ok(()) = self.config.local.changed() => ClientEvent::Leads(leads(&mut self.config.local)),
+            Ok(()) = self.config.local.changed() => ClientEvent::Leads(is_local_leader(&mut self.config.local)),
             // This fails when the last handle is dropped.
             changed = inputs.discovered.changed() => changed.ok().map(|()| ClientEvent::ManagersDiscovered)?,
         })
     }
 
+    /// Waits for the next event of an open stream. Returns `None` if a wake-up leaves nothing to handle.
     async fn wait_on_stream(&mut self, timer: Instant) -> Option<ClientEvent> {
-        let (inputs, stream) = (&mut self.inputs, self.stream.as_mut()?);
+        let inputs = &mut self.inputs;
+        let stream = self.stream.as_mut()?;
         Some(tokio::select! {
             () = sleep_until(timer.into()) => ClientEvent::Timer,
             message = stream.messages.recv() => {
@@ -143,14 +149,15 @@ impl ClientDriver {
             Some(answer) = stream.answers.recv() => ClientEvent::Queued(answer),
             request = inputs.requests.recv() => ClientEvent::Queued(self.pending.add(request?)?),
             Ok(()) = inputs.report.changed() => {
-                ClientEvent::Queued(ToManager::Report(Box::new(inputs.report.borrow_and_update().clone()?)))
+                let report = inputs.report.borrow_and_update().clone()?;
+                ClientEvent::Queued(ToManager::Report(Box::new(report)))
             }
             Ok(()) = inputs.preferred.changed() => ClientEvent::Prefer((*inputs.preferred.borrow_and_update())?),
             Ok(()) = inputs.gossiped.changed() => {
                 ClientEvent::ManagersGossiped(inputs.gossiped.borrow_and_update().clone())
             }
             () = inputs.address_changed.notified() => ClientEvent::OwnAddressChanged,
-            Ok(()) = self.config.local.changed() => ClientEvent::Leads(leads(&mut self.config.local)),
+            Ok(()) = self.config.local.changed() => ClientEvent::Leads(is_local_leader(&mut self.config.local)),
             Some(dialled) = OptionFuture::from(stream.leader_dial.as_mut()) => {
                 stream.leader_dial = None;
                 match dialled.unwrap_or_else(|e| Err(Error::other(e))) {
@@ -190,7 +197,8 @@ impl ClientDriver {
                 return Ok(Some(self.attach_remote(manager)));
             }
             ClientAction::DialLeader { addr, trust_roles } => {
-                let (tls, intent) = (self.config.tls.clone(), self.config.intent.now());
+                let tls = self.config.tls.clone();
+                let intent = self.config.intent.now();
                 let task = tokio::spawn(async move { dial::dial_one(&tls, &intent, addr, trust_roles).await });
                 if let Some(earlier) = self.stream()?.leader_dial.replace(task) {
                     earlier.abort();
@@ -199,11 +207,8 @@ impl ClientDriver {
             ClientAction::OpenLocal { revision } => {
                 let local = self.config.local.borrow().clone();
                 let local = local.ok_or_else(|| Error::other("this node is no longer a manager"))?;
-                self.attach(
-                    local
-                        .dispatcher
-                        .open(self.config.me, revision, self.config.version.clone()),
-                );
+                let version = self.config.version.clone();
+                self.attach(local.dispatcher.open(self.config.me, revision, version));
             }
             ClientAction::SendHello { revision } => {
                 let version = self.config.version.clone();
@@ -227,9 +232,9 @@ impl ClientDriver {
                 self.outputs.connected.send_replace(true);
             }
             ClientAction::PublishIntent { intent, snapshot } => {
-                self.outputs.transfers.send_modify(|t| match snapshot {
-                    true => t.whole += 1,
-                    false => t.increments += 1,
+                self.outputs.transfers.send_modify(|transfers| match snapshot {
+                    true => transfers.whole += 1,
+                    false => transfers.increments += 1,
                 });
                 self.config.intent.offer(&intent);
             }
@@ -247,6 +252,7 @@ impl ClientDriver {
         ClientEvent::Connected(RemoteManager { addr, peer, gossiped })
     }
 
+    /// Makes `stream` the current stream, and drops the previous one.
     fn attach(&mut self, stream: impl AsyncRead + AsyncWrite + Send + 'static) {
         let (reader, writer) = tokio::io::split(stream);
         let (answer_sender, answers) = mpsc::channel(MAX_QUERIES);
@@ -266,6 +272,7 @@ impl ClientDriver {
         self.outputs.leader.send_replace(None);
         // Only credentials that are newer than the failure shorten the backoff.
         self.credentials.mark_unchanged();
+
         let Some(error) = error else { return };
         tracing::debug!(%error, "no stream to a manager");
         self.config.tls.note(&error);
@@ -280,10 +287,12 @@ impl ClientDriver {
         }
     }
 
+    /// Passes a manager's query to the agent. The answer goes to the stream on which the query arrived.
     fn deliver_query(&mut self, id: u64, query: NodeQuery) -> Result<()> {
         let answers = self.stream()?.answer_sender.clone();
         let (sender, answer) = oneshot::channel();
         let queued = self.outputs.queries.try_send((query, sender)).is_ok();
+
         tokio::spawn(async move {
             let failed = |why: &str| NodeAnswer::Failed { why: why.into() };
             let answer = match queued {
@@ -306,6 +315,6 @@ impl ClientDriver {
     }
 }
 
-fn leads(local: &mut watch::Receiver<Option<LocalManager>>) -> bool {
-    local.borrow_and_update().as_ref().is_some_and(|l| l.leads)
+fn is_local_leader(local: &mut watch::Receiver<Option<LocalManager>>) -> bool {
+    local.borrow_and_update().as_ref().is_some_and(|manager| manager.leads)
 }

@@ -1,4 +1,10 @@
-//! The node's side of the stream to a manager.
+//! The node's side of its long-lived stream to a manager, whose side is called the *dispatcher*.
+//!
+//! The manager sends changes of the *intent* (the replicated cluster state), gossip keys and queries. The node
+//! sends its status report and requests. The stream follows the leader, and reconnects by itself.
+//!
+//! [`DispatcherClient`] is the handle for the rest of the agent. Behind it, `state_machine` decides, `driver`
+//! and `dial` do the I/O, and `pending` tracks unanswered requests.
 
 mod dial;
 mod driver;
@@ -46,7 +52,7 @@ pub struct DispatcherClientConfig {
     pub seed_managers: Vec<SocketAddr>,
     /// The local manager, if any.
     pub local: watch::Receiver<Option<LocalManager>>,
-    /// Receives the increments.
+    /// Where the client publishes each intent that it receives.
     pub intent: IntentWatch,
 }
 
@@ -73,7 +79,7 @@ impl DispatcherClient {
     /// Starts the client. The receiver yields the managers' queries.
     pub fn start(config: DispatcherClientConfig) -> (DispatcherClient, mpsc::Receiver<ManagerQuery>) {
         let (query_sender, queries) = mpsc::channel(MAX_QUERIES);
-        let (requests, waiting) = mpsc::channel(MAX_REQUESTS);
+        let (requests, request_receiver) = mpsc::channel(MAX_REQUESTS);
         let report = watch::Sender::new(None);
         let connected = watch::Sender::new(false);
         let acked_version = watch::Sender::new(0);
@@ -82,6 +88,7 @@ impl DispatcherClient {
         let prefer = watch::Sender::new(None);
         let leader = watch::Sender::new(None);
         let duplicate = watch::Sender::new(None);
+
         let handle = DispatcherClient {
             duplicate: duplicate.subscribe(),
             report: report.clone(),
@@ -96,9 +103,10 @@ impl DispatcherClient {
             address_changed: Arc::default(),
             discovered: Arc::default(),
         };
+
         let inputs = ClientInputs {
             report: report.subscribe(),
-            requests: waiting,
+            requests: request_receiver,
             preferred: prefer.subscribe(),
             gossiped: handle.gossiped.subscribe(),
             discovered: handle.discovered.subscribe(),
@@ -113,6 +121,7 @@ impl DispatcherClient {
             leader,
             duplicate,
         };
+
         tokio::spawn(driver::run(config, inputs, outputs));
         (handle, queries)
     }
@@ -120,9 +129,9 @@ impl DispatcherClient {
     /// Sends this node's report. The last one is resent after each reconnect.
     pub fn report(&self, report: NodeReport) {
         self.report.send_if_modified(|old| {
-            let new = old.as_ref() != Some(&report);
+            let changed = old.as_ref() != Some(&report);
             *old = Some(report);
-            new
+            changed
         });
     }
 
@@ -134,7 +143,7 @@ impl DispatcherClient {
         }
     }
 
-    /// Returns address blocks. The updated intent arrives separately.
+    /// Gives address blocks back to the managers. The updated intent arrives separately.
     pub async fn release_blocks(&self, vni: Vni, blocks: BTreeSet<u32>) -> Result<(), ApiError> {
         match self.request(ManagerRequest::ReleaseBlocks { vni, blocks }).await? {
             ManagerReply::Released => Ok(()),
@@ -158,13 +167,14 @@ impl DispatcherClient {
         }
     }
 
+    /// Asks the leader to lift a fence, and waits at most `limit` for its reply.
     pub(crate) async fn lift_fence(&self, limit: Duration, fence: FenceId) -> Result<(), ApiError> {
         self.request_within(limit, ManagerRequest::LiftFence(fence))
             .await
             .map(drop)
     }
 
-    /// Reads a path of a manager's API: HTTP status and JSON.
+    /// Sends a GET request to a manager's API. Returns the HTTP status and the JSON body.
     pub async fn query(&self, path: impl Into<String>) -> Result<(u16, String), ApiError> {
         self.query_within(REQUEST_TIMEOUT, path.into()).await
     }
@@ -212,9 +222,9 @@ impl DispatcherClient {
     /// manager has moved.
     pub fn set_gossiped(&self, gossiped: BTreeMap<NodeId, SocketAddr>) {
         self.gossiped.send_if_modified(|old| {
-            let new = *old != gossiped;
+            let changed = *old != gossiped;
             *old = gossiped;
-            new
+            changed
         });
     }
 
@@ -242,28 +252,31 @@ impl DispatcherClient {
         self.duplicate.clone()
     }
 
-    /// Waits briefly for a manager's first answer.
+    /// Waits briefly for a manager's first answer, and returns whether it was [`Self::duplicate`]'s refusal.
     pub(crate) async fn is_refused_as_duplicate(&self) -> bool {
-        const FIRST_ANSWER: Duration = Duration::from_millis(300);
+        const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_millis(300);
         // The channel closes with the refusal.
-        let _ = timeout(FIRST_ANSWER, self.connected().wait_for(|connected| *connected)).await;
+        let _ = timeout(FIRST_ANSWER_TIMEOUT, self.connected().wait_for(|connected| *connected)).await;
         self.duplicate.borrow().is_some()
     }
 
-    /// Whether a manager is reached.
+    /// Subscribes to whether a stream to a manager is open.
     pub fn connected(&self) -> watch::Receiver<bool> {
         self.connected.clone()
     }
 
-    /// The version up to which all living nodes hold this node's rows.
+    /// Subscribes to the version up to which all living nodes have received this node's gossip.
     pub fn acked_version(&self) -> watch::Receiver<u64> {
         self.acked_version.clone()
     }
 
-    /// Waits until all living nodes hold this node's rows up to `version`. `false`: not within `limit`.
+    /// Waits until [`Self::acked_version`] reaches `version`. Returns `false` if it does not within `limit`.
     pub(crate) async fn wait_for_ack(&self, version: u64, limit: Duration) -> bool {
         let mut acked = self.acked_version();
-        matches!(timeout(limit, acked.wait_for(|v| *v >= version)).await, Ok(Ok(_)))
+        matches!(
+            timeout(limit, acked.wait_for(|acked| *acked >= version)).await,
+            Ok(Ok(_))
+        )
     }
 
     /// Counts of full and incremental intent transfers.
@@ -288,6 +301,7 @@ impl DispatcherClient {
                 "netctl status\nlook at the managers' netd too",
             )
         };
+
         let exchange = async {
             let (tx, rx) = oneshot::channel();
             let sent = self.requests.send((request, tx)).await;

@@ -1,4 +1,6 @@
-//! Requests that wait for a manager's reply. They outlive a stream: the next one repeats them.
+//! Tracks the requests that wait for a manager's reply.
+//!
+//! They outlive the connection on which they were sent: after a reconnect, the driver sends them again.
 
 use std::collections::BTreeMap;
 
@@ -15,6 +17,8 @@ pub(super) struct PendingRequests {
 }
 
 impl PendingRequests {
+    /// Registers a request under a new id.
+    ///
     /// Returns the message to send, or `None` if the caller has given up and no longer expects any effect.
     pub(super) fn add(&mut self, (request, caller): PendingRequest) -> Option<ToManager> {
         if caller.is_closed() {
@@ -27,17 +31,22 @@ impl PendingRequests {
         Some(ToManager::Request { id, request })
     }
 
+    /// Hands a reply to its caller. Ignores an unknown id.
     pub(super) fn complete(&mut self, id: u64, reply: Result<ManagerReply, ApiError>) {
         if let Some((_, caller)) = self.by_id.remove(&id) {
             let _ = caller.send(reply);
         }
     }
 
+    /// Returns the messages to repeat on a new connection, oldest first.
     pub(super) fn unanswered(&mut self) -> Vec<ToManager> {
         self.drop_abandoned();
-        let requests = self.by_id.iter().map(|(id, (request, _))| (*id, request.clone()));
-        requests
-            .map(|(id, request)| ToManager::Request { id, request })
+        self.by_id
+            .iter()
+            .map(|(&id, (request, _))| ToManager::Request {
+                id,
+                request: request.clone(),
+            })
             .collect()
     }
 

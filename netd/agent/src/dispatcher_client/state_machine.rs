@@ -1,5 +1,8 @@
 //! Decides which manager a node connects to, when it switches and when it retries. No IO and no clock.
 //!
+//! Over the stream, the manager sends the *intent*, the replicated cluster state, as a snapshot followed by
+//! deltas. The driver calls [`ClientMachine::handle`] for each event, and performs the returned actions in order.
+//!
 //! ```text
 //! Connecting -> Streaming -> Streaming      the leader was dialled beside the open stream
 //!   ^   |         |   +----> Connecting     this node gained or lost the lead
@@ -47,7 +50,7 @@ const REDIAL_LEADER: Duration = Duration::from_millis(300);
 /// The clock and this node's knowledge at the moment of an event.
 pub(super) struct ClientNow {
     pub(super) time: Instant,
-    /// The newest from any source. On a manager it is often ahead of the stream.
+    /// The newest intent from any source. On a manager it is often ahead of the stream.
     pub(super) intent: Arc<Intent>,
     /// The manager to try if no leader was announced.
     pub(super) preferred: Option<SocketAddr>,
@@ -75,6 +78,7 @@ pub(super) enum ClientEvent {
     Received(ToNode),
     /// This node has a request, a report or an answer to send.
     Queued(ToManager),
+    /// The stream should move to the manager at this address.
     Prefer(SocketAddr),
     /// Whether this node leads the managers.
     Leads(bool),
@@ -96,6 +100,7 @@ pub(super) enum ClientAction {
         addr: SocketAddr,
         trust_roles: bool,
     },
+    /// Opens a stream to the manager in this process.
     OpenLocal {
         revision: u64,
     },
@@ -125,24 +130,28 @@ enum ClientPhase {
 }
 
 struct StreamState {
-    /// `None`: this process.
+    /// `None` if the stream leads to the manager in this process.
     manager: Option<RemoteManager>,
     /// The intent that the manager's next delta applies to.
     base: Arc<Intent>,
     heartbeat: Heartbeat,
+    /// The leader's address, while it is being dialled beside this stream.
     dialling: Option<SocketAddr>,
     redial_at: Option<Instant>,
-    has_reported: bool,
+    has_reported_survival: bool,
 }
 
 impl StreamState {
-    /// Tells a restored log what this node holds. The next intent shows whether that has arrived, so no reply is awaited.
-    fn report_survival(&mut self, held: &Intent, me: NodeId) -> Option<ClientAction> {
-        self.has_reported = recovery::must_report(held, &self.base, me);
-        self.has_reported.then(|| {
-            let request = ManagerRequest::Survived(Box::new(Survivor::compare(held, &self.base, me)));
-            ClientAction::Send(ToManager::Request { id: 0, request })
-        })
+    /// If the managers were restored from a backup, reports what this node holds beyond their state.
+    ///
+    /// The next intent shows whether the report has arrived, so no reply is awaited.
+    fn report_survival(&mut self, own_intent: &Intent, me: NodeId) -> Option<ClientAction> {
+        self.has_reported_survival = recovery::must_report(own_intent, &self.base, me);
+        if !self.has_reported_survival {
+            return None;
+        }
+        let request = ManagerRequest::Survived(Box::new(Survivor::compare(own_intent, &self.base, me)));
+        Some(ClientAction::Send(ToManager::Request { id: 0, request }))
     }
 }
 
@@ -192,6 +201,7 @@ impl ClientMachine {
                 stream.dialling = None;
                 stream.redial_at = Some(now.time + REDIAL_LEADER);
             }
+            // The leader uses a local stream, and every other node a remote one.
             (Streaming(stream), Leads(leads)) if leads != stream.manager.is_none() => {
                 self.phase = Connecting;
                 self.actions.push(ClientAction::Disconnect(None));
@@ -232,32 +242,32 @@ impl ClientMachine {
         std::mem::take(&mut self.actions)
     }
 
-    /// Returns `None` if there is nothing to wait for: [`ClientEvent::Connect`] comes next.
+    /// Returns when [`ClientEvent::Timer`] is due. With `None`, [`ClientEvent::Connect`] must come next.
     pub(super) fn next_timer(&self) -> Option<Instant> {
         match &self.phase {
             ClientPhase::Connecting => None,
-            ClientPhase::Streaming(stream) => stream
-                .redial_at
-                .into_iter()
-                .chain([stream.heartbeat.next_timer()])
-                .min(),
+            ClientPhase::Streaming(stream) => {
+                let heartbeat = stream.heartbeat.next_timer();
+                Some(stream.redial_at.map_or(heartbeat, |redial| redial.min(heartbeat)))
+            }
             ClientPhase::Backoff { until } => Some(*until),
         }
     }
 
     /// Dials every known manager: the leader first, the others in random order.
     fn dial(&mut self, now: &ClientNow, others: Vec<SocketAddr>) {
-        let rpc = |node: &Node| node.rpc.as_ref()?.parse::<SocketAddr>().ok();
-        let managers = now.intent.nodes.values().filter(|n| n.role == Role::Manager);
-        let unique: BTreeSet<_> = managers.filter_map(rpc).chain(others).collect();
+        let managers = now.intent.nodes.values().filter(|node| node.role == Role::Manager);
+        let unique: BTreeSet<_> = managers.filter_map(rpc_address).chain(others).collect();
         let mut addresses = Vec::from_iter(unique);
         addresses.shuffle(&mut self.rng);
+
         if let Some(first) = self.announced_leader.take().or(now.preferred) {
-            addresses.retain(|a| *a != first);
+            addresses.retain(|addr| *addr != first);
             addresses.insert(0, first);
         }
-        let own = now.intent.nodes.get(&self.me).and_then(rpc);
-        addresses.retain(|a| Some(*a) != own);
+        let own = now.intent.nodes.get(&self.me).and_then(rpc_address);
+        addresses.retain(|addr| Some(*addr) != own);
+
         let trust_roles = self.trusts_roles(now);
         self.actions.push(ClientAction::Dial { addresses, trust_roles });
     }
@@ -265,7 +275,7 @@ impl ClientMachine {
     fn dial_leader(&mut self, now: &ClientNow, addr: SocketAddr) {
         let trust_roles = self.trusts_roles(now);
         if let ClientPhase::Streaming(stream) = &mut self.phase
-            && stream.manager.as_ref().is_none_or(|m| m.addr != addr)
+            && stream.manager.as_ref().is_none_or(|manager| manager.addr != addr)
             && stream.dialling != Some(addr)
         {
             stream.dialling = Some(addr);
@@ -291,6 +301,7 @@ impl ClientMachine {
             Some(manager) => (ClientAction::SendHello { revision }, manager.peer.node),
             None => (ClientAction::OpenLocal { revision }, self.me),
         };
+
         // A manager that does not lead announces the leader at once.
         self.actions
             .extend([greet, ClientAction::PublishLeader(node), ClientAction::Resend]);
@@ -300,19 +311,20 @@ impl ClientMachine {
             heartbeat: Heartbeat::new(now.time, &now.intent),
             dialling: None,
             redial_at: None,
-            has_reported: false,
+            has_reported_survival: false,
         }));
     }
 
     fn receive(&mut self, now: &ClientNow, message: ToNode) {
         self.backoff.reset();
         self.last_message_at = Some(now.time);
+
         match message {
             ToNode::Welcome { keys } => self.actions.push(ClientAction::PublishKeys(keys)),
-            ToNode::Delta(delta) => self.apply(now, *delta),
+            ToNode::Delta(delta) => self.apply_delta(now, *delta),
             ToNode::CompactDelta(delta) => {
                 if let ClientPhase::Streaming(stream) = &self.phase {
-                    self.apply(now, delta.expand(&stream.base));
+                    self.apply_delta(now, delta.expand(&stream.base));
                 }
             }
             ToNode::Held { version } => self.actions.push(ClientAction::PublishAck(version)),
@@ -336,7 +348,7 @@ impl ClientMachine {
         }
     }
 
-    fn apply(&mut self, now: &ClientNow, delta: IntentDelta) {
+    fn apply_delta(&mut self, now: &ClientNow, delta: IntentDelta) {
         let ClientPhase::Streaming(stream) = &mut self.phase else {
             return;
         };
@@ -350,7 +362,8 @@ impl ClientMachine {
             return self.fail(now, Error::other(why));
         }
         self.needs_snapshot = false;
-        if !stream.has_reported {
+
+        if !stream.has_reported_survival {
             self.actions.extend(stream.report_survival(&now.intent, self.me));
         }
         if !recovery::holds_back(&now.intent, &stream.base, self.me) {
@@ -359,10 +372,11 @@ impl ClientMachine {
                 snapshot: from == 0,
             });
         }
-        let newest = std::cmp::max_by_key(&stream.base, &now.intent, |i| i.revision);
+
+        let newest = std::cmp::max_by_key(&stream.base, &now.intent, |intent| intent.revision);
         stream.heartbeat.configure(now.time, newest);
         // The delta may demote or remove the manager that sent it.
-        if let Some(Err(e)) = stream.manager.as_ref().map(|m| manages(newest, &m.peer)) {
+        if let Some(Err(e)) = stream.manager.as_ref().map(|manager| manages(newest, &manager.peer)) {
             self.fail(now, Error::other(e));
         }
     }
@@ -378,4 +392,8 @@ impl ClientMachine {
         self.phase = ClientPhase::Backoff { until };
         self.actions.push(ClientAction::Disconnect(Some(error)));
     }
+}
+
+fn rpc_address(node: &Node) -> Option<SocketAddr> {
+    node.rpc.as_ref()?.parse().ok()
 }

@@ -36,7 +36,7 @@ impl Cache {
 
     /// Returns an unexpired answer and its age in seconds.
     pub(super) fn get(&self, key: &UpstreamKey, now: Instant) -> Option<(Arc<UpstreamAnswer>, u32)> {
-        let entry = self.entries.get(key).filter(|k| now < k.expires_at)?;
+        let entry = self.entries.get(key).filter(|entry| now < entry.expires_at)?;
         let age = now.saturating_duration_since(entry.stored_at).as_secs();
         Some((entry.answer.clone(), u32::try_from(age).unwrap_or(u32::MAX)))
     }
@@ -46,6 +46,7 @@ impl Cache {
         if answer.ttl() == 0 || answer.size() > self.max_bytes || self.max_entries == 0 {
             return;
         }
+
         self.remove(&key);
         self.bytes += answer.size();
         let expires_at = now + Duration::from_secs(answer.ttl().into());
@@ -58,6 +59,7 @@ impl Cache {
                 expires_at,
             },
         );
+
         while self.entries.len() > self.max_entries || self.bytes > self.max_bytes {
             let Some((_, first)) = self.by_expiry.first().cloned() else {
                 return;

@@ -21,26 +21,30 @@ use tokio::{
 };
 
 use super::framing::{read, write};
+use crate::dns_address::DNS_PORT;
 
 /// Source of relayed queries. Docker's rule still applies to them.
-const RELAY: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 13);
+const RELAY_SOURCE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 13);
 /// Receive buffer in bytes: the largest size that clients commonly advertise.
 const DATAGRAM_MAX: usize = 4096;
 
-/// Leads the queries of the calling thread's namespace to netd, until the result is dropped.
+/// Exempts queries in the calling thread's namespace from Docker's NAT rule, until the result is dropped.
 pub(super) fn bypass(address: Ipv4Addr) -> Result<NatBypass, FirewallError> {
-    NatBypass::open(SocketAddrV4::new(address, 53), RELAY)
+    NatBypass::open(SocketAddrV4::new(address, DNS_PORT), RELAY_SOURCE)
 }
 
-/// Without Docker's rule, a relayed query comes back to netd.
+/// Whether netd itself relayed a query. If Docker's rule is missing, such a query comes back to netd, and
+/// must not be relayed again.
 pub(super) fn is_relayed(source: IpAddr) -> bool {
-    source == RELAY
+    source == RELAY_SOURCE
 }
 
+/// Reads the response code, the low four bits of the header's fourth byte (RFC 1035 4.1.1).
 pub(super) fn rcode_of(message: &[u8]) -> Option<u8> {
     message.get(3).map(|flags| flags & 0x0f)
 }
 
+/// A client of Docker's resolver in one container.
 #[derive(Clone)]
 pub(super) struct DockerResolver {
     netns: Arc<Netns>,
@@ -51,7 +55,7 @@ impl DockerResolver {
     pub(super) fn new(netns: Arc<Netns>, address: Ipv4Addr) -> Self {
         DockerResolver {
             netns,
-            address: (address, 53).into(),
+            address: (address, DNS_PORT).into(),
         }
     }
 
@@ -61,18 +65,22 @@ impl DockerResolver {
             Transport::Udp => timeout(limit, self.ask_udp(query)).await,
             Transport::Tcp => timeout(limit, self.ask_tcp(query)).await,
         };
-        reply
-            .ok()?
-            .ok()
-            .filter(|reply| matches!(rcode_of(reply), Some(rcode::NOERROR | rcode::NXDOMAIN)))
+        let Ok(Ok(reply)) = reply else { return None };
+        match rcode_of(&reply) {
+            Some(rcode::NOERROR | rcode::NXDOMAIN) => Some(reply),
+            _ => None,
+        }
     }
 
     async fn ask_udp(&self, query: &[u8]) -> io::Result<Vec<u8>> {
-        let socket = self.open_in_namespace(|| std::net::UdpSocket::bind((RELAY, 0))).await?;
+        let socket = self
+            .open_in_namespace(|| std::net::UdpSocket::bind((RELAY_SOURCE, 0)))
+            .await?;
         socket.set_nonblocking(true)?;
         let socket = UdpSocket::from_std(socket)?;
         socket.connect(self.address).await?;
         socket.send(query).await?;
+
         let mut reply = vec![0; DATAGRAM_MAX];
         let length = socket.recv(&mut reply).await?;
         reply.truncate(length);
@@ -81,7 +89,7 @@ impl DockerResolver {
 
     async fn ask_tcp(&self, query: &[u8]) -> io::Result<Vec<u8>> {
         let socket = self.open_in_namespace(TcpSocket::new_v4).await?;
-        socket.bind((RELAY, 0).into())?;
+        socket.bind((RELAY_SOURCE, 0).into())?;
         let mut stream = socket.connect(self.address).await?;
         write(&mut stream, query).await?;
         read(&mut stream).await

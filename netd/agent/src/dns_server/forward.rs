@@ -1,4 +1,7 @@
 //! Forwards queries for external names to the host's resolvers, with random ids and source ports.
+//!
+//! A name is *external*, or *foreign*, if it does not belong to the cluster. Answers are cached, and clients
+//! that ask the same question at the same time share one upstream query.
 
 use dns::{
     rcode,
@@ -39,7 +42,7 @@ pub(super) struct ForwardConfig {
     pub(super) retry_timeout: Duration,
     /// Maximum upstream queries in flight on this node; further ones get SERVFAIL. Default 1,024.
     pub(super) max_in_flight: usize,
-    /// Default 8,192.
+    /// Maximum number of cached answers. Default 8,192.
     pub(super) cache_entries: usize,
     /// Cache size in bytes. Default 8 MiB.
     pub(super) cache_bytes: usize,
@@ -62,11 +65,17 @@ const TOP_LEVEL_TIMEOUT: Duration = Duration::from_secs(1);
 /// UDP receive buffer in bytes; larger than the size we advertise.
 const MESSAGE_MAX: usize = 4096;
 
-/// An upstream query in flight, shared by all clients that asked the same question.
-type SharedQuery = Arc<OnceCell<Option<Arc<UpstreamAnswer>>>>;
+/// The result of an upstream query, shared by all clients that asked the same question. `None` is a failure.
+type SharedAnswer = Arc<OnceCell<Option<Arc<UpstreamAnswer>>>>;
 
-/// Queries in flight, each with its number of waiters.
-type Pending = Mutex<BTreeMap<UpstreamKey, (SharedQuery, usize)>>;
+#[derive(Default)]
+struct PendingQuery {
+    answer: SharedAnswer,
+    waiters: usize,
+}
+
+/// The queries in flight.
+type Pending = Mutex<BTreeMap<UpstreamKey, PendingQuery>>;
 
 pub(super) struct DnsForwarder {
     resolvers: Resolvers,
@@ -84,13 +93,12 @@ pub(super) struct DnsForwarder {
 #[derive(Debug, Clone, Copy)]
 struct QueryMode {
     tcp: bool,
-    /// Without EDNS.
-    plain: bool,
+    without_edns: bool,
     limit: Duration,
 }
 
-fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
-    m.lock().ignore_poison()
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().ignore_poison()
 }
 
 /// One client's wait for a shared query. The query is removed once it is answered or its last waiter is gone, even by
@@ -98,32 +106,33 @@ fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
 struct Waiter<'f> {
     pending: &'f Pending,
     key: &'f UpstreamKey,
-    question: SharedQuery,
+    answer: SharedAnswer,
 }
 
 impl<'f> Waiter<'f> {
     fn new(pending: &'f Pending, key: &'f UpstreamKey) -> Self {
-        let mut all = lock(pending);
-        let (question, waiting) = all.entry(key.clone()).or_default();
-        *waiting += 1;
+        let mut queries = lock(pending);
+        let query = queries.entry(key.clone()).or_default();
+        query.waiters += 1;
         Waiter {
             pending,
             key,
-            question: question.clone(),
+            answer: query.answer.clone(),
         }
     }
 }
 
 impl Drop for Waiter<'_> {
     fn drop(&mut self) {
-        let mut all = lock(self.pending);
-        // After an answer the key may already stand for a new question.
-        let Some((question, waiting)) = all.get_mut(self.key).filter(|(q, _)| Arc::ptr_eq(q, &self.question)) else {
+        let mut queries = lock(self.pending);
+        let Some(query) = queries.get_mut(self.key) else { return };
+        // Once this query is answered, a newer one may have taken its key.
+        if !Arc::ptr_eq(&query.answer, &self.answer) {
             return;
-        };
-        *waiting -= 1;
-        if *waiting == 0 || question.initialized() {
-            all.remove(self.key);
+        }
+        query.waiters -= 1;
+        if query.waiters == 0 || query.answer.initialized() {
+            queries.remove(self.key);
         }
     }
 }
@@ -152,7 +161,7 @@ impl DnsForwarder {
             return false;
         };
         let answer = timeout(TOP_LEVEL_TIMEOUT, self.ask_shared(&query, &[], stats)).await;
-        answer.ok().flatten().is_some_and(|a| a.has_ns())
+        answer.ok().flatten().is_some_and(|answer| answer.has_ns())
     }
 
     /// Writes the reply to a foreign query: from the cache, from a resolver, or SERVFAIL.
@@ -164,25 +173,30 @@ impl DnsForwarder {
         stats: &Counters,
         out: &mut Vec<u8>,
     ) {
+        // Other servers may answer differently, so the servers are part of the cache key.
         query.scope_to(&Vec::from_iter(servers.iter().map(|server| server.address.ip())));
         if let Some(netns) = servers.iter().find_map(|server| server.netns.as_ref()) {
             query.scope_to_namespace(netns.id().inode);
         }
+
         let now = Instant::now();
         let cached = lock(&self.cache).get(query.key(), now);
         if let Some((answer, age)) = cached {
-            Counters::add(&stats.cached);
+            Counters::increment(&stats.cached);
             return query.reply(&answer, age, out);
         }
+
         match self.ask_shared(&query, servers, stats).await {
             Some(answer) => query.reply(&answer, 0, out),
             None => {
-                Counters::add(&stats.failed);
+                Counters::increment(&stats.failed);
                 query.fail(rcode::SERVFAIL, out);
             }
         }
     }
 
+    /// Joins an identical query in flight, or starts one and caches its answer. Returns `None` on failure, or
+    /// if too many queries are in flight.
     async fn ask_shared(
         &self,
         query: &UpstreamQuery,
@@ -190,8 +204,8 @@ impl DnsForwarder {
         stats: &Counters,
     ) -> Option<Arc<UpstreamAnswer>> {
         let _permit = self.permits.try_acquire().ok()?;
-        let waiting = Waiter::new(&self.pending, query.key());
-        let answer = waiting.question.get_or_init(|| async {
+        let waiter = Waiter::new(&self.pending, query.key());
+        let answer = waiter.answer.get_or_init(|| async {
             let answer = Arc::new(self.ask(query, servers, stats).await?);
             lock(&self.cache).put(query.key().clone(), answer.clone(), Instant::now());
             Some(answer)
@@ -210,26 +224,29 @@ impl DnsForwarder {
             let rotation = self.rotation.fetch_add(1, Relaxed) % servers.len();
             servers.rotate_left(rotation);
         }
-        for left in (0..conf.attempts()).rev() {
-            let is_retry = left + 1 < conf.attempts();
+
+        for attempts_left in (0..conf.attempts()).rev() {
+            let is_retry = attempts_left + 1 < conf.attempts();
             let mode = QueryMode {
                 tcp: conf.has_option("use-vc"),
                 // Silence may mean that something on the way drops EDNS.
-                plain: is_retry && !query.asks_for_dnssec(),
+                without_edns: is_retry && !query.asks_for_dnssec(),
                 // The client uses the same resolv.conf timeout, so retry a lost datagram well before it.
-                limit: match left {
+                limit: match attempts_left {
                     0 => conf.timeout(),
                     _ => conf.timeout().min(self.retry_timeout),
                 },
             };
+
             let mut silent = Vec::new();
             for resolver in servers {
                 let mut result = self.ask_server(query, &resolver, mode, stats).await;
-                if let (Err(e), Some(host)) = (&result, resolver.stand_in())
+                if let (Err(e), Some(host)) = (&result, resolver.fallback())
                     && e.kind() != io::ErrorKind::TimedOut
                 {
                     result = self.ask_server(query, &host, mode, stats).await;
                 }
+
                 let server = resolver.address;
                 match result {
                     Ok(Some(answer)) => return Some(answer),
@@ -246,7 +263,8 @@ impl DnsForwarder {
         None
     }
 
-    /// Makes one attempt, falling back to TCP if the answer is truncated.
+    /// Makes one attempt, falling back to TCP if the answer is truncated. `Ok(None)` means that the server
+    /// replied without a usable answer.
     async fn ask_server(
         &self,
         query: &UpstreamQuery,
@@ -254,13 +272,13 @@ impl DnsForwarder {
         mode: QueryMode,
         stats: &Counters,
     ) -> io::Result<Option<UpstreamAnswer>> {
-        let by_tcp = || async { timeout(mode.limit, self.ask_tcp(query, server, mode.plain)).await? };
+        let by_tcp = || async { timeout(mode.limit, self.ask_tcp(query, server, mode.without_edns)).await? };
         if mode.tcp {
             return by_tcp().await;
         }
-        match timeout(mode.limit, self.ask_udp(query, server, mode.plain, stats)).await?? {
+        match timeout(mode.limit, self.ask_udp(query, server, mode.without_edns, stats)).await?? {
             // If TCP fails, pass the truncated answer on.
-            Some(part) if part.truncated() => Ok(Some(by_tcp().await.ok().flatten().unwrap_or(part))),
+            Some(partial) if partial.truncated() => Ok(Some(by_tcp().await.ok().flatten().unwrap_or(partial))),
             answer => Ok(answer),
         }
     }
@@ -279,23 +297,25 @@ impl DnsForwarder {
         &self,
         query: &UpstreamQuery,
         server: &Resolver,
-        mut plain: bool,
+        mut without_edns: bool,
         stats: &Counters,
     ) -> io::Result<Option<UpstreamAnswer>> {
         let socket = server.connect_udp().await?;
         let mut id = self.random_id()?;
-        socket.send(&encode_query(query, id, plain)).await?;
+        socket.send(&encode_query(query, id, without_edns)).await?;
+
         let mut message = vec![0; MESSAGE_MAX];
         loop {
-            let n = socket.recv(&mut message).await?;
-            match query.judge(id, message.get(..n).unwrap_or_default()) {
+            let len = socket.recv(&mut message).await?;
+            match query.judge(id, message.get(..len).unwrap_or_default()) {
                 UpstreamReply::Answer(answer) => return Ok(Some(answer)),
-                UpstreamReply::AskPlain if !plain => {
-                    (id, plain) = (self.random_id()?, true);
-                    socket.send(&encode_query(query, id, plain)).await?;
+                UpstreamReply::AskPlain if !without_edns => {
+                    id = self.random_id()?;
+                    without_edns = true;
+                    socket.send(&encode_query(query, id, without_edns)).await?;
                 }
                 UpstreamReply::AskPlain | UpstreamReply::NextServer => return Ok(None),
-                UpstreamReply::Ignore => Counters::add(&stats.forged),
+                UpstreamReply::Ignore => Counters::increment(&stats.forged),
             }
         }
     }
@@ -304,22 +324,26 @@ impl DnsForwarder {
         &self,
         query: &UpstreamQuery,
         server: &Resolver,
-        mut plain: bool,
+        mut without_edns: bool,
     ) -> io::Result<Option<UpstreamAnswer>> {
         loop {
             // Reconnect each time: a server may close the connection after a query that it cannot parse.
             let mut stream = server.connect_tcp().await?;
             let id = self.random_id()?;
-            write(&mut stream, &encode_query(query, id, plain)).await?;
+            write(&mut stream, &encode_query(query, id, without_edns)).await?;
             match query.judge(id, &read(&mut stream).await?) {
                 UpstreamReply::Answer(answer) => return Ok(Some(answer)),
-                UpstreamReply::AskPlain if !plain => plain = true,
+                UpstreamReply::AskPlain if !without_edns => without_edns = true,
                 UpstreamReply::AskPlain | UpstreamReply::NextServer | UpstreamReply::Ignore => return Ok(None),
             }
         }
     }
 }
 
-fn encode_query(query: &UpstreamQuery, id: u16, plain: bool) -> Vec<u8> {
-    if plain { query.ask_plain(id) } else { query.ask(id) }
+fn encode_query(query: &UpstreamQuery, id: u16, without_edns: bool) -> Vec<u8> {
+    if without_edns {
+        query.ask_plain(id)
+    } else {
+        query.ask(id)
+    }
 }

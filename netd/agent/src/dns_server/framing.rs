@@ -1,4 +1,4 @@
-//! DNS messages on TCP (RFC 1035 4.2.2).
+//! Reads and writes DNS messages on TCP, where each has a two-byte length prefix (RFC 1035 4.2.2).
 
 use std::io;
 

@@ -1,4 +1,4 @@
-//! Answers the cluster's names to processes of the host.
+//! Serves the cluster's DNS names to processes of the host, at the address in `dns.host_listen`.
 
 use std::{net::SocketAddrV4, sync::Arc, time::Duration};
 
@@ -9,18 +9,20 @@ use super::{
     sockets::Sockets,
 };
 
-/// No event signals that the port has become free.
-const RETRY: Duration = Duration::from_secs(5);
+/// Binding is retried on a timer, because no event signals that the port has become free.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The address in use, or why there is none. `None` without a listener.
+/// The address in use, or why it cannot be bound. `None` if no listener has been started.
 pub(super) type HostListener = Option<Result<SocketAddrV4, String>>;
 
+/// Listens on `address` until the future is dropped, and publishes the outcome of each attempt in `state`.
 pub(super) async fn run(context: Arc<Context>, address: SocketAddrV4, state: watch::Sender<HostListener>) {
     loop {
         let sockets = Sockets::open(address, false);
         match sockets.and_then(|sockets| Listener::start(context.clone(), None, sockets, Upstreams::default())) {
-            Ok(_serving) => {
+            Ok(_listener) => {
                 state.send_replace(Some(Ok(address)));
+                // The listener works in the background for as long as it is kept alive here.
                 return std::future::pending().await;
             }
             Err(e) => {
@@ -28,10 +30,9 @@ pub(super) async fn run(context: Arc<Context>, address: SocketAddrV4, state: wat
                     "choose another address, or find its holder: ss -lnp 'sport = {}'",
                     address.port()
                 );
-                state.send_replace(Some(Err(format!(
-                    "cannot listen on dns.host_listen = {address}: {e}; hint: {hint}"
-                ))));
-                tokio::time::sleep(RETRY).await;
+                let problem = format!("cannot listen on dns.host_listen = {address}: {e}; hint: {hint}");
+                state.send_replace(Some(Err(problem)));
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }
     }

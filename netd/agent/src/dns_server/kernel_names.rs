@@ -1,4 +1,8 @@
 //! Keeps the kernel's DNS program in step with the name table and the served namespaces. All methods block.
+//!
+//! The eBPF program answers queries inside each task's network namespace, from a copy of the name table in a
+//! BPF map. So names keep resolving while netd is down. Wherever the program is missing, user space answers.
+//! If the map cannot hold all names, it gets only those of services. See `docs/design/names-in-the-kernel.md`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,12 +32,12 @@ use netd_config::Config;
 use netd_sync::watch;
 
 /// Wait after a failure. A retry may load the program and build the whole table.
-const RETRY: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]
 pub(super) struct Namespace {
     pub(super) path: PathBuf,
-    /// Each new listener has a new handle.
+    /// Compared by pointer: each new listener opens a new handle, and needs the program attached again.
     pub(super) netns: Arc<Netns>,
     pub(super) view: NamespaceView,
 }
@@ -44,15 +48,19 @@ impl PartialEq for Namespace {
     }
 }
 
-/// By inode.
+/// Namespaces by their inode numbers.
 pub(super) type Namespaces = BTreeMap<u64, Namespace>;
 
 pub(super) fn networks_of<'n>(namespaces: impl Iterator<Item = &'n Namespace>) -> BTreeSet<Vni> {
-    namespaces.flat_map(|n| &n.view.networks).copied().collect()
+    namespaces
+        .flat_map(|namespace| &namespace.view.networks)
+        .copied()
+        .collect()
 }
 
 struct Loaded {
     program: NameProgram,
+    /// What the program's map holds.
     written: KernelTable,
     /// The last check of whether all names fit.
     counted_at: Instant,
@@ -66,12 +74,14 @@ enum State {
     Loaded(Box<Loaded>),
     /// The kernel holds nothing, for this reason.
     Unavailable(String),
-    /// The same after a failed write or a refusal of the verifier, which needs attention.
+    /// Like `Unavailable`, but reported as a problem: a write failed, or the verifier refused the program.
     Failed(String),
 }
 
 pub(super) struct KernelNames {
+    /// The directory in which the program and its maps are pinned.
     pins: PathBuf,
+    /// Its modification time says when the kernel's table was last known to be current.
     refreshed_file: PathBuf,
     /// Why the configuration rules the program out.
     disabled: Option<String>,
@@ -97,11 +107,13 @@ impl KernelNames {
     /// Makes the program answer in exactly these namespaces.
     pub(super) fn serve(&mut self, namespaces: Namespaces) {
         let before = std::mem::replace(&mut self.namespaces, namespaces);
-        let changed = self
+        let changed: Vec<u64> = self
             .namespaces
             .iter()
-            .filter(|(inode, now)| before.get(inode) != Some(now));
-        let changed: Vec<u64> = changed.map(|(inode, _)| *inode).collect();
+            .filter(|(inode, namespace)| before.get(inode) != Some(namespace))
+            .map(|(inode, _)| *inode)
+            .collect();
+
         match self.state {
             State::Unloaded => self.load(),
             _ if before == self.namespaces => {}
@@ -110,23 +122,32 @@ impl KernelNames {
                 self.follow_table();
                 self.attach(&changed);
             }
-            _ => detach(self.namespaces.iter().filter(|(inode, _)| changed.contains(inode))),
+            // A namespace may still have the program of an earlier netd.
+            State::Unavailable(_) | State::Failed(_) => {
+                detach(self.namespaces.iter().filter(|(inode, _)| changed.contains(inode)))
+            }
         }
     }
 
+    /// Writes the changes of the name table to the kernel.
     pub(super) fn follow_table(&mut self) {
         let mut table = self.wanted_table();
         let State::Loaded(loaded) = &mut self.state else { return };
+
         table.services_only = loaded.written.services_only;
-        let is_due = table.services_only && loaded.counted_at.elapsed() >= RETRY;
-        if is_due || table.networks != loaded.written.networks {
-            (table.services_only, loaded.counted_at) = (is_crowded(&table), Instant::now());
+        let recount_is_due = table.services_only && loaded.counted_at.elapsed() >= RETRY_INTERVAL;
+        if recount_is_due || table.networks != loaded.written.networks {
+            table.services_only = is_crowded(&table);
+            loaded.counted_at = Instant::now();
         }
+
         let mut changes = table.changes_since(&loaded.written);
-        if !table.services_only && loaded.program.name_count() + changes.values().flatten().count() > MAX_NAMES {
+        let written_names = changes.values().flatten();
+        if !table.services_only && loaded.program.name_count() + written_names.count() > MAX_NAMES {
             table.services_only = true;
             changes = table.changes_since(&loaded.written);
         }
+
         match loaded.program.apply(&changes) {
             Ok(()) => loaded.written = table,
             Err(e) => self.fail(&e),
@@ -149,7 +170,8 @@ impl KernelNames {
 
     /// Removes everything from the kernel, for good.
     pub(super) fn unload(&mut self) -> Result<(), BpfError> {
-        (self.state, self.retry_at) = (State::Unavailable("this node has left its cluster".into()), None);
+        self.state = State::Unavailable("this node has left its cluster".into());
+        self.retry_at = None;
         self.record_refresh();
         names::remove(&self.pins)
     }
@@ -160,7 +182,7 @@ impl KernelNames {
             State::Unloaded => {}
             State::Unavailable(reason) | State::Failed(reason) => status.reason = Some(reason.clone()),
             State::Loaded(loaded) => {
-                status.kernel_namespaces = self.attached() as u64;
+                status.kernel_namespaces = self.attached_count() as u64;
                 status.kernel_names = loaded.program.name_count() as u64;
                 status.kernel_answers = loaded.program.answers().unwrap_or_default();
                 status.reason = loaded.refused.values().next().cloned();
@@ -191,7 +213,7 @@ impl KernelNames {
         }
     }
 
-    fn attached(&self) -> usize {
+    fn attached_count(&self) -> usize {
         match &self.state {
             State::Loaded(loaded) => self.namespaces.len().saturating_sub(loaded.refused.len()),
             _ => 0,
@@ -206,6 +228,7 @@ impl KernelNames {
         }
     }
 
+    /// Loads or adopts the program, writes the whole table, and attaches the program to all namespaces.
     fn load(&mut self) {
         if let Some(reason) = self.disabled.clone() {
             return self.withdraw(State::Unavailable(reason));
@@ -214,6 +237,7 @@ impl KernelNames {
             self.state = State::Unloaded;
             return;
         }
+
         let mut program = match NameProgram::open(&self.pins) {
             Ok(program) => program,
             Err(e) => return self.load_failed(&e),
@@ -223,11 +247,11 @@ impl KernelNames {
         if let Err(e) = program.replace(written.changes_since(&KernelTable::default())) {
             return self.fail(&e);
         }
-        let refused = BTreeMap::new();
+
         self.state = State::Loaded(Box::new(Loaded {
             program,
             written,
-            refused,
+            refused: BTreeMap::new(),
             counted_at: Instant::now(),
         }));
         self.attach(&Vec::from_iter(self.namespaces.keys().copied()));
@@ -242,6 +266,7 @@ impl KernelNames {
         {
             return self.fail(&e);
         }
+
         loaded
             .refused
             .retain(|inode, _| self.namespaces.contains_key(inode) && !inodes.contains(inode));
@@ -251,7 +276,7 @@ impl KernelNames {
                 loaded
                     .refused
                     .insert(*inode, format!("{}: {}", namespace.path.display(), chain(&e)));
-                self.retry_at = Some(Instant::now() + RETRY);
+                self.retry_at = Some(Instant::now() + RETRY_INTERVAL);
             }
         }
         self.record_refresh();
@@ -268,32 +293,34 @@ impl KernelNames {
             }
             BpfError::Missing { .. } => error.to_string(),
             _ => {
-                self.retry_at = Some(Instant::now() + RETRY);
+                self.retry_at = Some(Instant::now() + RETRY_INTERVAL);
                 error.to_string()
             }
         };
         self.withdraw(State::Unavailable(reason));
     }
 
-    /// An incomplete table might answer from the wrong network, so the program must go.
+    /// Withdraws the program after a failed write, because an incomplete table might answer from the wrong network.
     fn fail(&mut self, error: &BpfError) {
         tracing::warn!("netd answers all names itself: {error}");
-        self.retry_at = Some(Instant::now() + RETRY);
+        self.retry_at = Some(Instant::now() + RETRY_INTERVAL);
         self.withdraw(State::Failed(error.to_string()));
     }
 
+    /// Removes the program from the kernel and from all namespaces, and enters `state`.
     fn withdraw(&mut self, state: State) {
         self.state = state;
         if let Err(e) = names::remove(&self.pins) {
-            (self.state, self.retry_at) = (State::Failed(e.to_string()), Some(Instant::now() + RETRY));
+            self.state = State::Failed(e.to_string());
+            self.retry_at = Some(Instant::now() + RETRY_INTERVAL);
         }
         detach(&self.namespaces);
         self.record_refresh();
     }
 
-    /// Only `netctl status` reads the file, so a failure does not matter.
+    /// Updates `refreshed_file`. Only `netctl status` reads it, so a failure is ignored.
     fn record_refresh(&self) {
-        let _ = match self.attached() {
+        let _ = match self.attached_count() {
             0 => fs::remove_file(&self.refreshed_file),
             _ => fs::File::create(&self.refreshed_file).and_then(|file| file.set_modified(SystemTime::now())),
         };

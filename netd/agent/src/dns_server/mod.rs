@@ -1,5 +1,12 @@
 //! The DNS server for tasks. It listens inside their namespaces and answers from the name table. It forwards external
 //! names to the host's resolvers, or to a task's own.
+//!
+//! [`DnsServer::sync`] sets the namespaces to serve, each with a [`View`]: the networks whose names it sees.
+//!
+//! - `kernel_names` and `kernel_driver` maintain an eBPF program that answers common queries in the kernel.
+//! - `serve` answers the rest, with `udp_thread` and `prepared_table` as its fast path.
+//! - `sockets` and `port_diversion` open a namespace's sockets, and `host_listener` those of the host.
+//! - `forward` and `docker` resolve *foreign* names, which do not belong to the cluster.
 
 mod cache;
 mod docker;
@@ -70,7 +77,7 @@ pub struct EndpointNs {
     /// Servers for foreign names. Empty means the host's.
     pub servers: Vec<IpAddr>,
     /// Whether netd asks one of `servers` from the host if the namespace does not reach it.
-    pub host_stands_in: bool,
+    pub falls_back_to_host: bool,
     /// Docker's resolver claims `address` too.
     pub docker: bool,
 }
@@ -82,7 +89,7 @@ impl EndpointNs {
             path: path.into(),
             address: ADDRESS,
             servers: Vec::new(),
-            host_stands_in: true,
+            falls_back_to_host: true,
             docker: false,
         }
     }
@@ -115,14 +122,16 @@ pub enum DnsProblem {
     Stopping,
 }
 
-type Listeners = BTreeMap<(NetnsId, Ipv4Addr), (Listener, Namespace)>;
+/// A namespace, and the address on which netd listens in it.
+type ListenerKey = (NetnsId, Ipv4Addr);
+type Listeners = BTreeMap<ListenerKey, (Listener, Namespace)>;
 
 /// Serves names in any number of namespaces. Dropping it closes all sockets.
 pub struct DnsServer {
     context: Arc<Context>,
-    serving: Mutex<Listeners>,
-    /// Whether several paths lead to one of the namespaces. It changes under the lock of `serving`.
-    has_second_paths: AtomicBool,
+    listeners: Mutex<Listeners>,
+    /// Whether several paths lead to one of the namespaces. It changes under the lock of `listeners`.
+    has_aliased_paths: AtomicBool,
     kernel: Option<KernelNamesDriver>,
     host_listener: watch::Sender<HostListener>,
     tasks: Mutex<JoinSet<()>>,
@@ -151,15 +160,15 @@ impl DnsServer {
         }
     }
 
-    /// A server in user space alone. Nothing is opened yet.
+    /// Creates a server without the kernel's program. Opens no sockets yet.
     fn new(table: watch::Receiver<Arc<NameTable>>, forward: ForwardConfig) -> DnsServer {
         let context = Context::new(table.clone(), DnsForwarder::new(forward));
         let mut tasks = JoinSet::new();
         tasks.spawn(context.prepared.clone().run(table));
         DnsServer {
             context: Arc::new(context),
-            serving: Mutex::default(),
-            has_second_paths: AtomicBool::new(false),
+            listeners: Mutex::default(),
+            has_aliased_paths: AtomicBool::new(false),
             kernel: None,
             host_listener: watch::Sender::default(),
             tasks: Mutex::new(tasks),
@@ -179,76 +188,72 @@ impl DnsServer {
         self.sync_within(&Scope::All, wanted).await.unwrap_or_default()
     }
 
-    /// Like [`Self::sync`], and leaves the namespaces outside `scope` alone. Returns `None`, and changes nothing, if a path
-    /// outside may lead to one of them.
+    /// Like [`Self::sync`], but leaves the namespaces outside `scope` alone.
+    ///
+    /// Returns `None`, and changes nothing, if a path outside `scope` may lead to a namespace within it. The
+    /// caller must then sync all namespaces.
     pub(crate) async fn sync_within(
         &self,
         scope: &Scope,
         wanted: BTreeMap<EndpointNs, View>,
     ) -> Option<Vec<(PathBuf, DnsProblem)>> {
-        let (paths, mut problems) = (wanted.len(), Vec::new());
-        let mut serving = self.serving.lock().await;
-
-        let Some(found) = blocking(move || open_namespaces(wanted)).await else {
+        let path_count = wanted.len();
+        let mut listeners = self.listeners.lock().await;
+        let Some((targets, mut problems)) = blocking(move || open_targets(wanted)).await else {
             return Some(vec![(PathBuf::new(), DnsProblem::Stopping)]);
         };
-        let mut targets: BTreeMap<(NetnsId, Ipv4Addr), ServedNamespace> = BTreeMap::new();
-        for (endpoint_ns, view, netns) in found {
-            match netns {
-                Ok(netns) => merge_target(&mut targets, endpoint_ns, view, netns),
-                Err(e) => problems.push((endpoint_ns.path, e.into())),
+
+        if *scope != Scope::All {
+            let mut already_served = targets.keys().filter_map(|key| listeners.get(key));
+            if self.has_aliased_paths.load(Ordering::Relaxed)
+                || already_served.any(|(_, namespace)| !scope.contains(&namespace.path))
+            {
+                return None;
             }
         }
+        let paths_were_merged = targets.len() + problems.len() < path_count;
+        self.has_aliased_paths.store(paths_were_merged, Ordering::Relaxed);
 
-        let is_outside = |key| serving.get(key).is_some_and(|(_, known)| !scope.contains(&known.path));
-        if *scope != Scope::All && (self.has_second_paths.load(Ordering::Relaxed) || targets.keys().any(is_outside)) {
-            return None;
+        close_stale_listeners(&mut listeners, scope, &targets).await;
+        if *scope == Scope::All {
+            restore_diversions(&mut listeners).await;
         }
-        self.has_second_paths
-            .store(targets.len() + problems.len() < paths, Ordering::Relaxed);
-        let fits = |s: &Listener, t: &ServedNamespace| s.forwards_to(&t.wanted.servers, t.wanted.docker);
-        let gone: Vec<_> = serving
-            .extract_if(.., |key, (s, known)| {
-                scope.contains(&known.path) && (!targets.get(key).is_some_and(|t| fits(s, t)) || s.is_dead())
-            })
-            .collect();
-        for (_, (old, _)) in gone {
-            old.close().await;
-        }
-        let due: Vec<_> = serving
-            .values_mut()
-            .take_while(|_| *scope == Scope::All)
-            .filter_map(|(s, _)| s.diversion_to_check())
-            .collect();
-        if !due.is_empty() {
-            blocking(move || due.iter().for_each(port_diversion::Diversion::restore)).await;
-        }
+
         for (key, target) in targets {
-            if let Some((s, namespace)) = serving.get_mut(&key) {
+            if let Some((listener, namespace)) = listeners.get_mut(&key) {
                 namespace.view.networks.clone_from(&target.view.networks);
                 namespace.path = target.wanted.path;
-                s.set_view(target.view);
+                listener.set_view(target.view);
                 continue;
             }
             let path = target.wanted.path.clone();
             match self.listen(target).await {
-                Ok(s) => drop(serving.insert(key, s)),
+                Ok(entry) => {
+                    listeners.insert(key, entry);
+                }
                 Err(e) => problems.push((path, e)),
             }
         }
-        let namespaces: Namespaces = serving.iter().map(|((id, _), (_, n))| (id.inode, n.clone())).collect();
-        self.context.prepared.prepare(match &self.kernel {
+
+        let namespaces: Namespaces = listeners
+            .iter()
+            .map(|((id, _), (_, namespace))| (id.inode, namespace.clone()))
+            .collect();
+        let user_space_networks = match &self.kernel {
             Some(kernel) => kernel.serve(namespaces).await,
             None => networks_of(namespaces.values()),
-        });
-        self.context.stats.set_namespaces(serving.len());
+        };
+        self.context.prepared.prepare(user_space_networks);
+        self.context.stats.set_namespaces(listeners.len());
         self.publish_problems(scope, &problems);
         Some(problems)
     }
 
-    async fn listen(&self, target: ServedNamespace) -> Result<(Listener, Namespace), DnsProblem> {
-        let ServedNamespace { wanted, netns, view } = target;
-        let (path, address, netns) = (wanted.path.clone(), wanted.address, Arc::new(netns));
+    async fn listen(&self, target: Target) -> Result<(Listener, Namespace), DnsProblem> {
+        let Target { wanted, netns, view } = target;
+        let path = wanted.path.clone();
+        let address = wanted.address;
+        let netns = Arc::new(netns);
         let namespace = Namespace {
             path: path.clone(),
             netns: netns.clone(),
@@ -258,14 +263,13 @@ impl DnsServer {
                 networks: view.networks.clone(),
             },
         };
+
         let (sockets, upstreams) = blocking(move || open_sockets(netns, wanted))
             .await
             .ok_or(DnsProblem::Stopping)??;
-        let serving = Listener::start(self.context.clone(), Some(view), sockets, upstreams);
-        Ok((
-            serving.map_err(|why| DnsProblem::Listen { address, path, why })?,
-            namespace,
-        ))
+        let listener = Listener::start(self.context.clone(), Some(view), sockets, upstreams)
+            .map_err(|why| DnsProblem::Listen { address, path, why })?;
+        Ok((listener, namespace))
     }
 
     /// Closes all sockets, and removes the program and its table from the kernel.
@@ -276,10 +280,11 @@ impl DnsServer {
         removed.unwrap_or(Ok(())).map_err(|e| e.to_string())
     }
 
-    /// Where names are answered.
+    /// Reports how much the kernel and the daemon each answer.
     pub async fn status(&self) -> NamesStatus {
         let kernel = self.with_kernel(|names| names.status()).await.unwrap_or_default();
-        let (stats, host) = (self.stats(), self.host_listener.borrow().clone());
+        let stats = self.stats();
+        let host = self.host_listener.borrow().clone();
         NamesStatus {
             namespaces: stats.namespaces,
             daemon_queries: stats.udp + stats.tcp,
@@ -300,22 +305,25 @@ impl DnsServer {
         self.kernel.as_ref()?.with(f).await
     }
 
+    /// Replaces the problems of the namespaces in `scope`, and logs the new ones.
     fn publish_problems(&self, scope: &Scope, problems: &[(PathBuf, DnsProblem)]) {
-        // A missing namespace is reported as the endpoint's problem, not as a DNS problem.
-        let gone = |e: &DnsProblem| {
-            matches!(e, DnsProblem::Stopping) || matches!(e, DnsProblem::Namespace(e) if e.is_absent())
-        };
-        let reported = problems.iter().filter(|(_, e)| !gone(e));
-        let mut now = self.problems.borrow().clone();
-        scope.retain(&mut now, |_| false);
-        now.extend(reported.map(|(path, e)| (path.clone(), e.to_string())));
+        let reported = problems.iter().filter(|(_, problem)| match problem {
+            DnsProblem::Stopping => false,
+            // A missing namespace is reported as the endpoint's problem, not as a DNS problem.
+            DnsProblem::Namespace(e) => !e.is_absent(),
+            _ => true,
+        });
+        let mut current = self.problems.borrow().clone();
+        scope.retain(&mut current, |_| false);
+        current.extend(reported.map(|(path, e)| (path.clone(), e.to_string())));
+
         self.problems.send_if_modified(|old| {
-            for (path, why) in now.iter().filter(|(path, why)| old.get(*path) != Some(*why)) {
+            for (path, why) in current.iter().filter(|(path, why)| old.get(*path) != Some(*why)) {
                 tracing::warn!(netns = %path.display(), "cannot serve DNS: {why}");
             }
-            let new = *old != now;
-            *old = now;
-            new
+            let changed = *old != current;
+            *old = current;
+            changed
         });
     }
 
@@ -346,47 +354,72 @@ impl DnsServer {
 }
 
 /// A namespace to serve, resolved from its path.
-struct ServedNamespace {
+struct Target {
     wanted: EndpointNs,
     netns: Netns,
     view: View,
 }
 
-type OpenedNamespace = (EndpointNs, View, Result<Netns, NetnsError>);
+type Targets = BTreeMap<ListenerKey, Target>;
 
-fn open_namespaces(wanted: BTreeMap<EndpointNs, View>) -> Vec<OpenedNamespace> {
-    let open = |(endpoint_ns, view): (EndpointNs, View)| {
-        let netns = Netns::open(&endpoint_ns.path);
-        (endpoint_ns, view, netns)
-    };
-    wanted.into_iter().map(open).collect()
+/// Opens the namespaces. Also returns the paths that cannot be opened. Blocking.
+fn open_targets(wanted: BTreeMap<EndpointNs, View>) -> (Targets, Vec<(PathBuf, DnsProblem)>) {
+    let mut targets = Targets::new();
+    let mut problems = Vec::new();
+    for (endpoint_ns, view) in wanted {
+        match Netns::open(&endpoint_ns.path) {
+            Ok(netns) => merge_target(&mut targets, endpoint_ns, view, netns),
+            Err(e) => problems.push((endpoint_ns.path, e.into())),
+        }
+    }
+    (targets, problems)
 }
 
-fn merge_target(
-    targets: &mut BTreeMap<(NetnsId, Ipv4Addr), ServedNamespace>,
-    endpoint_ns: EndpointNs,
-    view: View,
-    netns: Netns,
-) {
-    let key = (netns.id(), endpoint_ns.address);
+/// Adds a target, or widens its view if another path has led to the same namespace.
+fn merge_target(targets: &mut Targets, wanted: EndpointNs, view: View, netns: Netns) {
+    let key = (netns.id(), wanted.address);
     match targets.get_mut(&key) {
-        None => drop(targets.insert(
-            key,
-            ServedNamespace {
-                wanted: endpoint_ns,
-                netns,
-                view,
-            },
-        )),
+        None => {
+            targets.insert(key, Target { wanted, netns, view });
+        }
         Some(target) => {
             target.view.is_shut_in &= view.is_shut_in;
-            let seen = &mut target.view.networks;
+            let networks = &mut target.view.networks;
             for vni in view.networks {
-                if !seen.contains(&vni) {
-                    seen.push(vni);
+                if !networks.contains(&vni) {
+                    networks.push(vni);
                 }
             }
         }
+    }
+}
+
+/// Closes the listeners in `scope` that are no longer wanted, need other upstream servers, or have crashed.
+async fn close_stale_listeners(listeners: &mut Listeners, scope: &Scope, targets: &Targets) {
+    let stale: Vec<_> = listeners
+        .extract_if(.., |key, (listener, namespace)| {
+            if !scope.contains(&namespace.path) {
+                return false;
+            }
+            let Some(Target { wanted, .. }) = targets.get(key) else {
+                return true;
+            };
+            !listener.forwards_to(&wanted.servers, wanted.docker) || listener.is_dead()
+        })
+        .collect();
+    for (_, (listener, _)) in stale {
+        listener.close().await;
+    }
+}
+
+/// Restores the rules for port 53 in the namespaces whose tasks may have removed them.
+async fn restore_diversions(listeners: &mut Listeners) {
+    let due: Vec<_> = listeners
+        .values_mut()
+        .filter_map(|(listener, _)| listener.diversion_to_check())
+        .collect();
+    if !due.is_empty() {
+        blocking(move || due.iter().for_each(port_diversion::Diversion::restore)).await;
     }
 }
 
@@ -395,7 +428,7 @@ fn open_sockets(netns: Arc<Netns>, wanted: EndpointNs) -> Result<(Sockets, Upstr
         path,
         address,
         servers,
-        host_stands_in,
+        falls_back_to_host,
         docker,
     } = wanted;
     let opened = visit(&netns, || {
@@ -410,12 +443,13 @@ fn open_sockets(netns: Arc<Netns>, wanted: EndpointNs) -> Result<(Sockets, Upstr
         let bypass = visit(&netns, || docker::bypass(address))?;
         sockets.bypass = Some(bypass.map_err(|e| DnsProblem::Bypass(Box::new(e)))?);
     }
-    let servers = OwnServers::new(servers, netns.clone(), address, host_stands_in);
+
+    let servers = OwnServers::new(servers, netns.clone(), address, falls_back_to_host);
     let docker = docker.then(|| DockerResolver::new(netns, address));
     Ok((sockets, Upstreams { servers, docker }))
 }
 
-/// None: the runtime is stopping.
+/// Runs `f` on a thread that may block, and passes its panic on. Returns `None` if the runtime is stopping.
 async fn blocking<T: Send + 'static>(f: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     match tokio::task::spawn_blocking(f).await {
         Ok(value) => Some(value),

@@ -1,4 +1,7 @@
-//! The servers that replace the host's resolvers for one namespace, and the side from which netd asks each.
+//! The DNS servers that a task has configured in place of the host's resolvers.
+//!
+//! Some of them can be reached only from inside the task's network namespace. This module decides from where
+//! netd queries each server, and opens the sockets there.
 
 use std::{
     io,
@@ -10,46 +13,65 @@ use dns::NameTable;
 use kernel::netns::{Netns, run_in};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 
+use crate::dns_address::DNS_PORT;
+
 #[derive(Default)]
 pub(super) struct OwnServers {
     /// Empty means the host's resolvers.
     pub(super) addresses: Vec<IpAddr>,
     /// The task's namespace, and netd's address in it.
     task: Option<(Arc<Netns>, Ipv4Addr)>,
-    host_stands_in: bool,
+    /// Whether to retry from the host if a server cannot be reached from the task's namespace.
+    falls_back_to_host: bool,
 }
 
 impl OwnServers {
-    pub(super) fn new(addresses: Vec<IpAddr>, netns: Arc<Netns>, netd: Ipv4Addr, host_stands_in: bool) -> Self {
+    pub(super) fn new(
+        addresses: Vec<IpAddr>,
+        netns: Arc<Netns>,
+        listen_address: Ipv4Addr,
+        falls_back_to_host: bool,
+    ) -> Self {
         OwnServers {
             addresses,
-            task: Some((netns, netd)),
-            host_stands_in,
+            task: Some((netns, listen_address)),
+            falls_back_to_host,
         }
     }
 
-    /// Loopback addresses and those of the cluster's networks mean what they mean to the task. Any other server sees
-    /// the host's address either way.
+    /// Returns the servers, each with the namespace from which to query it.
     pub(super) fn locate(&self, table: &NameTable) -> Vec<Resolver> {
-        let locate = |ip: &IpAddr| {
-            let is_inside = |netd: Ipv4Addr| *ip != netd && (ip.is_loopback() || table.is_inside(*ip));
-            let task = self.task.as_ref().filter(|(_, netd)| is_inside(*netd));
-            Resolver {
-                address: SocketAddr::new(*ip, 53),
-                netns: task.map(|(netns, _)| netns.clone()),
-                host_stands_in: self.host_stands_in,
-            }
-        };
-        self.addresses.iter().map(locate).collect()
+        self.addresses
+            .iter()
+            .map(|&ip| Resolver {
+                address: SocketAddr::new(ip, DNS_PORT),
+                netns: self.namespace_for(ip, table),
+                falls_back_to_host: self.falls_back_to_host,
+            })
+            .collect()
+    }
+
+    /// Returns the task's namespace if `server` is on its loopback device or on a network of the cluster.
+    ///
+    /// Any other server is queried from the host, whose address it would see either way.
+    fn namespace_for(&self, server: IpAddr, table: &NameTable) -> Option<Arc<Netns>> {
+        let (netns, listen_address) = self.task.as_ref()?;
+        // In the task's namespace, netd would query itself.
+        if server == *listen_address {
+            return None;
+        }
+        let is_internal = server.is_loopback() || table.is_inside(server);
+        is_internal.then(|| netns.clone())
     }
 }
 
+/// An upstream DNS server.
 #[derive(Clone)]
 pub(super) struct Resolver {
     pub(super) address: SocketAddr,
     /// Where netd asks from; `None` means the host.
     pub(super) netns: Option<Arc<Netns>>,
-    host_stands_in: bool,
+    falls_back_to_host: bool,
 }
 
 impl Resolver {
@@ -57,21 +79,25 @@ impl Resolver {
         Resolver {
             address,
             netns: None,
-            host_stands_in: false,
+            falls_back_to_host: false,
         }
     }
 
     /// The resolver to ask if this one cannot be reached.
-    pub(super) fn stand_in(&self) -> Option<Resolver> {
-        (self.host_stands_in && self.netns.is_some()).then(|| Resolver::of_host(self.address))
+    pub(super) fn fallback(&self) -> Option<Resolver> {
+        if self.falls_back_to_host && self.netns.is_some() {
+            Some(Resolver::of_host(self.address))
+        } else {
+            None
+        }
     }
 
     pub(super) async fn connect_udp(&self) -> io::Result<UdpSocket> {
-        let any: IpAddr = match self.address {
+        let wildcard: IpAddr = match self.address {
             SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
             SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
         };
-        let socket = self.open(move || std::net::UdpSocket::bind((any, 0))).await?;
+        let socket = self.open(move || std::net::UdpSocket::bind((wildcard, 0))).await?;
         socket.set_nonblocking(true)?;
         socket.connect(self.address)?;
         UdpSocket::from_std(socket)
@@ -85,6 +111,7 @@ impl Resolver {
         socket.connect(self.address).await
     }
 
+    /// Creates a socket in the namespace from which this resolver is queried.
     async fn open<T: Send + 'static>(&self, open: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
         let Some(netns) = self.netns.clone() else {
             return open();

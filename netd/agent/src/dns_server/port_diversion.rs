@@ -1,4 +1,7 @@
-//! Leads a namespace's queries to another port, since a task may need port 53 for a DNS server of its own.
+//! Redirects a namespace's DNS queries from port 53 to the port on which netd listens.
+//!
+//! If netd bound port 53 itself, a task could not bind `0.0.0.0:53` for a DNS server of its own. The nftables
+//! rules live in the task's namespace, where the task can remove them, so netd checks them after each change.
 
 use std::{
     io,
@@ -17,7 +20,7 @@ use kernel::{
 use model::error::chain;
 
 /// Least time between two checks of a namespace's rules. Each new endpoint syncs all namespaces.
-const CHECKS_APART: Duration = Duration::from_secs(4);
+const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(4);
 
 /// Why the kernel refuses the rules. That holds for all namespaces.
 static REFUSAL: OnceLock<String> = OnceLock::new();
@@ -26,19 +29,20 @@ pub(super) fn refusal() -> Option<String> {
     REFUSAL.get().cloned()
 }
 
-/// The rules that lead port 53 to a listener.
+/// The redirecting rules of one namespace.
 #[derive(Clone)]
 pub(super) struct Diversion {
     netns: Arc<Netns>,
     address: Ipv4Addr,
     checked_at: Instant,
+    /// Reports changes of the namespace's ruleset.
     changes: Arc<Changes>,
     /// Whether the last check has failed.
     failed: Arc<AtomicBool>,
 }
 
 impl Diversion {
-    /// Call it inside `netns`. Returns `None` if the kernel refuses the rules.
+    /// Installs the rules. The calling thread must be inside `netns`. Returns `None` if the kernel refuses them.
     pub(super) fn install(netns: &Arc<Netns>, address: Ipv4Addr) -> io::Result<Option<Diversion>> {
         let changes = dns_port::watch();
         if let Err(e) = dns_port::divert(address) {
@@ -48,6 +52,7 @@ impl Diversion {
             }
             return Ok(None);
         }
+
         Ok(Some(Diversion {
             netns: netns.clone(),
             address,
@@ -57,14 +62,17 @@ impl Diversion {
         }))
     }
 
-    /// Returns a copy for [`Diversion::restore`], if a check is due.
-    pub(super) fn take_turn(&mut self) -> Option<Diversion> {
-        let due =
-            self.checked_at.elapsed() >= CHECKS_APART && (self.changes.take() || self.failed.load(Ordering::Relaxed));
-        due.then(|| {
-            self.checked_at = Instant::now();
-            self.clone()
-        })
+    /// If a check is due, marks it as started and returns a copy on which to call [`Diversion::restore`].
+    pub(super) fn begin_check(&mut self) -> Option<Diversion> {
+        if self.checked_at.elapsed() < MIN_CHECK_INTERVAL {
+            return None;
+        }
+        let may_be_missing = self.changes.take() || self.failed.load(Ordering::Relaxed);
+        if !may_be_missing {
+            return None;
+        }
+        self.checked_at = Instant::now();
+        Some(self.clone())
     }
 
     /// Writes the rules again if the task has removed them, as `nft flush ruleset` does.

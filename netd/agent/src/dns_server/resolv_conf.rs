@@ -5,12 +5,14 @@ use std::{
     time::Duration,
 };
 
+use crate::dns_address::DNS_PORT;
+
 /// Most resolvers that are used (`MAXNS` of resolv.h).
 const MAX_NAMESERVERS: usize = 3;
-/// The resolver's own limits and defaults (`RES_TIMEOUT`, `RES_MAXRETRANS`, `RES_DFLRETRY`, `RES_MAXRETRY` of resolv.h).
-const TIMEOUT_S: u32 = 5;
+// The defaults and limits of resolv.h: `RES_TIMEOUT`, `RES_MAXRETRANS`, `RES_DFLRETRY` and `RES_MAXRETRY`.
+const DEFAULT_TIMEOUT_S: u32 = 5;
 const MAX_TIMEOUT_S: u32 = 30;
-const ATTEMPTS: u32 = 2;
+const DEFAULT_ATTEMPTS: u32 = 2;
 const MAX_ATTEMPTS: u32 = 5;
 
 /// A parsed resolv.conf(5).
@@ -24,6 +26,8 @@ pub struct ResolvConf {
 }
 
 impl ResolvConf {
+    /// Parses the file's text, and ignores unknown lines.
+    ///
     /// Without a `nameserver` line, uses the local machine. The last `domain` or `search` line wins; `options`
     /// accumulate.
     pub(super) fn parse(text: &str) -> Self {
@@ -31,7 +35,9 @@ impl ResolvConf {
         let mut search = Vec::new();
         let mut options = Vec::new();
         for line in text.lines() {
-            let mut words = line.split_ascii_whitespace().take_while(|w| !w.starts_with(['#', ';']));
+            let mut words = line
+                .split_ascii_whitespace()
+                .take_while(|word| !word.starts_with(['#', ';']));
             match words.next() {
                 Some("nameserver") => nameservers.extend(words.next()),
                 Some("domain") => search = words.take(1).map(str::to_owned).collect(),
@@ -40,8 +46,9 @@ impl ResolvConf {
                 _ => {}
             }
         }
+
         let servers = if nameservers.is_empty() {
-            vec![(Ipv4Addr::LOCALHOST, 53).into()]
+            vec![(Ipv4Addr::LOCALHOST, DNS_PORT).into()]
         } else {
             nameservers
                 .into_iter()
@@ -57,18 +64,21 @@ impl ResolvConf {
     }
 
     pub(crate) fn has_option(&self, option: &str) -> bool {
-        self.options.iter().any(|o| o == option)
+        self.options.iter().any(|entry| entry == option)
     }
 
+    /// Returns the last valid value of an option such as `timeout:3`.
     fn numeric_option(&self, option: &str) -> Option<u32> {
-        let value = |o: &String| o.strip_prefix(option)?.strip_prefix(':')?.parse().ok();
-        self.options.iter().rev().find_map(value)
+        self.options
+            .iter()
+            .rev()
+            .find_map(|entry| entry.strip_prefix(option)?.strip_prefix(':')?.parse().ok())
     }
 
     /// Timeout for one server.
     pub(crate) fn timeout(&self) -> Duration {
-        let s = self.numeric_option("timeout").unwrap_or(TIMEOUT_S);
-        Duration::from_secs(s.clamp(1, MAX_TIMEOUT_S).into())
+        let seconds = self.numeric_option("timeout").unwrap_or(DEFAULT_TIMEOUT_S);
+        Duration::from_secs(seconds.clamp(1, MAX_TIMEOUT_S).into())
     }
 
     /// Expands a name with the search domains, in lookup order.
@@ -76,16 +86,21 @@ impl ResolvConf {
         if name.ends_with('.') {
             return vec![name.to_owned()];
         }
-        let mut out: Vec<String> = self.search.iter().map(|domain| format!("{name}.{domain}")).collect();
-        let is_long = name.matches('.').count() >= self.numeric_option("ndots").unwrap_or(1) as usize;
-        out.insert(if is_long { 0 } else { out.len() }, name.to_owned());
-        out
+
+        let mut candidates: Vec<String> = self.search.iter().map(|domain| format!("{name}.{domain}")).collect();
+        let ndots = self.numeric_option("ndots").unwrap_or(1) as usize;
+        if name.matches('.').count() >= ndots {
+            candidates.insert(0, name.to_owned());
+        } else {
+            candidates.push(name.to_owned());
+        }
+        candidates
     }
 
     /// Number of rounds over the servers.
     pub(crate) fn attempts(&self) -> u32 {
         self.numeric_option("attempts")
-            .unwrap_or(ATTEMPTS)
+            .unwrap_or(DEFAULT_ATTEMPTS)
             .clamp(1, MAX_ATTEMPTS)
     }
 
@@ -96,22 +111,25 @@ impl ResolvConf {
         if !self.search.is_empty() {
             out += &format!("search {}\n", self.search.join(" "));
         }
-        let own = self.numeric_option("ndots").is_none().then_some("ndots:0");
-        let options: Vec<&str> = own.into_iter().chain(self.options.iter().map(String::as_str)).collect();
+        let default_ndots = self.numeric_option("ndots").is_none().then_some("ndots:0");
+        let options: Vec<&str> = default_ndots
+            .into_iter()
+            .chain(self.options.iter().map(String::as_str))
+            .collect();
         out + &format!("options {}\n", options.join(" "))
     }
 }
 
-/// An address, IPv6 also with its interface: `fe80::1%eth0`.
+/// Parses a server's address. An IPv6 address may name its interface, as in `fe80::1%eth0`.
 fn parse_nameserver(text: &str) -> Option<SocketAddr> {
     let Some((ip, scope)) = text.split_once('%') else {
-        return text.parse::<IpAddr>().ok().map(|ip| (ip, 53).into());
+        return text.parse::<IpAddr>().ok().map(|ip| (ip, DNS_PORT).into());
     };
     let scope = scope
         .parse()
         .ok()
         .or_else(|| nix::net::if_::if_nametoindex(scope).ok())?;
-    Some(SocketAddrV6::new(ip.parse().ok()?, 53, 0, scope).into())
+    Some(SocketAddrV6::new(ip.parse().ok()?, DNS_PORT, 0, scope).into())
 }
 
 #[cfg(test)]

@@ -1,4 +1,6 @@
 //! Reloads the host's resolv.conf(5) when it changes.
+//!
+//! There is no background task. A reader checks the file's metadata, at most once per [`CHECK_INTERVAL`].
 
 use std::{
     fs,
@@ -21,6 +23,7 @@ struct FileStamp {
     dev: u64,
     inode: u64,
     size: u64,
+    /// Seconds and nanoseconds.
     mtime: (i64, i64),
 }
 
@@ -59,20 +62,22 @@ impl Resolvers {
         {
             return state.conf.clone();
         }
-        let first = state.checked_at.is_none();
+
+        let is_first_check = state.checked_at.is_none();
         state.checked_at = Some(now);
-        let stamp = fs::metadata(&self.path).ok().map(|m| FileStamp {
-            dev: m.dev(),
-            inode: m.ino(),
-            size: m.len(),
-            mtime: (m.mtime(), m.mtime_nsec()),
+        let stamp = fs::metadata(&self.path).ok().map(|metadata| FileStamp {
+            dev: metadata.dev(),
+            inode: metadata.ino(),
+            size: metadata.len(),
+            mtime: (metadata.mtime(), metadata.mtime_nsec()),
         });
-        if !first && stamp == state.stamp {
+        if !is_first_check && stamp == state.stamp {
             return state.conf.clone();
         }
+
         match fs::read(&self.path) {
             Ok(text) => state.conf = Arc::new(ResolvConf::parse(&String::from_utf8_lossy(&text))),
-            Err(e) if first => {
+            Err(e) if is_first_check => {
                 tracing::warn!(path = %self.path.display(), error = %e, "cannot read the host's resolvers; asking 127.0.0.1");
             }
             Err(e) => {

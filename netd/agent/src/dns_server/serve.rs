@@ -1,4 +1,8 @@
 //! Serves DNS over UDP and TCP in one namespace.
+//!
+//! The cluster's name table sees each query first. A *foreign* name, one outside the cluster, is then forwarded
+//! to upstream servers. In a Docker container, Docker's resolver is asked before them, and also about names
+//! that the table denies, because another container may have them.
 
 use dns::{NameTable, QueryAction, Transport, View, rcode, upstream::UpstreamQuery};
 use std::{
@@ -41,12 +45,12 @@ const CONNECTIONS_MAX: usize = 32;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause after an unexpected socket error, to avoid a busy loop.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// Wait for Docker's resolver if only another container can have the name. Docker knows those at once.
-const DOCKER_LOCAL: Duration = Duration::from_secs(1);
-/// The same for a foreign name. Docker gives its first server 4 s, and clients wait 5 s.
-const DOCKER_FOREIGN: Duration = Duration::from_millis(4500);
+/// Timeout of Docker's resolver for a name that only another container can have. Docker knows those at once.
+const DOCKER_LOCAL_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout of Docker's resolver for a foreign name. Docker gives its first server 4 s, and clients wait 5 s.
+const DOCKER_FOREIGN_TIMEOUT: Duration = Duration::from_millis(4500);
 
-/// `None` stands for the host, which sees all networks.
+/// The networks whose names a listener answers. `None` stands for the host, which sees all networks.
 type SharedView = Arc<ArcSwapOption<View>>;
 
 /// Where a namespace's queries go if the table lacks the name.
@@ -57,13 +61,19 @@ pub(super) struct Upstreams {
 }
 
 impl Upstreams {
-    /// Returns the remaining work, if the table's verdict and `reply` do not settle a query.
-    fn lookup(&self, table: &NameTable, source: IpAddr, verdict: QueryAction, reply: &[u8]) -> Option<Lookup> {
-        let docker = self.docker.as_ref().filter(|_| !is_relayed(source));
-        let foreign = verdict == QueryAction::Forward;
-        (foreign || docker.is_some() && rcode_of(reply) == Some(rcode::NXDOMAIN)).then(|| Lookup {
+    /// Returns the resolvers that must still be asked, or `None` if the table's `action` and `reply` are final.
+    fn lookup(&self, table: &NameTable, source: IpAddr, action: QueryAction, reply: &[u8]) -> Option<Lookup> {
+        let docker = if is_relayed(source) { None } else { self.docker.as_ref() };
+        let servers = if action == QueryAction::Forward {
+            Some(self.servers.locate(table))
+        } else if docker.is_some() && rcode_of(reply) == Some(rcode::NXDOMAIN) {
+            None
+        } else {
+            return None;
+        };
+        Some(Lookup {
             docker: docker.cloned(),
-            servers: foreign.then(|| self.servers.locate(table)),
+            servers,
         })
     }
 }
@@ -81,7 +91,8 @@ pub(super) struct Context {
     pub(super) prepared: Arc<PreparedTable>,
     udp_thread: UdpThread,
     forwarder: DnsForwarder,
-    spin: AtomicU32,
+    /// Advances with each query, to vary the order of addresses in answers.
+    rotation: AtomicU32,
     pub(super) stats: Counters,
 }
 
@@ -92,7 +103,7 @@ impl Context {
             prepared: Arc::new(PreparedTable::new()),
             udp_thread: UdpThread::default(),
             forwarder,
-            spin: AtomicU32::new(0),
+            rotation: AtomicU32::new(0),
             stats: Counters::default(),
         }
     }
@@ -105,6 +116,7 @@ impl Context {
         self.table.borrow().clone()
     }
 
+    /// Answers a query from the name table into `out`, and counts the outcome.
     fn answer(
         &self,
         table: &NameTable,
@@ -113,23 +125,27 @@ impl Context {
         transport: Transport,
         out: &mut Vec<u8>,
     ) -> QueryAction {
-        let spin = self.spin.fetch_add(1, Relaxed);
-        let verdict = match view {
-            Some(view) => dns::answer(table, view, query, transport, spin, out),
-            None => dns::answer_host(table, query, transport, spin, out),
+        let rotation = self.rotation.fetch_add(1, Relaxed);
+        let action = match view {
+            Some(view) => dns::answer(table, view, query, transport, rotation, out),
+            None => dns::answer_host(table, query, transport, rotation, out),
         };
-        match verdict {
+        match action {
             QueryAction::Reply => self.stats.count_reply(out),
-            QueryAction::Forward => Counters::add(&self.stats.foreign),
-            QueryAction::Drop => Counters::add(&self.stats.dropped),
+            QueryAction::Forward => Counters::increment(&self.stats.foreign),
+            QueryAction::Drop => Counters::increment(&self.stats.dropped),
         }
-        verdict
+        action
     }
 
     /// Replaces the table's reply in `out` if a resolver has a better one.
     async fn forward(&self, lookup: Lookup, query: &[u8], transport: Transport, out: &mut Vec<u8>) {
         let foreign = lookup.servers.is_some();
-        let limit = if foreign { DOCKER_FOREIGN } else { DOCKER_LOCAL };
+        let limit = if foreign {
+            DOCKER_FOREIGN_TIMEOUT
+        } else {
+            DOCKER_LOCAL_TIMEOUT
+        };
         if let Some(docker) = &lookup.docker
             && let Some(reply) = docker.ask(query, transport, limit).await
         {
@@ -162,7 +178,9 @@ impl Listener {
     ) -> io::Result<Self> {
         let upstreams = Arc::new(upstreams);
         let view = Arc::new(ArcSwapOption::from_pointee(view));
-        let (socket, tcp) = (Arc::new(sockets.udp), TcpListener::from_std(sockets.tcp)?);
+        let socket = Arc::new(sockets.udp);
+        let tcp = TcpListener::from_std(sockets.tcp)?;
+
         let mut udp = UdpServer {
             context: context.clone(),
             view: view.clone(),
@@ -170,11 +188,12 @@ impl Listener {
             socket: socket.clone(),
             runtime: Handle::current(),
             forwarded: JoinSet::new(),
-            spin: rand::random(),
+            rotation: rand::random(),
         };
         let handler = Box::new(move |socket: &UdpSocket, buffers: &mut DatagramBatch| udp.serve_batch(socket, buffers));
         let udp = context.udp_thread.serve(socket, handler)?;
         let tcp = tokio::spawn(accept_connections(context, view.clone(), upstreams.clone(), tcp));
+
         Ok(Listener {
             view,
             udp,
@@ -190,7 +209,7 @@ impl Listener {
     }
 
     pub(super) fn diversion_to_check(&mut self) -> Option<Diversion> {
-        self.diversion.as_mut()?.take_turn()
+        self.diversion.as_mut()?.begin_check()
     }
 
     /// Sets the view for subsequent queries.
@@ -218,6 +237,7 @@ impl Drop for Listener {
     }
 }
 
+/// Answers one socket's datagrams on the [`UdpThread`], and hands forwarded queries to tokio.
 struct UdpServer {
     context: Arc<Context>,
     view: SharedView,
@@ -225,35 +245,42 @@ struct UdpServer {
     socket: Arc<UdpSocket>,
     runtime: Handle,
     forwarded: JoinSet<()>,
-    spin: u32,
+    rotation: u32,
 }
 
 impl UdpServer {
     fn serve_batch(&mut self, socket: &UdpSocket, buffers: &mut DatagramBatch) -> io::Result<usize> {
-        let (context, view) = (self.context.clone(), self.view.load());
-        let (table, view) = (context.table(), view.as_deref());
+        let context = self.context.clone();
+        let view_guard = self.view.load();
+        let view = view_guard.as_deref();
+        let table = context.table();
         let prepared = view.and_then(|view| Some((context.prepared.get(&table, view)?, view)));
+
         buffers.serve(socket, |query, from, reply| {
-            Counters::add(&context.stats.udp);
-            self.spin = self.spin.wrapping_add(1);
+            Counters::increment(&context.stats.udp);
+            self.rotation = self.rotation.wrapping_add(1);
             if let Some((prepared, view)) = &prepared
-                && prepared.names.answer(view, query, self.spin, reply)
+                && prepared.names.answer(view, query, self.rotation, reply)
             {
                 return context.stats.count_reply(reply);
             }
-            let verdict = context.answer(&table, view, query, Transport::Udp, reply);
-            if let Some(lookup) = self.upstreams.lookup(&table, (*from.ip()).into(), verdict, reply) {
+
+            let action = context.answer(&table, view, query, Transport::Udp, reply);
+            if let Some(lookup) = self.upstreams.lookup(&table, (*from.ip()).into(), action, reply) {
                 self.forward(lookup, query, from, reply);
             }
         })
     }
 
-    /// Empties `reply`, unless the query fails at once.
+    /// Forwards a query in the background, and empties `reply` so that the caller sends nothing. If too many
+    /// queries are in flight, writes SERVFAIL to `reply` instead.
     fn forward(&mut self, lookup: Lookup, query: &[u8], from: SocketAddrV4, reply: &mut Vec<u8>) {
         while self.forwarded.try_join_next().is_some() {}
         if self.forwarded.len() < FORWARDED_MAX {
-            let (context, socket) = (self.context.clone(), self.socket.clone());
-            let (query, mut reply) = (query.to_vec(), reply.split_off(0));
+            let context = self.context.clone();
+            let socket = self.socket.clone();
+            let query = query.to_vec();
+            let mut reply = reply.split_off(0);
             let lookup = async move {
                 context.forward(lookup, &query, Transport::Udp, &mut reply).await;
                 // The client retries, as for any lost datagram.
@@ -261,7 +288,7 @@ impl UdpServer {
             };
             self.forwarded.spawn_on(lookup, &self.runtime);
         } else if let Some(foreign) = UpstreamQuery::parse(query, Transport::Udp) {
-            Counters::add(&self.context.stats.failed);
+            Counters::increment(&self.context.stats.failed);
             foreign.fail(rcode::SERVFAIL, reply);
             self.context.stats.count_reply(reply);
         }
@@ -269,7 +296,7 @@ impl UdpServer {
 }
 
 async fn accept_connections(context: Arc<Context>, view: SharedView, upstreams: Arc<Upstreams>, listener: TcpListener) {
-    let mut open = JoinSet::new();
+    let mut connections = JoinSet::new();
     loop {
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
@@ -279,9 +306,10 @@ async fn accept_connections(context: Arc<Context>, view: SharedView, upstreams: 
                 continue;
             }
         };
-        while open.try_join_next().is_some() {}
-        if open.len() < CONNECTIONS_MAX {
-            open.spawn(serve_connection(
+
+        while connections.try_join_next().is_some() {}
+        if connections.len() < CONNECTIONS_MAX {
+            connections.spawn(serve_connection(
                 context.clone(),
                 view.clone(),
                 upstreams.clone(),
@@ -296,19 +324,20 @@ async fn serve_connection(context: Arc<Context>, view: SharedView, upstreams: Ar
     let Ok(from) = stream.peer_addr() else { return };
     let mut reply = Vec::new();
     while let Ok(Ok(query)) = timeout(IDLE_TIMEOUT, read(&mut stream)).await {
-        Counters::add(&context.stats.tcp);
-        let verdict = context.answer(
+        Counters::increment(&context.stats.tcp);
+        let action = context.answer(
             &context.table(),
             view.load().as_deref(),
             &query,
             Transport::Tcp,
             &mut reply,
         );
-        match upstreams.lookup(&context.table(), from.ip(), verdict, &reply) {
+        match upstreams.lookup(&context.table(), from.ip(), action, &reply) {
             Some(lookup) => context.forward(lookup, &query, Transport::Tcp, &mut reply).await,
-            None if verdict == QueryAction::Drop => return,
+            None if action == QueryAction::Drop => return,
             None => {}
         }
+
         if !matches!(timeout(IDLE_TIMEOUT, write(&mut stream, &reply)).await, Ok(Ok(()))) {
             return;
         }

@@ -1,4 +1,4 @@
-//! Opens the sockets on which a namespace is served.
+//! Opens the UDP and TCP sockets on which netd serves DNS in a network namespace.
 
 use std::{
     io,
@@ -16,24 +16,30 @@ use kernel::{
 };
 
 use super::port_diversion::Diversion;
+use crate::dns_address::DNS_PORT;
 
 /// The sockets of a namespace, opened inside it, usable anywhere.
 pub(super) struct Sockets {
     pub(super) udp: UdpSocket,
     pub(super) tcp: TcpListener,
+    /// In a Docker container, keeps Docker's resolver from capturing the queries.
     pub(super) bypass: Option<NatBypass>,
+    /// The rules that redirect port 53, if the sockets are on another port.
     pub(super) diversion: Option<Diversion>,
 }
 
 impl Sockets {
-    /// Opens both in the calling thread's namespace. `as_keeper` lets the kernel's program answer beside them.
-    pub(super) fn open(at: SocketAddrV4, as_keeper: bool) -> io::Result<Self> {
-        let udp = if as_keeper {
-            bind_as_keeper(at)
+    /// Opens both sockets in the calling thread's namespace.
+    ///
+    /// With `marked`, the UDP socket gets the mark by which the kernel's DNS program recognises netd. The
+    /// program stops answering if it finds any other listener.
+    pub(super) fn open(address: SocketAddrV4, marked: bool) -> io::Result<Self> {
+        let udp = if marked {
+            bind_as_keeper(address)
         } else {
-            UdpSocket::bind(at)
+            UdpSocket::bind(address)
         }?;
-        let tcp = TcpListener::bind(at)?;
+        let tcp = TcpListener::bind(address)?;
         udp.set_nonblocking(true)?;
         tcp.set_nonblocking(true)?;
         Ok(Sockets {
@@ -44,7 +50,10 @@ impl Sockets {
         })
     }
 
-    /// Call it inside `netns`. Takes port 53 itself if the kernel lacks the rules, or the task holds the other port.
+    /// Listens on [`LISTENER_PORT`] and redirects port 53 there, which leaves port 53 free for the task. The
+    /// calling thread must be inside `netns`.
+    ///
+    /// Falls back to port 53 if the kernel refuses the rules, or if the task holds [`LISTENER_PORT`].
     pub(super) fn open_diverted(netns: &Arc<Netns>, address: Ipv4Addr) -> io::Result<Self> {
         if let Ok(mut sockets) = Sockets::open(SocketAddrV4::new(address, LISTENER_PORT), true) {
             dns_port::receive_on(&sockets.udp)?;
@@ -54,8 +63,10 @@ impl Sockets {
                 return Ok(sockets);
             }
         }
-        // Rules of an earlier run would only cost time, and a kernel without nf_tables has none.
+
+        // Leftover rules of an earlier run would only cost time, and a kernel without nf_tables has none.
+        // So a failure to remove them does not matter.
         let _ = dns_port::remove();
-        Sockets::open(SocketAddrV4::new(address, 53), true)
+        Sockets::open(SocketAddrV4::new(address, DNS_PORT), true)
     }
 }

@@ -1,9 +1,11 @@
-//! Counters of the DNS server.
+//! Counts the DNS server's queries and replies, for the status and the metrics.
 
 use std::{
     collections::BTreeMap,
     sync::atomic::{AtomicU64, Ordering::Relaxed},
 };
+
+use super::docker::rcode_of;
 
 /// Counters since netd started.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -18,7 +20,7 @@ pub struct Stats {
     pub replies: BTreeMap<&'static str, u64>,
     /// Messages that were not queries.
     pub dropped: u64,
-    /// Queries for foreign names.
+    /// Queries for foreign names: those outside the cluster, which are forwarded.
     pub foreign: u64,
     /// Foreign queries answered from the cache.
     pub cached: u64,
@@ -29,7 +31,7 @@ pub struct Stats {
 }
 
 /// Names of the response codes 0-15 (IANA, DNS RCODEs), as metrics print them.
-const CODES: [&str; 16] = [
+const RCODE_NAMES: [&str; 16] = [
     "NOERROR",
     "FORMERR",
     "SERVFAIL",
@@ -48,6 +50,7 @@ const CODES: [&str; 16] = [
     "15",
 ];
 
+/// The live counters, of which [`Stats`] is a snapshot.
 #[derive(Debug, Default)]
 pub(super) struct Counters {
     namespaces: AtomicU64,
@@ -62,25 +65,28 @@ pub(super) struct Counters {
 }
 
 impl Counters {
-    pub(super) fn add(counter: &AtomicU64) {
+    pub(super) fn increment(counter: &AtomicU64) {
         counter.fetch_add(1, Relaxed);
     }
-    pub(super) fn set_namespaces(&self, n: usize) {
-        self.namespaces.store(n as u64, Relaxed);
+
+    pub(super) fn set_namespaces(&self, count: usize) {
+        self.namespaces.store(count as u64, Relaxed);
     }
+
     /// Counts a reply by the code in its header.
     pub(super) fn count_reply(&self, message: &[u8]) {
-        let code = message.get(3).map_or(0, |o| o & 0x0f);
+        let code = rcode_of(message).unwrap_or(0);
         if let Some(counter) = self.replies.get(usize::from(code)) {
-            Self::add(counter);
+            Self::increment(counter);
         }
     }
+
     pub(super) fn read(&self) -> Stats {
-        let replies = CODES
+        let replies = RCODE_NAMES
             .iter()
             .zip(&self.replies)
-            .map(|(name, n)| (*name, n.load(Relaxed)))
-            .filter(|(_, n)| *n > 0);
+            .map(|(name, count)| (*name, count.load(Relaxed)))
+            .filter(|(_, count)| *count > 0);
         Stats {
             namespaces: self.namespaces.load(Relaxed),
             udp: self.udp.load(Relaxed),

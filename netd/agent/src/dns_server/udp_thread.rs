@@ -1,4 +1,6 @@
-//! One thread serves the UDP sockets of all namespaces. A wake-up through tokio costs more than the answer.
+//! Serves the DNS server's UDP sockets of all namespaces from one epoll thread.
+//!
+//! These sockets bypass tokio, because a wake-up through it costs more than answering the query.
 
 use std::{
     collections::BTreeMap,
@@ -19,21 +21,23 @@ use nix::{
     },
 };
 
-/// In bytes. A longer UDP query is truncated and thus malformed. Real ones have a few hundred at most.
+/// Receive buffer in bytes. A longer query is truncated and thus malformed. Real ones have a few hundred at most.
 const QUERY_MAX: usize = 4096;
+/// How many ready sockets one `epoll_wait` returns at most.
+const MAX_EVENTS: usize = 64;
 /// The key of the event that ends the thread. A socket's key is its descriptor.
-const STOP: u64 = u64::MAX;
+const STOP_KEY: u64 = u64::MAX;
 
 /// Answers one batch of a socket's datagrams, and returns their number.
 type Handler = Box<dyn FnMut(&UdpSocket, &mut DatagramBatch) -> io::Result<usize> + Send>;
 
-/// Empty once the socket is closed. Poisoned if its handler has panicked.
-type Served = Arc<Mutex<Option<(Arc<UdpSocket>, Handler)>>>;
+/// A socket with its handler. Empty once the socket is closed, and poisoned if the handler has panicked.
+type SharedHandler = Arc<Mutex<Option<(Arc<UdpSocket>, Handler)>>>;
 
 struct Poller {
     epoll: Epoll,
     stop: EventFd,
-    sockets: Mutex<BTreeMap<u64, Served>>,
+    sockets: Mutex<BTreeMap<u64, SharedHandler>>,
 }
 
 /// The thread starts with the first socket, and ends when this is dropped.
@@ -50,16 +54,18 @@ impl UdpThread {
             socket,
         };
         let Registration { poller, socket, served } = &registration;
-        lock(&poller.sockets).insert(key(socket), served.clone());
-        poller.epoll.add(socket, readable(socket))?;
+        lock(&poller.sockets).insert(epoll_key(socket), served.clone());
+        poller.epoll.add(socket, readable_event(socket))?;
         Ok(registration)
     }
 
+    /// Returns the poller, and starts its thread on the first call.
     fn poller(&self) -> io::Result<Arc<Poller>> {
         let mut running = lock(&self.0);
         if let Some(poller) = &*running {
             return Ok(poller.clone());
         }
+
         let poller = Arc::new(Poller {
             epoll: Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?,
             stop: EventFd::from_flags(EfdFlags::EFD_CLOEXEC)?,
@@ -67,11 +73,12 @@ impl UdpThread {
         });
         poller
             .epoll
-            .add(&poller.stop, EpollEvent::new(EpollFlags::EPOLLIN, STOP))?;
-        let own = poller.clone();
+            .add(&poller.stop, EpollEvent::new(EpollFlags::EPOLLIN, STOP_KEY))?;
+
+        let thread_poller = poller.clone();
         std::thread::Builder::new()
             .name("dns".into())
-            .spawn(move || own.run())?;
+            .spawn(move || thread_poller.run())?;
         Ok(running.insert(poller).clone())
     }
 }
@@ -85,11 +92,11 @@ impl Drop for UdpThread {
     }
 }
 
-/// Dropping it waits for the socket's current batch, and then drops the handler.
+/// Keeps a socket served. Dropping it waits for the socket's current batch, and then drops the handler.
 pub(super) struct Registration {
     poller: Arc<Poller>,
     socket: Arc<UdpSocket>,
-    served: Served,
+    served: SharedHandler,
 }
 
 impl Registration {
@@ -102,22 +109,24 @@ impl Drop for Registration {
     fn drop(&mut self) {
         // Fails only if the socket was never added.
         let _ = self.poller.epoll.delete(&self.socket);
-        lock(&self.poller.sockets).remove(&key(&self.socket));
+        lock(&self.poller.sockets).remove(&epoll_key(&self.socket));
         lock(&self.served).take();
     }
 }
 
 impl Poller {
     fn run(&self) {
-        let (mut buffers, mut events) = (DatagramBatch::new(QUERY_MAX), [EpollEvent::empty(); 64]);
+        let mut buffers = DatagramBatch::new(QUERY_MAX);
+        let mut events = [EpollEvent::empty(); MAX_EVENTS];
         loop {
             let ready = match self.epoll.wait(&mut events, EpollTimeout::NONE) {
                 Ok(ready) => ready,
                 Err(Errno::EINTR) => continue,
                 Err(e) => return tracing::error!("cannot wait for DNS queries: {e}"),
             };
+
             for event in events.iter().take(ready) {
-                if event.data() == STOP {
+                if event.data() == STOP_KEY {
                     return;
                 }
                 let served = lock(&self.sockets).get(&event.data()).cloned();
@@ -129,25 +138,26 @@ impl Poller {
         }
     }
 
-    fn serve_batch(&self, served: &Served, buffers: &mut DatagramBatch) {
+    fn serve_batch(&self, served: &SharedHandler, buffers: &mut DatagramBatch) {
         let Ok(mut served) = served.lock() else { return };
         let Some((socket, handler)) = &mut *served else { return };
         match handler(socket, buffers) {
-            // More may wait. The socket queues behind the other ready ones, so that a flood starves none of them.
-            Ok(BATCH) => _ = self.epoll.modify(&*socket, &mut readable(socket)),
+            // After a full batch, more datagrams may be waiting. Re-arming queues the socket behind the other
+            // ready ones, so that a flood starves none of them.
+            Ok(BATCH) => _ = self.epoll.modify(&*socket, &mut readable_event(socket)),
             Err(e) if e.kind() != io::ErrorKind::WouldBlock => tracing::debug!(error = %e, "receiving a query"),
             _ => {}
         }
     }
 }
 
-fn key(socket: &UdpSocket) -> u64 {
+fn epoll_key(socket: &UdpSocket) -> u64 {
     socket.as_raw_fd().unsigned_abs().into()
 }
 
 /// Edge-triggered, so that the kernel does not poll an emptied socket again.
-fn readable(socket: &UdpSocket) -> EpollEvent {
-    EpollEvent::new(EpollFlags::EPOLLIN | EpollFlags::EPOLLET, key(socket))
+fn readable_event(socket: &UdpSocket) -> EpollEvent {
+    EpollEvent::new(EpollFlags::EPOLLIN | EpollFlags::EPOLLET, epoll_key(socket))
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -96,7 +96,7 @@ fn an_unreadable_file_is_a_problem_until_somebody_deletes_it() {
     let ended = folder.open(true);
     assert!(ended.problem().unwrap().contains("ended-jobs.json cannot be read"));
     assert_eq!(
-        [0, 1].map(|generation| ended.is_doubted(&id(), generation)),
+        [0, 1].map(|generation| ended.may_have_ended(&id(), generation)),
         [true, false]
     );
     std::fs::remove_file(folder.0.join(FILE)).unwrap();

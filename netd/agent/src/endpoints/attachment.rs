@@ -1,4 +1,4 @@
-//! What an endpoint stores if it came by `PUT /v1/attachments`.
+//! The extra state of an *attachment*: an endpoint that a container runtime created with `PUT /v1/attachments`.
 
 use std::{collections::BTreeMap, io, net::IpAddr, path::Path};
 
@@ -8,13 +8,14 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attachment {
+    /// A text by which the client finds its attachments again.
     pub(crate) owner: String,
     pub(crate) namespace: NamespaceIdentity,
-    /// By a number that is unique on this node. The data paths derive their marks from it.
+    /// The port mappings, by a number that is unique on this node. The data paths derive packet marks from it.
     pub ports: BTreeMap<u16, PortMapping>,
 }
 
-/// Tells a namespace from a later one at the same path.
+/// Distinguishes a network namespace from a later one at the same path.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NamespaceIdentity {
     inode: u64,
@@ -31,18 +32,27 @@ impl NamespaceIdentity {
 
     /// Whether `path` certainly does not lead to this namespace. `boot` is the id of the present boot.
     pub(crate) fn is_gone_from(&self, path: &Path, boot: &str) -> bool {
-        self.boot != boot || Netns::open(path).map_or_else(|e| e.is_absent(), |netns| netns.id().inode != self.inode)
+        if self.boot != boot {
+            return true;
+        }
+        match Netns::open(path) {
+            Ok(netns) => netns.id().inode != self.inode,
+            Err(e) => e.is_absent(),
+        }
     }
 }
 
 /// Whether a mapping answers on this address of the node.
 pub fn answers_on(mapping: &PortMapping, address: IpAddr) -> bool {
-    let of_family = |own: IpAddr| own.is_unspecified() && own.is_ipv4() == address.is_ipv4();
-    mapping.address.is_none_or(|own| own == address || of_family(own))
+    match mapping.address {
+        None => true,
+        Some(bound) if bound.is_unspecified() => bound.is_ipv4() == address.is_ipv4(),
+        Some(bound) => bound == address,
+    }
 }
 
-/// The place that a mapping keeps others from. A whole family counts as all addresses.
-pub(crate) fn place(mapping: &PortMapping) -> PortRange {
+/// The host address and port that a mapping reserves. The wildcard of one family reserves all addresses.
+pub(crate) fn reserved_range(mapping: &PortMapping) -> PortRange {
     let single = mapping.address.filter(|address| !address.is_unspecified());
     PortRange {
         first: mapping.published,

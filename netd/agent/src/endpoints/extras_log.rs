@@ -1,8 +1,11 @@
-//! Changes of endpoints' health, weight and aliases since `endpoints.json` was written. One costs a single flush of the
-//! disk, however many endpoints the node has. Release 0.1 knows neither these settings nor this file.
+//! A journal of changes to endpoints' *extras* (health, weight and aliases) since `endpoints.json` was written.
+//!
+//! A change costs a single flush of the disk, however many endpoints the node has. Release 0.1 knows neither
+//! these settings nor this file.
 //!
 //! The file has a fixed size, so a write changes no metadata. Each line is a checksum, a space and JSON. The checksum
-//! covers the epoch of `endpoints.json`, so a new table voids all lines.
+//! covers the *epoch*, a random number that is new with each write of `endpoints.json`. So a new table voids
+//! all lines.
 
 use std::{
     collections::BTreeMap,
@@ -16,7 +19,7 @@ use model::{EndpointId, row::EndpointExtras};
 use ring::digest::{SHA256, digest};
 
 /// In bytes: room for about a thousand changes.
-const SIZE: usize = 64 << 10;
+const FILE_SIZE: usize = 64 << 10;
 
 pub(super) type ExtrasChange = BTreeMap<EndpointId, EndpointExtras>;
 
@@ -31,70 +34,89 @@ pub(super) struct ExtrasLog {
 }
 
 impl ExtrasLog {
-    /// Also returns the changes of this epoch, oldest first. A torn line ends them; nobody was told that it is saved.
+    /// Opens the journal, and returns the changes of `epoch`, oldest first.
+    ///
+    /// Reading stops at a torn line. That loses nothing, because its change was never acknowledged.
     pub(super) fn open(state_dir: &Path, epoch: Option<u64>) -> io::Result<(ExtrasLog, Vec<ExtrasChange>)> {
         let path = state_dir.join("endpoint-extras");
         let bytes = match std::fs::read(&path) {
             Err(e) if e.kind() == ErrorKind::NotFound => Vec::new(),
             read => read?,
         };
-        let (mut changes, mut end) = (Vec::new(), 0);
+
+        let mut changes = Vec::new();
+        let mut end = 0;
         for text in bytes.split_inclusive(|byte| *byte == b'\n') {
-            let Some(change) = epoch.and_then(|epoch| parse(epoch, text)) else {
+            let Some(change) = epoch.and_then(|epoch| parse_line(epoch, text)) else {
                 break;
             };
             changes.push(change);
             end += text.len();
         }
-        let file = None;
-        Ok((ExtrasLog { path, epoch, end, file }, changes))
+        Ok((
+            ExtrasLog {
+                path,
+                epoch,
+                end,
+                file: None,
+            },
+            changes,
+        ))
     }
 
     /// Starts over for another table.
     pub(super) fn reset(&mut self, epoch: Option<u64>) {
-        (self.epoch, self.end, self.file) = (epoch, 0, None);
+        self.epoch = epoch;
+        self.end = 0;
+        self.file = None;
     }
 
-    /// Returns whether the change is on disk. If not, the caller must save the whole table.
+    /// Appends a change, and returns whether it is on disk. If not, the caller must save the whole table.
     pub(super) fn append(&mut self, change: &ExtrasChange) -> bool {
         let (Some(epoch), Ok(json)) = (self.epoch, serde_json::to_string(change)) else {
             return false;
         };
-        let text = line(epoch, &json);
-        self.end + text.len() <= SIZE && self.write(text.as_bytes()).is_ok()
+        let text = format_line(epoch, &json);
+        self.end + text.len() <= FILE_SIZE && self.write(text.as_bytes()).is_ok()
     }
 
     fn write(&mut self, text: &[u8]) -> io::Result<()> {
         let file = match self.file.take() {
             Some(file) => file,
-            None => {
-                if !self.path.exists() {
-                    // Lines that were lost with the file are in memory only, so the table must be saved.
-                    if self.end > 0 {
-                        return Err(ErrorKind::NotFound.into());
-                    }
-                    netd_config::write_atomic(&self.path, &vec![0; SIZE], 0o600)?;
-                }
-                File::options().write(true).open(&self.path)?
-            }
+            None => self.open_for_writing()?,
         };
         file.write_all_at(text, self.end as u64)?;
         netd_config::failures::watch_write(|| file.sync_data())?;
-        (self.end, self.file) = (self.end + text.len(), Some(file));
+        self.end += text.len();
+        self.file = Some(file);
         Ok(())
+    }
+
+    fn open_for_writing(&self) -> io::Result<File> {
+        if !self.path.exists() {
+            // Lines that were lost with the file are in memory only, so the table must be saved.
+            if self.end > 0 {
+                return Err(ErrorKind::NotFound.into());
+            }
+            netd_config::write_atomic(&self.path, &vec![0; FILE_SIZE], 0o600)?;
+        }
+        File::options().write(true).open(&self.path)
     }
 }
 
-fn line(epoch: u64, json: &str) -> String {
-    let sum = digest(&SHA256, format!("{epoch} {json}").as_bytes());
-    let sum = sum.as_ref().first_chunk().copied().map_or(0, u64::from_be_bytes);
-    format!("{sum:016x} {json}\n")
+fn format_line(epoch: u64, json: &str) -> String {
+    let checksum = digest(&SHA256, format!("{epoch} {json}").as_bytes());
+    let checksum = checksum.as_ref().first_chunk().copied().map_or(0, u64::from_be_bytes);
+    format!("{checksum:016x} {json}\n")
 }
 
-fn parse(epoch: u64, text: &[u8]) -> Option<ExtrasChange> {
+/// Returns `None` if the line is damaged, or belongs to another epoch.
+fn parse_line(epoch: u64, text: &[u8]) -> Option<ExtrasChange> {
     let text = str::from_utf8(text).ok()?;
     let (_, json) = text.strip_suffix('\n')?.split_once(' ')?;
-    serde_json::from_str(json).ok().filter(|_| text == line(epoch, json))
+    let change = serde_json::from_str(json).ok()?;
+    let checksum_matches = text == format_line(epoch, json);
+    checksum_matches.then_some(change)
 }
 
 #[cfg(test)]
@@ -110,8 +132,8 @@ mod tests {
     fn a_line_of_release_0_2_counts_for_its_epoch() {
         let stored = b"31e80e2c1a108d93 {\"a\":{\"healthy\":false}}\n";
         let healthy = |change: ExtrasChange| Vec::from_iter(change.values().map(|extras| extras.healthy));
-        assert_eq!(parse(7, stored).map(healthy), Some(vec![Some(false)]));
-        assert_eq!(parse(8, stored), None);
+        assert_eq!(parse_line(7, stored).map(healthy), Some(vec![Some(false)]));
+        assert_eq!(parse_line(8, stored), None);
     }
 
     #[test]
@@ -145,7 +167,7 @@ mod tests {
         put(&mut table, 33, None);
         assert_eq!(saved(), None, "a new table voids the lines");
         let whole = std::fs::read(&table_file).unwrap();
-        table.extras_log.end = SIZE - 10;
+        table.extras_log.end = FILE_SIZE - 10;
         put(&mut table, 33, Some(true));
         assert_ne!(std::fs::read(&table_file).unwrap(), whole);
         put(&mut table, 33, Some(false));

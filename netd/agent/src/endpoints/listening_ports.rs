@@ -1,4 +1,7 @@
 //! Finds the ports on which this node's tasks listen, by asking the kernel in each task's namespace.
+//!
+//! The ports decide when an endpoint is ready for traffic. This module reads them, and `listener_watch`
+//! decides when to read them again.
 
 use std::{
     collections::BTreeMap,
@@ -19,19 +22,29 @@ use crate::dns_address::ADDRESS;
 
 /// Stores each namespace's listening ports in its endpoints. Those of an unreadable namespace keep their last ports.
 pub async fn refresh(endpoints: &Mutex<Endpoints>) {
-    let table = || endpoints.lock().ignore_poison();
     let mut by_path: BTreeMap<PathBuf, Vec<EndpointId>> = BTreeMap::new();
-    for (id, e) in table().all().iter().filter(|(_, e)| !e.ended) {
-        by_path.entry(e.netns.clone()).or_default().push(id.clone());
+    for (id, endpoint) in endpoints
+        .lock()
+        .ignore_poison()
+        .all()
+        .iter()
+        .filter(|(_, endpoint)| !endpoint.ended)
+    {
+        by_path.entry(endpoint.netns.clone()).or_default().push(id.clone());
     }
+
     let scan = tokio::task::spawn_blocking(move || {
         by_path
             .into_iter()
-            .filter_map(|(path, ids)| Some((ids, read_namespace(&path, None)?.0)))
+            .filter_map(|(path, ids)| {
+                let (ports, _cookie) = read_namespace(&path, None)?;
+                Some((ids, ports))
+            })
             .collect::<Vec<_>>()
     });
     let Ok(found) = scan.await else { return };
-    let mut table = table();
+
+    let mut table = endpoints.lock().ignore_poison();
     for (ids, ports) in found {
         for id in ids {
             table.set_listening(&id, &ports);
@@ -39,12 +52,16 @@ pub async fn refresh(endpoints: &Mutex<Endpoints>) {
     }
 }
 
-/// Also returns the namespace's cookie if `events` will report the next change.
+/// Reads the listening ports of the namespace at `path`. Returns `None` if it is unreadable. Blocking.
+///
+/// If `events` could be armed to report the namespace's next change, also returns the cookie that identifies
+/// the namespace in those reports.
 pub(crate) fn read_namespace(
     path: &Path,
     events: Option<&SocketEvents>,
 ) -> Option<(ListeningPorts, Option<NetnsCookie>)> {
     let read = || {
+        // Arm first, so that a change during the read is not missed.
         let cookie = events.and_then(|events| events.arm().ok());
         Some((sockdiag::listening_ports(ADDRESS).ok()?, cookie))
     };
@@ -52,13 +69,16 @@ pub(crate) fn read_namespace(
 }
 
 impl Endpoints {
-    /// Returns whether the endpoint had other ports.
+    /// Stores an endpoint's ports, and returns whether they have changed.
     pub(crate) fn set_listening(&mut self, id: &EndpointId, ports: &ListeningPorts) -> bool {
         let mut changed = false;
-        self.update_volatile(id, |e| {
-            changed = e.listening != ports.reachable || e.loopback != ports.loopback || e.ipv4_only != ports.ipv4_only;
-            e.ipv4_only = ports.ipv4_only;
-            (e.listening, e.loopback) = (ports.reachable.clone(), ports.loopback.clone());
+        self.update_volatile(id, |endpoint| {
+            changed = endpoint.listening != ports.reachable
+                || endpoint.loopback != ports.loopback
+                || endpoint.ipv4_only != ports.ipv4_only;
+            endpoint.ipv4_only = ports.ipv4_only;
+            endpoint.listening = ports.reachable.clone();
+            endpoint.loopback = ports.loopback.clone();
         });
         changed
     }

@@ -1,4 +1,7 @@
 //! Shares the table of endpoints between the agent's tasks, and notifies them of its changes.
+//!
+//! An *endpoint* connects a network namespace to one network. A task on several networks has one *primary*
+//! endpoint, by which clients refer to it, and *secondary* ones.
 
 use std::{
     collections::BTreeMap,
@@ -11,12 +14,14 @@ use netd_util::IgnorePoison;
 
 use super::{Endpoint, Endpoints};
 
-type AskingLocks = BTreeMap<Vni, Arc<tokio::sync::Mutex<()>>>;
+type RequestLocks = BTreeMap<Vni, Arc<tokio::sync::Mutex<()>>>;
 
-/// Lock order: [`Self::lock_asking`], [`Self::lock_attach`], then [`Self::table`].
+/// The endpoint table, with the locks that coordinate changes to it.
+///
+/// Lock order: [`Self::lock_address_requests`], [`Self::lock_attach`], then [`Self::table`].
 pub(crate) struct LocalEndpoints {
     attach_lock: tokio::sync::Mutex<()>,
-    asking: Mutex<AskingLocks>,
+    request_locks: Mutex<RequestLocks>,
     /// Shared with the reconciler.
     table: Arc<Mutex<Endpoints>>,
     version: watch::Sender<u64>,
@@ -28,7 +33,7 @@ impl LocalEndpoints {
     pub(crate) fn new(table: Arc<Mutex<Endpoints>>) -> Self {
         LocalEndpoints {
             attach_lock: tokio::sync::Mutex::new(()),
-            asking: Mutex::default(),
+            request_locks: Mutex::default(),
             table,
             version: watch::Sender::new(0),
             sweep_problem: watch::Sender::new(None),
@@ -41,30 +46,31 @@ impl LocalEndpoints {
     }
 
     /// Serialises the requests for addresses of a network, since one new block serves many endpoints.
-    pub(crate) async fn lock_asking(&self, vni: Vni) -> tokio::sync::OwnedMutexGuard<()> {
-        let lock = self.asking_locks().entry(vni).or_default().clone();
+    pub(crate) async fn lock_address_requests(&self, vni: Vni) -> tokio::sync::OwnedMutexGuard<()> {
+        let lock = self.active_request_locks().entry(vni).or_default().clone();
         lock.lock_owned().await
     }
 
-    pub(crate) fn is_asking(&self) -> bool {
-        !self.asking_locks().is_empty()
+    /// Whether a request for addresses is under way on any network.
+    pub(crate) fn is_requesting_addresses(&self) -> bool {
+        !self.active_request_locks().is_empty()
     }
 
     /// The locks that somebody holds or waits for.
-    fn asking_locks(&self) -> MutexGuard<'_, AskingLocks> {
-        let mut locks = self.asking.lock().ignore_poison();
+    fn active_request_locks(&self) -> MutexGuard<'_, RequestLocks> {
+        let mut locks = self.request_locks.lock().ignore_poison();
         locks.retain(|_, lock| Arc::strong_count(lock) > 1);
         locks
     }
 
-    /// Never held over an await.
+    /// Locks the table. Never hold the guard across an await.
     pub(crate) fn table(&self) -> MutexGuard<'_, Endpoints> {
         // A panic under the lock would leave the table consistent.
         self.table.lock().ignore_poison()
     }
 
     pub(crate) fn notify_changed(&self) {
-        self.version.send_modify(|n| *n += 1);
+        self.version.send_modify(|version| *version += 1);
     }
 
     pub(crate) fn changes(&self) -> watch::Receiver<u64> {
@@ -74,14 +80,14 @@ impl LocalEndpoints {
     /// Looks an endpoint up. Refuses a secondary endpoint.
     pub(crate) fn find_primary(&self, id: &EndpointId) -> Result<Option<Endpoint>, ApiError> {
         let found = self.table().get(id).cloned();
-        match found.as_ref().and_then(|e| e.primary.as_ref()) {
-            Some(first) => Err(ApiError::new(
+        match found.as_ref().and_then(|endpoint| endpoint.primary.as_ref()) {
+            Some(primary) => Err(ApiError::new(
                 Code::Conflict,
-                format!("endpoint {id} belongs to {first}: the two are one task on several networks"),
-                format!("netctl endpoint rm {first}"),
+                format!("endpoint {id} belongs to {primary}: the two are one task on several networks"),
+                format!("netctl endpoint rm {primary}"),
             )
             .because("secondary")
-            .about("endpoint", first)),
+            .about("endpoint", primary)),
             None => Ok(found),
         }
     }

@@ -1,5 +1,13 @@
 //! The persistent table of this node's endpoints. Allocates their addresses from the node's blocks, without a manager
 //! as long as a block has room.
+//!
+//! An *endpoint* connects a network namespace to one overlay network. Its address is an *offset* into the
+//! network's subnets. Managers grant offsets in *blocks* through the *intent*, the cluster state in their Raft
+//! log. A freed address spends some time in *quarantine*, so that packets for its old holder reach no new one.
+//! Other nodes learn of an endpoint from its *row*, the record that this node gossips.
+//!
+//! `reservations`, `single_addresses` and `unused_blocks` manage addresses. `encoding` and `extras_log` keep
+//! writes cheap, and `local_endpoints` shares the table between tasks.
 
 pub mod attachment;
 mod encoding;
@@ -36,7 +44,7 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use local_endpoints::{LocalEndpoints, not_found};
 pub use process::EndpointProcess;
-pub(crate) use reservations::RESERVATION;
+pub(crate) use reservations::RESERVATION_LIFETIME;
 pub(crate) use single_addresses::return_addresses;
 pub use snapshot::{EndpointSnapshot, Scope};
 pub(crate) use unused_blocks::release_unused_blocks;
@@ -66,7 +74,7 @@ pub struct Endpoint {
     /// The primary endpoint, if this one is on a task's additional network. Both are attached and detached together.
     #[serde(default, rename = "of")]
     pub primary: Option<EndpointId>,
-    /// As set by requests about the endpoint itself.
+    /// The health, weight and aliases that clients have set for the endpoint itself.
     #[serde(default, skip_serializing_if = "EndpointExtras::is_empty")]
     pub extras: EndpointExtras,
     /// The runner of its task; `None` means netd-run.
@@ -81,7 +89,7 @@ pub struct Endpoint {
     /// Set if a container runtime attached it through netd-cni.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub attachment: Option<Box<attachment::Attachment>>,
-    /// Its task's servers for foreign names.
+    /// Its task's DNS servers for names outside the cluster.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub dns: Vec<IpAddr>,
     /// Whether its task's names follow Swarm's rules ([`model::ServiceSpec::follows_swarm`]).
@@ -125,7 +133,7 @@ pub struct Endpoint {
     /// Whether the kernel is fully programmed for it. Not persisted.
     #[serde(skip)]
     pub attached: bool,
-    /// Not persisted.
+    /// Why the reconciler could not set it up. Not persisted.
     #[serde(skip)]
     pub problem: Option<String>,
 }
@@ -158,18 +166,52 @@ pub enum NoAddress {
     NeedBlock,
 }
 
+/// An address that is withheld from allocation for a while.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(from = "StoredHold", into = "StoredHold")]
+struct AddressHold {
+    vni: Vni,
+    offset: u32,
+    /// The end of the hold, in Unix seconds.
+    until: u64,
+}
+
+/// The file stores an [`AddressHold`] as an array of its fields.
+type StoredHold = (Vni, u32, u64);
+
+impl From<StoredHold> for AddressHold {
+    fn from((vni, offset, until): StoredHold) -> Self {
+        AddressHold { vni, offset, until }
+    }
+}
+
+impl From<AddressHold> for StoredHold {
+    fn from(hold: AddressHold) -> Self {
+        (hold.vni, hold.offset, hold.until)
+    }
+}
+
+impl AddressHold {
+    fn is_for(&self, vni: Vni, offset: u32) -> bool {
+        self.vni == vni && self.offset == offset
+    }
+
+    fn is_active(&self, now: u64) -> bool {
+        self.until > now
+    }
+}
+
 /// The table on disk.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct EndpointsFile {
     /// [`encoding::Encoding`] writes them.
     #[serde(skip_serializing)]
     endpoints: Map<EndpointId, Endpoint>,
-    /// Quarantined addresses: network, offset, and end time in seconds since 1970.
     #[serde(rename = "resting")]
-    quarantined: Vec<(Vni, u32, u64)>,
+    quarantined: Vec<AddressHold>,
     /// The entries of `quarantined` that are held for a coming endpoint.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    reserved: BTreeSet<(Vni, u32, u64)>,
+    reserved: BTreeSet<AddressHold>,
     /// Blocks being returned to the log. No addresses are allocated from them.
     #[serde(default)]
     released: BTreeSet<(Vni, u32)>,
@@ -193,6 +235,8 @@ pub struct Endpoints {
 }
 
 impl Endpoints {
+    /// Loads the table.
+    ///
     /// A missing file is an empty table. A damaged one is an error, because its addresses must not be allocated twice.
     pub fn open(state_dir: &Path) -> std::io::Result<Endpoints> {
         let file = state_dir.join("endpoints.json");
@@ -206,23 +250,26 @@ impl Endpoints {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => EndpointsFile::default(),
             Err(e) => return Err(e),
         };
-        for (id, e) in &stored.endpoints.clone() {
-            if e.process.as_ref().is_some_and(EndpointProcess::has_ended) {
+
+        for (id, endpoint) in &stored.endpoints.clone() {
+            if endpoint.process.as_ref().is_some_and(EndpointProcess::has_ended) {
                 stored.endpoints.insert(
                     id.clone(),
                     Endpoint {
                         ended: true,
-                        ..e.clone()
+                        ..endpoint.clone()
                     },
                 );
             }
         }
+
         let (extras_log, changes) = ExtrasLog::open(state_dir, stored.epoch)?;
         for (id, extras) in changes.into_iter().flatten() {
-            if let Some(e) = stored.endpoints.get_mut(&id) {
-                e.extras = extras;
+            if let Some(endpoint) = stored.endpoints.get_mut(&id) {
+                endpoint.extras = extras;
             }
         }
+
         Ok(Endpoints {
             file,
             stored,
@@ -242,27 +289,27 @@ impl Endpoints {
 
     /// Changes fields that are not persisted.
     pub fn update_volatile(&mut self, id: &EndpointId, change: impl FnOnce(&mut Endpoint)) {
-        if let Some(e) = self.stored.endpoints.get_mut(id) {
-            change(e);
+        if let Some(endpoint) = self.stored.endpoints.get_mut(id) {
+            change(endpoint);
         }
     }
 
     /// Applies a newer intent. Ports published without replacing a task become part of its origin.
     pub fn apply_intent<'a>(&mut self, intent: &Intent, ids: impl IntoIterator<Item = &'a EndpointId>) {
         for id in ids {
-            let Some(e) = self.get(id) else { continue };
-            let now = TaskOrigin::now(intent, e.service.as_ref(), e.slot);
-            let same = |now: &TaskOrigin| {
-                e.origin
-                    .as_ref()
-                    .is_none_or(|origin| origin.generation == now.generation)
+            let Some(endpoint) = self.get(id) else { continue };
+            let Some(mut current) = endpoint.current_origin(intent) else {
+                continue;
             };
-            if let Some(mut now) = now.filter(same) {
-                // A new health check applies only once the runner knows it.
-                now.has_health_check &= e.origin.as_ref().is_none_or(|origin| origin.has_health_check);
-                if e.origin.as_ref() != Some(&now) {
-                    self.update_volatile(id, |e| e.origin = Some(now));
+            if let Some(origin) = &endpoint.origin {
+                if origin.generation != current.generation {
+                    continue;
                 }
+                // A new health check applies only once the runner knows it.
+                current.has_health_check &= origin.has_health_check;
+            }
+            if endpoint.origin.as_ref() != Some(&current) {
+                self.update_volatile(id, |endpoint| endpoint.origin = Some(current));
             }
         }
     }
@@ -270,11 +317,11 @@ impl Endpoints {
     /// Updates `served` after [`Endpoint::listening`] was refreshed.
     pub fn update_served<'a>(&mut self, intent: &Intent, ids: impl IntoIterator<Item = &'a EndpointId>) {
         for id in ids {
-            let Some(e) = self.get(id) else { continue };
-            let ended = e.listening.is_empty() || e.running == Some(false);
-            let served = !ended && (e.served || e.state(intent) == EndpointState::Ready);
-            if e.served != served {
-                self.update_volatile(id, |e| e.served = served);
+            let Some(endpoint) = self.get(id) else { continue };
+            let ended = endpoint.listening.is_empty() || endpoint.running == Some(false);
+            let served = !ended && (endpoint.served || endpoint.state(intent) == EndpointState::Ready);
+            if endpoint.served != served {
+                self.update_volatile(id, |endpoint| endpoint.served = served);
             }
         }
     }
@@ -283,9 +330,9 @@ impl Endpoints {
     pub fn restore_served<'a>(&mut self, rows: impl IntoIterator<Item = (&'a RowKey, &'a model::Shared<Row>)>) {
         for (key, row) in rows {
             if let (RowKey::Endpoint(id), RowBody::Endpoint(row)) = (key, &row.body) {
-                self.update_volatile(id, |e| {
-                    e.served = row.state == EndpointState::Ready;
-                    e.names = task_names::of_row(row, &e.extras.aliases);
+                self.update_volatile(id, |endpoint| {
+                    endpoint.served = row.state == EndpointState::Ready;
+                    endpoint.names = task_names::from_row(row, &endpoint.extras.aliases);
                 });
             }
         }
@@ -294,39 +341,33 @@ impl Endpoints {
     /// Lowest free offset of a network in this node's blocks.
     pub fn free_offset(&self, intent: &Intent, me: NodeId, vni: Vni) -> Result<u32, NoAddress> {
         let now = unix_secs();
-        let taken: BTreeSet<u32> = self
-            .stored
-            .endpoints
+        let attached = self
+            .all()
             .values()
-            .filter(|e| e.vni == vni)
-            .map(|e| e.offset)
-            .chain(
-                self.stored
-                    .quarantined
-                    .iter()
-                    .filter(|(v, _, until)| *v == vni && *until > now)
-                    .map(|(_, o, _)| *o),
-            )
-            .collect();
+            .filter(|endpoint| endpoint.vni == vni)
+            .map(|endpoint| endpoint.offset);
+        let quarantined = self
+            .stored
+            .quarantined
+            .iter()
+            .filter(|hold| hold.vni == vni && hold.is_active(now))
+            .map(|hold| hold.offset);
+        let taken: BTreeSet<u32> = attached.chain(quarantined).collect();
+
         let space = AddressSpace::of(intent, vni).ok_or(NoAddress::NeedBlock)?;
-        let blocks = intent
-            .blocks
-            .get(&vni)
-            .into_iter()
-            .flatten()
-            .filter(|(_, owner)| **owner == me);
+        let blocks = intent.blocks.get(&vni).into_iter().flatten();
         blocks
-            .filter(|(k, _)| self.may_use_block(intent, me, vni, **k))
-            .flat_map(|(k, _)| space.dynamic_in(*k))
-            .find(|o| !taken.contains(o))
+            .filter(|(block, owner)| **owner == me && self.may_use_block(intent, me, vni, **block))
+            .flat_map(|(block, _)| space.dynamic_in(*block))
+            .find(|offset| !taken.contains(offset))
             .ok_or(NoAddress::NeedBlock)
     }
 
     /// An endpoint, followed by its secondary endpoints.
     pub fn group(&self, id: &EndpointId) -> BTreeMap<EndpointId, Endpoint> {
         let all = self.stored.endpoints.iter();
-        all.filter(|(other, e)| *other == id || e.primary.as_ref() == Some(id))
-            .map(|(id, e)| (id.clone(), e.clone()))
+        all.filter(|(other, endpoint)| *other == id || endpoint.primary.as_ref() == Some(id))
+            .map(|(id, endpoint)| (id.clone(), endpoint.clone()))
             .collect()
     }
 
@@ -338,15 +379,16 @@ impl Endpoints {
             self.stored.endpoints.extend(group);
             return Ok(());
         }
-        let mut before = Vec::new();
-        for (id, e) in group {
-            before.push((id.clone(), self.stored.endpoints.insert(id, e)));
+
+        let mut previous = Vec::new();
+        for (id, endpoint) in group {
+            previous.push((id.clone(), self.stored.endpoints.insert(id, endpoint)));
         }
         self.save().inspect_err(|_| {
             // Roll memory back to match the disk.
-            for (id, e) in before {
-                match e {
-                    Some(e) => self.stored.endpoints.insert(id, e),
+            for (id, endpoint) in previous {
+                match endpoint {
+                    Some(endpoint) => self.stored.endpoints.insert(id, endpoint),
                     None => self.stored.endpoints.remove(&id),
                 };
             }
@@ -355,42 +397,52 @@ impl Endpoints {
 
     /// The new extras, if the endpoints differ from the table in nothing else.
     fn extras_change(&self, group: &BTreeMap<EndpointId, Endpoint>) -> Option<ExtrasChange> {
-        let change = |(id, new): (&EndpointId, &Endpoint)| {
-            let mut old = self.get(id)?.clone();
-            old.extras.clone_from(&new.extras);
-            (old == *new).then(|| (id.clone(), old.extras))
-        };
-        group.iter().map(change).collect()
+        let mut change = ExtrasChange::new();
+        for (id, new) in group {
+            let mut patched = self.get(id)?.clone();
+            patched.extras.clone_from(&new.extras);
+            if patched != *new {
+                return None;
+            }
+            change.insert(id.clone(), patched.extras);
+        }
+        Some(change)
     }
 
     /// Applies a runner's report to each endpoint of the task. Returns whether anything changed.
     pub fn record_status(&mut self, intent: &Intent, id: &EndpointId, status: &TaskStatus) -> std::io::Result<bool> {
-        let (running, healthy) = (status.state == TaskState::Running, status.health);
+        let running = Some(status.state == TaskState::Running);
         let task = id.slot();
-        let of_task = |(key, e): &(&EndpointId, &Endpoint)| {
-            let placement = e.service.as_ref().zip(e.slot);
-            *key == id
-                || e.primary.as_ref() == Some(id)
-                || task
-                    .as_ref()
-                    .is_some_and(|(name, slot)| placement == Some((name, *slot)))
-        };
         let mut changed = false;
         let mut must_save = false;
-        for (key, _) in self.all().clone().iter().filter(of_task) {
-            let Some(e) = self.stored.endpoints.get_mut(key) else {
+        for (key, candidate) in &self.all().clone() {
+            let is_in_group = key == id || candidate.primary.as_ref() == Some(id);
+            let is_in_slot = task.as_ref().is_some_and(|(service, slot)| {
+                candidate.service.as_ref() == Some(service) && candidate.slot == Some(*slot)
+            });
+            if !is_in_group && !is_in_slot {
+                continue;
+            }
+            let Some(endpoint) = self.stored.endpoints.get_mut(key) else {
                 continue;
             };
-            changed |= (e.running, e.healthy) != (Some(running), healthy);
-            must_save |= e.healthy != healthy;
-            (e.running, e.healthy) = (Some(running), healthy);
+
+            let health_changed = endpoint.healthy != status.health;
+            changed |= health_changed || endpoint.running != running;
+            must_save |= health_changed;
+            endpoint.running = running;
+            endpoint.healthy = status.health;
+
             // The task may have adopted the slot's current spec without a restart.
-            let now = TaskOrigin::now(intent, e.service.as_ref(), e.slot);
-            if let Some(now) = now.filter(|now| now.generation == status.generation && e.origin.as_ref() != Some(now)) {
-                e.origin = Some(now);
+            if let Some(current) = endpoint.current_origin(intent)
+                && current.generation == status.generation
+                && endpoint.origin.as_ref() != Some(&current)
+            {
+                endpoint.origin = Some(current);
                 changed = true;
             }
         }
+
         if must_save {
             self.save()?;
         }
@@ -400,10 +452,10 @@ impl Endpoints {
     /// Gives the endpoints of a task the names that its runner's report implies. Returns whether they changed.
     pub fn record_names(&mut self, intent: &Intent, me: NodeId, id: &EndpointId, status: &TaskStatus) -> bool {
         let mut changed = false;
-        for (key, e) in self.group(id) {
-            let names = task_names::of_report(intent, me, &e, status);
-            if e.names != names {
-                self.update_volatile(&key, |e| e.names = names);
+        for (key, endpoint) in self.group(id) {
+            let names = task_names::from_report(intent, me, &endpoint, status);
+            if endpoint.names != names {
+                self.update_volatile(&key, |endpoint| endpoint.names = names);
                 changed = true;
             }
         }
@@ -418,6 +470,7 @@ impl Endpoints {
         if group.is_empty() {
             return Ok(group);
         }
+
         let quarantined = self.stored.quarantined.clone();
         self.remove_from_memory(&group);
         if let Err(e) = self.save() {
@@ -430,19 +483,27 @@ impl Endpoints {
 
     fn remove_from_memory(&mut self, group: &BTreeMap<EndpointId, Endpoint>) {
         let now = unix_secs();
-        self.stored.quarantined.retain(|(_, _, until)| *until > now);
-        for (id, e) in group {
+        self.stored.quarantined.retain(|hold| hold.is_active(now));
+        for (id, endpoint) in group {
             self.stored.endpoints.remove(id);
-            self.stored
-                .quarantined
-                .push((e.vni, e.offset, now + QUARANTINE.as_secs()));
+            self.stored.quarantined.push(AddressHold {
+                vni: endpoint.vni,
+                offset: endpoint.offset,
+                until: now + QUARANTINE.as_secs(),
+            });
         }
     }
 
-    /// Removes the endpoints of tasks whose namespaces a reboot has taken. Their runners attach those that still belong here.
+    /// Removes the endpoints of tasks whose namespaces were lost in a reboot. Their runners attach those again
+    /// that still belong on this node.
     pub(crate) fn remove_lost_tasks(&mut self) -> std::io::Result<()> {
-        let is_lost = |e: &Endpoint| e.slot.is_some() && e.owns_netns && matches!(e.netns.try_exists(), Ok(false));
-        let lost = self.all().iter().filter(|(_, e)| e.primary.is_none() && is_lost(e));
+        let is_lost = |endpoint: &Endpoint| {
+            endpoint.slot.is_some() && endpoint.owns_netns && matches!(endpoint.netns.try_exists(), Ok(false))
+        };
+        let lost = self
+            .all()
+            .iter()
+            .filter(|(_, endpoint)| endpoint.primary.is_none() && is_lost(endpoint));
         let lost: BTreeMap<_, _> = lost.flat_map(|(id, _)| self.group(id)).collect();
         if lost.is_empty() {
             return Ok(());
@@ -452,6 +513,7 @@ impl Endpoints {
     }
 
     fn save(&mut self) -> std::io::Result<()> {
+        // If the write fails, the journal stays disabled, because the epoch on disk is then unknown.
         self.extras_log.reset(None);
         self.stored.epoch = Some(rand::random());
         let bytes = self.encoding.encode(&self.stored).map_err(std::io::Error::other)?;
@@ -462,7 +524,17 @@ impl Endpoints {
 }
 
 impl Endpoint {
-    /// The number by which the policy program's guard names this endpoint. Another holder of `id` has another number.
+    fn find_service<'a>(&self, intent: &'a Intent) -> Option<&'a Service> {
+        intent.services.get(self.service.as_ref()?)
+    }
+
+    /// The origin of a task that would start in this endpoint's slot now.
+    fn current_origin(&self, intent: &Intent) -> Option<TaskOrigin> {
+        TaskOrigin::now(intent, self.service.as_ref(), self.slot)
+    }
+
+    /// The number that identifies this endpoint in the kernel's policy maps. It also covers the address and
+    /// the namespace, to tell this endpoint from another that reuses `id`.
     pub fn guard_number(&self, id: &EndpointId) -> u64 {
         policy::identity::of(format_args!(
             "{id} {} {} {}",
@@ -494,18 +566,19 @@ impl Endpoint {
     pub fn mapped_ports(&self) -> impl Iterator<Item = (u16, PortMapping)> {
         self.attachment
             .iter()
-            .flat_map(|a| &a.ports)
+            .flat_map(|attachment| &attachment.ports)
             .map(|(number, port)| (*number, *port))
     }
 
     /// Whether its slot should run another generation by now.
     pub fn is_outdated(&self, intent: &Intent) -> bool {
-        let now = TaskOrigin::now(intent, self.service.as_ref(), self.slot);
-        now.zip(self.origin.as_ref())
-            .is_some_and(|(now, origin)| now.generation != origin.generation)
+        self.current_origin(intent)
+            .zip(self.origin.as_ref())
+            .is_some_and(|(current, origin)| current.generation != origin.generation)
     }
 
-    /// Joins the health set for the endpoint with that of its task. Either can take it out of use.
+    /// Combines the health set for the endpoint with that of its task. It is `false` if either is, and `None`
+    /// if neither is known.
     pub fn health(&self) -> Option<bool> {
         self.healthy.into_iter().chain(self.extras.healthy).min()
     }
@@ -513,34 +586,36 @@ impl Endpoint {
     /// Whether the runner's reports allow traffic. If the service has a health check, one must have passed. A manually
     /// attached endpoint is checked by its owner, if at all.
     pub fn is_healthy(&self, intent: &Intent) -> bool {
-        let service = self.service.as_ref().and_then(|s| intent.services.get(s));
-        let needs_check = service.is_some_and(|s| match (&self.origin, self.slot) {
+        let service = self.find_service(intent);
+        let needs_check = service.is_some_and(|service| match (&self.origin, self.slot) {
             (Some(origin), _) => origin.has_health_check,
-            (None, Some(slot)) => s.template(slot).0.health.is_some(),
-            (None, None) => s.spec.health.is_some(),
+            (None, Some(slot)) => service.template(slot).0.health.is_some(),
+            (None, None) => service.spec.health.is_some(),
         });
-        self.running != Some(false) && self.health().unwrap_or(!needs_check || self.slot.is_none())
+        let healthy_by_default = !needs_check || self.slot.is_none();
+        self.running != Some(false) && self.health().unwrap_or(healthy_by_default)
     }
 
     /// Whether it listens on at least one published port, if its service requires that. Each other port waits for its
     /// own listener.
     pub fn serves(&self, intent: &Intent) -> bool {
-        let service = self.service.as_ref().and_then(|s| intent.services.get(s));
-        if service.is_some_and(|s| s.spec.ports_optional && s.spec.fields.https.is_empty()) {
+        let service = self.find_service(intent);
+        if service.is_some_and(|service| service.spec.ports_optional && service.spec.fields.https.is_empty()) {
             return true;
         }
-        let published = self.awaited(intent);
-        published.is_empty() || !published.is_disjoint(&self.listening) || (self.served && !self.listening.is_empty())
+        let expected = self.expected_ports(intent);
+        let still_serves = self.served && !self.listening.is_empty();
+        expected.is_empty() || !expected.is_disjoint(&self.listening) || still_serves
     }
 
     /// Whether it listens nowhere, or not on all published ports of its service.
     pub fn lacks_listener(&self, intent: &Intent) -> bool {
-        self.listening.is_empty() || !self.awaited(intent).is_subset(&self.listening)
+        self.listening.is_empty() || !self.expected_ports(intent).is_subset(&self.listening)
     }
 
-    /// The targets of its service's published ports, and of its routes of HTTPS.
-    pub(crate) fn awaited(&self, intent: &Intent) -> BTreeSet<(Proto, u16)> {
-        let service = self.service.as_ref().and_then(|s| intent.services.get(s));
+    /// The ports on which it should listen: the targets of its service's published ports and HTTPS routes.
+    pub(crate) fn expected_ports(&self, intent: &Intent) -> BTreeSet<(Proto, u16)> {
+        let service = self.find_service(intent);
         let mut ports = self.published(intent);
         ports.extend(service.into_iter().flat_map(cluster::view::routed_ports));
         ports
@@ -548,10 +623,13 @@ impl Endpoint {
 
     /// The target ports of its service's published ports.
     pub fn published(&self, intent: &Intent) -> BTreeSet<(Proto, u16)> {
-        let service = self.service.as_ref().and_then(|s| intent.services.get(s));
-        let ports = service.into_iter().flat_map(|s| s.ports.values().map(move |p| (s, p)));
-        ports
-            .filter_map(|(s, p)| Some((p.spec.proto, self.target(s, p)?)))
+        let Some(service) = self.find_service(intent) else {
+            return BTreeSet::new();
+        };
+        service
+            .ports
+            .values()
+            .filter_map(|port| Some((port.spec.proto, self.target(service, port)?)))
             .collect()
     }
 

@@ -1,4 +1,6 @@
-//! The process by which an endpoint was attached.
+//! Tracks the process whose id a client gave to attach an endpoint.
+//!
+//! Process ids are reused, so the start time and the boot id are stored with the id.
 
 use std::{
     io,
@@ -13,23 +15,24 @@ use tokio::io::{Interest, unix::AsyncFd};
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct EndpointProcess {
     pub(crate) pid: u32,
-    /// In clock ticks since boot.
+    /// The start time, in clock ticks since boot.
     start: u64,
     boot: String,
 }
 
 impl EndpointProcess {
-    /// Returns `Ok(None)` if no such process runs.
+    /// Looks up a running process. Returns `Ok(None)` if there is none with this id.
     pub(crate) fn identify(pid: u32) -> io::Result<Option<EndpointProcess>> {
         let boot = boot_id()?;
         let process = Process::open(pid).map_err(io::Error::other)?;
-        Ok(process.map(|p| EndpointProcess {
+        Ok(process.map(|process| EndpointProcess {
             pid,
-            start: p.start(),
+            start: process.start(),
             boot,
         }))
     }
 
+    /// Whether the process has certainly ended. Returns `false` if that cannot be determined.
     pub(crate) fn has_ended(&self) -> bool {
         matches!(self.pidfd(), Ok(None))
     }
@@ -47,11 +50,12 @@ impl EndpointProcess {
         Ok(())
     }
 
+    /// Opens a descriptor that becomes readable when the process exits. Returns `Ok(None)` if it is gone.
     fn pidfd(&self) -> io::Result<Option<OwnedFd>> {
         if boot_id()? != self.boot {
             return Ok(None);
         }
         let process = Process::find(self.pid, self.start).map_err(io::Error::other)?;
-        process.map(|p| p.as_fd().try_clone_to_owned()).transpose()
+        process.map(|process| process.as_fd().try_clone_to_owned()).transpose()
     }
 }

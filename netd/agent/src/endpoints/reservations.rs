@@ -1,6 +1,8 @@
 //! Holds addresses for endpoints whose namespaces do not exist yet.
 //!
-//! A reservation is a quarantine that an endpoint may end. So it expires by itself, and release 0.1 honours it.
+//! A reservation is stored as a *quarantine*, the period for which a freed address stays unused, except that a
+//! new endpoint may end it. So it expires by itself, and release 0.1 honours it. An address is given as its
+//! network's VNI and its offset in that network.
 
 use std::time::Duration;
 
@@ -8,42 +10,56 @@ use cluster::addresses::AddressSpace;
 use model::{EndpointId, Intent, NodeId, Vni, intent::BLOCK};
 use netd_util::clock::unix_secs;
 
-use super::Endpoints;
+use super::{AddressHold, Endpoints};
 
-/// Longer than a container takes to start.
-pub(crate) const RESERVATION: Duration = Duration::from_secs(120);
+/// How long a reservation lasts. This is longer than a container takes to start.
+pub(crate) const RESERVATION_LIFETIME: Duration = Duration::from_secs(120);
 
 impl Endpoints {
+    /// Reserves an address, drops expired entries, and saves the table.
     pub(crate) fn reserve(&mut self, vni: Vni, offset: u32) -> std::io::Result<()> {
         let now = unix_secs();
-        self.stored.quarantined.retain(|(_, _, until)| *until > now);
-        self.stored.reserved.retain(|(_, _, until)| *until > now);
-        let entry = (vni, offset, now + RESERVATION.as_secs());
-        self.stored.quarantined.push(entry);
-        self.stored.reserved.insert(entry);
+        self.stored.quarantined.retain(|hold| hold.is_active(now));
+        self.stored.reserved.retain(|hold| hold.is_active(now));
+
+        let hold = AddressHold {
+            vni,
+            offset,
+            until: now + RESERVATION_LIFETIME.as_secs(),
+        };
+        self.stored.quarantined.push(hold);
+        self.stored.reserved.insert(hold);
         self.save()
     }
 
+    /// Ends the reservation of an endpoint's address, if there is one.
+    ///
     /// Call this only once the attach has succeeded: a client may repeat a failed one with the same address.
     pub(crate) fn consume_reservation(&mut self, id: &EndpointId) -> std::io::Result<()> {
-        let address = self.get(id).map(|e| (e.vni, e.offset));
-        let other = |(vni, offset, _): &(Vni, u32, u64)| Some((*vni, *offset)) != address;
-        if self.stored.reserved.iter().all(other) {
+        let Some((vni, offset)) = self.get(id).map(|endpoint| (endpoint.vni, endpoint.offset)) else {
+            return Ok(());
+        };
+        if !self.stored.reserved.iter().any(|hold| hold.is_for(vni, offset)) {
             return Ok(());
         }
-        self.stored.reserved.retain(other);
-        self.stored.quarantined.retain(other);
+
+        self.stored.reserved.retain(|hold| !hold.is_for(vni, offset));
+        self.stored.quarantined.retain(|hold| !hold.is_for(vni, offset));
         self.save()
     }
 
-    /// Whether a new endpoint may take this address. After its reservation has expired, it must be free.
+    /// Whether a new endpoint may take this address: it is reserved, or free in one of this node's blocks.
     pub(crate) fn may_claim(&self, intent: &Intent, me: NodeId, vni: Vni, offset: u32) -> bool {
         let now = unix_secs();
-        let holds = |(v, o, until): &(Vni, u32, u64)| (*v, *o) == (vni, offset) && *until > now;
-        if self.all().values().any(|e| (e.vni, e.offset) == (vni, offset)) {
+        if self.endpoint_at(vni, offset).is_some() {
             return false;
         }
-        if self.stored.reserved.iter().any(holds) {
+        if self
+            .stored
+            .reserved
+            .iter()
+            .any(|hold| hold.is_for(vni, offset) && hold.is_active(now))
+        {
             return intent.address_holder(vni, offset) == Some(me);
         }
         self.may_use_block(intent, me, vni, offset / BLOCK)

@@ -1,18 +1,23 @@
-//! Uses the addresses that the log has granted to this node singly, and gives them up again.
+//! Uses the addresses that the managers have granted to this node singly, and gives them up again.
+//!
+//! Nodes normally get addresses in *blocks*. A network that runs short, or has fixed addresses, also has a
+//! *ledger* of single grants. The leader may then *recall* a block, and the node *splits* it: it keeps the
+//! addresses in use as single grants, and returns the rest. An address is an *offset* into its network.
+//! See `docs/design/addresses.md`.
 
 use std::time::Duration;
 
 use cluster::addresses::{self, AddressRequest, AddressSpace, InUse, SlotRule, Want};
-use model::{ApiError, Intent, NodeId, Vni, intent::BLOCK, ledger::Owner, reasons::Problem};
+use model::{ApiError, EndpointId, Intent, NodeId, Vni, intent::BLOCK, ledger::Owner, reasons::Problem};
 use netd_util::clock::unix_secs;
 
 use super::{Endpoint, Endpoints, LocalEndpoints};
 use crate::{dispatcher_client::DispatcherClient, local_view::LocalView};
 
 /// Interval of retries, and of checks for expired reservations.
-const RECHECK: Duration = Duration::from_secs(1);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Coalesces a burst of changes.
-const ROUNDS_APART: Duration = Duration::from_millis(20);
+const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Splits recalled blocks and returns unused addresses. Runs until it is dropped.
 pub(crate) async fn return_addresses(endpoints: &LocalEndpoints, view: &LocalView, to_manager: &DispatcherClient) {
@@ -26,51 +31,58 @@ pub(crate) async fn return_addresses(endpoints: &LocalEndpoints, view: &LocalVie
         // Without a manager to take it, an address stays usable here.
         let connected = *to_manager.connected().borrow();
         if connected {
-            let result = round(endpoints, view, to_manager).await;
-            endpoints.table().note_return(result);
+            let result = return_due_addresses(endpoints, view, to_manager).await;
+            endpoints.table().record_return_result(result);
         }
-        tokio::time::sleep(ROUNDS_APART).await;
+
+        tokio::time::sleep(MIN_ROUND_INTERVAL).await;
         tokio::select! {
             _ = intents.changed() => {}
             _ = changes.changed() => {}
-            () = tokio::time::sleep(RECHECK) => {}
+            () = tokio::time::sleep(RECHECK_INTERVAL) => {}
         }
     }
 }
 
-async fn round(endpoints: &LocalEndpoints, view: &LocalView, to_manager: &DispatcherClient) -> Result<(), ApiError> {
+async fn return_due_addresses(
+    endpoints: &LocalEndpoints,
+    view: &LocalView,
+    to_manager: &DispatcherClient,
+) -> Result<(), ApiError> {
     // A detach holds this lock until the kernel has dropped the address.
-    let turn = endpoints.lock_attach().await;
+    let attach_guard = endpoints.lock_attach().await;
     let due = endpoints
         .table()
-        .give_up(&view.intent(), view.me(), endpoints.is_asking());
-    drop(turn);
+        .give_up(&view.intent(), view.me(), endpoints.is_requesting_addresses());
+    drop(attach_guard);
+
     for (vni, request) in due.map_err(|e| ApiError::internal("the endpoints on disk", e))? {
         let revision = to_manager.request_addresses(vni, request).await?;
         let mut intents = view.intent_changes();
-        let _ = tokio::time::timeout(RECHECK, intents.wait_for(|now| now.revision >= revision)).await;
+        let _ = tokio::time::timeout(RECHECK_INTERVAL, intents.wait_for(|intent| intent.revision >= revision)).await;
     }
     Ok(())
 }
 
 impl Endpoint {
-    /// Whether the log took its address away while this node counted as dead.
+    /// Whether the managers took its address away while this node counted as dead.
     pub fn has_lost_address(&self, intent: &Intent, me: NodeId) -> bool {
         addresses::is_lost(intent, me, self.vni, self.offset, self.chosen_at)
     }
 
+    /// Returns which addresses its slot may have, or `None` if it has no slot or the intent lacks it.
+    fn slot_rule(&self, intent: &Intent, me: NodeId) -> Option<SlotRule> {
+        let space = AddressSpace::of(intent, self.vni)?;
+        SlotRule::on(intent, &space, me, self.service.as_ref()?, self.slot?)
+    }
+
     /// Whether its slot must have another address by now. A runner cannot see that in its assignment.
     pub(crate) fn lacks_fixed_address(&self, intent: &Intent, me: NodeId) -> bool {
-        let rule = || {
-            SlotRule::on(
-                intent,
-                &AddressSpace::of(intent, self.vni)?,
-                me,
-                self.service.as_ref()?,
-                self.slot?,
-            )
-        };
-        match rule().filter(|_| intent.revision >= self.chosen_at) {
+        // An older intent may not show the grant yet.
+        if intent.revision < self.chosen_at {
+            return false;
+        }
+        match self.slot_rule(intent, me) {
             None | Some(SlotRule::Dynamic) => false,
             Some(SlotRule::Keep) => !intent
                 .grant(self.vni, self.offset)
@@ -79,11 +91,12 @@ impl Endpoint {
         }
     }
 
+    /// Explains to the user that the endpoint has lost its address, if it has.
     pub(crate) fn address_problem(&self, intent: &Intent, me: NodeId) -> Option<Problem> {
-        let network = intent
-            .networks
-            .get(&self.network)
-            .filter(|_| self.has_lost_address(intent, me))?;
+        let network = intent.networks.get(&self.network)?;
+        if !self.has_lost_address(intent, me) {
+            return None;
+        }
         Some(Problem::new(
             format!(
                 "it lost the address {} while this node was away",
@@ -95,63 +108,87 @@ impl Endpoint {
 }
 
 impl Endpoints {
-    /// The offset for a new endpoint. `None`: ask a manager.
+    /// Chooses the offset for a new endpoint. Returns `Ok(None)` if a manager must grant one first, and fails
+    /// if another endpoint has the address that is required.
     pub(crate) fn choose(&self, intent: &Intent, me: NodeId, vni: Vni, want: &Want) -> Result<Option<u32>, ApiError> {
         let Some(space) = AddressSpace::of(intent, vni) else {
             return Ok(None);
         };
-        let user = |offset: u32| self.all().iter().find(|(_, e)| e.vni == vni && e.offset == offset);
-        let unless_used = |offset: u32| match user(offset) {
-            Some((id, _)) => Err(addresses::held(
-                &space,
-                offset,
-                &format!("the endpoint {id} on this node"),
-            )),
-            None => Ok(Some(offset)),
-        };
-        let singles = self.returned(vni).suitable(intent, &space, me, want);
-        let unused = || singles.iter().copied().filter(|offset| user(*offset).is_none());
-        let from_block = || self.free_offset(intent, me, vni).ok();
+        let granted = self.returned(vni).suitable(intent, &space, me, want);
+        let mut unused = granted
+            .iter()
+            .copied()
+            .filter(|offset| self.endpoint_at(vni, *offset).is_none());
+
         match want {
-            Want::Any => Ok(unused()
-                .find(|offset| !self.is_quarantined(vni, *offset))
-                .or_else(from_block)),
-            Want::At(offset) => {
-                let is_mine = !singles.is_empty() || self.may_use_block(intent, me, vni, offset / BLOCK);
-                Ok(unless_used(*offset)?.filter(|_| is_mine))
+            Want::Any => {
+                let single = unused.find(|offset| !self.is_quarantined(vni, *offset));
+                Ok(single.or_else(|| self.free_offset(intent, me, vni).ok()))
             }
-            Want::Task(service, slot) => match unused().next().or(singles.first().copied()) {
-                Some(offset) => unless_used(offset),
-                None => match SlotRule::on(intent, &space, me, service, *slot) {
-                    Some(SlotRule::Dynamic) | None => Ok(from_block()),
+            Want::At(offset) => {
+                self.check_unused(&space, *offset)?;
+                let is_ours = !granted.is_empty() || self.may_use_block(intent, me, vni, offset / BLOCK);
+                Ok(is_ours.then_some(*offset))
+            }
+            Want::Task(service, slot) => {
+                if let Some(offset) = unused.next().or(granted.first().copied()) {
+                    self.check_unused(&space, offset)?;
+                    return Ok(Some(offset));
+                }
+                match SlotRule::on(intent, &space, me, service, *slot) {
+                    Some(SlotRule::Dynamic) | None => Ok(self.free_offset(intent, me, vni).ok()),
                     Some(SlotRule::Keep | SlotRule::Listed(_)) => Ok(None),
-                },
-            },
+                }
+            }
         }
     }
 
-    fn note_return(&mut self, result: Result<(), ApiError>) {
-        let describe =
-            |e: ApiError| model::hint::inline(&format!("cannot return unused addresses: {}", e.message), &e.hint);
-        let failure = result.err().map(describe);
-        if let Some(new) = failure.as_ref().filter(|_| failure != self.return_failure) {
-            tracing::warn!("{new}");
+    /// Finds the endpoint that has an address.
+    pub(super) fn endpoint_at(&self, vni: Vni, offset: u32) -> Option<&EndpointId> {
+        self.all()
+            .iter()
+            .find(|(_, endpoint)| endpoint.vni == vni && endpoint.offset == offset)
+            .map(|(id, _)| id)
+    }
+
+    fn check_unused(&self, space: &AddressSpace<'_>, offset: u32) -> Result<(), ApiError> {
+        match self.endpoint_at(space.network.vni, offset) {
+            Some(id) => Err(addresses::held(
+                space,
+                offset,
+                &format!("the endpoint {id} on this node"),
+            )),
+            None => Ok(()),
+        }
+    }
+
+    fn record_return_result(&mut self, result: Result<(), ApiError>) {
+        let failure = result
+            .err()
+            .map(|e| model::hint::inline(&format!("cannot return unused addresses: {}", e.message), &e.hint));
+        if failure != self.return_failure
+            && let Some(message) = &failure
+        {
+            tracing::warn!("{message}");
         }
         self.return_failure = failure;
     }
 
     /// A problem for each endpoint that has lost its address, and one for a failed return.
     pub fn address_problems(&self, intent: &Intent, me: NodeId) -> Vec<String> {
-        let all = self.all().iter();
-        all.filter_map(|(id, e)| Some(format!("endpoint {id}: {}", e.address_problem(intent, me)?)))
-            .chain(
-                self.return_failure
-                    .clone()
-                    .filter(|_| !intent.fields.ledgers.is_empty()),
-            )
-            .collect()
+        let mut problems = Vec::new();
+        for (id, endpoint) in self.all() {
+            if let Some(problem) = endpoint.address_problem(intent, me) {
+                problems.push(format!("endpoint {id}: {problem}"));
+            }
+        }
+        if !intent.fields.ledgers.is_empty() {
+            problems.extend(self.return_failure.clone());
+        }
+        problems
     }
 
+    /// Whether this node owns the block, and has not begun to give it back.
     pub(super) fn may_use_block(&self, intent: &Intent, me: NodeId, vni: Vni, block: u32) -> bool {
         intent.blocks.get(&vni).and_then(|blocks| blocks.get(&block)) == Some(&me)
             && !self.stored.released.contains(&(vni, block))
@@ -163,29 +200,38 @@ impl Endpoints {
         self.stored
             .quarantined
             .iter()
-            .any(|(v, o, until)| (*v, *o) == (vni, offset) && *until > now)
+            .any(|hold| hold.is_for(vni, offset) && hold.is_active(now))
     }
 
     fn returned(&self, vni: Vni) -> addresses::Returned {
         self.stored.returned.get(&vni).cloned().unwrap_or_default()
     }
 
+    /// The reserved and attached offsets of a network, each with its task if it has one.
     fn in_use(&self, vni: Vni) -> InUse {
         let now = unix_secs();
         let reserved = self
             .stored
             .reserved
             .iter()
-            .filter(|(v, _, until)| *v == vni && *until > now);
-        let attached = self.all().values().filter(|e| e.vni == vni);
-        let attached = attached.map(|e| (e.offset, e.service.clone().zip(e.slot)));
-        reserved.map(|(_, offset, _)| (*offset, None)).chain(attached).collect()
+            .filter(|hold| hold.vni == vni && hold.is_active(now));
+        let attached = self.all().values().filter(|endpoint| endpoint.vni == vni);
+        let attached = attached.map(|endpoint| (endpoint.offset, endpoint.service.clone().zip(endpoint.slot)));
+        reserved.map(|hold| (hold.offset, None)).chain(attached).collect()
     }
 
-    /// The requests for a manager. What they give up is noted on disk when this returns.
-    fn give_up(&mut self, intent: &Intent, me: NodeId, is_asking: bool) -> std::io::Result<Vec<(Vni, AddressRequest)>> {
+    /// Decides what to give back, and returns the requests to send to a manager.
+    ///
+    /// The decision is saved first, so that a restarted netd does not use those addresses again.
+    fn give_up(
+        &mut self,
+        intent: &Intent,
+        me: NodeId,
+        is_requesting_addresses: bool,
+    ) -> std::io::Result<Vec<(Vni, AddressRequest)>> {
         let mut returned = self.stored.returned.clone();
         returned.retain(|vni, returned| intent.fields.ledgers.contains_key(vni) || returned.is_newer_than(intent));
+
         let mut due = Vec::new();
         for space in intent
             .fields
@@ -195,28 +241,33 @@ impl Endpoints {
         {
             let vni = space.network.vni;
             let in_use = self.in_use(vni);
-            let is_awaited = |offset| is_asking && !self.is_quarantined(vni, offset);
-            for request in returned
+            // A grant that has not been used yet may be the answer to a request under way.
+            let is_awaited = |offset| is_requesting_addresses && !self.is_quarantined(vni, offset);
+            let requests = returned
                 .entry(vni)
                 .or_default()
-                .give_up(intent, &space, me, &in_use, is_awaited)
-            {
-                // The log's quarantine takes over.
-                let is_given_up = |offset: &u32| match &request {
-                    AddressRequest::Split { block, .. } => offset / BLOCK == *block && !in_use.contains_key(offset),
-                    AddressRequest::Return(offsets) => offsets.contains_key(offset),
-                    AddressRequest::Take(_) => false,
-                };
+                .give_up(intent, &space, me, &in_use, is_awaited);
+            for request in requests {
+                // The managers quarantine returned addresses themselves.
                 self.stored
                     .quarantined
-                    .retain(|(v, offset, _)| *v != vni || !is_given_up(offset));
+                    .retain(|hold| hold.vni != vni || !gives_up_offset(&request, &in_use, hold.offset));
                 due.push((vni, request));
             }
         }
+
         if !due.is_empty() && returned != self.stored.returned {
             let before = std::mem::replace(&mut self.stored.returned, returned);
             self.save().inspect_err(|_| self.stored.returned = before)?;
         }
         Ok(due)
+    }
+}
+
+fn gives_up_offset(request: &AddressRequest, in_use: &InUse, offset: u32) -> bool {
+    match request {
+        AddressRequest::Split { block, .. } => offset / BLOCK == *block && !in_use.contains_key(&offset),
+        AddressRequest::Return(offsets) => offsets.contains_key(&offset),
+        AddressRequest::Take(_) => false,
     }
 }

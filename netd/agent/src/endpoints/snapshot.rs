@@ -1,4 +1,7 @@
 //! Finds the namespaces whose endpoints have changed, so that work for one task does not visit all others.
+//!
+//! A consumer keeps the [`EndpointSnapshot`] that it last handled. Comparing it with a newer one yields a
+//! [`Scope`]: the network namespaces to look at again.
 
 use std::{
     collections::BTreeMap,
@@ -9,14 +12,14 @@ use model::{EndpointId, Map};
 
 use super::Endpoint;
 
-/// Each path is compared with every one of a scope. For more than so many, visiting all is cheaper.
-const MANY_NAMESPACES: usize = 16;
+/// A scope is searched linearly, so beyond this size it is cheaper to visit all namespaces.
+const MAX_SCOPE_PATHS: usize = 16;
 
 /// This node's endpoints at one time. It shares its memory with the table.
 #[derive(Debug, Default)]
 pub struct EndpointSnapshot {
     pub endpoints: Map<EndpointId, Endpoint>,
-    /// See [`crate::datapath::Reconciled::attached`].
+    /// The index of each attached endpoint's interface on the host.
     pub devices: Map<EndpointId, u32>,
 }
 
@@ -30,20 +33,28 @@ pub enum Scope {
 impl EndpointSnapshot {
     /// The namespaces where an endpoint has come or gone, has another device, or `differs`.
     pub fn changed_since(&self, before: &EndpointSnapshot, differs: impl Fn(&Endpoint, &Endpoint) -> bool) -> Scope {
-        let changed = before.endpoints.diff(&self.endpoints).filter(|(_, was, is)| {
-            was.zip(*is)
-                .is_none_or(|(was, is)| was.netns != is.netns || differs(was, is))
-        });
-        let rewired = before
+        let changed = before
+            .endpoints
+            .diff(&self.endpoints)
+            .filter(|(_, old, new)| match (old, new) {
+                (Some(old), Some(new)) => old.netns != new.netns || differs(old, new),
+                _ => true,
+            });
+        let with_new_device = before
             .devices
             .diff(&self.devices)
             .filter_map(|(id, ..)| self.endpoints.get(id));
+
         let mut paths = Vec::new();
-        for e in changed.flat_map(|(_, was, is)| [was, is]).flatten().chain(rewired) {
-            if !paths.contains(&e.netns) {
-                paths.push(e.netns.clone());
+        for endpoint in changed
+            .flat_map(|(_, old, new)| [old, new])
+            .flatten()
+            .chain(with_new_device)
+        {
+            if !paths.contains(&endpoint.netns) {
+                paths.push(endpoint.netns.clone());
             }
-            if paths.len() > MANY_NAMESPACES {
+            if paths.len() > MAX_SCOPE_PATHS {
                 return Scope::All;
             }
         }
@@ -59,18 +70,21 @@ impl Scope {
     pub fn contains(&self, path: &Path) -> bool {
         match self {
             Scope::All => true,
-            Scope::Only(paths) => paths.iter().any(|one| last_byte(one) == last_byte(path) && one == path),
+            Scope::Only(paths) => paths
+                .iter()
+                .any(|listed| last_byte(listed) == last_byte(path) && listed == path),
         }
     }
 
-    /// Removes the entries of these namespaces, except those that `stay`.
-    pub fn retain<V>(&self, map: &mut BTreeMap<PathBuf, V>, stay: impl Fn(&Path) -> bool) {
+    /// Removes the entries of `map` that are in this scope, except those that `keep` accepts.
+    pub fn retain<V>(&self, map: &mut BTreeMap<PathBuf, V>, keep: impl Fn(&Path) -> bool) {
         match self {
-            Scope::All => map.retain(|path, _| stay(path)),
-            Scope::Only(paths) => paths
-                .iter()
-                .filter(|path| !stay(path))
-                .for_each(|path| _ = map.remove(path)),
+            Scope::All => map.retain(|path, _| keep(path)),
+            Scope::Only(paths) => {
+                for path in paths.iter().filter(|path| !keep(path)) {
+                    map.remove(path);
+                }
+            }
         }
     }
 
@@ -79,13 +93,14 @@ impl Scope {
         &self,
         all: &'a Map<EndpointId, Endpoint>,
     ) -> impl Iterator<Item = (&'a EndpointId, &'a Endpoint)> {
+        // An empty scope ends the walk at the first endpoint.
         all.iter()
             .take_while(|_| !self.is_empty())
-            .filter(|(_, e)| self.contains(&e.netns))
+            .filter(|(_, endpoint)| self.contains(&endpoint.netns))
     }
 }
 
-/// Tells most files apart, faster than their components do.
+/// A cheap first check for equality: most paths differ in their last byte, and `Path` compares by components.
 fn last_byte(file: &Path) -> Option<&u8> {
     file.as_os_str().as_encoded_bytes().last()
 }

@@ -1,4 +1,7 @@
 //! Derives the DNS names of a single task, which its endpoints announce as aliases.
+//!
+//! As in Docker, these are the container's name, its short id and its host name. They come from the status that
+//! the task's runner reports or, after a restart of netd, from the *row* that this node last gossiped.
 
 use cluster::{
     files::TaskContext,
@@ -12,21 +15,29 @@ use model::{
 
 use super::Endpoint;
 
-/// The names of the task behind `e`. The container's name comes first, because reverse queries get the first.
-pub(super) fn of_report(intent: &Intent, me: NodeId, e: &Endpoint, status: &TaskStatus) -> Aliases {
+/// Returns the names of the endpoint's task, which has none unless it is running.
+///
+/// The container's name comes first, because reverse queries get the first name.
+pub(super) fn from_report(intent: &Intent, me: NodeId, endpoint: &Endpoint, status: &TaskStatus) -> Aliases {
     let mut names = Aliases::default();
-    let service = e.service.as_ref().and_then(|name| intent.services.get_key_value(name));
-    let (Some((name, service)), Some(slot), TaskState::Running) = (service, e.slot, status.state) else {
+    let service = endpoint
+        .service
+        .as_ref()
+        .and_then(|name| intent.services.get_key_value(name));
+    let (Some((name, service)), Some(slot), TaskState::Running) = (service, endpoint.slot, status.state) else {
         return names;
     };
+
     let (spec, generation) = service.template(slot);
-    // The log has forgotten the specification of a task that waits for its replacement.
-    if ![0, generation].contains(&status.generation) {
-        return e.names.clone();
+    // The specification of a task that waits for its replacement is no longer known, so it keeps its names.
+    let is_outdated = status.generation != 0 && status.generation != generation;
+    if is_outdated {
+        return endpoint.names.clone();
     }
     if spec.run().host_network {
         return names;
     }
+
     let task = TaskContext {
         intent,
         service: name,
@@ -35,20 +46,25 @@ pub(super) fn of_report(intent: &Intent, me: NodeId, e: &Endpoint, status: &Task
         node: me,
         run: status.run.as_ref().map(|run| run.id.as_str()),
     };
-    let container = status.run.as_ref().filter(|_| spec.run().image.is_some());
-    let short_id = container.and_then(|run| run.container_id.get(..SHORT_ID));
+    let short_id = match &status.run {
+        Some(run) if spec.run().image.is_some() => run.container_id.get(..SHORT_ID),
+        _ => None,
+    };
     let wanted = [container_name(&task), short_id.map(str::to_owned), host_name(&task)];
     for name in wanted.into_iter().flatten() {
-        // A host name need not be a DNS name. Nobody can ask for such a one.
+        // A host name need not be a valid DNS name. No query could match it then, so it is skipped.
         let _ = names.add(&name);
     }
     names
 }
 
-/// The names in a row, without those that were set for its endpoint.
-pub(super) fn of_row(row: &EndpointRow, set: &Aliases) -> Aliases {
-    let mut names = row.slot.map(|_| row.extras.aliases.clone()).unwrap_or_default();
-    for name in set.names() {
+/// Recovers a task's names from its row, by removing the `explicit` aliases that a client has set.
+pub(super) fn from_row(row: &EndpointRow, explicit: &Aliases) -> Aliases {
+    if row.slot.is_none() {
+        return Aliases::default();
+    }
+    let mut names = row.extras.aliases.clone();
+    for name in explicit.names() {
         names.remove(name);
     }
     names
@@ -98,9 +114,9 @@ mod tests {
                 run: image.then(|| Box::new(run)),
                 ..TaskStatus::of(TaskState::Running)
             };
-            assert_eq!(of_report(&intent, NodeId(1), &e, &status).names().join(" "), wanted);
+            assert_eq!(from_report(&intent, NodeId(1), &e, &status).names().join(" "), wanted);
             status.state = TaskState::Failed;
-            assert_eq!(of_report(&intent, NodeId(1), &e, &status), Aliases::default());
+            assert_eq!(from_report(&intent, NodeId(1), &e, &status), Aliases::default());
         }
     }
 }

@@ -1,4 +1,7 @@
-//! Returns unused address blocks to the log.
+//! Returns unused address blocks to the managers.
+//!
+//! A *block* is a range of a network's addresses from which one node allocates. The *intent*, the cluster
+//! state that the managers replicate, lists each block's owner.
 //!
 //! A block is marked on disk before a manager is asked to take it. The mark stays until the intent has shown the block
 //! as gone for a while. So neither a lost answer nor a restart with an old view allocates an address twice.
@@ -32,25 +35,27 @@ struct UnusedBlocks {
     gone: BTreeMap<Block, Instant>,
 }
 
-/// Runs until it is dropped.
+/// Periodically returns the blocks that have been idle for long. Runs until it is dropped.
 pub(crate) async fn release_unused_blocks(endpoints: &LocalEndpoints, view: &LocalView, to_manager: &DispatcherClient) {
     let mut unused = UnusedBlocks::default();
-    let mut every = tokio::time::interval(CHECK_INTERVAL);
+    let mut ticks = tokio::time::interval(CHECK_INTERVAL);
     loop {
-        every.tick().await;
+        ticks.tick().await;
         let intent = view.intent();
         // Without a manager to take it back, setting a block aside would only waste it.
         if !*to_manager.connected().borrow() {
             continue;
         }
+
         let due = {
             // Do not run between an attach choosing an address and recording it.
-            let _turn = endpoints.lock_attach().await;
+            let _attach_guard = endpoints.lock_attach().await;
             endpoints
                 .table()
                 .release(&mut unused, &intent, view.me(), Instant::now())
         };
         netd_config::failures::note("set unused address blocks aside", "df -h", &due);
+
         let mut returned = Ok(());
         for (vni, blocks) in due.unwrap_or_default() {
             returned = returned.and(to_manager.release_blocks(vni, blocks).await);
@@ -63,8 +68,8 @@ pub(crate) async fn release_unused_blocks(endpoints: &LocalEndpoints, view: &Loc
     }
 }
 
-/// The blocks that have been in a set for `duration`.
-fn in_set_for(
+/// Records in `since` when each block entered `set`, and returns those that have been in it for `duration`.
+fn track_durations(
     since: &mut BTreeMap<Block, Instant>,
     set: &BTreeSet<Block>,
     now: Instant,
@@ -74,11 +79,42 @@ fn in_set_for(
     for block in set {
         since.entry(*block).or_insert(now);
     }
-    let is_due = |(_, then): &(&Block, &Instant)| now.duration_since(**then) >= duration;
-    since.iter().filter(is_due).map(|(block, _)| *block).collect()
+    since
+        .iter()
+        .filter(|(_, entered)| now.duration_since(**entered) >= duration)
+        .map(|(block, _)| *block)
+        .collect()
+}
+
+fn owned_blocks(intent: &Intent, me: NodeId) -> BTreeSet<Block> {
+    let mut owned = BTreeSet::new();
+    for (vni, blocks) in intent.blocks.iter() {
+        for (number, owner) in blocks.iter() {
+            if *owner == me {
+                owned.insert((*vni, *number));
+            }
+        }
+    }
+    owned
 }
 
 impl Endpoints {
+    /// The blocks that contain an attached or quarantined address.
+    fn used_blocks(&self) -> BTreeSet<Block> {
+        let now = unix_secs();
+        let attached = self
+            .all()
+            .values()
+            .map(|endpoint| (endpoint.vni, endpoint.offset / BLOCK));
+        let quarantined = self
+            .stored
+            .quarantined
+            .iter()
+            .filter(|hold| hold.is_active(now))
+            .map(|hold| (hold.vni, hold.offset / BLOCK));
+        attached.chain(quarantined).collect()
+    }
+
     /// Marks blocks unused for [`RELEASE_AFTER`] as released, and forgets those already returned. Returns the released
     /// blocks that the intent still lists, to report to a manager. Changes nothing if the disk write fails.
     fn release(
@@ -88,26 +124,16 @@ impl Endpoints {
         me: NodeId,
         now: Instant,
     ) -> std::io::Result<BTreeMap<Vni, BTreeSet<u32>>> {
-        let blocks = intent
-            .blocks
-            .iter()
-            .flat_map(|(vni, all)| all.iter().map(|(k, owner)| (*vni, *k, *owner)));
-        let mine: BTreeSet<Block> = blocks
-            .filter(|(_, _, owner)| *owner == me)
-            .map(|(vni, k, _)| (vni, k))
-            .collect();
-        let at = unix_secs();
-        let quarantined = self.stored.quarantined.iter().filter(|(_, _, until)| *until > at);
-        let used = self.stored.endpoints.values().map(|e| (e.vni, e.offset));
-        let used = used.chain(quarantined.map(|(vni, offset, _)| (*vni, *offset)));
-        let used: BTreeSet<Block> = used.map(|(vni, offset)| (vni, offset / BLOCK)).collect();
-        let idle = mine.difference(&used).copied().collect();
-        let gone = self.stored.released.difference(&mine).copied().collect();
+        let owned = owned_blocks(intent, me);
+        let used = self.used_blocks();
+        let idle = owned.difference(&used).copied().collect();
+        let gone = self.stored.released.difference(&owned).copied().collect();
+
         let before = self.stored.released.clone();
         self.stored
             .released
-            .extend(in_set_for(&mut unused.unused, &idle, now, RELEASE_AFTER));
-        let confirmed = in_set_for(&mut unused.gone, &gone, now, UNMARK_AFTER);
+            .extend(track_durations(&mut unused.unused, &idle, now, RELEASE_AFTER));
+        let confirmed = track_durations(&mut unused.gone, &gone, now, UNMARK_AFTER);
         self.stored.released.retain(|block| !confirmed.contains(block));
         if self.stored.released != before
             && let Err(e) = self.save()
@@ -115,11 +141,12 @@ impl Endpoints {
             self.stored.released = before;
             return Err(e);
         }
-        let mut out: BTreeMap<Vni, BTreeSet<u32>> = BTreeMap::new();
-        for (vni, k) in self.stored.released.intersection(&mine) {
-            out.entry(*vni).or_default().insert(*k);
+
+        let mut by_network: BTreeMap<Vni, BTreeSet<u32>> = BTreeMap::new();
+        for (vni, number) in self.stored.released.intersection(&owned) {
+            by_network.entry(*vni).or_default().insert(*number);
         }
-        Ok(out)
+        Ok(by_network)
     }
 }
 

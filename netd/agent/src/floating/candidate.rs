@@ -1,4 +1,9 @@
-//! Performs the election of one address on this host's link.
+//! Does the I/O for this node's part in the election of one floating address.
+//!
+//! A *floating address* is held by one node at a time, and the other nodes on its link are *standbys*. They
+//! elect the holder with ARP or neighbour discovery, and gossip their states as *rows*. A *handicap* is a fault
+//! that makes a node a worse holder. [`Election`] decides, and [`Candidate`] feeds it with packets and performs
+//! its actions. See `docs/design/floating-addresses.md`.
 
 use std::{
     cell::RefCell,
@@ -28,25 +33,28 @@ use super::{
     port_probe::PortProbe,
 };
 
-/// Machines that one round asks, once the usual one is silent.
-const WITNESSES: usize = 8;
+/// How many neighbours one round asks, once the last responsive one has fallen silent.
+const NEIGHBOURS_PER_ROUND: usize = 8;
 /// How long a node that could not add the address leaves it to others.
-const RETRY: Duration = Duration::from_secs(10);
+const REFUSAL_PAUSE: Duration = Duration::from_secs(10);
 
 /// The inputs of one tick.
 pub(super) struct Round<'a> {
     pub(super) now: Duration,
     pub(super) host: &'a HostLinks,
-    pub(super) at: Attachment<'a>,
+    pub(super) link: Attachment<'a>,
     pub(super) me: NodeId,
     pub(super) intent: &'a Arc<Intent>,
     pub(super) facts: &'a Arc<Facts>,
-    /// The members that SWIM does not suspect.
+    /// The nodes that gossip's failure detector does not suspect.
     pub(super) answering: &'a BTreeSet<NodeId>,
     pub(super) peers: Peers,
+    /// Whether the data path serves the published ports on the address.
     pub(super) serves: bool,
+    /// Whether this node has been asked to pass its addresses to standbys.
     pub(super) hands_over: bool,
-    /// The neighbours that any address has asked in this tick, with their devices. All addresses hear an answer.
+    /// The neighbours that were queried in this tick, with their devices. All candidates hear the answer, so
+    /// each neighbour is asked only once.
     pub(super) asked: &'a RefCell<BTreeSet<(u32, IpAddr)>>,
 }
 
@@ -63,7 +71,7 @@ pub(super) struct Candidate {
     /// The last row, to log its changes.
     row: Option<AddressRow>,
     /// The neighbour that was heard last.
-    witness: Option<IpAddr>,
+    last_neighbour: Option<IpAddr>,
     /// When and why the kernel refused the address.
     refusal: Option<(Duration, String)>,
 }
@@ -80,49 +88,58 @@ impl Candidate {
             probe: None,
             row: None,
             has_taken: false,
-            witness: None,
+            last_neighbour: None,
             refusal: None,
         })
     }
 
-    /// Returns this node's row.
+    /// Advances the election, and returns the row that this node should gossip.
     pub(super) fn tick(&mut self, rtnl: &mut Rtnl, round: &Round<'_>) -> Result<AddressRow, RtnlError> {
-        self.refusal.take_if(|(at, _)| round.now >= *at + RETRY);
+        self.refusal
+            .take_if(|(refused_at, _)| round.now >= *refused_at + REFUSAL_PAUSE);
         let handicaps = self
             .handicaps
             .follow(round.now, round.me, self.address, round.intent, round.facts);
         let outdated_holder = self.watch_stopped_holder(round, &handicaps);
         let local = LocalLink {
-            mac: round.at.mac,
-            own: round.at.own,
-            holds: round
-                .host
-                .floating
-                .iter()
-                .any(|a| (a.index, a.net.addr()) == (self.device, self.address)),
+            mac: round.link.mac,
+            own: round.link.own,
+            holds: round.host.has_floating(self.device, self.address),
             serves: round.serves,
             hands_over: round.hands_over,
             fault: self.fault(round),
             handicaps,
             outdated_holder: outdated_holder.as_ref().map(|holder| holder.mac),
         };
+
         let heard = self.receive(round.host);
         let actions = self.election.tick(round.now, &local, &round.peers, &heard);
         self.has_taken = actions.contains(&ElectionAction::Take);
-        if let Some(OutdatedHolder { mac, reason }) = outdated_holder.filter(|_| self.has_taken) {
+        if self.has_taken
+            && let Some(OutdatedHolder { mac, reason }) = outdated_holder
+        {
             tracing::warn!(address = %self.address, "displacing the holder {mac}: its netd is down, and {reason}");
         }
         for action in actions {
             self.perform(rtnl, round, action)?;
         }
+
         let row = self.election.row(&local);
         if self.row.replace(row.clone()).as_ref() != Some(&row) {
             let _span = tracing::debug_span!(target: DECISIONS, "election", address = %self.address).entered();
-            tracing::debug!(target: DECISIONS, obstacle = row.obstacle, hands_over = round.hands_over, peers = ?round.peers, "{:?}", row.state);
+            tracing::debug!(
+                target: DECISIONS,
+                obstacle = row.obstacle,
+                hands_over = round.hands_over,
+                peers = ?round.peers,
+                "{:?}",
+                row.state
+            );
         }
         Ok(row)
     }
 
+    /// Probes a holder whose netd is stopped. Returns it if its kernel no longer serves the address properly.
     fn watch_stopped_holder(&mut self, round: &Round<'_>, handicaps: &Handicaps) -> Option<OutdatedHolder> {
         if let Some(probe) = &mut self.probe
             && let Some(is_answered) = probe.poll()
@@ -146,9 +163,10 @@ impl Candidate {
         self.stopped_holder.follow(round.now, self.address, &view)
     }
 
+    /// Returns why this node cannot hold the address, if it cannot.
     fn fault(&self, round: &Round<'_>) -> Option<String> {
-        if !round.at.device.carrier {
-            return Some(format!("{} has no carrier", round.at.device.name));
+        if !round.link.device.carrier {
+            return Some(format!("{} has no carrier", round.link.device.name));
         }
         if let Some(device) = round.host.configured_on(self.address) {
             return Some(format!("another program has put the address on {device}"));
@@ -156,18 +174,19 @@ impl Candidate {
         self.refusal.as_ref().map(|(_, why)| why.clone())
     }
 
+    /// Reads and classifies the packets that other machines have sent since the last tick.
     fn receive(&mut self, host: &HostLinks) -> Vec<Heard> {
-        let of_others = self.socket.receive().filter(|(from, _)| !host.is_own(*from));
-        let heard = of_others.map(|(from, message)| match message {
+        let from_others = self.socket.receive().filter(|(from, _)| !host.is_own(*from));
+        let heard = from_others.map(|(from, message)| match message {
             _ if message.senders_address() == Some(self.address) => Heard::Holder(from),
             NeighbourMessage::Probes(address) if address == self.address => Heard::Claim(from),
             NeighbourMessage::Probes(_) => Heard::Other,
             NeighbourMessage::Asks { own, target } if target == self.address => {
-                self.witness = Some(own);
+                self.last_neighbour = Some(own);
                 Heard::Query
             }
             NeighbourMessage::Has(own) | NeighbourMessage::Asks { own, .. } => {
-                self.witness = Some(own);
+                self.last_neighbour = Some(own);
                 Heard::Other
             }
         });
@@ -176,54 +195,68 @@ impl Candidate {
 
     fn perform(&mut self, rtnl: &mut Rtnl, round: &Round<'_>, action: ElectionAction) -> Result<(), RtnlError> {
         let address = self.address;
-        let query = |target| NeighbourPacket::query(round.at.mac, round.at.own, target);
+        let query = |target| NeighbourPacket::query(round.link.mac, round.link.own, target);
         match action {
             ElectionAction::Query => self.send(&query(address)),
-            ElectionAction::Claim => self.send(&NeighbourPacket::probe(round.at.mac, address)),
+            ElectionAction::Claim => self.send(&NeighbourPacket::probe(round.link.mac, address)),
             ElectionAction::Announce(mac) => self.send(&NeighbourPacket::announcement(mac, address)),
             ElectionAction::AskNeighbours { unanswered } => {
-                for witness in self.witnesses(rtnl, round, unanswered as usize)? {
-                    if round.asked.borrow_mut().insert((self.device, witness)) {
-                        self.send(&query(witness));
+                for neighbour in self.neighbours_to_ask(rtnl, round, unanswered as usize)? {
+                    if round.asked.borrow_mut().insert((self.device, neighbour)) {
+                        self.send(&query(neighbour));
                     }
                 }
             }
             ElectionAction::Take => match rtnl.add_floating_address(self.device, address) {
-                Ok(()) => tracing::info!(%address, device = round.at.device.name, "took the cluster's address"),
+                Ok(()) => tracing::info!(%address, device = round.link.device.name, "took the cluster's address"),
                 Err(e) => self.refusal = Some((round.now, format!("it cannot add the address: {:.200}", chain(&e)))),
             },
             ElectionAction::Release { why } => {
-                rtnl.remove_floating_addresses(|a| a.net.addr() == address)?;
+                rtnl.remove_floating_addresses(|entry| entry.net.addr() == address)?;
                 tracing::info!(%address, "released the cluster's address: {why}");
             }
         }
         Ok(())
     }
 
-    /// A failure is a lost packet to the election, which reports a silent link.
+    /// Sends a packet. A failure is only logged: the election treats it as loss, and reports a silent link.
     fn send(&self, packet: &NeighbourPacket) {
         if let Err(e) = self.socket.send(packet) {
             tracing::debug!(address = %self.address, "cannot send on the address's link: {e}");
         }
     }
 
-    /// The machines to ask: a router, and in turn the other nodes and all that the kernel knows.
-    fn witnesses(&self, rtnl: &mut Rtnl, round: &Round<'_>, unanswered: usize) -> Result<BTreeSet<IpAddr>, RtnlError> {
-        if let (Some(witness), 0) = (self.witness, unanswered) {
-            return Ok([witness].into());
+    /// Chooses whom to query for proof that the link works, after `unanswered` rounds without a reply.
+    ///
+    /// The last responsive neighbour suffices while it answers. Otherwise a router is asked too, and a
+    /// rotating share of the other nodes and of the kernel's neighbour table.
+    fn neighbours_to_ask(
+        &self,
+        rtnl: &mut Rtnl,
+        round: &Round<'_>,
+        unanswered: usize,
+    ) -> Result<BTreeSet<IpAddr>, RtnlError> {
+        if unanswered == 0
+            && let Some(neighbour) = self.last_neighbour
+        {
+            return Ok([neighbour].into());
         }
-        let fits = |a: &IpAddr| a.is_ipv4() == self.address.is_ipv4() && !a.is_multicast() && *a != round.at.own;
+
+        let is_eligible =
+            |ip: &IpAddr| ip.is_ipv4() == self.address.is_ipv4() && !ip.is_multicast() && *ip != round.link.own;
         let nodes = floating::rows(round.facts, self.address)
             .into_iter()
             .map(|(_, row)| row.own);
-        let neighbours = rtnl.neighbours()?.into_iter().filter(|n| n.index == self.device);
-        let all = Vec::from_iter(nodes.chain(neighbours.map(|n| n.address)).filter(fits));
-        let in_turn = all
-            .iter()
-            .copied()
-            .cycle()
-            .skip(unanswered * WITNESSES % all.len().max(1));
-        let router = round.host.gateways(self.device).find(fits);
-        Ok(in_turn.take(WITNESSES).chain(router).chain(self.witness).collect())
+        let neighbours = rtnl
+            .neighbours()?
+            .into_iter()
+            .filter(|neighbour| neighbour.index == self.device)
+            .map(|neighbour| neighbour.address);
+        let known = Vec::from_iter(nodes.chain(neighbours).filter(is_eligible));
+
+        let start = unanswered * NEIGHBOURS_PER_ROUND % known.len().max(1);
+        let share = known.iter().copied().cycle().skip(start).take(NEIGHBOURS_PER_ROUND);
+        let router = round.host.gateways(self.device).find(is_eligible);
+        Ok(share.chain(router).chain(self.last_neighbour).collect())
     }
 }

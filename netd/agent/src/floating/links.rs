@@ -1,4 +1,6 @@
 //! Finds the device on whose link a floating address lies.
+//!
+//! A *floating address* belongs to the cluster, and moves between the nodes that share its Ethernet link.
 
 use std::net::IpAddr;
 
@@ -13,15 +15,18 @@ use netd_rpc::message::NodeAnswer;
 /// This host's devices at one moment.
 pub(super) struct HostLinks {
     links: Vec<Link>,
+    /// The host's addresses, without the floating ones.
     own: Vec<Address>,
+    /// The routes that netd did not create.
     routes: Vec<Route>,
     pub(super) floating: Vec<Address>,
 }
 
-/// This host's place on an address's link.
+/// How this host is connected to the link of a floating address.
 pub(super) struct Attachment<'a> {
     pub(super) device: &'a Link,
     pub(super) mac: Mac,
+    /// The host's own address on that link.
     pub(super) own: IpAddr,
     subnet: IpNet,
 }
@@ -38,39 +43,53 @@ impl HostLinks {
         })
     }
 
-    /// The Ethernet device with the narrowest subnet around `address`. Routes count, since DHCPv6 assigns a /128.
+    /// Finds the Ethernet device with the narrowest subnet around `address`, preferring those with a carrier.
+    ///
+    /// On-link routes count as subnets too, because DHCPv6 assigns addresses as a /128.
     pub(super) fn attachment(&self, address: IpAddr) -> Option<Attachment<'_>> {
-        let direct = self.routes.iter().filter(|r| r.via.is_none() && r.to.prefix_len() > 0);
+        let direct = self
+            .routes
+            .iter()
+            .filter(|route| route.via.is_none() && route.to.prefix_len() > 0);
         let subnets = self
             .own
             .iter()
-            .map(|a| (a.index, a.net))
-            .chain(direct.map(|r| (r.index, r.to)));
-        let found = subnets
+            .map(|entry| (entry.index, entry.net))
+            .chain(direct.map(|route| (route.index, route.to)));
+        subnets
             .filter(|(_, subnet)| subnet.contains(&address))
-            .filter_map(|(index, subnet)| {
-                let device = self.links.iter().find(|link| link.index == index && !link.loopback)?;
-                let own = self
-                    .own
-                    .iter()
-                    .find(|a| a.index == index && subnet.contains(&a.net.addr()))?;
-                Some(Attachment {
-                    device,
-                    mac: device.mac?,
-                    own: own.net.addr(),
-                    subnet,
-                })
-            });
-        found.min_by_key(|at| (!at.device.carrier, std::cmp::Reverse(at.subnet.prefix_len())))
+            .filter_map(|(index, subnet)| self.attachment_on(index, subnet))
+            .min_by_key(|link| (!link.device.carrier, std::cmp::Reverse(link.subnet.prefix_len())))
     }
 
-    /// The device to which somebody else than netd has given the address.
+    /// Returns `None` unless the device `index` is an Ethernet device with an address in `subnet`.
+    fn attachment_on(&self, index: u32, subnet: IpNet) -> Option<Attachment<'_>> {
+        let device = self.links.iter().find(|link| link.index == index && !link.loopback)?;
+        let own = self
+            .own
+            .iter()
+            .find(|entry| entry.index == index && subnet.contains(&entry.net.addr()))?;
+        Some(Attachment {
+            device,
+            mac: device.mac?,
+            own: own.net.addr(),
+            subnet,
+        })
+    }
+
+    pub(super) fn has_floating(&self, device: u32, address: IpAddr) -> bool {
+        self.floating
+            .iter()
+            .any(|entry| entry.index == device && entry.net.addr() == address)
+    }
+
+    /// Returns the device on which another program has configured `address`, if any.
     pub(super) fn configured_on(&self, address: IpAddr) -> Option<&str> {
-        let index = self.own.iter().find(|a| a.net.addr() == address)?.index;
+        let index = self.own.iter().find(|entry| entry.net.addr() == address)?.index;
         Some(&self.links.iter().find(|link| link.index == index)?.name)
     }
 
-    /// A host's other cards on the same link answer for its addresses too.
+    /// Whether `mac` belongs to any device of this host. Its other cards on a link answer for its addresses too.
     pub(super) fn is_own(&self, mac: Mac) -> bool {
         self.links.iter().any(|link| link.mac == Some(mac))
     }
@@ -78,8 +97,8 @@ impl HostLinks {
     pub(super) fn gateways(&self, device: u32) -> impl Iterator<Item = IpAddr> {
         self.routes
             .iter()
-            .filter(move |r| r.index == device)
-            .filter_map(|r| r.via)
+            .filter(move |route| route.index == device)
+            .filter_map(|route| route.via)
     }
 }
 
@@ -89,20 +108,22 @@ pub(crate) fn check_free(address: IpAddr) -> NodeAnswer {
         Ok(host) => host,
         Err(e) => return NodeAnswer::Failed { why: chain(&e) },
     };
+
     let taken = |owner| NodeAnswer::Taken { owner, program: None };
     if let Some(device) = host.configured_on(address) {
         return taken(format!("an address of {device}"));
     }
-    let Some(at) = host.attachment(address).filter(|at| at.device.carrier) else {
+    let Some(link) = host.attachment(address).filter(|link| link.device.carrier) else {
         return NodeAnswer::NotHere;
     };
-    if address == at.subnet.network() || (address.is_ipv4() && address == at.subnet.broadcast()) {
-        return taken(format!("the network or broadcast address of {}", at.subnet.trunc()));
+    if address == link.subnet.network() || (address.is_ipv4() && address == link.subnet.broadcast()) {
+        return taken(format!("the network or broadcast address of {}", link.subnet.trunc()));
     }
-    match other_holders(at.device.index, at.mac, address).map(|mut macs| macs.pop_first()) {
+
+    match other_holders(link.device.index, link.mac, address).map(|mut macs| macs.pop_first()) {
         Ok(Some(mac)) => taken(format!(
             "in use by the machine with the MAC {mac}, seen from {}",
-            at.device.name
+            link.device.name
         )),
         Ok(None) => NodeAnswer::Free,
         Err(e) => NodeAnswer::Failed { why: chain(&e) },

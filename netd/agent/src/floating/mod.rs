@@ -1,9 +1,14 @@
-//! This node's part in the cluster's floating addresses. [`cluster::floating`] decides.
+//! This node's part in the cluster's floating addresses.
 //!
-//! It writes the addresses itself, because a takeover cannot wait for a long pass of the reconciler.
+//! A *floating address* is held by one node at a time. The other nodes on its link are *standbys*, and elect a
+//! successor if the holder fails. [`cluster::floating`] makes the decisions. Here, `controller` runs a
+//! `candidate` for each address, which does the I/O. See `docs/design/floating-addresses.md`.
+//!
+//! This module adds the addresses to the kernel itself, because a takeover cannot wait for a long pass of the
+//! reconciler.
 
 mod candidate;
-mod keeper;
+mod controller;
 mod links;
 mod locked;
 mod port_probe;
@@ -11,7 +16,11 @@ mod port_probe;
 use std::{error::Error, net::IpAddr, time::Duration};
 
 use cluster::floating::{self, TICK};
-use model::{api::AddressHandover, error::chain};
+use model::{
+    NodeId,
+    api::{AddressHandover, AddressView},
+    error::chain,
+};
 use netd_sync::watch;
 use tokio::{
     task::block_in_place,
@@ -19,14 +28,14 @@ use tokio::{
 };
 
 use crate::{datapath_handle::DatapathHandle, gossip::Gossip, local_view::LocalView};
-use keeper::Keeper;
+use controller::Controller;
 pub(crate) use links::check_free;
 pub use locked::yield_while_locked;
 
-/// Longer than the election waits for a successor.
+/// Bounds a handover. This is longer than the election waits for a successor.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(8);
 /// Pause after a failure.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 pub struct FloatingAddresses {
     view: LocalView,
@@ -44,12 +53,14 @@ impl FloatingAddresses {
         }
     }
 
-    /// Takes part in the elections. Its end leaves the kernel as it is, so the addresses outlive netd.
+    /// Takes part in the elections until it is dropped. The addresses then stay in the kernel, and outlive netd.
     pub(crate) async fn keep(&self, gossip: &Gossip, datapath: &DatapathHandle) {
-        // A node without an intent must remove nothing, and one without a data path must take nothing.
+        // Wait for the reconciler's first pass. Without the cluster's state this node must remove no address,
+        // and without a data path it must take none.
         if datapath.status_changes().wait_for(|pass| pass.tried > 0).await.is_err() {
             return;
         }
+
         let mut intents = self.view.intent_changes();
         loop {
             if let Err(why) = self.run_elections(gossip, datapath).await.map_err(|e| chain(&*e)) {
@@ -58,26 +69,27 @@ impl FloatingAddresses {
                     tracing::warn!("{message}");
                 }
             }
+
             if self.failure().is_some() {
-                sleep(RETRY).await;
-            } else if intents
-                .wait_for(|i| !i.fields.cluster.addresses.is_empty())
-                .await
-                .is_err()
-            {
+                sleep(RETRY_INTERVAL).await;
+                continue;
+            }
+            let has_addresses = intents.wait_for(|intent| !intent.fields.cluster.addresses.is_empty());
+            if has_addresses.await.is_err() {
                 return;
             }
         }
     }
 
-    /// Returns once neither the cluster nor this host has an address.
+    /// Ticks the elections, and returns once neither the cluster nor this host has a floating address.
     async fn run_elections(&self, gossip: &Gossip, datapath: &DatapathHandle) -> Result<(), Box<dyn Error>> {
-        // Unlike a blocking task, this has ended when its abort returns. So nothing adds an address after a leave.
-        let mut keeper = block_in_place(|| Keeper::open(gossip))?;
+        // Unlike `spawn_blocking`, `block_in_place` cannot outlive the abort of this task. So no address is
+        // added after the node has left its cluster.
+        let mut controller = block_in_place(|| Controller::open(gossip))?;
         loop {
             let intent = self.view.intent();
             let hands_over = self.handovers.receiver_count() > 0;
-            block_in_place(|| keeper.tick(&intent, &self.view, gossip, &datapath.status().floating, hands_over))?;
+            block_in_place(|| controller.tick(&intent, &self.view, gossip, &datapath.status().floating, hands_over))?;
             self.failure.send_replace(None);
             self.handovers.send_replace(());
             if intent.fields.cluster.addresses.is_empty() {
@@ -89,27 +101,36 @@ impl FloatingAddresses {
 
     /// Passes this node's addresses to standbys, and waits for that. An address without a standby stays.
     pub async fn hand_over(&self) -> AddressHandover {
-        let held = || {
-            let all = floating::views(&self.view.intent(), &self.view.facts());
-            all.into_iter().filter(|view| view.is_held_by(self.view.me()))
-        };
-        let moved = Vec::from_iter(held().map(|view| view.address));
+        let addresses = Vec::from_iter(self.held_addresses().map(|view| view.address));
         let mut ticks = self.handovers.subscribe();
-        let has_moved = |address: &IpAddr| {
-            floating::holder(&self.view.facts(), *address).is_some_and(|node| node != self.view.me())
-        };
-        let is_vacant = |address: &IpAddr| floating::holder(&self.view.facts(), *address).is_none();
-        let can_move = || moved.iter().any(is_vacant) || held().any(|view| view.standbys().next().is_some());
-        let _ = timeout(HANDOVER_TIMEOUT, async {
-            while can_move() && ticks.changed().await.is_ok() {}
-            // The successor's row may overtake the tick that releases the address here.
-            if !moved.is_empty() {
+        let handover = async {
+            while self.is_handover_pending(&addresses) && ticks.changed().await.is_ok() {}
+            // The successor's gossip may arrive before the tick that releases the address here.
+            if !addresses.is_empty() {
                 let _ = ticks.changed().await;
             }
-        })
-        .await;
-        let (moved, kept) = moved.into_iter().partition(has_moved);
+        };
+        let _ = timeout(HANDOVER_TIMEOUT, handover).await;
+
+        let (moved, kept) = addresses
+            .into_iter()
+            .partition(|address| self.holder(*address).is_some_and(|node| node != self.view.me()));
         AddressHandover { moved, kept }
+    }
+
+    /// Whether one of `addresses` is between two holders, or this node holds one that a standby could take.
+    fn is_handover_pending(&self, addresses: &[IpAddr]) -> bool {
+        addresses.iter().any(|address| self.holder(*address).is_none())
+            || self.held_addresses().any(|view| view.standbys().next().is_some())
+    }
+
+    fn held_addresses(&self) -> impl Iterator<Item = AddressView> {
+        let views = floating::views(&self.view.intent(), &self.view.facts());
+        views.into_iter().filter(|view| view.is_held_by(self.view.me()))
+    }
+
+    fn holder(&self, address: IpAddr) -> Option<NodeId> {
+        floating::holder(&self.view.facts(), address)
     }
 
     /// Why this node takes no part in the elections.

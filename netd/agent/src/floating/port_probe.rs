@@ -1,4 +1,7 @@
-//! A standby's connection to a published port, which shows whether a holder without a netd still forwards.
+//! Tests a floating address by connecting to one of its published TCP ports.
+//!
+//! If netd stops on the node that holds the address, that node's kernel keeps forwarding with frozen tables.
+//! The node that would take over uses these probes to find out whether that still works.
 
 use std::{io::ErrorKind, net::SocketAddr, time::Duration};
 
@@ -6,7 +9,7 @@ use futures_util::FutureExt;
 use tokio::{net::TcpStream, task::JoinHandle, time::timeout};
 
 /// The kernel repeats a lost SYN after one second, so a single loss fails no probe.
-const TIMEOUT: Duration = Duration::from_millis(1500);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 
 pub(super) struct PortProbe {
     pub(super) port: u16,
@@ -17,8 +20,9 @@ impl PortProbe {
     /// Connects in the background, and closes the connection at once.
     pub(super) fn start(to: SocketAddr) -> PortProbe {
         let connect = tokio::spawn(async move {
-            match timeout(TIMEOUT, TcpStream::connect(to)).await {
+            match timeout(CONNECT_TIMEOUT, TcpStream::connect(to)).await {
                 Ok(Ok(_)) => true,
+                // A refusal is an answer too, and a local error says nothing about the holder.
                 Ok(Err(e)) => !matches!(e.kind(), ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable),
                 Err(_) => false,
             }

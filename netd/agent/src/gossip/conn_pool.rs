@@ -1,7 +1,8 @@
-//! A pool of connections between comparisons, which spares idle nodes constant TLS handshakes.
+//! Pools gossip's TCP connections, which spares idle nodes constant TLS handshakes.
 //!
-//! Every take and put checks the peer against the log again. A connection is closed once the log, its age or a new
-//! local certificate invalidates it.
+//! A node regularly compares its gossip state with a peer's, and keeps the connection here in between. Every
+//! take and put checks the peers against the cluster's membership again. A connection is closed once its peer
+//! is no longer admitted, it is too old, or this node has a new certificate.
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
@@ -20,7 +21,7 @@ pub(super) struct Conn<S> {
     pub(super) stream: S,
     pub(super) peer: PeerId,
     pub(super) addr: SocketAddr,
-
+    /// On the same monotonic clock as [`PoolContext::time`].
     pub(super) opened_at: Duration,
     /// The generation of this node's certificate at the handshake (`Tls::replaced`).
     pub(super) cert_generation: u64,
@@ -36,14 +37,14 @@ pub(super) struct PoolContext<'a> {
 }
 
 impl PoolContext<'_> {
-    fn is_valid<S>(&self, c: &Conn<S>) -> bool {
-        c.cert_generation == self.cert_generation
-            && self.time.saturating_sub(c.opened_at) < MAX_AGE
-            && admit_node(self.intent, &c.peer).is_ok()
+    fn is_valid<S>(&self, conn: &Conn<S>) -> bool {
+        conn.cert_generation == self.cert_generation
+            && self.time.saturating_sub(conn.opened_at) < MAX_AGE
+            && admit_node(self.intent, &conn.peer).is_ok()
     }
 }
 
-/// Idle connections, at most one per node.
+/// Idle connections with the time of their last use, at most one per node.
 #[derive(Debug)]
 pub(super) struct ConnPool<S>(BTreeMap<NodeId, (Duration, Conn<S>)>);
 
@@ -55,25 +56,26 @@ impl<S> Default for ConnPool<S> {
 
 impl<S> ConnPool<S> {
     /// Takes the connection to `node` at `addr`, if it is still valid.
-    pub(super) fn take(&mut self, now: PoolContext<'_>, node: NodeId, addr: SocketAddr) -> Option<Conn<S>> {
-        self.sweep(now);
-        let (_, c) = self.0.remove(&node)?;
-        (c.addr == addr).then_some(c)
+    pub(super) fn take(&mut self, context: PoolContext<'_>, node: NodeId, addr: SocketAddr) -> Option<Conn<S>> {
+        self.sweep(context);
+        let (_, conn) = self.0.remove(&node)?;
+        (conn.addr == addr).then_some(conn)
     }
 
     /// Pools a connection if it is valid and there is room.
-    pub(super) fn put(&mut self, now: PoolContext<'_>, c: Conn<S>) {
-        self.sweep(now);
-        let room = self.0.len() < POOL_SIZE || self.0.contains_key(&c.peer.node);
-        if room && now.is_valid(&c) {
-            self.0.insert(c.peer.node, (now.time, c));
+    pub(super) fn put(&mut self, context: PoolContext<'_>, conn: Conn<S>) {
+        self.sweep(context);
+        let has_room = self.0.len() < POOL_SIZE || self.0.contains_key(&conn.peer.node);
+        if has_room && context.is_valid(&conn) {
+            self.0.insert(conn.peer.node, (context.time, conn));
         }
     }
 
     /// Closes invalid connections.
-    pub(super) fn sweep(&mut self, now: PoolContext<'_>) {
-        self.0
-            .retain(|_, (used, c)| now.time.saturating_sub(*used) < IDLE_TIMEOUT && now.is_valid(c));
+    pub(super) fn sweep(&mut self, context: PoolContext<'_>) {
+        self.0.retain(|_, (last_used, conn)| {
+            context.time.saturating_sub(*last_used) < IDLE_TIMEOUT && context.is_valid(conn)
+        });
     }
 
     /// The nodes with a pooled connection.

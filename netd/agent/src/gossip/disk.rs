@@ -1,4 +1,7 @@
 //! Gossip's files in `<state_dir>/gossip`: the last view, and counters that must never decrease.
+//!
+//! The *view* holds the members and the *rows* that they have published, so that a restarted netd withdraws
+//! nothing from the kernel. The counters number this node's restarts and the versions of its own rows.
 
 use std::{
     fs,
@@ -15,9 +18,9 @@ use netd_util::{IgnorePoison, clock::unix_secs};
 
 use super::GossipError;
 
-const FOLDER: &str = "gossip";
-const VIEW: &str = "view";
-const COUNTERS: &str = "counters.json";
+const DIRECTORY: &str = "gossip";
+const VIEW_FILE: &str = "view";
+const COUNTERS_FILE: &str = "counters.json";
 
 #[derive(Debug)]
 pub(super) struct GossipDisk {
@@ -32,7 +35,7 @@ pub(super) struct GossipDisk {
 struct ViewQueue {
     next: Option<Arc<SavedView>>,
     is_writing: bool,
-    /// Of the last write.
+    /// The error of the last write.
     failure: Option<ErrorKind>,
 }
 
@@ -41,22 +44,25 @@ fn disk_error(path: &Path) -> impl FnOnce(std::io::Error) -> GossipError + use<>
     move |source| GossipError::Disk { path, source }
 }
 
-fn read(path: &Path) -> Result<Option<Vec<u8>>, GossipError> {
+fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>, GossipError> {
     match fs::read(path) {
-        Ok(b) => Ok(Some(b)),
+        Ok(bytes) => Ok(Some(bytes)),
         Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
         Err(e) => Err(disk_error(path)(e)),
     }
 }
 
+/// Encodes a [`SavedView`] with postcard, followed by the fields that older releases do not read.
 fn encode_view(view: &SavedView) -> postcard::Result<Vec<u8>> {
-    // postcard would copy the rows byte by byte.
+    // The rows are appended in one piece, because postcard would copy them byte by byte.
     let mut bytes = postcard::to_allocvec(&(&view.members, &view.health, view.rows.len()))?;
     bytes.extend(&view.rows);
     postcard::to_extend(&(&view.tunnels, view.verified, crc32c::crc32c(&view.rows)), bytes)
 }
 
-/// Needs no free block, except with copy-on-write. The bytes must fit in one sector, which a disk writes whole.
+/// Overwrites a file in place, for when the disk is full.
+///
+/// This needs no free block, except with copy-on-write. It is atomic only if `bytes` fit in one sector.
 fn overwrite(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     let file = fs::File::options().write(true).open(path)?;
     file.write_all_at(bytes, 0)?;
@@ -69,6 +75,7 @@ fn decode_view(bytes: &[u8]) -> postcard::Result<SavedView> {
     // The file of an older release ends here.
     let (tunnels, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
     let (verified, checksum): (usize, u32) = postcard::from_bytes(rest).unwrap_or_default();
+    // Without a matching checksum, all signatures must be verified again.
     let verified = if checksum == crc32c::crc32c(&view.rows) {
         verified
     } else {
@@ -84,25 +91,27 @@ fn decode_view(bytes: &[u8]) -> postcard::Result<SavedView> {
 impl GossipDisk {
     /// Opens the directory, starts a new generation and reads the last view. An unreadable view counts as empty.
     pub(super) fn open(state_dir: &Path) -> Result<(GossipDisk, Reservation, SavedView), GossipError> {
-        let dir = state_dir.join(FOLDER);
+        let dir = state_dir.join(DIRECTORY);
         let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir);
         created.map_err(disk_error(&dir))?;
+
         let warn_corrupt =
             |what: &str| tracing::warn!(dir = %dir.display(), "cannot parse gossip's {what}; ignoring the file");
-        let counters = match read(&dir.join(COUNTERS))? {
+        let counters = match read_if_exists(&dir.join(COUNTERS_FILE))? {
             None => Counters::default(),
-            Some(b) => serde_json::from_slice(&b).unwrap_or_else(|_| {
+            Some(bytes) => serde_json::from_slice(&bytes).unwrap_or_else(|_| {
                 warn_corrupt("counters");
                 Counters::default()
             }),
         };
-        let view = match read(&dir.join(VIEW))? {
+        let view = match read_if_exists(&dir.join(VIEW_FILE))? {
             None => SavedView::default(),
-            Some(b) => decode_view(&b).unwrap_or_else(|_| {
+            Some(bytes) => decode_view(&bytes).unwrap_or_else(|_| {
                 warn_corrupt("last view");
                 SavedView::default()
             }),
         };
+
         let reservation = Reservation::after(counters, unix_secs());
         let disk = GossipDisk {
             dir,
@@ -114,7 +123,7 @@ impl GossipDisk {
     }
 
     pub(super) fn save_counters(&self, counters: Counters) -> Result<(), GossipError> {
-        let path = self.dir.join(COUNTERS);
+        let path = self.dir.join(COUNTERS_FILE);
         let json = serde_json::to_vec(&counters).unwrap_or_default();
         let written = write_atomic(&path, &json, 0o600).or_else(|e| match e.kind() {
             ErrorKind::StorageFull | ErrorKind::QuotaExceeded => overwrite(&path, &json).or(Err(e)),
@@ -123,7 +132,7 @@ impl GossipDisk {
         written.map_err(disk_error(&path))
     }
 
-    /// Returns at once. Another thread writes.
+    /// Queues `view` for writing on another thread, in place of any view that still waits.
     pub(super) fn save_view(&self, view: SavedView) {
         let mut has_writer = false;
         self.queue.send_modify(|queue| {
@@ -131,7 +140,9 @@ impl GossipDisk {
             has_writer = std::mem::replace(&mut queue.is_writing, true);
         });
         if !has_writer {
-            let (path, queue, is_deleted) = (self.dir.join(VIEW), self.queue.clone(), self.is_deleted.clone());
+            let path = self.dir.join(VIEW_FILE);
+            let queue = self.queue.clone();
+            let is_deleted = self.is_deleted.clone();
             tokio::task::spawn_blocking(move || write_views(&path, &queue, &is_deleted));
         }
     }
@@ -144,7 +155,13 @@ impl GossipDisk {
             .await
             .ok()
             .and_then(|queue| queue.failure);
-        failure.map_or(Ok(()), |kind| Err(disk_error(&self.dir.join(VIEW))(kind.into())))
+        match failure {
+            Some(kind) => Err(GossipError::Disk {
+                path: self.dir.join(VIEW_FILE),
+                source: kind.into(),
+            }),
+            None => Ok(()),
+        }
     }
 
     pub(super) fn has_failed(&self) -> bool {
@@ -154,10 +171,11 @@ impl GossipDisk {
     /// Deletes the view, because this node is giving up its identity.
     pub(super) fn delete_view(&self) {
         *self.is_deleted.lock().ignore_poison() = true;
-        let _ = fs::remove_file(self.dir.join(VIEW));
+        let _ = fs::remove_file(self.dir.join(VIEW_FILE));
     }
 }
 
+/// Writes queued views until none is left. Blocking.
 fn write_views(path: &Path, queue: &watch::Sender<ViewQueue>, is_deleted: &Mutex<bool>) {
     loop {
         let mut next = None;
@@ -166,6 +184,7 @@ fn write_views(path: &Path, queue: &watch::Sender<ViewQueue>, is_deleted: &Mutex
             queue.is_writing = next.is_some();
         });
         let Some(view) = next else { return };
+
         let is_deleted = is_deleted.lock().ignore_poison();
         if !*is_deleted {
             let written = encode_view(&view)

@@ -1,4 +1,7 @@
 //! Fuzz targets for gossip's packets, streams and saved view.
+//!
+//! `tests/fuzz` calls the targets [`packets`], [`stream`] and [`last_view`], which must not panic on any input.
+//! Each has a `*_seeds` function with valid inputs to mutate. Node 1 receives the input, and node 2 is its peer.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -20,77 +23,77 @@ use ring::signature::{Ed25519KeyPair, KeyPair};
 
 use super::probes::{Probe, ProbeMessage, Reply};
 
-fn key_pair(n: u8) -> Option<Ed25519KeyPair> {
-    Ed25519KeyPair::from_seed_unchecked(&[n; 32]).ok()
+fn key_pair(id: u8) -> Option<Ed25519KeyPair> {
+    Ed25519KeyPair::from_seed_unchecked(&[id; 32]).ok()
 }
 
-fn member(n: u8) -> Member {
+fn member(id: u8) -> Member {
     Member {
-        node: NodeId(u64::from(n)),
+        node: NodeId(u64::from(id)),
         generation: 1,
-        addr: SocketAddr::from(([198, 18, 0, n], 7946)),
+        addr: SocketAddr::from(([198, 18, 0, id], 7946)),
     }
 }
 
-fn intent() -> Intent {
+fn two_node_intent() -> Intent {
     let mut intent = testing::example_intent();
-    for n in [1, 2] {
-        if let (Some(node), Some(key_pair)) = (intent.nodes.get_mut(&NodeId(u64::from(n))), key_pair(n)) {
+    for id in [1, 2] {
+        if let (Some(node), Some(key_pair)) = (intent.nodes.get_mut(&NodeId(u64::from(id))), key_pair(id)) {
             node.key = key_pair.public_key().as_ref().to_vec();
         }
     }
     intent
 }
 
-/// Node `n`, which knows the other one.
-fn core(n: u8, last: SavedView) -> Option<GossipNode> {
-    let Member { node: me, addr, .. } = member(n);
+/// Creates node 1 or 2, and introduces the other one to it as alive.
+fn start_node(id: u8, last: SavedView) -> Option<GossipNode> {
+    let Member { node: me, addr, .. } = member(id);
     let options = GossipOptions {
         me,
         addr,
-        signer: RowSigner::new("c1", key_pair(n)?),
+        signer: RowSigner::new("c1", key_pair(id)?),
         seed: 1,
         limits: GossipLimits::default(),
     };
     let reservation = Reservation::after(Counters::default(), 0);
-    let mut core = GossipNode::new(Duration::ZERO, options, reservation, last, Arc::new(intent()));
-    let other = MemberState {
-        member: member(3 - n),
+    let mut core = GossipNode::new(Duration::ZERO, options, reservation, last, Arc::new(two_node_intent()));
+
+    let peer = MemberState {
+        member: member(if id == 1 { 2 } else { 1 }),
         incarnation: 0,
         liveness: Liveness::Alive,
     };
     let differ = TcpMessage::Differ {
-        members: Some(vec![other]),
+        members: Some(vec![peer]),
         pages: None,
     };
-    let _ = core.compare(Duration::ZERO, &mut Comparison::AwaitDiffer, other.member.node, differ);
+    let _ = core.compare(Duration::ZERO, &mut Comparison::AwaitDiffer, peer.member.node, differ);
     Some(core)
 }
 
-/// Runs timers, packets and publishing for a while.
+/// Advances the time by one step, and returns the datagrams that the node sends.
 fn run_tick(core: &mut GossipNode, now: &mut Duration) -> Vec<Vec<u8>> {
     *now += Duration::from_millis(150);
-    let sent = |action| match action {
-        GossipAction::Send { plain, .. } => Some(plain),
-        _ => None,
-    };
     core.handle(*now, GossipEvent::Tick)
         .into_iter()
-        .filter_map(sent)
+        .filter_map(|action| match action {
+            GossipAction::Send { plain, .. } => Some(plain),
+            _ => None,
+        })
         .collect()
 }
 
-/// The input is packet plaintexts, each with a two-byte length prefix.
+/// Feeds decrypted datagrams to a node. In `bytes`, each has a two-byte length prefix.
 pub fn packets(mut bytes: &[u8]) {
-    let Some(mut core) = core(1, SavedView::default()) else {
+    let Some(mut core) = start_node(1, SavedView::default()) else {
         return;
     };
     let mut now = Duration::ZERO;
     while let Some((len, rest)) = bytes.split_first_chunk::<2>() {
-        let (piece, rest) = rest.split_at(usize::from(u16::from_be_bytes(*len)).min(rest.len()));
-        let _ = core.handle(now, GossipEvent::Datagram(piece));
-        let _ = ProbeMessage::decode(piece);
-        let _ = Answer::decode(piece);
+        let (packet, rest) = rest.split_at(usize::from(u16::from_be_bytes(*len)).min(rest.len()));
+        let _ = core.handle(now, GossipEvent::Datagram(packet));
+        let _ = ProbeMessage::decode(packet);
+        let _ = Answer::decode(packet);
         run_tick(&mut core, &mut now);
         bytes = rest;
     }
@@ -98,31 +101,39 @@ pub fn packets(mut bytes: &[u8]) {
 
 /// The packets in which node 2 announces itself.
 fn announcement_packets() -> Vec<Vec<u8>> {
-    let Some(mut other) = core(2, SavedView::default()) else {
+    let Some(mut peer) = start_node(2, SavedView::default()) else {
         return Vec::new();
     };
     let mut now = Duration::ZERO;
-    let mut out = Vec::new();
-    let _ = other.put(now, key(), RowBody::Tombstone);
+    let mut packets = Vec::new();
+    let _ = peer.put(now, row_key(), RowBody::Tombstone);
     for _ in 0..12 {
-        out.extend(run_tick(&mut other, &mut now));
+        packets.extend(run_tick(&mut peer, &mut now));
     }
-    out
+    packets
 }
 
-fn key() -> RowKey {
+fn row_key() -> RowKey {
     "web.1".parse().map_or(RowKey::Node, RowKey::Endpoint)
 }
 
-pub fn packet_seeds() -> Vec<Vec<u8>> {
-    let framed = |p: &Vec<u8>| [&u16::try_from(p.len()).unwrap_or(0).to_be_bytes(), p.as_slice()].concat();
-    let all: Vec<Vec<u8>> = announcement_packets().iter().map(framed).collect();
-    let mut out = vec![all.concat()];
-    out.extend(all);
-    out.extend(verdict_packets().iter().map(framed));
-    out
+fn with_length_prefix(packet: &[u8]) -> Vec<u8> {
+    let length = u16::try_from(packet.len()).unwrap_or(0);
+    [&length.to_be_bytes(), packet].concat()
 }
 
+pub fn packet_seeds() -> Vec<Vec<u8>> {
+    let announcements: Vec<Vec<u8>> = announcement_packets()
+        .iter()
+        .map(|packet| with_length_prefix(packet))
+        .collect();
+    let mut seeds = vec![announcements.concat()];
+    seeds.extend(announcements);
+    seeds.extend(verdict_packets().iter().map(|packet| with_length_prefix(packet)));
+    seeds
+}
+
+/// One of each message by which nodes check each other's health.
 fn verdict_packets() -> [Vec<u8>; 3] {
     let nonce = [7; 8];
     let probe = Probe {
@@ -150,11 +161,15 @@ fn verdict_packets() -> [Vec<u8>; 3] {
 
 /// Handles a TCP message at any step of the conversation.
 pub fn stream(bytes: &[u8]) {
-    let (Ok(m), Some(mut core)) = (postcard::from_bytes::<TcpMessage>(bytes), core(1, SavedView::default())) else {
+    let (Ok(message), Some(mut core)) = (
+        postcard::from_bytes::<TcpMessage>(bytes),
+        start_node(1, SavedView::default()),
+    ) else {
         return;
     };
     let mut now = Duration::from_secs(1);
-    let _ = core.put(now, key(), RowBody::Tombstone);
+    let _ = core.put(now, row_key(), RowBody::Tombstone);
+
     use Comparison::*;
     for mut state in [
         AwaitOffer,
@@ -164,18 +179,18 @@ pub fn stream(bytes: &[u8]) {
         AwaitWantedRows,
         AwaitDone,
     ] {
-        let _ = core.compare(now, &mut state, NodeId(2), m.clone());
+        let _ = core.compare(now, &mut state, NodeId(2), message.clone());
     }
     run_tick(&mut core, &mut now);
 }
 
 pub fn stream_seeds() -> Vec<Vec<u8>> {
-    let Some(mut other) = core(2, SavedView::default()) else {
+    let Some(mut peer) = start_node(2, SavedView::default()) else {
         return Vec::new();
     };
-    let _ = other.put(Duration::ZERO, key(), RowBody::Tombstone);
-    let members = other.members();
-    let key = key();
+    let _ = peer.put(Duration::ZERO, row_key(), RowBody::Tombstone);
+    let members = peer.members();
+    let key = row_key();
     let page = Page {
         owner: NodeId(2),
         after: Some(RowKey::Node),
@@ -187,13 +202,14 @@ pub fn stream_seeds() -> Vec<Vec<u8>> {
         }],
     };
     let mut rows = Vec::new();
-    other.table().iter().for_each(|row| row.encode(&mut rows));
-    let all = [
+    peer.table().iter().for_each(|row| row.encode(&mut rows));
+
+    let messages = [
         TcpMessage::Ping,
-        other.offer().1,
+        peer.offer().1,
         TcpMessage::Answer {
             members: Some(members.clone()),
-            summary: Some(other.table().summary()),
+            summary: Some(peer.table().summary()),
         },
         TcpMessage::Differ {
             members: Some(members),
@@ -204,13 +220,16 @@ pub fn stream_seeds() -> Vec<Vec<u8>> {
             want: vec![(NodeId(2), key), (NodeId(1), RowKey::Node)],
         },
     ];
-    all.iter().filter_map(|m| postcard::to_allocvec(m).ok()).collect()
+    messages
+        .iter()
+        .filter_map(|message| postcard::to_allocvec(message).ok())
+        .collect()
 }
 
-/// The last view on disk.
+/// Starts a node from `bytes` as its saved view.
 pub fn last_view(bytes: &[u8]) {
     if let Ok(view) = postcard::from_bytes::<SavedView>(bytes)
-        && let Some(mut core) = core(1, view)
+        && let Some(mut core) = start_node(1, view)
     {
         let mut now = Duration::ZERO;
         for _ in 0..3 {
@@ -229,13 +248,14 @@ pub fn view_seeds() -> Vec<Vec<u8>> {
         health: [(NodeId(2), model::api::NodeHealth::Ready)].into(),
         ..SavedView::default()
     };
+
     let row = Row {
         owner: NodeId(2),
-        key: key(),
+        key: row_key(),
         version: 4,
         body: RowBody::Tombstone,
     };
-    if let Some(signed) = key_pair(2).and_then(|p| RowSigner::new("c1", p).sign(row).ok()) {
+    if let Some(signed) = key_pair(2).and_then(|pair| RowSigner::new("c1", pair).sign(row).ok()) {
         signed.encode(&mut view.rows);
     }
     vec![postcard::to_allocvec(&view).unwrap_or_default()]

@@ -1,4 +1,13 @@
-//! Runs [`cluster::verdict::Judge`]: gives it gossip's knowledge, asks its questions, and puts its verdicts into the facts.
+//! Connects the [`cluster::verdict::Judge`] to gossip.
+//!
+//! The judge decides whether each peer still serves traffic, and that decision is its *verdict*. It has no I/O,
+//! and returns *questions* that this module answers:
+//!
+//! - A *probe* asks a peer's netd for its state, and tests the VXLAN path from that peer.
+//! - An *inquiry* concerns a peer whose netd is silent. It asks the *witness*, that peer's netd-run, and *knocks*
+//!   at the peer's tasks by opening TCP connections.
+//!
+//! See `docs/design/verdicts.md`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,18 +36,18 @@ use super::{
     tcp,
 };
 
-/// Waits for datagrams to the tunnel's port that the reply has overtaken.
-const STRAGGLERS: [Duration; 2] = [Duration::from_millis(10), Duration::from_millis(300)];
-/// Datagrams of one question to a witness.
+/// How long to wait for test datagrams, which the probe's reply may have overtaken.
+const LATE_ARRIVAL_WAITS: [Duration; 2] = [Duration::from_millis(10), Duration::from_millis(300)];
+/// How often a question to a witness is sent.
 const WITNESS_TRIES: u32 = 2;
 
-/// The datagrams that reach this node's tunnel port. The probes of one tick share it.
+/// Collects the test datagrams that reach this node's tunnel port. The probes of one tick share it.
 pub(crate) struct Arrivals {
     socket: MarkedDatagrams,
     port: u16,
     mtu: u16,
-    /// Each is a nonce, and 1 for a datagram of full size.
-    seen: Mutex<BTreeSet<[u8; 9]>>,
+    /// Each payload is the probe's nonce, followed by 0 for the small datagram or 1 for the one of full size.
+    received: Mutex<BTreeSet<[u8; 9]>>,
 }
 
 impl Arrivals {
@@ -47,45 +56,46 @@ impl Arrivals {
             socket: MarkedDatagrams::open(end.source.is_ipv6(), TUNNEL_MARK)?,
             port,
             mtu: end.mtu,
-            seen: Mutex::default(),
+            received: Mutex::default(),
         })
     }
 
-    fn so_far(&self, nonce: Nonce) -> Carriage {
-        let mut seen = locked(&self.seen);
-        seen.extend(self.socket.read(self.port).into_iter().map(|(_, bytes)| bytes));
-        match seen.iter().filter_map(|bytes| bytes.strip_prefix(&nonce)).max() {
+    fn received_so_far(&self, nonce: Nonce) -> Carriage {
+        let mut received = locked(&self.received);
+        received.extend(self.socket.read(self.port).into_iter().map(|(_, bytes)| bytes));
+        match received.iter().filter_map(|bytes| bytes.strip_prefix(&nonce)).max() {
             None => Carriage::Nothing,
             Some([0]) => Carriage::Small,
             Some(_) => Carriage::All,
         }
     }
 
-    async fn wait(&self, nonce: Nonce, patience: Duration) -> Carriage {
-        for pause in STRAGGLERS {
-            if self.so_far(nonce) == Carriage::All {
+    /// Waits briefly for both datagrams of a probe, and returns which have arrived. `allowance` is the extra
+    /// time that a distant or slow peer gets.
+    async fn wait(&self, nonce: Nonce, allowance: Duration) -> Carriage {
+        for pause in LATE_ARRIVAL_WAITS {
+            if self.received_so_far(nonce) == Carriage::All {
                 return Carriage::All;
             }
-            sleep(pause + patience / 8).await;
+            sleep(pause + allowance / 8).await;
         }
-        self.so_far(nonce)
+        self.received_so_far(nonce)
     }
 }
 
 impl Gossip {
-    /// One tick of the judge.
+    /// Advances the judge, publishes changed verdicts, and returns the questions to answer.
     pub(crate) fn judge(&self, own: &OwnState, tunnel_end: Option<TunnelEnd>) -> Vec<Question> {
         let shared = &self.shared;
         *locked(&shared.probes.tunnel_end) = tunnel_end;
         let intent = shared.intent.borrow().clone();
-        let (facts, silent, patience) = {
-            let core = shared.lock();
-            (
-                core.facts().clone(),
-                core.silent(),
-                core.ping_limits(shared.me).patience(),
-            )
-        };
+
+        let core = shared.lock();
+        let facts = core.facts().clone();
+        let silent = core.silent();
+        let patience = core.ping_limits(shared.me).patience();
+        drop(core);
+
         let mut judge = locked(&shared.probes.judge);
         let before = judge.verdicts().clone();
         let questions = judge.tick(
@@ -107,22 +117,23 @@ impl Gossip {
         questions
     }
 
-    /// Answers [`Question::Probe`]. Without `arrivals` it leaves the tunnel alone.
+    /// Answers [`Question::Probe`]. The tunnel is tested only if `arrivals` is given.
     pub(crate) async fn probe(self, node: NodeId, has_news: bool, arrivals: Option<Arc<Arrivals>>) {
         let shared = &self.shared;
         let probe = Probe {
             from: shared.me,
             to: node,
             nonce: rand::random(),
-            mtu: arrivals.as_ref().map(|a| a.mtu),
+            mtu: arrivals.as_ref().map(|arrivals| arrivals.mtu),
             has_news,
         };
+
         let outcome = match self.fetch_reply(probe).await {
             Ok(reply) => {
                 let patience = shared.lock().ping_limits(node).patience();
-                let inbound = match arrivals.filter(|_| reply.has_sent) {
-                    Some(arrivals) => Some(arrivals.wait(probe.nonce, patience).await),
-                    None => None,
+                let inbound = match arrivals {
+                    Some(arrivals) if reply.has_sent => Some(arrivals.wait(probe.nonce, patience).await),
+                    _ => None,
                 };
                 ProbeOutcome::Answered {
                     vitals: reply.vitals,
@@ -132,33 +143,32 @@ impl Gossip {
             }
             Err(outcome) => outcome,
         };
+
         let intent = shared.intent.borrow().clone();
         locked(&shared.probes.judge).handle_probed(shared.now(), &intent, node, outcome);
     }
 
-    /// Only TCP tells a lost datagram from a starved peer, whose kernel still accepts the connection.
+    /// Sends a probe over UDP and, without a reply, again over TCP.
+    ///
+    /// Only TCP distinguishes a lost datagram from an overloaded peer, whose kernel still accepts the connection.
     async fn fetch_reply(&self, probe: Probe) -> Result<Reply, ProbeOutcome> {
-        let (shared, message) = (&self.shared, ProbeMessage::Probe(probe));
+        let shared = &self.shared;
+        let message = ProbeMessage::Probe(probe);
         let limits = shared.lock().ping_limits(probe.to);
         let send = || shared.send_probe_message(probe.to, &message);
         if let Some(reply) = shared.probes.replies.ask(probe.nonce, 1, limits.connect, send).await {
             return Ok(reply);
         }
+
         let addr = shared.address_of(probe.to).ok_or(ProbeOutcome::Inconclusive)?;
-        let connection = tcp::reach(shared, addr, limits)
+        let connection = tcp::connect_with_retries(shared, addr, limits)
             .await
             .map_err(|outcome| match outcome {
                 PingOutcome::Refused => ProbeOutcome::Refused,
                 _ => ProbeOutcome::Lost,
             })?;
-        let answer = tcp::call(
-            shared,
-            connection,
-            probe.to,
-            limits,
-            &TcpMessage::Probe(message.encode()),
-        )
-        .await;
+        let request = TcpMessage::Probe(message.encode());
+        let answer = tcp::call(shared, connection, probe.to, limits, &request).await;
         if let Ok(TcpMessage::Probe(bytes)) = answer
             && let Some(ProbeMessage::Reply(_, reply)) = ProbeMessage::decode(&bytes)
         {
@@ -179,18 +189,22 @@ impl Gossip {
         self.shared.lock().ping_limits(node).pong
     }
 
+    /// Asks the netd-run of `node` which of its tasks have ended. Returns `None` without an answer.
     async fn ask_witness(&self, node: NodeId) -> Option<Testimony> {
-        let (shared, nonce) = (&self.shared, rand::random::<Nonce>());
-        let (to, pause) = (shared.address_of(node)?, shared.lock().ping_limits(node).connect);
+        let shared = &self.shared;
+        let nonce: Nonce = rand::random();
+        let to = shared.address_of(node)?;
+        let pause = shared.lock().ping_limits(node).connect;
         let question = [&wire::mark(&shared.cluster, node)[..], &nonce].concat();
         let answer = shared
             .probes
             .testimonies
             .ask(nonce, WITNESS_TRIES, pause, || shared.send_unsealed(to, &question))
             .await?;
+
         let facts = shared.facts.borrow().clone();
         let ended = endpoints_of(&facts, node)
-            .map(|e| e.id)
+            .map(|endpoint| endpoint.id)
             .filter(|id| answer.ended.contains(&wire::digest(id)));
         Some(Testimony {
             has_tasks: answer.has_tasks,
@@ -199,30 +213,29 @@ impl Gossip {
         })
     }
 
-    /// Starts the age of a verdict anew.
-    pub(crate) fn date_verdict(&self, node: NodeId) {
+    /// Records that the verdict on `node` has just changed.
+    pub(crate) fn reset_verdict_age(&self, node: NodeId) {
         locked(&self.shared.probes.changed_at).insert(node, self.shared.now());
     }
 
     /// This node's verdict on `node`, with its evidence.
     pub fn verdict(&self, node: NodeId) -> VerdictView {
         let shared = &self.shared;
-        let (intent, facts) = (shared.intent.borrow().clone(), shared.facts.borrow().clone());
+        let intent = shared.intent.borrow().clone();
+        let facts = shared.facts.borrow().clone();
         let silence = shared.lock().silent().remove(&node);
         let mut evidence = locked(&shared.probes.judge).evidence(shared.now(), node, silence);
+
         let mut findings = match facts.health.get(&node) {
             Some(NodeHealth::Down) => vec!["down"],
             Some(NodeHealth::DaemonDown) => vec!["daemon_down"],
             Some(NodeHealth::Ready) => Vec::new(),
             Some(NodeHealth::Unknown) | None => vec!["unknown"],
         };
-        findings.extend(
-            facts
-                .verdicts
-                .get(&node)
-                .into_iter()
-                .flat_map(|verdict| verdict.words()),
-        );
+        if let Some(verdict) = facts.verdicts.get(&node) {
+            findings.extend(verdict.words());
+        }
+
         let changed_at = locked(&shared.probes.changed_at).get(&node).copied();
         let age_s = (shared.now() - changed_at.unwrap_or_default()).as_secs();
         if facts.unreached.contains(&node) {
@@ -233,6 +246,7 @@ impl Gossip {
                 age_s,
             });
         }
+
         VerdictView {
             seen_from: intent
                 .nodes

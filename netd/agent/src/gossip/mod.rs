@@ -1,12 +1,18 @@
-//! Gossip: who is alive, and every node's rows.
+//! Gossip: which nodes are alive, and every node's rows.
 //!
-//! Datagrams (sealed with the cluster's key, at most 1,400 bytes) carry SWIM and news; TCP with mutual TLS on the same
-//! port carries what datagrams may lose: every second or two a node compares members and rows with another one
-//! (anti-entropy), and a death that SWIM reports is confirmed by a direct ping before it counts.
+//! A *row* is a signed record that one node publishes, about itself or one of its endpoints. The *facts* are all
+//! rows with each node's health, as this node knows them. The *intent*, the cluster state that the managers
+//! replicate, says which nodes are members.
 //!
-//! [`cluster::gossip`] decides and `driver` performs. `tcp` carries comparisons and pings, on connections from `conn_pool`.
-//! `disk` saves the last view, so that a restarted daemon withdraws nothing. `tunnel` is the way across NAT.
-//! `judging` and `probes` gather the evidence for [`cluster::verdict`].
+//! Encrypted datagrams of at most 1,400 bytes carry the failure detector SWIM, and changed rows. TCP with mutual
+//! TLS, on the same port, makes up for lost datagrams. Every second or two, a node compares members and rows with
+//! another one (anti-entropy). A death that SWIM reports counts only after a direct ping has confirmed it.
+//!
+//! - [`cluster::gossip`] decides, and `driver` performs its actions.
+//! - `tcp` carries comparisons and pings, on connections from `conn_pool`.
+//! - `disk` saves the last view, so that a restarted daemon withdraws nothing.
+//! - `tunnel` reaches nodes behind NAT.
+//! - `judging` and `probes` gather the evidence for [`cluster::verdict`].
 
 mod conn_pool;
 mod disk;
@@ -98,12 +104,17 @@ pub enum GossipError {
     Random(#[from] IdentityError),
 }
 
+fn listen_error(addr: SocketAddr) -> impl FnOnce(std::io::Error) -> GossipError {
+    move |source| GossipError::Listen { addr, source }
+}
+
 type Connections = conn_pool::ConnPool<TlsStream<TcpStream>>;
 
+/// The state that the handles and the background tasks share.
 struct GossipShared {
     me: NodeId,
     core: Mutex<GossipNode>,
-    /// The comparisons that hold the core for a large batch of rows, or wait to.
+    /// The number of comparisons that hold `core` for a large batch of rows, or are about to.
     long_steps: AtomicUsize,
     tunnel: ArcSwapOption<tunnel::TunnelSockets>,
     tunnel_problem: ArcSwapOption<String>,
@@ -117,7 +128,9 @@ struct GossipShared {
     tls: Arc<Tls>,
     intent: watch::Receiver<Arc<Intent>>,
     facts: watch::Sender<Arc<Facts>>,
+    /// Makes the driver tick at once.
     wake: Notify,
+    /// Whether this node's departure has been sent to its peers.
     left: watch::Sender<bool>,
     cluster: String,
     listen: SocketAddr,
@@ -125,13 +138,14 @@ struct GossipShared {
 }
 
 impl GossipShared {
+    /// Locks the core. If the wait may be long, the runtime first moves its other tasks off this thread.
     fn lock(&self) -> MutexGuard<'_, GossipNode> {
         // A panic under the lock would leave the tables consistent.
-        let wait = || self.core.lock().ignore_poison();
-        long_work::run(self.long_steps.load(Ordering::Relaxed) > 0, wait)
+        let may_wait_long = self.long_steps.load(Ordering::Relaxed) > 0;
+        long_work::run(may_wait_long, || self.core.lock().ignore_poison())
     }
 
-    /// A dual-stack socket needs IPv4 addresses in mapped form (RFC 4291 2.5.5.2).
+    /// Adapts an address to the UDP socket. A dual-stack one needs IPv4 in mapped form (RFC 4291 2.5.5.2).
     fn destination(&self, to: SocketAddr) -> SocketAddr {
         match (self.listen, to) {
             (SocketAddr::V6(_), SocketAddr::V4(v4)) => SocketAddr::new(v4.ip().to_ipv6_mapped().into(), to.port()),
@@ -148,11 +162,11 @@ struct Tasks(Mutex<Vec<JoinHandle<()>>>);
 
 impl Tasks {
     fn abort_all(&self) -> Vec<JoinHandle<()>> {
-        let all = std::mem::take(&mut *self.0.lock().ignore_poison());
-        for t in &all {
-            t.abort();
+        let tasks = std::mem::take(&mut *self.0.lock().ignore_poison());
+        for task in &tasks {
+            task.abort();
         }
-        all
+        tasks
     }
 }
 
@@ -168,7 +182,7 @@ pub fn last_facts(
     node: &LockedNode,
     intent: Arc<Intent>,
 ) -> Result<Arc<Facts>, GossipError> {
-    let (_, reservation, last) = GossipDisk::open(state_dir)?;
+    let (_, reservation, saved_view) = GossipDisk::open(state_dir)?;
     let options = GossipOptions {
         me: node.node,
         addr: SocketAddr::from(([0, 0, 0, 0], 0)),
@@ -177,7 +191,7 @@ pub fn last_facts(
         seed: 0,
         limits: GossipLimits::default(),
     };
-    let mut core = GossipNode::new(Duration::ZERO, options, reservation, last, intent);
+    let mut core = GossipNode::new(Duration::ZERO, options, reservation, saved_view, intent);
     let _ = core.handle(Duration::ZERO, GossipEvent::PublishNow);
     Ok(core.facts().clone())
 }
@@ -199,15 +213,17 @@ impl Gossip {
     /// Opens the port and begins with the view kept on disk.
     pub async fn start(config: GossipConfig, intent: watch::Receiver<Arc<Intent>>) -> Result<Gossip, GossipError> {
         let keys = Keyring::new(config.cluster.clone(), &config.keys)?;
-        let failed = |addr| move |source| GossipError::Listen { addr, source };
-        let tcp = TcpListener::bind(config.listen).await.map_err(failed(config.listen))?;
-        let listen = tcp.local_addr().map_err(failed(config.listen))?;
-        let udp = Arc::new(UdpSocket::bind(listen).await.map_err(failed(listen))?);
+        let tcp = TcpListener::bind(config.listen)
+            .await
+            .map_err(listen_error(config.listen))?;
+        let listen = tcp.local_addr().map_err(listen_error(config.listen))?;
+        let udp = Arc::new(UdpSocket::bind(listen).await.map_err(listen_error(listen))?);
         let mut addr = config.advertise;
         if addr.port() == 0 {
             addr.set_port(listen.port());
         }
-        let (disk, reservation, last) = GossipDisk::open(&config.state_dir)?;
+
+        let (disk, reservation, saved_view) = GossipDisk::open(&config.state_dir)?;
         let options = GossipOptions {
             me: config.me,
             addr,
@@ -215,11 +231,15 @@ impl Gossip {
             seed: u64::from_be_bytes(random()?),
             limits: GossipLimits::default(),
         };
-        let dead = last.health.iter().filter(|(_, health)| **health == NodeHealth::Down);
+        let dead = saved_view
+            .health
+            .iter()
+            .filter(|(_, health)| **health == NodeHealth::Down);
         let judge = Judge::new(config.me, dead.map(|(id, _)| *id));
         let verdicts = judge.verdicts().clone();
-        let first = intent.borrow().clone();
-        let core = GossipNode::new(Duration::ZERO, options, reservation, last, first);
+        let first_intent = intent.borrow().clone();
+        let core = GossipNode::new(Duration::ZERO, options, reservation, saved_view, first_intent);
+
         let shared = Arc::new(GossipShared {
             me: config.me,
             core: Mutex::new(core),
@@ -241,10 +261,12 @@ impl Gossip {
             listen,
             started: Instant::now(),
         });
+
         shared.handle(GossipEvent::Judged(&verdicts));
         shared.handle(GossipEvent::PublishNow);
-        // The caller asks its peers next.
+        // Open the tunnel's sockets before returning, because the caller contacts its peers next.
         shared.open_tunnel(&config.tunnel);
+
         let serving = shared.clone();
         let tasks = vec![
             tokio::spawn(driver::run(shared.clone(), udp)),
@@ -273,7 +295,7 @@ impl Gossip {
         Ok(version)
     }
 
-    /// Removes one of this node's rows: the version of its tombstone, 0 when there was none.
+    /// Removes one of this node's rows. Returns the version of its tombstone, or 0 if there was no row.
     pub fn remove(&self, key: RowKey) -> u64 {
         // A tombstone is never too long.
         self.put(key, RowBody::Tombstone).unwrap_or(0)
@@ -295,8 +317,8 @@ impl Gossip {
 
     /// Uses new gossip keys from now on.
     pub fn set_keys(&self, keys: &[GossipKey]) -> Result<(), GossipError> {
-        let ring = Keyring::new(self.shared.cluster.clone(), keys)?;
-        self.shared.keys.store(Arc::new(ring));
+        let keyring = Keyring::new(self.shared.cluster.clone(), keys)?;
+        self.shared.keys.store(Arc::new(keyring));
         Ok(())
     }
 
@@ -304,6 +326,7 @@ impl Gossip {
     pub async fn join(&self, seeds: &[SocketAddr]) -> bool {
         self.shared.handle(GossipEvent::Seeds(seeds));
         let mut answered = false;
+
         // A node that entered SWIM before its tunnel is up would suspect every member.
         let is_behind_nat = self.shared.intent.borrow().fields.is_behind_nat(self.shared.me);
         for seed in seeds {
@@ -327,7 +350,7 @@ impl Gossip {
         nat::gossip_address(&self.shared.intent.borrow(), self.shared.me, node, advertised)
     }
 
-    /// See [`GossipEvent::Probed`].
+    /// Records whether each peer answers through WireGuard. See [`GossipEvent::Probed`].
     pub(crate) fn set_probed(&self, verdicts: &BTreeMap<NodeId, bool>) {
         self.shared.handle(GossipEvent::Probed(verdicts));
         self.shared.wake.notify_one();
@@ -347,9 +370,9 @@ impl Gossip {
     pub async fn leave(&self) {
         self.shared.handle(GossipEvent::Leave);
         self.shared.wake.notify_one();
-        // Best effort: the log decides membership.
+        // Best effort: the managers decide membership.
         let mut left = self.shared.left.subscribe();
-        let _ = tokio::time::timeout(LEAVE_TIMEOUT, left.wait_for(|l| *l)).await;
+        let _ = tokio::time::timeout(LEAVE_TIMEOUT, left.wait_for(|has_left| *has_left)).await;
     }
 
     /// Saves the view now, without waiting for the periodic save.
@@ -366,9 +389,9 @@ impl Gossip {
     /// To leave permanently, call [`Gossip::leave`] first.
     pub async fn stop(&self) -> Result<(), GossipError> {
         self.shared.announce_stop();
-        for t in self.tasks.abort_all() {
+        for task in self.tasks.abort_all() {
             // An aborted task returns an error.
-            let _ = t.await;
+            let _ = task.await;
         }
         self.shared.with_pool(|pool, _| pool.clear());
         self.shared.tunnel.store(None);
@@ -376,7 +399,7 @@ impl Gossip {
         self.flush().await
     }
 
-    /// See [`GossipNode::answering`].
+    /// This node, and the members that SWIM does not suspect.
     pub(crate) fn answering(&self) -> BTreeSet<NodeId> {
         self.shared.lock().answering()
     }

@@ -1,4 +1,13 @@
-//! Carries the judge's questions and their answers over gossip's port, and answers those of other nodes.
+//! Sends and answers the health checks between nodes, on gossip's UDP port.
+//!
+//! The [`Judge`] decides from their results whether a peer still serves traffic. There are three kinds:
+//!
+//! - A [`Probe`] asks a peer's netd for its state, and for test datagrams along the VXLAN path. It is *sealed*
+//!   (encrypted) with the gossip key.
+//! - If a peer's netd is silent, its *witness* answers: netd-run, which has no key. These messages are unsealed.
+//! - A *lock question*, unsealed too, asks a silent manager whether it is waiting to be unlocked.
+//!
+//! See `docs/design/verdicts.md`.
 
 use std::{
     collections::BTreeMap,
@@ -28,12 +37,12 @@ use tokio::{sync::oneshot, time::timeout};
 
 use super::GossipShared;
 
-/// Begins a probe of the tunnel. A VXLAN device drops it, since no header of its own has only zeros.
+/// The prefix of a test datagram. The VXLAN device drops it, since a valid header is never all zeros.
 pub(super) const TUNNEL_MARK: &[u8] = b"\0\0\0\0\0\0\0\0netd-pair";
 /// The headers of VXLAN and Ethernet around a task's packet, in bytes.
-const ENCAPSULATION: usize = 8 + 14;
-/// Copies of the message that netd stops, which has no answer.
-const FAREWELLS: usize = 3;
+const ENCAPSULATION_BYTES: usize = 8 + 14;
+/// How often [`ProbeMessage::Stopping`] is sent, since it is not acknowledged.
+const STOP_NOTICE_COPIES: usize = 3;
 
 /// Sent with postcard, so the order of variants and fields must stay.
 #[derive(Debug, Serialize, Deserialize)]
@@ -51,12 +60,15 @@ pub struct Probe {
     pub nonce: Nonce,
     /// Asks for a small datagram to the sender's tunnel port, and for one as large as a packet of this MTU.
     pub mtu: Option<u16>,
+    /// The sender's own conditions have changed, so the receiver should probe it in return.
     pub has_news: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Reply {
+    /// Whether the prober should expect the test datagrams, and count their absence as a loss.
     pub has_sent: bool,
+    /// Which of the prober's own test datagrams reach the replying node.
     pub hears: Carriage,
     pub vitals: Vitals,
 }
@@ -75,20 +87,20 @@ impl ProbeMessage {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct TunnelEnd {
     pub(crate) source: IpAddr,
-    /// Of tasks.
+    /// The MTU that tasks use.
     pub(crate) mtu: u16,
 }
 
-/// A panic under any of these locks would leave the value consistent.
+/// Locks a mutex of [`Probes`]. A panic under any of them would leave its value consistent.
 pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().ignore_poison()
 }
 
 /// The questions that wait for a datagram.
-pub(super) struct Waiting<T>(Mutex<BTreeMap<Nonce, oneshot::Sender<T>>>);
+pub(super) struct PendingAnswers<T>(Mutex<BTreeMap<Nonce, oneshot::Sender<T>>>);
 
-impl<T> Waiting<T> {
-    /// Calls `send` up to `tries` times, `pause` apart.
+impl<T> PendingAnswers<T> {
+    /// Calls `send` up to `tries` times, `pause` apart, until the answer with `nonce` arrives.
     pub(super) async fn ask(&self, nonce: Nonce, tries: u32, pause: Duration, send: impl Fn()) -> Option<T> {
         let (sender, mut receiver) = oneshot::channel();
         locked(&self.0).insert(nonce, sender);
@@ -113,12 +125,14 @@ impl<T> Waiting<T> {
 pub(super) struct Probes {
     pub(super) judge: Mutex<Judge>,
     pub(super) tunnel_end: Mutex<Option<TunnelEnd>>,
-    pub(super) replies: Waiting<Reply>,
-    pub(super) testimonies: Waiting<Answer>,
-    /// The nonce of the last question to each silent node whether it is locked.
+    pub(super) replies: PendingAnswers<Reply>,
+    /// The questions to witnesses.
+    pub(super) testimonies: PendingAnswers<Answer>,
+    /// The nonce of the last lock question to each silent node.
     pub(super) lock_questions: Mutex<BTreeMap<NodeId, Nonce>>,
     /// When the findings against each node last changed.
     pub(super) changed_at: Mutex<BTreeMap<NodeId, Duration>>,
+    /// The prefix of questions to this node's witness.
     witness_mark: Vec<u8>,
     is_stopping: AtomicBool,
 }
@@ -128,8 +142,8 @@ impl Probes {
         Probes {
             judge: Mutex::new(judge),
             tunnel_end: Mutex::default(),
-            replies: Waiting(Mutex::default()),
-            testimonies: Waiting(Mutex::default()),
+            replies: PendingAnswers(Mutex::default()),
+            testimonies: PendingAnswers(Mutex::default()),
             lock_questions: Mutex::default(),
             changed_at: Mutex::default(),
             witness_mark: wire::mark(cluster, me),
@@ -139,13 +153,13 @@ impl Probes {
 }
 
 impl GossipShared {
-    /// From the node's own signed row.
+    /// Returns the gossip address of `node`, from the record that it has signed itself.
     pub(super) fn address_of(&self, node: NodeId) -> Option<SocketAddr> {
         let advertised = node_row(&self.facts.borrow(), node)?.gossip;
         Some(nat::gossip_address(&self.intent.borrow(), self.me, node, advertised))
     }
 
-    /// A failure is a lost packet.
+    /// Sends `packet` as it is. A failure is treated as packet loss.
     pub(super) fn send_unsealed(&self, to: SocketAddr, packet: &[u8]) {
         let sent = match (nat::tunnel_peer(to), &*self.udp.load()) {
             (Some(node), _) => self.tunnel().and_then(|tunnel| tunnel.try_send_to(packet, node)),
@@ -166,7 +180,7 @@ impl GossipShared {
         }
     }
 
-    /// Returns whether the packet was to or from a witness.
+    /// Handles witness and lock messages. Returns `false` if the packet is neither.
     pub(super) fn receive_unsealed(&self, packet: &[u8], reply: impl FnOnce(&[u8])) -> bool {
         if let Some((nonce, answer)) = Answer::decode(packet) {
             self.probes.testimonies.deliver(nonce, answer);
@@ -187,19 +201,18 @@ impl GossipShared {
         else {
             return false;
         };
-        // The peer takes netd for silent, as with an expired certificate. netd-run sees the pulse, and does not answer.
-        reply(
-            &Answer {
-                has_tasks: true,
-                is_last: true,
-                ended: Vec::new(),
-            }
-            .encode(*nonce),
-        );
+        // The peer takes this netd for silent, as happens with an expired certificate. netd-run sees that netd
+        // runs, and does not answer. So netd answers in its place.
+        let answer = Answer {
+            has_tasks: true,
+            is_last: true,
+            ended: Vec::new(),
+        };
+        reply(&answer.encode(*nonce));
         true
     }
 
-    /// Nothing waits for the answer, because a stopped netd gives none.
+    /// Sends a lock question. Nothing waits for the answer, because a stopped netd gives none.
     pub(super) fn ask_if_locked(&self, node: NodeId) {
         let Some(to) = self.address_of(node) else { return };
         let nonce: Nonce = rand::random();
@@ -229,55 +242,72 @@ impl GossipShared {
         }
     }
 
+    /// Sends the test datagrams, and returns the reply. Ignores a probe for another node, or from an unknown one.
     pub(super) fn answer_probe(&self, probe: Probe) -> Option<ProbeMessage> {
+        if probe.to != self.me {
+            return None;
+        }
         let facts = self.facts.borrow().clone();
-        let row = node_row(&facts, probe.from).filter(|_| probe.to == self.me)?;
-        let to = SocketAddr::new(row.datapath_addr, row.datapath_port);
-        let end = locked(&self.probes.tunnel_end).filter(|end| end.source.is_ipv4() == to.is_ipv4());
-        let has_sent = end.zip(probe.mtu).is_some_and(|(end, mtu)| {
-            send_to_tunnel_port(end.source, to, probe.nonce, mtu.min(end.mtu))
-                .map_or_else(|e| e.kind() == io::ErrorKind::AddrNotAvailable, |()| true)
-        });
+        let row = node_row(&facts, probe.from)?;
+        let has_sent = self.send_test_datagrams(probe, SocketAddr::new(row.datapath_addr, row.datapath_port));
+
         let mut judge = locked(&self.probes.judge);
         if probe.has_news {
             judge.handle_news(self.now(), probe.from);
         }
         let (mut vitals, hears) = judge.answer(probe.from);
         vitals.has_witness &= !self.probes.is_stopping.load(Ordering::Relaxed);
-        Some(ProbeMessage::Reply(
-            probe.nonce,
-            Reply {
-                has_sent,
-                hears,
-                vitals,
-            },
-        ))
+        let reply = Reply {
+            has_sent,
+            hears,
+            vitals,
+        };
+        Some(ProbeMessage::Reply(probe.nonce, reply))
     }
 
-    /// Takes back the promise of a witness, because netd-run may be stopped together with netd.
+    /// Sends test datagrams if the probe asks for them. Returns the value for [`Reply::has_sent`].
+    fn send_test_datagrams(&self, probe: Probe, to: SocketAddr) -> bool {
+        let end = *locked(&self.probes.tunnel_end);
+        let (Some(end), Some(mtu)) = (end, probe.mtu) else {
+            return false;
+        };
+        if end.source.is_ipv4() != to.is_ipv4() {
+            return false;
+        }
+        match send_to_tunnel_port(end.source, to, probe.nonce, mtu.min(end.mtu)) {
+            Ok(()) => true,
+            // Without its source address the tunnel cannot send either, so the prober should see a loss.
+            Err(e) => e.kind() == io::ErrorKind::AddrNotAvailable,
+        }
+    }
+
+    /// Tells all peers that netd is stopping on purpose. They then expect no answer from its witness, because
+    /// netd-run may be stopped together with netd.
     pub(super) fn announce_stop(&self) {
         self.probes.is_stopping.store(true, Ordering::Relaxed);
         let intent = self.intent.borrow().clone();
         let mut peers = Vec::from_iter(intent.nodes.iter().filter(|(id, _)| **id != self.me));
-        // The socket's queue may overflow, and only managers move tasks.
+        // Managers come first: the socket's queue may overflow, and only they move tasks.
         peers.sort_by_key(|(_, node)| node.role != model::intent::Role::Manager);
-        for (id, _) in peers.iter().cycle().take(peers.len() * FAREWELLS) {
+        for (id, _) in peers.iter().cycle().take(peers.len() * STOP_NOTICE_COPIES) {
             self.send_probe_message(**id, &ProbeMessage::Stopping(self.me));
         }
     }
 }
 
-/// The datagrams take the way of the tunnel's own: the same addresses and port, and fragments where a link needs them.
+/// Sends a small datagram and one of full size. They travel like the tunnel's own packets: with the same
+/// addresses and port, and fragmented where a link requires it.
 fn send_to_tunnel_port(source: IpAddr, to: SocketAddr, nonce: Nonce, mtu: u16) -> io::Result<()> {
     let socket = UdpSocket::bind((source, 0))?;
     socket.set_nonblocking(true)?;
     allow_fragments(&socket, true)?;
+
     for is_full in [false, true] {
         let mut datagram = [TUNNEL_MARK, &nonce, &[is_full.into()]].concat();
         if is_full {
-            datagram.resize(datagram.len().max(usize::from(mtu) + ENCAPSULATION), 0);
+            datagram.resize(datagram.len().max(usize::from(mtu) + ENCAPSULATION_BYTES), 0);
         }
-        // A missing route or this host's firewall stops the tunnel's packets too.
+        // An error counts as loss, because a missing route or this host's firewall stops the tunnel's packets too.
         let _ = socket.send_to(&datagram, to);
     }
     Ok(())

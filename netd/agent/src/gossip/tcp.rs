@@ -1,6 +1,10 @@
-//! Mutual TLS between any two nodes. A connection carries one ping or probe, a series of [`Comparison`]s, or a stream.
+//! Gossip's TCP side: mutual TLS between any two nodes.
 //!
-//! The peer is checked against the intent at each message, so a removed node is cut off at once.
+//! A connection carries one ping or health probe, a byte stream, or a series of [`Comparison`]s. In a comparison,
+//! two nodes exchange the members and *rows* (gossiped records) that the other one lacks.
+//!
+//! At each message, the peer is checked against the *intent*, the cluster state that the managers replicate. So
+//! a removed node is cut off at once.
 
 use std::{
     io::{Error, ErrorKind, Result},
@@ -14,9 +18,10 @@ use cluster::{
     gossip::{Comparison, GossipEvent, TcpMessage},
     membership::{PingLimits, PingOutcome},
 };
-use model::ids::NodeId;
+use model::{Intent, ids::NodeId};
 use netd_identity::{IdentityError, PeerId, Tls, admit_node};
 use netd_rpc::{frame, node_stream};
+use netd_sync::watch;
 use netd_util::IgnorePoison;
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt},
@@ -35,7 +40,7 @@ use super::{
 };
 use crate::long_work;
 
-/// In bytes. The signatures of so many rows take about 10 ms.
+/// A batch of rows above this size, in bytes, is long work: verifying its signatures takes about 10 ms.
 const LARGE_BATCH: usize = 16 << 10;
 /// The longest message, in bytes. It fits the members of a large cluster, or a full batch of rows or pages.
 const MAX_MESSAGE: usize = 4 << 20;
@@ -58,8 +63,8 @@ async fn read(from: &mut (impl AsyncRead + Unpin)) -> Result<TcpMessage> {
     decode(&timeout(STEP_TIMEOUT, frame::read_bytes(from, MAX_MESSAGE)).await??)
 }
 
-async fn write(to: &mut (impl AsyncWrite + Unpin), m: &TcpMessage) -> Result<()> {
-    let bytes = postcard::to_allocvec(m).map_err(Error::other)?;
+async fn write(to: &mut (impl AsyncWrite + Unpin), message: &TcpMessage) -> Result<()> {
+    let bytes = postcard::to_allocvec(message).map_err(Error::other)?;
     let frame = frame::encode_bytes(&bytes)?;
     timeout(STEP_TIMEOUT, async {
         to.write_all(&frame).await?;
@@ -72,13 +77,13 @@ fn unexpected_message() -> Error {
     Error::new(ErrorKind::InvalidData, "the peer sent an unexpected gossip message")
 }
 
-/// Checks a peer against its certificate and the current log.
+/// Checks that the peer's certificate belongs to a current member.
 fn admit(shared: &GossipShared, peer: &PeerId) -> Result<()> {
     let intent = shared.intent.borrow().clone();
     admit_node(&intent, peer).map_err(Error::other)
 }
 
-/// A conversation with a peer that is looked up in the log at each message.
+/// A conversation that checks the peer's membership at each message.
 struct Conversation<'a, S> {
     shared: &'a GossipShared,
     peer: &'a PeerId,
@@ -87,14 +92,14 @@ struct Conversation<'a, S> {
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Conversation<'_, S> {
     async fn receive(&mut self) -> Result<TcpMessage> {
-        let m = read(self.stream).await?;
+        let message = read(self.stream).await?;
         admit(self.shared, self.peer)?;
-        Ok(m)
+        Ok(message)
     }
 
-    async fn send(&mut self, m: &TcpMessage) -> Result<()> {
+    async fn send(&mut self, message: &TcpMessage) -> Result<()> {
         admit(self.shared, self.peer)?;
-        write(self.stream, m).await
+        write(self.stream, message).await
     }
 
     /// Passes a message to the core and returns its reply.
@@ -108,6 +113,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Conversation<'_, S> {
         let (reply, actions) = step.map_err(|e| Error::new(ErrorKind::InvalidData, e))?;
         self.shared.perform_locked(&core, actions);
         drop(core);
+
         if changes_state {
             self.shared.wake.notify_one();
         }
@@ -121,6 +127,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Conversation<'_, S> {
             self.shared.long_steps.fetch_add(is_long.into(), Ordering::Relaxed);
             let reply = long_work::run(is_long, || self.step(&mut state, message));
             self.shared.long_steps.fetch_sub(is_long.into(), Ordering::Relaxed);
+
             if let Some(reply) = reply? {
                 self.send(&reply).await?;
             }
@@ -136,28 +143,57 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Conversation<'_, S> {
 pub(super) async fn serve(shared: &Arc<GossipShared>, tcp: &TcpListener) {
     let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     let idle_permits = Arc::new(Semaphore::new(MAX_IDLE));
-    let mut open = JoinSet::new();
+    let mut connections = JoinSet::new();
     loop {
         let Ok(permit) = permits.clone().acquire_owned().await else {
             return;
         };
         let (stream, from) = match tcp.accept().await {
-            Ok(x) => x,
+            Ok(accepted) => accepted,
             Err(e) => {
                 tracing::warn!(error = %e, "gossip: a connection was not accepted");
                 sleep(ACCEPT_PAUSE).await;
                 continue;
             }
         };
-        while open.try_join_next().is_some() {}
+
+        while connections.try_join_next().is_some() {}
         let shared = shared.clone();
         let idle_permits = idle_permits.clone();
-        open.spawn(async move {
+        connections.spawn(async move {
             let _permit = permit;
             if let Err(e) = serve_connection(&shared, stream, &idle_permits).await {
                 tracing::debug!(%from, error = %e, "gossip: a connection ended");
             }
         });
+    }
+}
+
+/// Waits for the next frame on an inbound connection. Fails as soon as the peer is no longer a member.
+///
+/// Returns `Ok(None)` if the connection should be closed: after `limit`, or when this node's certificate changes.
+async fn next_frame(
+    shared: &GossipShared,
+    stream: &mut (impl AsyncRead + Unpin),
+    peer: &PeerId,
+    intent: &mut watch::Receiver<Arc<Intent>>,
+    cert_replaced: &mut watch::Receiver<u64>,
+    limit: Duration,
+) -> Result<Option<Vec<u8>>> {
+    let mut read = pin!(frame::read_bytes(stream, MAX_MESSAGE));
+    let mut deadline = pin!(sleep(limit));
+    loop {
+        tokio::select! {
+            bytes = &mut read => return bytes.map(Some),
+            changed = intent.changed() => {
+                changed.map_err(Error::other)?;
+                intent.mark_unchanged();
+                admit(shared, peer)?;
+            }
+            // Trust may have changed. The peer reconnects and is checked again.
+            _ = cert_replaced.changed() => return Ok(None),
+            () = &mut deadline => return Ok(None),
+        }
     }
 }
 
@@ -167,81 +203,68 @@ async fn serve_connection(shared: &GossipShared, tcp: TcpStream, idle_permits: &
         shared.handle(GossipEvent::ConnectionRefused);
         e
     };
+
     // Subscribe now, to notice a certificate change during the handshake.
-    let mut replaced = shared.tls.replaced();
+    let mut cert_replaced = shared.tls.replaced();
     let mut intent = shared.intent.clone();
     let acceptor = shared.tls.acceptor();
-    let mut s = timeout(STEP_TIMEOUT, acceptor.accept(tcp))
+    let mut stream = timeout(STEP_TIMEOUT, acceptor.accept(tcp))
         .await?
         .map_err(count_refusal)?;
-    let peer = PeerId::of(s.get_ref().1).map_err(Error::other)?;
+    let peer = PeerId::of(stream.get_ref().1).map_err(Error::other)?;
     admit(shared, &peer).map_err(count_refusal)?;
-    let mut conn_permit: Option<OwnedSemaphorePermit> = None;
+
+    let mut idle_permit: Option<OwnedSemaphorePermit> = None;
     loop {
-        let next = {
-            let mut read = pin!(frame::read_bytes(&mut s, MAX_MESSAGE));
-            let mut deadline = pin!(sleep(if conn_permit.is_some() {
-                IDLE_TIMEOUT
-            } else {
-                STEP_TIMEOUT
-            }));
-            loop {
-                tokio::select! {
-                    got = &mut read => break Some(got),
-                    r = intent.changed() => {
-                        r.map_err(Error::other)?;
-                        intent.mark_unchanged();
-                        admit(shared, &peer)?;
-                    }
-                    // Trust may have changed. The peer reconnects and is checked again.
-                    _ = replaced.changed() => break None,
-                    () = &mut deadline => break None,
-                }
-            }
-        };
-        let bytes = match next {
-            Some(Ok(bytes)) => bytes,
+        let is_idle = idle_permit.is_some();
+        let limit = if is_idle { IDLE_TIMEOUT } else { STEP_TIMEOUT };
+        let bytes = match next_frame(shared, &mut stream, &peer, &mut intent, &mut cert_replaced, limit).await {
+            Ok(Some(bytes)) => bytes,
+            Ok(None) => return stream.shutdown().await,
             // The peer closed its idle connection.
-            Some(Err(e)) if conn_permit.is_some() && e.kind() == ErrorKind::UnexpectedEof => return Ok(()),
-            Some(Err(e)) => return Err(e),
-            None => return s.shutdown().await,
+            Err(e) if is_idle && e.kind() == ErrorKind::UnexpectedEof => return Ok(()),
+            Err(e) => return Err(e),
         };
         admit(shared, &peer)?;
+
         if node_stream::is_request(&bytes) {
             let stream = IncomingStream {
                 peer,
                 request: bytes,
-                connection: s,
+                connection: stream,
             };
             return streams::hand_over(shared, stream).await;
         }
+
         match decode(&bytes)? {
             TcpMessage::Ping => {
-                write(&mut s, &TcpMessage::Pong).await?;
-                return s.shutdown().await;
+                write(&mut stream, &TcpMessage::Pong).await?;
+                return stream.shutdown().await;
             }
             TcpMessage::Probe(bytes) => {
                 let Some(ProbeMessage::Probe(probe)) = ProbeMessage::decode(&bytes) else {
                     return Err(unexpected_message());
                 };
                 let reply = shared.answer_probe(probe).ok_or_else(unexpected_message)?;
-                write(&mut s, &TcpMessage::Probe(reply.encode())).await?;
-                return s.shutdown().await;
+                write(&mut stream, &TcpMessage::Probe(reply.encode())).await?;
+                return stream.shutdown().await;
             }
             offer @ TcpMessage::Offer { .. } => {
                 let mut conversation = Conversation {
                     shared,
                     peer: &peer,
-                    stream: &mut s,
+                    stream: &mut stream,
                 };
                 conversation.finish(Comparison::AwaitOffer, offer).await?;
             }
             _ => return Err(unexpected_message()),
         }
-        if conn_permit.is_none() {
+
+        // Keep the connection for the next comparison, if there is room.
+        if idle_permit.is_none() {
             match idle_permits.clone().try_acquire_owned() {
-                Ok(p) => conn_permit = Some(p),
-                Err(_) => return s.shutdown().await,
+                Ok(permit) => idle_permit = Some(permit),
+                Err(_) => return stream.shutdown().await,
             }
         }
     }
@@ -249,29 +272,29 @@ async fn serve_connection(shared: &GossipShared, tcp: TcpStream, idle_permits: &
 
 /// Compares members and rows with a peer. `node` is the expected identity, if known.
 pub(super) async fn sync(shared: &GossipShared, addr: SocketAddr, node: Option<NodeId>) -> Result<()> {
-    let done = compare(shared, addr, node).await;
-    if let Err(e) = &done {
+    let result = compare(shared, addr, node).await;
+    if let Err(e) = &result {
         shared.tls.note(e);
     }
-    shared.handle(GossipEvent::Compared { ok: done.is_ok() });
-    done
+    shared.handle(GossipEvent::Compared { ok: result.is_ok() });
+    result
 }
 
 async fn compare(shared: &GossipShared, addr: SocketAddr, node: Option<NodeId>) -> Result<()> {
-    let pooled = node.and_then(|node| shared.with_pool(|pool, now| pool.take(now, node, addr)));
+    let pooled = node.and_then(|node| shared.with_pool(|pool, context| pool.take(context, node, addr)));
     if let Some(conn) = pooled {
         match compare_on(shared, conn).await {
             // Do not retry after a timeout.
             Err(e) if e.kind() != ErrorKind::TimedOut => {
                 tracing::trace!(%addr, error = %e, "a pooled connection failed; reconnecting");
             }
-            done => return done,
+            result => return result,
         }
     }
     compare_on(shared, dial(shared, addr, node).await?).await
 }
 
-/// One comparison; the connection is kept if it went well.
+/// Runs one comparison, and returns the connection to the pool if it succeeds.
 async fn compare_on(shared: &GossipShared, mut conn: Conn<TlsStream<TcpStream>>) -> Result<()> {
     let mut conversation = Conversation {
         shared,
@@ -282,7 +305,7 @@ async fn compare_on(shared: &GossipShared, mut conn: Conn<TlsStream<TcpStream>>)
     conversation.send(&offer).await?;
     let answer = conversation.receive().await?;
     conversation.finish(state, answer).await?;
-    shared.with_pool(|pool, now| pool.put(now, conn));
+    shared.with_pool(|pool, context| pool.put(context, conn));
     Ok(())
 }
 
@@ -294,10 +317,11 @@ async fn dial(shared: &GossipShared, addr: SocketAddr, node: Option<NodeId>) -> 
         shared.tls.connect(tcp).await
     };
     let (stream, peer) = timeout(STEP_TIMEOUT, connect).await??;
-    if let Some(want) = node.filter(|n| *n != peer.node) {
+    if let Some(want) = node.filter(|expected| *expected != peer.node) {
         let got = peer.node;
         return Err(Error::other(IdentityError::Other { want, got }));
     }
+
     shared.handle(GossipEvent::Connected { addr, node: peer.node });
     Ok(Conn {
         stream,
@@ -317,37 +341,33 @@ impl GossipShared {
     /// Runs `f` on the pool, with the current validation context.
     pub(super) fn with_pool<T>(&self, f: impl FnOnce(&mut Connections, PoolContext<'_>) -> T) -> T {
         let intent = self.intent.borrow().clone();
-        let now = PoolContext {
+        let context = PoolContext {
             time: self.now(),
             intent: &intent,
             cert_generation: *self.tls.replaced().borrow(),
         };
         // A panic under the lock would leave the map consistent.
-        netd_sync::without_reentry("gossip's connections", || f(&mut self.pool.lock().ignore_poison(), now))
+        netd_sync::without_reentry("gossip's connections", || {
+            f(&mut self.pool.lock().ignore_poison(), context)
+        })
     }
 }
 
 /// Asks a node directly whether it lives.
 pub(super) async fn ping(shared: &GossipShared, addr: SocketAddr, node: NodeId, limits: PingLimits) -> PingOutcome {
-    let answer = async {
-        call(
-            shared,
-            reach(shared, addr, limits).await?,
-            node,
-            limits,
-            &TcpMessage::Ping,
-        )
-        .await
+    let tcp = match connect_with_retries(shared, addr, limits).await {
+        Ok(tcp) => tcp,
+        Err(outcome) => return outcome,
     };
-    match answer.await {
+    match call(shared, tcp, node, limits, &TcpMessage::Ping).await {
         Ok(TcpMessage::Pong) => PingOutcome::Pong,
         Ok(_) => PingOutcome::Refused,
         Err(outcome) => outcome,
     }
 }
 
-/// A connection proves that the host is alive.
-pub(super) async fn reach(
+/// Opens a TCP connection, with retries. Success proves that the host is alive, but not that its netd is.
+pub(super) async fn connect_with_retries(
     shared: &GossipShared,
     addr: SocketAddr,
     limits: PingLimits,
@@ -375,7 +395,7 @@ pub(super) async fn call(
     message: &TcpMessage,
 ) -> std::result::Result<TcpMessage, PingOutcome> {
     match timeout(limits.pong, exchange(&shared.tls, tcp, message)).await {
-        Ok(Ok((who, answer))) if who == node => Ok(answer),
+        Ok(Ok((responder, answer))) if responder == node => Ok(answer),
         // Another node has this address now.
         Ok(Ok(_)) => Err(PingOutcome::Silent),
         Ok(Err(_)) => Err(PingOutcome::Refused),
@@ -385,9 +405,9 @@ pub(super) async fn call(
 
 async fn exchange(tls: &Tls, tcp: TcpStream, message: &TcpMessage) -> Result<(NodeId, TcpMessage)> {
     tcp.set_nodelay(true)?;
-    let (mut s, peer) = tls.connect(tcp).await?;
-    write(&mut s, message).await?;
-    Ok((peer.node, read(&mut s).await?))
+    let (mut stream, peer) = tls.connect(tcp).await?;
+    write(&mut stream, message).await?;
+    Ok((peer.node, read(&mut stream).await?))
 }
 
 #[cfg(test)]

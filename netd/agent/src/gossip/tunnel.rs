@@ -1,4 +1,7 @@
 //! Gossip's sockets in the namespace of WireGuard, which exist while the cluster has a node behind NAT.
+//!
+//! The WireGuard tunnel is the only way to such a node, so gossip with it runs inside the tunnel. The device has
+//! a network namespace of its own. See `docs/design/nat.md`.
 
 use std::{
     io,
@@ -19,8 +22,8 @@ use tokio::{
 
 use super::{GossipShared, tcp};
 
-/// The reconciler may create or replace the namespace at any time.
-const RECHECK: Duration = Duration::from_millis(500);
+/// The namespace is polled, because the reconciler may create or replace it at any time.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) struct TunnelSockets {
     netns: Netns,
@@ -30,8 +33,13 @@ pub(super) struct TunnelSockets {
 
 impl TunnelSockets {
     fn open(netns: Netns) -> io::Result<TunnelSockets> {
-        let at = (Ipv4Addr::UNSPECIFIED, GOSSIP_PORT);
-        let bind = || io::Result::Ok((std::net::UdpSocket::bind(at)?, std::net::TcpListener::bind(at)?));
+        let address = (Ipv4Addr::UNSPECIFIED, GOSSIP_PORT);
+        let bind = || {
+            io::Result::Ok((
+                std::net::UdpSocket::bind(address)?,
+                std::net::TcpListener::bind(address)?,
+            ))
+        };
         let (udp, tcp) = netns::run_in(&netns, bind).map_err(io::Error::other)??;
         udp.set_nonblocking(true)?;
         tcp.set_nonblocking(true)?;
@@ -43,19 +51,19 @@ impl TunnelSockets {
     }
 
     pub(super) fn try_send_to(&self, packet: &[u8], node: NodeId) -> io::Result<usize> {
-        self.udp.try_send_to(packet, inside(node))
+        self.udp.try_send_to(packet, tunnel_address(node))
     }
 
     pub(super) async fn send_to(&self, packet: &[u8], node: NodeId) -> io::Result<usize> {
-        self.udp.send_to(packet, inside(node)).await
+        self.udp.send_to(packet, tunnel_address(node)).await
     }
 }
 
-fn inside(node: NodeId) -> SocketAddr {
+fn tunnel_address(node: NodeId) -> SocketAddr {
     (inner_address(node), GOSSIP_PORT).into()
 }
 
-fn is_needed(intent: &Intent) -> bool {
+fn has_node_behind_nat(intent: &Intent) -> bool {
     intent.fields.nodes_behind_nat().next().is_some()
 }
 
@@ -71,18 +79,22 @@ impl GossipShared {
         Ok(match nat::tunnel_peer(addr) {
             Some(node) => {
                 let socket = netns::run_in(&self.tunnel()?.netns, TcpSocket::new_v4);
-                (socket.map_err(io::Error::other)??, inside(node))
+                (socket.map_err(io::Error::other)??, tunnel_address(node))
             }
             None if addr.is_ipv4() => (TcpSocket::new_v4()?, addr),
             None => (TcpSocket::new_v6()?, addr),
         })
     }
 
+    /// Opens WireGuard's namespace. Returns `None` if gossip does not need it, or if it cannot be opened.
     fn wanted_namespace(&self, path: &Path) -> Option<Netns> {
-        let is_needed = is_needed(&self.intent.borrow());
-        is_needed.then(|| Netns::open(path).ok())?
+        if !has_node_behind_nat(&self.intent.borrow()) {
+            return None;
+        }
+        Netns::open(path).ok()
     }
 
+    /// Opens the sockets if they are needed, and records a failure for the node's status.
     pub(super) fn open_tunnel(&self, path: &Path) {
         let opened = self.wanted_namespace(path).map(TunnelSockets::open).transpose();
         let problem = opened.as_ref().err().map(|e| {
@@ -107,20 +119,22 @@ pub(super) async fn run(shared: Arc<GossipShared>, path: PathBuf) {
                     .wanted_namespace(&path)
                     .is_some_and(|netns| netns.id() == sockets.netns.id())
                 {
-                    sleep(RECHECK).await;
+                    sleep(RECHECK_INTERVAL).await;
                 }
             };
             tokio::select! {
                 () = tcp::serve(&shared, &sockets.tcp) => {}
                 () = outdated => {}
             }
+
             // Any socket would keep the former namespace alive, and so WireGuard's port.
             shared.tunnel.store(None);
             shared.with_pool(|pool, _| pool.clear());
             shared.wake.notify_one();
         }
-        sleep(RECHECK).await;
-        if intent.wait_for(|intent| is_needed(intent)).await.is_err() {
+
+        sleep(RECHECK_INTERVAL).await;
+        if intent.wait_for(|intent| has_node_behind_nat(intent)).await.is_err() {
             return;
         }
         shared.open_tunnel(&path);

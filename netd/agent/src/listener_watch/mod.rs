@@ -1,4 +1,9 @@
 //! Keeps the endpoints' listening ports current: by the kernel's events, or by polling where it has none.
+//!
+//! The ports decide when a task gets traffic. They are read per network namespace, at the times that `schedule`
+//! chooses. Each reading *arms* eBPF hooks, which then report the namespace's next socket change under its
+//! *cookie*, the kernel's id for a namespace. `row_publisher` drives the [`ListenerWatch`].
+//! See `docs/design/listening-ports.md`.
 
 mod schedule;
 
@@ -25,7 +30,7 @@ use tokio::{
 use crate::endpoints::{EndpointSnapshot, Endpoints, LocalEndpoints, listening_ports::read_namespace};
 
 /// Wait after an event. It gathers a burst, and lets a close take effect.
-const GATHER: Duration = Duration::from_millis(5);
+const EVENT_DEBOUNCE: Duration = Duration::from_millis(5);
 
 enum EventSource {
     /// The first endpoint loads the programs.
@@ -37,7 +42,7 @@ enum EventSource {
 
 /// An endpoint, with the properties whose change suggests a new process or a new namespace.
 #[derive(PartialEq)]
-struct Member {
+struct WatchedEndpoint {
     id: EndpointId,
     device: Option<u32>,
     running: Option<bool>,
@@ -46,7 +51,7 @@ struct Member {
 
 #[derive(Default)]
 struct Namespace {
-    members: Vec<Member>,
+    members: Vec<WatchedEndpoint>,
     cookie: Option<NetnsCookie>,
     /// `None` until it could be read.
     ports: Option<ListeningPorts>,
@@ -59,6 +64,7 @@ pub(crate) struct ListenerWatch {
     namespaces: BTreeMap<PathBuf, Namespace>,
     /// The cookies in the kernel's map.
     armed: BTreeSet<NetnsCookie>,
+    /// The endpoints at the last call of [`Self::follow`].
     followed: EndpointSnapshot,
 }
 
@@ -75,35 +81,41 @@ impl ListenerWatch {
 
     /// Watches exactly the namespaces of the table. Those with a changed endpoint become due.
     pub(crate) fn follow(&mut self, table: &Endpoints, devices: &Map<EndpointId, u32>) {
-        let now = EndpointSnapshot {
+        let snapshot = EndpointSnapshot {
             endpoints: table.all().clone(),
             devices: devices.clone(),
         };
-        let scope = now.changed_since(&self.followed, |a, b| {
-            (a.ended, a.running, a.healthy) != (b.ended, b.running, b.healthy)
+        let scope = snapshot.changed_since(&self.followed, |old, new| {
+            old.ended != new.ended || old.running != new.running || old.healthy != new.healthy
         });
-        self.followed = now;
+        self.followed = snapshot;
         if scope.is_empty() {
             return;
         }
-        let mut wanted: BTreeMap<&Path, Vec<Member>> = BTreeMap::new();
-        for (id, e) in scope.select(table.all()).filter(|(_, e)| !e.ended) {
-            wanted.entry(&e.netns).or_default().push(Member {
+
+        let mut wanted: BTreeMap<&Path, Vec<WatchedEndpoint>> = BTreeMap::new();
+        for (id, endpoint) in scope.select(table.all()).filter(|(_, endpoint)| !endpoint.ended) {
+            wanted.entry(&endpoint.netns).or_default().push(WatchedEndpoint {
                 id: id.clone(),
                 device: devices.get(id).copied(),
-                running: e.running,
-                healthy: e.healthy,
+                running: endpoint.running,
+                healthy: endpoint.healthy,
             });
         }
+
         let watched = self.namespaces.len();
         scope.retain(&mut self.namespaces, |path| wanted.contains_key(path));
         if self.namespaces.len() < watched || self.armed.len() > watched {
             self.forget_unused_cookies();
         }
+
         for (path, members) in wanted {
-            // The reconciler is about to attach them, which brings another visit.
-            let is_coming = |m: &Member| m.device.is_none() && table.get(&m.id).is_some_and(|e| e.owns_netns);
-            if members.iter().all(is_coming) && !self.namespaces.contains_key(path) {
+            // Skip a namespace that netd has just created. The reconciler is about to attach its endpoints,
+            // which leads here again.
+            let awaits_attach = members.iter().all(|member| {
+                member.device.is_none() && table.get(&member.id).is_some_and(|endpoint| endpoint.owns_netns)
+            });
+            if awaits_attach && !self.namespaces.contains_key(path) {
                 continue;
             }
             let namespace = self.namespaces.entry(path.to_owned()).or_default();
@@ -112,6 +124,7 @@ impl ListenerWatch {
                 namespace.schedule.handle_endpoint_change(self.started.elapsed());
             }
         }
+
         if matches!(self.source, EventSource::Unloaded) && !self.namespaces.is_empty() {
             self.source = EventSource::Loading(spawn_blocking(open_events));
         }
@@ -120,7 +133,7 @@ impl ListenerWatch {
     /// Waits until a namespace is due. Cancel safe.
     pub(crate) async fn wait(&mut self) {
         loop {
-            let due = self.namespaces.values().map(|n| n.schedule.due()).min();
+            let due = self.namespaces.values().map(|namespace| namespace.schedule.due()).min();
             tokio::select! {
                 biased;
                 () = sleep_until(self.started + due.unwrap_or_default()), if due.is_some() => return,
@@ -132,35 +145,43 @@ impl ListenerWatch {
     /// Reads the namespaces that are due. Returns whether an endpoint's ports have changed.
     pub(crate) async fn read_due(&mut self, endpoints: &LocalEndpoints, intent: &Intent) -> bool {
         self.take_events();
-        let (now, events) = (self.started.elapsed(), self.source.events());
-        let due = self.namespaces.iter().filter(|(_, n)| n.schedule.due() <= now);
+        let now = self.started.elapsed();
+        let events = self.source.events();
+        let due = self
+            .namespaces
+            .iter()
+            .filter(|(_, namespace)| namespace.schedule.due() <= now);
         let due: Vec<PathBuf> = due.map(|(path, _)| path.clone()).collect();
         if due.is_empty() {
             return false;
         }
+
         let read = move |path: PathBuf| (read_namespace(&path, events.as_deref()), path);
         let readings = spawn_blocking(move || Vec::from_iter(due.into_iter().map(read))).await;
-        let (mut table, mut changed) = (endpoints.table(), false);
+
+        let mut table = endpoints.table();
+        let mut changed = false;
         for (reading, path) in readings.unwrap_or_default() {
             let Some(namespace) = self.namespaces.get_mut(&path) else {
                 continue;
             };
             // The endpoints of an unreadable namespace keep their last ports.
-            let mut found = Findings::default();
+            let mut findings = Findings::default();
             if let Some((ports, cookie)) = reading {
                 for member in &namespace.members {
                     changed |= table.set_listening(&member.id, &ports);
                 }
                 self.armed.extend(cookie);
                 namespace.cookie = cookie;
-                found = namespace.findings(&ports, &table, intent);
+                findings = namespace.findings(&ports, &table, intent);
                 namespace.ports = Some(ports);
             }
-            namespace.schedule.handle_reading(self.started.elapsed(), found);
+            namespace.schedule.handle_reading(self.started.elapsed(), findings);
         }
         changed
     }
 
+    /// Passes the kernel's pending events to the schedules of their namespaces.
     fn take_events(&mut self) {
         let mut by_cookie: BTreeMap<NetnsCookie, Vec<Proto>> = BTreeMap::new();
         for (cookie, proto) in self.source.events().into_iter().flat_map(|events| events.take()) {
@@ -169,9 +190,15 @@ impl ListenerWatch {
         if by_cookie.is_empty() {
             return;
         }
+
         // Several paths may lead to one namespace.
         for namespace in self.namespaces.values_mut() {
-            for proto in namespace.cookie.and_then(|c| by_cookie.get(&c)).into_iter().flatten() {
+            for proto in namespace
+                .cookie
+                .and_then(|cookie| by_cookie.get(&cookie))
+                .into_iter()
+                .flatten()
+            {
                 namespace.schedule.handle_event(self.started.elapsed(), *proto);
             }
         }
@@ -179,7 +206,11 @@ impl ListenerWatch {
 
     fn forget_unused_cookies(&mut self) {
         let Some(events) = self.source.events() else { return };
-        let used = self.namespaces.values().filter_map(|n| n.cookie).collect();
+        let used = self
+            .namespaces
+            .values()
+            .filter_map(|namespace| namespace.cookie)
+            .collect();
         self.armed.difference(&used).for_each(|cookie| events.forget(*cookie));
         self.armed = used;
     }
@@ -192,15 +223,15 @@ impl Namespace {
             .ports
             .iter()
             .flat_map(|last| last.reachable.symmetric_difference(&ports.reachable));
-        let published = endpoints().flat_map(|e| e.published(intent));
+        let published = endpoints().flat_map(|endpoint| endpoint.published(intent));
         Findings {
             armed: self.cookie.is_some(),
             tcp_changed: changes.any(|(proto, _)| *proto == Proto::Tcp),
             has_sctp: published
                 .chain(ports.reachable.iter().copied())
                 .any(|(proto, _)| proto == Proto::Sctp),
-            lacks_listener: endpoints().any(|e| e.lacks_listener(intent)),
-            awaited: endpoints().any(|e| !e.serves(intent)),
+            lacks_listener: endpoints().any(|endpoint| endpoint.lacks_listener(intent)),
+            awaited: endpoints().any(|endpoint| !endpoint.serves(intent)),
         }
     }
 }
@@ -213,7 +244,7 @@ impl EventSource {
         }
     }
 
-    /// Returns when events may wait; the caller must take them all. Cancel safe.
+    /// Returns when events may be pending. The caller must then take them all. Cancel safe.
     async fn wait(&mut self) {
         match self {
             EventSource::Loading(thread) => {
@@ -222,7 +253,8 @@ impl EventSource {
                     deprecated,
                     reason = "its replacement is unsafe, and the ring keeps the descriptor open"
                 )]
-                let events = events.and_then(|e| AsyncFd::with_interest(Arc::new(e), Interest::READABLE).ok());
+                let events =
+                    events.and_then(|events| AsyncFd::with_interest(Arc::new(events), Interest::READABLE).ok());
                 *self = events.map_or(EventSource::Unavailable, EventSource::Loaded);
             }
             EventSource::Loaded(events) => {
@@ -230,7 +262,7 @@ impl EventSource {
                 let Ok(mut ready) = events.readable().await else {
                     return pending().await;
                 };
-                sleep(GATHER).await;
+                sleep(EVENT_DEBOUNCE).await;
                 ready.clear_ready();
             }
             EventSource::Unloaded | EventSource::Unavailable => pending().await,

@@ -1,25 +1,31 @@
 //! Decides when the listening ports of one namespace are read. Times count from the start of the watch.
+//!
+//! Where the kernel reports socket changes, a namespace is read after each event. Otherwise it is polled.
 
 use std::time::Duration;
 
 use model::Proto;
 
 /// Time between two readings while an endpoint is starting.
-const PACE_STARTING: Duration = Duration::from_millis(100);
-/// The same otherwise. A closed port may get new connections for this long.
-const PACE_STEADY: Duration = Duration::from_millis(500);
+const STARTING_INTERVAL: Duration = Duration::from_millis(100);
+/// Time between two readings after that. A closed port may get new connections for this long.
+const STEADY_INTERVAL: Duration = Duration::from_millis(500);
 /// For this long after it has changed, an endpoint that is not listening counts as starting.
 const STARTUP_PERIOD: Duration = Duration::from_secs(60);
 /// Interval of the readings that find what raises no event, such as a late `connect` of a UDP socket.
-const RESYNC: Duration = Duration::from_secs(300);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
+/// The event of a close precedes its effect, so the first reading may be too early to see it.
+const READINGS_PER_EVENT: u8 = 2;
 
 /// The findings of one reading.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Findings {
     /// The kernel will report the next change.
     pub(super) armed: bool,
+    /// The TCP listeners differ from those of the previous reading.
     pub(super) tcp_changed: bool,
     pub(super) has_sctp: bool,
+    /// An endpoint listens nowhere, or not on all ports of its service.
     pub(super) lacks_listener: bool,
     /// The endpoint is not ready until it listens.
     pub(super) awaited: bool,
@@ -29,13 +35,15 @@ pub(super) struct Findings {
 pub(super) struct Schedule {
     due: Duration,
     read_at: Duration,
+    /// When an endpoint of the namespace last changed.
     changed_at: Duration,
     lacks_listener: bool,
     armed: bool,
-    /// Readings still to make for the last event. The first may be too early to see a close.
-    owed: u8,
+    /// Readings still to make for the last event.
+    pending_readings: u8,
     /// A listener has changed without an event: its process is outside the cgroup of the hooks.
     missed_event: bool,
+    /// SCTP's `listen` raises no event, so a namespace that has used SCTP is polled for good.
     uses_sctp: bool,
 }
 
@@ -45,29 +53,39 @@ impl Schedule {
     }
 
     pub(super) fn handle_endpoint_change(&mut self, now: Duration) {
-        (self.due, self.changed_at) = (now, now);
+        self.due = now;
+        self.changed_at = now;
     }
 
     pub(super) fn handle_event(&mut self, now: Duration, proto: Proto) {
-        self.owed = 2;
-        self.missed_event &= proto != Proto::Tcp;
-        self.uses_sctp |= proto == Proto::Sctp;
-        // Reading at once would take the socket of each DNS query for a listener.
-        let at_once = proto == Proto::Tcp && now >= self.read_at + self.pace(now);
-        self.due = self.due.min(if at_once { now } else { next_tick(now, self.pace(now)) });
+        self.pending_readings = READINGS_PER_EVENT;
+        match proto {
+            Proto::Tcp => self.missed_event = false,
+            Proto::Sctp => self.uses_sctp = true,
+            _ => {}
+        }
+
+        // Only TCP is read at once. With UDP, the socket of each DNS query would be mistaken for a listener.
+        let interval = self.interval(now);
+        let read_at_once = proto == Proto::Tcp && now >= self.read_at + interval;
+        let next_reading = if read_at_once { now } else { next_tick(now, interval) };
+        self.due = self.due.min(next_reading);
     }
 
-    pub(super) fn handle_reading(&mut self, now: Duration, found: Findings) {
-        self.missed_event |= found.tcp_changed && self.armed && self.owed == 0;
-        self.uses_sctp |= found.has_sctp;
-        self.owed = self.owed.saturating_sub(1);
-        (self.read_at, self.armed, self.lacks_listener) = (now, found.armed, found.lacks_listener);
-        let has_events = self.armed && !self.missed_event && !self.uses_sctp;
-        let rests = has_events && self.owed == 0 && !(found.awaited && self.is_starting(now));
-        self.due = if rests {
-            now + RESYNC
+    pub(super) fn handle_reading(&mut self, now: Duration, findings: Findings) {
+        self.missed_event |= findings.tcp_changed && self.armed && self.pending_readings == 0;
+        self.uses_sctp |= findings.has_sctp;
+        self.pending_readings = self.pending_readings.saturating_sub(1);
+        self.read_at = now;
+        self.armed = findings.armed;
+        self.lacks_listener = findings.lacks_listener;
+
+        let events_are_reliable = self.armed && !self.missed_event && !self.uses_sctp;
+        let awaits_first_listener = findings.awaited && self.is_starting(now);
+        self.due = if events_are_reliable && self.pending_readings == 0 && !awaits_first_listener {
+            now + RESYNC_INTERVAL
         } else {
-            next_tick(now, self.pace(now))
+            next_tick(now, self.interval(now))
         };
     }
 
@@ -75,18 +93,18 @@ impl Schedule {
         self.lacks_listener && now < self.changed_at + STARTUP_PERIOD
     }
 
-    fn pace(&self, now: Duration) -> Duration {
+    fn interval(&self, now: Duration) -> Duration {
         if self.is_starting(now) {
-            PACE_STARTING
+            STARTING_INTERVAL
         } else {
-            PACE_STEADY
+            STEADY_INTERVAL
         }
     }
 }
 
-/// All namespaces share the ticks, so that one wake-up serves them.
-fn next_tick(now: Duration, pace: Duration) -> Duration {
-    now + pace - Duration::from_nanos((now.as_nanos() % pace.as_nanos()) as u64)
+/// Returns the next multiple of `interval`. All namespaces share these ticks, so one wake-up serves them.
+fn next_tick(now: Duration, interval: Duration) -> Duration {
+    now + interval - Duration::from_nanos((now.as_nanos() % interval.as_nanos()) as u64)
 }
 
 #[cfg(test)]

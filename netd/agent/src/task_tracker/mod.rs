@@ -1,4 +1,9 @@
 //! Takes the runners' reports, and knows the state and the runner of each task on this node.
+//!
+//! A *runner* is the program that starts tasks, usually netd-run. A *slot* is one numbered place of a service,
+//! such as `web.1`, in which one task after another runs. The *intent*, the cluster state from the managers,
+//! assigns slots to nodes. `handover` passes a slot between runners, and `withheld` decides which slots must
+//! not start.
 
 mod handover;
 mod withheld;
@@ -16,7 +21,7 @@ use handover::desired_runner;
 use model::{
     ApiError, Code, EndpointId, Intent,
     api::{TaskState, TaskStatus},
-    intent::Availability,
+    intent::{Availability, Service, SlotSet},
 };
 use netd_rpc::task_reports::{LogFrom, PastTasks};
 use netd_sync::watch;
@@ -31,13 +36,16 @@ use crate::{
     row_publisher::RowPublisher,
     runner_presence::{RunnerName, Runners, missing_runner_hint, runner_label},
     task_history_file::{self, History},
+    task_logs::LogSource,
 };
 
-/// The pause after a write of the history is so many times its duration, up to the limit. A crash loses what waits.
+/// After a write of the history, pause for this multiple of its duration. A crash loses the unwritten changes.
 const HISTORY_PAUSE_FACTOR: u32 = 4;
 const HISTORY_PAUSE_LIMIT: Duration = Duration::from_secs(1);
 /// The file lists every running task, so the pause is at least this long for each.
 const HISTORY_PAUSE_PER_TASK: Duration = Duration::from_millis(1);
+/// The length of a run's id. A *run* is the part of a status that describes the task's container.
+const RUN_ID_LENGTH: usize = 25;
 /// Most bytes in the texts of a run, which every report repeats.
 const MAX_RUN_TEXT: usize = 1024;
 
@@ -86,11 +94,11 @@ impl TaskTracker {
         let mut changes = self.changes();
         let mut saved = History::default();
         while changes.changed().await.is_ok() {
-            let began = Instant::now();
+            let started = Instant::now();
             let history = changes.borrow_and_update().history();
-            let for_size = HISTORY_PAUSE_PER_TASK * history.running.len() as u32;
+            let min_pause = HISTORY_PAUSE_PER_TASK * history.running.len() as u32;
             if history != saved {
-                // Not in another thread, whose write could follow the wipe of a node that leaves.
+                // With `spawn_blocking`, the write could happen after a leaving node has wiped its state.
                 let written = tokio::task::block_in_place(|| history.save(state_dir));
                 netd_config::failures::note(&format!("write {}", task_history_file::FILE), "df -h", &written);
                 if written.is_ok() {
@@ -100,12 +108,9 @@ impl TaskTracker {
                     tokio::time::sleep(HISTORY_PAUSE_LIMIT).await;
                 }
             }
-            tokio::time::sleep(
-                (began.elapsed() * HISTORY_PAUSE_FACTOR)
-                    .max(for_size)
-                    .min(HISTORY_PAUSE_LIMIT),
-            )
-            .await;
+
+            let pause = (started.elapsed() * HISTORY_PAUSE_FACTOR).max(min_pause);
+            tokio::time::sleep(pause.min(HISTORY_PAUSE_LIMIT)).await;
         }
     }
 
@@ -127,19 +132,20 @@ impl TaskTracker {
     ) -> (BTreeMap<EndpointId, TaskStatus>, PastTasks) {
         let me = self.view.me();
         // Forget the tasks of removed services.
-        self.statuses.send_if_modified(|t| {
-            t.prune(intent, me);
+        self.statuses.send_if_modified(|tasks| {
+            tasks.prune(intent, me);
             false
         });
         let (mut current, past) = changes.borrow_and_update().report(intent, me);
         self.ended_jobs.follow(intent, me);
+
         let facts = self.view.facts();
         let mut moves = Moves::new(intent, &facts);
         for (id, status) in &mut current {
-            match self.end_of(intent, id) {
-                Some(end) => *status = end,
-                None if self.explain_withheld(intent, &mut moves, id, status) => {}
-                None => self.explain_wait(intent, id, status, now),
+            if let Some(end) = self.end_of(intent, id) {
+                *status = end;
+            } else if !self.explain_withheld(intent, &mut moves, id, status) {
+                self.explain_wait(intent, id, status, now);
             }
         }
         (current, past)
@@ -153,11 +159,8 @@ impl TaskTracker {
             && self.slot_holder(id).is_none()
         {
             // The status is that of the former runner's task. The generation tells managers that a new one follows.
-            let template = id
-                .slot()
-                .and_then(|(name, slot)| Some(intent.services.get(&name)?.template(slot)));
             *status = TaskStatus {
-                generation: template.map_or(0, |(_, generation)| generation),
+                generation: slot_generation(intent, id),
                 ..TaskStatus::of(TaskState::Accepted)
             };
         }
@@ -168,7 +171,7 @@ impl TaskTracker {
         }
     }
 
-    /// One problem for each runner that is needed here but missing, those that the runners report, and lost ends.
+    /// Lists the runners that are needed but missing, the problems that runners report, and unreadable files.
     pub fn runner_problems(&self) -> Vec<String> {
         let intent = self.view.intent();
         let tasks = intent
@@ -178,31 +181,40 @@ impl TaskTracker {
         [self.missing_runners(&intent, tasks), self.runners.problems(), disk].concat()
     }
 
+    /// Returns a message for each runner that one of `tasks` needs, and that is not connected.
     pub(crate) fn missing_runners(&self, intent: &Intent, tasks: impl Iterator<Item = EndpointId>) -> Vec<String> {
         let me = self.view.me();
         let now = Instant::now();
-        let Some(node) = intent.nodes.get(&me).filter(|n| n.availability == Availability::Active) else {
+        let Some(node) = intent
+            .nodes
+            .get(&me)
+            .filter(|node| node.availability == Availability::Active)
+        else {
             return Vec::new();
         };
+
         let mut needed: BTreeSet<RunnerName> = tasks.map(|id| self.acting_runner(&id)).collect();
         // A node without any runner gets no tasks, so none would show the lack.
         if needed.is_empty() && self.runners.all_missing(now) {
-            let specs = intent.services.values().map(|s| &s.spec);
-            needed.extend(specs.filter(|s| s.has_tasks()).map(|s| s.runner.clone()).min());
+            let specs = intent.services.values().map(|service| &service.spec);
+            needed.extend(
+                specs
+                    .filter(|spec| spec.has_tasks())
+                    .map(|spec| spec.runner.clone())
+                    .min(),
+            );
         }
-        let problem = |runner| {
+
+        let host = &node.hostname;
+        let mut problems = Vec::new();
+        for runner in needed.iter().filter(|runner| self.runners.is_missing(runner, now)) {
             let name = runner_label(runner);
-            let host = &node.hostname;
             let advice = missing_runner_hint(runner);
-            format!(
+            problems.push(format!(
                 "{name} does not run on {host}, so none of its tasks starts there; {advice}, or netctl node pause {me}"
-            )
-        };
-        needed
-            .iter()
-            .filter(|runner| self.runners.is_missing(runner, now))
-            .map(problem)
-            .collect()
+            ));
+        }
+        problems
     }
 
     /// Records a runner's report, and publishes the task's rows if it changes them.
@@ -214,15 +226,17 @@ impl TaskTracker {
     ) -> Result<(), ApiError> {
         self.check_known(&id)?;
         self.complete_run(&id, &mut status)?;
+
         let runner = self.acting_runner(&id);
         let keep = usize::try_from(self.view.intent().settings.task_history_limit).unwrap_or(usize::MAX);
         let mut recorded = Ok(());
-        self.statuses.send_if_modified(|t| {
-            t.assign(&id, runner);
-            recorded = t.record(&id, status.clone(), keep);
+        self.statuses.send_if_modified(|tasks| {
+            tasks.assign(&id, runner);
+            recorded = tasks.record(&id, status.clone(), keep);
             recorded.is_ok()
         });
         recorded?;
+
         let changed = self.endpoints.table().record_status(&self.view.intent(), &id, &status);
         let intent = self.view.intent();
         let renamed = self
@@ -234,6 +248,7 @@ impl TaskTracker {
             rows.publish_now(&id);
             self.endpoints.notify_changed();
         }
+
         self.ended_jobs
             .record(&self.view.intent(), self.view.me(), &id, &status)
             .map_err(|e| ApiError::internal("storing the end of a task", e))?;
@@ -247,19 +262,24 @@ impl TaskTracker {
         let intent = self.view.intent();
         // A run describes a container, which only a service with `run` can have.
         let service = id.slot().and_then(|(name, _)| intent.services.get(&name));
-        status
-            .run
-            .take_if(|_| service.is_none_or(|service| service.spec.run.is_none()));
+        if service.is_none_or(|service| service.spec.run.is_none()) {
+            status.run = None;
+        }
         let Some(run) = &mut status.run else {
             return Ok(());
         };
-        let is_id = run.id.len() == 25 && run.id.bytes().all(|b| b.is_ascii_digit() || b.is_ascii_lowercase());
-        let text = run.service_id.len() + run.image.len() + run.container_id.len();
+
+        let has_valid_id = run.id.len() == RUN_ID_LENGTH
+            && run
+                .id
+                .bytes()
+                .all(|byte| byte.is_ascii_digit() || byte.is_ascii_lowercase());
+        let text_bytes = run.service_id.len() + run.image.len() + run.container_id.len();
         let attributes = run.log_attributes.iter().map(|(key, value)| key.len() + value.len());
-        if text + attributes.sum::<usize>() > MAX_RUN_TEXT {
+        if text_bytes + attributes.sum::<usize>() > MAX_RUN_TEXT {
             run.log_attributes.clear();
         }
-        if !is_id || text > MAX_RUN_TEXT {
+        if !has_valid_id || text_bytes > MAX_RUN_TEXT {
             return Err(ApiError::new(
                 Code::Invalid,
                 format!(
@@ -269,6 +289,7 @@ impl TaskTracker {
                 "use 25 characters of a-z0-9 as its id",
             ));
         }
+
         let endpoints = self.endpoints.table().group(id);
         let addresses = endpoints.into_values().filter_map(|endpoint| {
             let network = intent.networks.get(&endpoint.network)?;
@@ -277,18 +298,18 @@ impl TaskTracker {
             Some((endpoint.network, both.into_iter().flatten().collect()))
         });
         run.addresses = addresses.collect();
-        run.stands_for = service.zip(id.slot()).and_then(|(service, (_, slot))| {
-            let rollout = service.rollout.as_ref()?;
-            let nth = rollout.surge.iter().position(|extra| extra == slot)?;
-            let pending = cluster::placement::slots::all(rollout.pending.iter().map(|group| &group.slots));
-            model::intent::SlotSet::stands_for(slot).or_else(|| pending.iter().take(nth + 1).last())
-        });
+        run.stands_for = service
+            .zip(id.slot())
+            .and_then(|(service, (_, slot))| replaced_slot(service, slot));
         Ok(())
     }
 
-    /// Whether a task is running, according to its runner.
+    /// Whether a task is running, according to its runner. Returns `None` if there is no report.
     pub fn is_running(&self, id: &EndpointId) -> Option<bool> {
-        self.statuses.borrow().get(id).map(|t| t.state == TaskState::Running)
+        self.statuses
+            .borrow()
+            .get(id)
+            .map(|status| status.state == TaskState::Running)
     }
 
     /// Whether the slot has had a task on this node.
@@ -311,15 +332,32 @@ impl TaskTracker {
     }
 
     /// The log paths that the runner reported for these tasks.
-    pub(crate) fn log_paths(&self, from: BTreeMap<EndpointId, LogFrom>) -> Vec<(EndpointId, LogFrom, Option<PathBuf>)> {
+    pub(crate) fn log_paths(&self, from: BTreeMap<EndpointId, LogFrom>) -> Vec<LogSource> {
         let tasks = self.statuses.borrow();
-        let of_job = |id: &EndpointId| self.ended_jobs.get(&self.view.intent(), id)?.log.map(PathBuf::from);
-        let path = |id: &EndpointId| tasks.log(id).map(PathBuf::from).or_else(|| of_job(id));
-        from.into_iter()
-            .map(|(id, from)| {
-                let path = path(&id);
-                (id, from, path)
-            })
-            .collect()
+        let mut sources = Vec::new();
+        for (id, from) in from {
+            let path = tasks.log(&id).map(PathBuf::from).or_else(|| self.ended_job_log(&id));
+            sources.push(LogSource { id, from, path });
+        }
+        sources
     }
+
+    fn ended_job_log(&self, id: &EndpointId) -> Option<PathBuf> {
+        self.ended_jobs.get(&self.view.intent(), id)?.log.map(PathBuf::from)
+    }
+}
+
+/// The version of the specification that a slot should run, or 0 if its service is unknown.
+fn slot_generation(intent: &Intent, id: &EndpointId) -> u64 {
+    let Some((name, slot)) = id.slot() else { return 0 };
+    intent.services.get(&name).map_or(0, |service| service.template(slot).1)
+}
+
+/// If `slot` is an extra one that a rolling update has added, returns the slot that it stands in for.
+fn replaced_slot(service: &Service, slot: u32) -> Option<u32> {
+    let rollout = service.rollout.as_ref()?;
+    let position = rollout.surge.iter().position(|extra| extra == slot)?;
+    let pending = cluster::placement::slots::all(rollout.pending.iter().map(|group| &group.slots));
+    // Unless its number says which, the extra slots are paired with the pending ones in order.
+    SlotSet::stands_for(slot).or_else(|| pending.iter().take(position + 1).last())
 }

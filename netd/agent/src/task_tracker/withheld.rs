@@ -1,4 +1,7 @@
 //! Decides which of this node's slots no runner may start.
+//!
+//! A *slot* is one numbered place of a service, such as `web.1`, and a *runner* is the program that starts its
+//! task. A withheld slot is left out of the runner's assignments, and its status tells the user why.
 
 use cluster::{
     fences, job,
@@ -14,7 +17,7 @@ use model::{
     spec::Unplaced,
 };
 
-use super::TaskTracker;
+use super::{TaskTracker, slot_generation};
 
 /// Why a slot that this node holds must not run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,9 +26,10 @@ pub enum Withheld {
     Ended,
     /// It is leaving this node.
     Leaving,
-    /// The record of its end may be lost.
+    /// It may have ended for good, but the file that would say so is unreadable.
     Doubted,
-    /// Its task has lost an address, or its slot has another fixed one. It must end before the next task gets that.
+    /// Its task has lost an address, or should have another fixed one. The task must end, so that its successor
+    /// gets the right address.
     WrongAddress,
     /// It waits for this task to end.
     Behind(Predecessor),
@@ -38,17 +42,23 @@ pub enum Withheld {
 impl TaskTracker {
     /// The last status of a slot that has ended for good.
     pub(super) fn end_of(&self, intent: &Intent, id: &EndpointId) -> Option<TaskStatus> {
-        self.ended_jobs.get(intent, id).or_else(|| {
-            let (name, slot) = id.slot().filter(|_| !intent.jobs.is_empty())?;
-            let state = job::logged_end(intent, &name, slot)?;
-            Some(TaskStatus {
-                generation: intent.services.get(&name)?.template(slot).1,
-                ..TaskStatus::of(state)
-            })
+        if let Some(status) = self.ended_jobs.get(intent, id) {
+            return Some(status);
+        }
+        if intent.jobs.is_empty() {
+            return None;
+        }
+
+        let (name, slot) = id.slot()?;
+        let state = job::logged_end(intent, &name, slot)?;
+        let (_, generation) = intent.services.get(&name)?.template(slot);
+        Some(TaskStatus {
+            generation,
+            ..TaskStatus::of(state)
         })
     }
 
-    /// `assigned`: its runner has the slot already. A task that has begun waits for nothing but its data.
+    /// Returns why a slot must not run, or `None` if it may. `assigned` says that its runner has it already.
     pub fn withheld(
         &self,
         intent: &Intent,
@@ -56,7 +66,8 @@ impl TaskTracker {
         id: &EndpointId,
         assigned: bool,
     ) -> Option<Withheld> {
-        let (me, (name, slot)) = (self.view.me(), id.slot()?);
+        let me = self.view.me();
+        let (name, slot) = id.slot()?;
         let service = intent.services.get(&name)?;
         if self.end_of(intent, id).is_some() {
             return Some(Withheld::Ended);
@@ -67,37 +78,46 @@ impl TaskTracker {
         if self.has_wrong_address(intent, id, service) {
             return Some(Withheld::WrongAddress);
         }
+
         let leaving = moves.is_leaving(&name, me, slot);
-        // The endpoint of a task that is still stopping, or that a reboot has ended, does not count.
-        let attached = || {
-            self.endpoints
-                .table()
-                .get(id)
-                .is_some_and(|e| !e.draining && e.netns.exists())
-        };
-        let begun = assigned || attached();
+        let begun = assigned || self.has_live_endpoint(id);
         if self.data_wait(intent, id, begun).is_some() {
             return Some(if leaving { Withheld::Leaving } else { Withheld::Data });
         }
+
+        // The remaining reasons only delay a start. They stop no task that has begun.
         if begun {
             return None;
         }
         if leaving && service.spec.policies().unplaced == Unplaced::Stop {
             return Some(Withheld::Leaving);
         }
-        if self.ended_jobs.is_doubted(id, service.template(slot).1) {
+        let (spec, generation) = service.template(slot);
+        if self.ended_jobs.may_have_ended(id, generation) {
             return Some(Withheld::Doubted);
         }
-        let networks = &service.template(slot).0.networks;
-        if networks.iter().any(|network| intent.fields.awaits_encryption(network)) {
+        if spec
+            .networks
+            .iter()
+            .any(|network| intent.fields.awaits_encryption(network))
+        {
             return Some(Withheld::Unencrypted);
         }
         moves.predecessor(&name, me, slot).map(Withheld::Behind)
     }
 
-    /// Why a slot must keep off its data.
+    /// Whether the slot has an endpoint, other than that of a task that is stopping or that a reboot has ended.
+    fn has_live_endpoint(&self, id: &EndpointId) -> bool {
+        self.endpoints
+            .table()
+            .get(id)
+            .is_some_and(|endpoint| !endpoint.draining && endpoint.netns.exists())
+    }
+
+    /// Returns why a slot must not touch its data yet, or `None` if it may.
     fn data_wait(&self, intent: &Intent, id: &EndpointId, begun: bool) -> Option<volumes::Hold> {
-        let (me, (name, slot)) = (self.view.me(), id.slot()?);
+        let me = self.view.me();
+        let (name, slot) = id.slot()?;
         if intent.fields.cluster.awaits_survivors && !begun {
             return Some(volumes::Hold::Waiting(format!(
                 "{WAITS} for the nodes that have survived the restore"
@@ -113,29 +133,29 @@ impl TaskTracker {
     }
 
     fn has_wrong_address(&self, intent: &Intent, id: &EndpointId, service: &Service) -> bool {
-        // Without single addresses, only a restore takes one away.
+        // An address can be lost only on a network with a ledger of single addresses, or by a recovery of the
+        // cluster, which raises the revision to at least `EPOCH`.
         if intent.fields.ledgers.is_empty() && intent.revision < EPOCH {
             return false;
         }
+
         let me = self.view.me();
         let is_fixed = service.spec.fields.has_fixed_ips();
         let table = self.endpoints.table();
-        let further = service.networks().filter_map(|network| table.get(&id.on(network)));
-        further
-            .chain(table.get(id))
-            .any(|e| e.has_lost_address(intent, me) || (is_fixed && e.lacks_fixed_address(intent, me)))
+        let secondaries = service.networks().filter_map(|network| table.get(&id.on(network)));
+        secondaries.chain(table.get(id)).any(|endpoint| {
+            endpoint.has_lost_address(intent, me) || (is_fixed && endpoint.lacks_fixed_address(intent, me))
+        })
     }
 
     pub(crate) fn encryption_message(&self) -> String {
-        let reason = self
-            .encryption_wait
-            .borrow()
-            .as_ref()
-            .map(|reason| format!(": {reason}"));
-        format!("waits for encryption between nodes{}", reason.unwrap_or_default())
+        match &*self.encryption_wait.borrow() {
+            Some(reason) => format!("waits for encryption between nodes: {reason}"),
+            None => "waits for encryption between nodes".to_owned(),
+        }
     }
 
-    /// Puts the reason into the status of a slot that no runner has got. Returns whether there is one.
+    /// Writes into `status` why the slot is withheld. Returns `false` if there is nothing to explain.
     pub(super) fn explain_withheld(
         &self,
         intent: &Intent,
@@ -147,6 +167,7 @@ impl TaskTracker {
         if !matches!(status.state, TaskState::Accepted | TaskState::Shutdown) {
             return false;
         }
+
         let mut reason = None;
         let (state, message) = match self.withheld(intent, moves, id, false) {
             None | Some(Withheld::Ended | Withheld::WrongAddress) => return false,
@@ -172,20 +193,18 @@ impl TaskTracker {
             },
             Some(Withheld::Unencrypted) => (TaskState::Accepted, self.encryption_message()),
             Some(Withheld::Behind(Predecessor { slot, node })) => {
-                let hostname = intent.nodes.get(&node).map_or("", |n| &n.hostname);
+                let hostname = intent.nodes.get(&node).map_or("", |node| &node.hostname);
                 (
                     TaskState::Accepted,
                     format!("waits for the task of slot {slot} to end on {hostname}"),
                 )
             }
         };
-        let service = id
-            .slot()
-            .and_then(|(name, slot)| Some((intent.services.get(&name)?, slot)));
+
         *status = TaskStatus {
             message,
             reason,
-            generation: service.map_or(0, |(service, slot)| service.template(slot).1),
+            generation: slot_generation(intent, id),
             ..TaskStatus::of(state)
         };
         true

@@ -1,7 +1,11 @@
 //! Tests whether a remote task still reacts, without sending it a byte.
 //!
+//! A *knock* opens a TCP connection and closes its own side. The remote kernel accepts it even for a frozen task,
+//! but only a running process closes the other side. Nodes knock when the task's own netd is silent.
+//!
 //! The host has no address on an overlay network, so a knock comes from the namespace of a local task. It is not that
-//! task's traffic, and passes the guards of policy at both ends (docs/design/policy.md, "Probes").
+//! task's traffic, so it passes the *guards*, the eBPF programs that enforce network policy at both ends
+//! (docs/design/policy.md, "Probes").
 
 use std::{
     collections::BTreeMap,
@@ -34,6 +38,7 @@ use crate::Agent;
 struct Source {
     netns: PathBuf,
     address: Ipv4Addr,
+    /// Identifies the endpoint in its guard's maps.
     guard_number: u64,
 }
 
@@ -49,7 +54,7 @@ enum Attempt {
 }
 
 /// Knocks at all targets at once. Leaves out the tasks that no local endpoint can reach.
-pub(super) async fn at_all(
+pub(super) async fn knock_at_all(
     agent: Arc<Agent>,
     targets: Vec<KnockTarget>,
     limit: Duration,
@@ -80,9 +85,8 @@ fn prepare_attempt(agent: &Agent, target: &KnockTarget) -> Option<Attempt> {
         return Some(Attempt::Blocked);
     }
 
-    let socket = netns::run_in(&Netns::open(&source.netns).ok()?, TcpSocket::new_v4)
-        .ok()?
-        .ok()?;
+    let namespace = Netns::open(&source.netns).ok()?;
+    let socket = netns::run_in(&namespace, TcpSocket::new_v4).ok()?.ok()?;
     socket.bind((source.address, 0).into()).ok()?;
     match mark_as_probe(agent, &socket, &source, target) {
         Ok(guarded) => Some(Attempt::Ready { socket, guarded }),
@@ -96,7 +100,10 @@ fn prepare_attempt(agent: &Agent, target: &KnockTarget) -> Option<Attempt> {
 fn find_source(agent: &Agent, intent: &Intent, vni: Vni) -> Option<Source> {
     let (_, network) = intent.network_by_vni(vni)?;
     let table = agent.endpoints();
-    let (id, endpoint) = table.all().iter().find(|(_, e)| e.vni == vni && e.attached)?;
+    let (id, endpoint) = table
+        .all()
+        .iter()
+        .find(|(_, endpoint)| endpoint.vni == vni && endpoint.attached)?;
     Some(Source {
         netns: endpoint.netns.clone(),
         address: network.v4(endpoint.offset),
@@ -104,7 +111,7 @@ fn find_source(agent: &Agent, intent: &Intent, vni: Vni) -> Option<Source> {
     })
 }
 
-/// Whether the target has a guard that knows no probes, as on a node of release 0.4.
+/// Whether the target has a guard but has published no key for passing it, as on a node of release 0.4.
 fn lacks_needed_key(intent: &Intent, target: &KnockTarget) -> bool {
     target.probe_key.is_none()
         && intent.network_by_vni(target.vni).is_some_and(|(network, _)| {
@@ -122,7 +129,8 @@ fn mark_as_probe(
     let probe = Probe {
         from: SocketAddrV4::new(source.address, socket.local_addr()?.port()),
         to: target.address,
-        // A target without a key checks no cookie, and the local guard takes any that it is told.
+        // The key yields the sequence number by which guards recognise the SYN. A target without a key does not
+        // check it, and the local guard accepts whichever was announced.
         key: target.probe_key.unwrap_or_else(|| ProbeKey(rand::random())),
     };
     let guarded = probe.announce(&agent.config.policy_pin_dir(), source.guard_number)?;

@@ -1,4 +1,8 @@
 //! Gathers the evidence on which [`cluster::verdict`] judges this node and the others.
+//!
+//! A *verdict* says whether a node still serves traffic, when it is neither plainly healthy nor dead: its tunnel
+//! may be cut, or its netd may hang. The *judge* decides, and returns questions that gossip answers over the
+//! network. `own_host` observes this node, and `knock` tests remote tasks. See `docs/design/verdicts.md`.
 
 mod knock;
 mod own_host;
@@ -25,26 +29,31 @@ use crate::{
     gossip::{Arrivals, TunnelEnd},
 };
 
+/// Observes this host and judges its peers, until the future is dropped.
 pub(crate) async fn run(agent: Arc<Agent>) {
     let own = watch::Sender::default();
-    tokio::join!(own_host::watch(&agent, &own), judge(&agent, &own));
+    tokio::join!(own_host::watch(&agent, &own), run_judge(&agent, &own));
 }
 
-async fn judge(agent: &Arc<Agent>, own: &watch::Sender<OwnState>) {
-    let (mut asking, mut logged) = (JoinSet::new(), agent.facts());
+async fn run_judge(agent: &Arc<Agent>, own: &watch::Sender<OwnState>) {
+    let mut in_flight = JoinSet::new();
+    let mut logged_facts = agent.facts();
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        while asking.try_join_next().is_some() {}
+        while in_flight.try_join_next().is_some() {}
 
-        let (end, own) = (tunnel_end(agent), own.borrow().clone());
+        let end = tunnel_end(agent);
+        let own = own.borrow().clone();
         let questions = agent.gossip.judge(&own, end);
         let facts = agent.facts();
-        for node in judged_anew(&logged, &facts) {
+        for node in nodes_with_new_verdict(&logged_facts, &facts) {
             log_verdict(agent, node);
         }
-        logged = facts;
+        logged_facts = facts;
+
+        // The probes of one tick share a raw socket, which the first of them opens.
         let mut arrivals = None;
         for question in questions {
             match question {
@@ -53,17 +62,18 @@ async fn judge(agent: &Arc<Agent>, own: &watch::Sender<OwnState>) {
                     tests_tunnel,
                     has_news,
                 } => {
-                    let arrivals = arrivals.get_or_insert_with(|| listen(agent, end.filter(|_| tests_tunnel)?));
-                    asking.spawn(agent.gossip.clone().probe(node, has_news, arrivals.clone()));
+                    let arrivals = arrivals.get_or_insert_with(|| match end {
+                        Some(end) if tests_tunnel => open_arrivals(agent, end),
+                        _ => None,
+                    });
+                    in_flight.spawn(agent.gossip.clone().probe(node, has_news, arrivals.clone()));
                 }
                 Question::Inquire { node, knocks } => {
                     let agent = agent.clone();
-                    asking.spawn(async move {
+                    in_flight.spawn(async move {
                         let limit = agent.gossip.answer_timeout(node);
-                        agent
-                            .gossip
-                            .inquire(node, knock::at_all(agent.clone(), knocks, limit))
-                            .await;
+                        let knocking = knock::knock_at_all(agent.clone(), knocks, limit);
+                        agent.gossip.inquire(node, knocking).await;
                     });
                 }
             }
@@ -71,21 +81,25 @@ async fn judge(agent: &Arc<Agent>, own: &watch::Sender<OwnState>) {
     }
 }
 
-/// `None` before the first pass.
+/// Returns the address and MTU with which to test the tunnel, or `None` before the kernel has been programmed.
 fn tunnel_end(agent: &Agent) -> Option<TunnelEnd> {
-    // A network's own MTU may be its user's answer to a narrow path.
+    // Test no larger packets than any network sends: a user may have lowered the MTUs to fit a narrow path.
     let intent = agent.intent();
     let is_used = |vni| intent.blocks.contains_key(vni) || intent.fields.ledgers.contains_key(vni);
     let used = intent.networks.values().filter(|network| is_used(&network.vni));
     let largest = used.map(|network| network.mtu.unwrap_or(u16::MAX)).max();
     let mtu = agent.reconciled().mtu.min(largest.unwrap_or(u16::MAX));
-    (mtu > 0).then(|| TunnelEnd {
+    if mtu == 0 {
+        return None;
+    }
+    Some(TunnelEnd {
         source: agent.addresses.borrow().source,
         mtu,
     })
 }
 
-fn listen(agent: &Agent, end: TunnelEnd) -> Option<Arc<Arrivals>> {
+/// Opens the socket that receives the peers' test datagrams. A failure shows in the node's status.
+fn open_arrivals(agent: &Agent, end: TunnelEnd) -> Option<Arc<Arrivals>> {
     let opened = Arrivals::open(end, agent.intent().settings.data_path_port);
     failures::note(
         "open a raw socket to probe the tunnel",
@@ -95,14 +109,15 @@ fn listen(agent: &Agent, end: TunnelEnd) -> Option<Arc<Arrivals>> {
     opened.ok().map(Arc::new)
 }
 
-fn judged_anew(before: &Facts, now: &Facts) -> BTreeSet<NodeId> {
+fn nodes_with_new_verdict(before: &Facts, now: &Facts) -> BTreeSet<NodeId> {
     let mut nodes: BTreeSet<NodeId> = before.unreached.symmetric_difference(&now.unreached).copied().collect();
     if !before.health.same(&now.health) {
         each_difference(&before.health, &now.health, |node, _, _| _ = nodes.insert(*node));
     }
-    each_difference(&before.verdicts, &now.verdicts, |node, was, is| {
-        let [was, is] = [was, is].map(|verdict| verdict.into_iter().flat_map(|verdict| verdict.words()));
-        if !was.eq(is) {
+    each_difference(&before.verdicts, &now.verdicts, |node, old, new| {
+        let old_findings = old.into_iter().flat_map(|verdict| verdict.words());
+        let new_findings = new.into_iter().flat_map(|verdict| verdict.words());
+        if !old_findings.eq(new_findings) {
             nodes.insert(*node);
         }
     });
@@ -110,15 +125,12 @@ fn judged_anew(before: &Facts, now: &Facts) -> BTreeSet<NodeId> {
 }
 
 fn log_verdict(agent: &Agent, node: NodeId) {
-    agent.gossip.date_verdict(node);
-    let findings = Vec::from_iter(
-        agent
-            .facts()
-            .verdicts
-            .get(&node)
-            .into_iter()
-            .flat_map(|verdict| verdict.words()),
-    );
+    agent.gossip.reset_verdict_age(node);
+    let mut findings = Vec::new();
+    if let Some(verdict) = agent.facts().verdicts.get(&node) {
+        findings.extend(verdict.words());
+    }
+
     let span = tracing::debug_span!(target: DECISIONS, "verdict", %node).entered();
     if !findings.is_empty() {
         tracing::warn!(%node, ?findings, "a verdict against a node; try: netctl node inspect {node}");
@@ -129,8 +141,14 @@ fn log_verdict(agent: &Agent, node: NodeId) {
             verdict
                 .evidence
                 .iter()
-                .map(|e| format!("{}: {}", e.subject, e.observed)),
+                .map(|evidence| format!("{}: {}", evidence.subject, evidence.observed)),
         );
-        tracing::debug!(target: DECISIONS, serves = verdict.serves, findings = ?verdict.findings, "{}", evidence.join("; "));
+        tracing::debug!(
+            target: DECISIONS,
+            serves = verdict.serves,
+            findings = ?verdict.findings,
+            "{}",
+            evidence.join("; ")
+        );
     }
 }

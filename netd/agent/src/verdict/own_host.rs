@@ -1,4 +1,8 @@
-//! Observes this node's runner, engine and disk, and shows netd-run that netd runs.
+//! Observes this node's own health: its task runner netd-run, its Docker engine and its disk.
+//!
+//! netd and netd-run each rewrite a heartbeat file, their *pulse*, every second, and read the other's. If netd's
+//! stops, netd-run acts as its *witness*, and tells other nodes which tasks still run. The faults found here are
+//! *conditions*, which this node reports to the peers that probe it. See `docs/design/verdicts.md`.
 
 use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Instant};
 
@@ -14,42 +18,100 @@ use tokio::{task::JoinSet, time::sleep};
 use crate::Agent;
 
 /// A netd-run that has missed so many beats hangs.
-const HUNG_AFTER: u32 = 10;
+const MAX_MISSED_PULSES: u32 = 10;
 
-pub(super) async fn watch(agent: &Arc<Agent>, own: &watch::Sender<OwnState>) {
-    let folder = agent.config.socket().with_file_name("");
-    let mut runner = PulseReader::<RunnerPulse>::new(&folder);
-    // The census takes the lock of the endpoints, which a stalled write may hold. So nothing waits for it.
-    let (mut census, mut runs_nothing) = (JoinSet::new(), false);
-    for count in 0.. {
-        let intent = agent.intent();
-        let own_pulse = daemon_pulse(&agent.config, &intent, agent.me, agent.gossip.listen().port());
-        let beaten = pulse::beat(&folder, count, &own_pulse);
-        failures::note("write netd's pulse for netd-run", "df -h", &beaten);
-        let pulse = runner
-            .read()
-            .filter(|(pulse, missed)| *missed == 0 || !matches!(Process::open(pulse.pid), Ok(None)));
-        let hangs = pulse.is_some_and(|(_, missed)| missed >= HUNG_AFTER);
+/// What netd-run's pulse says. All is `false` if netd-run does not run.
+#[derive(Default)]
+struct RunnerHealth {
+    hangs: bool,
+    is_engine_silent: bool,
+    is_witness: bool,
+}
+
+impl RunnerHealth {
+    fn read(reader: &mut PulseReader<RunnerPulse>) -> Self {
+        let Some((pulse, missed)) = reader.read() else {
+            return RunnerHealth::default();
+        };
+        let has_exited = missed > 0 && matches!(Process::open(pulse.pid), Ok(None));
+        if has_exited {
+            return RunnerHealth::default();
+        }
+        RunnerHealth {
+            hangs: missed >= MAX_MISSED_PULSES,
+            is_engine_silent: pulse.is_engine_silent,
+            is_witness: pulse.is_witness,
+        }
+    }
+
+    fn conditions(&self, agent: &Agent, intent: &Intent) -> BTreeSet<Condition> {
         let mut conditions = BTreeSet::new();
-        if hangs || (agent.tasks.runners().is_missing(&None, Instant::now()) && has_tasks_of_netd_run(agent, &intent)) {
+        if self.hangs
+            || (agent.tasks.runners().is_missing(&None, Instant::now()) && has_tasks_of_netd_run(agent, intent))
+        {
             conditions.insert(Condition::RunnerSilent);
         }
-        if pulse.is_some_and(|(pulse, _)| pulse.is_engine_silent)
-            && intent.services.values().any(|s| s.spec.run().image.is_some())
+        if self.is_engine_silent
+            && intent
+                .services
+                .values()
+                .any(|service| service.spec.run().image.is_some())
         {
             conditions.insert(Condition::EngineSilent);
         }
-        // The finding outlasts the tasks, or the leader would send them back.
-        runs_nothing |= census.try_join_next().is_some_and(|found| found.unwrap_or(false));
-        runs_nothing &= !conditions.is_empty();
-        if !conditions.is_empty() && !runs_nothing && census.is_empty() {
-            let agent = agent.clone();
-            census.spawn_blocking(move || have_all_tasks_ended(&agent));
+        conditions
+    }
+}
+
+/// Finds out whether all tasks have ended while the runner or the engine is silent.
+#[derive(Default)]
+struct EndedTasksCheck {
+    /// The scan takes the endpoints' lock, which a stalled write may hold. So nothing waits for it.
+    scan: JoinSet<bool>,
+    all_ended: bool,
+}
+
+impl EndedTasksCheck {
+    /// Returns the finding so far, and starts another scan if one is needed.
+    ///
+    /// A positive finding lasts as long as the fault, also after the tasks have moved away. Otherwise the leader
+    /// would send them back.
+    fn poll(&mut self, agent: &Arc<Agent>, has_fault: bool) -> bool {
+        if let Some(Ok(true)) = self.scan.try_join_next() {
+            self.all_ended = true;
         }
-        conditions.extend(runs_nothing.then_some(Condition::RunsNothing));
-        conditions.extend(failures::has_stalled_write().then_some(Condition::DiskStalled));
+        if !has_fault {
+            self.all_ended = false;
+        } else if !self.all_ended && self.scan.is_empty() {
+            let agent = agent.clone();
+            self.scan.spawn_blocking(move || have_all_tasks_ended(&agent));
+        }
+        self.all_ended
+    }
+}
+
+/// Writes netd's pulse and updates `own` once per interval, until the future is dropped.
+pub(super) async fn watch(agent: &Arc<Agent>, own: &watch::Sender<OwnState>) {
+    let directory = agent.config.socket().with_file_name("");
+    let mut runner_pulse = PulseReader::<RunnerPulse>::new(&directory);
+    let mut ended_tasks = EndedTasksCheck::default();
+    for count in 0.. {
+        let intent = agent.intent();
+        let own_pulse = daemon_pulse(&agent.config, &intent, agent.me, agent.gossip.listen().port());
+        let written = pulse::beat(&directory, count, &own_pulse);
+        failures::note("write netd's pulse for netd-run", "df -h", &written);
+
+        let runner = RunnerHealth::read(&mut runner_pulse);
+        let mut conditions = runner.conditions(agent, &intent);
+        if ended_tasks.poll(agent, !conditions.is_empty()) {
+            conditions.insert(Condition::RunsNothing);
+        }
+        if failures::has_stalled_write() {
+            conditions.insert(Condition::DiskStalled);
+        }
+
         own.send_replace(OwnState {
-            has_witness: beaten.is_ok() && !hangs && pulse.is_some_and(|(pulse, _)| pulse.is_witness),
+            has_witness: written.is_ok() && !runner.hangs && runner.is_witness,
             has_manager: *agent.to_manager.connected().borrow() && agent.to_manager.leader().is_some(),
             conditions,
             streamless: if agent.to_manager.leader() == Some(agent.me) {
@@ -58,6 +120,7 @@ pub(super) async fn watch(agent: &Arc<Agent>, own: &watch::Sender<OwnState>) {
                 BTreeSet::new()
             },
         });
+
         let problems = agent.observed_problems();
         agent
             .reported_problems
@@ -66,7 +129,7 @@ pub(super) async fn watch(agent: &Arc<Agent>, own: &watch::Sender<OwnState>) {
     }
 }
 
-/// Says who this node is, and where its gossip listens.
+/// Builds netd's pulse, which tells netd-run who this node is and where its gossip listens.
 pub(crate) fn daemon_pulse(config: &Config, intent: &Intent, me: NodeId, gossip_port: u16) -> DaemonPulse {
     let has_nat = intent.fields.nodes_behind_nat().next().is_some();
     DaemonPulse {
@@ -80,12 +143,12 @@ pub(crate) fn daemon_pulse(config: &Config, intent: &Intent, me: NodeId, gossip_
 fn has_tasks_of_netd_run(agent: &Agent, intent: &Intent) -> bool {
     let facts = agent.facts();
     let mut services = endpoints_of(&facts, agent.me)
-        .filter(|e| e.row.slot.is_some())
-        .filter_map(|e| intent.services.get(e.row.service.as_ref()?));
+        .filter(|endpoint| endpoint.row.slot.is_some())
+        .filter_map(|endpoint| intent.services.get(endpoint.row.service.as_ref()?));
     services.any(|service| service.spec.runner.is_none())
 }
 
-/// `false` on a node without tasks, and in any doubt. Blocking.
+/// Whether no task's namespace has a process left. Returns `false` without tasks, and in any doubt. Blocking.
 fn have_all_tasks_ended(agent: &Agent) -> bool {
     let intent = agent.intent();
     let placed = intent
@@ -93,20 +156,21 @@ fn have_all_tasks_ended(agent: &Agent) -> bool {
         .iter()
         .filter(|(name, _)| intent.slots(name, agent.me).is_some());
     let specs = Vec::from_iter(placed.map(|(_, service)| &service.spec));
-    // Such a task need not have a process in its endpoint's namespace, or may have completed and must not run again.
-    if specs.is_empty()
-        || specs
-            .iter()
-            .any(|spec| spec.runner.is_some() || spec.run().host_network || cluster::job::can_complete(spec))
-    {
+    // A task of another runner or on the host's network need not have a process in its endpoint's namespace.
+    // A task that can complete may have done so, and must not run again.
+    let is_inconclusive = specs
+        .iter()
+        .any(|spec| spec.runner.is_some() || spec.run().host_network || cluster::job::can_complete(spec));
+    if specs.is_empty() || is_inconclusive {
         return false;
     }
+
     let paths: Vec<PathBuf> = agent
         .endpoints()
         .all()
         .values()
-        .filter(|e| e.slot.is_some())
-        .map(|e| e.netns.clone())
+        .filter(|endpoint| endpoint.slot.is_some())
+        .map(|endpoint| endpoint.netns.clone())
         .collect();
     let Ok(inhabited) = netns::inhabited() else {
         return false;

@@ -229,9 +229,9 @@ fn a_loopback_server_is_the_tasks_own() {
             own.send_to(&fake(&query[..n]).0.to_vec().unwrap(), from).unwrap();
         });
         let (server, _tables) = server(lab.file("resolv.conf", ""));
-        let namespace = |(path, host_stands_in): (&PathBuf, bool)| EndpointNs {
+        let namespace = |(path, falls_back_to_host): (&PathBuf, bool)| EndpointNs {
             servers: vec![Ipv4Addr::LOCALHOST.into()],
-            host_stands_in,
+            falls_back_to_host,
             ..EndpointNs::new(path)
         };
         let all = tasks.iter().zip([true, false, true]).map(namespace);

@@ -1,4 +1,8 @@
-//! Makes this host's floating addresses and their rows follow the intent and the elections.
+//! Runs one election for each of the cluster's floating addresses on this host's links.
+//!
+//! A *floating address* is held by one node at a time. The *intent*, the cluster state that the managers
+//! replicate, lists these addresses. The controller keeps a [`Candidate`] for each, gossips its state as a
+//! *row*, and removes addresses that the host should no longer have.
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
@@ -18,15 +22,15 @@ use super::{
 };
 use crate::{gossip::Gossip, local_view::LocalView};
 
-/// An address that is tentative for so many ticks will stay so.
+/// An IPv6 address that is tentative for this many ticks will never finish duplicate address detection.
 const MAX_TENTATIVE_TICKS: u32 = 50;
 
-pub(super) struct Keeper {
+pub(super) struct Controller {
     rtnl: Rtnl,
     events: Events,
     host: HostLinks,
     candidates: BTreeMap<IpAddr, Candidate>,
-    /// Of the intent at `revision`.
+    /// Which nodes may hold each address, according to the intent at `revision`.
     eligibility: BTreeMap<IpAddr, Eligibility>,
     revision: u64,
     /// The addresses that have a row, also from before a restart.
@@ -35,15 +39,15 @@ pub(super) struct Keeper {
     tentative_ticks: u32,
 }
 
-impl Keeper {
-    pub(super) fn open(gossip: &Gossip) -> Result<Keeper, RtnlError> {
+impl Controller {
+    pub(super) fn open(gossip: &Gossip) -> Result<Controller, RtnlError> {
         let events = Events::open()?;
         let mut rtnl = Rtnl::open()?;
         let published = gossip.own_keys().into_iter().filter_map(|key| match key {
             RowKey::Address(address) => Some(address),
             _ => None,
         });
-        Ok(Keeper {
+        Ok(Controller {
             host: HostLinks::read(&mut rtnl)?,
             rtnl,
             events,
@@ -56,7 +60,10 @@ impl Keeper {
         })
     }
 
-    /// `served` has the addresses that the data path knows. Blocking.
+    /// Advances all elections by one step. Blocking.
+    ///
+    /// `served` has the addresses on which the data path serves. With `hands_over`, this node offers its
+    /// addresses to the other nodes.
     pub(super) fn tick(
         &mut self,
         intent: &Arc<Intent>,
@@ -67,21 +74,22 @@ impl Keeper {
     ) -> Result<(), Box<dyn Error>> {
         self.observe(intent)?;
         self.remove_unwanted()?;
+
         let facts = view.facts();
         let answering = gossip.answering();
         let asked = std::cell::RefCell::default();
         for (&address, eligibility) in &self.eligibility {
-            let Some(at) = self.host.attachment(address) else {
+            let Some(link) = self.host.attachment(address) else {
                 continue;
             };
             let candidate = match self.candidates.entry(address) {
                 Entry::Occupied(entry) => entry.into_mut(),
-                Entry::Vacant(entry) => entry.insert(Candidate::open(at.device.index, address)?),
+                Entry::Vacant(entry) => entry.insert(Candidate::open(link.device.index, address)?),
             };
             let round = Round {
                 now: self.started.elapsed(),
                 host: &self.host,
-                at,
+                link,
                 me: view.me(),
                 intent,
                 facts: &facts,
@@ -94,6 +102,7 @@ impl Keeper {
             let row = candidate.tick(&mut self.rtnl, &round)?;
             gossip.put(RowKey::Address(address), RowBody::Address(row))?;
         }
+
         let current = self.candidates.keys().copied().collect();
         for gone in self.published.difference(&current) {
             gossip.remove(RowKey::Address(*gone));
@@ -102,15 +111,18 @@ impl Keeper {
         Ok(())
     }
 
+    /// Refreshes the cached state of the host and of the intent.
     fn observe(&mut self, intent: &Intent) -> Result<(), RtnlError> {
-        // The kernel reports a new IPv6 address only once it is no longer tentative, which takes seconds on a busy host.
+        // Read again after taking an address: the kernel reports a new IPv6 address only once it is no longer
+        // tentative, which takes seconds on a busy host.
         if self.events.discard_queued()? || self.candidates.values().any(|candidate| candidate.has_taken) {
             self.host = HostLinks::read(&mut self.rtnl)?;
         }
+
         if self.revision != intent.revision {
             self.revision = intent.revision;
-            let all = intent.fields.cluster.addresses.iter();
-            self.eligibility = all
+            let addresses = intent.fields.cluster.addresses.iter();
+            self.eligibility = addresses
                 .map(|(address, spec)| (*address, Eligibility::new(intent, spec)))
                 .collect();
         }
@@ -119,22 +131,24 @@ impl Keeper {
 
     /// Drops the addresses that the cluster no longer has, and those whose device has left their subnet.
     fn remove_unwanted(&mut self) -> Result<(), RtnlError> {
-        let belongs = |address: IpAddr, device: u32| {
+        let belongs_on = |address: IpAddr, device: u32| {
             self.eligibility.contains_key(&address)
                 && self
                     .host
                     .attachment(address)
-                    .is_some_and(|at| at.device.index == device)
+                    .is_some_and(|link| link.device.index == device)
         };
         self.candidates
-            .retain(|address, candidate| belongs(*address, candidate.device));
+            .retain(|address, candidate| belongs_on(*address, candidate.device));
+
         // Another machine's probe at the very moment of the takeover leaves an IPv6 address tentative for good.
-        let any_tentative = self.host.floating.iter().any(|a| a.tentative);
+        let any_tentative = self.host.floating.iter().any(|entry| entry.tentative);
         self.tentative_ticks = if any_tentative { self.tentative_ticks + 1 } else { 0 };
         let is_stuck = self.tentative_ticks > MAX_TENTATIVE_TICKS;
-        let unwanted = |a: &Address| (a.tentative && is_stuck) || !belongs(a.net.addr(), a.index);
-        if self.host.floating.iter().any(unwanted) {
-            self.rtnl.remove_floating_addresses(unwanted)?;
+
+        let is_unwanted = |entry: &Address| (entry.tentative && is_stuck) || !belongs_on(entry.net.addr(), entry.index);
+        if self.host.floating.iter().any(is_unwanted) {
+            self.rtnl.remove_floating_addresses(is_unwanted)?;
             self.host.floating = self.rtnl.floating_addresses()?;
         }
         Ok(())
