@@ -39,7 +39,7 @@ impl Conntrack {
 
 /// Returns `None` if connection tracking is not loaded.
 fn read_usage() -> Result<Option<TableUsage>, SysctlError> {
-    let number = |key| Ok(sysctl::read(key)?.and_then(|n| n.trim().parse().ok()));
+    let number = |key| Ok(sysctl::read(key)?.and_then(|text| text.trim().parse().ok()));
     Ok(match (number(COUNT)?, number(MAX)?) {
         (Some(count), Some(max)) => Some(TableUsage { count, max }),
         _ => None,

@@ -1,4 +1,7 @@
 //! Keeps other programs' packet filters from dropping netd's traffic.
+//!
+//! A packet must pass every chain on its hook, so an accept rule in netd's own table cannot override a drop by the
+//! host's firewall. `kernel` adds accept rules to those foreign chains, and this module decides when to check them.
 
 use std::{
     collections::BTreeSet,
@@ -68,10 +71,15 @@ impl ForeignChains {
         } else {
             RESYNC_INTERVAL
         };
-        match &self.last_sync {
-            Some((last, at)) if !changed && *last == required && at.elapsed() < interval => return Ok(0),
-            _ => {}
+        let is_fresh = self
+            .last_sync
+            .as_ref()
+            .is_some_and(|(last, synced_at)| *last == required && synced_at.elapsed() < interval);
+        if is_fresh && !changed {
+            return Ok(0);
         }
+
+        // After a failure below, the next call tries again.
         self.last_sync = None;
         let (writes, obstacles) = foreign_chains::keep(&required)?;
         self.obstacles = obstacles.iter().map(ToString::to_string).collect();
@@ -89,7 +97,8 @@ impl ForeignChains {
         let Some((required, _)) = self.last_sync.clone() else {
             return true;
         };
-        let (obstacles, bypassed) = (self.obstacles.clone(), self.bypassed.clone());
+        let obstacles = self.obstacles.clone();
+        let bypassed = self.bypassed.clone();
         self.sync(required).is_err() || self.obstacles != obstacles || self.bypassed != bypassed
     }
 

@@ -1,4 +1,7 @@
-//! The overlay that the kernel holds after a pass without problems. It follows the endpoints that come and go.
+//! Remembers the overlay that the kernel holds after a pass without problems.
+//!
+//! With it, both data paths can attach or detach a few endpoints without reading every namespace of the node. Where a
+//! method returns `None`, the caller falls back to such a full comparison.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -16,8 +19,8 @@ use crate::{
     pass_inputs::PassInputs,
 };
 
-/// A part compares each changed endpoint with all others. For more than so many, a whole round is cheaper.
-const MANY_ENDPOINTS: usize = 64;
+/// An incremental update compares each changed endpoint with all others. Above this number, a full one is cheaper.
+const MAX_CHANGED_ENDPOINTS: usize = 64;
 
 pub(crate) struct HeldOverlay {
     pub(crate) desired: Arc<DesiredOverlay>,
@@ -36,26 +39,30 @@ impl HeldOverlay {
         }
     }
 
-    /// `whole` is the overlay of `now`. It is needed if addresses have changed their holders.
+    /// Finds the endpoints that must be added, replaced or removed to get from `last` to `now`.
+    ///
+    /// `rebuilt` is the complete overlay of `now`. Pass it if addresses may have moved between nodes, since an
+    /// otherwise unchanged endpoint can then lose its address.
     pub(crate) fn changed_endpoints(
         &self,
         last: &ViewInputs,
         now: &ViewInputs,
-        whole: Option<&DesiredOverlay>,
+        rebuilt: Option<&DesiredOverlay>,
     ) -> ChangedEndpoints {
         let mut changed = ChangedEndpoints::new();
-        if let Some(whole) = whole {
-            each_difference(&self.desired.endpoints, &whole.endpoints, |id, _, is| {
-                _ = changed.insert(id.clone(), is.cloned())
+        if let Some(rebuilt) = rebuilt {
+            each_difference(&self.desired.endpoints, &rebuilt.endpoints, |id, _, new| {
+                changed.insert(id.clone(), new.cloned());
             });
         }
-        for (id, was, endpoint) in last.endpoints.diff(&now.endpoints) {
+
+        for (id, old, endpoint) in last.endpoints.diff(&now.endpoints) {
             let wanted = endpoint.and_then(|e| desired::desired_endpoint(&now.intent, &now.host, e));
-            // A successor with the same id and address has another namespace.
-            let is_successor = was.zip(endpoint).is_some_and(|(was, is)| {
-                (was.attached && !is.attached) || was.chosen_at != is.chosen_at || was.process != is.process
+            // An endpoint that was recreated with the same id and address looks equal, but has another namespace.
+            let is_recreated = old.zip(endpoint).is_some_and(|(old, new)| {
+                (old.attached && !new.attached) || old.chosen_at != new.chosen_at || old.process != new.process
             });
-            if is_successor || wanted.as_ref() != self.desired.endpoints.get(id) {
+            if is_recreated || wanted.as_ref() != self.desired.endpoints.get(id) {
                 changed.insert(id.clone(), wanted);
             }
         }
@@ -74,8 +81,10 @@ impl HeldOverlay {
         Some(())
     }
 
-    /// Writes the objects of these endpoints, and updates `outcome.attached`. Returns the map entries of their part before
-    /// and after, or `None` if a whole round is needed.
+    /// Writes the devices and routes of the `changed` endpoints, and updates `outcome.attached`.
+    ///
+    /// `entries` computes the data path's map entries for the affected part of the overlay. Returns its results before
+    /// and after the change, or `None` if a full comparison is needed.
     pub(crate) fn follow<T>(
         &mut self,
         changed: &ChangedEndpoints,
@@ -84,9 +93,10 @@ impl HeldOverlay {
         outcome: &mut PassOutcome,
         entries: impl Fn(&HeldOverlay, &DesiredOverlay) -> T,
     ) -> Option<[T; 2]> {
-        if changed.len() > MANY_ENDPOINTS {
+        if changed.len() > MAX_CHANGED_ENDPOINTS {
             return None;
         }
+
         let part = EndpointPart::new(&self.desired, changed, |part| kind.want(part))?;
         let before = entries(self, &part.before);
         let round = fabric::reconcile_endpoints(&part, pass.namespaces)?;
@@ -94,6 +104,7 @@ impl HeldOverlay {
         for step in &round.plan.steps {
             tracing::debug!("overlay, for endpoints alone: {step}");
         }
+
         let veths = round.veths?;
         for (id, wanted) in changed {
             let name = names::veth(id);
@@ -108,6 +119,7 @@ impl HeldOverlay {
                 links.remove(&name);
             }
         }
+
         Arc::make_mut(&mut self.desired).apply(changed);
         Some([before, entries(self, &part.after)])
     }

@@ -1,10 +1,13 @@
 //! Reconciles the IPVS data path: network objects, then each sandbox's virtual servers and marking rules, then the
 //! host's rules.
+//!
+//! A sandbox is the network namespace that holds one overlay network's VXLAN device and IPVS table. A small eBPF
+//! program, the flow program, returns replies. This file has the full pass, and [`incremental`] the cheaper updates.
 
 mod incremental;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
     path::{Path, PathBuf},
 };
 
@@ -51,14 +54,15 @@ pub(crate) struct Ipvs {
     conntrack: Conntrack,
     /// The last pass, if it had no problems.
     last_clean: Option<CleanPass>,
-    balanced: Option<Balanced>,
+    services: Option<AppliedServices>,
     /// Forces the next pass to resync all objects.
     resync_due: bool,
 }
 
 /// Exists while all services and rules match the view of `mesh`.
-struct Balanced {
+struct AppliedServices {
     mesh: MeshFollower,
+    /// The IPVS configuration without its backends, which is all that the rules depend on.
     outline: Lowered,
 }
 
@@ -102,7 +106,7 @@ impl Ipvs {
             omitted_sctp_ports: Vec::new(),
             conntrack: Conntrack::default(),
             last_clean: None,
-            balanced: None,
+            services: None,
             resync_due: true,
         })
     }
@@ -143,11 +147,11 @@ impl Ipvs {
 
     /// Whether another program changed our rules, so that a pass is due.
     pub(crate) fn was_changed_externally(&mut self) -> bool {
-        let mut any = self.host.was_changed_externally();
+        let mut changed = self.host.was_changed_externally();
         for network in self.networks.values_mut() {
-            any |= network.filter.was_changed_externally();
+            changed |= network.filter.was_changed_externally();
         }
-        any
+        changed
     }
 
     /// Whether our host rules are in chains shared with other programs.
@@ -155,17 +159,18 @@ impl Ipvs {
         self.host.firewall.kind() == FirewallKind::Iptables
     }
 
+    /// Describes where operators find the data path in the kernel.
     pub(crate) fn locations(&self, tunnel: overlay::TunnelKind) -> RuleLocations {
-        let of = |(vni, n): (&Vni, &SandboxHandles)| {
-            let kind = n.filter.firewall.kind();
+        let locate_network = |(vni, handles): (&Vni, &SandboxHandles)| {
+            let kind = handles.filter.firewall.kind();
             (
                 *vni,
-                rule_locations::ipvs_network(&self.netns_dir, *vni, kind, n.table.as_ref(), tunnel),
+                rule_locations::ipvs_network(&self.netns_dir, *vni, kind, handles.table.as_ref(), tunnel),
             )
         };
         RuleLocations {
             host: Some(rule_locations::ipvs_host(self.host.firewall.kind())),
-            networks: self.networks.iter().map(of).collect(),
+            networks: self.networks.iter().map(locate_network).collect(),
         }
     }
 
@@ -182,8 +187,8 @@ impl Ipvs {
             ("ipvs_octets_to_backends", sum.octets_in),
             ("ipvs_octets_from_backends", sum.octets_out),
         ];
-        let some = named.into_iter().filter(|(_, n)| *n > 0);
-        Ok(some.map(|(name, n)| (name.to_owned(), n)).collect())
+        let non_zero = named.into_iter().filter(|(_, count)| *count > 0);
+        Ok(non_zero.map(|(name, count)| (name.to_owned(), count)).collect())
     }
 
     /// Makes the next pass resync all objects.
@@ -195,7 +200,7 @@ impl Ipvs {
     pub(crate) fn unload(&mut self) -> Result<(), KernelError> {
         self.networks.clear();
         self.last_clean = None;
-        self.balanced = None;
+        self.services = None;
         self.host.installed = None;
         // Remove published ports first, while their targets still exist.
         self.host.firewall.remove()?;
@@ -225,39 +230,46 @@ impl Ipvs {
             Extent::All
         };
         // After any failure below, the next pass is a full one.
-        let mut last = self.last_clean.take().filter(|_| extent == Extent::All);
-        let resync = std::mem::replace(&mut self.resync_due, false);
-        let balanced = self.balanced.take();
+        let mut last = self.last_clean.take();
+        if extent == Extent::Additions {
+            last = None;
+        }
+        let resync = std::mem::take(&mut self.resync_due);
+        let services = self.services.take();
         let mut now = pass.view();
-        let followed = last.as_mut().filter(|_| !resync).and_then(|last| {
-            Some((
-                self.follow_overlay(last, &now, pass, outcome)?,
-                last.sandboxes_present.clone(),
-            ))
-        });
-        let (overlay, sandboxes_present) = match followed {
-            Some(followed) => followed,
-            None => self.apply_objects(pass, extent, outcome)?,
+
+        let (overlay, sandboxes_present) = if !resync
+            && let Some(last) = &mut last
+            && let Some(overlay) = self.follow_overlay(last, &now, pass, outcome)
+        {
+            (overlay, last.sandboxes_present.clone())
+        } else {
+            self.apply_objects(pass, extent, outcome)?
         };
         let desired = &overlay.desired;
-        outcome.mtu = desired.node.as_ref().map_or(0, |n| n.mtu);
+        outcome.mtu = desired.node.as_ref().map_or(0, |node| node.mtu);
         now.host.ifindex.clone_from(&outcome.attached);
         pass.host.ifindex.clone_from(&outcome.attached);
-        let last =
-            last.filter(|last| last.sandboxes_present == sandboxes_present && self.is_cached(&sandboxes_present));
-        let followed = last
-            .zip(balanced)
-            .and_then(|(last, balanced)| self.follow_services(balanced, &now, &last.overlay.desired, desired, outcome));
-        let balanced = match followed {
-            Some(balanced) => balanced,
+
+        let followed = match last.zip(services) {
+            Some((last, services))
+                if last.sandboxes_present == sandboxes_present && self.is_cached(&sandboxes_present) =>
+            {
+                self.follow_services(services, &now, &last.overlay.desired, desired, outcome)
+            }
+            _ => None,
+        };
+        let services = match followed {
+            Some(services) => services,
             None => {
                 let mesh = MeshFollower::new(now.clone());
                 let outline = self.apply_balancing(pass, mesh.whole(), desired, &sandboxes_present, extent, outcome)?;
-                Balanced { mesh, outline }
+                AppliedServices { mesh, outline }
             }
         };
+
         if extent == Extent::All && outcome.is_clean() {
-            self.balanced = Some(balanced);
+            self.services = Some(services);
             self.last_clean = Some(CleanPass {
                 view: now,
                 overlay,
@@ -284,6 +296,7 @@ impl Ipvs {
         if self.flows.is_none() && (needs_program || self.pin_dir.exists()) {
             self.flows = Some(FlowProgram::open(&self.pin_dir)?);
         }
+
         outcome.writes += self.guard_first_tasks(&desired, extent)?;
         let round = pass.apply_objects(self.overlay_kind().want(&desired), outcome)?;
         if let Some(flows) = &mut self.flows {
@@ -297,6 +310,7 @@ impl Ipvs {
                 Err(e) => outcome.problems.push(chain(&e)),
             }
         }
+
         let sandboxes = &round.survey.observed.sandboxes;
         let space = |vni: Vni| match sandboxes.get(&names::sandbox(&self.netns_dir, vni)) {
             Some(ObservedSandbox::Ours(space)) => Some(space),
@@ -309,6 +323,7 @@ impl Ipvs {
                 outcome.attached.insert(id.clone(), link.index);
             }
         }
+
         let sandboxes_present = desired.networks.keys().copied().filter(|vni| space(*vni).is_some());
         let sandboxes_present = sandboxes_present.collect();
         Ok((
@@ -317,12 +332,13 @@ impl Ipvs {
         ))
     }
 
-    /// Gives vacant sandboxes the check of tasks' sources before their first veth exists. Returns the number of writes.
+    /// Installs the check of tasks' source addresses in sandboxes that are about to get their first task, before
+    /// its veth exists. Returns the number of writes.
     fn guard_first_tasks(&mut self, desired: &DesiredOverlay, extent: Extent) -> Result<u64, KernelError> {
         let mut writes = 0;
         for endpoint in desired.endpoints.values() {
             if let Some(SandboxHandles { filter, .. }) = self.networks.get_mut(&endpoint.vni)
-                && let Some(mut wanted) = filter.installed.as_ref().filter(|held| held.is_vacant).cloned()
+                && let Some(mut wanted) = filter.installed.as_ref().filter(|rules| rules.is_vacant).cloned()
             {
                 wanted.is_vacant = false;
                 writes += filter.apply(wanted, extent, |sandbox| sandbox.rules())?;
@@ -347,25 +363,24 @@ impl Ipvs {
         }
         outcome
             .warnings
-            .extend(self.omitted_sctp_ports.iter().map(|p| p.to_string()));
+            .extend(self.omitted_sctp_ports.iter().map(|problem| problem.to_string()));
+
         let mut lowered = lower(&wanted);
         outcome.record_mesh(&lowered.problems);
         self.apply_targets(&lowered, extent, outcome);
+
         self.missing_schedulers.clear();
         for sandbox in lowered.networks.values_mut() {
             self.adapt_to_kernel(&mut sandbox.table);
         }
-        outcome
-            .warnings
-            .extend(self.missing_schedulers.iter().map(|(was, servers)| {
+        for (scheduler, servers) in &self.missing_schedulers {
             let message = format!(
-                "this kernel's IPVS has no scheduler {was}: {servers} virtual servers take their tasks in turn instead"
+                "this kernel's IPVS has no scheduler {scheduler}: {servers} virtual servers take their tasks in turn instead"
             );
-            model::hint::inline(
-                &message,
-                &format!("{}, or choose another --lb", ipvs::scheduler_advice(*was)),
-            )
-        }));
+            let hint = format!("{}, or choose another --lb", ipvs::scheduler_advice(*scheduler));
+            outcome.warnings.push(model::hint::inline(&message, &hint));
+        }
+
         let outline = lowered.outline();
         for (vni, rules) in desired::sandbox_rules(desired, &lowered) {
             if !sandboxes_present.contains(&vni) {
@@ -377,11 +392,13 @@ impl Ipvs {
                 outcome.problems.push(format!("network {vni}: {}", chain(&e)));
             }
         }
+
         let rules = desired::host_rules(desired, &lowered, &pass.host);
         outcome.writes += self.host.apply(rules, extent, |host| host.rules())?;
         Ok(outline)
     }
 
+    /// Writes the target ports and port ranges to the flow program, if that is loaded.
     fn apply_targets(&mut self, lowered: &Lowered, extent: Extent, outcome: &mut PassOutcome) {
         if let Some(flows) = &mut self.flows {
             let written = match extent {
@@ -408,7 +425,7 @@ impl Ipvs {
     fn close_stale_sandboxes(&mut self, desired: &DesiredOverlay) {
         let netns_dir = &self.netns_dir;
         self.networks.retain(|vni, network| {
-            let exists = || Netns::open(&names::sandbox(netns_dir, *vni)).is_ok_and(|n| n.id() == network.id);
+            let exists = || Netns::open(&names::sandbox(netns_dir, *vni)).is_ok_and(|netns| netns.id() == network.id);
             desired.networks.contains_key(vni) && exists()
         });
     }
@@ -418,10 +435,10 @@ impl Ipvs {
         if !self.abilities.ipv6 {
             table.services.retain(|key, _| key.family == Family::V4);
         }
-        for (_, was) in table.settle_for(&self.abilities.schedulers) {
-            // The default scheduler is nobody's choice, so its lack is only a warning of `doctor`.
-            if was != Scheduler::Mh {
-                *self.missing_schedulers.entry(was).or_default() += 1;
+        for (_, scheduler) in table.settle_for(&self.abilities.schedulers) {
+            // No user has asked for the default scheduler, so only `netctl doctor` warns of its absence.
+            if scheduler != Scheduler::Mh {
+                *self.missing_schedulers.entry(scheduler).or_default() += 1;
             }
         }
     }
@@ -436,8 +453,8 @@ impl Ipvs {
         outcome: &mut PassOutcome,
     ) -> Result<(), KernelError> {
         let network = match self.networks.entry(vni) {
-            std::collections::btree_map::Entry::Occupied(entry) => entry.into_mut(),
-            std::collections::btree_map::Entry::Vacant(free) => {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(free) => {
                 let netns = Netns::open(&names::sandbox(&self.netns_dir, vni))?;
                 free.insert(SandboxHandles {
                     id: netns.id(),
@@ -447,6 +464,7 @@ impl Ipvs {
                 })
             }
         };
+
         let observed = match network.table.take() {
             Some(observed) => observed,
             None => network.ipvs.observe()?,
@@ -477,6 +495,7 @@ impl SandboxHandles {
         for step in &steps {
             tracing::debug!("network {vni}: {step:?}");
         }
+
         let report = self.ipvs.apply(&steps);
         outcome.writes += report.done as u64;
         let failed = report.failed.iter();
@@ -504,6 +523,7 @@ impl<T: PartialEq> NamespaceFirewall<T> {
         if extent == Extent::Additions && self.firewall.is_there()? {
             return Ok(0);
         }
+
         let wrote = match self.installed.take() {
             Some(_) => self.firewall.update(&rules(&wanted))?,
             None => self.firewall.apply(&rules(&wanted))?,

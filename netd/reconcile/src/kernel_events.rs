@@ -1,4 +1,6 @@
-//! The threads that wake the reconciler on the kernel's events.
+//! The threads that wake the reconciler when another program changes the kernel's network state.
+//!
+//! They request a resync: a pass that reads the kernel's objects again instead of trusting its cached copy.
 
 use std::{
     collections::BTreeSet,
@@ -19,7 +21,8 @@ use crate::{
     wake::{RESYNC_INTERVAL, ResyncHandle, Wake},
 };
 
-/// Delay of the resync after an event of a task's veth. If netd has removed it, its pass ends meanwhile.
+/// Delay before an event of a task's veth is judged. If netd itself has removed the veth, that pass ends meanwhile,
+/// and the status shows that no resync is needed.
 const ECHO_DELAY: Duration = Duration::from_millis(200);
 
 /// Wakes the reconciler when somebody touches links, addresses or routes of the host. The thread ends at the first
@@ -39,6 +42,7 @@ pub(crate) fn watch_rtnetlink(resync: ResyncHandle, status: watch::Receiver<Arc<
     Ok(())
 }
 
+/// Requests a resync at once for most events, and after [`ECHO_DELAY`] for those of tasks' veths.
 fn follow_rtnetlink(
     events: &mut Events,
     resync: &ResyncHandle,
@@ -46,25 +50,31 @@ fn follow_rtnetlink(
 ) -> Result<(), RtnlError> {
     let mut veths = VethEvents::default();
     let mut disturbed = BTreeSet::new();
-    let mut due: Option<Instant> = None;
+    let mut check_at: Option<Instant> = None;
     loop {
-        let seen = match due {
-            Some(due) => events.next_within(due.saturating_duration_since(Instant::now()))?,
+        let batch = match check_at {
+            Some(check_at) => events.next_within(check_at.saturating_duration_since(Instant::now()))?,
             None => events.next()?,
         };
+
         let now = Instant::now();
-        let mut resyncs = false;
-        if due.take_if(|due| *due <= now).is_some() {
-            resyncs = disturbed.iter().any(|index| veths.exists(*index))
+        let mut needs_resync = false;
+        if check_at.take_if(|check_at| *check_at <= now).is_some() {
+            // A veth that is gone and no longer counts as attached was removed by netd.
+            needs_resync = disturbed.iter().any(|index| veths.exists(*index))
                 || status.borrow().attached.values().any(|index| disturbed.contains(index));
         }
-        for event in &seen {
-            resyncs |= !veths.note(event);
+        for event in &batch {
+            let is_of_task_veth = veths.note(event);
+            needs_resync |= !is_of_task_veth;
         }
-        if due.is_none() && veths.has_disturbed() {
-            (disturbed, due) = (veths.take_disturbed(), Some(now + ECHO_DELAY));
+        if check_at.is_none() && veths.has_disturbed() {
+            disturbed = veths.take_disturbed();
+            check_at = Some(now + ECHO_DELAY);
         }
-        if (resyncs && !resync.request()) || status.has_changed().is_err() {
+
+        let reconciler_stopped = (needs_resync && !resync.request()) || status.has_changed().is_err();
+        if reconciler_stopped {
             return Ok(());
         }
     }
@@ -76,6 +86,7 @@ pub(crate) fn watch_ipsec_policies(resync: ResyncHandle) -> std::io::Result<()> 
     let Some(mut events) = kernel::xfrm::Events::open().map_err(std::io::Error::other)? else {
         return Ok(());
     };
+
     std::thread::Builder::new().name("ipsec-events".into()).spawn(move || {
         loop {
             match events.wait() {
@@ -111,6 +122,7 @@ pub(crate) fn watch_nftables(
             return Ok(());
         }
     };
+
     std::thread::Builder::new().name("rule-events".into()).spawn(move || {
         loop {
             let changed = match events.wait() {
@@ -123,6 +135,7 @@ pub(crate) fn watch_nftables(
                     return;
                 }
             };
+
             if changed.ours && resync_on_own_rules && !resync.request() {
                 return;
             }

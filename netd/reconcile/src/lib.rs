@@ -2,6 +2,14 @@
 //!
 //! One thread does all kernel writes. It runs a pass periodically, and whenever intent, facts, endpoints or the kernel
 //! change. Failures stay in the status and are retried. A second pass with unchanged inputs writes nothing.
+//!
+//! The view consists of the intent (the configuration in the Raft log), the facts (the rows that nodes gossip) and
+//! this node's endpoints. Most passes trust what the last one wrote. A resync reads the kernel's objects again.
+//!
+//! - `pass_loop` decides when a pass runs, woken by the agent and by `kernel_events`. `pass` runs it.
+//! - [`desired`] computes the wanted state without I/O.
+//! - `ebpf` and `ipvs` are the two data paths, of which a node uses one.
+//! - `encryption`, `guards` (network policy), `reserved_ports` and `foreign_chains` serve both.
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 mod address_grace;
@@ -54,6 +62,12 @@ use wake::{ResyncHandle, Wake};
 pub use outcome::PassOutcome;
 pub use pass::KernelHandles;
 
+/// One pending wake covers all changes since the pass began. The rest is room for requests (counters, stop).
+const WAKE_QUEUE_LEN: usize = 8;
+/// How long a caller waits for fresh counters before it gets the previous ones.
+const COUNTERS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The agent's handle to the reconciler's thread.
 pub struct Reconciler {
     wake: SyncSender<Wake>,
     resync: ResyncHandle,
@@ -66,9 +80,7 @@ pub struct Reconciler {
 impl Reconciler {
     /// Starts the thread.
     pub fn start(inputs: DatapathInputs, kernel: KernelHandles) -> std::io::Result<Reconciler> {
-        // One pending wake covers all changes since the pass began. The extra capacity is for requests (counters,
-        // stop).
-        let (wake, wakes) = sync_channel(8);
+        let (wake, wakes) = sync_channel(WAKE_QUEUE_LEN);
         let (status_sender, status) = watch::channel(Arc::new(Reconciled::default()));
         let counters = Arc::new(Mutex::new(BTreeMap::new()));
         let chosen = kernel.chosen().clone();
@@ -76,6 +88,7 @@ impl Reconciler {
             wake: wake.clone(),
             requested: Arc::new(AtomicBool::new(true)),
         };
+
         watch_rtnetlink(resync.clone(), status.clone())?;
         watch_ipsec_policies(resync.clone())?;
         // A data path that caches its rules polls them for changes itself.
@@ -84,6 +97,7 @@ impl Reconciler {
             !kernel.polls_own_rules(),
             kernel.foreign_chains_changed(),
         )?;
+
         let thread = std::thread::Builder::new().name("reconcile".into()).spawn({
             let counters = counters.clone();
             let resync_requested = resync.requested.clone();
@@ -100,10 +114,10 @@ impl Reconciler {
     }
 
     fn join(&self) {
-        if let Ok(mut t) = self.thread.lock()
-            && let Some(t) = t.take()
+        if let Ok(mut thread) = self.thread.lock()
+            && let Some(thread) = thread.take()
         {
-            let _ = t.join();
+            let _ = thread.join();
         }
     }
 }
@@ -119,6 +133,7 @@ impl Reconcile for Reconciler {
         let _ = self.wake.try_send(Wake::FactsChanged);
     }
 
+    /// Requests a pass without delay, because a client waits for it.
     fn hurry(&self) {
         let _ = self.wake.try_send(Wake::Awaited);
     }
@@ -142,9 +157,12 @@ impl Reconcile for Reconciler {
     fn counters(&self) -> BTreeMap<String, u64> {
         let (reply, replied) = sync_channel(1);
         if self.wake.send(Wake::ReadCounters(reply)).is_ok() {
-            let _ = replied.recv_timeout(Duration::from_secs(2));
+            let _ = replied.recv_timeout(COUNTERS_TIMEOUT);
         }
-        self.counters.lock().map(|c| c.clone()).unwrap_or_default()
+        self.counters
+            .lock()
+            .map(|counters| counters.clone())
+            .unwrap_or_default()
     }
 
     /// Stops the thread after the current pass and leaves the kernel state in place. Blocking.
@@ -156,17 +174,12 @@ impl Reconcile for Reconciler {
     /// Removes netd's kernel objects and stops the thread. Blocking.
     fn unload(&self) -> Result<(), String> {
         let (reply, replied) = sync_channel(1);
-        let sent = self
-            .wake
-            .send(Wake::Unload(reply))
-            .map_err(|_| "the reconciler has ended".to_owned());
-        let outcome = sent.and_then(|()| {
-            replied
-                .recv()
-                .unwrap_or_else(|_| Err("the reconciler has ended".to_owned()))
-        });
+        let outcome = match self.wake.send(Wake::Unload(reply)) {
+            Ok(()) => replied.recv().ok(),
+            Err(_) => None,
+        };
         self.join();
-        outcome
+        outcome.unwrap_or_else(|| Err("the reconciler has ended".to_owned()))
     }
 }
 

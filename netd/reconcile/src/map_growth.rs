@@ -1,4 +1,7 @@
 //! Lets the eBPF maps grow when traffic or services need it.
+//!
+//! The maps start small to save memory, and resizing them means loading the programs again. The maps of services and
+//! routes grow within the pass that needs the room. The maps of flows grow in the background, once there is traffic.
 
 use std::{
     error::Error,
@@ -19,7 +22,8 @@ use crate::outcome::PassOutcome;
 
 pub(crate) struct MapGrowth {
     sizing: Sizing,
-    /// Verifying the programs takes over a second, which a dead backend must not wait for.
+    /// The thread that loads the programs for larger maps of flows. Verifying them takes over a second, which must
+    /// not delay the removal of a dead backend.
     preparing: Option<JoinHandle<Result<Installation, BpfError>>>,
     /// Why the maps of flows did not grow. It holds back further attempts.
     failure: Option<String>,
@@ -54,10 +58,11 @@ impl MapGrowth {
 
     /// Whether [`Self::is_due`] must be polled.
     pub(crate) fn awaits_traffic(&self, datapath: &DataPath) -> bool {
-        self.preparing.is_some()
-            || self.failure.is_none()
-                && !datapath.services.get_all().is_empty()
-                && self.sizing.awaits_traffic(datapath.sizes())
+        if self.preparing.is_some() {
+            return true;
+        }
+        let has_services = !datapath.services.get_all().is_empty();
+        self.failure.is_none() && has_services && self.sizing.awaits_traffic(datapath.sizes())
     }
 
     /// Whether [`Self::grow_for_traffic`] has work to do.
@@ -68,11 +73,14 @@ impl MapGrowth {
         }
     }
 
+    /// The sizes that the traffic so far calls for. `None` if the maps need not grow.
     fn due_sizes(&self, datapath: &DataPath) -> Option<Sizes> {
+        if !self.awaits_traffic(datapath) {
+            return None;
+        }
         // A counter that cannot be read counts as traffic.
-        let entries = || datapath.counter(C_FLOW_ENTRIES).unwrap_or(u64::MAX);
-        self.awaits_traffic(datapath)
-            .then(|| self.sizing.for_traffic(datapath.sizes(), entries()))?
+        let entries = datapath.counter(C_FLOW_ENTRIES).unwrap_or(u64::MAX);
+        self.sizing.for_traffic(datapath.sizes(), entries)
     }
 
     /// Makes room for all backends and rows. Returns the limit for Maglev rows, if the memory calls for one.
@@ -89,6 +97,7 @@ impl MapGrowth {
         demand.longest_row
     }
 
+    /// Makes room for this many routes, or records that the map is full.
     pub(crate) fn grow_for_routes(&mut self, datapath: &mut DataPath, routes: usize, outcome: &mut PassOutcome) {
         while routes > datapath.sizes().routes as usize {
             let full = [MeshProblem::Full {
@@ -97,7 +106,8 @@ impl MapGrowth {
                 what: "a block of addresses".into(),
             }];
             if !self.grow_for_services(datapath, &full, outcome) {
-                return outcome.problems.extend(full.map(|problem| problem.to_string()));
+                outcome.problems.extend(full.map(|problem| problem.to_string()));
+                return;
             }
         }
     }
@@ -110,7 +120,9 @@ impl MapGrowth {
     pub(crate) fn grow_for_traffic(&mut self, datapath: &mut DataPath, outcome: &mut PassOutcome) {
         if self.preparing.as_ref().is_some_and(JoinHandle::is_finished) {
             self.finish(datapath, outcome);
-        } else if let Some(sizes) = self.due_sizes(datapath).filter(|_| self.preparing.is_none()) {
+        } else if self.preparing.is_none()
+            && let Some(sizes) = self.due_sizes(datapath)
+        {
             match Builder::new()
                 .name("map-growth".into())
                 .spawn(datapath.prepare_resize(sizes))
@@ -143,6 +155,7 @@ impl MapGrowth {
         sizes.is_some_and(|sizes| self.grow_to(datapath, sizes, outcome))
     }
 
+    /// Resizes all maps but those of flows. Returns whether that succeeded.
     fn grow_to(&mut self, datapath: &mut DataPath, sizes: Sizes, outcome: &mut PassOutcome) -> bool {
         self.finish(datapath, outcome);
         let flows = datapath.sizes().flows;
@@ -151,14 +164,14 @@ impl MapGrowth {
             Ok(()) => record_growth(datapath, outcome),
             Err(e) => outcome.problems.push(failure_message("services", e)),
         }
-        // A growth for the whole mesh and one for its plan fail alike.
+        // `grow_for_mesh` and `grow_for_services` may fail with the same message in one pass.
         outcome.problems.dedup();
         resized.is_ok()
     }
 }
 
 impl Drop for MapGrowth {
-    /// The next owner of the pins must be the only one.
+    /// Waits for the thread, so that it cannot touch the pinned maps after someone else has opened them.
     fn drop(&mut self) {
         drop(self.preparing.take().map(JoinHandle::join));
     }

@@ -17,13 +17,15 @@ pub(crate) struct NetworkTimeouts {
 }
 
 impl NetworkTimeouts {
-    /// Visits the changed services only. Returns the contents of the map `timeouts`.
+    /// Accounts for the services that have changed since the last call. Returns the contents of the eBPF map
+    /// `timeouts`: by VNI, the networks that differ from the default.
     pub(crate) fn update(&mut self, intent: &Intent) -> BTreeMap<u32, IdleTimeouts> {
         let before = std::mem::replace(&mut self.services, intent.services.clone());
         for (_, old, new) in before.diff(&intent.services) {
             self.adjust_count(old, -1);
             self.adjust_count(new, 1);
         }
+
         let all = intent
             .networks
             .iter()
@@ -32,6 +34,7 @@ impl NetworkTimeouts {
             .collect()
     }
 
+    /// The longest timeouts that any service on `network` asks for.
     pub(crate) fn for_network(&self, network: &Name) -> FlowTimeouts {
         Timeouts::kept(self.settings.get(network).into_iter().flat_map(BTreeMap::keys))
     }

@@ -1,4 +1,7 @@
-//! The outcome of a pass, for both data paths.
+//! Collects what a pass of the reconciler has done and what has failed. It becomes the node's status.
+//!
+//! A problem causes a retry. If it concerns the whole node, it also holds back the revision of the intent that the
+//! node reports as applied. A warning does neither.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,16 +25,18 @@ pub(crate) fn failed_steps(round: &Round) -> Vec<String> {
     failed.map(|(step, e)| format!("{step}: {}", chain(e))).collect()
 }
 
+/// The results of one pass, which each stage adds to.
 #[derive(Debug, Default)]
 pub struct PassOutcome {
     /// Writes into the kernel.
     pub writes: u64,
     pub problems: Vec<String>,
-    /// The positions of those problems that concern one service or endpoint. They are retried, and hold back no revision.
+    /// The positions of those problems that concern one service or endpoint. They are retried, and hold back no
+    /// revision.
     pub of_objects: BTreeSet<usize>,
     /// Warnings for the operator. They are shown with the problems, but cause no retry.
     pub warnings: Vec<String>,
-    /// Those of the warnings that are other programs' chains.
+    /// The warnings about other programs' firewall chains that block netd's traffic.
     pub obstacles: Vec<String>,
     /// The rules of the host that published ports bypass.
     pub bypassed: Vec<model::api::PortGuard>,
@@ -63,8 +68,9 @@ pub struct PassOutcome {
 impl PassOutcome {
     /// The first problem that concerns the whole node.
     pub(crate) fn node_problem(&self) -> Option<&String> {
-        let mut all = self.problems.iter().enumerate();
-        all.find(|(at, _)| !self.of_objects.contains(at))
+        let mut problems = self.problems.iter().enumerate();
+        problems
+            .find(|(position, _)| !self.of_objects.contains(position))
             .map(|(_, problem)| problem)
     }
 
@@ -73,6 +79,7 @@ impl PassOutcome {
         self.problems.is_empty() && self.endpoints.keys().all(|id| self.gone.contains(id))
     }
 
+    /// Records that an endpoint's network namespace no longer exists.
     pub(crate) fn record_gone(&mut self, id: &EndpointId, netns: &Path) {
         let why = format!(
             "its namespace {} is gone; try: netctl endpoint rm {id}",
@@ -82,8 +89,11 @@ impl PassOutcome {
         self.gone.insert(id.clone());
     }
 
+    /// Records a problem. `is_of_object` says that it concerns one service or endpoint, and not the whole node.
     pub(crate) fn add_problem(&mut self, problem: String, is_of_object: bool) {
-        self.of_objects.extend(is_of_object.then_some(self.problems.len()));
+        if is_of_object {
+            self.of_objects.insert(self.problems.len());
+        }
         self.problems.push(problem);
     }
 
@@ -93,9 +103,10 @@ impl PassOutcome {
         self.add_problem(problem, true);
     }
 
+    /// Records what the load balancer's plan has left out.
     pub(crate) fn record_mesh<'a>(&mut self, problems: impl IntoIterator<Item = &'a MeshProblem>) {
         for problem in problems {
-            // A full map may lack the objects of any change.
+            // A full map can affect any service, so it is a problem of the node.
             self.add_problem(problem.to_string(), !matches!(problem, MeshProblem::Full { .. }));
         }
     }
@@ -106,6 +117,7 @@ impl PassOutcome {
         for step in &round.plan.steps {
             tracing::debug!("overlay: {step}");
         }
+
         for conflict in &round.plan.conflicts {
             self.add_problem(conflict.to_string(), matches!(conflict.ns, Ns::Task(_)));
         }
@@ -113,13 +125,14 @@ impl PassOutcome {
             self.add_problem(problem, matches!(step.ns(), Ns::Task(_)));
         }
         for (path, error) in &round.survey.unreadable {
-            let is_of_endpoint = endpoints.values().any(|e| e.netns == *path);
+            let is_of_endpoint = endpoints.values().any(|endpoint| endpoint.netns == *path);
             self.add_problem(format!("{}: {}", path.display(), chain(error)), is_of_endpoint);
         }
+
         self.endpoints.extend(round.wanted.refused.clone());
-        for (id, e) in endpoints {
-            if round.plan.gone.contains(&e.netns) {
-                self.record_gone(id, &e.netns);
+        for (id, endpoint) in endpoints {
+            if round.plan.gone.contains(&endpoint.netns) {
+                self.record_gone(id, &endpoint.netns);
             }
         }
     }

@@ -1,4 +1,7 @@
 //! One reconciler pass: observe, plan, apply, report.
+//!
+//! [`KernelHandles::pass`] reads the host, and then updates encryption, reserved ports, the data path (eBPF or IPVS),
+//! network policy and other programs' firewall chains, in that order. `pass_loop` decides when to call it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +22,7 @@ use netd_agent::{
     host,
 };
 use netd_config::Config;
-use overlay::TunnelKind;
+use overlay::{Protection, TunnelKind};
 
 use crate::{
     address_grace::AddressGrace,
@@ -38,11 +41,14 @@ use crate::{
     unused_networks::UnusedNetworks,
 };
 
+/// The underlay MTU to assume while no device has the data-path address: Ethernet's.
+const FALLBACK_MTU: u32 = 1500;
+
 /// Handles to all kernel state that the reconciler writes.
 pub struct KernelHandles {
     rtnl: Rtnl,
     reserved_ports: ReservedPorts,
-    /// The published ports of its last sync, until the next check of the kernel.
+    /// The ports that `reserved_ports` was last synced with. `None` forces another sync.
     reserved_for: Option<PortSet>,
     task_reserved_ports: TaskReservedPorts,
     published_ports: PublishedPortNumbers,
@@ -86,13 +92,14 @@ impl KernelHandles {
     pub fn open(config: &Config, only_add: bool) -> Result<KernelHandles, KernelError> {
         let state = &config.node.state_dir;
         let mut last_datapath = LastDatapath::open(state);
-        // The table's owner will report a read error shortly.
+        // A read error can be ignored here: the agent opens the same table shortly, and reports it.
         let endpoints = Endpoints::open(state).map(|e| e.all().values().filter(|e| e.netns.exists()).count());
         let leftovers = DatapathLeftovers {
             last: last_datapath.last(),
             endpoints: endpoints.unwrap_or_default(),
             only_add,
         };
+
         let (chosen, support) = ChosenDatapath::new(config.datapath.mode, leftovers).map_err(KernelError::NoIpvs)?;
         tracing::info!("data path: {}", chosen.why);
         if leftovers.endpoints > 0 && leftovers.last != chosen.datapath {
@@ -104,6 +111,7 @@ impl KernelHandles {
             );
         }
         last_datapath.begin_switch(chosen.datapath)?;
+
         let dirs = DatapathDirs {
             netns: config.netns_dir(),
             bpffs: config.node.bpffs_dir.clone(),
@@ -118,6 +126,7 @@ impl KernelHandles {
                 DatapathHandles::Ebpf(Box::new(Ebpf::open(&dirs.bpffs, &dirs.netns, growth)?))
             }
         };
+
         Ok(KernelHandles {
             rtnl: Rtnl::open()?,
             guards: Guards::new(config, chosen.datapath, only_add),
@@ -153,6 +162,7 @@ impl KernelHandles {
             tracing::info!("nothing of data path {} is left", datapath_choice::config_name(old));
             return Ok(self.last_datapath.finish_switch()?);
         }
+
         let old = datapath_choice::config_name(old);
         outcome.problems.extend(
             failures
@@ -170,8 +180,8 @@ impl KernelHandles {
     /// Makes the next pass read the kernel instead of trusting its cached copy.
     pub fn invalidate_caches(&mut self) {
         match &mut self.datapath {
-            DatapathHandles::Ebpf(e) => e.invalidate_caches(),
-            DatapathHandles::Ipvs(i) => i.invalidate_caches(),
+            DatapathHandles::Ebpf(ebpf) => ebpf.invalidate_caches(),
+            DatapathHandles::Ipvs(ipvs) => ipvs.invalidate_caches(),
         }
     }
 
@@ -182,8 +192,8 @@ impl KernelHandles {
         self.reserved_for = None;
         self.encryption.request_resync();
         match &mut self.datapath {
-            DatapathHandles::Ebpf(e) => e.request_resync(),
-            DatapathHandles::Ipvs(i) => i.request_resync(),
+            DatapathHandles::Ebpf(ebpf) => ebpf.request_resync(),
+            DatapathHandles::Ipvs(ipvs) => ipvs.request_resync(),
         }
     }
 
@@ -192,7 +202,9 @@ impl KernelHandles {
         // Sysctls and WireGuard raise no events.
         self.reserved_for = None;
         self.encryption.request_resync();
-        if self.namespaces.has_changes() || matches!(&self.datapath, DatapathHandles::Ebpf(e) if e.has_broken_link()) {
+        if self.namespaces.has_changes()
+            || matches!(&self.datapath, DatapathHandles::Ebpf(ebpf) if ebpf.has_broken_link())
+        {
             self.request_resync();
         }
     }
@@ -214,7 +226,7 @@ impl KernelHandles {
         self.polls_own_rules()
             || self.encryption.needs_polling()
             || self.foreign_chains.needs_polling()
-            || matches!(&self.datapath, DatapathHandles::Ebpf(e) if e.needs_polling())
+            || matches!(&self.datapath, DatapathHandles::Ebpf(ebpf) if ebpf.needs_polling())
     }
 
     /// Whether something that raises no event needs a pass: another program's change to our objects, or the first
@@ -222,8 +234,8 @@ impl KernelHandles {
     pub fn poll_for_changes(&mut self) -> bool {
         let foreign_changed = self.foreign_chains.needs_polling() && self.foreign_chains.recheck();
         let datapath_changed = match &mut self.datapath {
-            DatapathHandles::Ebpf(e) => e.is_pass_due(),
-            DatapathHandles::Ipvs(i) => i.was_changed_externally(),
+            DatapathHandles::Ebpf(ebpf) => ebpf.is_pass_due(),
+            DatapathHandles::Ipvs(ipvs) => ipvs.was_changed_externally(),
         };
         self.encryption.poll() || datapath_changed || foreign_changed
     }
@@ -241,8 +253,8 @@ impl KernelHandles {
     /// Counters of the data path that are not 0.
     pub fn counters(&mut self) -> Result<BTreeMap<String, u64>, KernelError> {
         match &mut self.datapath {
-            DatapathHandles::Ebpf(e) => e.counters(),
-            DatapathHandles::Ipvs(i) => i.counters(),
+            DatapathHandles::Ebpf(ebpf) => ebpf.counters(),
+            DatapathHandles::Ipvs(ipvs) => ipvs.counters(),
         }
     }
 
@@ -254,8 +266,8 @@ impl KernelHandles {
         self.task_reserved_ports
             .sync(&PortSet::default(), &Scope::All, &BTreeMap::new(), &mut Vec::new());
         match &mut self.datapath {
-            DatapathHandles::Ebpf(e) => e.unload()?,
-            DatapathHandles::Ipvs(i) => i.unload()?,
+            DatapathHandles::Ebpf(ebpf) => ebpf.unload()?,
+            DatapathHandles::Ipvs(ipvs) => ipvs.unload()?,
         }
         self.guards.unload()?;
         self.foreign_chains.remove_rules()?;
@@ -269,10 +281,11 @@ impl KernelHandles {
     pub fn follow_backends(&mut self, intent: &Arc<Intent>, facts: &Arc<Facts>) -> Option<u64> {
         let mut outcome = PassOutcome::default();
         let is_done = match &mut self.datapath {
-            DatapathHandles::Ebpf(e) => e.follow_backends(intent, facts, &mut outcome),
-            DatapathHandles::Ipvs(i) => i.follow_backends(intent, facts, &mut outcome),
+            DatapathHandles::Ebpf(ebpf) => ebpf.follow_backends(intent, facts, &mut outcome),
+            DatapathHandles::Ipvs(ipvs) => ipvs.follow_backends(intent, facts, &mut outcome),
         };
-        is_done.then_some(outcome.writes + self.guards.follow_rows(facts)?)
+        let policy_writes = self.guards.follow_rows(facts)?;
+        is_done.then_some(outcome.writes + policy_writes)
     }
 
     /// Runs one pass. Calls `publish_addresses` with this host's addresses before writing anything, so that subscribers
@@ -289,6 +302,7 @@ impl KernelHandles {
         if let Err(e) = self.try_pass(inputs, intent, facts, endpoints, publish_addresses, &mut outcome) {
             outcome.problems.push(chain(&e));
         }
+
         outcome.bypassed = self.foreign_chains.bypassed().to_vec();
         let mut tunnel = TunnelKind::Plain;
         let node_problem = outcome.node_problem().cloned();
@@ -297,8 +311,8 @@ impl KernelHandles {
             tunnel = TunnelKind::sending_in(status.report.phase);
         }
         outcome.locations = match &self.datapath {
-            DatapathHandles::Ebpf(e) => e.locations(intent, tunnel),
-            DatapathHandles::Ipvs(i) => i.locations(tunnel),
+            DatapathHandles::Ebpf(ebpf) => ebpf.locations(intent, tunnel),
+            DatapathHandles::Ipvs(ipvs) => ipvs.locations(tunnel),
         };
         outcome
     }
@@ -313,14 +327,7 @@ impl KernelHandles {
         outcome: &mut PassOutcome,
     ) -> Result<(), KernelError> {
         let vtep = inputs.addresses.borrow().source;
-        let observed_host = match &self.cached_host {
-            Some((address, observed_host)) if *address == vtep => observed_host.clone(),
-            _ => {
-                let observed_host = host::read_host(&mut self.rtnl, vtep)?;
-                self.cached_host = Some((vtep, observed_host.clone()));
-                observed_host
-            }
-        };
+        let observed_host = self.observe_host(vtep)?;
         publish_addresses(&observed_host.addresses);
         outcome.addresses = Some(observed_host.addresses.clone());
         outcome.postponed_for = self
@@ -329,16 +336,78 @@ impl KernelHandles {
         if outcome.postponed_for.is_some() {
             return Ok(());
         }
-        let underlay_mtu = match &observed_host.underlay {
-            Some((_, mtu)) => *mtu,
-            None => {
-                outcome.problems.push(format!(
-                    "no device of this host holds the data-path address {vtep}; hint: restore it, or name one of this host's: netctl cluster advertise ADDR"
-                ));
-                1500
-            }
+
+        let mut host = self.prepare_host(inputs, intent, facts, vtep, &observed_host, outcome)?;
+        let used_networks = endpoints.values().map(|endpoint| endpoint.vni);
+        host.unused_networks = self.unused_networks.update(intent, used_networks, Instant::now());
+        outcome.floating.clone_from(&host.floating);
+        warn_of_addresses(intent, facts, &host, outcome);
+
+        let published = self.reserve_host_ports(intent, endpoints, inputs.only_add, outcome);
+        if !inputs.only_add {
+            self.remove_previous_datapath(outcome)?;
+        }
+        if self.chosen.datapath == Datapath::Ebpf {
+            self.foreign_chains.set_bypassing(&observed_host.ingress_devices);
+        }
+
+        let phase = host.protection.phase;
+        let (uplink, _) = observed_host.underlay.clone().unwrap_or_default();
+        let mut pass = PassInputs {
+            inputs,
+            intent,
+            facts,
+            endpoints,
+            observed_host,
+            sysctl_restore: &mut self.sysctl_restore,
+            namespaces: &mut self.namespaces,
+            host,
         };
+        // The remaining steps run even if the data path fails.
+        let result = match &mut self.datapath {
+            DatapathHandles::Ebpf(ebpf) => ebpf.pass(&mut pass, outcome),
+            DatapathHandles::Ipvs(ipvs) => ipvs.pass(&mut pass, outcome),
+        };
+        self.guards.pass(intent, facts, endpoints, outcome);
+        // Reserve ports before the task is reported as attached and its command starts.
+        outcome.writes +=
+            self.task_reserved_ports
+                .follow(&published, endpoints, &outcome.attached, &mut outcome.problems);
+
+        let required = self.required_traffic(intent, phase, vtep, uplink);
+        outcome.writes += self.foreign_chains.sync(required)?;
+        outcome.obstacles = self.foreign_chains.obstacles().to_vec();
+        outcome.warnings.extend_from_slice(&outcome.obstacles);
+
+        if phase == EncryptionPhase::Off && !inputs.only_add {
+            outcome.writes += self.encryption.remove()?;
+        }
+        result
+    }
+
+    /// Reads the host's devices and addresses, unless they are cached for this tunnel address.
+    fn observe_host(&mut self, vtep: IpAddr) -> Result<host::Host, KernelError> {
+        if let Some((address, cached)) = &self.cached_host
+            && *address == vtep
+        {
+            return Ok(cached.clone());
+        }
+        let observed = host::read_host(&mut self.rtnl, vtep)?;
+        self.cached_host = Some((vtep, observed.clone()));
+        Ok(observed)
+    }
+
+    /// Syncs WireGuard, and works out how the tunnel is protected: by encryption, or by the device that it is bound to.
+    fn protect_tunnel(
+        &mut self,
+        inputs: &DatapathInputs,
+        intent: &Intent,
+        facts: &Facts,
+        underlay_mtu: u32,
+        outcome: &mut PassOutcome,
+    ) -> Result<Protection, KernelError> {
         let mut protection = self.encryption.pass(inputs, intent, facts, underlay_mtu, outcome);
+
         let named_device = inputs.addresses.borrow().named_device.clone();
         if let Some(named) = &named_device {
             let peers = intent
@@ -351,6 +420,7 @@ impl KernelHandles {
         if let Some(device) = &protection.device {
             protection.vpn = host::vpn_state(&mut self.rtnl, device)?;
         }
+
         if self.chosen.datapath == Datapath::Ipvs
             && let Some(device) = protection.stamping_device()
             && self.rtnl.has_foreign_ingress(device)?
@@ -360,10 +430,33 @@ impl KernelHandles {
             ));
             protection.vpn_has_foreign_filters = true;
         }
-        let phase = protection.phase;
-        if phase == model::encryption::EncryptionPhase::On {
+
+        if protection.phase == EncryptionPhase::On {
             protection.ambiguous = desired::ambiguous_addresses(intent, facts);
         }
+        Ok(protection)
+    }
+
+    /// Sets up the tunnel's protection, and gathers the properties of the host that the desired state depends on.
+    fn prepare_host(
+        &mut self,
+        inputs: &DatapathInputs,
+        intent: &Intent,
+        facts: &Facts,
+        vtep: IpAddr,
+        observed_host: &host::Host,
+        outcome: &mut PassOutcome,
+    ) -> Result<HostFacts, KernelError> {
+        let underlay_mtu = match &observed_host.underlay {
+            Some((_, mtu)) => *mtu,
+            None => {
+                outcome.problems.push(format!(
+                    "no device of this host holds the data-path address {vtep}; hint: restore it, or name one of this host's: netctl cluster advertise ADDR"
+                ));
+                FALLBACK_MTU
+            }
+        };
+        let protection = self.protect_tunnel(inputs, intent, facts, underlay_mtu, outcome)?;
 
         let mut addresses = observed_host.addresses.clone();
         addresses.extend(desired::routed_addresses(&observed_host.local_routes).map(|(address, _)| address));
@@ -390,70 +483,56 @@ impl KernelHandles {
             local_routes: observed_host.local_routes.clone(),
             devices: observed_host.devices.clone(),
             ifindex: Map::new(),
-            unused_networks: self
-                .unused_networks
-                .update(intent, endpoints.values().map(|e| e.vni), Instant::now()),
+            unused_networks: BTreeSet::new(),
         };
         host.add_floating(&observed_host.floating);
-        outcome.floating.clone_from(&host.floating);
-        outcome
-            .warnings
-            .extend(desired::unreachable_nodes(intent, facts, &host));
-        if let Some((name, subnet)) = view::inside(intent, vtep) {
-            outcome.warnings.push(format!(
-                "this host's address {vtep} lies inside the network {name} ({subnet}), whose addresses are reserved for tasks: members may not reach this host; hint: give this host another address, or move the services of {name} to a new network"
-            ));
-        }
+        Ok(host)
+    }
+
+    /// Keeps the host's outgoing connections off all published and mapped ports, and returns those ports.
+    fn reserve_host_ports(
+        &mut self,
+        intent: &Intent,
+        endpoints: &Map<EndpointId, Endpoint>,
+        only_add: bool,
+        outcome: &mut PassOutcome,
+    ) -> PortSet {
         let mapped = endpoints.values().flat_map(Endpoint::mapped_ports);
         let mapped: PortSet = mapped.map(|(_, port)| port.published..=port.published).collect();
-        let published = &self.published_ports.update(&intent.services).union(&mapped);
-        let reserved = if inputs.only_add {
+        let published = self.published_ports.update(&intent.services).union(&mapped);
+
+        let reserved = if only_add {
             self.reserved_ports.sync(&published.union(&self.reserved_ports.owned()))
-        } else if self.reserved_for.as_ref() == Some(published) {
+        } else if self.reserved_for.as_ref() == Some(&published) {
             Ok(0)
         } else {
-            self.reserved_ports.sync(published)
+            self.reserved_ports.sync(&published)
         };
         self.reserved_for = reserved.is_ok().then(|| published.clone());
         match reserved {
-            Ok(n) => outcome.writes += n,
+            Ok(writes) => outcome.writes += writes,
             Err(e) => outcome.problems.push(chain(&e)),
         }
-        if !inputs.only_add {
-            self.remove_previous_datapath(outcome)?;
-        }
-        if self.chosen.datapath == Datapath::Ebpf {
-            self.foreign_chains.set_bypassing(&observed_host.ingress_devices);
-        }
-        let uplink = observed_host.underlay.clone().unwrap_or_default().0;
-        let mut pass = PassInputs {
-            inputs,
-            intent,
-            facts,
-            endpoints,
-            observed_host,
-            sysctl_restore: &mut self.sysctl_restore,
-            namespaces: &mut self.namespaces,
-            host,
-        };
-        let result = match &mut self.datapath {
-            DatapathHandles::Ebpf(e) => e.pass(&mut pass, outcome),
-            DatapathHandles::Ipvs(i) => i.pass(&mut pass, outcome),
-        };
-        self.guards.pass(intent, facts, endpoints, outcome);
-        // Reserve ports before the task is reported as attached and its command starts.
-        outcome.writes +=
-            self.task_reserved_ports
-                .follow(published, endpoints, &outcome.attached, &mut outcome.problems);
+        published
+    }
+
+    /// Describes the traffic that other programs' firewall chains must let through.
+    fn required_traffic(
+        &self,
+        intent: &Intent,
+        phase: EncryptionPhase,
+        vtep: IpAddr,
+        uplink: String,
+    ) -> RequiredTraffic {
         let in_shared_chains = match &self.datapath {
             DatapathHandles::Ebpf(_) => false,
-            DatapathHandles::Ipvs(i) => i.uses_shared_chains(),
+            DatapathHandles::Ipvs(ipvs) => ipvs.uses_shared_chains(),
         };
         let ports = [
             (phase != EncryptionPhase::On).then_some(intent.settings.data_path_port),
             (phase != EncryptionPhase::Off).then(|| intent.fields.encryption_port()),
         ];
-        let required = RequiredTraffic {
+        RequiredTraffic {
             // In a shared chain, our own rules already come first.
             devices: (!in_shared_chains).then(|| overlay::names::VETH_PREFIX.to_owned()),
             tunnels: ports
@@ -463,13 +542,18 @@ impl KernelHandles {
                 .collect(),
             uplink,
             forwards_ports: self.chosen.datapath == Datapath::Ipvs,
-        };
-        outcome.writes += self.foreign_chains.sync(required)?;
-        outcome.obstacles = self.foreign_chains.obstacles().to_vec();
-        outcome.warnings.extend_from_slice(&outcome.obstacles);
-        if phase == EncryptionPhase::Off && !inputs.only_add {
-            outcome.writes += self.encryption.remove()?;
         }
-        result
+    }
+}
+
+/// Warns if this host's tunnel address keeps it from reaching other nodes, or them from reaching it.
+fn warn_of_addresses(intent: &Intent, facts: &Facts, host: &HostFacts, outcome: &mut PassOutcome) {
+    outcome.warnings.extend(desired::unreachable_nodes(intent, facts, host));
+
+    let vtep = host.vtep;
+    if let Some((name, subnet)) = view::inside(intent, vtep) {
+        outcome.warnings.push(format!(
+            "this host's address {vtep} lies inside the network {name} ({subnet}), whose addresses are reserved for tasks: members may not reach this host; hint: give this host another address, or move the services of {name} to a new network"
+        ));
     }
 }

@@ -1,4 +1,4 @@
-//! The inputs of a pass, for both data paths.
+//! What a pass of the reconciler hands to the data path in use, eBPF or IPVS.
 
 use std::sync::Arc;
 
@@ -15,9 +15,12 @@ use crate::{
     sysctl_restore::SysctlRestore,
 };
 
+/// The state of the cluster and the host for one pass, and the kernel caches that both data paths share.
 pub(crate) struct PassInputs<'a> {
     pub(crate) inputs: &'a DatapathInputs,
+    /// The cluster's configuration, from the Raft log.
     pub(crate) intent: &'a Arc<Intent>,
+    /// What the nodes gossip about themselves and their endpoints.
     pub(crate) facts: &'a Arc<Facts>,
     pub(crate) endpoints: &'a Map<EndpointId, Endpoint>,
     pub(crate) observed_host: Host,
@@ -28,7 +31,7 @@ pub(crate) struct PassInputs<'a> {
 }
 
 impl PassInputs<'_> {
-    /// Reconciles a data path's network objects.
+    /// Makes devices, addresses, routes and sysctls match `wanted`. Returns what was observed, planned and done.
     pub(crate) fn apply_objects(
         &mut self,
         wanted: WantedObjects,
@@ -39,6 +42,7 @@ impl PassInputs<'_> {
         } else {
             Extent::All
         };
+
         self.sysctl_restore.record_originals(&wanted.host.sysctls)?;
         let round = fabric::reconcile_cached(wanted, self.namespaces, extent)?;
         outcome.record_round(&round, self.endpoints);
@@ -48,6 +52,7 @@ impl PassInputs<'_> {
         Ok(round)
     }
 
+    /// Takes a snapshot, which the next pass compares its own inputs with.
     pub(crate) fn view(&self) -> ViewInputs {
         ViewInputs {
             intent: self.intent.clone(),

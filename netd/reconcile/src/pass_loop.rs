@@ -1,4 +1,7 @@
 //! The reconciler's thread: decides when a pass is due, and publishes its result.
+//!
+//! From cheapest to dearest, a change is handled by an update of backends alone, by a pass that trusts its caches, by
+//! a resync that reads the host's objects again, or by a full resync that also enters every task's namespace.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -37,15 +40,16 @@ const CACHE_LIFETIME: Duration = Duration::from_secs(60);
 /// A full resync enters every task. Its interval grows by this much with each, up to the limit.
 const FULL_RESYNC_PER_ENDPOINT: Duration = Duration::from_secs(2);
 const FULL_RESYNC_LIMIT: Duration = Duration::from_secs(300);
-/// Both intervals last at least this long for each member, since each has entries that a resync reads.
+/// Full resyncs and rereads of the maps are at least this far apart for each member, since each adds entries to read.
 const RESYNC_PER_MEMBER: Duration = Duration::from_millis(100);
 /// Poll interval for outside changes to our rules.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval at which freed memory goes back to the kernel. By itself glibc returns only the free end of a heap, so the
-/// daemon would stay as large as its busiest moment has made it. A trim stalls allocations while it runs, so it is rare.
+/// daemon would stay as large as its busiest moment has made it. A trim stalls allocations while it runs, so it is
+/// rare.
 const HEAP_TRIM_INTERVAL: Duration = Duration::from_secs(60);
 /// First and longest pause after a pass that failed in part.
-const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 
 /// Reported while this node has neither a saved view nor a manager.
 const NO_INTENT: &str = "this node knows no intent from its disk or from a manager, so it leaves the kernel unchanged; hint: start a manager: netctl cluster members";
@@ -79,6 +83,7 @@ pub(crate) struct PassLoop {
     needs_whole_pass: bool,
 }
 
+/// What the loop does in response to a [`Wake`].
 enum WakeEffect {
     /// A pass after [`DEBOUNCE`].
     Pass,
@@ -99,20 +104,20 @@ enum PassEnd {
 }
 
 /// Whether two intents need the same kernel state. Many changes, such as new keys, do not affect it.
-fn needs_same_kernel_state(a: &Intent, b: &Intent) -> bool {
-    differ_in_placements_alone(a, b) && a.placements == b.placements && a.leaving == b.leaving
+fn needs_same_kernel_state(old: &Intent, new: &Intent) -> bool {
+    differ_in_placements_alone(old, new) && old.placements == new.placements && old.leaving == new.leaving
 }
 
 /// Like `needs_same_kernel_state`. The placements of other nodes reach the kernel only through their rows.
-fn differ_in_placements_alone(a: &Intent, b: &Intent) -> bool {
-    let parts = |i: &Intent| (i.cluster.is_empty(), i.revision == 0);
-    parts(a) == parts(b)
-        && a.nodes == b.nodes
-        && a.networks == b.networks
-        && a.services == b.services
-        && a.has_same_address_holders(b)
-        && a.fields == b.fields
-        && a.settings.data_path_port == b.settings.data_path_port
+fn differ_in_placements_alone(old: &Intent, new: &Intent) -> bool {
+    old.cluster.is_empty() == new.cluster.is_empty()
+        && (old.revision == 0) == (new.revision == 0)
+        && old.nodes == new.nodes
+        && old.networks == new.networks
+        && old.services == new.services
+        && old.has_same_address_holders(new)
+        && old.fields == new.fields
+        && old.settings.data_path_port == new.settings.data_path_port
 }
 
 /// The delay before the pass for a changed row or endpoint. A resync always waits, since kernel events come in bursts.
@@ -156,7 +161,7 @@ impl PassLoop {
     }
 
     pub(crate) fn run(mut self) {
-        let mut backoff = RETRY;
+        let mut backoff = RETRY_BACKOFF;
         let mut next_heap_trim = Instant::now();
         loop {
             let end = if self.follow_backends() {
@@ -167,11 +172,13 @@ impl PassLoop {
             if !matches!(end, PassEnd::Clean) {
                 self.applied_intent = None;
             }
+
             // The first trim releases the memory that loading the programs has used.
             if self.runs == 1 || Instant::now() >= next_heap_trim {
                 kernel::heap::trim();
                 next_heap_trim = Instant::now() + HEAP_TRIM_INTERVAL;
             }
+
             let pause = match end {
                 PassEnd::Clean => {
                     backoff.reset();
@@ -195,7 +202,7 @@ impl PassLoop {
         loop {
             let mut left = until.saturating_duration_since(Instant::now());
             if self.kernel.needs_polling() {
-                // Steady wakes must not put it off.
+                // Checked on each iteration, so that a steady stream of wakes cannot starve the poll.
                 if self.polled_at.elapsed() >= POLL_INTERVAL {
                     self.polled_at = Instant::now();
                     if self.kernel.poll_for_changes() {
@@ -205,10 +212,11 @@ impl PassLoop {
                 }
                 left = left.min(POLL_INTERVAL.saturating_sub(self.polled_at.elapsed()));
             }
+
             match self.wakes.recv_timeout(left) {
                 Ok(wake) => match self.handle_wake(wake) {
                     WakeEffect::Pass => break,
-                    WakeEffect::PassNow => return self.gather(Duration::ZERO),
+                    WakeEffect::PassNow => return self.drain_wakes(Duration::ZERO),
                     WakeEffect::PassPromptly => {
                         delay = debounce_delay(began.elapsed(), self.resync_requested.load(Ordering::Acquire));
                         break;
@@ -221,23 +229,29 @@ impl PassLoop {
                 Err(RecvTimeoutError::Disconnected) => return false,
                 Err(RecvTimeoutError::Timeout) if Instant::now() < until => {}
                 Err(RecvTimeoutError::Timeout) => {
-                    // A retry trusts nothing that the failed pass has read of the host.
-                    self.resync_requested
-                        .fetch_or(self.applied_intent.is_none(), Ordering::AcqRel);
-                    self.needs_whole_pass = true;
-                    if self.caches_read_at.elapsed() >= CACHE_LIFETIME.max(self.pause_for_members()) {
-                        self.caches_read_at = Instant::now();
-                        self.kernel.invalidate_caches();
-                    }
+                    self.prepare_timed_pass();
                     return true;
                 }
             }
         }
-        self.gather(delay)
+        self.drain_wakes(delay)
+    }
+
+    /// Prepares a pass that no wake has asked for: a retry or the periodic check.
+    fn prepare_timed_pass(&mut self) {
+        // A retry trusts nothing that the failed pass has read of the host.
+        let is_retry = self.applied_intent.is_none();
+        self.resync_requested.fetch_or(is_retry, Ordering::AcqRel);
+        self.needs_whole_pass = true;
+
+        if self.caches_read_at.elapsed() >= CACHE_LIFETIME.max(self.min_resync_interval()) {
+            self.caches_read_at = Instant::now();
+            self.kernel.invalidate_caches();
+        }
     }
 
     /// Takes the wakes of the next `delay`, since one pass handles them all. Returns `false` to stop.
-    fn gather(&mut self, delay: Duration) -> bool {
+    fn drain_wakes(&mut self, delay: Duration) -> bool {
         let mut until = Instant::now() + delay;
         while let Ok(wake) = self.wakes.recv_timeout(until.saturating_duration_since(Instant::now())) {
             match self.handle_wake(wake) {
@@ -286,6 +300,7 @@ impl PassLoop {
             Some(applied) if needs_same_kernel_state(applied, &now) => {}
             _ => return WakeEffect::Pass,
         }
+
         let revision = now.revision;
         self.applied_intent = Some(now);
         self.status.send_modify(|status| {
@@ -299,8 +314,8 @@ impl PassLoop {
     fn read_counters(&mut self) {
         match self.kernel.counters() {
             Ok(now) => {
-                if let Ok(mut c) = self.counters.lock() {
-                    *c = now;
+                if let Ok(mut counters) = self.counters.lock() {
+                    *counters = now;
                 }
             }
             Err(e) => tracing::warn!("counters of the data path: {e}"),
@@ -313,13 +328,13 @@ impl PassLoop {
         if !requested && !self.until_resync().is_zero() {
             return;
         }
+
         self.last_resync = Instant::now();
         let interval = FULL_RESYNC_PER_ENDPOINT * self.status.borrow().attached.len() as u32;
-        if self.last_full_resync.elapsed()
-            >= interval
-                .clamp(RESYNC_INTERVAL, FULL_RESYNC_LIMIT)
-                .max(self.pause_for_members())
-        {
+        let interval = interval
+            .clamp(RESYNC_INTERVAL, FULL_RESYNC_LIMIT)
+            .max(self.min_resync_interval());
+        if self.last_full_resync.elapsed() >= interval {
             self.last_full_resync = self.last_resync;
             self.kernel.request_full_resync();
         } else if requested {
@@ -333,37 +348,43 @@ impl PassLoop {
         check_interval(self.endpoints.len()).saturating_sub(self.last_resync.elapsed())
     }
 
-    fn pause_for_members(&self) -> Duration {
+    fn min_resync_interval(&self) -> Duration {
         RESYNC_PER_MEMBER * self.facts.rows.len() as u32
     }
 
-    /// Handles the commonest change, that of other nodes' endpoints, without visiting nodes or the host. Returns `false`
-    /// if a pass is needed.
-    fn follow_backends(&mut self) -> bool {
-        let intent = self.inputs.intent.borrow().clone();
-        let facts = self.inputs.facts.borrow().clone();
-        let resyncs = self.resync_requested.load(Ordering::Acquire) || self.until_resync().is_zero();
-        let suffices = !self.needs_whole_pass
-            && !resyncs
-            && self
-                .applied_intent
-                .as_ref()
-                .is_some_and(|applied| differ_in_placements_alone(applied, &intent))
-            && view::differ_in_remote_endpoints_alone(&self.facts, &facts, self.inputs.me)
+    fn only_remote_endpoints_changed(&self, intent: &Intent, facts: &Facts) -> bool {
+        let Some(applied) = &self.applied_intent else {
+            return false;
+        };
+        differ_in_placements_alone(applied, intent)
+            && view::differ_in_remote_endpoints_alone(&self.facts, facts, self.inputs.me)
             && self
                 .inputs
                 .endpoints
                 .lock()
-                .is_ok_and(|table| *table.all() == self.endpoints);
-        let Some(writes) = suffices.then(|| self.kernel.follow_backends(&intent, &facts)).flatten() else {
+                .is_ok_and(|table| *table.all() == self.endpoints)
+    }
+
+    /// Handles the commonest change, that of other nodes' endpoints, without visiting nodes or the host. Returns
+    /// `false` if a pass is needed.
+    fn follow_backends(&mut self) -> bool {
+        let intent = self.inputs.intent.borrow().clone();
+        let facts = self.inputs.facts.borrow().clone();
+        let resyncs = self.resync_requested.load(Ordering::Acquire) || self.until_resync().is_zero();
+        if self.needs_whole_pass || resyncs || !self.only_remote_endpoints_changed(&intent, &facts) {
+            return false;
+        }
+        let Some(writes) = self.kernel.follow_backends(&intent, &facts) else {
             return false;
         };
+
         tracing::debug!(writes, "followed other nodes' endpoints");
         self.total_writes += writes;
         self.runs += 1;
         self.status.send_modify(|status| {
             let status = Arc::make_mut(status);
-            (status.applied, status.tried) = (intent.revision, intent.revision);
+            status.applied = intent.revision;
+            status.tried = intent.revision;
             status.writes = KernelWrites {
                 last: writes,
                 total: self.total_writes,
@@ -371,56 +392,72 @@ impl PassLoop {
             };
             view::follow_held(&mut status.held, &self.facts, &facts);
         });
-        (self.applied_intent, self.facts) = (Some(intent), facts);
+        self.applied_intent = Some(intent);
+        self.facts = facts;
         true
     }
 
-    /// Tells the table which endpoints are attached, and their problems.
+    /// Records in the agent's table of endpoints which of them are attached, and their problems.
     fn mark_endpoints(&mut self, before: &Reconciled, outcome: &PassOutcome) {
         let Ok(mut table) = self.inputs.endpoints.lock() else {
             return;
         };
         let changed = self.marked.diff(&self.endpoints).map(|(id, ..)| id);
-        let moved = before.attached.diff(&outcome.attached).map(|(id, ..)| id);
+        let reattached = before.attached.diff(&outcome.attached).map(|(id, ..)| id);
         let due = changed
-            .chain(moved)
+            .chain(reattached)
             .chain(before.endpoints.keys())
             .chain(outcome.endpoints.keys());
+
         let mut marked = self.endpoints.clone();
-        for (id, e) in due.filter_map(|id| self.endpoints.get_key_value(id)) {
-            let (attached, problem) = (outcome.attached.contains_key(id), outcome.endpoints.get(id));
-            if e.attached != attached || e.problem.as_ref() != problem {
-                table.update_volatile(id, |e| (e.attached, e.problem) = (attached, problem.cloned()));
-                // A successor with its id may equal the unmarked endpoint.
+        for (id, endpoint) in due.filter_map(|id| self.endpoints.get_key_value(id)) {
+            let attached = outcome.attached.contains_key(id);
+            let problem = outcome.endpoints.get(id);
+            if endpoint.attached != attached || endpoint.problem.as_ref() != problem {
+                table.update_volatile(id, |endpoint| {
+                    endpoint.attached = attached;
+                    endpoint.problem = problem.cloned();
+                });
+                // Visit it again next time: an endpoint recreated with this id could equal the old snapshot.
                 marked.remove(id);
             }
         }
         self.marked = marked;
     }
 
-    fn pass(&mut self) -> PassEnd {
-        self.needs_whole_pass = false;
-        self.choose_resync();
-        let began = Instant::now();
-        let intent = self.inputs.intent.borrow().clone();
-        let facts = self.inputs.facts.borrow().clone();
+    /// Takes a new snapshot of this node's endpoints, and returns those whose process has not ended.
+    fn refresh_endpoints(&mut self) -> Map<EndpointId, Endpoint> {
         let mut endpoints = self
             .inputs
             .endpoints
             .lock()
-            .map(|e| e.all().clone())
+            .map(|table| table.all().clone())
             .unwrap_or_default();
         for (id, _, now) in self.endpoints.diff(&endpoints) {
-            match now.is_some_and(|e| e.ended) {
-                true => self.ended.insert(id.clone()),
-                false => self.ended.remove(id),
-            };
+            if now.is_some_and(|endpoint| endpoint.ended) {
+                self.ended.insert(id.clone());
+            } else {
+                self.ended.remove(id);
+            }
         }
         self.endpoints.clone_from(&endpoints);
+
         // The namespace path of an ended process may lead to another process by now.
         for id in &self.ended {
             endpoints.remove(id);
         }
+        endpoints
+    }
+
+    /// Runs one pass with the current inputs, and publishes its status.
+    fn pass(&mut self) -> PassEnd {
+        self.needs_whole_pass = false;
+        self.choose_resync();
+
+        let began = Instant::now();
+        let intent = self.inputs.intent.borrow().clone();
+        let facts = self.inputs.facts.borrow().clone();
+        let endpoints = self.refresh_endpoints();
         let before = self.status.borrow().clone();
         if intent.revision == 0 {
             // An unknown intent must not be treated as an empty one.
@@ -431,6 +468,7 @@ impl PassLoop {
             self.status.send_replace(Arc::new(status));
             return PassEnd::Clean;
         }
+
         let status_sender = &self.status;
         let publish_addresses = |addresses: &BTreeSet<IpAddr>| {
             status_sender.send_if_modified(|status| {
@@ -452,32 +490,30 @@ impl PassLoop {
             // The previous status still holds.
             return PassEnd::Postponed(left);
         }
+
         self.total_writes += outcome.writes;
         self.runs += 1;
-        let clean = outcome.problems.is_empty();
+        let end = if outcome.problems.is_empty() {
+            PassEnd::Clean
+        } else {
+            PassEnd::Failed
+        };
+        log_outcome(&outcome, &before, intent.revision, began);
+        self.publish_status(outcome, &before, &intent, facts);
+        self.applied_intent = Some(intent);
+        end
+    }
+
+    fn publish_status(&mut self, mut outcome: PassOutcome, before: &Reconciled, intent: &Intent, facts: Arc<Facts>) {
         let is_applied = outcome.node_problem().is_none();
-        for warning in outcome.warnings.iter().filter(|n| !before.problems.contains(n)) {
-            tracing::warn!("{warning}");
-        }
-        if outcome.writes > 0 || outcome.problems != before.problems {
-            tracing::info!(
-                revision = intent.revision,
-                writes = outcome.writes,
-                problems = outcome.problems.len(),
-                us = began.elapsed().as_micros() as u64,
-                "reconciled"
-            );
-        }
-        for p in outcome.problems.iter().filter(|p| !before.problems.contains(p)) {
-            tracing::warn!("not applied: {p}");
-        }
         outcome.problems.append(&mut outcome.warnings);
         for id in &self.ended {
             let why = format!("its process has ended; try: netctl endpoint rm {id}");
             outcome.endpoints.insert(id.clone(), why);
             outcome.unguarded.remove(id);
         }
-        self.mark_endpoints(&before, &outcome);
+        self.mark_endpoints(before, &outcome);
+
         let mut held = before.held.clone();
         view::follow_held(&mut held, &self.facts, &facts);
         self.facts = facts;
@@ -506,8 +542,25 @@ impl PassLoop {
             encryption: outcome.encryption.map(Shared::new),
         };
         self.status.send_replace(Arc::new(status));
-        self.applied_intent = Some(intent);
-        if clean { PassEnd::Clean } else { PassEnd::Failed }
+    }
+}
+
+/// Logs the pass if it has changed anything, and the warnings and problems that are new since the status `before`.
+fn log_outcome(outcome: &PassOutcome, before: &Reconciled, revision: u64, began: Instant) {
+    for warning in outcome.warnings.iter().filter(|text| !before.problems.contains(text)) {
+        tracing::warn!("{warning}");
+    }
+    if outcome.writes > 0 || outcome.problems != before.problems {
+        tracing::info!(
+            revision,
+            writes = outcome.writes,
+            problems = outcome.problems.len(),
+            us = began.elapsed().as_micros() as u64,
+            "reconciled"
+        );
+    }
+    for problem in outcome.problems.iter().filter(|text| !before.problems.contains(text)) {
+        tracing::warn!("not applied: {problem}");
     }
 }
 

@@ -8,7 +8,7 @@ use mesh::ipvs::IpvsTable;
 use model::{Vni, api::DatapathLocation, spec::FlowTimeouts};
 use overlay::{TunnelKind, names};
 
-/// Published ports of the IPVS data path.
+/// Describes the host's rules for published ports on the IPVS data path.
 pub(crate) fn ipvs_host(kind: FirewallKind) -> DatapathLocation {
     DatapathLocation {
         rules: describe_rules(kind),
@@ -17,7 +17,7 @@ pub(crate) fn ipvs_host(kind: FirewallKind) -> DatapathLocation {
     }
 }
 
-/// A network's sandbox.
+/// Describes the namespace that holds one network's devices, rules and IPVS table.
 pub(crate) fn ipvs_network(
     folder: &Path,
     vni: Vni,
@@ -26,11 +26,11 @@ pub(crate) fn ipvs_network(
     tunnel: TunnelKind,
 ) -> DatapathLocation {
     let path = names::sandbox(folder, vni).display().to_string();
-    let enter = format!("nsenter --net={path} ");
-    let timeouts = |t: &IpvsTable| FlowTimeouts {
-        tcp_s: t.timeouts.tcp,
-        tcp_fin_s: t.timeouts.tcp_fin,
-        udp_s: t.timeouts.udp,
+    let nsenter = format!("nsenter --net={path} ");
+    let timeouts = |table: &IpvsTable| FlowTimeouts {
+        tcp_s: table.timeouts.tcp,
+        tcp_fin_s: table.timeouts.tcp_fin,
+        udp_s: table.timeouts.udp,
     };
     let devices = [
         (tunnel.network_device(vni), "to the other nodes: VXLAN".to_owned()),
@@ -43,6 +43,14 @@ pub(crate) fn ipvs_network(
             "to its tasks on this node, one each".to_owned(),
         ),
     ];
+
+    let mut commands = vec![format!("{nsenter}ipvsadm -Ln")];
+    commands.extend(inspect_commands(kind, &nsenter));
+    commands.push(format!(
+        "{nsenter}tc -s filter show dev {} ingress",
+        tunnel.network_device(vni)
+    ));
+
     DatapathLocation {
         devices: devices.into(),
         rules: format!(
@@ -50,19 +58,12 @@ pub(crate) fn ipvs_network(
             describe_rules(kind)
         ),
         kept: table.map(timeouts),
-        look: [format!("{enter}ipvsadm -Ln")]
-            .into_iter()
-            .chain(inspect_commands(kind, &enter))
-            .chain([format!(
-                "{enter}tc -s filter show dev {} ingress",
-                tunnel.network_device(vni)
-            )])
-            .collect(),
+        look: commands,
         namespace: Some(path),
     }
 }
 
-/// The eBPF data path has one device and one set of maps for all networks.
+/// Describes the eBPF data path, which has one device and one set of maps for all networks.
 pub(crate) fn ebpf(bpffs: &Path, sizes: Sizes, tunnel: TunnelKind) -> DatapathLocation {
     let folder = bpffs.display();
     DatapathLocation {
@@ -93,12 +94,12 @@ fn describe_rules(kind: FirewallKind) -> String {
 }
 
 /// Commands that show the rules. Every namespace has rules for both address families.
-fn inspect_commands(kind: FirewallKind, enter: &str) -> Vec<String> {
+fn inspect_commands(kind: FirewallKind, nsenter: &str) -> Vec<String> {
     let commands: &[&str] = match kind {
         FirewallKind::Nftables => &["nft list table inet netd"],
         FirewallKind::Iptables => &["iptables-legacy-save", "ip6tables-legacy-save"],
     };
-    commands.iter().map(|c| format!("{enter}{c}")).collect()
+    commands.iter().map(|command| format!("{nsenter}{command}")).collect()
 }
 
 #[cfg(test)]

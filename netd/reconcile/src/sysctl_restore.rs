@@ -31,7 +31,9 @@ struct ChangedSysctl {
 impl SysctlRestore {
     pub(crate) fn open(state_dir: &Path) -> SysctlRestore {
         let file = state_dir.join("former-settings");
-        let changed = std::fs::read_to_string(&file).map(|t| parse(&t)).unwrap_or_default();
+        let changed = std::fs::read_to_string(&file)
+            .map(|text| parse(&text))
+            .unwrap_or_default();
         SysctlRestore { file, changed }
     }
 
@@ -39,8 +41,8 @@ impl SysctlRestore {
     pub(crate) fn record_originals(&mut self, wanted: &BTreeMap<String, Sysctl>) -> Result<(), SysctlError> {
         let before = self.changed.clone();
         for (key, sysctl) in wanted.iter().filter(|(key, _)| is_restored(key)) {
-            let now = sysctl::read(key)?;
-            record_original(&mut self.changed, key, now.as_deref(), sysctl.value);
+            let current = sysctl::read(key)?;
+            record_original(&mut self.changed, key, current.as_deref(), sysctl.value);
         }
         if self.changed != before {
             self.save();
@@ -50,14 +52,15 @@ impl SysctlRestore {
 
     /// Restores sysctls that are no longer wanted. Returns the number of writes.
     pub(crate) fn restore_unwanted(&mut self, wanted: &BTreeMap<String, Sysctl>) -> Result<u64, SysctlError> {
-        let due: Vec<String> = self
+        let unwanted: Vec<String> = self
             .changed
             .keys()
-            .filter(|k| !wanted.contains_key(*k))
+            .filter(|key| !wanted.contains_key(*key))
             .cloned()
             .collect();
+
         let mut writes = 0;
-        for key in &due {
+        for key in &unwanted {
             let Some(change) = self.changed.get(key) else { continue };
             // Leave a value that someone else has changed since.
             if sysctl::read(key)?.as_ref() == Some(&change.ours) {
@@ -65,7 +68,8 @@ impl SysctlRestore {
             }
             self.changed.remove(key);
         }
-        if !due.is_empty() {
+
+        if !unwanted.is_empty() {
             self.save();
         }
         Ok(writes)
@@ -75,7 +79,7 @@ impl SysctlRestore {
         let lines: String = self
             .changed
             .iter()
-            .map(|(k, w)| format!("{k} {} {}\n", w.before, w.ours))
+            .map(|(key, change)| format!("{key} {} {}\n", change.before, change.ours))
             .collect();
         if let Err(e) = netd_config::write_atomic(&self.file, lines.as_bytes(), 0o600) {
             tracing::warn!("{}: {e}", self.file.display());
@@ -90,11 +94,11 @@ fn is_restored(key: &str) -> bool {
     RESTORED.contains(&last) && matches!(device, "lo" | "all")
 }
 
-/// Records the original of a sysctl that changes from `now` to `ours`.
-fn record_original(changed: &mut BTreeMap<String, ChangedSysctl>, key: &str, now: Option<&str>, ours: &str) {
+/// Records the original of a sysctl that changes from `current` to `ours`.
+fn record_original(changed: &mut BTreeMap<String, ChangedSysctl>, key: &str, current: Option<&str>, ours: &str) {
     // An equal value needs no record. Any other is the value to restore, even if it was set after ours.
-    if let Some(now) = now.filter(|now| *now != ours) {
-        let before = now.to_owned();
+    if let Some(current) = current.filter(|current| *current != ours) {
+        let before = current.to_owned();
         let ours = ours.to_owned();
         changed.insert(key.to_owned(), ChangedSysctl { before, ours });
     }

@@ -1,4 +1,5 @@
-//! Finds the networks whose virtual addresses no client on this node can reach, so that their backends stay out of the kernel.
+//! Finds the networks whose virtual addresses no client on this node can reach, so that their backends stay out of
+//! the kernel.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,18 +8,19 @@ use std::{
 
 use model::{Intent, Vni};
 
-/// Up to so many nodes, all backends cost little, and a network's first task need not wait for them.
+/// Up to this many nodes, every network counts as used: its backends cost little, and its first task need not wait.
 const SMALL_CLUSTER: usize = 32;
 /// A network stays this long after its last endpoint, so that short jobs do not load it again and again.
 const LINGER: Duration = Duration::from_secs(3600);
 
+/// Tracks when each network last had an endpoint on this node.
 #[derive(Debug, Default)]
 pub(crate) struct UnusedNetworks {
     last_used: BTreeMap<Vni, Instant>,
 }
 
 impl UnusedNetworks {
-    /// `used` are the networks of this node's endpoints.
+    /// Records the networks of this node's endpoints as `used`, and returns those whose backends can be left out.
     pub(crate) fn update(
         &mut self,
         intent: &Intent,
@@ -27,6 +29,7 @@ impl UnusedNetworks {
     ) -> BTreeSet<Vni> {
         self.last_used.extend(used.into_iter().map(|vni| (vni, now)));
         self.last_used.retain(|_, at| now - *at < LINGER);
+
         if intent.nodes.len() <= SMALL_CLUSTER {
             return BTreeSet::new();
         }

@@ -1,4 +1,7 @@
-//! Tells the echoes of netd's own writes to tasks' veths from the changes that other programs make. Pure.
+//! Classifies netlink events about tasks' veths.
+//!
+//! Setting up a veth raises several events, which only echo netd's own writes. A resync for each would make attaching
+//! a task expensive. Any other change marks the veth as disturbed, and `kernel_events` then considers a resync.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,12 +21,17 @@ struct Veth {
 }
 
 impl VethEvents {
-    /// Returns whether the event concerns a task's veth.
+    /// Records an event. Returns whether it concerns a task's veth.
     pub(crate) fn note(&mut self, event: &Event) -> bool {
         match event {
             Event::Link(link) if overlay::names::is_task_veth(&link.name) => self.note_link(link),
-            Event::LinkGone(link) if self.known.remove(&link.index).is_some() => _ = self.disturbed.insert(link.index),
-            Event::Route { index: Some(index) } if self.known.contains_key(index) => _ = self.disturbed.insert(*index),
+            Event::LinkGone(link) if self.exists(link.index) => {
+                self.known.remove(&link.index);
+                self.disturbed.insert(link.index);
+            }
+            Event::Route { index: Some(index) } if self.exists(*index) => {
+                self.disturbed.insert(*index);
+            }
             Event::Lost => {
                 self.known.clear();
                 return false;
@@ -38,9 +46,13 @@ impl VethEvents {
             Some(last) if last.is_new => (last.link.mtu, last.link.mac) == (link.mtu, link.mac),
             Some(last) if settings(&last.link) == settings(link) => return,
             Some(_) => false,
+            // A veth that has just been created is down, and has no alias yet.
             None => !link.up && link.alias.is_none(),
         };
-        self.disturbed.extend((!is_echo).then_some(link.index));
+        if !is_echo {
+            self.disturbed.insert(link.index);
+        }
+
         let is_new = is_echo && !(link.up && link.carrier);
         self.known.insert(
             link.index,
@@ -65,6 +77,7 @@ impl VethEvents {
     }
 }
 
+/// The attributes of a link whose change matters.
 fn settings(link: &Link) -> impl PartialEq {
     (
         link.up,

@@ -1,4 +1,8 @@
-//! Turns the view into the desired state of this node's kernel. Pure.
+//! Computes the desired state of this node's kernel, without any I/O.
+//!
+//! The inputs are the intent (the configuration in the Raft log), the facts (the rows that nodes gossip), this node's
+//! endpoints and [`HostFacts`]. [`desired_overlay`] describes devices, routes and tunnels, and [`desired_mesh`]
+//! describes load balancing. The packages `overlay` and `mesh` turn those into plans.
 
 mod balancing;
 mod changes;
@@ -24,7 +28,7 @@ pub(crate) use underlay::{ambiguous_addresses, unreachable_nodes};
 pub use balancing::desired_mesh;
 pub use network::desired_overlay;
 
-/// Host properties that the cores need besides intent and facts.
+/// The properties of this host that the desired state depends on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostFacts {
     pub me: NodeId,
@@ -49,7 +53,7 @@ pub struct HostFacts {
     pub addresses: BTreeSet<IpAddr>,
     /// Addresses by device.
     pub devices: BTreeMap<String, BTreeSet<IpAddr>>,
-    /// Those of the addresses that are the cluster's. The node never takes one as its source.
+    /// The subset of `addresses` that can move between nodes. The node never takes one as its source.
     pub floating: BTreeSet<IpAddr>,
     /// Destinations of `local` routes, with their devices. `addresses` has the single ones too.
     pub local_routes: BTreeMap<ipnet::IpNet, String>,

@@ -1,4 +1,6 @@
-//! Derives this node's desired overlay from the view.
+//! Derives this node's desired overlay: its networks, its local endpoints, and the addresses behind each other node.
+//!
+//! A node holds addresses of a network in whole blocks, or singly. Other nodes route both to its tunnel address.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,10 +17,8 @@ use netd_agent::endpoints::{Endpoint, endpoint_mac, node_mac};
 
 use super::{HostFacts, underlay};
 
-/// Bytes of the outer headers: IPv4 20 or IPv6 40, UDP 8, VXLAN 8, inner Ethernet 14 (RFC 7348 5).
-fn tunnel_overhead(underlay: IpAddr) -> u32 {
-    if underlay.is_ipv4() { 50 } else { 70 }
-}
+/// Every IPv4 host must accept packets of this size (RFC 791).
+const IPV4_MIN_MTU: u32 = 576;
 const IPV6_MIN_MTU: u16 = 1280;
 /// Source address when a task reaches itself through its VIP: the dummy address of RFC 7600. 169.254.0.0/16 would not
 /// work, because the programs block it for tasks.
@@ -39,70 +39,47 @@ pub fn desired_overlay(
     host: &HostFacts,
     endpoints: &Map<EndpointId, Endpoint>,
 ) -> overlay::DesiredOverlay {
-    let mut blocks: BTreeMap<NodeId, BTreeSet<(Vni, IpNet)>> = BTreeMap::new();
-    let mut vips: BTreeMap<&Name, BTreeSet<IpAddr>> = BTreeMap::new();
-    for (name, vip) in intent.services.values().flat_map(|s| &s.vips) {
-        let both = [Some(IpAddr::V4(vip.v4)), vip.v6.map(IpAddr::V6)];
-        vips.entry(name).or_default().extend(both.into_iter().flatten());
-    }
-    let mut singles: BTreeMap<NodeId, BTreeSet<(Vni, IpAddr)>> = BTreeMap::new();
-    let overhead = tunnel_overhead(host.vtep);
-    // Never go below 576 bytes, which every IPv4 host must accept (RFC 791).
-    let plain_mtu = u16::try_from(host.underlay_mtu.max(576 + overhead) - overhead).unwrap_or(u16::MAX);
-    // Below its minimum the kernel would take the tasks' IPv6 addresses away. Full packets of such networks travel in fragments.
+    let plain_mtu = unencrypted_mtu(host);
+    // Below IPv6's minimum the kernel would take the tasks' IPv6 addresses away. So the MTU is raised for networks
+    // with IPv6, whose full packets then travel in fragments.
     let is_raised = plain_mtu < IPV6_MIN_MTU
         && host.protection.mtu.is_none()
-        && intent.networks.values().any(|n| n.subnet6.is_some());
+        && intent.networks.values().any(|network| network.subnet6.is_some());
+
+    let mut vips = vips_by_network(intent);
     let mut networks = BTreeMap::new();
-    for (name, n) in &intent.networks {
-        for (number, owner) in intent.blocks.get(&n.vni).into_iter().flatten() {
-            let (v4, v6) = n.block(*number);
-            let of = blocks.entry(*owner).or_default();
-            of.insert((n.vni, v4.into()));
-            of.extend(v6.map(|b| (n.vni, b.into())));
-        }
-        let grants = intent
-            .fields
-            .ledgers
-            .get(&n.vni)
-            .into_iter()
-            .flat_map(|ledger| &ledger.grants);
-        for (offset, node) in grants.filter_map(|(offset, grant)| Some((*offset, grant.node?))) {
-            let of = singles.entry(node).or_default();
-            of.insert((n.vni, n.v4(offset).into()));
-            of.extend(n.v6(offset).map(|a| (n.vni, a.into())));
-        }
-        let network = overlay::OverlayNetwork {
-            subnet: n.subnet,
-            subnet6: n.subnet6,
-            further_subnets: n.further_subnets.clone(),
-            internal: n.internal,
-            mtu: if is_raised && n.subnet6.is_none() {
-                Some(n.mtu.map_or(plain_mtu, |mtu| mtu.min(plain_mtu)))
+    for (name, network) in &intent.networks {
+        let wanted = overlay::OverlayNetwork {
+            subnet: network.subnet,
+            subnet6: network.subnet6,
+            further_subnets: network.further_subnets.clone(),
+            internal: network.internal,
+            mtu: if is_raised && network.subnet6.is_none() {
+                Some(network.mtu.map_or(plain_mtu, |mtu| mtu.min(plain_mtu)))
             } else {
-                n.mtu
+                network.mtu
             },
             vips: vips.remove(name).unwrap_or_default(),
         };
-        networks.insert(n.vni, network);
+        networks.insert(network.vni, wanted);
     }
+
+    let blocks = blocks_by_node(intent);
+    let singles = single_addresses_by_node(intent);
     let remotes = intent.nodes.keys().filter(|id| **id != host.me).filter_map(|id| {
         let row = node_row(facts, *id)?;
-        let vtep = underlay::tunnel_destination(intent, host, *id, row).ok()?;
-        let blocks = blocks.get(id).cloned().unwrap_or_default();
-        Some((
-            *id,
-            overlay::RemoteNode {
-                vtep,
-                mac: row.mac,
-                blocks,
-                singles: singles.get(id).cloned().unwrap_or_default(),
-            },
-        ))
+        let remote = overlay::RemoteNode {
+            vtep: underlay::tunnel_destination(intent, host, *id, row).ok()?,
+            mac: row.mac,
+            blocks: blocks.get(id).cloned().unwrap_or_default(),
+            singles: singles.get(id).cloned().unwrap_or_default(),
+        };
+        Some((*id, remote))
     });
     let local = endpoints
         .iter()
-        .filter_map(|(id, e)| Some((id.clone(), desired_endpoint(intent, host, e)?)));
+        .filter_map(|(id, endpoint)| Some((id.clone(), desired_endpoint(intent, host, endpoint)?)));
+
     overlay::DesiredOverlay {
         node: Some(overlay::OverlayNode {
             vtep: host.vtep,
@@ -127,25 +104,79 @@ pub fn desired_overlay(
     }
 }
 
-/// `None` for an endpoint that has lost its address or its network.
-pub(crate) fn desired_endpoint(intent: &Intent, host: &HostFacts, e: &Endpoint) -> Option<overlay::OverlayEndpoint> {
-    let network = intent.network_by_vni(e.vni)?.1;
-    let service = e.service.as_ref().and_then(|name| intent.services.get(name));
-    let wanted = overlay::OverlayEndpoint {
-        vni: e.vni,
-        netns: e.netns.clone(),
-        interface: e.interface.clone(),
-        mac: endpoint_mac(network, e.offset),
-        v4: Some(network.v4(e.offset)),
-        v6: network.v6(e.offset),
+/// The largest packet of a task that fits into the underlay with VXLAN alone.
+fn unencrypted_mtu(host: &HostFacts) -> u16 {
+    // The outer headers: IPv4 20 or IPv6 40, UDP 8, VXLAN 8, inner Ethernet 14 (RFC 7348 5).
+    let overhead = if host.vtep.is_ipv4() { 50 } else { 70 };
+    let mtu = host.underlay_mtu.saturating_sub(overhead).max(IPV4_MIN_MTU);
+    u16::try_from(mtu).unwrap_or(u16::MAX)
+}
+
+fn vips_by_network(intent: &Intent) -> BTreeMap<&Name, BTreeSet<IpAddr>> {
+    let mut vips: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+    for (network, vip) in intent.services.values().flat_map(|service| &service.vips) {
+        let addresses = vips.entry(network).or_default();
+        addresses.insert(IpAddr::V4(vip.v4));
+        addresses.extend(vip.v6.map(IpAddr::V6));
+    }
+    vips
+}
+
+fn blocks_by_node(intent: &Intent) -> BTreeMap<NodeId, BTreeSet<(Vni, IpNet)>> {
+    let mut blocks: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+    for network in intent.networks.values() {
+        for (number, owner) in intent.blocks.get(&network.vni).into_iter().flatten() {
+            let (v4, v6) = network.block(*number);
+            let owned = blocks.entry(*owner).or_default();
+            owned.insert((network.vni, IpNet::V4(v4)));
+            owned.extend(v6.map(|block| (network.vni, IpNet::V6(block))));
+        }
+    }
+    blocks
+}
+
+fn single_addresses_by_node(intent: &Intent) -> BTreeMap<NodeId, BTreeSet<(Vni, IpAddr)>> {
+    let mut singles: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+    for network in intent.networks.values() {
+        let Some(ledger) = intent.fields.ledgers.get(&network.vni) else {
+            continue;
+        };
+        for (offset, grant) in &ledger.grants {
+            let Some(node) = grant.node else { continue };
+            let owned = singles.entry(node).or_default();
+            owned.insert((network.vni, IpAddr::V4(network.v4(*offset))));
+            owned.extend(network.v6(*offset).map(|address| (network.vni, IpAddr::V6(address))));
+        }
+    }
+    singles
+}
+
+/// Describes a local endpoint's interface. Returns `None` if the endpoint has lost its address or its network.
+pub(crate) fn desired_endpoint(
+    intent: &Intent,
+    host: &HostFacts,
+    endpoint: &Endpoint,
+) -> Option<overlay::OverlayEndpoint> {
+    let (_, network) = intent.network_by_vni(endpoint.vni)?;
+    if endpoint.has_lost_address(intent, host.me) {
+        return None;
+    }
+
+    let service = endpoint.service.as_ref().and_then(|name| intent.services.get(name));
+    Some(overlay::OverlayEndpoint {
+        vni: endpoint.vni,
+        netns: endpoint.netns.clone(),
+        interface: endpoint.interface.clone(),
+        mac: endpoint_mac(network, endpoint.offset),
+        v4: Some(network.v4(endpoint.offset)),
+        v6: network.v6(endpoint.offset),
         extra: BTreeSet::new(),
-        backend: e.service.is_some() || e.mapped_ports().next().is_some(),
-        shared: e.docker || e.attachment.is_some(),
-        via_host: e.follows_swarm && !e.docker && underlay::holds_ipv4(host),
-        open_link_local: service
-            .filter(|_| !network.internal)
-            .map(|service| service.spec.fields.allow_link_local.clone())
-            .unwrap_or_default(),
-    };
-    (!e.has_lost_address(intent, host.me)).then_some(wanted)
+        backend: endpoint.service.is_some() || endpoint.mapped_ports().next().is_some(),
+        shared: endpoint.docker || endpoint.attachment.is_some(),
+        via_host: endpoint.follows_swarm && !endpoint.docker && underlay::holds_ipv4(host),
+        open_link_local: match service {
+            Some(service) if !network.internal => service.spec.fields.allow_link_local.clone(),
+            _ => Default::default(),
+        },
+    })
 }

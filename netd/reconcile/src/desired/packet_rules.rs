@@ -1,4 +1,7 @@
 //! Derives the inputs of the IPVS data path's packet filter.
+//!
+//! The host's rules guard the tunnel and forward published ports. Each network also has a namespace of its own, the
+//! sandbox, whose rules give packets the firewall mark that selects their IPVS service.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,10 +16,10 @@ use super::{HostFacts, underlay};
 
 /// Inputs of the rules in the host's namespace.
 pub(crate) fn host_rules(desired: &overlay::DesiredOverlay, lowered: &Lowered, host: &HostFacts) -> rules::HostRules {
-    let networks = desired.networks.iter().map(|(vni, n)| rules::HostNetwork {
+    let networks = desired.networks.iter().map(|(vni, network)| rules::HostNetwork {
         device: names::host_end(*vni),
-        pools: n.subnets().map(|s| s.trunc()).collect(),
-        outside: !n.internal,
+        pools: network.subnets().map(|subnet| subnet.trunc()).collect(),
+        outside: !network.internal,
     });
     let open_link_local = desired.endpoints.values().flat_map(|endpoint| {
         endpoint
@@ -34,10 +37,11 @@ pub(crate) fn host_rules(desired: &overlay::DesiredOverlay, lowered: &Lowered, h
         allow: entry.allow.clone(),
         masquerade: entry.masquerade,
     });
+
     rules::HostRules {
-        tunnel: desired.node.as_ref().map(|n| (n.vtep, n.vxlan_port)),
+        tunnel: desired.node.as_ref().map(|node| (node.vtep, node.vxlan_port)),
         tunnel_device: desired.protection.device.clone(),
-        members: desired.remotes.values().map(|r| r.vtep).collect(),
+        members: desired.remotes.values().map(|remote| remote.vtep).collect(),
         prefix: names::HOST_PREFIX.to_owned(),
         networks: networks.collect(),
         v4: Some(underlay::host_ipv4(host).unwrap_or(substitute_ipv4(host.me))),
@@ -46,7 +50,7 @@ pub(crate) fn host_rules(desired: &overlay::DesiredOverlay, lowered: &Lowered, h
         answers: host
             .reply_tables
             .iter()
-            .map(|(a, table)| (*a, answer(*table)))
+            .map(|(address, table)| (*address, answer(*table)))
             .collect(),
         published: published.collect(),
         ranges: lowered.ranges.clone(),
@@ -54,12 +58,19 @@ pub(crate) fn host_rules(desired: &overlay::DesiredOverlay, lowered: &Lowered, h
     }
 }
 
-/// Empty unless a port masquerades, so that other changes of the host's addresses cost no run of iptables.
+/// The host's addresses, for ports that masquerade. Empty without such a port, so that other changes of the host's
+/// addresses cost no run of iptables.
 fn masquerading_addresses(lowered: &Lowered, host: &HostFacts) -> BTreeSet<IpAddr> {
     let is_needed =
         lowered.published.values().any(|port| port.masquerade) || lowered.ranges.iter().any(|range| range.masquerade);
-    let usable = |address: &&IpAddr| is_needed && mesh::desired::publishable(address) && !address.is_loopback();
-    host.addresses.iter().filter(usable).copied().collect()
+    if !is_needed {
+        return BTreeSet::new();
+    }
+    host.addresses
+        .iter()
+        .filter(|address| mesh::desired::publishable(address) && !address.is_loopback())
+        .copied()
+        .collect()
 }
 
 /// A substitute address for a host without IPv4, from the reserved range (RFC 1112 4). Hairpin connections and those to
@@ -81,7 +92,7 @@ pub(crate) fn sandbox_rules(
     desired: &overlay::DesiredOverlay,
     lowered: &Lowered,
 ) -> BTreeMap<Vni, rules::SandboxRules> {
-    let of = |vni: &Vni| {
+    let rules_for_network = |vni: &Vni| {
         let sandbox = rules::SandboxRules {
             prefix: names::VETH_PREFIX.to_owned(),
             up: names::SANDBOX_END.to_owned(),
@@ -90,35 +101,35 @@ pub(crate) fn sandbox_rules(
         };
         (*vni, sandbox)
     };
-    desired.networks.keys().map(of).collect()
+    desired.networks.keys().map(rules_for_network).collect()
 }
 
 /// The packet mark for each destination.
 fn destination_marks(sandbox: &Sandbox) -> BTreeMap<rules::Destination, u32> {
-    let to = |address: IpAddr, proto: Proto, port: Option<u16>| rules::Destination {
+    let destination = |address: IpAddr, proto: Proto, port: Option<u16>| rules::Destination {
         address,
         transport: proto.into(),
         port,
     };
-    let mut out = BTreeMap::new();
-    for (vip, marks) in &sandbox.vips {
-        let sctp = sandbox.sctp_vips.contains(vip).then_some(Proto::Sctp);
-        for proto in [Proto::Tcp, Proto::Udp].into_iter().chain(sctp) {
-            out.extend(
-                marks
-                    .other_udp
-                    .filter(|_| proto == Proto::Udp)
-                    .or(marks.other)
-                    .map(|m| (to(*vip, proto, None), m)),
-            );
+
+    // A VIP's default marks cover the ports that have none of their own.
+    let mut marks = BTreeMap::new();
+    for (vip, vip_marks) in &sandbox.vips {
+        if let Some(mark) = vip_marks.other {
+            marks.insert(destination(*vip, Proto::Tcp, None), mark);
+            if sandbox.sctp_vips.contains(vip) {
+                marks.insert(destination(*vip, Proto::Sctp, None), mark);
+            }
+        }
+        if let Some(mark) = vip_marks.other_udp.or(vip_marks.other) {
+            marks.insert(destination(*vip, Proto::Udp, None), mark);
         }
     }
-    out.extend(
-        sandbox
-            .port_marks()
-            .map(|(at, mark)| (to(at.address, at.proto, Some(at.port)), mark)),
-    );
-    out
+
+    for (key, mark) in sandbox.port_marks() {
+        marks.insert(destination(key.address, key.proto, Some(key.port)), mark);
+    }
+    marks
 }
 
 #[cfg(test)]

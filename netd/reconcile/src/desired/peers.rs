@@ -1,4 +1,7 @@
-//! The identities that the policy program knows: whose address is which.
+//! Builds the policy program's map `peers`, which gives each known address its identity.
+//!
+//! An identity is the number by which rules refer to a service or an endpoint. [`NODES`] stands for any member of the
+//! cluster, and [`HERE`] for this host. The flag [`VIP`] marks a service's virtual address.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,12 +19,12 @@ use policy::identity::{self, words};
 
 use super::network::{HAIRPIN4, HAIRPIN6};
 
-/// The nodes, and the VIPs and endpoints of `networks`.
-pub(crate) fn all(
+/// Returns the identities of the nodes, and of the VIPs and endpoints on `networks`.
+pub(crate) fn all_identities(
     intent: &Intent,
     facts: &Facts,
     networks: &BTreeSet<Name>,
-    own: &BTreeSet<IpAddr>,
+    host_addresses: &BTreeSet<IpAddr>,
 ) -> BTreeMap<Addr, u64> {
     let rows = intent
         .nodes
@@ -32,42 +35,60 @@ pub(crate) fn all(
         .flat_map(|row| [row.datapath_addr, row.gossip.ip()])
         .chain(identity::node_addresses(intent));
     let mut peers = BTreeMap::from_iter(nodes.map(|address| (words(address), NODES)));
-    let here = own
-        .iter()
-        .copied()
-        .chain([HAIRPIN4.into(), HAIRPIN6.into(), GATEWAY4.into(), GATEWAY6.into()]);
-    peers.extend(here.map(|address| (words(address), HERE)));
+
+    let local_addresses =
+        host_addresses
+            .iter()
+            .copied()
+            .chain([HAIRPIN4.into(), HAIRPIN6.into(), GATEWAY4.into(), GATEWAY6.into()]);
+    peers.extend(local_addresses.map(|address| (words(address), HERE)));
+
     for (name, service) in &intent.services {
         for (_, vip) in service.vips.iter().filter(|(network, _)| networks.contains(*network)) {
-            let both = [vip.v4.into()].into_iter().chain(vip.v6.map(IpAddr::V6));
-            peers.extend(both.map(|address| (words(address), identity::of(name) | VIP)));
+            let addresses = [vip.v4.into()].into_iter().chain(vip.v6.map(IpAddr::V6));
+            peers.extend(addresses.map(|address| (words(address), identity::of(name) | VIP)));
         }
     }
-    peers.extend(
-        intent
-            .nodes
-            .keys()
-            .flat_map(|node| of_node(intent, facts, networks, *node)),
-    );
+
+    for node in intent.nodes.keys() {
+        peers.extend(endpoint_identities(intent, facts, networks, *node));
+    }
     peers
 }
 
-/// A row counts only while the log gives its address to its node. So a dead node's rows lend nobody their rights.
-pub(crate) fn of_node(intent: &Intent, facts: &Facts, networks: &BTreeSet<Name>, node: NodeId) -> BTreeMap<Addr, u64> {
+/// Returns the identities of one node's endpoints on `networks`, from the rows that it has gossiped.
+///
+/// A row counts only while the intent assigns its address to that node. Otherwise the next holder of a dead node's
+/// address would inherit the rights of the old endpoint.
+pub(crate) fn endpoint_identities(
+    intent: &Intent,
+    facts: &Facts,
+    networks: &BTreeSet<Name>,
+    node: NodeId,
+) -> BTreeMap<Addr, u64> {
     let mut rows = Vec::from_iter(facts.rows.get(&node).into_iter().flat_map(|rows| rows.values()));
+    // Of two rows with the same address, the newer one wins.
     rows.sort_by_key(|row| row.version);
+
     let mut peers = BTreeMap::new();
     for row in rows {
-        if let RowBody::Endpoint(row) = &row.body
-            && let Some((_, network)) = intent
-                .network_by_vni(row.vni)
-                .filter(|(name, _)| networks.contains(*name))
-            && let Some(v4) = row.v4
+        let RowBody::Endpoint(endpoint) = &row.body else {
+            continue;
+        };
+        let Some((name, network)) = intent.network_by_vni(endpoint.vni) else {
+            continue;
+        };
+        let Some(v4) = endpoint.v4 else { continue };
+
+        if networks.contains(name)
             && let Some(offset) = network.offset_of(v4.into())
-            && intent.address_holder(row.vni, offset) == Some(node)
+            && intent.address_holder(endpoint.vni, offset) == Some(node)
         {
-            let both = [v4.into()].into_iter().chain(network.v6(offset).map(IpAddr::V6));
-            peers.extend(both.map(|address| (words(address), identity::of_endpoint(row.service.as_ref(), v4))));
+            let identity = identity::of_endpoint(endpoint.service.as_ref(), v4);
+            peers.insert(words(IpAddr::V4(v4)), identity);
+            if let Some(v6) = network.v6(offset) {
+                peers.insert(words(IpAddr::V6(v6)), identity);
+            }
         }
     }
     peers

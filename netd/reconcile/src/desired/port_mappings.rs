@@ -1,55 +1,89 @@
 //! Turns the port mappings of each endpoint into a service of this node alone, with ports in host mode.
+//!
+//! A port mapping forwards a port of this host to one container. It is not in the Raft log, so its service needs an
+//! index and firewall marks that cannot collide with those that the log assigns.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh::{Backend, BackendId, BackendLocation, BackendState, MeshPort, MeshService, ipvs::VIP_MARKS};
-use model::{EndpointId, Intent, Map, api::PortMapping};
+use model::{EndpointId, Intent, Map, api::PortMapping, intent::Network};
 use netd_agent::endpoints::{Endpoint, attachment::answers_on, endpoint_mac};
 
 use super::HostFacts;
 
-/// The log counts its services from 1, and the lower index wins a port.
+/// The first index of such services. The log counts from 1 and the lower index wins a contested port, so a
+/// published port takes precedence over a mapping.
 const FIRST_INDEX: u32 = 0xfffe_0000;
 
-/// `None` for an endpoint without port mappings.
-pub(crate) fn service_index(e: &Endpoint) -> Option<u32> {
-    e.mapped_ports()
+/// An attached endpoint that has port mappings.
+struct MappedEndpoint<'a> {
+    service_index: u32,
+    id: &'a EndpointId,
+    endpoint: &'a Endpoint,
+    network: &'a Network,
+    ifindex: u32,
+}
+
+/// The index of the service that stands for the endpoint's port mappings. `None` if it has none.
+pub(crate) fn service_index(endpoint: &Endpoint) -> Option<u32> {
+    endpoint
+        .mapped_ports()
         .next()
         .map(|(number, _)| FIRST_INDEX + u32::from(number))
 }
 
-/// Adds these services to those of the log.
+/// Adds a service for each of this node's endpoints (`own`) that has port mappings.
 pub(super) fn add_services(
     services: &mut BTreeMap<u32, MeshService>,
     intent: &Intent,
     host: &HostFacts,
     own: &Map<EndpointId, Endpoint>,
 ) {
-    let mut mapped = Vec::from_iter(own.iter().filter_map(|(id, e)| {
-        Some((
-            service_index(e)?,
+    let mut mapped = Vec::from_iter(own.iter().filter_map(|(id, endpoint)| {
+        Some(MappedEndpoint {
+            service_index: service_index(endpoint)?,
             id,
-            e,
-            intent.network_by_vni(e.vni)?.1,
-            *host.ifindex.get(id)?,
-        ))
+            endpoint,
+            network: intent.network_by_vni(endpoint.vni)?.1,
+            ifindex: *host.ifindex.get(id)?,
+        })
     }));
     if mapped.is_empty() {
         return;
     }
+
     // A container has the same mappings on each of its networks. The one with its default route gets them.
-    mapped.sort_by_key(|(_, _, e, network, _)| (network.internal, e.interface.len(), e.interface.clone()));
+    mapped.sort_by_key(|mapped| {
+        let interface = &mapped.endpoint.interface;
+        (mapped.network.internal, interface.len(), interface.clone())
+    });
+
     let mut served = BTreeSet::new();
-    let marks_of_log = services.values().flat_map(|s| &s.ports).map(|port| port.mark).collect();
-    for (index, id, e, network, ifindex) in mapped {
-        let ports = e
+    let used_marks = services
+        .values()
+        .flat_map(|service| &service.ports)
+        .map(|port| port.mark)
+        .collect();
+    for MappedEndpoint {
+        service_index,
+        id,
+        endpoint,
+        network,
+        ifindex,
+    } in mapped
+    {
+        let ports = endpoint
             .mapped_ports()
             .filter(|(_, port)| served.insert((port.proto, port.published, port.address)));
+        let backend_id = BackendId {
+            node: host.me,
+            endpoint: id.clone(),
+        };
         let backend = Backend {
-            vni: e.vni,
-            v4: Some(network.v4(e.offset)),
-            v6: network.v6(e.offset),
-            mac: endpoint_mac(network, e.offset),
+            vni: endpoint.vni,
+            v4: Some(network.v4(endpoint.offset)),
+            v6: network.v6(endpoint.offset),
+            mac: endpoint_mac(network, endpoint.offset),
             location: BackendLocation::Local { ifindex },
             slot: None,
             state: BackendState::Active,
@@ -58,26 +92,20 @@ pub(super) fn add_services(
         };
         let service = MeshService {
             ports: ports
-                .map(|(number, port)| mesh_port(&port, mark(number, &marks_of_log), host))
+                .map(|(number, port)| mesh_port(&port, choose_mark(number, &used_marks), host))
                 .collect(),
-            backends: [(
-                BackendId {
-                    node: host.me,
-                    endpoint: id.clone(),
-                },
-                backend,
-            )]
-            .into(),
+            backends: [(backend_id, backend)].into(),
             ..MeshService::default()
         };
-        services.insert(index, service);
+        services.insert(service_index, service);
     }
 }
 
-/// Counts down from the last mark, which the log reaches only after millions of ports.
-fn mark(number: u16, marks_of_log: &BTreeSet<u32>) -> u32 {
-    let mut own = (1..VIP_MARKS - u32::from(number)).rev().step_by(1 << 16);
-    own.find(|mark| !marks_of_log.contains(mark)).unwrap_or(VIP_MARKS)
+/// Chooses a free firewall mark for the mapping with this number. It counts down from the last mark, which the log
+/// reaches only after millions of ports. Steps of 2^16 keep the candidates of different mappings apart.
+fn choose_mark(number: u16, used_marks: &BTreeSet<u32>) -> u32 {
+    let mut candidates = (1..VIP_MARKS - u32::from(number)).rev().step_by(1 << 16);
+    candidates.find(|mark| !used_marks.contains(mark)).unwrap_or(VIP_MARKS)
 }
 
 fn mesh_port(port: &PortMapping, mark: u32, host: &HostFacts) -> MeshPort {
@@ -112,8 +140,8 @@ mod tests {
         let of_log = taken.clone();
         assert!(
             (0..=u16::MAX)
-                .map(|number| mark(number, &of_log))
-                .all(|mark| mark < VIP_MARKS && taken.insert(mark))
+                .map(|number| choose_mark(number, &of_log))
+                .all(|choose_mark| choose_mark < VIP_MARKS && taken.insert(choose_mark))
         );
     }
 }

@@ -19,13 +19,15 @@ pub(super) fn tunnel_destination(
     intent: &Intent,
     host: &HostFacts,
     id: NodeId,
-    to: &NodeRow,
+    row: &NodeRow,
 ) -> Result<IpAddr, (String, &'static str)> {
-    // Private addresses repeat. The encrypted tunnel needs only a name for the node.
-    if nat::is_between(intent, host.me, id) || host.protection.ambiguous.contains(&to.datapath_addr) {
+    // Private addresses are not unique. The encrypted tunnel needs only a name for the node, so it gets a handle: a
+    // placeholder address in 0.0.0.0/8.
+    if nat::is_between(intent, host.me, id) || host.protection.ambiguous.contains(&row.datapath_addr) {
         return Ok(nat::handle(id));
     }
-    let remote = to.datapath_addr;
+
+    let remote = row.datapath_addr;
     if host.vtep.is_ipv4() == remote.is_ipv4() {
         return Ok(remote);
     }
@@ -35,8 +37,8 @@ pub(super) fn tunnel_destination(
     ))
 }
 
-/// The data-path addresses that several members claim, or that look like a handle. The eBPF maps name members by address,
-/// so a member could otherwise send and receive as another by claiming its address.
+/// The data-path addresses that several members claim, or that look like a handle. The eBPF maps name members by
+/// address, so a member could otherwise send and receive as another by claiming its address.
 pub(crate) fn ambiguous_addresses(intent: &Intent, facts: &Facts) -> BTreeSet<IpAddr> {
     let is_handle = |address: &IpAddr| matches!(address, IpAddr::V4(v4) if v4.octets()[0] == 0);
     let mut seen = BTreeSet::new();
@@ -53,7 +55,7 @@ pub(crate) fn ambiguous_addresses(intent: &Intent, facts: &Facts) -> BTreeSet<Ip
 /// are not used as backends.
 pub(crate) fn unreachable_nodes(intent: &Intent, facts: &Facts, host: &HostFacts) -> Vec<String> {
     let others = intent.nodes.iter().filter(|(id, _)| **id != host.me);
-    let mut all: Vec<(String, &'static str)> = others
+    let mut problems: Vec<(String, &'static str)> = others
         .filter_map(|(id, node)| {
             let (why, hint) = tunnel_destination(intent, host, *id, node_row(facts, *id)?).err()?;
             Some((
@@ -62,34 +64,39 @@ pub(crate) fn unreachable_nodes(intent: &Intent, facts: &Facts, host: &HostFacts
             ))
         })
         .collect();
-    let more = all.len().saturating_sub(MAX_LISTED);
-    all.truncate(MAX_LISTED);
-    if let (Some((last, _)), 1..) = (all.last_mut(), more) {
+
+    let more = problems.len().saturating_sub(MAX_LISTED);
+    problems.truncate(MAX_LISTED);
+    if more > 0
+        && let Some((last, _)) = problems.last_mut()
+    {
         last.push_str(&format!(" (and {more} more nodes)"));
     }
-    all.into_iter()
+    problems
+        .into_iter()
         .map(|(what, hint)| model::hint::inline(&what, hint))
         .collect()
 }
 
+/// The addresses that this host may send from, with the tunnel source first.
 fn host_addresses(host: &HostFacts) -> impl Iterator<Item = IpAddr> {
-    let devices = host.uplinks.iter().filter_map(|d| host.devices.get(d));
-    let own = devices.flatten().filter(|a| !host.floating.contains(a));
+    let devices = host.uplinks.iter().filter_map(|name| host.devices.get(name));
+    let own = devices.flatten().filter(|address| !host.floating.contains(address));
     [host.vtep].into_iter().chain(own.copied())
 }
 
 /// This host's IPv4 address: the tunnel source, or else an uplink's address.
 pub(super) fn host_ipv4(host: &HostFacts) -> Option<Ipv4Addr> {
-    host_addresses(host).find_map(|a| match a {
-        IpAddr::V4(a) if !a.is_loopback() => Some(a),
+    host_addresses(host).find_map(|address| match address {
+        IpAddr::V4(address) if !address.is_loopback() => Some(address),
         _ => None,
     })
 }
 
 /// The same for IPv6.
 pub(super) fn host_ipv6(host: &HostFacts) -> Option<Ipv6Addr> {
-    host_addresses(host).find_map(|a| match a {
-        IpAddr::V6(a) if !a.is_loopback() => Some(a),
+    host_addresses(host).find_map(|address| match address {
+        IpAddr::V6(address) if !address.is_loopback() => Some(address),
         _ => None,
     })
 }

@@ -1,4 +1,7 @@
-//! Reads and writes the maps of services, backends and lookup tables.
+//! Writes the eBPF maps of the load balancer: services, backends and lookup tables.
+//!
+//! `mesh::ebpf` plans the steps, and this module applies them. The flows of a removed backend must be purged, which is
+//! expensive, so incremental updates collect the removed backends and purge them in batches.
 
 use std::{
     collections::BTreeMap,
@@ -21,26 +24,32 @@ const PURGE_PAUSE_PER_BACKEND: Duration = Duration::from_micros(50);
 const PURGE_PAUSE_LIMIT: Duration = Duration::from_secs(5);
 
 /// Maps that match a view, so that the next pass handles only changed services.
-pub(super) struct Balanced {
+pub(super) struct BalancingMaps {
     mesh: MeshFollower,
     applied: AppliedMaps,
+    /// Removed backends whose flows are still to be purged.
     retired: PurgeQueue,
     next_purge: Instant,
 }
 
-impl Balanced {
-    /// Writes all services. Returns `None` if something was left out.
+impl BalancingMaps {
+    /// Writes all services. Returns `None` if something was left out, so that the next pass cannot build on this one.
     pub(super) fn write(
-        dp: &mut DataPath,
+        datapath: &mut DataPath,
         growth: &mut MapGrowth,
         view: ViewInputs,
         only_add: bool,
         outcome: &mut PassOutcome,
-    ) -> Result<Option<Balanced>, KernelError> {
-        let (mesh, problems) = (MeshFollower::new(view), outcome.problems.len());
+    ) -> Result<Option<BalancingMaps>, KernelError> {
+        let earlier_problems = outcome.problems.len();
+        let mesh = MeshFollower::new(view);
         let wanted = mesh.whole();
-        let observed = apply_balancing(dp, growth, &wanted, only_add, outcome)?;
-        Ok((!only_add && outcome.problems.len() == problems).then(|| Balanced {
+        let observed = apply_balancing(datapath, growth, &wanted, only_add, outcome)?;
+        if only_add || outcome.problems.len() != earlier_problems {
+            return Ok(None);
+        }
+
+        Ok(Some(BalancingMaps {
             mesh,
             applied: AppliedMaps::new(&wanted, observed),
             retired: PurgeQueue::default(),
@@ -55,23 +64,26 @@ impl Balanced {
     /// Writes the changed services. Returns `None` if all must be planned.
     pub(super) fn follow(
         mut self,
-        dp: &mut DataPath,
+        datapath: &mut DataPath,
         now: &ViewInputs,
         outcome: &mut PassOutcome,
-    ) -> Result<Option<Balanced>, BpfError> {
-        // The next local holder of an address may be no backend, and must not meet old flows either.
+    ) -> Result<Option<BalancingMaps>, BpfError> {
         let has_same_endpoints = now.host.ifindex == self.view().host.ifindex;
         let change = self.mesh.follow(now);
         if change.as_ref().is_none_or(|change| self.retired.blocks(&change.after)) {
-            self.purge(dp, outcome)?;
+            self.purge(datapath, outcome)?;
         }
+
         let Some(mut steps) = change.and_then(|change| self.applied.plan(&change.before, &change.after)) else {
             return Ok(None);
         };
         self.retired.defer(&mut steps);
-        self.apply(dp, &steps, outcome)?;
+        self.apply(datapath, &steps, outcome)?;
+
+        // A new local endpoint may reuse a removed backend's address, and must not receive its flows even if it is no
+        // backend itself.
         if !has_same_endpoints || self.next_purge <= Instant::now() {
-            self.purge(dp, outcome)?;
+            self.purge(datapath, outcome)?;
         }
         Ok(Some(self))
     }
@@ -81,23 +93,24 @@ impl Balanced {
         (!self.retired.is_empty()).then_some(self.next_purge)
     }
 
-    fn purge(&mut self, dp: &mut DataPath, outcome: &mut PassOutcome) -> Result<(), BpfError> {
+    fn purge(&mut self, datapath: &mut DataPath, outcome: &mut PassOutcome) -> Result<(), BpfError> {
         let steps = self.retired.take();
         if !steps.is_empty() {
-            let pause = PURGE_PAUSE_PER_BACKEND * dp.backends.get_all().len() as u32;
+            let pause = PURGE_PAUSE_PER_BACKEND * datapath.backends.get_all().len() as u32;
             self.next_purge = Instant::now() + pause.min(PURGE_PAUSE_LIMIT);
         }
-        self.apply(dp, &steps, outcome)
+        self.apply(datapath, &steps, outcome)
     }
 
-    fn apply(&mut self, dp: &mut DataPath, steps: &[MapStep], outcome: &mut PassOutcome) -> Result<(), BpfError> {
+    fn apply(&mut self, datapath: &mut DataPath, steps: &[MapStep], outcome: &mut PassOutcome) -> Result<(), BpfError> {
         for step in steps {
-            outcome.writes += apply_step(dp, step)?;
+            outcome.writes += apply_step(datapath, step)?;
             self.applied.apply(step);
         }
         Ok(())
     }
 
+    /// Returns a warning if lookup rows had to be shortened for lack of memory.
     pub(super) fn warning(&self) -> Option<String> {
         let cells = self.applied.observed().longest_row?;
         Some(format!(
@@ -108,73 +121,76 @@ impl Balanced {
 
 /// Writes all services, backends and lookup tables. Returns the resulting map contents.
 fn apply_balancing(
-    dp: &mut DataPath,
+    datapath: &mut DataPath,
     growth: &mut MapGrowth,
     wanted: &mesh::DesiredMesh,
     only_add: bool,
     outcome: &mut PassOutcome,
 ) -> Result<ObservedMaps, KernelError> {
-    let longest_row = growth.grow_for_mesh(dp, wanted, outcome);
-    let mut observed = observe_balancing_maps(dp, longest_row);
+    let longest_row = growth.grow_for_mesh(datapath, wanted, outcome);
+    let mut observed = observe_balancing_maps(datapath, longest_row);
     let mut plan = mesh::ebpf::plan(wanted, &observed);
-    while growth.grow_for_services(dp, &plan.problems, outcome) {
-        observed.sizes = dp.sizes();
+    while growth.grow_for_services(datapath, &plan.problems, outcome) {
+        observed.sizes = datapath.sizes();
         plan = mesh::ebpf::plan(wanted, &observed);
     }
+
     let plan = if only_add { plan.additions(&observed) } else { plan };
     outcome.record_mesh(&plan.problems);
     for step in &plan.steps {
-        outcome.writes += apply_step(dp, step)?;
+        outcome.writes += apply_step(datapath, step)?;
         observed.apply(step);
     }
     Ok(observed)
 }
 
 /// Applies a step. Returns the number of writes.
-fn apply_step(dp: &mut DataPath, step: &MapStep) -> Result<u64, BpfError> {
+fn apply_step(datapath: &mut DataPath, step: &MapStep) -> Result<u64, BpfError> {
     tracing::debug!("mesh: {}", summarize_step(step));
     Ok(match step {
-        MapStep::Backend { cell, value } if *value == Backend::default() => u64::from(dp.backends.remove(cell)?),
-        MapStep::Backend { cell, value } => u64::from(dp.backends.upsert(*cell, *value)?),
-        MapStep::Target { key, value } => u64::from(dp.targets.upsert(*key, *value)?),
-        MapStep::Lut { off, row } => dp.lut().set(*off, row)? as u64,
-        MapStep::Service { key, value } => u64::from(dp.services.upsert(*key, value.sealed())?),
-        MapStep::Option { key, value } => u64::from(dp.balancing.options.upsert(*key, *value)?),
-        MapStep::RemoveOption { key } => u64::from(dp.balancing.options.remove(key)?),
-        MapStep::RemoveService { key } => u64::from(dp.services.remove(key)?),
-        MapStep::RemoveTarget { key } => u64::from(dp.targets.remove(key)?),
+        MapStep::Backend { cell, value } if *value == Backend::default() => u64::from(datapath.backends.remove(cell)?),
+        MapStep::Backend { cell, value } => u64::from(datapath.backends.upsert(*cell, *value)?),
+        MapStep::Target { key, value } => u64::from(datapath.targets.upsert(*key, *value)?),
+        MapStep::Lut { off, row } => datapath.lut().set(*off, row)? as u64,
+        MapStep::Service { key, value } => u64::from(datapath.services.upsert(*key, value.sealed())?),
+        MapStep::Option { key, value } => u64::from(datapath.balancing.options.upsert(*key, *value)?),
+        MapStep::RemoveOption { key } => u64::from(datapath.balancing.options.remove(key)?),
+        MapStep::RemoveService { key } => u64::from(datapath.services.remove(key)?),
+        MapStep::RemoveTarget { key } => u64::from(datapath.targets.remove(key)?),
         MapStep::Purge { gone } => {
-            let purged = dp.purge_backends(gone)?;
-            dp.remove_flow_counters(gone)?;
+            let purged = datapath.purge_backends(gone)?;
+            datapath.remove_flow_counters(gone)?;
             (purged.affinity + purged.reverse + purged.forward) as u64
         }
     })
 }
 
-fn observe_balancing_maps(dp: &mut DataPath, longest_row: Option<u32>) -> ObservedMaps {
-    let services = dp.services.get_all().iter();
+fn observe_balancing_maps(datapath: &mut DataPath, longest_row: Option<u32>) -> ObservedMaps {
+    let services = datapath.services.get_all().iter();
     let services: BTreeMap<SvcKey, SvcVal> = services.map(|(key, value)| (*key, value.unsealed())).collect();
-    let targets = dp.targets.get_all().clone();
-    let cells = dp
+    let targets = datapath.targets.get_all().clone();
+
+    let cells = datapath
         .backends
         .get_all()
         .keys()
         .next_back()
         .map_or(0, |last| *last as usize + 1);
     let mut backends = vec![Backend::default(); cells];
-    for (cell, b) in dp.backends.get_all() {
+    for (cell, backend) in datapath.backends.get_all() {
         if let Some(location) = backends.get_mut(*cell as usize) {
-            *location = *b;
+            *location = *backend;
         }
     }
+
     ObservedMaps {
         services,
         backends,
-        lut: dp.lut().known().clone(),
+        lut: datapath.lut().known().clone(),
         longest_row,
         targets,
-        options: dp.balancing.options.get_all().clone(),
-        sizes: dp.sizes(),
+        options: datapath.balancing.options.get_all().clone(),
+        sizes: datapath.sizes(),
     }
 }
 

@@ -1,4 +1,7 @@
 //! Reconciles the eBPF data path: network objects, programs, and the overlay and balancing maps.
+//!
+//! [`objects`] handles devices, routes and the overlay's maps, and [`balancing`] the load balancer. Each remembers what
+//! it has written, updates that incrementally where it can, and otherwise falls back to a full comparison.
 
 mod balancing;
 mod objects;
@@ -10,7 +13,7 @@ use std::{
     time::Instant,
 };
 
-use balancing::Balanced;
+use balancing::BalancingMaps;
 use cluster::rows::Facts;
 use ebpf_abi::options::SVC_LEAST_LOADED;
 use kernel::{
@@ -45,7 +48,8 @@ pub(crate) struct Ebpf {
     timeouts: NetworkTimeouts,
     /// The last pass, if it had no problems.
     last_clean: Option<CleanPass>,
-    balanced: Option<Balanced>,
+    /// `None` makes the next pass plan all services.
+    balancing: Option<BalancingMaps>,
     /// Forces the next pass to resync all objects.
     resync_due: bool,
 }
@@ -70,7 +74,7 @@ impl Ebpf {
             caches_stale: false,
             timeouts: NetworkTimeouts::default(),
             last_clean: None,
-            balanced: None,
+            balancing: None,
             resync_due: true,
         })
     }
@@ -83,17 +87,24 @@ impl Ebpf {
 
     /// Whether [`Self::is_pass_due`] must be polled.
     pub(crate) fn needs_polling(&self) -> bool {
-        self.purge_due().is_some() || self.datapath.as_ref().is_some_and(|dp| self.growth.awaits_traffic(dp))
+        self.purge_due().is_some()
+            || self
+                .datapath
+                .as_ref()
+                .is_some_and(|datapath| self.growth.awaits_traffic(datapath))
     }
 
     /// Whether the next pass will purge the maps of flows, or take a step to enlarge them.
     pub(crate) fn is_pass_due(&self) -> bool {
         self.purge_due().is_some_and(|at| at <= Instant::now())
-            || self.datapath.as_ref().is_some_and(|dp| self.growth.is_due(dp))
+            || self
+                .datapath
+                .as_ref()
+                .is_some_and(|datapath| self.growth.is_due(datapath))
     }
 
     fn purge_due(&self) -> Option<Instant> {
-        self.balanced.as_ref()?.purge_due()
+        self.balancing.as_ref()?.purge_due()
     }
 
     /// Makes the next pass resync all objects.
@@ -101,34 +112,40 @@ impl Ebpf {
         self.resync_due = true;
     }
 
+    /// Whether a program has lost its attachment to a device.
     pub(crate) fn has_broken_link(&self) -> bool {
         self.datapath.as_ref().is_some_and(DataPath::has_broken_link)
     }
 
     /// Counters that are not 0.
     pub(crate) fn counters(&self) -> Result<BTreeMap<String, u64>, KernelError> {
-        let Some(dp) = &self.datapath else {
+        let Some(datapath) = &self.datapath else {
             return Ok(BTreeMap::new());
         };
-        Ok(dp
+        Ok(datapath
             .counters()?
             .into_iter()
-            .filter(|(_, n)| *n > 0)
-            .map(|(name, n)| (name.to_owned(), n))
+            .filter(|(_, count)| *count > 0)
+            .map(|(name, count)| (name.to_owned(), count))
             .collect())
     }
 
+    /// Describes where operators find the data path in the kernel.
     pub(crate) fn locations(&self, intent: &Intent, tunnel: overlay::TunnelKind) -> RuleLocations {
-        let Some(dp) = &self.datapath else {
+        let Some(datapath) = &self.datapath else {
             return RuleLocations::default();
         };
-        let location = rule_locations::ebpf(&self.bpffs, dp.sizes(), tunnel);
-        let of = |network| DatapathLocation {
+        let location = rule_locations::ebpf(&self.bpffs, datapath.sizes(), tunnel);
+        let network_location = |network| DatapathLocation {
             kept: Some(self.timeouts.for_network(network)),
             ..location.clone()
         };
         RuleLocations {
-            networks: intent.networks.iter().map(|(name, n)| (n.vni, of(name))).collect(),
+            networks: intent
+                .networks
+                .iter()
+                .map(|(name, n)| (n.vni, network_location(name)))
+                .collect(),
             host: Some(location),
         }
     }
@@ -143,14 +160,14 @@ impl Ebpf {
     /// Removes this data path from the kernel.
     pub(crate) fn unload(&mut self) -> Result<(), KernelError> {
         self.last_clean = None;
-        self.balanced = None;
+        self.balancing = None;
         let round = fabric::reconcile(&overlay::DesiredOverlay::default())?;
         for failure in failed_steps(&round) {
             tracing::warn!("{failure}");
         }
-        if let Some(mut dp) = self.datapath.take() {
-            self.growth.finish(&mut dp, &mut PassOutcome::default());
-            dp.unload()?;
+        if let Some(mut datapath) = self.datapath.take() {
+            self.growth.finish(&mut datapath, &mut PassOutcome::default());
+            datapath.unload()?;
         }
         Ok(())
     }
@@ -162,56 +179,65 @@ impl Ebpf {
         if self.datapath.is_none() {
             self.datapath = Some(self.growth.open(&self.bpffs)?);
         }
-        let Some(dp) = self.datapath.as_mut() else {
+        let Some(datapath) = self.datapath.as_mut() else {
             return Ok(());
         };
+
         let only_add = pass.inputs.only_add;
         let reread = std::mem::take(&mut self.caches_stale);
         let resync = std::mem::take(&mut self.resync_due);
         // After any failure below, the next pass is a full one.
-        let mut last = self.last_clean.take().filter(|_| !only_add);
+        let mut last = self.last_clean.take();
         if reread {
             // Only a full plan finds out that shortened rows have room again.
-            let balanced = self.balanced.take().filter(|balanced| balanced.warning().is_none());
-            match reread_maps(dp)? {
-                true => last = None,
-                false => self.balanced = balanced,
+            let balancing = self.balancing.take().filter(|balancing| balancing.warning().is_none());
+            if reread_maps(datapath)? {
+                last = None;
+            } else {
+                self.balancing = balancing;
             }
-            outcome.writes += dp.lut().repair()? as u64;
+            outcome.writes += datapath.lut().repair()? as u64;
         }
+
         let timeouts = self.timeouts.update(pass.intent);
         if !only_add {
-            outcome.writes += u64::from(!dp.balancing.timeouts.sync(&timeouts)?.is_empty());
+            outcome.writes += u64::from(!datapath.balancing.timeouts.sync(&timeouts)?.is_empty());
         }
-        let followed = last
-            .filter(|_| !resync)
-            .and_then(|last| follow_objects(dp, &mut self.growth, &self.netns_dir, last, pass, outcome));
+
+        let followed = match last {
+            Some(last) if !only_add && !resync => {
+                follow_objects(datapath, &mut self.growth, &self.netns_dir, last, pass, outcome)
+            }
+            _ => None,
+        };
         let (overlay, warnings) = match followed {
             Some(followed) => followed,
-            None => apply_objects(dp, &mut self.growth, &self.netns_dir, pass, only_add, outcome)?,
+            None => apply_objects(datapath, &mut self.growth, &self.netns_dir, pass, only_add, outcome)?,
         };
-        outcome.mtu = overlay.desired.node.as_ref().map_or(0, |n| n.mtu);
+        outcome.mtu = overlay.desired.node.as_ref().map_or(0, |node| node.mtu);
         outcome.warnings.extend_from_slice(&warnings);
         pass.host.ifindex.clone_from(&outcome.attached);
+
         let now = pass.view();
-        let services_removed = self.balanced.as_ref().is_none_or(|balanced| {
-            let mut changes = balanced.view().intent.services.diff(&now.intent.services);
-            changes.any(|(_, _, is)| is.is_none())
+        let services_removed = self.balancing.as_ref().is_none_or(|balancing| {
+            let mut changes = balancing.view().intent.services.diff(&now.intent.services);
+            changes.any(|(_, _, new)| new.is_none())
         });
-        if let Some(balanced) = self.balanced.take() {
-            self.balanced = balanced.follow(dp, &now, outcome)?;
+        if let Some(balancing) = self.balancing.take() {
+            self.balancing = balancing.follow(datapath, &now, outcome)?;
         }
-        if self.balanced.is_none() {
-            self.balanced = Balanced::write(dp, &mut self.growth, now.clone(), only_add, outcome)?;
+        if self.balancing.is_none() {
+            self.balancing = BalancingMaps::write(datapath, &mut self.growth, now.clone(), only_add, outcome)?;
         }
         outcome
             .warnings
-            .extend(self.balanced.as_ref().and_then(Balanced::warning));
+            .extend(self.balancing.as_ref().and_then(BalancingMaps::warning));
         if services_removed {
             // The next service may get the same index.
-            dp.sweep_flow_counters()?;
+            datapath.sweep_flow_counters()?;
         }
-        self.growth.grow_for_traffic(dp, outcome);
+
+        self.growth.grow_for_traffic(datapath, outcome);
         if outcome.is_clean() {
             self.last_clean = Some(CleanPass {
                 view: now,
@@ -229,37 +255,45 @@ impl Ebpf {
         facts: &Arc<Facts>,
         outcome: &mut PassOutcome,
     ) -> bool {
-        if let Some((dp, balanced)) = self.datapath.as_mut().zip(self.balanced.take()) {
-            let now = balanced.view().with(intent, facts);
-            // That pass repeats a failed write, and reports it.
-            self.balanced = balanced.follow(dp, &now, outcome).unwrap_or_default();
+        if let Some(balancing) = self.balancing.take()
+            && let Some(datapath) = &mut self.datapath
+        {
+            let now = balancing.view().with(intent, facts);
+            // The error can be dropped: the pass that follows repeats the write, and reports its failure.
+            self.balancing = balancing.follow(datapath, &now, outcome).unwrap_or_default();
         }
-        self.balanced.is_some()
+        self.balancing.is_some()
     }
 }
 
-/// Returns whether a map has differed from its copy.
-fn reread_maps(dp: &mut DataPath) -> Result<bool, BpfError> {
+/// Refreshes the cached copies of the maps from the kernel. Returns whether any copy was out of date.
+fn reread_maps(datapath: &mut DataPath) -> Result<bool, BpfError> {
     let differed = [
-        dp.pools.refresh()?,
-        dp.members.refresh()?,
-        dp.vtep_addrs.refresh()?,
-        dp.vtep_handles.refresh()?,
-        dp.l3_devices.refresh()?,
-        dp.ep_config.refresh()?,
-        dp.ep_extra.refresh()?,
-        dp.ep_by_addr.refresh()?,
-        dp.ep_by_mac.refresh()?,
-        dp.routes.refresh()?,
-        dp.services.refresh()?,
-        dp.backends.refresh()?,
-        dp.targets.refresh()?,
-        dp.balancing.options.refresh()?,
-        dp.balancing.timeouts.refresh()?,
+        datapath.pools.refresh()?,
+        datapath.members.refresh()?,
+        datapath.vtep_addrs.refresh()?,
+        datapath.vtep_handles.refresh()?,
+        datapath.l3_devices.refresh()?,
+        datapath.ep_config.refresh()?,
+        datapath.ep_extra.refresh()?,
+        datapath.ep_by_addr.refresh()?,
+        datapath.ep_by_mac.refresh()?,
+        datapath.routes.refresh()?,
+        datapath.services.refresh()?,
+        datapath.backends.refresh()?,
+        datapath.targets.refresh()?,
+        datapath.balancing.options.refresh()?,
+        datapath.balancing.timeouts.refresh()?,
     ];
-    dp.sweep_flow_counters()?;
-    if dp.services.get_all().values().any(|s| s.flags & SVC_LEAST_LOADED != 0) {
-        dp.balancing.recount_loads(dp.backends.get_all())?;
+
+    datapath.sweep_flow_counters()?;
+    if datapath
+        .services
+        .get_all()
+        .values()
+        .any(|service| service.flags & SVC_LEAST_LOADED != 0)
+    {
+        datapath.balancing.recount_loads(datapath.backends.get_all())?;
     }
     Ok(differed.contains(&true))
 }

@@ -1,4 +1,7 @@
-//! Applies the network objects, writes the overlay's maps, and attaches the programs.
+//! Sets up the overlay on the eBPF data path: devices and routes (the network objects), the maps that describe
+//! endpoints and nodes, and the programs on the devices.
+//!
+//! [`apply_objects`] compares everything with the kernel. [`follow_objects`] is its incremental counterpart.
 
 use std::{collections::BTreeMap, net::IpAddr, path::Path};
 
@@ -18,11 +21,11 @@ use crate::{
 };
 
 /// Index of the loopback in every namespace (LOOPBACK_IFINDEX of linux/net_namespace.h).
-const LO: u32 = 1;
+const LOOPBACK_IFINDEX: u32 = 1;
 
 /// Applies network objects, local endpoints and remote routes. Also returns warnings for the operator.
 pub(super) fn apply_objects(
-    dp: &mut DataPath,
+    datapath: &mut DataPath,
     growth: &mut MapGrowth,
     netns_dir: &Path,
     pass: &mut PassInputs<'_>,
@@ -31,6 +34,7 @@ pub(super) fn apply_objects(
 ) -> Result<(HeldOverlay, Vec<String>), KernelError> {
     outcome.attached.clear();
     let mut warnings = Vec::new();
+
     // If in doubt, send every packet through the host's stack, so that IPsec policies apply.
     let has_ipsec = kernel::xfrm::has_policies().unwrap_or_else(|e| {
         outcome.problems.push(chain(&e));
@@ -38,35 +42,37 @@ pub(super) fn apply_objects(
     });
     pass.host.direct_tunnel = !has_ipsec;
     let desired = desired::desired_overlay(pass.intent, pass.facts, &pass.host, pass.endpoints);
-    outcome.mtu = desired.node.as_ref().map_or(0, |n| n.mtu);
+    outcome.mtu = desired.node.as_ref().map_or(0, |node| node.mtu);
     if !host::has_ipv6() {
         warnings.extend(missing_ipv6_warning(pass.intent));
     }
+
     let kind = OverlayKind::Programs { folder: netns_dir };
     let round = pass.apply_objects(kind.want(&desired), outcome)?;
     let observed = &round.survey.observed;
-    let rows = write_maps(dp, growth, &desired, observed, pass, outcome)?;
+    let rows = write_maps(datapath, growth, &desired, observed, pass, outcome)?;
     if rows.config.is_some() {
         outcome.writes += attach_programs(
-            dp,
+            datapath,
             &rows,
             &pass.observed_host,
             observed,
             only_add,
             &mut outcome.problems,
         )?;
-        warnings.extend(dp.behind().iter().map(|index| {
+        warnings.extend(datapath.behind().iter().map(|index| {
             let mut links = observed.host.links.iter();
-            let name = links.find(|(_, l)| l.index == *index).map_or("?", |(name, _)| name);
+            let name = links.find(|(_, link)| link.index == *index).map_or("?", |(name, _)| name);
             format!(
                 "the first tc filter of device {name} is another program's, and what it accepts does not reach netd: published ports may be dead there; hint: give that filter a priority above 1: tc filter show dev {name} ingress"
             )
         }));
     }
+
     for id in desired.endpoints.keys() {
         let veth_index = observed
             .host_index(&overlay::names::veth(id))
-            .filter(|i| rows.ep_config.contains_key(i));
+            .filter(|index| rows.ep_config.contains_key(index));
         if let Some(index) = veth_index
             && !outcome.endpoints.contains_key(id)
         {
@@ -79,10 +85,12 @@ pub(super) fn apply_objects(
     ))
 }
 
-/// Like [`apply_objects`] after the clean pass `last`, but reads only the endpoints that come or go. Returns `None` if all
-/// objects must be read. That repeats a failed write, and reports it.
+/// Like [`apply_objects`] after the clean pass `last`, but reads only the endpoints that come or go.
+///
+/// Returns `None` if the caller must fall back to [`apply_objects`]. Errors lead there too, since that function
+/// repeats the failed write and reports it.
 pub(super) fn follow_objects(
-    dp: &mut DataPath,
+    datapath: &mut DataPath,
     growth: &mut MapGrowth,
     netns_dir: &Path,
     last: CleanPass,
@@ -100,57 +108,66 @@ pub(super) fn follow_objects(
         return None;
     }
     outcome.attached.clone_from(&last.host.ifindex);
-    // Members and blocks are only in the maps.
-    let whole = (!now.has_same_topology(&last))
-        .then(|| desired::desired_overlay(pass.intent, pass.facts, &pass.host, pass.endpoints));
-    let changed = overlay.changed_endpoints(&last, &now, whole.as_ref());
-    overlay.confirm_gone(&changed, outcome)?;
-    let [before, after] = match changed.is_empty() {
-        true => Default::default(),
-        false => overlay.follow(
-            &changed,
-            OverlayKind::Programs { folder: netns_dir },
-            pass,
-            outcome,
-            |held, part| overlay::rows(part, &held.devices),
-        )?,
-    };
-    if let Some(whole) = whole {
-        write_maps(dp, growth, &whole, &overlay.devices, pass, outcome).ok()?;
-        overlay.desired = whole.into();
+
+    // Changes of members and address blocks need no device or route, but a rewrite of the maps.
+    let rebuilt = if now.has_same_topology(&last) {
+        None
     } else {
-        outcome.writes += replace_endpoint_rows(dp, &before, &after).ok()?;
-        outcome.writes += sync_vip_routes(dp, &last.intent, pass.intent).ok()?;
+        Some(desired::desired_overlay(
+            pass.intent,
+            pass.facts,
+            &pass.host,
+            pass.endpoints,
+        ))
+    };
+    let changed = overlay.changed_endpoints(&last, &now, rebuilt.as_ref());
+    overlay.confirm_gone(&changed, outcome)?;
+    let [before, after] = if changed.is_empty() {
+        Default::default()
+    } else {
+        let kind = OverlayKind::Programs { folder: netns_dir };
+        overlay.follow(&changed, kind, pass, outcome, |applied, part| {
+            overlay::rows(part, &applied.devices)
+        })?
+    };
+
+    if let Some(rebuilt) = rebuilt {
+        write_maps(datapath, growth, &rebuilt, &overlay.devices, pass, outcome).ok()?;
+        overlay.desired = rebuilt.into();
+    } else {
+        outcome.writes += replace_endpoint_rows(datapath, &before, &after).ok()?;
+        outcome.writes += sync_vip_routes(datapath, &last.intent, pass.intent).ok()?;
     }
+
     for index in before
         .ep_config
         .keys()
         .filter(|index| !after.ep_config.contains_key(index))
     {
-        outcome.writes += u64::from(dp.detach(Hook::Endpoint, *index).ok()?);
+        outcome.writes += u64::from(datapath.detach(Hook::Endpoint, *index).ok()?);
     }
     for index in after.ep_config.keys() {
-        outcome.writes += u64::from(dp.attach(Hook::Endpoint, *index).ok()? != Attached::Kept);
+        outcome.writes += u64::from(datapath.attach(Hook::Endpoint, *index).ok()? != Attached::Kept);
     }
     Some((overlay, warnings))
 }
 
-/// Returns the number of writes.
+/// Replaces the map entries of changed endpoints. Returns the number of writes.
 fn replace_endpoint_rows(
-    dp: &mut DataPath,
+    datapath: &mut DataPath,
     before: &overlay::OverlayRows,
     after: &overlay::OverlayRows,
 ) -> Result<u64, BpfError> {
-    Ok(dp.ep_config.replace(&before.ep_config, &after.ep_config)?
-        + dp.ep_extra.replace(&before.ep_extra, &after.ep_extra)?
-        + dp.ep_by_addr.replace(&before.ep_by_addr, &after.ep_by_addr)?
-        + dp.ep_by_mac.replace(&before.ep_by_mac, &after.ep_by_mac)?
-        + dp.routes.replace(&before.routes, &after.routes)?)
+    Ok(datapath.ep_config.replace(&before.ep_config, &after.ep_config)?
+        + datapath.ep_extra.replace(&before.ep_extra, &after.ep_extra)?
+        + datapath.ep_by_addr.replace(&before.ep_by_addr, &after.ep_by_addr)?
+        + datapath.ep_by_mac.replace(&before.ep_by_mac, &after.ep_by_mac)?
+        + datapath.routes.replace(&before.routes, &after.routes)?)
 }
 
 /// Writes all maps of the overlay, and returns their entries.
 fn write_maps(
-    dp: &mut DataPath,
+    datapath: &mut DataPath,
     growth: &mut MapGrowth,
     desired: &overlay::DesiredOverlay,
     observed: &overlay::ObservedObjects,
@@ -158,89 +175,100 @@ fn write_maps(
     outcome: &mut PassOutcome,
 ) -> Result<overlay::OverlayRows, BpfError> {
     let mut rows = overlay::rows(desired, observed);
-    growth.grow_for_routes(dp, rows.routes.len(), outcome);
+    growth.grow_for_routes(datapath, rows.routes.len(), outcome);
+
     let l3_devices = pass.observed_host.l3_devices.iter().map(|index| (*index, 1)).collect();
-    outcome.writes += write_count(dp.l3_devices.sync(&l3_devices)?);
-    if let Some(config) = rows.config.as_mut().filter(|_| !l3_devices.is_empty()) {
+    outcome.writes += write_count(datapath.l3_devices.sync(&l3_devices)?);
+    if !l3_devices.is_empty()
+        && let Some(config) = &mut rows.config
+    {
         config.flags |= CFG_L3_DEVICES;
     }
     if let Some(config) = rows.config {
-        outcome.writes += u64::from(dp.set_config(NodeCfg {
-            object: dp.config().object,
+        outcome.writes += u64::from(datapath.set_config(NodeCfg {
+            object: datapath.config().object,
             flags: config.flags | u32::from(pass.inputs.config.metrics.sampling) << SAMPLING_SHIFT,
             ..config
         })?);
     }
-    outcome.writes += write_overlay_rows(dp, &rows, pass.inputs.only_add)?;
+
+    outcome.writes += write_overlay_rows(datapath, &rows, pass.inputs.only_add)?;
     Ok(rows)
 }
 
 /// Updates the VIP routes that differ between two intents. Returns the number of writes.
-fn sync_vip_routes(dp: &mut DataPath, before: &Intent, now: &Intent) -> Result<u64, BpfError> {
-    let routes = |intent: &Intent, service: Option<&Service>| -> BTreeMap<RouteKey, RouteVal> {
-        let all = service.into_iter().flat_map(|s| &s.vips);
-        let known = all.filter_map(|(net, vip)| Some((intent.networks.get(net)?.vni, vip)));
-        known
-            .flat_map(|(vni, vip)| {
-                let both = [Some(IpAddr::V4(vip.v4)), vip.v6.map(IpAddr::V6)];
-                both.into_iter().flatten().map(move |ip| overlay::vip_route(vni, ip))
-            })
-            .collect()
-    };
-    let mut gone = BTreeMap::new();
-    let mut new = BTreeMap::new();
-    for (_, was, is) in before.services.diff(&now.services) {
-        gone.extend(routes(before, was));
-        new.extend(routes(now, is));
+fn sync_vip_routes(datapath: &mut DataPath, before: &Intent, now: &Intent) -> Result<u64, BpfError> {
+    let mut old_routes = BTreeMap::new();
+    let mut new_routes = BTreeMap::new();
+    for (_, old, new) in before.services.diff(&now.services) {
+        if let Some(service) = old {
+            add_vip_routes(&mut old_routes, before, service);
+        }
+        if let Some(service) = new {
+            add_vip_routes(&mut new_routes, now, service);
+        }
     }
-    dp.routes.replace(&gone, &new)
+    datapath.routes.replace(&old_routes, &new_routes)
 }
 
-fn write_count(n: bpf::SyncCount) -> u64 {
-    (n.added + n.changed + n.removed) as u64
+fn add_vip_routes(routes: &mut BTreeMap<RouteKey, RouteVal>, intent: &Intent, service: &Service) {
+    for (name, vip) in &service.vips {
+        let Some(network) = intent.networks.get(name) else {
+            continue;
+        };
+        let addresses = std::iter::once(IpAddr::V4(vip.v4)).chain(vip.v6.map(IpAddr::V6));
+        routes.extend(addresses.map(|address| overlay::vip_route(network.vni, address)));
+    }
+}
+
+fn write_count(count: bpf::SyncCount) -> u64 {
+    (count.added + count.changed + count.removed) as u64
 }
 
 /// Writes the map entries of endpoints, nodes and routes. Returns the number of writes.
-fn write_overlay_rows(dp: &mut DataPath, rows: &overlay::OverlayRows, only_add: bool) -> Result<u64, BpfError> {
+fn write_overlay_rows(datapath: &mut DataPath, rows: &overlay::OverlayRows, only_add: bool) -> Result<u64, BpfError> {
     if only_add {
-        return Ok(write_count(dp.pools.add(&rows.pools)?)
-            + write_count(dp.members.add(&rows.members)?)
-            + write_count(dp.vtep_addrs.add(&rows.vtep_addrs)?)
-            + write_count(dp.vtep_handles.add(&rows.vtep_handles)?)
-            + write_count(dp.ep_config.add(&rows.ep_config)?)
-            + write_count(dp.ep_extra.add(&rows.ep_extra)?)
-            + write_count(dp.ep_by_addr.add(&rows.ep_by_addr)?)
-            + write_count(dp.ep_by_mac.add(&rows.ep_by_mac)?)
-            + write_count(dp.routes.add(&rows.routes)?));
+        return Ok(write_count(datapath.pools.add(&rows.pools)?)
+            + write_count(datapath.members.add(&rows.members)?)
+            + write_count(datapath.vtep_addrs.add(&rows.vtep_addrs)?)
+            + write_count(datapath.vtep_handles.add(&rows.vtep_handles)?)
+            + write_count(datapath.ep_config.add(&rows.ep_config)?)
+            + write_count(datapath.ep_extra.add(&rows.ep_extra)?)
+            + write_count(datapath.ep_by_addr.add(&rows.ep_by_addr)?)
+            + write_count(datapath.ep_by_mac.add(&rows.ep_by_mac)?)
+            + write_count(datapath.routes.add(&rows.routes)?));
     }
-    let mut writes = write_count(dp.pools.sync(&rows.pools)?);
-    let moved = moved_vteps(dp.members.get_all(), &rows.members);
+
+    let mut writes = write_count(datapath.pools.sync(&rows.pools)?);
+    let moved = moved_vteps(datapath.members.get_all(), &rows.members);
     if !moved.is_empty() {
-        writes += dp.move_nodes(&moved)? as u64;
+        writes += datapath.move_nodes(&moved)? as u64;
     }
-    writes += write_count(dp.members.sync(&rows.members)?)
-        + write_count(dp.vtep_addrs.sync(&rows.vtep_addrs)?)
-        + write_count(dp.vtep_handles.sync(&rows.vtep_handles)?)
-        + write_count(dp.ep_config.sync(&rows.ep_config)?)
-        + write_count(dp.ep_extra.sync(&rows.ep_extra)?)
-        + write_count(dp.ep_by_addr.sync(&rows.ep_by_addr)?)
-        + write_count(dp.ep_by_mac.sync(&rows.ep_by_mac)?)
-        + write_count(dp.routes.sync(&rows.routes)?);
+    writes += write_count(datapath.members.sync(&rows.members)?)
+        + write_count(datapath.vtep_addrs.sync(&rows.vtep_addrs)?)
+        + write_count(datapath.vtep_handles.sync(&rows.vtep_handles)?)
+        + write_count(datapath.ep_config.sync(&rows.ep_config)?)
+        + write_count(datapath.ep_extra.sync(&rows.ep_extra)?)
+        + write_count(datapath.ep_by_addr.sync(&rows.ep_by_addr)?)
+        + write_count(datapath.ep_by_mac.sync(&rows.ep_by_mac)?)
+        + write_count(datapath.routes.sync(&rows.routes)?);
     Ok(writes)
 }
 
 /// Nodes whose data-path address changes: old to new.
 fn moved_vteps(before: &BTreeMap<u32, MemberVal>, now: &BTreeMap<u32, MemberVal>) -> BTreeMap<u32, u32> {
-    let at: BTreeMap<u32, u32> = now.iter().map(|(vtep, m)| (m.node, *vtep)).collect();
-    let of = before.iter().filter_map(|(old, m)| Some((*old, *at.get(&m.node)?)));
-    of.filter(|(old, new)| old != new).collect()
+    let vtep_by_node: BTreeMap<u32, u32> = now.iter().map(|(vtep, member)| (member.node, *vtep)).collect();
+    let old_and_new = before
+        .iter()
+        .filter_map(|(old, member)| Some((*old, *vtep_by_node.get(&member.node)?)));
+    old_and_new.filter(|(old, new)| old != new).collect()
 }
 
 /// A warning if networks need IPv6 and the kernel lacks it. It does not block convergence, since only a reboot can fix
 /// it.
 fn missing_ipv6_warning(intent: &Intent) -> Option<String> {
-    let asked = intent.networks.iter().filter(|(_, n)| n.subnet6.is_some());
-    let names: Vec<&str> = asked.map(|(name, _)| name.as_str()).collect();
+    let with_ipv6 = intent.networks.iter().filter(|(_, n)| n.subnet6.is_some());
+    let names: Vec<&str> = with_ipv6.map(|(name, _)| name.as_str()).collect();
     let all = and_more(names.first()?, names.len() - 1);
     Some(format!(
         "this host's kernel runs without IPv6, so its tasks have IPv4 alone on the network {all}; hint: take ipv6.disable=1 off the kernel's command line (cat /proc/cmdline), and restart the host"
@@ -249,27 +277,28 @@ fn missing_ipv6_warning(intent: &Intent) -> Option<String> {
 
 /// Attaches programs to every device that needs one. Detaches them elsewhere, unless `only_add`.
 fn attach_programs(
-    dp: &mut DataPath,
+    datapath: &mut DataPath,
     rows: &overlay::OverlayRows,
     observed_host: &Host,
     observed: &overlay::ObservedObjects,
     only_add: bool,
     problems: &mut Vec<String>,
 ) -> Result<u64, BpfError> {
-    let mut writes = dp.sweep()?.len() as u64;
-    let mut wanted: Vec<(Hook, u32)> = rows.ep_config.keys().map(|i| (Hook::Endpoint, *i)).collect();
+    let mut writes = datapath.sweep()?.len() as u64;
+    let mut wanted: Vec<(Hook, u32)> = rows.ep_config.keys().map(|index| (Hook::Endpoint, *index)).collect();
     for device in [overlay::names::VXLAN, overlay::names::ENCRYPTED_VXLAN] {
-        wanted.extend(observed.host_index(device).map(|i| (Hook::Overlay, i)));
+        wanted.extend(observed.host_index(device).map(|index| (Hook::Overlay, index)));
     }
-    wanted.extend(observed_host.netdevs.iter().map(|i| (Hook::Netdev, *i)));
-    wanted.push((Hook::Host, LO));
-    for (hook, index) in dp.attached() {
+    wanted.extend(observed_host.netdevs.iter().map(|index| (Hook::Netdev, *index)));
+    wanted.push((Hook::Host, LOOPBACK_IFINDEX));
+
+    for (hook, index) in datapath.attached() {
         if !only_add && !wanted.contains(&(hook, index)) {
-            writes += u64::from(dp.detach(hook, index)?);
+            writes += u64::from(datapath.detach(hook, index)?);
         }
     }
     for (hook, index) in wanted {
-        match dp.attach(hook, index) {
+        match datapath.attach(hook, index) {
             Ok(Attached::Kept) => {}
             Ok(_) => writes += 1,
             Err(e) => problems.push(chain(&e)),

@@ -1,4 +1,7 @@
 //! Makes the WireGuard device match the view, and probes its peers.
+//!
+//! The device lives in a network namespace of its own. Pings through it show which peers are reachable; [`Probes`]
+//! schedules them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,25 +24,28 @@ use super::probes::Probes;
 use crate::desired::encryption::Peer;
 
 /// Pause after a failure. A module that is loaded later raises no event.
-const RETRY: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
+/// Everything that the device's configuration depends on.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct DesiredDevice {
     pub namespace: PathBuf,
     pub state_dir: PathBuf,
     pub me: NodeId,
+    /// This node's entry in the intent, with its registered key.
     pub own: NodeFields,
     pub port: u16,
     pub mtu: u32,
     pub underlay_mtu: u32,
     pub peers: BTreeMap<NodeId, Peer>,
+    /// Whether to ping the peers.
     pub probe: bool,
     /// The view may be older than the device, which then keeps its peers.
     pub stale: bool,
 }
 
 impl DesiredDevice {
-    /// Whether a peer's answer under `before` still proves something.
+    /// Whether the tunnel to `peer` is the same as in `before`, so that earlier probe results stay valid.
     fn has_same_path(&self, before: &DesiredDevice, peer: &NodeId) -> bool {
         self.own.wireguard == before.own.wireguard
             && self.mtu == before.mtu
@@ -47,66 +53,84 @@ impl DesiredDevice {
     }
 }
 
+/// The WireGuard device, and the results of its last sync.
 #[derive(Default)]
 pub(super) struct Device {
     last: Option<DesiredDevice>,
     /// When to compare the device even with an unchanged view.
-    due: Option<Instant>,
+    resync_at: Option<Instant>,
+    /// The socket for pings, and the namespace that it was opened in.
     echo: Option<(NetnsId, EchoSocket)>,
     pub probes: Probes,
+    /// The public key and MTU to report to the leader.
     pub registration: Option<Registration>,
+    /// The time of the last handshake with each peer that has had one.
     pub handshakes: BTreeMap<NodeId, u64>,
     pub problem: Option<String>,
 }
 
 impl Device {
     pub(super) fn request_resync(&mut self) {
-        self.due = Some(Instant::now());
+        self.resync_at = Some(Instant::now());
     }
 
     /// Reads replies and sends the probes that are due. Returns whether a pass is needed.
     pub(super) fn poll(&mut self) -> bool {
-        if let Some(((_, echo), last)) = self.echo.as_ref().zip(self.last.as_ref()) {
+        if let Some((_, echo)) = &self.echo
+            && let Some(last) = &self.last
+        {
             let before = [self.probes.reached(), self.probes.silent(), self.probes.lost()];
-            for to in self
-                .probes
-                .advance(&BTreeSet::from_iter(echo.replies()), Instant::now())
-            {
-                echo.send(to, last.mtu);
+            let replies = BTreeSet::from_iter(echo.replies());
+            for address in self.probes.advance(&replies, Instant::now()) {
+                echo.send(address, last.mtu);
             }
             if before != [self.probes.reached(), self.probes.silent(), self.probes.lost()] {
                 self.request_resync();
             }
         }
-        self.due.is_some_and(|due| due <= Instant::now())
+        self.resync_at.is_some_and(|resync_at| resync_at <= Instant::now())
     }
 
-    /// Returns the number of writes.
+    /// Configures the device if `desired` has changed or a resync is due. Returns the number of writes. A failure is
+    /// kept in `problem`, and retried.
     pub(super) fn sync(&mut self, desired: DesiredDevice) -> u64 {
         if !self.poll() && self.last.as_ref() == Some(&desired) {
             return 0;
         }
+
         let mut writes = 0;
         self.problem = self.try_sync(&desired, &mut writes).err();
-        self.due = self.problem.as_ref().map(|_| Instant::now() + RETRY);
-        let probe = desired.probe && self.problem.is_none();
-        let last = self.last.as_ref().filter(|_| probe);
-        self.probes
-            .retain(|id| last.is_some_and(|last| desired.has_same_path(last, id)));
-        // Behind NAT, a probe before the peer's address is known would put off the handshake by 5 s.
-        let is_due = |peer: &Peer| probe && (peer.endpoint.is_some() || !desired.own.behind_nat);
-        for (id, _) in desired.peers.iter().filter(|(_, peer)| is_due(peer)) {
-            self.probes.add(desired.me, *id, Instant::now());
-        }
+        self.resync_at = self.problem.as_ref().map(|_| Instant::now() + RETRY_DELAY);
+
+        self.update_probed_peers(&desired);
         self.last = Some(desired);
         self.poll();
         writes
+    }
+
+    /// Starts probing new peers, and starts over for those whose tunnel has changed.
+    fn update_probed_peers(&mut self, desired: &DesiredDevice) {
+        if !desired.probe || self.problem.is_some() {
+            self.probes = Probes::default();
+            return;
+        }
+
+        let last = self.last.as_ref();
+        self.probes
+            .retain(|id| last.is_some_and(|last| desired.has_same_path(last, id)));
+        for (id, peer) in &desired.peers {
+            // Behind NAT, a probe before the peer's address is known would put off the handshake by 5 s.
+            if peer.endpoint.is_some() || !desired.own.behind_nat {
+                self.probes.add(desired.me, *id, Instant::now());
+            }
+        }
     }
 
     fn try_sync(&mut self, desired: &DesiredDevice, writes: &mut u64) -> Result<(), String> {
         let mut namespace = TunnelNamespace::open(&desired.namespace).map_err(|e| chain(&e))?;
         // The socket would keep an unmounted namespace alive, and so WireGuard's port.
         self.echo.take_if(|(id, _)| *id != namespace.id());
+
         let keys = WireguardKeys::follow(&desired.state_dir, &desired.own).map_err(|e| {
             format!(
                 "cannot keep WireGuard's key in {}: {e}; try: df -h",
@@ -114,6 +138,7 @@ impl Device {
             )
         })?;
         self.registration = Some(keys.registration(desired.underlay_mtu));
+
         let result = self.configure(&mut namespace, desired, &keys);
         *writes = namespace.writes;
         result.map_err(|e| chain(&e))
@@ -128,19 +153,21 @@ impl Device {
         let device = namespace.device()?;
         let mut observed = namespace.observe(&device)?;
         if observed.peers.is_empty() {
-            // A new device has no sessions, so it greets every peer.
+            // A new device has no sessions. Fresh probes start a handshake with every peer.
             self.probes = Probes::default();
         }
         let handshakes = desired
             .peers
             .iter()
             .filter_map(|(id, peer)| Some((*id, observed.peers.get(&peer.key)?.last_handshake)));
-        self.handshakes = handshakes.filter(|(_, at)| *at > 0).collect();
+        self.handshakes = handshakes.filter(|(_, time)| *time > 0).collect();
+
         if !desired.stale || observed.peers.is_empty() {
             let mut steps = self.forget_lost_peers(desired, &mut observed);
             steps.extend(plan(&self.wanted(desired, keys), &observed));
             namespace.apply(&device, &steps, desired.port)?;
         }
+
         namespace.bring_up(&device, inner_address(desired.me), desired.mtu, desired.port)?;
         if self.echo.is_none() {
             self.echo = Some((namespace.id(), namespace.echo_socket()?));
@@ -148,8 +175,11 @@ impl Device {
         Ok(())
     }
 
-    /// WireGuard refuses a handshake that is older than the peer's last, as after a boot with the clock set back. This node
-    /// cannot begin one with a peer behind NAT. Adding the peer anew clears its time, and so happens once for a session.
+    /// Plans the removal of peers behind NAT that have stopped answering, so that they are added anew.
+    ///
+    /// WireGuard refuses a handshake that is older than the peer's last, as after a boot with the clock set back, and
+    /// this node cannot begin one with a peer behind NAT. Adding the peer anew clears its handshake time. That also
+    /// limits the removal to once for each session.
     fn forget_lost_peers(&self, desired: &DesiredDevice, observed: &mut ObservedWireguard) -> Vec<WireguardStep> {
         let lost = self.probes.lost();
         let behind_nat = lost

@@ -1,5 +1,8 @@
 //! This node's part in encryption between nodes (docs/design/encryption.md).
 //!
+//! The leader turns encryption on and off in phases. Each node sets up its WireGuard [`device`], checks with [`probes`]
+//! that its peers answer, and reports the result, on which the leader bases the next [`phase`].
+//!
 //! The phase alone decides which tunnel the data path uses. A failure here loses packets, and never makes them plain.
 
 mod device;
@@ -56,18 +59,19 @@ impl Encryption {
         self.device.is_some()
     }
 
-    /// Returns whether a pass is needed.
+    /// Advances the probes. Returns whether a pass is needed.
     pub(crate) fn poll(&mut self) -> bool {
         self.device.as_mut().is_some_and(Device::poll)
     }
 
-    /// Call after the data path has deleted its encrypted devices. Returns the number of writes.
+    /// Removes WireGuard. Call after the data path has deleted its encrypted devices. Returns the number of writes.
     pub(crate) fn remove(&mut self) -> Result<u64, WireguardError> {
         self.device = None;
         wireguard::remove(&self.namespace)
     }
 
-    /// Runs before the data path's pass, and returns what that must build.
+    /// Syncs WireGuard and records its status in `outcome`. Runs before the data path's pass, and returns the settings
+    /// of the tunnel that the data path must build.
     pub(crate) fn pass(
         &mut self,
         inputs: &DatapathInputs,
@@ -82,6 +86,7 @@ impl Encryption {
         if phase == EncryptionPhase::Off {
             return Protection::default();
         }
+
         let me = inputs.me;
         let port = intent.fields.encryption_port();
         let mtu = TunnelMtu::new(intent, underlay_mtu);
@@ -99,7 +104,8 @@ impl Encryption {
             probe,
             stale: inputs.only_add || newer.is_some(),
         });
-        let (problems, apart) = problems(device, intent, facts, me);
+
+        let (problems, apart) = describe_problems(device, intent, facts, me);
         outcome.warnings.extend_from_slice(&apart);
         // While tasks use the plain tunnel, a node without WireGuard still applies every other change.
         if device.problem.is_some() && phase.sends_encrypted() {
@@ -107,19 +113,25 @@ impl Encryption {
         } else {
             outcome.warnings.extend_from_slice(&problems);
         }
+
         let reached = device.probes.reached();
+        let first_unreached = if probe {
+            intent
+                .nodes
+                .iter()
+                .filter(|(_, node)| phase != EncryptionPhase::On || !node.down)
+                .map(|(id, _)| *id)
+                .find(|id| *id != me && !reached.contains(id) && !nat::hides_both(intent, me, *id))
+        } else {
+            None
+        };
         let report = EncryptionReport {
             phase,
             port,
             registration: device.registration,
             device_problem: device.problem.clone(),
             pass_problem: None,
-            unreached: intent
-                .nodes
-                .iter()
-                .filter(|(_, node)| phase != EncryptionPhase::On || !node.down)
-                .map(|(id, _)| *id)
-                .find(|id| probe && *id != me && !reached.contains(id) && !nat::hides_both(intent, me, *id)),
+            unreached: first_unreached,
         };
         outcome.encryption = Some(EncryptionStatus {
             report,
@@ -130,6 +142,7 @@ impl Encryption {
             problems,
             apart,
         });
+
         Protection {
             phase,
             namespace: self.namespace.clone(),
@@ -139,8 +152,9 @@ impl Encryption {
     }
 }
 
-/// The device's failure, or the living peers that do not answer. Those behind another NAT come second.
-fn problems(device: &Device, intent: &Intent, facts: &Facts, me: NodeId) -> (Vec<String>, Vec<String>) {
+/// Returns two lists of messages. The first has the device's failure and the living peers that do not answer. The
+/// second has the silent peers for which that is expected, because both nodes are behind NAT.
+fn describe_problems(device: &Device, intent: &Intent, facts: &Facts, me: NodeId) -> (Vec<String>, Vec<String>) {
     let name = |id: NodeId| intent.nodes.get(&id).map_or("this node", |node| node.hostname.as_str());
     let silent = device
         .probes
@@ -148,6 +162,7 @@ fn problems(device: &Device, intent: &Intent, facts: &Facts, me: NodeId) -> (Vec
         .into_iter()
         .filter(|id| view::forwards(facts, *id));
     let (apart, silent): (Vec<_>, Vec<_>) = silent.partition(|id| nat::hides_both(intent, me, *id));
+
     let silent = silent
         .into_iter()
         .map(|id| unreached(name(me), name(id), intent.fields.encryption_port()));

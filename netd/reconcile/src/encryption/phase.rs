@@ -1,12 +1,14 @@
-//! Keeps this node from falling back to an earlier phase after a restart.
+//! Keeps this node from falling back to an earlier phase of encryption after a restart.
 //!
-//! The saved intent may lack the last seconds, in which the leader has relied on this node's report.
+//! The copy of the cluster's configuration (the intent) on disk may lack the last seconds. In those the node may have
+//! reported that it sends encrypted, and the leader relies on that. So the phase is saved separately, and at once.
 
 use std::path::{Path, PathBuf};
 
 use model::{Intent, encryption::EncryptionPhase};
 use netd_agent::node_file::{self, EncryptionRecord};
 
+/// The phase of encryption that is recorded in the state directory.
 pub(super) struct SavedPhase {
     state_dir: PathBuf,
     /// Exists while this node sends encrypted.
@@ -21,19 +23,26 @@ impl SavedPhase {
         }
     }
 
-    /// The phase that this node entered after `intent`.
+    /// Returns the saved phase if it stems from a later revision than `intent`.
     pub(super) fn newer_than(&self, intent: &Intent) -> Option<EncryptionPhase> {
         let record = self.record.as_ref()?;
         (record.cluster == intent.cluster && record.revision > intent.revision).then_some(record.phase)
     }
 
+    /// Records the phase of `intent` if it sends encrypted, and otherwise deletes the record. An outdated intent is
+    /// ignored. The error is a message for the operator.
     pub(super) fn save(&mut self, intent: &Intent) -> Result<(), String> {
-        let phase = Some(intent.fields.cluster.encryption_phase).filter(|phase| phase.sends_encrypted());
-        let saved = self.record.as_ref().map(|record| (record.phase, &record.cluster));
-        if saved == phase.zip(Some(&intent.cluster)) || self.newer_than(intent).is_some() {
+        let phase = intent.fields.cluster.encryption_phase;
+        let needs_record = phase.sends_encrypted();
+        let is_saved = match &self.record {
+            Some(record) => needs_record && record.phase == phase && record.cluster == intent.cluster,
+            None => !needs_record,
+        };
+        if is_saved || self.newer_than(intent).is_some() {
             return Ok(());
         }
-        let record = phase.map(|phase| EncryptionRecord {
+
+        let record = needs_record.then(|| EncryptionRecord {
             cluster: intent.cluster.clone(),
             revision: intent.revision,
             phase,

@@ -12,13 +12,14 @@ use model::NodeId;
 use overlay::inner_address;
 
 /// Between the probes of a peer that answers.
-const INTERVAL: Duration = Duration::from_secs(10);
+const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// Between unanswered probes; a little less than the reconciler's poll interval.
-const RETRY: Duration = Duration::from_millis(450);
-const SILENT_RETRY: Duration = Duration::from_secs(2);
-/// So many unanswered probes outlast one lost handshake, which costs 5 s.
+const RETRY_INTERVAL: Duration = Duration::from_millis(450);
+/// Between the probes of a peer that counts as silent.
+const SILENT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// Unanswered probes after which a peer is silent. They outlast one lost handshake, which costs 5 s.
 const SILENT_AFTER: u32 = 16;
-/// So many take over 15 s, after which the peer itself gives its session up.
+/// Unanswered probes after which a peer is lost. They take over 15 s, after which the peer gives its session up.
 const LOST_AFTER: u32 = 20;
 
 struct PeerProbes {
@@ -33,6 +34,7 @@ impl PeerProbes {
     }
 }
 
+/// The schedule and the results of the probes, by peer.
 #[derive(Default)]
 pub(super) struct Probes(BTreeMap<NodeId, PeerProbes>);
 
@@ -41,10 +43,11 @@ impl Probes {
         self.0.retain(|id, _| keep(id));
     }
 
-    /// Of two nodes the older one begins, because handshakes that cross each other both fail.
+    /// Starts probing `peer`, unless it is probed already. Of two nodes the one with the lower id begins, because
+    /// handshakes that cross each other both fail.
     pub(super) fn add(&mut self, me: NodeId, peer: NodeId, now: Instant) {
         self.0.entry(peer).or_insert(PeerProbes {
-            due: if me < peer { now } else { now + RETRY },
+            due: if me < peer { now } else { now + RETRY_INTERVAL },
             unanswered: 0,
             has_answered: false,
         });
@@ -56,19 +59,25 @@ impl Probes {
         for (id, peer) in &mut self.0 {
             if peer.unanswered > 0 && replies.contains(&inner_address(*id)) {
                 *peer = PeerProbes {
-                    due: now + INTERVAL,
+                    due: now + PROBE_INTERVAL,
                     unanswered: 0,
                     has_answered: true,
                 };
             } else if peer.due <= now {
                 peer.unanswered = peer.unanswered.saturating_add(1);
-                peer.due = now + if peer.is_silent() { SILENT_RETRY } else { RETRY };
+                peer.due = now
+                    + if peer.is_silent() {
+                        SILENT_RETRY_INTERVAL
+                    } else {
+                        RETRY_INTERVAL
+                    };
                 due.push(inner_address(*id));
             }
         }
         due
     }
 
+    /// The peers that have answered, and have not fallen silent since.
     pub(super) fn reached(&self) -> BTreeSet<NodeId> {
         self.select(|peer| peer.has_answered && !peer.is_silent())
     }
@@ -103,10 +112,10 @@ mod tests {
         probes.add(NodeId(1), peer, start);
         assert_eq!(probes.advance(&reply, start), [inner_address(peer)]);
         assert!(probes.reached().is_empty(), "that reply was to an earlier probe");
-        assert!(probes.advance(&reply, start + RETRY).is_empty());
+        assert!(probes.advance(&reply, start + RETRY_INTERVAL).is_empty());
         for missed in 1..=SILENT_AFTER {
             assert_eq!(probes.reached(), BTreeSet::from([peer]));
-            probes.advance(&BTreeSet::new(), start + INTERVAL + RETRY * missed);
+            probes.advance(&BTreeSet::new(), start + PROBE_INTERVAL + RETRY_INTERVAL * missed);
         }
         assert!(probes.reached().is_empty() && probes.silent().contains(&peer));
     }

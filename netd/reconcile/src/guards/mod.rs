@@ -1,4 +1,7 @@
-//! Reconciles the policy program, after either data path. A node without a mode loads nothing.
+//! Loads the eBPF program that enforces network policy, and keeps its maps up to date. Runs after either data path.
+//!
+//! An endpoint whose policy mode is not `off` gets a guard: the program on its veth, with the endpoint's own settings.
+//! Guards are keyed by [`Endpoint::guard_number`]. A node without such an endpoint loads nothing.
 
 mod stopping;
 mod wanted;
@@ -30,30 +33,37 @@ use stopping::StoppingServices;
 use crate::{desired::peers, outcome::PassOutcome};
 
 /// How often the maps and the filters are read again, and ended streams forgotten.
-const RESYNC: Duration = Duration::from_secs(60);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 
+/// This node's endpoints, by guard number.
 type Endpoints<'a> = BTreeMap<u64, (&'a EndpointId, &'a Endpoint)>;
 
+/// The policy program, and what has been written to it.
 pub(crate) struct Guards {
     pins: PathBuf,
     datapath_pins: PathBuf,
     /// The folder of the sandboxes, with IPVS.
     sandboxes: Option<PathBuf>,
+    /// The view may be stale, so nothing in the kernel may be removed or replaced.
     only_add: bool,
     /// `None` leaves the key in the kernel as it is.
     pub(crate) probe_key: Option<ProbeKey>,
     program: Option<PolicyProgram>,
     opened_at: Instant,
-    /// The verifier's refusal. Each try is costly.
-    refusal: Option<String>,
+    /// Why the kernel refused to load the program. Each try is costly, so the next waits for [`RESYNC_INTERVAL`].
+    verifier_error: Option<String>,
+    /// When the program began to count connections, as of the last pass.
     counting_since: Option<u64>,
+    /// The result of [`policy::modes::watched`] in the last pass.
     watched: Option<BTreeSet<String>>,
     stopping: StoppingServices,
     /// The inputs of the last pass, and what follows from them.
     intent: Arc<Intent>,
     facts: Arc<Facts>,
+    /// The endpoints that need a guard.
     locals: BTreeMap<u64, Local>,
     tables: Tables,
+    /// Those that may reach nothing outside the cluster.
     shut_in: BTreeSet<u64>,
     /// Whether the kernel has the rules and ranges of `tables`.
     is_written: bool,
@@ -71,7 +81,7 @@ impl Guards {
             probe_key: None,
             program: None,
             opened_at: Instant::now(),
-            refusal: None,
+            verifier_error: None,
             counting_since: None,
             watched: None,
             stopping: StoppingServices::open(config),
@@ -90,7 +100,8 @@ impl Guards {
         bpf::policy::remove(&self.pins)
     }
 
-    /// A new endpoint that must enforce counts as attached only with its guard.
+    /// Brings the guards up to date. A new endpoint that must enforce policy stays in `outcome.attached` only if it has
+    /// got its guard.
     pub(crate) fn pass(
         &mut self,
         intent: &Arc<Intent>,
@@ -104,32 +115,50 @@ impl Guards {
             self.program = None;
             return;
         }
-        let endpoints = Endpoints::from_iter(endpoints.iter().map(|(id, e)| (e.guard_number(id), (id, e))));
+
+        let endpoints = Endpoints::from_iter(
+            endpoints
+                .iter()
+                .map(|(id, endpoint)| (endpoint.guard_number(id), (id, endpoint))),
+        );
         outcome.shut_in = self
             .shut_in
             .iter()
             .filter_map(|number| Some(endpoints.get(number)?.0.clone()))
             .collect();
-        let mut failure = self.refusal.clone().filter(|_| self.opened_at.elapsed() < RESYNC);
-        if failure.is_none() {
-            let error = self.apply(&endpoints, outcome).err();
-            failure = error.as_ref().map(|e| format!("{CANNOT_ENFORCE}: {}", chain(e)));
-            self.refusal = failure
-                .clone()
-                .filter(|_| matches!(error, Some(GuardError::Map(BpfError::Program { .. }))));
-        }
-        if let Some(why) = failure {
+
+        if let Err(why) = self.apply_unless_refused(&endpoints, outcome) {
             // A program that has never loaded guards nothing, and no endpoint needs it now.
-            if self.locals.is_empty() && self.refusal.is_some() && self.unload().is_ok() {
+            if self.locals.is_empty() && self.verifier_error.is_some() && self.unload().is_ok() {
                 return;
             }
             for number in self.locals.keys().filter(|number| !self.checked.contains_key(number)) {
-                self.refuse(*number, &endpoints, &why, outcome);
+                self.refuse_endpoint(*number, &endpoints, &why, outcome);
             }
             outcome.add_policy_failure(why);
         }
     }
 
+    /// Calls [`Self::apply`], or repeats a recent error of the verifier. The error is a message for the operator.
+    fn apply_unless_refused(&mut self, endpoints: &Endpoints<'_>, outcome: &mut PassOutcome) -> Result<(), String> {
+        if let Some(message) = &self.verifier_error
+            && self.opened_at.elapsed() < RESYNC_INTERVAL
+        {
+            return Err(message.clone());
+        }
+
+        self.verifier_error = None;
+        let Err(error) = self.apply(endpoints, outcome) else {
+            return Ok(());
+        };
+        let message = format!("{CANNOT_ENFORCE}: {}", chain(&error));
+        if matches!(error, GuardError::Map(BpfError::Program { .. })) {
+            self.verifier_error = Some(message.clone());
+        }
+        Err(message)
+    }
+
+    /// Stores the inputs, and recomputes the tables if the guarded endpoints or the rules have changed.
     fn plan(&mut self, intent: &Arc<Intent>, facts: &Arc<Facts>, endpoints: &Map<EndpointId, Endpoint>) {
         if !self.locals.is_empty() {
             self.stopping.add_removed(&self.intent, intent);
@@ -137,68 +166,81 @@ impl Guards {
         let intent = self.stopping.complete(intent, facts);
         if !endpoints
             .values()
-            .any(|e| self.stopping.may_have_lost(&intent, e.service.as_ref()))
+            .any(|endpoint| self.stopping.may_have_lost(&intent, endpoint.service.as_ref()))
         {
             self.stopping.forget_read_error();
         }
+
         let locals = wanted::locals(&intent, endpoints);
-        let has_same_rules = |a: &Intent, b: &Intent| {
-            a.services == b.services && a.networks == b.networks && a.fields.cluster == b.fields.cluster
+        let has_same_rules = |new: &Intent, old: &Intent| {
+            new.services == old.services && new.networks == old.networks && new.fields.cluster == old.fields.cluster
         };
         if locals != self.locals || !(locals.is_empty() || has_same_rules(&intent, &self.intent)) {
-            (self.tables, self.shut_in, self.is_written) = (
-                lower::tables(&intent, &locals),
-                wanted::shut_in(&intent, &locals),
-                false,
-            );
+            self.tables = lower::tables(&intent, &locals);
+            self.shut_in = wanted::shut_in(&intent, &locals);
+            self.is_written = false;
         }
-        (self.intent, self.facts, self.locals) = (intent, facts.clone(), locals);
+
+        self.intent = intent;
+        self.facts = facts.clone();
+        self.locals = locals;
     }
 
-    /// A task that runs already keeps its traffic.
-    fn refuse(&self, number: u64, endpoints: &Endpoints<'_>, why: &str, outcome: &mut PassOutcome) {
+    /// Reports a new endpoint as unattached if it must enforce policy. A task that runs already keeps its traffic.
+    fn refuse_endpoint(&self, number: u64, endpoints: &Endpoints<'_>, why: &str, outcome: &mut PassOutcome) {
         let enforces = self.locals.get(&number).is_some_and(|local| local.modes.enforce());
-        if let Some((id, _)) = endpoints
-            .get(&number)
-            .filter(|(_, e)| enforces && !e.attached && !e.served)
-        {
+        let Some((id, endpoint)) = endpoints.get(&number) else {
+            return;
+        };
+        if enforces && !endpoint.attached && !endpoint.served {
             outcome.attached.remove(*id);
             outcome.unguarded.insert((*id).clone());
             outcome.endpoints.insert((*id).clone(), why.to_owned());
         }
     }
 
+    /// Takes the open program out of `self`. Opens it anew after a failure, and once in each [`RESYNC_INTERVAL`].
+    fn take_program(&mut self, endpoints: &Endpoints<'_>) -> Result<PolicyProgram, GuardError> {
+        if let Some(program) = self.program.take()
+            && self.opened_at.elapsed() < RESYNC_INTERVAL
+        {
+            return Ok(program);
+        }
+
+        self.opened_at = Instant::now();
+        self.is_written = false;
+        self.checked.clear();
+        let program = PolicyProgram::open(&self.pins, &self.datapath_pins)?;
+        if let Some(key) = self.probe_key {
+            program.set_probe_key(key)?;
+        }
+        program.sweep(|number| endpoints.get(&number).map(|(_, endpoint)| &*endpoint.netns))?;
+        Ok(program)
+    }
+
+    /// Writes the planned tables and guards to the kernel.
     fn apply(&mut self, endpoints: &Endpoints<'_>, outcome: &mut PassOutcome) -> Result<(), GuardError> {
-        let mut program = match self.program.take().filter(|_| self.opened_at.elapsed() < RESYNC) {
-            Some(program) => program,
-            None => {
-                (self.opened_at, self.is_written) = (Instant::now(), false);
-                self.checked.clear();
-                let program = PolicyProgram::open(&self.pins, &self.datapath_pins)?;
-                if let Some(key) = self.probe_key {
-                    program.set_probe_key(key)?;
-                }
-                program.sweep(|number| Some(&*endpoints.get(&number)?.1.netns))?;
-                program
-            }
-        };
+        let mut program = self.take_program(endpoints)?;
         let writes = outcome.writes;
+
         // New entries come before the guards that need them. Without them, a guard denies.
-        let added = self.write_tables(&mut program, true, outcome);
+        let added = self.add_table_entries(&mut program, outcome);
         self.write_guards(&mut program, endpoints, outcome);
         if self.only_add {
             added?;
         } else {
-            self.write_tables(&mut program, false, outcome)?;
+            self.sync_tables(&mut program, outcome)?;
         }
-        // Open connections must not pay for entries that had no room.
+
+        // Check open connections against the new rules. With truncated tables, that would cut allowed ones.
         if (!self.is_written || outcome.writes > writes) && !self.tables.is_cut {
             program.judge_again()?;
         }
         self.is_written = true;
         self.follow_reset(&program)?;
-        self.warn(&program, outcome)?;
-        // The counters outlive the tasks of a job.
+        self.warn_of_full_maps(&program, outcome)?;
+
+        // While the cluster uses policy the program stays, so that its counters outlive the tasks of a job.
         if self.locals.is_empty() && program.endpoints().is_empty() && !policy::modes::are_used(&self.intent) {
             return Ok(self.unload()?);
         }
@@ -206,13 +248,14 @@ impl Guards {
         Ok(())
     }
 
-    /// A reset or a new mode begins a new count, from which idle connections must not be missing.
+    /// Counts the open connections again after a reset or a new mode, so that the new count includes idle ones.
     fn follow_reset(&mut self, program: &PolicyProgram) -> Result<(), GuardError> {
         let watched = policy::modes::watched(&self.intent);
         if self.watched.as_ref().is_some_and(|before| !watched.is_subset(before)) {
             program.restart_clock()?;
         }
         self.watched = Some(watched);
+
         let since = program.counting_since()?;
         if self.counting_since.is_some_and(|before| before != since) {
             for (number, local) in &self.locals {
@@ -229,49 +272,56 @@ impl Guards {
         self.locals.values().map(|local| local.network.clone()).collect()
     }
 
-    fn write_tables(
-        &self,
-        program: &mut PolicyProgram,
-        only_add: bool,
-        outcome: &mut PassOutcome,
-    ) -> Result<(), BpfError> {
+    /// Adds missing rules and identities, and removes nothing.
+    fn add_table_entries(&self, program: &mut PolicyProgram, outcome: &mut PassOutcome) -> Result<(), BpfError> {
         let Tables { rules, ranges, .. } = &self.tables;
-        if !self.is_written && only_add {
+        if !self.is_written {
             outcome.writes += program.rules.add(rules)?.writes() + program.ranges.add(ranges)?.writes();
-        } else if !self.is_written {
-            outcome.writes += program.ranges.sync(ranges)?.writes() + program.rules.sync(rules)?.writes();
         }
-        if !only_add || self.only_add || !self.is_written {
-            let own = outcome.addresses.iter().flatten().copied().collect();
-            let peers = peers::all(&self.intent, &self.facts, &self.networks(), &own);
-            outcome.writes += if only_add {
-                program.peers.add(&peers)
-            } else {
-                program.peers.sync(&peers)
-            }?
-            .writes();
+        if self.only_add || !self.is_written {
+            outcome.writes += program.peers.add(&self.identities(outcome))?.writes();
         }
         Ok(())
     }
 
-    fn veth(&self, (id, e): (&EndpointId, &Endpoint), outcome: &PassOutcome) -> Option<Veth> {
+    /// Makes the rules and identities in the kernel equal to the wanted ones.
+    fn sync_tables(&self, program: &mut PolicyProgram, outcome: &mut PassOutcome) -> Result<(), BpfError> {
+        let Tables { rules, ranges, .. } = &self.tables;
+        if !self.is_written {
+            outcome.writes += program.ranges.sync(ranges)?.writes() + program.rules.sync(rules)?.writes();
+        }
+        outcome.writes += program.peers.sync(&self.identities(outcome))?.writes();
+        Ok(())
+    }
+
+    fn identities(&self, outcome: &PassOutcome) -> BTreeMap<ebpf_abi::Addr, u64> {
+        let host_addresses = outcome.addresses.iter().flatten().copied().collect();
+        peers::all_identities(&self.intent, &self.facts, &self.networks(), &host_addresses)
+    }
+
+    /// Locates an endpoint's veth. Returns `None` if the endpoint is not attached.
+    fn veth(&self, (id, endpoint): (&EndpointId, &Endpoint), outcome: &PassOutcome) -> Option<Veth> {
         Some(Veth {
             outer_index: *outcome.attached.get(id)?,
             outer_name: overlay::names::veth(id),
             sandbox: self
                 .sandboxes
                 .as_ref()
-                .map(|folder| overlay::names::sandbox(folder, e.vni)),
-            netns: e.netns.clone(),
-            interface: e.interface.clone(),
+                .map(|folder| overlay::names::sandbox(folder, endpoint.vni)),
+            netns: endpoint.netns.clone(),
+            interface: endpoint.interface.clone(),
         })
     }
 
+    /// Installs or updates the wanted guards, and releases the others.
     fn write_guards(&mut self, program: &mut PolicyProgram, endpoints: &Endpoints<'_>, outcome: &mut PassOutcome) {
         let guarded = BTreeSet::from_iter(program.endpoints());
         let all = &guarded | &self.locals.keys().copied().collect();
-        for number in if self.only_add { &all - &guarded } else { all } {
-            let service = endpoints.get(&number).and_then(|(_, e)| e.service.as_ref());
+        let to_visit = if self.only_add { &all - &guarded } else { all };
+        for number in to_visit {
+            let service = endpoints
+                .get(&number)
+                .and_then(|(_, endpoint)| endpoint.service.as_ref());
             if guarded.contains(&number) && self.stopping.may_have_lost(&self.intent, service) {
                 continue;
             }
@@ -291,10 +341,13 @@ impl Guards {
                     } else {
                         program.guard(*guard, &wanted.1, &local.words())
                     };
-                    self.checked.extend(written.is_ok().then_some((number, wanted)));
+                    if written.is_ok() {
+                        self.checked.insert(number, wanted);
+                    }
                     written
                 }
             };
+
             match written {
                 Ok(writes) => outcome.writes += writes,
                 // Its task has just ended.
@@ -304,14 +357,14 @@ impl Guards {
                         .get(&number)
                         .map_or("a removed endpoint", |(id, _)| id.as_str());
                     let why = format!("{CANNOT_ENFORCE} for {id}: {}", chain(&e));
-                    self.refuse(number, endpoints, &why, outcome);
+                    self.refuse_endpoint(number, endpoints, &why, outcome);
                     outcome.add_policy_failure(why);
                 }
             }
         }
     }
 
-    fn warn(&self, program: &PolicyProgram, outcome: &mut PassOutcome) -> Result<(), BpfError> {
+    fn warn_of_full_maps(&self, program: &PolicyProgram, outcome: &mut PassOutcome) -> Result<(), BpfError> {
         if self.tables.is_cut {
             outcome.warnings.push(format!("the rules for this node's tasks need more than {ROOM_FOR_RULES} entries, so some allow no new connection, and a removed one cuts none; hint: replace rules between large groups by network:NAME"));
         }
@@ -329,14 +382,17 @@ impl Guards {
         if self.locals.is_empty() {
             return Some(0);
         }
-        // Their rules go with their last row.
-        if !self.stopping.is_empty() {
+        // The rules of a removed service must go with its last endpoint, which only a pass notices.
+        if !self.stopping.is_empty() || self.only_add {
             return None;
         }
-        let (networks, mut writes) = (self.networks(), 0);
-        let program = self.program.as_mut().filter(|_| !self.only_add)?;
+
+        let networks = self.networks();
+        let program = self.program.as_mut()?;
+        let mut writes = 0;
         for (node, ..) in self.facts.rows.diff(&facts.rows) {
-            let [before, now] = [&self.facts, facts].map(|facts| peers::of_node(&self.intent, facts, &networks, *node));
+            let [before, now] =
+                [&self.facts, facts].map(|facts| peers::endpoint_identities(&self.intent, facts, &networks, *node));
             for (address, identity) in &now {
                 writes += u64::from(program.peers.upsert(*address, *identity).ok()?);
             }
@@ -344,6 +400,7 @@ impl Guards {
                 writes += u64::from(program.peers.remove(address).ok()?);
             }
         }
+
         if writes > 0 && !self.tables.is_cut {
             program.judge_again().ok()?;
         }

@@ -1,4 +1,7 @@
-//! The tasks of a removed service keep their modes and their rights until they have stopped, also over a restart of netd.
+//! Remembers removed services until their tasks have stopped, also over a restart of netd.
+//!
+//! A removed service leaves the intent at once, while its tasks still run. Without its definition they would lose
+//! their policy modes and their rights. So policy is computed from an intent with these services added back.
 
 use std::{
     collections::BTreeMap,
@@ -12,7 +15,7 @@ use model::{Intent, Name, intent::Service};
 use netd_config::{Config, failures};
 
 pub(super) struct StoppingServices {
-    /// It lasts as long as the guards: until a reboot.
+    /// In the run directory, so that it lasts as long as the policy program in the kernel: until a reboot.
     file: PathBuf,
     services: BTreeMap<Name, Service>,
     is_saved: bool,
@@ -61,12 +64,13 @@ impl StoppingServices {
         self.services.is_empty()
     }
 
+    /// Remembers the services that `before` has and `now` lacks.
     pub(super) fn add_removed(&mut self, before: &Intent, now: &Intent) {
-        for (name, was, is) in before.services.diff(&now.services) {
-            if let (Some(was), None) = (was, is)
+        for (name, old, new) in before.services.diff(&now.services) {
+            if let (Some(old), None) = (old, new)
                 && !self.services.contains_key(name)
             {
-                let mut stopping = Service::clone(was);
+                let mut stopping = Service::clone(old);
                 stopping.vips.clear();
                 self.services.insert(name.clone(), stopping);
                 self.is_saved = false;
@@ -77,12 +81,14 @@ impl StoppingServices {
     /// Forgets the services that have stopped or exist again, and returns `now` with the others.
     pub(super) fn complete(&mut self, now: &Arc<Intent>, facts: &Facts) -> Arc<Intent> {
         let has_tasks = |name: &Name| {
-            view::endpoints(now, facts).any(|e| e.row.service.as_ref() == Some(name) && view::forwards(facts, e.node))
+            view::endpoints(now, facts)
+                .any(|endpoint| endpoint.row.service.as_ref() == Some(name) && view::forwards(facts, endpoint.node))
         };
         let count = self.services.len();
         self.services
             .retain(|name, _| !now.services.contains_key(name) && has_tasks(name));
         self.is_saved &= self.services.len() == count;
+
         let mut intent = now.clone();
         for (name, service) in &self.services {
             Arc::make_mut(&mut intent)
@@ -92,7 +98,7 @@ impl StoppingServices {
         intent
     }
 
-    /// The error is a warning for the operator. The next call tries again.
+    /// Writes the file if the list has changed. The error is a warning for the operator, and the next call tries again.
     pub(super) fn save(&mut self) -> Result<(), String> {
         // The unreadable file stays, so that another restart of netd keeps the guards too.
         if let Some(e) = &self.read_error {

@@ -1,4 +1,4 @@
-//! What policy needs of this node's endpoints. Pure.
+//! Selects the endpoints of this node that network policy applies to, and describes them for `policy::lower`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,47 +14,58 @@ use policy::{
     modes::{self, Modes},
 };
 
-/// The endpoints with a mode, by their [`Endpoint::guard_number`].
+/// Returns the endpoints whose policy mode is not `off`, by their [`Endpoint::guard_number`].
 pub(super) fn locals(intent: &Intent, endpoints: &Map<EndpointId, Endpoint>) -> BTreeMap<u64, Local> {
-    // Either list can show that nothing has a mode, so the shorter one is read.
+    // A shortcut for clusters without policy. It scans the services, so it pays only if they are fewer than endpoints.
     if endpoints.len() > intent.services.len() && !modes::are_used(intent) {
         return BTreeMap::new();
     }
-    let mut beside = BTreeMap::<&Path, Vec<&Name>>::new();
-    for e in endpoints
+
+    // The modes of an endpoint also depend on the other networks of its task.
+    let mut networks_by_netns = BTreeMap::<&Path, Vec<&Name>>::new();
+    for endpoint in endpoints
         .values()
-        .filter(|e| modes::is_on(&modes::of_network(intent, &e.network)))
+        .filter(|endpoint| modes::is_on(&modes::of_network(intent, &endpoint.network)))
     {
-        beside.entry(&e.netns).or_default().push(&e.network);
+        networks_by_netns
+            .entry(&endpoint.netns)
+            .or_default()
+            .push(&endpoint.network);
     }
-    let local = |(id, e): (&EndpointId, &Endpoint)| {
+
+    let mut locals = BTreeMap::new();
+    for (id, endpoint) in endpoints {
         let modes = modes::of_endpoint(
             intent,
-            e.service.as_ref(),
-            &e.network,
-            beside.get(&*e.netns).map_or(&[], Vec::as_slice),
+            endpoint.service.as_ref(),
+            &endpoint.network,
+            networks_by_netns.get(&*endpoint.netns).map_or(&[], Vec::as_slice),
         );
-        let network = intent
-            .networks
-            .get(&e.network)
-            .filter(|network| modes != Modes::OFF && network.vni == e.vni)?;
+        let Some(network) = intent.networks.get(&endpoint.network) else {
+            continue;
+        };
+        if modes == Modes::OFF || network.vni != endpoint.vni {
+            continue;
+        }
+
         let local = Local {
-            service: e.service.clone(),
-            network: e.network.clone(),
-            v4: network.v4(e.offset),
-            v6: network.v6(e.offset).map(IpAddr::V6),
+            service: endpoint.service.clone(),
+            network: endpoint.network.clone(),
+            v4: network.v4(endpoint.offset),
+            v6: network.v6(endpoint.offset).map(IpAddr::V6),
             modes,
-            mapped: e
+            mapped: endpoint
                 .mapped_ports()
                 .map(|(_, port)| Port::new(port.proto, port.target))
                 .collect(),
         };
-        Some((e.guard_number(id), local))
-    };
-    endpoints.iter().filter_map(local).collect()
+        locals.insert(endpoint.guard_number(id), local);
+    }
+    locals
 }
 
-/// The endpoints that may reach nothing outside. Their queries for foreign names would be a way out.
+/// Returns the endpoints that may reach nothing outside the cluster. Their DNS queries must not be forwarded either,
+/// since those could carry data out.
 pub(super) fn shut_in(intent: &Intent, locals: &BTreeMap<u64, Local>) -> BTreeSet<u64> {
     let rules = std::cell::LazyCell::new(|| RuleSet::new(intent));
     let closed = locals

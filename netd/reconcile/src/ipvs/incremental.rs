@@ -1,4 +1,8 @@
-//! The short ways of a pass, for changes of endpoints, services, members and blocks.
+//! Incremental updates of the IPVS data path, for changes of endpoints, services, members and address blocks.
+//!
+//! They build on what the last clean pass wrote, and read little or nothing from the kernel. Each `follow_` method
+//! gives up if the change is too broad or a write fails. The caller then does a full pass, which repeats the write
+//! and reports the error. A sandbox is the namespace that holds one network's IPVS table and rules.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -8,7 +12,7 @@ use mesh::ipvs::{IpvsTable, Lowered, lower};
 use model::{Intent, Vni};
 use overlay::{ChangedEndpoints, DesiredOverlay};
 
-use super::{Balanced, CleanPass, Ipvs, SandboxHandles};
+use super::{AppliedServices, CleanPass, Ipvs, SandboxHandles};
 use crate::{
     desired::{self, HostFacts, ViewInputs},
     error::KernelError,
@@ -18,7 +22,7 @@ use crate::{
 };
 
 impl Ipvs {
-    /// Returns the overlay that the kernel holds afterwards, or `None` if its objects must be read.
+    /// Updates devices and routes. Returns the overlay that the kernel holds afterwards, or `None` for a full pass.
     ///
     /// The overlay in `last` gets the changed endpoints too, which the rules do not depend on.
     pub(super) fn follow_overlay(
@@ -32,26 +36,37 @@ impl Ipvs {
             return None;
         }
         outcome.attached.clone_from(&last.view.host.ifindex);
-        let whole = (!now.has_same_overlay(&last.view))
-            .then(|| desired::desired_overlay(pass.intent, pass.facts, &pass.host, pass.endpoints));
-        let changed = last.overlay.changed_endpoints(&last.view, now, whole.as_ref());
+
+        let rebuilt = if now.has_same_overlay(&last.view) {
+            None
+        } else {
+            Some(desired::desired_overlay(
+                pass.intent,
+                pass.facts,
+                &pass.host,
+                pass.endpoints,
+            ))
+        };
+        let changed = last.overlay.changed_endpoints(&last.view, now, rebuilt.as_ref());
         last.overlay.confirm_gone(&changed, outcome)?;
         if !changed.is_empty() {
             self.follow_endpoints(&mut last.overlay, &changed, pass, outcome)?;
         }
+
         let mut desired = last.overlay.desired.clone();
-        if let Some(whole) = whole {
-            let plan = overlay::plan_growth(&desired, &whole, |part| self.overlay_kind().want(part))?;
+        if let Some(rebuilt) = rebuilt {
+            let plan = overlay::plan_growth(&desired, &rebuilt, |part| self.overlay_kind().want(part))?;
             if !fabric::apply_unread(&plan, pass.namespaces) {
                 return None;
             }
             outcome.writes += plan.steps.len() as u64;
             if let Some(flows) = &mut self.flows {
-                let shortcuts = overlay::ipvs::shortcuts(&whole, &last.overlay.devices, &self.netns_dir);
+                let shortcuts = overlay::ipvs::shortcuts(&rebuilt, &last.overlay.devices, &self.netns_dir);
                 outcome.writes += flows.set_shortcuts(&shortcuts).ok()? as u64;
             }
-            desired = Arc::new(whole);
+            desired = Arc::new(rebuilt);
         }
+
         Some(HeldOverlay {
             desired,
             devices: std::mem::take(&mut last.overlay.devices),
@@ -59,22 +74,24 @@ impl Ipvs {
         })
     }
 
+    /// Attaches and detaches the `changed` endpoints, and updates their entries in the flow program.
     fn follow_endpoints(
         &mut self,
-        held: &mut HeldOverlay,
+        applied: &mut HeldOverlay,
         changed: &ChangedEndpoints,
         pass: &mut PassInputs<'_>,
         outcome: &mut PassOutcome,
     ) -> Option<()> {
         let mut endpoints = changed
             .iter()
-            .filter_map(|(id, now)| now.as_ref().or(held.desired.endpoints.get(id)));
-        // The host's rules name such an endpoint.
+            .filter_map(|(id, now)| now.as_ref().or(applied.desired.endpoints.get(id)));
+        // An endpoint that may reach link-local addresses appears in the host's rules, which are not updated here.
         if endpoints.any(|endpoint| !endpoint.open_link_local.is_empty()) {
             return None;
         }
-        let [before, after] = held.follow(changed, self.overlay_kind(), pass, outcome, |held, part| {
-            overlay::ipvs::shortcuts_of_part(&held.desired, part, &held.devices, &self.netns_dir)
+
+        let [before, after] = applied.follow(changed, self.overlay_kind(), pass, outcome, |applied, part| {
+            overlay::ipvs::shortcuts_of_part(&applied.desired, part, &applied.devices, &self.netns_dir)
         })?;
         outcome.writes += self.flows.as_mut()?.replace_shortcuts(&before, &after).ok()?;
         Some(())
@@ -96,22 +113,26 @@ impl Ipvs {
         facts: &Arc<Facts>,
         outcome: &mut PassOutcome,
     ) -> bool {
-        let last = self
-            .last_clean
-            .as_ref()
-            .filter(|last| self.is_cached(&last.sandboxes_present));
-        if let Some((desired, balanced)) = last.map(|last| last.overlay.desired.clone()).zip(self.balanced.take()) {
-            let now = balanced.mesh.view().with(intent, facts);
-            self.balanced = self
-                .follow_services(balanced, &now, &desired, &desired, outcome)
-                .filter(|_| outcome.problems.is_empty());
+        let Some(services) = self.services.take() else {
+            return false;
+        };
+        let Some(last) = &self.last_clean else { return false };
+        if !self.is_cached(&last.sandboxes_present) {
+            return false;
         }
-        self.balanced.is_some()
+
+        let desired = last.overlay.desired.clone();
+        let now = services.mesh.view().with(intent, facts);
+        let updated = self.follow_services(services, &now, &desired, &desired, outcome);
+        if outcome.problems.is_empty() {
+            self.services = updated;
+        }
+        self.services.is_some()
     }
 
     /// Whether all tables and rules are known, and none had to be adapted to the kernel.
     pub(super) fn is_cached(&self, sandboxes: &BTreeSet<Vni>) -> bool {
-        let is_cached = |n: &SandboxHandles| n.table.is_some() && n.filter.installed.is_some();
+        let is_cached = |handles: &SandboxHandles| handles.table.is_some() && handles.filter.installed.is_some();
         self.host.installed.is_some()
             && sandboxes
                 .iter()
@@ -121,20 +142,22 @@ impl Ipvs {
     }
 
     /// Writes the changed services, and the rules if they or the overlay have changed. Returns `None` if all must be
-    /// planned. That repeats a failed write of rules, and reports it.
+    /// planned. `last` and `desired` are the overlays before and after the change.
     pub(super) fn follow_services(
         &mut self,
-        Balanced { mut mesh, mut outline }: Balanced,
+        AppliedServices { mut mesh, mut outline }: AppliedServices,
         now: &ViewInputs,
         last: &Arc<DesiredOverlay>,
         desired: &Arc<DesiredOverlay>,
         outcome: &mut PassOutcome,
-    ) -> Option<Balanced> {
+    ) -> Option<AppliedServices> {
         let change = mesh.follow(now)?;
-        let (mut before, mut after) = (lower(&change.before), lower(&change.after));
+        let mut before = lower(&change.before);
+        let mut after = lower(&change.after);
         for sandbox in before.networks.values_mut().chain(after.networks.values_mut()) {
             self.adapt_to_kernel(&mut sandbox.table);
         }
+
         let changes_rules = !before.differs_in_backends_alone(&after);
         if !self.missing_schedulers.is_empty() || (changes_rules && change.after.has_sctp()) {
             return None;
@@ -143,6 +166,7 @@ impl Ipvs {
             outline = outline.replace(&before, &after)?;
         }
         self.apply_changed_tables(before, after, outcome);
+
         let is_same_overlay = last == desired;
         if changes_rules || !(is_same_overlay || last.differs_in_remotes_alone(desired)) {
             self.apply_targets(&outline, Extent::All, outcome);
@@ -150,9 +174,10 @@ impl Ipvs {
         } else if !is_same_overlay {
             outcome.writes += self.apply_members(desired).ok()?;
         }
-        Some(Balanced { mesh, outline })
+        Some(AppliedServices { mesh, outline })
     }
 
+    /// Replaces the virtual servers of `before` with those of `after`. A failure drops the sandbox's cached table.
     fn apply_changed_tables(&mut self, mut before: Lowered, mut after: Lowered, outcome: &mut PassOutcome) {
         for vni in BTreeSet::from_iter(before.networks.keys().chain(after.networks.keys()).copied()) {
             let Some(network) = self.networks.get_mut(&vni) else {
@@ -161,8 +186,9 @@ impl Ipvs {
             let Some(mut cached) = network.table.take() else {
                 continue;
             };
+
             let [old, new] = [&mut before, &mut after].map(|part| IpvsTable {
-                // They belong to all services of the sandbox.
+                // Timeouts depend on all services of the sandbox, so a partial update keeps them.
                 timeouts: cached.timeouts,
                 ..part.networks.remove(&vni).unwrap_or_default().table_after(&cached)
             });
@@ -176,7 +202,7 @@ impl Ipvs {
         }
     }
 
-    /// Returns the number of writes.
+    /// Updates the packet filters of the sandboxes and the host. Returns the number of writes.
     fn apply_rules(
         &mut self,
         outline: &Lowered,

@@ -18,8 +18,8 @@ use model::{Map, Name, intent::Service};
 pub(crate) use tasks::TaskReservedPorts;
 
 const RESERVED_PORTS: &str = "net/ipv4/ip_local_reserved_ports";
-/// Follows the saved ports. Releases before 0.4 skip it as an entry that is no port.
-const BOOT: &str = ",boot=";
+/// Separates the saved ports from the boot id in the file. Releases before 0.4 skip it as an entry that is no port.
+const BOOT_ID_PREFIX: &str = ",boot=";
 const EPHEMERAL_RANGE: &str = "net/ipv4/ip_local_port_range";
 
 /// The set of published port numbers, updated incrementally.
@@ -39,14 +39,15 @@ impl PublishedPortNumbers {
             let published = service.map(Service::published).unwrap_or_default();
             published.places().map(|place| (place.first, place.last)).collect()
         };
+
         let mut changed = false;
-        for (_, was, is) in before.diff(services) {
-            for port in ports(is) {
+        for (_, old, new) in before.diff(services) {
+            for port in ports(new) {
                 let publishers = self.publishers.entry(port).or_default();
                 changed |= *publishers == 0;
                 *publishers += 1;
             }
-            for port in ports(was) {
+            for port in ports(old) {
                 if let Some(publishers) = self.publishers.get_mut(&port) {
                     *publishers -= 1;
                     if *publishers == 0 {
@@ -56,6 +57,7 @@ impl PublishedPortNumbers {
                 }
             }
         }
+
         if changed {
             self.ports = self.publishers.keys().map(|(first, last)| *first..=*last).collect();
         }
@@ -76,7 +78,7 @@ impl ReservedPorts {
         let file = state_dir.join("reserved-ports");
         let boot = kernel::netns::boot_id().unwrap_or_default();
         let ours = std::fs::read_to_string(&file)
-            .map(|t| saved_ports(&t, &boot))
+            .map(|text| saved_ports(&text, &boot))
             .unwrap_or_default();
         ReservedPorts { file, ours, boot }
     }
@@ -95,17 +97,19 @@ impl ReservedPorts {
         if wanted.is_empty() && self.ours.is_empty() {
             return Ok(0);
         }
-        let now = parse_ports(&sysctl::read(RESERVED_PORTS)?.unwrap_or_default());
-        let (list, ours) = merge(&now, &self.ours, &wanted);
+
+        let current = parse_ports(&sysctl::read(RESERVED_PORTS)?.unwrap_or_default());
+        let (list, ours) = merge(&current, &self.ours, &wanted);
         if ours != self.ours {
             // Record our entries before writing the sysctl, so that a crash in between never removes the operator's.
-            let text = format_ports(&ours) + BOOT + &self.boot;
+            let text = format_ports(&ours) + BOOT_ID_PREFIX + &self.boot;
             if let Err(e) = netd_config::write_atomic(&self.file, text.as_bytes(), 0o600) {
                 tracing::warn!("{}: {e}", self.file.display());
             }
             self.ours = ours;
         }
-        if list == now {
+
+        if list == current {
             Ok(0)
         } else {
             Ok(u64::from(sysctl::set(RESERVED_PORTS, &format_ports(&list))?))
@@ -113,10 +117,10 @@ impl ReservedPorts {
     }
 }
 
-/// After a reboot the kernel has only the operator's entries.
+/// Parses the saved file. One from an earlier boot counts as empty, since a reboot clears netd's entries.
 fn saved_ports(text: &str, boot: &str) -> PortSet {
-    match text.split_once(BOOT) {
-        Some((_, then)) if then != boot => PortSet::default(),
+    match text.split_once(BOOT_ID_PREFIX) {
+        Some((_, saved_boot)) if saved_boot != boot => PortSet::default(),
         _ => parse_ports(text),
     }
 }
@@ -124,7 +128,7 @@ fn saved_ports(text: &str, boot: &str) -> PortSet {
 /// The ephemeral port range of the calling thread's namespace.
 fn ephemeral_range() -> Result<Option<RangeInclusive<u16>>, SysctlError> {
     let text = sysctl::read(EPHEMERAL_RANGE)?.unwrap_or_default();
-    let mut ends = text.split_whitespace().filter_map(|n| n.parse::<u16>().ok());
+    let mut ends = text.split_whitespace().filter_map(|port| port.parse::<u16>().ok());
     Ok(ends.next().zip(ends.next()).map(|(low, high)| low..=high))
 }
 
@@ -139,23 +143,29 @@ fn reservable(published: &PortSet, ephemeral: &RangeInclusive<u16>) -> PortSet {
 }
 
 /// Returns the list to write and our share of it. An entry that someone else added never becomes ours.
-fn merge(now: &PortSet, ours: &PortSet, wanted: &PortSet) -> (PortSet, PortSet) {
-    let foreign = now.difference(ours);
+fn merge(current: &PortSet, ours: &PortSet, wanted: &PortSet) -> (PortSet, PortSet) {
+    let foreign = current.difference(ours);
     let ours = wanted.difference(&foreign);
     (foreign.union(&ours), ours)
 }
 
-/// `80,443,8000-8010`, as the kernel prints it.
+/// Parses a list such as `80,443,8000-8010`, as the kernel prints it.
 fn parse_ports(text: &str) -> PortSet {
     let range = |part: &str| -> Option<RangeInclusive<u16>> {
-        let (a, b) = part.split_once('-').unwrap_or((part, part));
-        Some(a.trim().parse().ok()?..=b.trim().parse().ok()?)
+        let (first, last) = part.split_once('-').unwrap_or((part, part));
+        Some(first.trim().parse().ok()?..=last.trim().parse().ok()?)
     };
     text.split(',').filter_map(range).collect()
 }
 
 fn format_ports(ports: &PortSet) -> String {
-    let text = |(a, b): (u16, u16)| if a == b { a.to_string() } else { format!("{a}-{b}") };
+    let text = |(first, last): (u16, u16)| {
+        if first == last {
+            first.to_string()
+        } else {
+            format!("{first}-{last}")
+        }
+    };
     let text: Vec<String> = ports.ranges().map(RangeInclusive::into_inner).map(text).collect();
     text.join(",") + "\n"
 }

@@ -1,4 +1,6 @@
-//! Reserves published ports in each task's namespace.
+//! Reserves published ports in each task's network namespace, as the parent module does for the host.
+//!
+//! Entering a namespace is expensive, so the state of each is cached, and only those that need a change are entered.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,12 +31,21 @@ pub(crate) struct TaskReservedPorts {
     followed: Option<(PortSet, EndpointSnapshot)>,
 }
 
+/// What a namespace was last synced with.
 #[derive(Debug)]
 struct TaskNamespace {
     /// Host-side indices of the task's veths. They reveal a namespace that was recreated under the same path.
     devices: BTreeSet<u32>,
+    /// Its ephemeral ports.
     range: Option<RangeInclusive<u16>>,
     wanted: PortSet,
+}
+
+/// The planned update of one namespace.
+struct Update {
+    /// The new value of the sysctl. `None` if it is right already.
+    list: Option<PortSet>,
+    synced: TaskNamespace,
 }
 
 impl TaskReservedPorts {
@@ -74,21 +85,25 @@ impl TaskReservedPorts {
         let last = self.followed.take().filter(|(ports, _)| ports == published);
         let scope = last.map_or(Scope::All, |(_, last)| now.changed_since(&last, |_, _| false));
         let mut tasks: BTreeMap<&Path, BTreeSet<u32>> = BTreeMap::new();
-        for (id, e) in scope.select(endpoints) {
-            tasks.entry(&e.netns).or_default().extend(attached.get(id));
+        for (id, endpoint) in scope.select(endpoints) {
+            tasks.entry(&endpoint.netns).or_default().extend(attached.get(id));
         }
-        let known = problems.len();
+
+        let earlier_problems = problems.len();
         let writes = if scope.is_empty() {
             0
         } else {
             self.sync(published, &scope, &tasks, problems)
         };
-        self.followed = (problems.len() == known).then(|| (published.clone(), now));
+        if problems.len() == earlier_problems {
+            self.followed = Some((published.clone(), now));
+        }
         writes
     }
 
-    /// Reserves these ports in every task of `scope` and keeps other entries. `tasks` maps each of its namespaces to the
-    /// host-side indices of the veths. Enters only namespaces that need a change. Returns the number of writes.
+    /// Reserves these ports in every task of `scope` and keeps other entries. `tasks` maps each of its namespaces
+    /// to the host-side indices of the veths. Enters only namespaces that need a change. Returns the number of
+    /// writes.
     pub(crate) fn sync(
         &mut self,
         published: &PortSet,
@@ -100,45 +115,22 @@ impl TaskReservedPorts {
         let stays = |path: &Path| !scope.contains(path) || tasks.contains_key(path);
         let mut writes = self.release_detached(stays, problems);
         scope.retain(&mut self.synced, stays);
-        let published_in = |range: &Option<RangeInclusive<u16>>| -> PortSet {
-            let within = |r: &RangeInclusive<u16>| reservable(published, r);
-            range.as_ref().map(within).unwrap_or_default()
-        };
-        let mut due = Vec::new();
+
+        let mut updates = Vec::new();
         for (path, devices) in tasks.iter().filter(|(_, devices)| !devices.is_empty()) {
-            let is_done =
-                |synced: &TaskNamespace| synced.devices == *devices && synced.wanted == published_in(&synced.range);
-            if self.synced.get(*path).is_some_and(is_done) {
-                continue;
+            match self.plan_update(path, devices, published) {
+                Ok(Some(update)) => updates.push((*path, update)),
+                Ok(None) => {}
+                Err(e) => problems.push(format!("{}: {}", path.display(), chain(&e))),
             }
-            let (range, now) = match in_namespace(path, || Ok((ephemeral_range()?, sysctl::read(RESERVED_PORTS)?))) {
-                Ok(Some(read)) => read,
-                Ok(None) => continue,
-                Err(e) => {
-                    problems.push(format!("{}: {}", path.display(), chain(&e)));
-                    continue;
-                }
-            };
-            let wanted = published_in(&range);
-            let now = parse_ports(&now.unwrap_or_default());
-            let (list, ours) = merge(&now, self.ours.get(*path).unwrap_or(&PortSet::default()), &wanted);
-            if ours.is_empty() {
-                self.ours.remove(*path);
-            } else {
-                self.ours.insert(path.to_path_buf(), ours);
-            }
-            let synced = TaskNamespace {
-                devices: devices.clone(),
-                range,
-                wanted,
-            };
-            due.push((*path, (list != now).then_some(list), synced));
         }
+
         // Record our entries before writing the sysctls, so that a crash in between never removes anyone else's.
         if self.ours != before {
             self.save();
         }
-        for (path, list, synced) in due {
+
+        for (path, Update { list, synced }) in updates {
             let written = match list {
                 Some(list) => in_namespace(path, || sysctl::set(RESERVED_PORTS, &format_ports(&list))),
                 None => Ok(None),
@@ -154,6 +146,48 @@ impl TaskReservedPorts {
         writes
     }
 
+    /// Reads one namespace, and notes in `ours` which entries netd will own there. Returns `None` if the namespace is
+    /// gone, or known to be up to date.
+    fn plan_update(
+        &mut self,
+        path: &Path,
+        devices: &BTreeSet<u32>,
+        published: &PortSet,
+    ) -> Result<Option<Update>, KernelError> {
+        let wanted_in = |range: &Option<RangeInclusive<u16>>| match range {
+            Some(range) => reservable(published, range),
+            None => PortSet::default(),
+        };
+        if let Some(synced) = self.synced.get(path)
+            && synced.devices == *devices
+            && synced.wanted == wanted_in(&synced.range)
+        {
+            return Ok(None);
+        }
+
+        let sysctls = in_namespace(path, || Ok((ephemeral_range()?, sysctl::read(RESERVED_PORTS)?)))?;
+        let Some((range, current)) = sysctls else {
+            return Ok(None);
+        };
+        let wanted = wanted_in(&range);
+        let current = parse_ports(&current.unwrap_or_default());
+        let (list, ours) = merge(&current, self.ours.get(path).unwrap_or(&PortSet::default()), &wanted);
+        if ours.is_empty() {
+            self.ours.remove(path);
+        } else {
+            self.ours.insert(path.to_path_buf(), ours);
+        }
+
+        Ok(Some(Update {
+            list: (list != current).then_some(list),
+            synced: TaskNamespace {
+                devices: devices.clone(),
+                range,
+                wanted,
+            },
+        }))
+    }
+
     /// Removes our entries from detached namespaces that still exist.
     fn release_detached(&mut self, stays: impl Fn(&Path) -> bool, problems: &mut Vec<String>) -> u64 {
         let mut writes = 0;
@@ -162,8 +196,8 @@ impl TaskReservedPorts {
                 return true;
             }
             let released = in_namespace(path, || {
-                let now = parse_ports(&sysctl::read(RESERVED_PORTS)?.unwrap_or_default());
-                let (list, _) = merge(&now, ours, &PortSet::default());
+                let current = parse_ports(&sysctl::read(RESERVED_PORTS)?.unwrap_or_default());
+                let (list, _) = merge(&current, ours, &PortSet::default());
                 sysctl::set(RESERVED_PORTS, &format_ports(&list))
             });
             match &released {

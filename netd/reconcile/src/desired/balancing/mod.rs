@@ -1,4 +1,8 @@
-//! Derives this node's desired load-balancing state from the view.
+//! Derives this node's desired load-balancing state (the mesh) from the intent and the gossiped facts.
+//!
+//! Each service is built in two stages. A [`Draft`] collects its backends one by one, from the endpoint rows that
+//! nodes gossip and from this node's own endpoints. Finishing it applies the rules that compare backends with each
+//! other. `MeshFollower` keeps the drafts between passes, so that it can replace a single backend.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,11 +44,13 @@ pub fn desired_mesh(
     inputs.finish_all(inputs.drafts(None))
 }
 
+/// Everything that the mesh is derived from.
 #[derive(Clone, Copy)]
 pub(super) struct MeshInputs<'a> {
     pub intent: &'a Intent,
     pub facts: &'a Facts,
     pub host: &'a HostFacts,
+    /// The endpoints of this node.
     pub own: &'a Map<EndpointId, Endpoint>,
 }
 
@@ -52,6 +58,7 @@ pub(super) struct MeshInputs<'a> {
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Draft {
     service: mesh::MeshService,
+    /// The backends that listen on no port at all.
     not_listening: BTreeSet<BackendId>,
     prefer: Vec<Locality>,
 }
@@ -60,6 +67,7 @@ pub(super) struct Draft {
 pub(super) type Drafts = BTreeMap<u32, Draft>;
 
 impl Draft {
+    /// Removes a backend and everything that is recorded about it.
     pub(super) fn remove(&mut self, id: &BackendId) {
         self.service.backends.remove(id);
         self.service.others.remove(id);
@@ -67,10 +75,11 @@ impl Draft {
         self.not_listening.remove(id);
     }
 
+    /// Applies the rules that depend on the whole set of backends.
     fn finish(self, intent: &Intent, me: NodeId) -> mesh::MeshService {
         let mut service = self.service;
         drain_not_listening(&mut service, &self.not_listening);
-        open_unheard_ports(&mut service);
+        open_ports_without_listener(&mut service);
         if !self.prefer.is_empty() {
             let nodes = service.backends.keys().map(|id| id.node);
             service.distances = nodes
@@ -82,160 +91,182 @@ impl Draft {
 }
 
 impl<'a> MeshInputs<'a> {
-    /// `None` selects all services.
-    pub(super) fn drafts(self, only: Option<&ServiceSelection>) -> Drafts {
+    /// Builds the drafts of the selected services. `None` selects all.
+    pub(super) fn drafts(self, selection: Option<&ServiceSelection>) -> Drafts {
         let MeshInputs { intent, facts, .. } = self;
-        let empty = |service: &Service| (service.index, self.without_backends(service));
-        let mut drafts: Drafts = match only {
-            None => intent.services.values().map(empty).collect(),
-            Some(only) => only
-                .services
-                .iter()
-                .filter_map(|name| intent.services.get(name))
-                .map(empty)
-                .collect(),
-        };
-        match only {
-            None => endpoints(intent, facts).for_each(|e| self.add_row(&mut drafts, e)),
-            Some(only) => endpoints_at(intent, facts, &only.rows).for_each(|e| self.add_row(&mut drafts, e)),
+        let mut drafts = Drafts::new();
+        match selection {
+            None => {
+                for service in intent.services.values() {
+                    drafts.insert(service.index, self.empty_draft(service));
+                }
+                for endpoint in endpoints(intent, facts) {
+                    self.add_row(&mut drafts, endpoint);
+                }
+            }
+            Some(selection) => {
+                for service in selection.services.iter().filter_map(|name| intent.services.get(name)) {
+                    drafts.insert(service.index, self.empty_draft(service));
+                }
+                for endpoint in endpoints_at(intent, facts, &selection.rows) {
+                    self.add_row(&mut drafts, endpoint);
+                }
+            }
         }
-        let is_selected =
-            |e: &Endpoint| only.is_none_or(|only| e.service.as_ref().is_some_and(|name| only.services.contains(name)));
-        self.own
-            .iter()
-            .filter(|(_, e)| is_selected(e))
-            .for_each(|(id, e)| self.add_own(&mut drafts, id, e));
+
+        for (id, endpoint) in self.own {
+            let Some(service) = &endpoint.service else { continue };
+            if selection.is_none_or(|selection| selection.services.contains(service)) {
+                self.add_local_endpoint(&mut drafts, id, endpoint);
+            }
+        }
         drafts
     }
 
-    fn without_backends(self, service: &Service) -> Draft {
-        let vips = || {
-            let known = |(net, vip): (_, &Vip)| Some((self.intent.networks.get(net)?, *vip));
-            service.vips.iter().filter_map(known)
+    /// Builds a draft with the service's VIPs and ports, but no backends.
+    fn empty_draft(self, service: &Service) -> Draft {
+        let ranges = &service.spec.fields.port_ranges;
+        let mut wanted = mesh::MeshService {
+            traffic: service.spec.traffic.clone(),
+            ports: service.ports.values().map(|port| mesh_port(port, self.host)).collect(),
+            ranges: ranges.iter().map(|range| mesh_range(range, self.host)).collect(),
+            ..mesh::MeshService::default()
         };
-        let ranges = service.spec.fields.port_ranges.iter();
+
+        for (name, vip) in &service.vips {
+            let Some(network) = self.intent.networks.get(name) else {
+                continue;
+            };
+            wanted.vips.insert(network.vni, *vip);
+            if let Some(offset) = network.offset(vip.v4) {
+                wanted.vip_marks.insert(network.vni, offset);
+            }
+            if !service.spec.fields.prefer.is_empty()
+                && let Some(mark) = udp_mark(network, *vip)
+            {
+                wanted.udp_marks.insert(network.vni, mark);
+            }
+        }
+
         Draft {
-            service: mesh::MeshService {
-                vips: vips().map(|(net, vip)| (net.vni, vip)).collect(),
-                vip_marks: vips()
-                    .filter_map(|(net, vip)| Some((net.vni, net.offset(vip.v4)?)))
-                    .collect(),
-                udp_marks: vips()
-                    .filter(|_| !service.spec.fields.prefer.is_empty())
-                    .filter_map(|(net, vip)| Some((net.vni, udp_mark(net, vip)?)))
-                    .collect(),
-                traffic: service.spec.traffic.clone(),
-                ports: service.ports.values().map(|p| mesh_port(p, self.host)).collect(),
-                ranges: ranges.map(|range| mesh_range(range, self.host)).collect(),
-                ..mesh::MeshService::default()
-            },
+            service: wanted,
             not_listening: BTreeSet::new(),
             prefer: service.spec.fields.prefer.clone(),
         }
     }
 
+    /// Looks up a service and its draft by name.
     pub(super) fn find<'d>(self, drafts: &'d mut Drafts, name: Option<&Name>) -> Option<(&'a Service, &'d mut Draft)> {
         let service = self.intent.services.get(name?)?;
         Some((service, drafts.get_mut(&service.index)?))
     }
 
-    pub(super) fn add_row(self, drafts: &mut Drafts, e: EndpointFact<'_>) {
+    /// Adds a gossiped endpoint as a backend of its service, unless it is starting, unusable or unreachable.
+    pub(super) fn add_row(self, drafts: &mut Drafts, endpoint: EndpointFact<'_>) {
         let MeshInputs {
             intent,
             facts,
             host,
             own,
         } = self;
-        let Some((service, draft)) = self.find(drafts, e.row.service.as_ref()) else {
+        let Some((service, draft)) = self.find(drafts, endpoint.row.service.as_ref()) else {
             return;
         };
-        if host.unused_networks.contains(&e.row.vni)
-            && draft.service.ports.is_empty()
-            && draft.service.ranges.is_empty()
-        {
+
+        // Without local clients, only a published port can lead to the backend.
+        let is_published = !draft.service.ports.is_empty() || !draft.service.ranges.is_empty();
+        let is_needed = is_published || !host.unused_networks.contains(&endpoint.row.vni);
+        if !is_needed || !is_usable(facts, endpoint) {
             return;
         }
-        let state = match e.row.state {
-            _ if !is_usable(facts, e) => return,
+
+        let state = match endpoint.row.state {
             EndpointState::Starting => return,
             // Local state overrides a row from before a restart.
-            EndpointState::Ready if e.node == host.me && !own.get(e.id).is_some_and(|o| o.serves(intent)) => {
+            EndpointState::Ready
+                if endpoint.node == host.me && !own.get(endpoint.id).is_some_and(|local| local.serves(intent)) =>
+            {
                 BackendState::Draining
             }
-            EndpointState::Ready if e.row.extras.weight.get() > 0 => BackendState::Active,
+            EndpointState::Ready if endpoint.row.extras.weight.get() > 0 => BackendState::Active,
             EndpointState::Ready | EndpointState::Draining => BackendState::Draining,
         };
-        let Some(location) = backend_location(intent, facts, host, e) else {
+        let Some(location) = backend_location(intent, facts, host, endpoint) else {
             return;
         };
+
         let backend = Backend {
-            vni: e.row.vni,
-            v4: e.row.v4,
-            v6: e.row.v6,
-            mac: e.row.mac,
+            vni: endpoint.row.vni,
+            v4: endpoint.row.v4,
+            v6: endpoint.row.v6,
+            mac: endpoint.row.mac,
             location,
-            slot: e.row.slot,
+            slot: endpoint.row.slot,
             state,
-            weight: node_weight(intent, e.node),
-            endpoint_weight: e.row.extras.weight.get(),
+            weight: node_weight(intent, endpoint.node),
+            endpoint_weight: endpoint.row.extras.weight.get(),
         };
         let id = BackendId {
-            node: e.node,
-            endpoint: e.id.clone(),
+            node: endpoint.node,
+            endpoint: endpoint.id.clone(),
         };
-        if e.node != host.me {
-            let listens = |port| listens(&e.row.listening, port);
+
+        if endpoint.node != host.me {
+            let listens = |port| listens(&endpoint.row.listening, port);
             set_target_ports(
                 &mut draft.service,
                 &id,
                 service,
                 host,
-                |p| target_there(service, e.row, p),
+                |port| target_there(service, endpoint.row, port),
                 listens,
             );
-            if e.row.listening.is_empty() {
+            if endpoint.row.listening.is_empty() {
                 draft.not_listening.insert(id.clone());
             }
         }
         draft.service.backends.insert(id, backend);
     }
 
-    fn add_own(self, drafts: &mut Drafts, id: &EndpointId, e: &Endpoint) {
+    /// Adds an attached endpoint of this node. It gets no new connections unless its row has made it active.
+    fn add_local_endpoint(self, drafts: &mut Drafts, id: &EndpointId, endpoint: &Endpoint) {
         let MeshInputs { intent, host, .. } = self;
-        let (Some((service, draft)), Some((_, network)), Some(ifindex)) = (
-            self.find(drafts, e.service.as_ref()),
-            intent.network_by_vni(e.vni),
-            host.ifindex.get(id),
-        ) else {
+        let Some((service, draft)) = self.find(drafts, endpoint.service.as_ref()) else {
             return;
         };
+        let Some((_, network)) = intent.network_by_vni(endpoint.vni) else {
+            return;
+        };
+        let Some(ifindex) = host.ifindex.get(id) else { return };
+
         let key = BackendId {
             node: host.me,
             endpoint: id.clone(),
         };
         // For our own endpoints, local state overrides the row.
-        let listens = |port| e.listening.contains(&port);
+        let listens = |port| endpoint.listening.contains(&port);
         set_target_ports(
             &mut draft.service,
             &key,
             service,
             host,
-            |p| e.target(service, p),
+            |port| endpoint.target(service, port),
             listens,
         );
-        if e.listening.is_empty() {
+        if endpoint.listening.is_empty() {
             draft.not_listening.insert(key.clone());
         }
+
         draft.service.backends.entry(key).or_insert_with(|| Backend {
-            vni: e.vni,
-            v4: Some(network.v4(e.offset)),
-            v6: network.v6(e.offset),
-            mac: endpoint_mac(network, e.offset),
+            vni: endpoint.vni,
+            v4: Some(network.v4(endpoint.offset)),
+            v6: network.v6(endpoint.offset),
+            mac: endpoint_mac(network, endpoint.offset),
             location: BackendLocation::Local { ifindex: *ifindex },
-            slot: e.slot,
+            slot: endpoint.slot,
             state: BackendState::Draining,
             weight: node_weight(intent, host.me),
-            endpoint_weight: e.extras.weight.get(),
+            endpoint_weight: endpoint.extras.weight.get(),
         });
     }
 
@@ -246,6 +277,7 @@ impl<'a> MeshInputs<'a> {
         mesh
     }
 
+    /// Finishes these drafts alone. `early` is the result of [`some_translate_early`].
     pub(super) fn finish(self, drafts: Drafts, early: bool) -> mesh::DesiredMesh {
         let MeshInputs { intent, host, .. } = self;
         let prefixes = host.local_routes.keys().copied();
@@ -266,7 +298,8 @@ impl<'a> MeshInputs<'a> {
     }
 }
 
-/// Counts down from the last mark of VIPs. `None` in a network so large that another VIP may have that mark.
+/// Chooses a second IPVS mark for a VIP's UDP traffic, counting down from the last mark of VIPs. Returns `None` in
+/// a network so large that another VIP may have that mark.
 fn udp_mark(network: &Network, vip: Vip) -> Option<u32> {
     let mark = (mesh::ipvs::VIP_MARKS - 1).checked_sub(network.offset(vip.v4)?)?;
     (mark / BLOCK >= network.block_numbers().end).then_some(mark)
@@ -274,34 +307,39 @@ fn udp_mark(network: &Network, vip: Vip) -> Option<u32> {
 
 /// A node's balancing weight, from its label.
 fn node_weight(intent: &Intent, node: NodeId) -> u16 {
-    let label = intent.nodes.get(&node).and_then(|n| n.labels.get(Lb::WEIGHT));
+    let label = intent.nodes.get(&node).and_then(|node| node.labels.get(Lb::WEIGHT));
     label.and_then(|text| text.parse().ok()).unwrap_or(1)
 }
 
 /// Keeps new connections from backends that listen nowhere, if others in the service do listen. Without a published
 /// port, that is the only sign that they are still starting.
 fn drain_not_listening(service: &mut mesh::MeshService, not_listening: &BTreeSet<BackendId>) {
-    let listens = |(id, b): (&BackendId, &Backend)| b.state == BackendState::Active && !not_listening.contains(id);
+    let listens =
+        |(id, backend): (&BackendId, &Backend)| backend.state == BackendState::Active && !not_listening.contains(id);
     if service.backends.iter().any(listens) {
-        let not_listening = service.backends.iter_mut().filter(|(id, _)| not_listening.contains(id));
-        not_listening.for_each(|(_, b)| b.state = BackendState::Draining);
+        for (id, backend) in &mut service.backends {
+            if not_listening.contains(id) {
+                backend.state = BackendState::Draining;
+            }
+        }
     }
 }
 
 /// Leads a port to all active backends if none of them is known to listen there. The news of a listener takes up to a
 /// second, and clients of passive FTP or RTP come sooner. If the port is closed, the task's kernel refuses.
-fn open_unheard_ports(service: &mut mesh::MeshService) {
+fn open_ports_without_listener(service: &mut mesh::MeshService) {
     if service.silent.is_empty() {
         return;
     }
-    let is_heard = |port: &&MeshPort| {
-        let in_reach = |b: &Backend| !port.host || matches!(b.location, BackendLocation::Local { .. });
+
+    let has_listener = |port: &&MeshPort| {
+        let in_reach = |backend: &Backend| !port.host || matches!(backend.location, BackendLocation::Local { .. });
         let mut backends = service.backends.iter();
-        backends.any(|(id, b)| in_reach(b) && service.takes(id, b, port))
+        backends.any(|(id, backend)| in_reach(backend) && service.takes(id, backend, port))
     };
-    let heard: BTreeSet<&MeshPort> = service.ports.iter().filter(is_heard).collect();
+    let with_listener: BTreeSet<&MeshPort> = service.ports.iter().filter(has_listener).collect();
     service.silent.retain(|_, ports| {
-        ports.retain(|port| heard.contains(port));
+        ports.retain(|port| with_listener.contains(port));
         !ports.is_empty()
     });
 }
@@ -318,15 +356,16 @@ fn set_target_ports(
 ) {
     let mut targets = BTreeMap::new();
     let mut silent = BTreeSet::new();
-    for p in service.ports.values() {
-        let at = target(p).unwrap_or(p.spec.target);
-        if at != p.spec.target {
-            targets.insert(mesh_port(p, host), at);
+    for port in service.ports.values() {
+        let target_port = target(port).unwrap_or(port.spec.target);
+        if target_port != port.spec.target {
+            targets.insert(mesh_port(port, host), target_port);
         }
-        if !listens((p.spec.proto, at)) {
-            silent.insert(mesh_port(p, host));
+        if !listens((port.spec.proto, target_port)) {
+            silent.insert(mesh_port(port, host));
         }
     }
+
     if !targets.is_empty() {
         wanted.others.insert(id.clone(), targets);
     }
@@ -358,32 +397,41 @@ fn mesh_range(range: &model::PortRange, host: &HostFacts) -> mesh::MeshRange {
     }
 }
 
-/// `None` stands for all.
+/// Resolves the local addresses that a port is published on. `None` stands for all.
 fn selected_addresses(on: PublishAddress, host: &HostFacts) -> Option<BTreeSet<IpAddr>> {
     match on {
         PublishAddress::All => None,
-        PublishAddress::Address(a) => Some(BTreeSet::from([a])),
-        PublishAddress::Device(d) => {
-            let own = host.devices.get(d.as_str()).into_iter().flatten().copied();
+        PublishAddress::Address(address) => Some(BTreeSet::from([address])),
+        PublishAddress::Device(name) => {
+            let assigned = host.devices.get(name.as_str()).into_iter().flatten().copied();
             // `lo:80` must stay private, although `lo` is the usual device of such routes.
             let routed =
-                routed_addresses(&host.local_routes).filter(|(_, device)| *device == d.as_str() && *device != "lo");
-            Some(own.chain(routed.map(|(address, _)| address)).collect())
+                routed_addresses(&host.local_routes).filter(|(_, device)| *device == name.as_str() && *device != "lo");
+            Some(assigned.chain(routed.map(|(address, _)| address)).collect())
         }
     }
 }
 
 /// Locates an endpoint. Returns `None` if it is unreachable, e.g. because its interface or its node's row is still
 /// missing.
-fn backend_location(intent: &Intent, facts: &Facts, host: &HostFacts, e: EndpointFact<'_>) -> Option<BackendLocation> {
-    if e.node == host.me {
-        return host.ifindex.get(e.id).map(|i| BackendLocation::Local { ifindex: *i });
+fn backend_location(
+    intent: &Intent,
+    facts: &Facts,
+    host: &HostFacts,
+    endpoint: EndpointFact<'_>,
+) -> Option<BackendLocation> {
+    if endpoint.node == host.me {
+        return host
+            .ifindex
+            .get(endpoint.id)
+            .map(|ifindex| BackendLocation::Local { ifindex: *ifindex });
     }
-    let row = node_row(facts, e.node)?;
-    let mut vtep = underlay::tunnel_destination(intent, host, e.node, row).ok()?;
+
+    let row = node_row(facts, endpoint.node)?;
+    let mut vtep = underlay::tunnel_destination(intent, host, endpoint.node, row).ok()?;
     // The lowering must still recognise this node's own address.
     if host.datapath == model::row::Datapath::Ebpf && vtep != host.vtep {
-        vtep = overlay::vtep_in_maps(e.node, vtep).into();
+        vtep = overlay::vtep_in_maps(endpoint.node, vtep).into();
     }
     Some(BackendLocation::Remote {
         vtep,

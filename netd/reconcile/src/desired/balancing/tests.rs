@@ -257,7 +257,7 @@ fn backends_without_a_listener_drain_while_others_listen() {
             silent: silent.iter().map(|n| (backend(*n), [port.clone()].into())).collect(),
             ..mesh::MeshService::default()
         };
-        open_unheard_ports(&mut service);
+        open_ports_without_listener(&mut service);
         Vec::from_iter(service.backends.iter().map(|(id, b)| service.takes(id, b, &port)))
     };
     assert_eq!(takers([Active; 2], &[1]), [false, true]);

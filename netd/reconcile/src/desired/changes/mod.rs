@@ -1,4 +1,7 @@
 //! Finds the differences between two views, so that one changed row does not cost a scan of ten thousand services.
+//!
+//! A view is a snapshot of all that the kernel's desired state depends on. The data paths compare the view of their
+//! last pass with the current one, and choose the smallest update that is certain to be enough.
 
 mod follower;
 #[cfg(test)]
@@ -17,6 +20,7 @@ use super::{HostFacts, balancing::MeshInputs};
 
 pub(crate) use follower::MeshFollower;
 
+/// A snapshot of the cluster and this host. Clones share their data.
 #[derive(Debug, Clone)]
 pub(crate) struct ViewInputs {
     pub intent: Arc<Intent>,
@@ -48,16 +52,17 @@ impl ViewInputs {
     /// Whether `desired_overlay` would certainly return the same as for `before`, except for the endpoints that differ.
     pub(crate) fn has_same_overlay(&self, before: &ViewInputs) -> bool {
         let mut services = before.intent.services.diff(&self.intent.services);
-        self.has_same_topology(before) && services.all(|(_, was, is)| was.map(|s| &s.vips) == is.map(|s| &s.vips))
+        self.has_same_topology(before)
+            && services.all(|(_, old, new)| old.map(|service| &service.vips) == new.map(|service| &service.vips))
     }
 
     /// Like `has_same_overlay`, ignoring services and their VIPs.
     pub(crate) fn has_same_topology(&self, before: &ViewInputs) -> bool {
-        let (a, b) = (&before.intent, &self.intent);
+        let old = &before.intent;
+        let new = &self.intent;
         self.has_same_devices(before)
-            && (a.nodes.same(&b.nodes) || a.nodes.keys().eq(b.nodes.keys()))
-            && a.fields.nodes == b.fields.nodes
-            && b.has_same_address_holders(a)
+            && has_same_members(old, new)
+            && new.has_same_address_holders(old)
             && changed_node_rows(&before.facts, &self.facts).next().is_none()
     }
 
@@ -66,14 +71,20 @@ impl ViewInputs {
         self.has_same_host(before) && self.opens_same_link_local(before)
     }
 
+    /// Whether each service allows its tasks the same link-local addresses as before.
     fn opens_same_link_local(&self, before: &ViewInputs) -> bool {
-        before.intent.services.diff(&self.intent.services).all(|(_, was, is)| {
-            let [was, is] = [was, is].map(|service| service.into_iter().flat_map(|s| &s.spec.fields.allow_link_local));
-            was.eq(is)
+        before.intent.services.diff(&self.intent.services).all(|(_, old, new)| {
+            let old = old
+                .into_iter()
+                .flat_map(|service| &service.spec.fields.allow_link_local);
+            let new = new
+                .into_iter()
+                .flat_map(|service| &service.spec.fields.allow_link_local);
+            old.eq(new)
         })
     }
 
-    /// Whether host and networks are unchanged.
+    /// Whether host and networks are unchanged, apart from the interfaces of endpoints.
     fn has_same_host(&self, before: &ViewInputs) -> bool {
         let stripped = |host: &HostFacts| HostFacts {
             ifindex: Map::new(),
@@ -85,34 +96,49 @@ impl ViewInputs {
 
     /// The services that differ in the log, or in this node's endpoints.
     fn services_changed(&self, before: &ViewInputs) -> BTreeSet<Name> {
-        let mut out = changed_services(&before.intent, &self.intent);
-        for (_, a, b) in before.endpoints.diff(&self.endpoints) {
-            out.extend([a, b].into_iter().flatten().filter_map(|e| e.service.clone()));
+        let mut services = changed_services(&before.intent, &self.intent);
+        for (_, old, new) in before.endpoints.diff(&self.endpoints) {
+            for endpoint in old.into_iter().chain(new) {
+                services.extend(endpoint.service.clone());
+            }
         }
+
+        // A local backend holds the index of its interface, whether it stems from the endpoint or from its row.
         for (id, ..) in before.host.ifindex.diff(&self.host.ifindex) {
-            let own = [before, self]
-                .into_iter()
-                .filter_map(|b| b.endpoints.get(id)?.service.clone());
-            out.extend(own);
+            for view in [before, self] {
+                services.extend(view.endpoints.get(id).and_then(|endpoint| endpoint.service.clone()));
+            }
             let rows = self.facts.rows.get(&self.host.me);
             let row = rows.and_then(|rows| rows.get(&RowKey::Endpoint(id.clone())));
-            out.extend(row.and_then(|row| service_of(row)).cloned());
+            services.extend(row.and_then(|row| service_of(row)).cloned());
         }
-        out
+        services
     }
 
-    /// Only a full pass writes port mappings. They share their backend with the endpoint's service.
+    /// Whether the change concerns an endpoint with port mappings, which only a full pass writes. The `changed`
+    /// services count too, because a mapping shares its backend with the endpoint's service.
     fn affects_port_mappings(&self, before: &ViewInputs, changed: &BTreeSet<Name>) -> bool {
-        [(self, before), (before, self)].into_iter().any(|(one, other)| {
-            let mut mapped = one.endpoints.iter().filter(|(_, e)| e.mapped_ports().next().is_some());
-            mapped.any(|(id, e)| {
-                other
-                    .endpoints
-                    .get(id)
-                    .is_none_or(|o| (o.offset, &o.attachment) != (e.offset, &e.attachment))
-                    || one.host.ifindex.get(id) != other.host.ifindex.get(id)
-                    || e.service.as_ref().is_some_and(|name| changed.contains(name))
-            })
-        })
+        self.has_mapping_changed_in(before, changed) || before.has_mapping_changed_in(self, changed)
     }
+
+    fn has_mapping_changed_in(&self, other: &ViewInputs, changed: &BTreeSet<Name>) -> bool {
+        self.endpoints
+            .iter()
+            .filter(|(_, endpoint)| endpoint.mapped_ports().next().is_some())
+            .any(|(id, endpoint)| {
+                let Some(counterpart) = other.endpoints.get(id) else {
+                    return true;
+                };
+                let endpoint_changed =
+                    counterpart.offset != endpoint.offset || counterpart.attachment != endpoint.attachment;
+                let interface_changed = self.host.ifindex.get(id) != other.host.ifindex.get(id);
+                let service_changed = endpoint.service.as_ref().is_some_and(|name| changed.contains(name));
+                endpoint_changed || interface_changed || service_changed
+            })
+    }
+}
+
+fn has_same_members(old: &Intent, new: &Intent) -> bool {
+    let same_ids = old.nodes.same(&new.nodes) || old.nodes.keys().eq(new.nodes.keys());
+    same_ids && old.fields.nodes == new.fields.nodes
 }
