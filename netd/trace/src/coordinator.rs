@@ -1,4 +1,7 @@
 //! Coordinates a trace: resolves both ends, has the nodes watch, sends the probe and collects the reports.
+//!
+//! This runs on the node that received the request. The probe is the first packet of the traced connection. Each node
+//! that it may pass opens taps (packet sockets) before it is sent, and reports afterwards where they saw it.
 
 use std::{
     collections::BTreeMap,
@@ -26,7 +29,7 @@ use crate::{
 
 const MIN_WAIT: Duration = Duration::from_millis(100);
 /// Most addresses of the ingress node that a filter names.
-const MAX_MASQUERADE: usize = 2;
+const MAX_MASQUERADE_ADDRESSES: usize = 2;
 
 /// Traces one connection. If the future is dropped, the nodes keep their taps for a minute.
 pub async fn trace(agent: &Agent, nodes: &impl Nodes, request: &TraceRequest) -> Result<Trace, ApiError> {
@@ -37,8 +40,9 @@ pub async fn trace(agent: &Agent, nodes: &impl Nodes, request: &TraceRequest) ->
         intent: &intent,
         facts: &facts,
     };
-    let source = view.source(nodes, &request.from)?;
+    let source = view.resolve_source(nodes, &request.from)?;
     let coordinator = Coordinator::new(view, nodes, request, &source)?;
+
     let lookup = Lookup {
         view,
         nodes,
@@ -51,11 +55,12 @@ pub async fn trace(agent: &Agent, nodes: &impl Nodes, request: &TraceRequest) ->
     let mut found = lookup.address().await?;
     let mut hops = Vec::from_iter(found.hop.take());
     hops.extend(lookup.find_holder(&mut found));
+
     if let Some(address) = found.address {
-        destination::check(address, &source)?;
+        destination::ensure_traceable(address, &source)?;
         let to = SocketAddr::new(address, lookup.port(address)?);
         let plan = coordinator.plan(source, to, found.node).await?;
-        hops.extend(coordinator.follow(plan, to).await?);
+        hops.extend(coordinator.run_probe(plan, to).await?);
     }
     Ok(Trace {
         outcome: outcome(&hops),
@@ -76,49 +81,58 @@ fn outcome(hops: &[Hop]) -> TraceOutcome {
     }
 }
 
+/// One trace in progress.
 struct Coordinator<'a, N> {
     view: View<'a>,
     nodes: &'a N,
+    /// Names the trace's session on each node.
     id: u64,
     proto: Proto,
+    /// How long to wait for the answer, or for a real client.
     wait: Duration,
 }
 
 impl<'a, N: Nodes> Coordinator<'a, N> {
+    /// Validates the request, and fills in its defaults.
     fn new(view: View<'a>, nodes: &'a N, request: &TraceRequest, source: &Source) -> Result<Self, ApiError> {
-        let usual = if matches!(source, Source::Client(_)) {
+        let default_wait = if matches!(source, Source::Client(_)) {
             MAX_WAIT
         } else {
             ANSWER_WAIT
         };
         let proto = request.proto.unwrap_or(Proto::Tcp);
-        let wait = request.timeout_ms.map_or(usual, Duration::from_millis);
-        let (message, hint) = if proto == Proto::Sctp {
-            ("netd cannot trace sctp".to_owned(), "use tcp or udp")
-        } else if request.port == Some(0) {
-            ("cannot trace to port 0".to_owned(), "use a port from 1 to 65535")
-        } else if !(MIN_WAIT..=MAX_WAIT).contains(&wait) {
-            (
-                format!("the timeout {wait:?} is not between {MIN_WAIT:?} and {MAX_WAIT:?}"),
-                "--timeout 2s",
-            )
-        } else {
-            return Ok(Coordinator {
-                view,
-                nodes,
-                id: rand::random(),
-                proto,
-                wait,
-            });
-        };
-        Err(ApiError::new(Code::Invalid, message, hint))
+        let wait = request.timeout_ms.map_or(default_wait, Duration::from_millis);
+
+        if proto == Proto::Sctp {
+            return Err(ApiError::new(Code::Invalid, "netd cannot trace sctp", "use tcp or udp"));
+        }
+        if request.port == Some(0) {
+            return Err(ApiError::new(
+                Code::Invalid,
+                "cannot trace to port 0",
+                "use a port from 1 to 65535",
+            ));
+        }
+        if !(MIN_WAIT..=MAX_WAIT).contains(&wait) {
+            let message = format!("the timeout {wait:?} is not between {MIN_WAIT:?} and {MAX_WAIT:?}");
+            return Err(ApiError::new(Code::Invalid, message, "--timeout 2s"));
+        }
+
+        Ok(Coordinator {
+            view,
+            nodes,
+            id: rand::random(),
+            proto,
+            wait,
+        })
     }
 
-    async fn plan(&self, mut source: Source, to: SocketAddr, named: Option<NodeId>) -> Result<Plan, ApiError> {
+    /// Finds the node that has the address of `to`, unless that is known, and the nodes and tasks behind it.
+    async fn plan(&self, mut source: Source, to: SocketAddr, known_owner: Option<NodeId>) -> Result<Plan, ApiError> {
         let external = matches!(source, Source::Outside(_) | Source::Client(_));
-        let owner = match named {
+        let owner = match known_owner {
             Some(node) => Some(node),
-            None => host_addresses::owner(self.view, self.nodes, &source, self.proto, to).await,
+            None => host_addresses::find_owner(self.view, self.nodes, &source, self.proto, to).await,
         };
         if external && owner.is_none() {
             let message = format!(
@@ -127,18 +141,19 @@ impl<'a, N: Nodes> Coordinator<'a, N> {
             );
             return Err(ApiError::new(Code::Invalid, message, "netctl node ls"));
         }
+
         if let Source::Outside(node) = &mut source {
             *node = Some(self.outside_client_node(owner)?);
         }
         Ok(Plan::new(self.view, source, self.proto, to, owner))
     }
 
-    /// A node whose host can play a client of `entry`.
+    /// Chooses a node other than `entry` whose host can stand in for an external client.
     fn outside_client_node(&self, entry: Option<NodeId>) -> Result<NodeId, ApiError> {
         let View { me, intent, facts } = self.view;
-        let able = |node: &NodeId| facts.health.get(node) == Some(&NodeHealth::Ready);
-        let mut all = [me].into_iter().chain(intent.nodes.keys().copied().filter(able));
-        all.find(|node| Some(*node) != entry).ok_or_else(|| {
+        let is_ready = |node: &NodeId| facts.health.get(node) == Some(&NodeHealth::Ready);
+        let mut candidates = [me].into_iter().chain(intent.nodes.keys().copied().filter(is_ready));
+        candidates.find(|node| Some(*node) != entry).ok_or_else(|| {
             let hint = "give a client's address instead of outside, and connect from that client";
             ApiError::new(
                 Code::Conflict,
@@ -148,23 +163,20 @@ impl<'a, N: Nodes> Coordinator<'a, N> {
         })
     }
 
-    async fn follow(&self, plan: Plan, to: SocketAddr) -> Result<Vec<Hop>, ApiError> {
-        let actor = plan.source.node().or(plan.entry).unwrap_or(self.view.me);
-        let name = self.view.name(actor);
+    /// Opens the taps, sends or awaits the probe, and turns the reports into hops.
+    async fn run_probe(&self, plan: Plan, to: SocketAddr) -> Result<Vec<Hop>, ApiError> {
+        let sender = plan.source.node().or(plan.entry).unwrap_or(self.view.me);
+        let name = self.view.hostname(sender);
         let proto = self.proto;
         let from: Result<SocketAddr, String> = match plan.source {
             Source::Client(address) => Ok((address, 0).into()),
             _ => {
-                self.nodes
-                    .ask(
-                        actor,
-                        Step::Bind {
-                            task: plan.source.task(),
-                            proto,
-                            to,
-                        },
-                    )
-                    .await?
+                let step = Step::Bind {
+                    task: plan.source.task(),
+                    proto,
+                    to,
+                };
+                self.nodes.ask(sender, step).await?
             }
         };
         let probe = match from {
@@ -176,15 +188,22 @@ impl<'a, N: Nodes> Coordinator<'a, N> {
             },
             Err(why) => return Ok(vec![no_route(&plan, &name, to, &why)]),
         };
-        let watch = Step::Watch(self.watch(&plan, probe).await);
+
+        let watch = Step::Watch(self.watch_request(&plan, probe).await);
         let watching = self.nodes.ask_each(plan.nodes.keys().copied().collect(), watch).await;
-        let sent = match watching.get(&actor) {
+        let sent = match watching.get(&sender) {
             Some(Err(e)) => Err(e.clone()),
-            _ => self.send(actor, &plan.source, probe).await,
+            _ => self.send(sender, &plan.source, probe).await,
         };
-        let probe = if let Ok(Some((real, _))) = sent { real } else { probe };
+        // The port and the tag of a real client are known only once it has connected.
+        let probe = if let Ok(Some((actual, _))) = sent {
+            actual
+        } else {
+            probe
+        };
+
         // This closes the taps, so it comes before any return.
-        let reports = self.collect(&plan, probe, watching).await;
+        let reports = self.collect_reports(&plan, probe, watching).await;
         let Some((_, response)) = sent? else {
             let detail = format!(
                 "no new connection from {} to {to}/{proto} arrived within {:?}",
@@ -194,18 +213,19 @@ impl<'a, N: Nodes> Coordinator<'a, N> {
             let hint = "connect while the trace waits; behind NAT, give the client's public address";
             return Ok(vec![failed(HopKind::Ingress, &name, "no_client", detail, hint)]);
         };
-        Ok(self
-            .explain_and_check(Observations {
-                plan,
-                probe,
-                response,
-                reports,
-                owners: BTreeMap::new(),
-            })
-            .await)
+
+        let observations = Observations {
+            plan,
+            probe,
+            response,
+            reports,
+            owners: BTreeMap::new(),
+        };
+        Ok(self.explain_and_check(observations).await)
     }
 
-    async fn watch(&self, plan: &Plan, probe: Probe) -> Watch {
+    /// Describes which packets the nodes must capture, and in which namespaces.
+    async fn watch_request(&self, plan: &Plan, probe: Probe) -> Watch {
         let ipv6 = probe.to.is_ipv6();
         let mut filter = Filter {
             proto: self.proto,
@@ -215,24 +235,31 @@ impl<'a, N: Nodes> Coordinator<'a, N> {
             hosts: Vec::new(),
         };
         if let Source::Client(client) = plan.source {
+            // The client's port is not known yet, so match its address and the destination ports.
             filter.ports = plan.ports(probe.to);
             filter.hosts = vec![client];
-            if plan
-                .service
-                .as_ref()
-                .is_some_and(|s| s.traffic.source_ip == SourceIp::Masquerade)
+            if let Some(service) = &plan.service
+                && service.traffic.source_ip == SourceIp::Masquerade
             {
-                let own = host_addresses::of(self.nodes, Vec::from_iter(plan.entry))
-                    .await
+                // Beyond the entry node, the packets carry one of that node's addresses.
+                let entry_addresses = host_addresses::query_addresses(self.nodes, Vec::from_iter(plan.entry)).await;
+                let same_family = entry_addresses
                     .into_iter()
-                    .map(|(_, address)| address);
-                filter
-                    .hosts
-                    .extend(own.filter(|a| a.is_ipv6() == ipv6).take(MAX_MASQUERADE));
+                    .map(|(_, address)| address)
+                    .filter(|address| address.is_ipv6() == ipv6);
+                filter.hosts.extend(same_family.take(MAX_MASQUERADE_ADDRESSES));
             }
         }
-        let direct = plan.candidates.iter().filter(|_| plan.service.is_none());
-        let mut tasks: Vec<_> = direct.map(|c| (c.node, c.id.clone())).collect();
+
+        // Each node finds the tasks of a service by itself.
+        let mut tasks = Vec::new();
+        if plan.service.is_none() {
+            tasks.extend(
+                plan.candidates
+                    .iter()
+                    .map(|candidate| (candidate.node, candidate.id.clone())),
+            );
+        }
         tasks.extend(plan.source.node().zip(plan.source.task()));
         Watch {
             id: self.id,
@@ -240,44 +267,36 @@ impl<'a, N: Nodes> Coordinator<'a, N> {
             vxlan_port: self.view.intent.settings.data_path_port,
             networks: plan.vnis.clone(),
             tasks,
-            service: plan.service.as_ref().map(|s| s.name.clone()),
+            service: plan.service.as_ref().map(|service| service.name.clone()),
         }
     }
 
-    /// Returns `None` if the awaited client did not come.
-    async fn send(&self, actor: NodeId, source: &Source, probe: Probe) -> Result<Option<(Probe, Response)>, ApiError> {
+    /// Has `sender` send the probe, or wait for a real client's. Returns `None` if that client did not come.
+    async fn send(&self, sender: NodeId, source: &Source, probe: Probe) -> Result<Option<(Probe, Response)>, ApiError> {
         let id = self.id;
         let wait = self.wait;
         if let Source::Client(client) = *source {
-            return self
-                .nodes
-                .ask(
-                    actor,
-                    Step::Expect {
-                        id,
-                        client,
-                        to: probe.to,
-                        wait,
-                    },
-                )
-                .await;
+            let step = Step::Expect {
+                id,
+                client,
+                to: probe.to,
+                wait,
+            };
+            return self.nodes.ask(sender, step).await;
         }
-        let response = self
-            .nodes
-            .ask(
-                actor,
-                Step::Send {
-                    id,
-                    task: source.task(),
-                    probe,
-                    wait,
-                },
-            )
-            .await?;
+
+        let step = Step::Send {
+            id,
+            task: source.task(),
+            probe,
+            wait,
+        };
+        let response = self.nodes.ask(sender, step).await?;
         Ok(Some((probe, response)))
     }
 
-    async fn collect(
+    /// Fetches the report of each node that has opened its taps. The others keep their error from `watching`.
+    async fn collect_reports(
         &self,
         plan: &Plan,
         probe: Probe,
@@ -287,19 +306,20 @@ impl<'a, N: Nodes> Coordinator<'a, N> {
             id: self.id,
             probe,
             ports: plan.ports(probe.to),
-            balancer: plan.entry.filter(|_| plan.service.is_some()),
+            balancer: if plan.service.is_some() { plan.entry } else { None },
         };
         let nodes = watching
             .iter()
             .filter(|(_, result)| result.is_ok())
             .map(|(node, _)| *node)
             .collect();
+
         let mut reports = self.nodes.ask_each(nodes, step).await;
-        reports.extend(
-            watching
-                .into_iter()
-                .filter_map(|(node, result)| Some((node, Err(result.err()?)))),
-        );
+        for (node, result) in watching {
+            if let Err(e) = result {
+                reports.insert(node, Err(e));
+            }
+        }
         reports
             .into_iter()
             .map(|(node, result)| (node, result.map_err(|e| e.message)))
@@ -307,39 +327,42 @@ impl<'a, N: Nodes> Coordinator<'a, N> {
     }
 
     /// Explains the observations, and makes the further checks that the explanation calls for.
-    async fn explain_and_check(&self, mut seen: Observations) -> Vec<Hop> {
-        let (mut hops, crossing) = explain(&seen);
+    async fn explain_and_check(&self, mut observations: Observations) -> Vec<Hop> {
+        let (mut hops, crossing) = explain(&observations);
         match (hops.last().and_then(|hop| hop.reason.as_deref()), crossing) {
             (Some("lost" | "node_silent" | "not_sent"), _) => {
-                seen.owners = host_addresses::owners(self.view, self.nodes).await;
-                hops = explain(&seen).0;
+                // Two nodes with the same address would explain the loss.
+                observations.owners = host_addresses::owners_by_address(self.view, self.nodes).await;
+                hops = explain(&observations).0;
             }
-            (None, Some(Crossing { from, to })) if cluster::nat::is_between(self.view.intent, from, to) => {
-                let tunnels = seen
-                    .reports
-                    .get(&from)
-                    .and_then(|report| report.as_ref().ok()?.encryption.as_ref());
-                let reached = tunnels.and_then(|view| view.peer(to)).is_some_and(|peer| peer.reached);
-                hops.push(mtu::across_nat(&self.view.name(from), &self.view.name(to), reached));
-            }
-            (None, Some(Crossing { from, to })) => {
-                let reachable = [from, to]
-                    .iter()
-                    .all(|node| seen.reports.get(node).is_some_and(Result::is_ok));
-                let findings = if reachable {
-                    self.nodes.examine_tunnel([from, to]).await
-                } else {
-                    Vec::new()
-                };
-                hops.push(mtu::hop(&self.view.name(from), &self.view.name(to), &findings));
-            }
+            (None, Some(crossing)) => hops.push(self.check_mtu(&observations, crossing).await),
             _ => {}
         }
-        crate::rules::explain(self.view, &seen, &mut hops);
+        crate::rules::add_policy_hops(self.view, &observations, &mut hops);
         hops
+    }
+
+    /// Checks whether packets of full size pass the tunnel that the small probe has passed.
+    async fn check_mtu(&self, observations: &Observations, Crossing { from, to }: Crossing) -> Hop {
+        let near = self.view.hostname(from);
+        let far = self.view.hostname(to);
+        let report_of = |node| observations.reports.get(&node).and_then(|report| report.as_ref().ok());
+
+        if cluster::nat::is_between(self.view.intent, from, to) {
+            let peer = report_of(from).and_then(|report| report.encryption.as_ref()?.peer(to));
+            return mtu::hop_across_nat(&near, &far, peer.is_some_and(|peer| peer.reached));
+        }
+
+        let findings = if report_of(from).is_some() && report_of(to).is_some() {
+            self.nodes.examine_tunnel([from, to]).await
+        } else {
+            Vec::new()
+        };
+        mtu::hop_from_findings(&near, &far, &findings)
     }
 }
 
+/// The only hop of a trace whose client has no route to the destination.
 fn no_route(plan: &Plan, node: &str, to: SocketAddr, why: &str) -> Hop {
     let (reason, why) = if plan.internal {
         ("isolated", "all its networks are internal")

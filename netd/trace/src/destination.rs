@@ -1,4 +1,7 @@
-//! Finds the address and the port that a trace leads to.
+//! Resolves the destination of a trace to an address and a port.
+//!
+//! The user may name an address, a service, a task, a node or any DNS name. The lookup itself becomes the first hop of
+//! the trace, so a name that does not resolve gives a failed hop and no error.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -17,6 +20,7 @@ use crate::{
     step::{Nodes, Resolved, Step},
 };
 
+/// The result of a lookup.
 #[derive(Default)]
 pub(crate) struct Destination {
     /// `None` if `hop` failed.
@@ -27,6 +31,7 @@ pub(crate) struct Destination {
     pub hop: Option<Hop>,
 }
 
+/// The destination as the user has named it, and the client from whose position it is resolved.
 pub(crate) struct Lookup<'a, N> {
     pub view: View<'a>,
     pub nodes: &'a N,
@@ -38,6 +43,7 @@ pub(crate) struct Lookup<'a, N> {
 }
 
 impl<N: Nodes> Lookup<'_, N> {
+    /// Resolves the name. A service takes precedence over a task or a node, and those over DNS.
     pub(crate) async fn address(&self) -> Result<Destination, ApiError> {
         if let Ok(address) = self.name.parse::<IpAddr>() {
             return Ok(Destination {
@@ -45,27 +51,35 @@ impl<N: Nodes> Lookup<'_, N> {
                 ..Destination::default()
             });
         }
+
         match self.service() {
-            Some(_) if self.source.task().is_some() => return self.resolve().await,
-            Some(service) => return self.published(service).await,
+            Some(_) if self.source.task().is_some() => return self.query_dns().await,
+            Some(service) => return self.published_address(service).await,
             None => {}
         }
+
         match self.view.task_or_host(self.nodes, self.name)? {
-            Some(Source::Host(node)) => self.node(node, "a node").await,
+            Some(Source::Host(node)) => self.node_address(node, "a node").await,
             Some(Source::Task(node, id)) => {
-                let (group, own) = (self.view.group(node, &id), self.view.networks_of(self.source));
-                let shared = group.iter().find(|e| own.contains(&e.row.vni)).or(group.first());
-                let what = format!("a task on {}", self.view.name(node));
-                Ok(self.known(shared.and_then(|e| address_of(e, self.ipv6)), &what))
+                // Prefer the task's endpoint on a network that it shares with the client.
+                let group = self.view.task_endpoints(node, &id);
+                let client_networks = self.view.networks_of(self.source);
+                let shared = group
+                    .iter()
+                    .find(|endpoint| client_networks.contains(&endpoint.row.vni))
+                    .or(group.first());
+                let what = format!("a task on {}", self.view.hostname(node));
+                Ok(self.known_destination(shared.and_then(|endpoint| address_of(endpoint, self.ipv6)), &what))
             }
-            _ => self.resolve().await,
+            _ => self.query_dns().await,
         }
     }
 
-    /// Leads to the holder, if `found` is a floating address. Returns the hop that says so.
+    /// If `found` is a floating address, sets its node to the current holder and returns a hop that says so. Without
+    /// a holder, the hop is a failure and the address is cleared.
     pub(crate) fn find_holder(&self, found: &mut Destination) -> Option<Hop> {
         let view = floating::view(self.view.intent, self.view.facts, found.address?)?;
-        let node = self.view.name(self.view.me);
+        let node = self.view.hostname(self.view.me);
         let Some(holder) = view.holder else {
             found.address = None;
             let problem = floating::describe_vacancy(view.address, &view.others);
@@ -77,6 +91,7 @@ impl<N: Nodes> Lookup<'_, N> {
                 &problem.hint,
             ));
         };
+
         found.node = Some(holder.id);
         let detail = format!(
             "{} is an address of the cluster, held by {}",
@@ -90,13 +105,14 @@ impl<N: Nodes> Lookup<'_, N> {
         if let Some(port) = self.port {
             return Ok(port);
         }
-        let behind = vip_owner(self.view.intent, address);
-        let tasks = self.view.endpoints().filter(|e| match behind {
-            Some((name, _)) => e.row.service.as_ref() == Some(name),
-            None => address_of(e, address.is_ipv6()) == Some(address),
+
+        let vip_service = vip_owner(self.view.intent, address);
+        let tasks = self.view.endpoints().filter(|endpoint| match vip_service {
+            Some((name, _)) => endpoint.row.service.as_ref() == Some(name),
+            None => address_of(endpoint, address.is_ipv6()) == Some(address),
         });
         let listening = tasks
-            .flat_map(|e| &e.row.listening)
+            .flat_map(|endpoint| &endpoint.row.listening)
             .filter(|(proto, _)| *proto == self.proto);
         let mut ports: BTreeSet<u16> = listening.map(|(_, port)| *port).collect();
         if ports.is_empty() {
@@ -104,11 +120,12 @@ impl<N: Nodes> Lookup<'_, N> {
             ports.extend(
                 published
                     .places()
-                    .filter(|p| p.proto == self.proto)
-                    .flat_map(|p| [p.first, p.last]),
+                    .filter(|place| place.proto == self.proto)
+                    .flat_map(|place| [place.first, place.last]),
             );
         }
-        let (name, proto) = (self.name, self.proto);
+
+        let Lookup { name, proto, .. } = *self;
         let message = match Vec::from_iter(&ports)[..] {
             [port] => return Ok(*port),
             [] => format!("netd knows no {proto} port of {name}"),
@@ -127,20 +144,25 @@ impl<N: Nodes> Lookup<'_, N> {
         self.view.intent.services.get(&self.name.parse::<Name>().ok()?)
     }
 
-    fn asker(&self) -> NodeId {
+    fn client_node(&self) -> NodeId {
         self.source.node().unwrap_or(self.view.me)
     }
 
-    /// Outside of tasks, a service's name stands for its published port.
-    async fn published(&self, service: &Service) -> Result<Destination, ApiError> {
+    /// Finds an address at which the service is published, which is what its name means outside of tasks.
+    async fn published_address(&self, service: &Service) -> Result<Destination, ApiError> {
         let port = service
             .published()
             .places()
-            .find(|p| p.has(self.proto, self.port.unwrap_or(p.first)));
-        let (name, node) = (self.name, self.view.name(self.asker()));
-        match port.map(|p| p.on) {
-            Some(PublishAddress::Address(address)) => Ok(self.known(Some(address), "published")),
-            Some(_) => self.node(self.asker(), &format!("published on {node}")).await,
+            .find(|place| place.has(self.proto, self.port.unwrap_or(place.first)));
+        let name = self.name;
+        let node = self.view.hostname(self.client_node());
+
+        match port.map(|place| place.on) {
+            Some(PublishAddress::Address(address)) => Ok(self.known_destination(Some(address), "published")),
+            Some(_) => {
+                self.node_address(self.client_node(), &format!("published on {node}"))
+                    .await
+            }
             None => {
                 let port = self
                     .port
@@ -155,23 +177,29 @@ impl<N: Nodes> Lookup<'_, N> {
         }
     }
 
-    async fn node(&self, node: NodeId, what: &str) -> Result<Destination, ApiError> {
-        let fits = |address: &IpAddr| address.is_ipv6() == self.ipv6;
+    /// Finds a node's address of the wanted family. Asks the node if the one that it gossips from does not fit.
+    async fn node_address(&self, node: NodeId, what: &str) -> Result<Destination, ApiError> {
+        let has_wanted_family = |address: &IpAddr| address.is_ipv6() == self.ipv6;
         let known = view::node_row(self.view.facts, node).map(|row| row.gossip.ip());
-        let mut address = known.filter(fits);
+        let mut address = known.filter(has_wanted_family);
         if address.is_none() {
             let all: Vec<IpAddr> = self.nodes.ask(node, Step::Addresses {}).await?;
-            // A node with IPv6 alone needs no flag.
-            address = all.into_iter().find(fits).or(known.filter(IpAddr::is_ipv6));
+            // A node with IPv6 alone can be traced without asking for IPv6.
+            address = all
+                .into_iter()
+                .find(has_wanted_family)
+                .or(known.filter(IpAddr::is_ipv6));
         }
         Ok(Destination {
             node: Some(node),
-            ..self.known(address, what)
+            ..self.known_destination(address, what)
         })
     }
 
-    fn known(&self, address: Option<IpAddr>, what: &str) -> Destination {
-        let (name, node) = (self.name, self.view.name(self.view.me));
+    /// Builds the result for a name that netd knows without DNS. `what` describes it, such as "a node".
+    fn known_destination(&self, address: Option<IpAddr>, what: &str) -> Destination {
+        let name = self.name;
+        let node = self.view.hostname(self.view.me);
         let hop = match address {
             Some(address) => passed(HopKind::Name, &node, format!("{name} is {what}, at {address}")),
             None => {
@@ -195,8 +223,11 @@ impl<N: Nodes> Lookup<'_, N> {
         }
     }
 
-    async fn resolve(&self) -> Result<Destination, ApiError> {
-        let (name, task, node) = (self.name, self.source.task(), self.view.name(self.asker()));
+    /// Resolves the name with a real DNS query from the client's namespace.
+    async fn query_dns(&self) -> Result<Destination, ApiError> {
+        let name = self.name;
+        let task = self.source.task();
+        let node = self.view.hostname(self.client_node());
         let resolver = task
             .as_ref()
             .map_or("the host's resolver".to_owned(), |id| format!("DNS query in {id}"));
@@ -205,26 +236,20 @@ impl<N: Nodes> Lookup<'_, N> {
             name: name.to_owned(),
             ipv6: self.ipv6,
         };
+
         let kind = if self.ipv6 { "AAAA" } else { "A" };
-        let (address, mut hop) = match self.nodes.ask(self.asker(), step).await? {
-            Resolved::Failed(why) => (
-                None,
-                failed(HopKind::Name, &node, "resolver_failed", why, "netctl doctor"),
-            ),
-            Resolved::Records(records) => match records[..] {
-                [] => {
+        let mut address = None;
+        let mut hop = match self.nodes.ask(self.client_node(), step).await? {
+            Resolved::Failed(why) => failed(HopKind::Name, &node, "resolver_failed", why, "netctl doctor"),
+            Resolved::Records(records) => match records.split_first() {
+                None => {
                     let detail = format!("{name} has no {kind} record{}", self.why_no_record());
-                    (
-                        None,
-                        failed(HopKind::Name, &node, "no_record", detail, "netctl service ls"),
-                    )
+                    failed(HopKind::Name, &node, "no_record", detail, "netctl service ls")
                 }
-                [first, ref rest @ ..] => {
+                Some((first, rest)) => {
+                    address = Some(*first);
                     let records = and_more(first, rest.len());
-                    (
-                        Some(first),
-                        passed(HopKind::Name, &node, format!("{name} has the {kind} record {records}")),
-                    )
+                    passed(HopKind::Name, &node, format!("{name} has the {kind} record {records}"))
                 }
             },
         };
@@ -236,16 +261,20 @@ impl<N: Nodes> Lookup<'_, N> {
         })
     }
 
+    /// Returns the end of a message that says why a service has no record. Empty if the cause is unknown.
     fn why_no_record(&self) -> &'static str {
         let Some(service) = self.service() else { return "" };
-        let own = self.view.networks_of(self.source);
+        let client_networks = self.view.networks_of(self.source);
         let networks = service
             .networks()
             .filter_map(|name| self.view.intent.networks.get(name));
-        let shared: Vec<_> = networks.filter(|n| own.contains(&n.vni)).collect();
+        let shared: Vec<_> = networks
+            .filter(|network| client_networks.contains(&network.vni))
+            .collect();
+
         if shared.is_empty() {
             ": the service shares no network with the client"
-        } else if self.ipv6 && shared.iter().all(|n| n.subnet6.is_none()) {
+        } else if self.ipv6 && shared.iter().all(|network| network.subnet6.is_none()) {
             ": the network has no IPv6"
         } else if service.vips.is_empty() {
             ": no task of the service is ready"
@@ -256,14 +285,16 @@ impl<N: Nodes> Lookup<'_, N> {
 }
 
 /// Refuses addresses that name no single host, and link-local ones, which include the clouds' metadata service.
-pub(crate) fn check(address: IpAddr, source: &Source) -> Result<(), ApiError> {
+pub(crate) fn ensure_traceable(address: IpAddr, source: &Source) -> Result<(), ApiError> {
     let address = address.to_canonical();
-    let special = match address {
-        IpAddr::V4(a) => a.is_link_local() || a.is_broadcast(),
-        IpAddr::V6(a) => a.is_unicast_link_local(),
+    let is_link_scoped = match address {
+        IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast(),
+        IpAddr::V6(ip) => ip.is_unicast_link_local(),
     };
     let why = match source {
-        _ if special || address.is_multicast() || address.is_unspecified() => "it is no routable address of one host",
+        _ if is_link_scoped || address.is_multicast() || address.is_unspecified() => {
+            "it is no routable address of one host"
+        }
         Source::Host(_) => return Ok(()),
         _ if address.is_loopback() => "the probe would not leave its client",
         Source::Client(client) if client.is_ipv6() != address.is_ipv6() => "the client has another address family",

@@ -1,7 +1,10 @@
-//! Builds hops.
+//! Constructors for [`Hop`], one line in the result of a trace.
+//!
+//! `node` is the host name of the node where the step takes place, and is empty outside the cluster.
 
 use model::api::{Hop, HopKind, HopState};
 
+/// A step that the probe has passed.
 pub(crate) fn passed(kind: HopKind, node: &str, detail: impl Into<String>) -> Hop {
     Hop {
         kind,
@@ -18,6 +21,7 @@ pub(crate) fn passed(kind: HopKind, node: &str, detail: impl Into<String>) -> Ho
     }
 }
 
+/// A step that could not be observed.
 pub(crate) fn unknown(kind: HopKind, node: &str, detail: impl Into<String>) -> Hop {
     Hop {
         state: HopState::Unknown,
@@ -25,7 +29,8 @@ pub(crate) fn unknown(kind: HopKind, node: &str, detail: impl Into<String>) -> H
     }
 }
 
-/// docs/reference/trace.md lists each `reason`.
+/// The step at which the probe was lost or refused. `reason` is a code for programs, from the list in
+/// docs/reference/trace.md. `hint` tells the user what to try.
 pub(crate) fn failed(
     kind: HopKind,
     node: &str,

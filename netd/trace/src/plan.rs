@@ -1,4 +1,6 @@
-//! Works out from the view which nodes and tasks a probe may reach. The kernels tell which ones it did reach.
+//! Works out from the cluster's state which nodes and tasks a probe may reach.
+//!
+//! The coordinator has those nodes capture packets, and `explain` compares their reports with this plan.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,11 +26,12 @@ pub(crate) struct Candidate {
     pub vni: Vni,
     pub address: SocketAddr,
     /// Why it gets no new connections of its service.
-    pub out: Option<String>,
+    pub exclusion: Option<String>,
 }
 
+/// The service whose VIP or published port is the destination.
 #[derive(Debug, Clone)]
-pub(crate) struct Balanced {
+pub(crate) struct TargetService {
     pub name: Name,
     pub traffic: Traffic,
     /// Its preferences, each with its nodes as the balancing node sees them.
@@ -37,6 +40,7 @@ pub(crate) struct Balanced {
     pub problem: Option<String>,
 }
 
+/// The expected path of a probe.
 #[derive(Debug, Clone)]
 pub(crate) struct Plan {
     pub source: Source,
@@ -46,12 +50,13 @@ pub(crate) struct Plan {
     pub entry: Option<NodeId>,
     /// The network that contains the destination, with all its subnets.
     pub network: Option<(Name, Vec<IpNet>)>,
-    /// Whom the log keeps the destination for, in words.
+    /// A description of whom the destination address is reserved for.
     pub kept_for: Option<String>,
-    pub service: Option<Balanced>,
+    pub service: Option<TargetService>,
     pub candidates: Vec<Candidate>,
     /// Host names of all nodes above.
     pub nodes: BTreeMap<NodeId, String>,
+    /// The networks that the probe may cross.
     pub vnis: BTreeSet<Vni>,
 }
 
@@ -62,65 +67,65 @@ impl Plan {
             .intent
             .networks
             .iter()
-            .find(|(_, n)| n.subnet_of(to.ip()).is_some());
+            .find(|(_, network)| network.subnet_of(to.ip()).is_some());
         let (entry, service) = match network {
             Some(_) => (source.node(), vip_owner(view.intent, to.ip())),
             None => (owner, owner.and_then(|_| publisher(view.intent, proto, to))),
         };
-        let port = service.and_then(|(_, s)| s.ports.values().find(|p| has_number(p, proto, to)));
-        let place = service.and_then(|(_, s)| place_of(s, proto, to));
-        let local = network.is_none() && place.is_some_and(|(_, mode)| mode == PublishMode::Host);
-        let candidate = |e: EndpointFact<'_>| {
-            let address = address_of(&e, to.is_ipv6())?;
-            let wanted = service.map_or(address == to.ip(), |(name, _)| e.row.service.as_ref() == Some(name));
-            let near = network.map_or(!local || entry == Some(e.node), |(_, n)| n.vni == e.row.vni);
-            let port = service.map(|(_, service)| service).zip(port);
-            (wanted && near).then(|| Candidate::new(view, e, SocketAddr::new(address, to.port()), port))
-        };
-        let mut candidates: Vec<_> = view.endpoints().filter_map(candidate).collect();
-        // As in the balancer, a missing listener counts only while another candidate has one.
-        if candidates
-            .iter()
-            .any(|(c, silence)| c.out.is_none() && silence.is_none())
-        {
-            for (candidate, silence) in &mut candidates {
-                candidate.out = candidate.out.take().or(silence.take());
+        let port = service.and_then(|(_, service)| service.ports.values().find(|port| has_number(port, proto, to)));
+        let publication = service.and_then(|(_, service)| best_publication(service, proto, to));
+        let is_host_port = network.is_none() && publication.is_some_and(|(_, mode)| mode == PublishMode::Host);
+
+        let mut candidates = Vec::new();
+        for endpoint in view.endpoints() {
+            let Some(address) = address_of(&endpoint, to.is_ipv6()) else {
+                continue;
+            };
+            let is_target = match service {
+                Some((name, _)) => endpoint.row.service.as_ref() == Some(name),
+                None => address == to.ip(),
+            };
+            let is_in_reach = match network {
+                Some((_, network)) => network.vni == endpoint.row.vni,
+                None => !is_host_port || entry == Some(endpoint.node),
+            };
+            if is_target && is_in_reach {
+                let port = service.map(|(_, service)| service).zip(port);
+                candidates.push(Candidate::new(
+                    view,
+                    endpoint,
+                    SocketAddr::new(address, to.port()),
+                    port,
+                ));
             }
         }
-        let candidates: Vec<_> = candidates.into_iter().map(|(candidate, _)| candidate).collect();
-        let nodes = candidates.iter().map(|c| c.node).chain(entry).chain(source.node());
-        let own = view.networks_of(&source);
-        let named = service
+        let candidates = exclude_without_listener(candidates);
+
+        let nodes = candidates
+            .iter()
+            .map(|candidate| candidate.node)
+            .chain(entry)
+            .chain(source.node());
+        let client_networks = view.networks_of(&source);
+        let server_networks = service
             .into_iter()
-            .flat_map(|(_, s)| s.networks())
+            .flat_map(|(_, service)| service.networks())
             .chain(network.map(|(name, _)| name));
-        let named = named.filter_map(|name| view.intent.networks.get(name)).map(|n| n.vni);
+        let server_networks = server_networks
+            .filter_map(|name| view.intent.networks.get(name))
+            .map(|network| network.vni);
+
         Plan {
-            internal: !own.is_empty()
-                && view
-                    .intent
-                    .networks
-                    .values()
-                    .all(|n| n.internal || !own.contains(&n.vni)),
-            nodes: nodes.map(|node| (node, view.name(node))).collect(),
-            vnis: named.chain(own).collect(),
-            service: service.map(|(name, service)| Balanced {
-                name: name.clone(),
-                traffic: service.spec.traffic.clone(),
-                prefer: entry
-                    .filter(|_| !local)
-                    .map_or_else(Vec::new, |entry| preferred_nodes(view.intent, service, entry)),
-                problem: match local {
-                    true => Some("a port of mode host leads only to tasks on its own node".to_owned()),
-                    false => service.problem.clone().or_else(|| placed_on(view, name)),
-                },
-            }),
+            internal: are_all_internal(view.intent, &client_networks),
+            nodes: nodes.map(|node| (node, view.hostname(node))).collect(),
+            vnis: server_networks.chain(client_networks).collect(),
+            service: service.map(|(name, service)| TargetService::new(view, name, service, entry, is_host_port)),
             kept_for: network.and_then(|(_, network)| {
                 cluster::addresses::holder_in_words(view.intent, network.vni, network.offset_of(to.ip())?)
             }),
             source,
             entry,
-            network: network.map(|(name, n)| (name.clone(), n.subnets().collect())),
+            network: network.map(|(name, network)| (name.clone(), network.subnets().collect())),
             candidates,
         }
     }
@@ -130,52 +135,92 @@ impl Plan {
         let all: BTreeSet<u16> = self
             .candidates
             .iter()
-            .map(|c| c.address.port())
+            .map(|candidate| candidate.address.port())
             .chain([to.port()])
             .collect();
         all.into_iter().collect()
     }
 }
 
-impl Candidate {
-    /// Also describes the missing listener, if the endpoint has none on the port's target.
-    fn new(
-        view: View<'_>,
-        e: EndpointFact<'_>,
-        mut address: SocketAddr,
-        port: Option<(&Service, &PublishedPort)>,
-    ) -> (Candidate, Option<String>) {
-        let mut out = view::out_because(view.intent, view.facts, e);
-        let mut silence = None;
-        if let Some((service, port)) = port {
-            let (proto, target) = (
-                port.spec.proto,
-                view::target_there(service, e.row, port).unwrap_or(port.spec.target),
-            );
-            address.set_port(target);
-            if !listens(&e.row.listening, (proto, target)) {
-                silence = view::nothing_listens(e.row, [(proto, target)]);
-            }
-        }
-        let node_weight = view
-            .intent
-            .nodes
-            .get(&e.node)
-            .and_then(|node| node.labels.get(Lb::WEIGHT));
-        if e.row.extras.weight.get() == 0 || node_weight.is_some_and(|text| text.parse() == Ok(0u16)) {
-            out.get_or_insert_with(|| "weight 0".to_owned());
-        }
-        let candidate = Candidate {
-            node: e.node,
-            id: e.id.clone(),
-            vni: e.row.vni,
-            address,
-            out,
+impl TargetService {
+    fn new(view: View<'_>, name: &Name, service: &Service, entry: Option<NodeId>, is_host_port: bool) -> Self {
+        let prefer = match entry {
+            Some(entry) if !is_host_port => preferred_nodes(view.intent, service, entry),
+            _ => Vec::new(),
         };
-        (candidate, silence)
+        let problem = if is_host_port {
+            Some("a port of mode host leads only to tasks on its own node".to_owned())
+        } else {
+            service.problem.clone().or_else(|| describe_unstarted_task(view, name))
+        };
+        Self {
+            name: name.clone(),
+            traffic: service.spec.traffic.clone(),
+            prefer,
+            problem,
+        }
     }
 }
 
+impl Candidate {
+    /// Builds the candidate, and a message if the endpoint does not listen on the port's target.
+    fn new(
+        view: View<'_>,
+        endpoint: EndpointFact<'_>,
+        mut address: SocketAddr,
+        port: Option<(&Service, &PublishedPort)>,
+    ) -> (Candidate, Option<String>) {
+        let mut exclusion = view::out_because(view.intent, view.facts, endpoint);
+        let mut missing_listener = None;
+        if let Some((service, port)) = port {
+            let proto = port.spec.proto;
+            let target = view::target_there(service, endpoint.row, port).unwrap_or(port.spec.target);
+            address.set_port(target);
+            if !listens(&endpoint.row.listening, (proto, target)) {
+                missing_listener = view::nothing_listens(endpoint.row, [(proto, target)]);
+            }
+        }
+
+        let node_weight = view
+            .intent
+            .nodes
+            .get(&endpoint.node)
+            .and_then(|node| node.labels.get(Lb::WEIGHT));
+        if endpoint.row.extras.weight.get() == 0 || node_weight.is_some_and(|text| text.parse() == Ok(0u16)) {
+            exclusion.get_or_insert_with(|| "weight 0".to_owned());
+        }
+
+        let candidate = Candidate {
+            node: endpoint.node,
+            id: endpoint.id.clone(),
+            vni: endpoint.row.vni,
+            address,
+            exclusion,
+        };
+        (candidate, missing_listener)
+    }
+}
+
+/// Excludes the candidates that lack a listener. As in the balancer, that counts only while a usable one has one.
+fn exclude_without_listener(mut candidates: Vec<(Candidate, Option<String>)>) -> Vec<Candidate> {
+    let any_listens = candidates
+        .iter()
+        .any(|(candidate, missing_listener)| candidate.exclusion.is_none() && missing_listener.is_none());
+    for (candidate, missing_listener) in &mut candidates {
+        if any_listens && candidate.exclusion.is_none() {
+            candidate.exclusion = missing_listener.take();
+        }
+    }
+    candidates.into_iter().map(|(candidate, _)| candidate).collect()
+}
+
+/// Returns `false` for an empty list, which stands for a client that is no task.
+fn are_all_internal(intent: &Intent, vnis: &[Vni]) -> bool {
+    let mut networks = intent.networks.values().filter(|network| vnis.contains(&network.vni));
+    !vnis.is_empty() && networks.all(|network| network.internal)
+}
+
+/// Lists each of the service's preferred localities with the nodes that share it with `entry`.
 fn preferred_nodes(intent: &Intent, service: &Service, entry: NodeId) -> Vec<(Locality, BTreeSet<NodeId>)> {
     let with_nodes = |locality: &Locality| {
         let is_inside = |node: &NodeId| view::distance(intent, std::slice::from_ref(locality), entry, *node) == 0;
@@ -188,31 +233,35 @@ fn preferred_nodes(intent: &Intent, service: &Service, entry: NodeId) -> Vec<(Lo
 }
 
 /// Names a node that should run a task of a service without any endpoint.
-fn placed_on(view: View<'_>, service: &Name) -> Option<String> {
+fn describe_unstarted_task(view: View<'_>, service: &Name) -> Option<String> {
     let node = view.intent.placements.get(service)?.keys().next()?;
-    let none = view.endpoints().all(|e| e.row.service.as_ref() != Some(service));
-    none.then(|| {
-        format!(
-            "a task is placed on {}, but no runner there has started it",
-            view.name(*node)
-        )
-    })
+    if view
+        .endpoints()
+        .any(|endpoint| endpoint.row.service.as_ref() == Some(service))
+    {
+        return None;
+    }
+    Some(format!(
+        "a task is placed on {}, but no runner there has started it",
+        view.hostname(*node)
+    ))
 }
 
 fn has_number(port: &PublishedPort, proto: Proto, to: SocketAddr) -> bool {
     (port.spec.proto, port.spec.published) == (proto, to.port())
 }
 
+/// The service that has `address` as a VIP.
 pub(crate) fn vip_owner(intent: &Intent, address: IpAddr) -> Option<(&Name, &Service)> {
-    let is_it = |vip: &Vip| vip.v4 == address || vip.v6.is_some_and(|v6| v6 == address);
+    let has_address = |vip: &Vip| vip.v4 == address || vip.v6.is_some_and(|v6| v6 == address);
     intent
         .services
         .iter()
-        .find(|(_, service)| service.vips.values().any(is_it))
+        .find(|(_, service)| service.vips.values().any(has_address))
 }
 
 /// The rank and the mode of the service's port or range that fits `to` best. A lower rank fits better.
-fn place_of(service: &Service, proto: Proto, to: SocketAddr) -> Option<(u8, PublishMode)> {
+fn best_publication(service: &Service, proto: Proto, to: SocketAddr) -> Option<(u8, PublishMode)> {
     let rank = |on| match on {
         PublishAddress::Address(address) => (address == to.ip()).then_some(0),
         PublishAddress::All => Some(1),
@@ -225,9 +274,9 @@ fn place_of(service: &Service, proto: Proto, to: SocketAddr) -> Option<(u8, Publ
 
 /// The service that publishes `to`, given that a node has the address.
 pub(crate) fn publisher(intent: &Intent, proto: Proto, to: SocketAddr) -> Option<(&Name, &Service)> {
-    let ranked = intent
-        .services
-        .iter()
-        .filter_map(|s| Some((place_of(s.1, proto, to)?.0, s)));
+    let ranked = intent.services.iter().filter_map(|(name, service)| {
+        let (rank, _) = best_publication(service, proto, to)?;
+        Some((rank, (name, service)))
+    });
     ranked.min_by_key(|(rank, _)| *rank).map(|(_, service)| service)
 }

@@ -1,4 +1,7 @@
-//! Adds the verdicts of policy to the hops of a trace. Pure.
+//! Adds the verdicts of network policy to the hops of a trace. Does no I/O.
+//!
+//! Policy is checked twice: when the probe leaves the client (outward), and when it enters the server (inward). The
+//! verdicts are computed from the cluster's rules, and are not read from the kernel.
 
 use std::net::IpAddr;
 
@@ -16,70 +19,83 @@ use policy::{Party, Port, RuleSet, Verdict, frozen};
 use crate::{
     explain::Observations,
     hop::{failed, passed},
-    source::View,
+    source::{Source, View},
     step::{Place, Response},
 };
 
-pub(crate) fn explain(view: View<'_>, seen: &Observations, hops: &mut Vec<Hop>) {
-    blame_frozen_guard(view, seen, hops);
+/// Inserts a hop for each policy check. A denial replaces the later hops of a probe that got no answer.
+pub(crate) fn add_policy_hops(view: View<'_>, observations: &Observations, hops: &mut Vec<Hop>) {
+    blame_frozen_guard(view, observations, hops);
     if !policy::modes::are_used(view.intent) {
         return;
     }
-    let (rules, probe) = (RuleSet::new(view.intent), seen.probe);
-    let party = |address: IpAddr| Party::at(view.intent, address, service_at(view.intent, view.facts, address));
-    let has_failed = !matches!(seen.response, Response::Answer(_));
 
-    let (client, server) = (party(probe.from.ip()), party(probe.to.ip()));
-    let is_vip = seen.plan.network.is_some() && seen.plan.service.is_some();
-    let target = seen
-        .plan
-        .candidates
-        .first()
-        .filter(|_| is_vip)
-        .map_or(probe.to, |backend| backend.address);
-    let verdict = rules.judge(&client, &server, Port::new(probe.proto, target.port()));
-    if !(is_vip && client.service == server.service) {
-        add(hops, HopKind::Source, &verdict, has_failed);
+    let rules = RuleSet::new(view.intent);
+    let has_failed = !matches!(observations.response, Response::Answer(_));
+    if let Some(verdict) = judge_outward(view, observations, &rules) {
+        insert_verdict(hops, HopKind::Source, &verdict, has_failed);
     }
-
-    // A tap sees a packet before the policy program does.
-    let arrival = seen.reports.iter().find_map(|(node, report)| {
-        let mut requests = report.as_ref().ok()?.requests.iter();
-        Some((
-            *node,
-            requests
-                .find(|s| matches!(s.place, Place::Task(_)) && !s.outgoing)?
-                .packet,
-        ))
-    });
-    let Some((node, packet)) = arrival else { return };
-    let is_own_host = node_row(view.facts, node).is_some_and(|row| row.datapath_addr == packet.from.ip())
-        || seen.plan.source == crate::source::Source::Host(node);
-    if !is_own_host && packet.to.ip() != probe.from.ip() {
-        let verdict = rules.judge(
-            &party(packet.from.ip()),
-            &party(packet.to.ip()),
-            Port::new(probe.proto, packet.to.port()),
-        );
-        add(hops, HopKind::Device, &verdict, has_failed);
+    if let Some(verdict) = judge_inward(view, observations, &rules) {
+        insert_verdict(hops, HopKind::Device, &verdict, has_failed);
     }
 }
 
-/// A node without netd reports nothing, so a probe that its guard drops looks like one that the tunnel has lost.
-fn blame_frozen_guard(view: View<'_>, seen: &Observations, hops: &mut [Hop]) {
+/// Identifies who has `address`, in the terms of policy rules.
+fn party_at(view: View<'_>, address: IpAddr) -> Party {
+    Party::at(view.intent, address, service_at(view.intent, view.facts, address))
+}
+
+/// Judges the probe as the client sent it. Returns `None` if a task addresses the VIP of its own service.
+fn judge_outward(view: View<'_>, observations: &Observations, rules: &RuleSet) -> Option<Verdict> {
+    let Observations { plan, probe, .. } = observations;
+    let client = party_at(view, probe.from.ip());
+    let server = party_at(view, probe.to.ip());
+    let is_vip = plan.network.is_some() && plan.service.is_some();
+    if is_vip && client.service == server.service {
+        return None;
+    }
+
+    let port = match plan.candidates.first() {
+        Some(backend) if is_vip => backend.address.port(),
+        _ => probe.to.port(),
+    };
+    Some(rules.judge(&client, &server, Port::new(probe.proto, port)))
+}
+
+/// Judges the probe as it arrived in a task. Returns `None` if it reached none, or came from that task or its host.
+fn judge_inward(view: View<'_>, observations: &Observations, rules: &RuleSet) -> Option<Verdict> {
+    // A tap sees a packet before the policy program does, so a denied probe is reported too.
+    let (node, packet) = observations.reports.iter().find_map(|(node, report)| {
+        let mut requests = report.as_ref().ok()?.requests.iter();
+        let arrival = requests.find(|sighting| matches!(sighting.place, Place::Task(_)) && !sighting.outgoing)?;
+        Some((*node, arrival.packet))
+    })?;
+
+    let is_own_host = node_row(view.facts, node).is_some_and(|row| row.datapath_addr == packet.from.ip())
+        || observations.plan.source == Source::Host(node);
+    if is_own_host || packet.to.ip() == observations.probe.from.ip() {
+        return None;
+    }
+
+    let client = party_at(view, packet.from.ip());
+    let server = party_at(view, packet.to.ip());
+    Some(rules.judge(&client, &server, Port::new(observations.probe.proto, packet.to.port())))
+}
+
+/// Replaces a final `node_silent` hop if that node still enforces outdated policy on the server.
+///
+/// While netd is down on a node, the policy program on its tasks (their guard) keeps its last rules. Such a node
+/// reports nothing, so a probe that the guard drops would look like one that the tunnel has lost.
+fn blame_frozen_guard(view: View<'_>, observations: &Observations, hops: &mut [Hop]) {
     let Some(last) = hops
         .last_mut()
         .filter(|hop| hop.reason.as_deref() == Some("node_silent"))
     else {
         return;
     };
-    let servers = Vec::from_iter(seen.plan.candidates.iter().map(|backend| {
-        let address = backend.address.ip();
-        (
-            backend.node,
-            Party::at(view.intent, address, service_at(view.intent, view.facts, address)),
-        )
-    }));
+
+    let candidates = observations.plan.candidates.iter();
+    let servers = Vec::from_iter(candidates.map(|backend| (backend.node, party_at(view, backend.address.ip()))));
     let guards = frozen::guards(view.intent, outage::frozen_endpoints(view.facts));
     let Some(guard) = guards.iter().find(|guard| {
         guard.host == last.node
@@ -103,45 +119,40 @@ fn blame_frozen_guard(view: View<'_>, seen: &Observations, hops: &mut [Hop]) {
     };
 }
 
-/// Puts a hop after the one of this kind. The released API can get no new kind, so its evidence tells it apart.
-fn add(hops: &mut Vec<Hop>, kind: HopKind, verdict: &Verdict, has_failed: bool) {
+/// Inserts the verdict after the passed hop of this kind. `HopKind` is frozen, so a policy hop is marked by
+/// [`POLICY_EVIDENCE`] instead of a new variant.
+fn insert_verdict(hops: &mut Vec<Hop>, kind: HopKind, verdict: &Verdict, has_failed: bool) {
     let (reason, mode) = if kind == HopKind::Source {
         ("policy_out", verdict.outward)
     } else {
         ("policy_in", verdict.inward)
     };
-    let Some(at) = hops
+    let Some(position) = hops
         .iter()
         .position(|hop| (hop.kind, hop.state) == (kind, HopState::Ok))
     else {
         return;
     };
-    let (node, needed, title) = (
-        hops[at].node.clone(),
-        &verdict.needed,
-        format!("{} {mode}", reason.replace('_', "-")),
-    );
+
+    let node = hops[position].node.clone();
+    let needed = &verdict.needed;
+    let title = format!("{} {mode}", reason.replace('_', "-"));
     let hop = match (&verdict.permit, mode) {
         (_, PolicyMode::Off) => return,
         (Some(permit), _) => passed(kind, &node, format!("{title}: allowed by {permit}")),
         (None, PolicyMode::Enforce) if has_failed => {
-            hops.truncate(at + 1);
-            failed(
-                kind,
-                &node,
-                reason,
-                format!("{title}: no rule allows {needed}"),
-                format!(
-                    "netctl policy allow {} {}",
-                    needed.from,
-                    needed.to.with_ports(needed.ports)
-                ),
-            )
+            hops.truncate(position + 1);
+            let hint = format!(
+                "netctl policy allow {} {}",
+                needed.from,
+                needed.to.with_ports(needed.ports)
+            );
+            failed(kind, &node, reason, format!("{title}: no rule allows {needed}"), hint)
         }
         (None, _) => passed(kind, &node, format!("{title}: passes, but lacks the rule \"{needed}\"")),
     };
     hops.insert(
-        at + 1,
+        position + 1,
         Hop {
             evidence: vec![POLICY_EVIDENCE.to_owned()],
             ..hop

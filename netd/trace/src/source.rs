@@ -1,4 +1,4 @@
-//! Finds the client of a trace.
+//! Resolves the client of a trace from what the user has typed, and provides lookups in the cluster's state.
 
 use std::net::IpAddr;
 
@@ -10,6 +10,7 @@ use model::{ApiError, Code, EndpointId, Intent, NodeId, Vni};
 
 use crate::step::Nodes;
 
+/// Who sends the probe.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Source {
     Task(NodeId, EndpointId),
@@ -38,7 +39,7 @@ impl Source {
     }
 }
 
-/// The cluster as the leading node sees it.
+/// The cluster as the coordinating node sees it: its configuration (`intent`) and what nodes gossip (`facts`).
 #[derive(Clone, Copy)]
 pub(crate) struct View<'a> {
     pub me: NodeId,
@@ -47,59 +48,73 @@ pub(crate) struct View<'a> {
 }
 
 impl<'a> View<'a> {
-    pub(crate) fn name(self, node: NodeId) -> String {
+    /// The node's host name, or its id if it is unknown.
+    pub(crate) fn hostname(self, node: NodeId) -> String {
         self.intent
             .nodes
             .get(&node)
-            .map_or_else(|| node.to_string(), |n| n.hostname.clone())
+            .map_or_else(|| node.to_string(), |node| node.hostname.clone())
     }
 
     pub(crate) fn endpoints(self) -> impl Iterator<Item = EndpointFact<'a>> {
         view::endpoints(self.intent, self.facts)
     }
 
-    /// An endpoint, and those of the same task on further networks.
-    pub(crate) fn group(self, node: NodeId, id: &EndpointId) -> Vec<EndpointFact<'a>> {
-        let further = |e: &EndpointFact<'_>| {
-            let network = e.id.as_str().strip_prefix(id.as_str())?.strip_prefix('.')?;
-            self.intent
-                .networks
-                .iter()
-                .find(|(name, n)| name.as_str() == network && n.vni == e.row.vni)
-        };
+    /// Returns the endpoint `id`, and those of the same task on further networks, whose ids are `ID.NETWORK`.
+    pub(crate) fn task_endpoints(self, node: NodeId, id: &EndpointId) -> Vec<EndpointFact<'a>> {
         self.endpoints()
-            .filter(|e| e.node == node && (e.id == id || further(e).is_some()))
+            .filter(|endpoint| endpoint.node == node && (endpoint.id == id || self.is_further_endpoint(endpoint, id)))
             .collect()
     }
 
+    fn is_further_endpoint(self, endpoint: &EndpointFact<'_>, task: &EndpointId) -> bool {
+        let suffix = endpoint
+            .id
+            .as_str()
+            .strip_prefix(task.as_str())
+            .and_then(|rest| rest.strip_prefix('.'));
+        let Some(suffix) = suffix else { return false };
+        let mut networks = self.intent.networks.iter();
+        networks.any(|(name, network)| name.as_str() == suffix && network.vni == endpoint.row.vni)
+    }
+
+    /// The networks of a client that is a task. Other clients have none.
     pub(crate) fn networks_of(self, source: &Source) -> Vec<Vni> {
         match source {
-            Source::Task(node, id) => self.group(*node, id).iter().map(|e| e.row.vni).collect(),
+            Source::Task(node, id) => self
+                .task_endpoints(*node, id)
+                .iter()
+                .map(|endpoint| endpoint.row.vni)
+                .collect(),
             _ => Vec::new(),
         }
     }
 
-    /// Finds `TASK`, `NODE/TASK` or `NODE`.
+    /// Finds `TASK`, `NODE/TASK` or `NODE`. Fails if the text has several meanings.
     pub(crate) fn task_or_host(self, nodes: &impl Nodes, text: &str) -> Result<Option<Source>, ApiError> {
-        let (on, id) = match text.split_once('/') {
+        let (named_node, id) = match text.split_once('/') {
             Some((node, id)) => (Some(nodes.find(node)?), id),
             None => (None, text),
         };
-        let there = |e: &EndpointFact<'_>| on.map_or(view::forwards(self.facts, e.node), |node| node == e.node);
-        let tasks = self.endpoints().filter(|e| e.id.as_str() == id && there(e));
-        let mut found: Vec<_> = tasks
-            .map(|e| {
-                (
-                    Source::Task(e.node, e.id.clone()),
-                    format!("{}/{id}", self.name(e.node)),
-                )
-            })
-            .collect();
+
+        // Each match comes with an unambiguous name, for the error below.
+        let mut found = Vec::new();
+        for endpoint in self.endpoints().filter(|endpoint| endpoint.id.as_str() == id) {
+            let node_matches = match named_node {
+                Some(node) => node == endpoint.node,
+                None => view::forwards(self.facts, endpoint.node),
+            };
+            if node_matches {
+                let full_name = format!("{}/{id}", self.hostname(endpoint.node));
+                found.push((Source::Task(endpoint.node, endpoint.id.clone()), full_name));
+            }
+        }
         match nodes.find(text) {
             Ok(node) => found.push((Source::Host(node), node.to_string())),
             Err(e) if e.code == Code::NotFound => {}
             Err(e) => return Err(e),
         }
+
         if found.len() > 1 {
             let hints: Vec<_> = found
                 .iter()
@@ -111,26 +126,30 @@ impl<'a> View<'a> {
         Ok(found.pop().map(|(source, _)| source))
     }
 
-    pub(crate) fn source(self, nodes: &impl Nodes, text: &str) -> Result<Source, ApiError> {
+    /// Resolves a client: the word `outside`, an address, a task, a node, or a service, which stands for its first task
+    /// on a live node.
+    pub(crate) fn resolve_source(self, nodes: &impl Nodes, text: &str) -> Result<Source, ApiError> {
         if text == "outside" {
             return Ok(Source::Outside(None));
         }
-        let task = |e: EndpointFact<'_>| Source::Task(e.node, e.id.clone());
-        if let Ok(address) = text.parse::<IpAddr>().map(|a| a.to_canonical()) {
+
+        let task = |endpoint: EndpointFact<'_>| Source::Task(endpoint.node, endpoint.id.clone());
+        if let Ok(address) = text.parse::<IpAddr>().map(|address| address.to_canonical()) {
             let owner = self
                 .endpoints()
-                .find(|e| address_of(e, address.is_ipv6()) == Some(address));
+                .find(|endpoint| address_of(endpoint, address.is_ipv6()) == Some(address));
             return Ok(owner.map_or(Source::Client(address), task));
         }
-        let of_service = || {
-            let its = self
-                .endpoints()
-                .filter(|e| e.row.service.as_ref().is_some_and(|s| s.as_str() == text));
-            its.filter(|e| view::forwards(self.facts, e.node))
-                .min_by_key(|e| e.id)
-                .map(task)
-        };
-        self.task_or_host(nodes, text)?.or_else(of_service).ok_or_else(|| {
+        if let Some(source) = self.task_or_host(nodes, text)? {
+            return Ok(source);
+        }
+
+        let first_of_service = self
+            .endpoints()
+            .filter(|endpoint| endpoint.row.service.as_ref().is_some_and(|name| name.as_str() == text))
+            .filter(|endpoint| view::forwards(self.facts, endpoint.node))
+            .min_by_key(|endpoint| endpoint.id);
+        first_of_service.map(task).ok_or_else(|| {
             let message = format!("{text:?} is no running task, no node and no address, nor the word outside");
             ApiError::new(Code::NotFound, message, "netctl task ls\nnetctl node ls")
         })
@@ -138,8 +157,9 @@ impl<'a> View<'a> {
 }
 
 pub(crate) fn address_of(endpoint: &EndpointFact<'_>, ipv6: bool) -> Option<IpAddr> {
-    match ipv6 {
-        true => endpoint.row.v6.map(IpAddr::V6),
-        false => endpoint.row.v4.map(IpAddr::V4),
+    if ipv6 {
+        endpoint.row.v6.map(IpAddr::V6)
+    } else {
+        endpoint.row.v4.map(IpAddr::V4)
     }
 }

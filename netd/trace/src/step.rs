@@ -1,4 +1,7 @@
-//! Requests from the node that leads a trace to the nodes on the way, and their answers.
+//! The protocol of a trace: requests from the coordinating node to the nodes on the way, and their answers.
+//!
+//! A trace sends `Watch` to each node, which opens taps (filtered packet sockets). One node then gets `Send` or
+//! `Expect` for the probe, the connection's first packet. `Report` collects what the taps have captured.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,26 +20,33 @@ pub(crate) const MAX_WAIT: Duration = Duration::from_secs(20);
 pub(crate) const ANSWER_WAIT: Duration = Duration::from_secs(2);
 /// Longest wait for a DNS answer. resolv.conf(5) has the same default.
 pub(crate) const NAME_WAIT: Duration = Duration::from_secs(5);
+/// Time that any step may take beyond its own wait.
+const STEP_MARGIN: Duration = Duration::from_secs(5);
 
-/// The nodes of the cluster, this one included.
+/// The transport to the nodes of the cluster, this one included. The API's handler implements it.
 pub trait Nodes: Sync {
-    /// By id or host name.
+    /// Finds a node by id or host name.
     fn find(&self, name: &str) -> Result<NodeId, ApiError>;
+
+    /// Has one node perform a step, and decodes its answer.
     fn ask<T: DeserializeOwned + Send>(
         &self,
         node: NodeId,
         step: Step,
     ) -> impl Future<Output = Result<T, ApiError>> + Send;
+
+    /// Has each of these nodes perform the same step.
     fn ask_each<T: DeserializeOwned + Send>(
         &self,
         nodes: Vec<NodeId>,
         step: Step,
     ) -> impl Future<Output = BTreeMap<NodeId, Result<T, ApiError>>> + Send;
+
     /// The doctor's findings about the tunnel between two nodes.
     fn examine_tunnel(&self, ends: [NodeId; 2]) -> impl Future<Output = Vec<Finding>> + Send;
 }
 
-/// A step without a `task` takes place in the host's namespace.
+/// A request to one node. A step without a `task` takes place in the host's namespace. `id` names the trace.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Step {
@@ -44,7 +54,7 @@ pub enum Step {
     Addresses {},
     /// Whether a `local` route of the host has this address.
     HasLocalRoute { to: IpAddr },
-    /// Answer: `Resolved`.
+    /// Resolves a name as the client would. Answer: `Resolved`.
     Resolve {
         task: Option<EndpointId>,
         name: String,
@@ -58,7 +68,7 @@ pub enum Step {
     },
     /// Opens the taps.
     Watch(Watch),
-    /// Answer: `Response`.
+    /// Sends the probe, and waits for its answer. Answer: `Response`.
     Send {
         id: u64,
         task: Option<EndpointId>,
@@ -90,10 +100,11 @@ impl Step {
             Step::Expect { wait, .. } => *wait + ANSWER_WAIT,
             _ => Duration::ZERO,
         };
-        wait + Duration::from_secs(5)
+        wait + STEP_MARGIN
     }
 }
 
+/// Which packets a node must capture, and where.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Watch {
     pub(crate) id: u64,
@@ -127,6 +138,7 @@ pub(crate) enum Response {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Place {
     Host,
+    /// The namespace that a network has on the IPVS data path.
     Sandbox(Vni),
     Task(EndpointId),
 }
@@ -141,19 +153,21 @@ pub(crate) struct Sighting {
 }
 
 impl Sighting {
+    /// Whether this packet is an answer to `request`.
     pub(crate) fn answers(&self, request: &Sighting) -> bool {
-        let (this, request) = (&self.packet, &request.packet);
-        match this.kind {
+        let reply = &self.packet;
+        let request = &request.packet;
+        match reply.kind {
             Kind::Syn => false,
-            Kind::Datagram => this.to == request.from,
-            Kind::SynAck | Kind::Reset => this.tag == request.tag,
+            Kind::Datagram => reply.to == request.from,
+            Kind::SynAck | Kind::Reset => reply.tag == request.tag,
         }
     }
 }
 
 /// Where a node's tables send packets for an endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Way {
+pub(crate) enum Forwarding {
     Tunnel(IpAddr),
     Device { name: String, up: bool },
 }
@@ -169,14 +183,18 @@ pub(crate) struct Entry<T> {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Report {
+    /// The namespaces in which packets were captured.
     pub tapped: Vec<Place>,
+    /// Sightings of the probe.
     pub requests: Vec<Sighting>,
+    /// Sightings of its answer.
     pub replies: Vec<Sighting>,
     /// The table that knows the destination as a service.
     pub service: Option<String>,
     /// The backend in the probe's flow entry.
     pub backend: Option<Entry<IpAddr>>,
-    pub ways: BTreeMap<IpAddr, Entry<Way>>,
+    /// How the node forwards to each address that the probe may have been sent to.
+    pub ways: BTreeMap<IpAddr, Entry<Forwarding>>,
     /// Sockets on the probe's port, where it arrived.
     pub listeners: Vec<Listener>,
     /// Drop counters that grew during the trace, by any traffic.
@@ -186,6 +204,7 @@ pub(crate) struct Report {
     pub problems: Vec<String>,
 }
 
+/// A listening socket.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Listener {
     pub place: Place,

@@ -1,4 +1,6 @@
-//! From the destination address to one endpoint.
+//! Explains how the destination address led to one endpoint: through the load balancer, or directly.
+//!
+//! This is the middle of a [`Walk`]. The candidates are the endpoints that the probe could have reached.
 
 use std::ops::ControlFlow::{Break, Continue};
 
@@ -10,53 +12,91 @@ use model::{
 use super::{Next, Walk};
 use crate::{
     hop::{failed, passed},
-    plan::{Balanced, Candidate},
+    plan::{Candidate, TargetService},
     source::Source,
     step::{Place, Report},
 };
 
+/// The most unusable backends that a hop lists.
+const MAX_LISTED_BACKENDS: usize = 3;
+
 impl<'a> Walk<'a> {
-    pub(super) fn balance(&mut self, node: NodeId, service: &Balanced) -> Next<&'a Candidate> {
-        let (candidates, report) = (&self.plan.candidates, self.report(node));
-        let entry = report.and_then(|r| r.backend.as_ref());
-        let reached = candidates.iter().find(|c| self.arrival(c).is_some());
-        let chosen = || entry.and_then(|e| candidates.iter().find(|c| c.address.ip() == e.value));
+    /// Adds the hops of the service and of the backend that `node` chose, and returns that backend.
+    pub(super) fn explain_balancing(&mut self, node: NodeId, service: &TargetService) -> Next<&'a Candidate> {
+        let candidates = &self.plan.candidates;
+        let report = self.report(node);
+
+        // A packet in a task is better evidence than the balancer's flow entry.
+        let entry = report.and_then(|report| report.backend.as_ref());
+        let reached = candidates
+            .iter()
+            .find(|candidate| self.find_arrival(candidate).is_some());
+        let chosen = || {
+            entry.and_then(|entry| {
+                candidates
+                    .iter()
+                    .find(|candidate| candidate.address.ip() == entry.value)
+            })
+        };
         let Some(backend) = reached.or_else(chosen) else {
             match report {
-                Some(report) => self.unbalanced(node, service, report)?,
-                None => self.gap(HopKind::Backend, node)?,
+                Some(report) => self.explain_no_choice(node, service, report)?,
+                None => self.add_unobserved(HopKind::Backend, node)?,
             }
-            self.unobserved_end(node)?;
+            self.end_with_client_result(node)?;
             return Break(());
         };
-        self.service(node, service)?;
-        let usable = candidates
+
+        self.add_service_hop(node, service)?;
+        let Candidate { id, address, .. } = backend;
+        let evidence = match entry {
+            Some(entry) if entry.value == address.ip() => entry.table.clone(),
+            _ => format!("packet in {id}"),
+        };
+        self.add_hop(Hop {
+            address: Some(*address),
+            endpoint: Some(id.clone()),
+            evidence: vec![evidence],
+            ..passed(
+                HopKind::Backend,
+                self.hostname(node),
+                self.describe_choice(node, service, backend),
+            )
+        })?;
+        Continue(backend)
+    }
+
+    /// Says which backend the algorithm chose out of how many, and how many are in each preferred locality.
+    fn describe_choice(&self, node: NodeId, service: &TargetService, backend: &Candidate) -> String {
+        let usable = self
+            .plan
+            .candidates
             .iter()
-            .filter(|c| self.out(node, c).is_none() && c.vni == backend.vni);
+            .filter(|candidate| self.exclusion_reason(node, candidate).is_none() && candidate.vni == backend.vni);
         let Candidate { id, address, .. } = backend;
         let mut detail = format!(
             "{} chose {id} on {}, {address}, of {} in use",
             service.traffic.lb,
-            self.name(backend.node),
+            self.hostname(backend.node),
             usable.clone().count()
         );
+
         for (position, (locality, nodes)) in service.prefer.iter().enumerate() {
             let lead = if position == 0 { "; prefers" } else { ", then" };
-            let there = if nodes.is_empty() {
-                format!("{} lacks the label", self.name(node))
+            let availability = if nodes.is_empty() {
+                format!("{} lacks the label", self.hostname(node))
             } else {
-                format!("{} there", usable.clone().filter(|c| nodes.contains(&c.node)).count())
+                format!(
+                    "{} there",
+                    usable
+                        .clone()
+                        .filter(|candidate| nodes.contains(&candidate.node))
+                        .count()
+                )
             };
-            detail.push_str(&format!("{lead} {locality} ({there})"));
+            detail.push_str(&format!("{lead} {locality} ({availability})"));
         }
-        let entry = entry.filter(|e| e.value == address.ip());
-        self.add(Hop {
-            address: Some(*address),
-            endpoint: Some(id.clone()),
-            evidence: vec![entry.map_or_else(|| format!("packet in {id}"), |e| e.table.clone())],
-            ..passed(HopKind::Backend, self.name(node), detail)
-        })?;
-        Continue(backend)
+        detail
     }
 
     fn service_kind(&self) -> HopKind {
@@ -67,88 +107,121 @@ impl<'a> Walk<'a> {
         }
     }
 
-    fn service(&mut self, node: NodeId, service: &Balanced) -> Next {
-        let probe = self.seen.probe;
+    /// Adds the hop that names the service behind the VIP or the published port.
+    fn add_service_hop(&mut self, node: NodeId, service: &TargetService) -> Next {
+        let probe = self.observations.probe;
         let mut detail = match &self.plan.network {
             Some((network, _)) => format!("{} is the VIP of {} on {network}", probe.to.ip(), service.name),
             None => format!("{}/{} is published by {}", probe.to.port(), probe.proto, service.name),
         };
-        if let Some(listener) = self.listener(node, &Place::Host, probe.to.ip()) {
+        if let Some(listener) = self.find_listener(node, &Place::Host, probe.to.ip()) {
             detail.push_str(&format!(", which hides {}", listener.text));
         }
-        self.add(Hop {
+        self.add_hop(Hop {
             address: Some(probe.to),
-            evidence: Vec::from_iter(self.report(node).and_then(|r| r.service.clone())),
-            ..passed(self.service_kind(), self.name(node), detail)
+            evidence: Vec::from_iter(self.report(node).and_then(|report| report.service.clone())),
+            ..passed(self.service_kind(), self.hostname(node), detail)
         })
     }
 
     /// Explains why the probe reached no backend.
-    fn unbalanced(&mut self, node: NodeId, service: &Balanced, report: &Report) -> Next {
-        let (name, kind, to) = (self.name(node), self.service_kind(), self.seen.probe.to);
+    fn explain_no_choice(&mut self, node: NodeId, service: &TargetService, report: &Report) -> Next {
+        let name = self.hostname(node);
+        let kind = self.service_kind();
+        let to = self.observations.probe.to;
+
         if let Some(entry) = &report.backend {
             let detail = format!(
                 "the kernel chose {}, which is no known task of {}",
                 entry.value, service.name
             );
-            return self.missing(
+            return self.add_inferred_failure(
                 node,
                 failed(HopKind::Backend, name, "not_programmed", detail, "netctl status"),
             );
         }
-        self.isolation(node, kind)?;
-        if let Some(listener) = self.listener(node, &Place::Host, to.ip()).filter(|_| self.answered()) {
+
+        self.check_isolation(node, kind)?;
+        if self.was_answered()
+            && let Some(listener) = self.find_listener(node, &Place::Host, to.ip())
+        {
             let detail = format!("{} answers instead of {}", listener.text, service.name);
-            return self.add(failed(kind, name, "port_taken", detail, "netctl doctor"));
+            return self.add_hop(failed(kind, name, "port_taken", detail, "netctl doctor"));
         }
-        let (allowed, client) = (
-            &service.traffic.allow_from,
-            report.requests.first().map(|s| s.packet.from.ip()),
-        );
-        let checked = kind == HopKind::Port && self.plan.source.node() != Some(node) && !allowed.is_empty();
-        if let Some(client) = client.filter(|client| checked && !allowed.iter().any(|net| net.contains(client))) {
+
+        if let Some(client) = self.disallowed_client(node, service, report) {
             let detail = format!("--allow-from of {} does not include {client}", service.name);
             let hint = format!("netctl service inspect {}", service.name);
-            return self.missing(node, failed(kind, name, "not_allowed", detail, hint));
+            return self.add_inferred_failure(node, failed(kind, name, "not_allowed", detail, hint));
         }
-        if self.plan.candidates.iter().all(|c| self.out(node, c).is_some()) {
-            self.service(node, service)?;
-            return self.missing(node, self.no_backend(node, service));
-        }
-        let sandbox = |place: &Place| matches!(place, Place::Sandbox(_));
-        if report.tapped.iter().any(sandbox) && self.request(node, |s| sandbox(&s.place)).is_none() {
-            return self.not_forwarded(node);
-        }
-        let detail = format!("the kernel of {name} chose no backend of {} for {to}", service.name);
-        self.missing(node, failed(kind, name, "not_programmed", detail, "netctl doctor"))
-    }
 
-    /// Why `node` gives the endpoint no new connections.
-    fn out(&self, node: NodeId, endpoint: &Candidate) -> Option<String> {
-        endpoint.out.clone().or_else(|| self.withheld(node, endpoint.node))
-    }
-
-    fn no_backend(&self, node: NodeId, service: &Balanced) -> Hop {
-        let out = self
+        if self
             .plan
             .candidates
             .iter()
-            .filter_map(|c| Some(format!("{}: {}", c.id, self.out(node, c)?)));
-        let mut why: Vec<String> = out.take(3).chain(service.problem.clone()).collect();
-        if why.is_empty() {
-            why.push(
-                if self.seen.probe.to.is_ipv6() {
-                    "no task has an IPv6 address"
-                } else {
-                    "no task runs"
-                }
-                .to_owned(),
-            );
+            .all(|candidate| self.exclusion_reason(node, candidate).is_some())
+        {
+            self.add_service_hop(node, service)?;
+            return self.add_inferred_failure(node, self.no_backend_hop(node, service));
         }
+
+        // With IPVS, the host must forward the probe into the network's sandbox before it is balanced.
+        let is_sandbox = |place: &Place| matches!(place, Place::Sandbox(_));
+        if report.tapped.iter().any(is_sandbox)
+            && self
+                .find_request(node, |sighting| is_sandbox(&sighting.place))
+                .is_none()
+        {
+            return self.add_not_forwarded(node);
+        }
+
+        let detail = format!("the kernel of {name} chose no backend of {} for {to}", service.name);
+        self.add_inferred_failure(node, failed(kind, name, "not_programmed", detail, "netctl doctor"))
+    }
+
+    /// Returns the client's address if `--allow-from` excludes it. The list applies only to published ports, and not
+    /// to clients on the node itself.
+    fn disallowed_client(&self, node: NodeId, service: &TargetService, report: &Report) -> Option<std::net::IpAddr> {
+        let allowed = &service.traffic.allow_from;
+        if allowed.is_empty() || self.service_kind() != HopKind::Port || self.plan.source.node() == Some(node) {
+            return None;
+        }
+        let client = report.requests.first()?.packet.from.ip();
+        let is_allowed = allowed.iter().any(|subnet| subnet.contains(&client));
+        if is_allowed { None } else { Some(client) }
+    }
+
+    /// Why `node` gives the endpoint no new connections.
+    fn exclusion_reason(&self, node: NodeId, endpoint: &Candidate) -> Option<String> {
+        endpoint
+            .exclusion
+            .clone()
+            .or_else(|| self.unreachable_reason(node, endpoint.node))
+    }
+
+    fn no_backend_hop(&self, node: NodeId, service: &TargetService) -> Hop {
+        let exclusions = self
+            .plan
+            .candidates
+            .iter()
+            .filter_map(|candidate| Some(format!("{}: {}", candidate.id, self.exclusion_reason(node, candidate)?)));
+        let mut why: Vec<String> = exclusions
+            .take(MAX_LISTED_BACKENDS)
+            .chain(service.problem.clone())
+            .collect();
+        if why.is_empty() {
+            let cause = if self.observations.probe.to.is_ipv6() {
+                "no task has an IPv6 address"
+            } else {
+                "no task runs"
+            };
+            why.push(cause.to_owned());
+        }
+
         let detail = format!("{} has no backend in use: {}", service.name, why.join("; "));
         failed(
             HopKind::Backend,
-            self.name(node),
+            self.hostname(node),
             "no_backend",
             detail,
             format!("netctl service ps {}", service.name),
@@ -156,50 +229,58 @@ impl<'a> Walk<'a> {
     }
 
     /// Fails if the destination is in a network that the client is not on.
-    fn isolation(&mut self, node: NodeId, kind: HopKind) -> Next {
-        let probe = self.seen.probe;
-        let Some((network, _)) = self
-            .plan
-            .network
-            .as_ref()
-            .filter(|(_, subnets)| !subnets.iter().any(|subnet| subnet.contains(&probe.from.ip())))
-        else {
+    fn check_isolation(&mut self, node: NodeId, kind: HopKind) -> Next {
+        let probe = self.observations.probe;
+        let Some((network, subnets)) = &self.plan.network else {
             return Continue(());
         };
+        if subnets.iter().any(|subnet| subnet.contains(&probe.from.ip())) {
+            return Continue(());
+        }
+
         let client = match &self.plan.source {
             Source::Task(_, id) => id.as_str(),
             // With IPVS, a host has routes into the networks.
-            _ if self.request(node, |s| matches!(s.place, Place::Sandbox(_))).is_some() => return Continue(()),
+            _ if self
+                .find_request(node, |sighting| matches!(sighting.place, Place::Sandbox(_)))
+                .is_some() =>
+            {
+                return Continue(());
+            }
             _ => "the host",
         };
         let detail = format!("{} is on the network {network}, and {client} is not", probe.to.ip());
         let hint = "use a published port, or a task on that network";
-        self.missing(node, failed(kind, self.name(node), "isolated", detail, hint))
+        self.add_inferred_failure(node, failed(kind, self.hostname(node), "isolated", detail, hint))
     }
 
-    /// The destination is an endpoint's own address.
-    pub(super) fn direct(&mut self, node: NodeId) -> Next<&'a Candidate> {
+    /// Returns the endpoint whose own address is the destination. Ends the walk if there is none, or if it is isolated
+    /// from the client.
+    pub(super) fn explain_direct_address(&mut self, node: NodeId) -> Next<&'a Candidate> {
         let Some(endpoint) = self.plan.candidates.first() else {
-            let address = self.seen.probe.to.ip();
+            let address = self.observations.probe.to.ip();
             let detail = match &self.plan.kept_for {
                 Some(holder) => format!("{address} is kept for {holder}, but nothing runs with it"),
                 None => format!("no task or service has the address {address}"),
             };
-            self.missing(
-                node,
-                failed(
-                    HopKind::Backend,
-                    self.name(node),
-                    "no_endpoint",
-                    detail,
-                    "netctl task ls",
-                ),
-            )?;
-            self.unobserved_end(node)?;
+            let hop = failed(
+                HopKind::Backend,
+                self.hostname(node),
+                "no_endpoint",
+                detail,
+                "netctl task ls",
+            );
+            self.add_inferred_failure(node, hop)?;
+            self.end_with_client_result(node)?;
             return Break(());
         };
-        if self.arrival(endpoint).is_none() && self.request(node, |s| s.packet.outer.is_some()).is_none() {
-            self.isolation(node, HopKind::Forward)?;
+
+        if self.find_arrival(endpoint).is_none()
+            && self
+                .find_request(node, |sighting| sighting.packet.outer.is_some())
+                .is_none()
+        {
+            self.check_isolation(node, HopKind::Forward)?;
         }
         Continue(endpoint)
     }

@@ -1,4 +1,8 @@
-//! From the client to the node that it addresses, or to the outside.
+//! Explains the first hops of a trace: the client sends the probe, which leaves its node and arrives at the node that
+//! it addresses, or at a host outside the cluster.
+//!
+//! Each step of the [`Walk`] looks for a sighting, a copy of the probe on some device, and adds a hop for what it
+//! finds.
 
 use std::{net::IpAddr, ops::ControlFlow::Continue};
 
@@ -11,7 +15,7 @@ use model::{
 };
 use overlay::names::VETH_PREFIX;
 
-use super::{Next, Walk, seen_on};
+use super::{Next, Walk, with_sighting};
 use crate::{
     hop::{failed, passed, unknown},
     packet::Probe,
@@ -20,82 +24,99 @@ use crate::{
 };
 
 impl Walk<'_> {
-    pub(super) fn source(&mut self) -> Next {
-        let (source, Probe { from, to, proto, .. }) = (&self.plan.source, self.seen.probe);
+    /// Adds the hop in which the client sends the probe.
+    pub(super) fn explain_source(&mut self) -> Next {
+        let source = &self.plan.source;
+        let Probe { from, to, proto, .. } = self.observations.probe;
         let client = match source {
             Source::Task(_, id) => id.as_str(),
             Source::Host(_) => "the host",
             Source::Outside(_) => "the host, as a client outside,",
             Source::Client(_) => "the client",
         };
-        let name = source.node().map_or("", |node| self.name(node));
+        let name = source.node().map_or("", |node| self.hostname(node));
         let hop = Hop {
             address: Some(from),
             endpoint: source.task(),
             ..passed(HopKind::Source, name, format!("{client} sends {from} > {to}/{proto}"))
         };
+
         let Some(node) = source.node() else {
-            return self.add(hop);
+            return self.add_hop(hop);
         };
         let place = source.task().map_or(Place::Host, Place::Task);
-        match self.request(node, |s| s.place == place && s.outgoing) {
-            Some(sighting) => self.add(seen_on(sighting, hop)),
-            None if self.report(node).is_none() => self.gap(HopKind::Source, node),
+        match self.find_request(node, |sighting| sighting.place == place && sighting.outgoing) {
+            Some(sighting) => self.add_hop(with_sighting(sighting, hop)),
+            None if self.report(node).is_none() => self.add_unobserved(HopKind::Source, node),
             None => {
                 let detail = format!(
                     "{client} cannot send to {to}: the next hop answers no ARP or ND, or an output rule drops the probe"
                 );
-                self.missing(node, failed(HopKind::Source, name, "not_sent", detail, "netctl doctor"))
+                self.add_inferred_failure(node, failed(HopKind::Source, name, "not_sent", detail, "netctl doctor"))
             }
         }
     }
 
-    /// A task's probe leaves its node.
-    pub(super) fn egress(&mut self) -> Next {
+    /// Adds the hop in which a task's probe leaves its node. Other clients have no such hop.
+    pub(super) fn explain_egress(&mut self) -> Next {
         let Source::Task(node, ref id) = self.plan.source else {
             return Continue(());
         };
-        let name = self.name(node);
-        let leaves = |s: &Sighting| s.place == Place::Host && s.outgoing && !s.device.starts_with(VETH_PREFIX);
-        match self.request(node, leaves) {
-            Some(s) => self.add(seen_on(
-                s,
-                passed(Forward, name, format!("leaves by {} as {}", s.device, s.packet.from)),
-            )),
-            None if self.report(node).is_none() => self.gap(Forward, node),
+        let name = self.hostname(node);
+        let leaves = |sighting: &Sighting| {
+            sighting.place == Place::Host && sighting.outgoing && !sighting.device.starts_with(VETH_PREFIX)
+        };
+        match self.find_request(node, leaves) {
+            Some(sighting) => {
+                let detail = format!("leaves by {} as {}", sighting.device, sighting.packet.from);
+                self.add_hop(with_sighting(sighting, passed(Forward, name, detail)))
+            }
+            None if self.report(node).is_none() => self.add_unobserved(Forward, node),
             None if self.plan.internal => {
                 let detail = format!("{id} is only on internal networks, which do not reach the outside");
-                self.missing(node, failed(Forward, name, "isolated", detail, "netctl network ls"))
+                self.add_inferred_failure(node, failed(Forward, name, "isolated", detail, "netctl network ls"))
             }
-            None => self.not_forwarded(node),
+            None => self.add_not_forwarded(node),
         }
     }
 
-    pub(super) fn not_forwarded(&mut self, node: NodeId) -> Next {
-        let (name, to) = (self.name(node), self.seen.probe.to.ip());
+    pub(super) fn add_not_forwarded(&mut self, node: NodeId) -> Next {
+        let name = self.hostname(node);
+        let to = self.observations.probe.to.ip();
         let detail = format!(
             "{name} does not forward the probe: a FORWARD rule drops it, forwarding is off, or the next hop to {to} is missing"
         );
-        self.missing(node, failed(Forward, name, "not_forwarded", detail, "netctl doctor"))
+        self.add_inferred_failure(node, failed(Forward, name, "not_forwarded", detail, "netctl doctor"))
     }
 
-    pub(super) fn ingress(&mut self) -> Next {
+    /// Adds the hop in which the probe arrives at the node that has its destination address.
+    pub(super) fn explain_ingress(&mut self) -> Next {
         let Some(node) = self.plan.entry else {
             return Continue(());
         };
-        let (name, to) = (self.name(node), self.seen.probe.to);
-        match self.request(node, |s| s.place == Place::Host && !s.outgoing) {
-            Some(s) => self.add(seen_on(s, passed(Ingress, name, format!("arrives on {}", s.device)))),
-            None => self.lost(Ingress, node, to.ip(), &format!("the probe for {to}")),
+        let name = self.hostname(node);
+        let to = self.observations.probe.to;
+        match self.find_request(node, |sighting| sighting.place == Place::Host && !sighting.outgoing) {
+            Some(sighting) => self.add_hop(with_sighting(
+                sighting,
+                passed(Ingress, name, format!("arrives on {}", sighting.device)),
+            )),
+            None => self.explain_loss(Ingress, node, to.ip(), &format!("the probe for {to}")),
         }
     }
 
-    /// `what` was sent to `address`, and its owner `node` has not reported it.
-    pub(super) fn lost(&mut self, kind: HopKind, node: NodeId, address: IpAddr, what: &str) -> Next {
-        let name = self.name(node);
-        let returned = self.plan.nodes.keys().any(|n| self.reply(*n, |_| true).is_some());
-        let inconclusive = returned || self.answered() || self.seen.probe.proto == Proto::Udp;
-        let (reason, detail) = match self.seen.owners.get(&address).filter(|owners| owners.len() > 1) {
+    /// Explains a packet, described by `what`, that was sent to `address` and that its owner `node` has not reported.
+    pub(super) fn explain_loss(&mut self, kind: HopKind, node: NodeId, address: IpAddr, what: &str) -> Next {
+        let name = self.hostname(node);
+        let reply_seen = self
+            .plan
+            .nodes
+            .keys()
+            .any(|node| self.find_reply(*node, |_| true).is_some());
+        // A node without a report is blamed only if nothing came back. With UDP, even that proves nothing.
+        let inconclusive = reply_seen || self.was_answered() || self.observations.probe.proto == Proto::Udp;
+
+        let (reason, detail) = match self.observations.owners.get(&address).filter(|owners| owners.len() > 1) {
             Some(owners) => (
                 "duplicate_address",
                 format!(
@@ -107,23 +128,24 @@ impl Walk<'_> {
                 "lost",
                 format!("{what} never reaches {name}: the network in between drops it, or another host has {address}"),
             ),
-            None if inconclusive => return self.gap(kind, node),
+            None if inconclusive => return self.add_unobserved(kind, node),
             None => (
                 "node_silent",
                 format!("{what} gets no answer, and {}", self.why_silent(node)),
             ),
         };
-        self.missing(node, failed(kind, name, reason, detail, "netctl doctor"))
+        self.add_inferred_failure(node, failed(kind, name, reason, detail, "netctl doctor"))
     }
 
-    /// The destination is outside the cluster.
-    pub(super) fn foreign(&mut self) -> Next {
-        let Probe { to, proto, .. } = self.seen.probe;
+    /// Adds the last hop for a destination outside the cluster, where only the client's result is known.
+    pub(super) fn explain_external_host(&mut self) -> Next {
+        let Probe { to, proto, .. } = self.observations.probe;
         let hint = "check that host and the firewalls on the way to it";
-        let returned = self.plan.source.node().and_then(|node| self.reply(node, |_| true));
-        self.add(match &self.seen.response {
+        let reply_seen = self.plan.source.node().and_then(|node| self.find_reply(node, |_| true));
+
+        self.add_hop(match &self.observations.response {
             Response::Refused => failed(Socket, "", "refused", format!("{to} refuses the connection"), hint),
-            _ if self.answered() || returned.is_some() => self.way_back(),
+            _ if self.was_answered() || reply_seen.is_some() => self.reply_hop(),
             Response::Error(error) => failed(Reply, "", "no_answer", format!("{to}: {error}"), hint),
             _ if proto == Proto::Udp => unknown(Reply, "", format!("{to} does not answer the datagram")),
             _ => failed(Reply, "", "no_answer", format!("{to} does not answer"), hint),

@@ -1,4 +1,7 @@
-//! From the last node to the listener, and the way of the answer.
+//! Explains the last hops of a trace: the probe passes the task's veth, reaches a listening socket, and is answered.
+//!
+//! Each step of the [`Walk`] looks for a sighting, a copy of the packet on some device, and adds a hop for what it
+//! finds.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -10,20 +13,20 @@ use model::{
     },
 };
 
-use super::{Crossing, Next, Walk, on_vxlan_device, seen_on};
+use super::{Crossing, Next, Walk, on_vxlan_device, with_sighting};
 use crate::{
     hop::{failed, passed, unknown},
     packet::Kind,
     plan::Candidate,
-    step::{Listener, Place, Response, Sighting, Way},
+    step::{Forwarding, Listener, Place, Response, Sighting},
 };
 
 impl<'a> Walk<'a> {
-    /// The probe on an endpoint's own interface.
-    pub(super) fn arrival(&self, at: &Candidate) -> Option<&'a Sighting> {
-        let place = Place::Task(at.id.clone());
-        self.request(at.node, |s| {
-            s.place == place && !s.outgoing && s.packet.to.ip() == at.address.ip()
+    /// Finds the probe on an endpoint's own interface.
+    pub(super) fn find_arrival(&self, endpoint: &Candidate) -> Option<&'a Sighting> {
+        let place = Place::Task(endpoint.id.clone());
+        self.find_request(endpoint.node, |sighting| {
+            sighting.place == place && !sighting.outgoing && sighting.packet.to.ip() == endpoint.address.ip()
         })
     }
 
@@ -31,79 +34,94 @@ impl<'a> Walk<'a> {
         self.report(node).is_some_and(|report| report.tapped.contains(place))
     }
 
-    pub(super) fn listener(&self, node: NodeId, place: &Place, address: IpAddr) -> Option<&'a Listener> {
-        let wildcard = |l: &Listener| l.address.is_unspecified() && (l.address.is_ipv6() || address.is_ipv4());
+    /// Finds a socket in `place` that would accept the probe at `address`.
+    pub(super) fn find_listener(&self, node: NodeId, place: &Place, address: IpAddr) -> Option<&'a Listener> {
+        // A socket on `::` usually accepts IPv4 too.
+        let wildcard = |listener: &Listener| {
+            listener.address.is_unspecified() && (listener.address.is_ipv6() || address.is_ipv4())
+        };
         self.report(node)?
             .listeners
             .iter()
-            .find(|l| l.place == *place && (l.address == address || wildcard(l)))
+            .find(|listener| listener.place == *place && (listener.address == address || wildcard(listener)))
     }
 
-    pub(super) fn deliver(&mut self, backend: &Candidate) -> Next {
-        let (node, id, way) = (backend.node, &backend.id, self.way(backend.node, backend));
-        let Some(arrival) = self.arrival(backend) else {
-            self.undelivered(backend)?;
-            return self.unobserved_end(node);
+    /// Adds the hops from the backend's veth on.
+    pub(super) fn explain_delivery(&mut self, backend: &Candidate) -> Next {
+        let Candidate { node, ref id, .. } = *backend;
+        let Some(arrival) = self.find_arrival(backend) else {
+            self.explain_undelivered(backend)?;
+            return self.end_with_client_result(node);
         };
+
+        let way = self.forwarding_entry(node, backend);
         let veth = match way.map(|way| &way.value) {
-            Some(Way::Device { name, .. }) => Some(name.clone()),
+            Some(Forwarding::Device { name, .. }) => Some(name.clone()),
             _ => None,
         };
-        let (packet, through) = (arrival.packet, veth.as_deref().unwrap_or("the veth"));
+        let packet = arrival.packet;
+        let through = veth.as_deref().unwrap_or("the veth");
         let detail = format!("{through} delivers {} > {} to {id}", packet.from, packet.to);
         let hop = Hop {
             address: Some(packet.to),
             device: veth,
             endpoint: Some(id.clone()),
             evidence: Vec::from_iter(way.map(|way| way.table.clone())),
-            ..passed(Device, self.name(node), detail)
+            ..passed(Device, self.hostname(node), detail)
         };
-        self.add(seen_on(arrival, hop))?;
-        self.socket(node, &arrival.place, packet.to)
+        self.add_hop(with_sighting(arrival, hop))?;
+        self.explain_socket(node, &arrival.place, packet.to)
     }
 
-    fn undelivered(&mut self, backend: &Candidate) -> Next {
-        let (node, name, id) = (backend.node, self.name(backend.node), &backend.id);
+    /// Explains why the probe was not seen in the backend's namespace.
+    fn explain_undelivered(&mut self, backend: &Candidate) -> Next {
+        let Candidate { node, ref id, .. } = *backend;
+        let name = self.hostname(node);
         if !self.is_tapped(node, &Place::Task(id.clone())) {
-            return self.gap(Device, node);
+            return self.add_unobserved(Device, node);
         }
-        let (reason, detail) = match self.way(node, backend).map(|way| &way.value) {
-            Some(Way::Device { name, up: false }) => ("device_down", format!("{name}, the veth of {id}, is down")),
-            Some(Way::Device { name: veth, .. }) => {
+
+        let (reason, detail) = match self.forwarding_entry(node, backend).map(|way| &way.value) {
+            Some(Forwarding::Device { name, up: false }) => {
+                ("device_down", format!("{name}, the veth of {id}, is down"))
+            }
+            Some(Forwarding::Device { name: veth, .. }) => {
                 ("dropped", format!("{name} drops the probe at {veth}, the veth of {id}"))
             }
             _ => ("not_programmed", format!("the kernel of {name} has no way to {id}")),
         };
-        self.missing(node, failed(Device, name, reason, detail, "netctl doctor"))
+        self.add_inferred_failure(node, failed(Device, name, reason, detail, "netctl doctor"))
     }
 
-    /// The destination is a program on a node's host.
-    pub(super) fn host_port(&mut self, node: NodeId) -> Next {
+    /// Adds the last hops for a destination that is a program on a node's host.
+    pub(super) fn explain_host_port(&mut self, node: NodeId) -> Next {
         match self.report(node) {
-            Some(_) => self.socket(node, &Place::Host, self.seen.probe.to),
-            None => self.unobserved_end(node),
+            Some(_) => self.explain_socket(node, &Place::Host, self.observations.probe.to),
+            None => self.end_with_client_result(node),
         }
     }
 
-    fn socket(&mut self, node: NodeId, place: &Place, to: SocketAddr) -> Next {
-        let (name, proto, port) = (self.name(node), self.seen.probe.proto, to.port());
+    /// Adds the hops of the listening socket and of its answer.
+    fn explain_socket(&mut self, node: NodeId, place: &Place, to: SocketAddr) -> Next {
+        let name = self.hostname(node);
+        let proto = self.observations.probe.proto;
+        let port = to.port();
         let (owner, hint) = match place {
             Place::Task(id) => (format!("in {id}"), format!("netctl task logs {id}")),
             _ => (format!("on {name}"), "netctl service ls".to_owned()),
         };
-        let replied = self.answered()
-            || self
-                .reply(node, |s| {
-                    s.place == *place && s.outgoing && s.packet.kind != Kind::Reset
-                })
-                .is_some();
-        let Some(Listener { text, .. }) = self.listener(node, place, to.ip()) else {
+        let sent_reply = self.find_reply(node, |sighting| {
+            sighting.place == *place && sighting.outgoing && sighting.packet.kind != Kind::Reset
+        });
+        let replied = self.was_answered() || sent_reply.is_some();
+
+        let Some(Listener { text, .. }) = self.find_listener(node, place, to.ip()) else {
             if replied {
-                return self.add(self.way_back());
+                return self.add_hop(self.reply_hop());
             }
             let other = self
                 .report(node)
-                .and_then(|r| r.listeners.iter().find(|l| l.place == *place));
+                .and_then(|report| report.listeners.iter().find(|listener| listener.place == *place));
             let detail = match other {
                 Some(other) => format!("nothing listens on {to}/{proto} {owner}, only {}", other.text),
                 None if *place == Place::Host => {
@@ -111,114 +129,144 @@ impl<'a> Walk<'a> {
                 }
                 None => format!("nothing listens on {port}/{proto} {owner}"),
             };
-            return self.add(failed(Socket, name, "no_listener", detail, hint));
+            return self.add_hop(failed(Socket, name, "no_listener", detail, hint));
         };
-        let rules = format!("check the firewall {owner}");
-        if !replied && self.seen.response != Response::Silence {
+
+        let firewall_hint = format!("check the firewall {owner}");
+        if !replied && self.observations.response != Response::Silence {
             let detail =
                 format!("{text} listens, but the probe is refused: a rule rejects it, or the socket takes only IPv6");
-            return self.add(failed(Socket, name, "refused", detail, rules));
+            return self.add_hop(failed(Socket, name, "refused", detail, firewall_hint));
         }
         if !replied && proto == Proto::Tcp {
             let detail =
                 format!("{text} listens but does not answer: a rule {owner} drops the probe, or the backlog is full");
-            return self.add(failed(Socket, name, "no_answer", detail, rules));
+            return self.add_hop(failed(Socket, name, "no_answer", detail, firewall_hint));
         }
-        self.add(Hop {
+
+        self.add_hop(Hop {
             evidence: vec!["socket table".to_owned()],
             ..passed(Socket, name, text)
         })?;
-        self.add(match replied {
-            true => self.way_back(),
-            false => unknown(Reply, name, "the datagram arrived, and the program did not answer it"),
-        })
+        if replied {
+            self.add_hop(self.reply_hop())
+        } else {
+            self.add_hop(unknown(
+                Reply,
+                name,
+                "the datagram arrived, and the program did not answer it",
+            ))
+        }
     }
 
     /// Ends a walk that has lost sight of the probe at `node`. Only the client's result is left.
-    pub(super) fn unobserved_end(&mut self, node: NodeId) -> Next {
-        let (name, hint) = (self.name(node), "netctl doctor");
-        self.add(match &self.seen.response {
-            Response::Answer(_) => self.way_back(),
+    pub(super) fn end_with_client_result(&mut self, node: NodeId) -> Next {
+        let name = self.hostname(node);
+        let hint = "netctl doctor";
+        self.add_hop(match &self.observations.response {
+            Response::Answer(_) => self.reply_hop(),
             Response::Refused => failed(Socket, name, "refused", "the connection is refused", hint),
             Response::Error(error) => failed(Reply, name, "no_answer", error, hint),
-            Response::Silence if self.seen.probe.proto == Proto::Udp => unknown(Reply, name, "no answer"),
+            Response::Silence if self.observations.probe.proto == Proto::Udp => unknown(Reply, name, "no answer"),
             Response::Silence => failed(Reply, name, "no_answer", "no answer", hint),
         })
     }
 
-    /// The fate of an answer that the destination has sent.
-    pub(super) fn way_back(&self) -> Hop {
+    /// Builds the hop for an answer that the destination has sent: it reached the client, or was lost on the way.
+    pub(super) fn reply_hop(&self) -> Hop {
         let client = self
             .plan
             .source
             .node()
             .or(self.plan.entry)
-            .map_or("", |node| self.name(node));
-        match self.seen.response {
+            .map_or("", |node| self.hostname(node));
+        match self.observations.response {
             Response::Answer(Some(time)) => {
                 passed(Reply, client, format!("answered in {:.2} ms", time.as_secs_f64() * 1e3))
             }
             Response::Answer(None) => passed(Reply, client, "the answer leaves for the client"),
             _ => self
                 .crossing
-                .and_then(|c| self.lost_in_tunnel(c))
-                .unwrap_or_else(|| self.last_seen()),
+                .and_then(|crossing| self.lost_in_tunnel(crossing))
+                .unwrap_or_else(|| self.last_sighting_hop()),
         }
     }
 
+    /// Builds the failure of an answer that was lost on its way back through the tunnel, from `to` to `from`. Returns
+    /// `None` if the sightings do not show such a loss.
     fn lost_in_tunnel(&self, Crossing { from, to }: Crossing) -> Option<Hop> {
+        let near = self.hostname(from);
+        let far = self.hostname(to);
         let replies = &self.report(from)?.replies;
-        if replies.is_empty() && self.reply(to, super::tunnel::enters_wireguard).is_some() {
+        if replies.is_empty() && self.find_reply(to, super::tunnel::enters_wireguard).is_some() {
             return Some(self.lost_in_wireguard("the answer", to, from));
         }
+
         let Some(outer) = self
-            .reply(to, |s| s.packet.outer.is_some())
-            .and_then(|s| s.packet.outer)
+            .find_reply(to, |sighting| sighting.packet.outer.is_some())
+            .and_then(|sighting| sighting.packet.outer)
         else {
-            self.reply(to, on_vxlan_device).filter(|_| replies.is_empty())?;
-            let port = self.request(to, |s| s.packet.outer.is_some())?.packet.outer?.to.port();
-            let (near, far) = (self.name(from), self.name(to));
+            // The far node put no VXLAN on the wire. It is to blame if the answer entered its VXLAN device.
+            if !replies.is_empty() || self.find_reply(to, on_vxlan_device).is_none() {
+                return None;
+            }
+            let port = self
+                .find_request(to, |sighting| sighting.packet.outer.is_some())?
+                .packet
+                .outer?
+                .to
+                .port();
             let detail =
                 format!("the answer does not leave {far}: its firewall drops {port}/udp, or it has no route to {near}");
             return Some(failed(Tunnel, far, "tunnel_closed", detail, "netctl doctor"));
         };
         if replies.is_empty() {
-            let (near, far) = (self.name(from), self.name(to));
             let detail = format!(
                 "the answer leaves {far} as VXLAN for {}/udp and never reaches {near}",
                 outer.to
             );
             return Some(failed(Tunnel, near, "lost", detail, "netctl doctor"));
         }
-        replies
-            .iter()
-            .all(|s| s.packet.outer.is_some())
-            .then(|| self.closed(from, "the answer", outer))
+
+        let was_decapsulated = replies.iter().any(|sighting| sighting.packet.outer.is_none());
+        if was_decapsulated {
+            None
+        } else {
+            Some(self.tunnel_closed_hop(from, "the answer", outer))
+        }
     }
 
-    fn last_seen(&self) -> Hop {
-        let (source, client) = (&self.plan.source, self.plan.source.task().map(Place::Task));
-        // The lower, the closer to the client.
-        let distance = |s: &&Sighting| match &s.place {
-            place if Some(place) == client.as_ref() && !s.outgoing => 0,
-            Place::Task(_) => 4,
-            Place::Host if s.outgoing => 1,
-            _ => 3 - u8::from(s.outgoing),
-        };
+    /// Builds a failure that names the device closest to the client on which the answer was seen.
+    fn last_sighting_hop(&self) -> Hop {
+        let source = &self.plan.source;
+        let client = source.task().map(Place::Task);
         let mut nodes = source
             .node()
             .into_iter()
             .chain(self.plan.entry)
-            .chain(self.crossing.map(|c| c.to));
+            .chain(self.crossing.map(|crossing| crossing.to));
         let last = nodes.find_map(|node| {
-            Some((
-                self.name(node),
-                &self.report(node)?.replies.iter().min_by_key(distance)?.device,
-            ))
+            let replies = &self.report(node)?.replies;
+            let closest = replies
+                .iter()
+                .min_by_key(|sighting| distance_from_client(sighting, client.as_ref()))?;
+            Some((self.hostname(node), closest.device.as_str()))
         });
-        let (node, device) = last.map_or(("", "no device"), |(node, device)| (node, device));
+
+        let (node, device) = last.unwrap_or(("", "no device"));
         let detail =
             format!("the answer was last seen on {device} of {node}: a rule drops it there, or it came too late");
         failed(Reply, node, "reply_lost", detail, "netctl doctor")
+    }
+}
+
+/// Ranks the sightings of an answer on one node. The lower the rank, the further the answer has come.
+fn distance_from_client(sighting: &Sighting, client: Option<&Place>) -> u8 {
+    match &sighting.place {
+        place if Some(place) == client && !sighting.outgoing => 0,
+        Place::Host if sighting.outgoing => 1,
+        Place::Sandbox(_) if sighting.outgoing => 2,
+        Place::Host | Place::Sandbox(_) => 3,
+        Place::Task(_) => 4,
     }
 }

@@ -1,4 +1,8 @@
-//! Turns the nodes' reports into hops, and names the cause of a failure. Pure.
+//! Turns the nodes' reports into hops, and names the cause of a failure. Does no I/O.
+//!
+//! A [`Walk`] follows the expected path of the probe and checks each step against the sightings, the copies of packets
+//! that the nodes have captured. Its steps are in [`client`], [`balancer`], [`tunnel`] and [`delivery`], in that order.
+//! It ends at the first failed hop. A step without evidence either way gives a hop of unknown state.
 
 mod balancer;
 mod client;
@@ -26,6 +30,10 @@ use crate::{
     step::{Report, Response, Sighting},
 };
 
+/// The most problems of a node that a failed hop quotes.
+const MAX_QUOTED_PROBLEMS: usize = 3;
+
+/// Everything that is known about one probe.
 pub(crate) struct Observations {
     pub plan: Plan,
     pub probe: Probe,
@@ -43,123 +51,128 @@ pub(crate) struct Crossing {
     pub to: NodeId,
 }
 
-pub(crate) fn explain(seen: &Observations) -> (Vec<Hop>, Option<Crossing>) {
+/// Returns the hops of the probe, and the tunnel that it took, if any.
+pub(crate) fn explain(observations: &Observations) -> (Vec<Hop>, Option<Crossing>) {
     let mut walk = Walk {
-        seen,
-        plan: &seen.plan,
+        observations,
+        plan: &observations.plan,
         hops: Vec::new(),
         crossing: None,
     };
-    let _ = walk.all();
+    let _ = walk.run();
     (walk.hops, walk.crossing)
 }
 
 /// `Break` ends the walk after its last hop.
 type Next<T = ()> = ControlFlow<(), T>;
 
+/// The explanation so far.
 struct Walk<'a> {
-    seen: &'a Observations,
+    observations: &'a Observations,
     plan: &'a Plan,
     hops: Vec<Hop>,
     crossing: Option<Crossing>,
 }
 
 impl<'a> Walk<'a> {
-    fn all(&mut self) -> Next {
-        self.source()?;
+    fn run(&mut self) -> Next {
+        self.explain_source()?;
         if self.plan.entry != self.plan.source.node() {
-            self.egress()?;
-            self.ingress()?;
+            self.explain_egress()?;
+            self.explain_ingress()?;
         }
+
         let Some(entry) = self.plan.entry else {
-            return self.foreign();
+            return self.explain_external_host();
         };
         let backend = match (&self.plan.service, &self.plan.network) {
-            (Some(service), _) => self.balance(entry, service)?,
-            (None, Some(_)) => self.direct(entry)?,
-            (None, None) => return self.host_port(entry),
+            (Some(service), _) => self.explain_balancing(entry, service)?,
+            (None, Some(_)) => self.explain_direct_address(entry)?,
+            (None, None) => return self.explain_host_port(entry),
         };
+
         if backend.node != entry {
-            self.tunnel(entry, backend)?;
+            self.explain_tunnel(entry, backend)?;
         }
-        self.deliver(backend)
+        self.explain_delivery(backend)
     }
 
-    fn add(&mut self, hop: Hop) -> Next {
+    /// Appends a hop, and ends the walk if it has failed.
+    fn add_hop(&mut self, hop: Hop) -> Next {
         let failed = hop.state == HopState::Failed;
         self.hops.push(hop);
         if failed { Break(()) } else { Continue(()) }
     }
 
-    /// Adds a failure that rests on missing evidence at `node`. An answer refutes it: a tap may miss packets.
-    fn missing(&mut self, node: NodeId, mut hop: Hop) -> Next {
-        if self.answered() {
-            return self.add(unknown(
+    /// Adds a failure that is inferred from a missing sighting at `node`, with that node's drop counters and problems.
+    ///
+    /// If the client got an answer, the tap must have missed the packet, and the hop is added as unknown instead.
+    fn add_inferred_failure(&mut self, node: NodeId, mut hop: Hop) -> Next {
+        if self.was_answered() {
+            return self.add_hop(unknown(
                 hop.kind,
                 &hop.node,
                 "not observed, though the probe was answered",
             ));
         }
-        if let Response::Error(error) = &self.seen.response {
+
+        if let Response::Error(error) = &self.observations.response {
             hop.evidence.push(format!("the client got: {error}"));
         }
         if let Some(report) = self.report(node) {
-            let name = self.name(node);
-            hop.evidence.extend(
-                report
-                    .drops
-                    .iter()
-                    .map(|(counter, by)| format!("{name} counted {counter} +{by}")),
-            );
-            hop.evidence.extend(
-                report
-                    .problems
-                    .iter()
-                    .take(3)
-                    .map(|problem| format!("{name} reports: {problem}")),
-            );
+            let name = self.hostname(node);
+            for (counter, increase) in &report.drops {
+                hop.evidence.push(format!("{name} counted {counter} +{increase}"));
+            }
+            for problem in report.problems.iter().take(MAX_QUOTED_PROBLEMS) {
+                hop.evidence.push(format!("{name} reports: {problem}"));
+            }
         }
-        self.add(hop)
+        self.add_hop(hop)
     }
 
-    fn gap(&mut self, kind: HopKind, node: NodeId) -> Next {
-        self.add(unknown(
+    /// Adds a hop of unknown state, because `node` could not watch this step.
+    fn add_unobserved(&mut self, kind: HopKind, node: NodeId) -> Next {
+        self.add_hop(unknown(
             kind,
-            self.name(node),
+            self.hostname(node),
             format!("not observed: {}", self.why_silent(node)),
         ))
     }
 
-    fn answered(&self) -> bool {
-        matches!(self.seen.response, Response::Answer(_))
+    fn was_answered(&self) -> bool {
+        matches!(self.observations.response, Response::Answer(_))
     }
 
-    fn name(&self, node: NodeId) -> &'a str {
+    fn hostname(&self, node: NodeId) -> &'a str {
         self.plan.nodes.get(&node).map_or("", String::as_str)
     }
 
+    /// Returns `None` if the node could not be asked.
     fn report(&self, node: NodeId) -> Option<&'a Report> {
-        self.seen.reports.get(&node)?.as_ref().ok()
+        self.observations.reports.get(&node)?.as_ref().ok()
     }
 
     fn why_silent(&self, node: NodeId) -> &'a str {
-        match self.seen.reports.get(&node) {
+        match self.observations.reports.get(&node) {
             Some(Err(why)) => why,
             _ => "the namespace has no tap",
         }
     }
 
-    fn request(&self, node: NodeId, wanted: impl Fn(&Sighting) -> bool) -> Option<&'a Sighting> {
-        self.report(node)?.requests.iter().find(|s| wanted(s))
+    /// Finds a sighting of the probe on `node`.
+    fn find_request(&self, node: NodeId, wanted: impl Fn(&Sighting) -> bool) -> Option<&'a Sighting> {
+        self.report(node)?.requests.iter().find(|sighting| wanted(sighting))
     }
 
-    fn reply(&self, node: NodeId, wanted: impl Fn(&Sighting) -> bool) -> Option<&'a Sighting> {
-        self.report(node)?.replies.iter().find(|s| wanted(s))
+    /// Finds a sighting of the answer on `node`.
+    fn find_reply(&self, node: NodeId, wanted: impl Fn(&Sighting) -> bool) -> Option<&'a Sighting> {
+        self.report(node)?.replies.iter().find(|sighting| wanted(sighting))
     }
 }
 
 /// Adds a sighting to a hop.
-fn seen_on(sighting: &Sighting, mut hop: Hop) -> Hop {
+fn with_sighting(sighting: &Sighting, mut hop: Hop) -> Hop {
     hop.evidence.push(format!("packet on {}", sighting.device));
     hop.device.get_or_insert_with(|| sighting.device.clone());
     hop

@@ -3,9 +3,9 @@ use model::{Proto, Vni, api::HopKind::*, spec::Traffic};
 use super::*;
 use crate::{
     packet::{Kind, Outer, Packet},
-    plan::{Balanced, Candidate},
+    plan::{Candidate, TargetService},
     source::Source as Client,
-    step::{Entry, Listener, Place, Way},
+    step::{Entry, Forwarding, Listener, Place},
 };
 
 fn of<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
@@ -35,7 +35,7 @@ fn plan() -> Plan {
         kept_for: None,
         entry: Some(of("@1")),
         network: Some((of("app"), vec![of("10.0.0.0/16")])),
-        service: Some(Balanced {
+        service: Some(TargetService {
             name: of("web"),
             traffic: Traffic::default(),
             prefer: Vec::new(),
@@ -46,7 +46,7 @@ fn plan() -> Plan {
             id: of("web.1"),
             vni: Vni::try_from(4097).unwrap(),
             address: of("10.0.2.1:80"),
-            out: None,
+            exclusion: None,
         }],
         nodes: [(of("@1"), "n1".to_owned()), (of("@2"), "n2".to_owned())].into(),
         vnis: [].into(),
@@ -58,14 +58,14 @@ fn ends_after(count: usize) -> Observations {
     let (from, backend, task) = (of("10.0.1.1:40000"), of("10.0.2.1"), Place::Task(of("web.1")));
     let near = Report {
         backend: Some(entry(backend)),
-        ways: [(backend, entry(Way::Tunnel(of("198.18.0.2"))))].into(),
+        ways: [(backend, entry(Forwarding::Tunnel(of("198.18.0.2"))))].into(),
         ..Report::default()
     };
     let far = Report {
         tapped: vec![task.clone()],
         ways: [(
             backend,
-            entry(Way::Device {
+            entry(Forwarding::Device {
                 name: "nv1".to_owned(),
                 up: true,
             }),
@@ -172,7 +172,7 @@ fn tables_and_other_nodes_tell_the_cause() {
     case(3, Device, "n2 device_down", |s| {
         report(s, "@2").ways = [(
             of("10.0.2.1"),
-            entry(Way::Device {
+            entry(Forwarding::Device {
                 name: of("nv1"),
                 up: false,
             }),

@@ -1,4 +1,7 @@
-//! From one node to another.
+//! Explains the hops of a trace between two nodes, through VXLAN alone or inside WireGuard.
+//!
+//! A sighting is a captured copy of the probe. One from the physical device (the wire) has outer headers, and one from
+//! the VXLAN device has none. Comparing those of both nodes tells where a lost probe has ended.
 
 use model::{
     NodeId, Vni,
@@ -9,12 +12,12 @@ use model::{
 };
 use overlay::TunnelKind;
 
-use super::{Crossing, Next, Walk, on_vxlan_device, seen_on};
+use super::{Crossing, Next, Walk, on_vxlan_device, with_sighting};
 use crate::{
     hop::{failed, passed},
     packet::Outer,
     plan::Candidate,
-    step::{Entry, Place, Sighting, Way},
+    step::{Entry, Forwarding, Place, Sighting},
 };
 
 pub(super) fn enters_wireguard(sighting: &Sighting) -> bool {
@@ -22,77 +25,95 @@ pub(super) fn enters_wireguard(sighting: &Sighting) -> bool {
 }
 
 impl<'a> Walk<'a> {
-    pub(super) fn tunnel(&mut self, from: NodeId, backend: &Candidate) -> Next {
+    /// Adds the hops in which the probe leaves `from` and arrives at the backend's node.
+    pub(super) fn explain_tunnel(&mut self, from: NodeId, backend: &Candidate) -> Next {
         let to = backend.node;
         self.crossing = Some(Crossing { from, to });
-        if let Some(sent) = self.request(from, enters_wireguard) {
-            return self.encrypted(from, to, sent);
+        if let Some(sent) = self.find_request(from, enters_wireguard) {
+            return self.explain_encrypted(from, to, sent);
         }
-        let on_wire = |node, outgoing| self.request(node, |s| s.outgoing == outgoing && s.packet.outer.is_some());
-        let (sent, arrived) = (on_wire(from, true), on_wire(to, false));
+
+        let on_wire = |node, outgoing| {
+            self.find_request(node, |sighting| {
+                sighting.outgoing == outgoing && sighting.packet.outer.is_some()
+            })
+        };
+        let sent = on_wire(from, true);
+        let arrived = on_wire(to, false);
         // With IPsec, the wire shows no VXLAN.
-        let through = arrived.or_else(|| self.request(to, |s| !s.outgoing && on_vxlan_device(s)));
-        let outer = sent.or(arrived).and_then(|s| s.packet.outer);
-        if outer.is_none() && through.is_none() {
-            return self.unsent(from, backend);
+        let received =
+            arrived.or_else(|| self.find_request(to, |sighting| !sighting.outgoing && on_vxlan_device(sighting)));
+        let outer = sent.or(arrived).and_then(|sighting| sighting.packet.outer);
+        if outer.is_none() && received.is_none() {
+            return self.explain_unsent(from, backend);
         }
+
         let detail = match outer {
             Some(Outer { from, to, vni }) => format!("VXLAN {from} > {to}, VNI {vni}"),
-            None => format!("VXLAN to {}", self.name(to)),
+            None => format!("VXLAN to {}", self.hostname(to)),
         };
         let way = self
-            .way(from, backend)
-            .filter(|way| outer.is_none_or(|o| way.value == Way::Tunnel(o.to.ip())));
-        let hop = Hop {
-            address: outer.map(|o| o.to),
-            vni: outer.and_then(|o| Vni::try_from(o.vni).ok()),
+            .forwarding_entry(from, backend)
+            .filter(|way| outer.is_none_or(|outer| way.value == Forwarding::Tunnel(outer.to.ip())));
+        let mut hop = Hop {
+            address: outer.map(|outer| outer.to),
+            vni: outer.and_then(|outer| Vni::try_from(outer.vni).ok()),
             evidence: Vec::from_iter(way.map(|way| way.table.clone())),
-            ..passed(Tunnel, self.name(from), detail)
+            ..passed(Tunnel, self.hostname(from), detail)
         };
-        self.add(sent.into_iter().fold(hop, |hop, s| seen_on(s, hop)))?;
-        match (through, outer) {
+        if let Some(sighting) = sent {
+            hop = with_sighting(sighting, hop);
+        }
+        self.add_hop(hop)?;
+
+        match (received, outer) {
             (Some(_), Some(outer)) if self.stops_before_device(backend) => {
-                self.missing(to, self.closed(to, "the probe", outer))
+                self.add_inferred_failure(to, self.tunnel_closed_hop(to, "the probe", outer))
             }
-            (Some(s), _) => self.add(seen_on(
-                s,
-                passed(Node, self.name(to), format!("arrives on {}", s.device)),
-            )),
-            (None, Some(outer)) => self.lost(Tunnel, to, outer.to.ip(), &format!("VXLAN for {}/udp", outer.to)),
-            (None, None) => self.gap(Node, to),
+            (Some(sighting), _) => self.add_node_arrival(to, sighting),
+            (None, Some(outer)) => self.explain_loss(Tunnel, to, outer.to.ip(), &format!("VXLAN for {}/udp", outer.to)),
+            (None, None) => self.add_unobserved(Node, to),
         }
     }
 
-    /// The wire shows nothing of the probe, so the VXLAN devices at both ends tell.
-    fn encrypted(&mut self, from: NodeId, to: NodeId, sent: &Sighting) -> Next {
-        let detail = format!("VXLAN to {}, encrypted by {}", self.name(to), self.wireguard(from, to));
-        self.add(seen_on(sent, passed(Tunnel, self.name(from), detail)))?;
-        match self.request(to, |s| !s.outgoing && on_vxlan_device(s)) {
-            Some(s) => self.add(seen_on(
-                s,
-                passed(Node, self.name(to), format!("arrives on {}", s.device)),
-            )),
-            None if self.report(to).is_none() => self.gap(Node, to),
-            None => self.missing(to, self.lost_in_wireguard("the probe", from, to)),
+    fn add_node_arrival(&mut self, node: NodeId, sighting: &Sighting) -> Next {
+        let hop = passed(Node, self.hostname(node), format!("arrives on {}", sighting.device));
+        self.add_hop(with_sighting(sighting, hop))
+    }
+
+    /// Adds the hops of an encrypted tunnel. The wire shows only ciphertext, so they rest on the VXLAN devices alone.
+    fn explain_encrypted(&mut self, from: NodeId, to: NodeId, sent: &Sighting) -> Next {
+        let detail = format!(
+            "VXLAN to {}, encrypted by {}",
+            self.hostname(to),
+            self.describe_wireguard(from, to)
+        );
+        self.add_hop(with_sighting(sent, passed(Tunnel, self.hostname(from), detail)))?;
+        match self.find_request(to, |sighting| !sighting.outgoing && on_vxlan_device(sighting)) {
+            Some(sighting) => self.add_node_arrival(to, sighting),
+            None if self.report(to).is_none() => self.add_unobserved(Node, to),
+            None => self.add_inferred_failure(to, self.lost_in_wireguard("the probe", from, to)),
         }
     }
 
+    /// Builds the failure of a packet that entered WireGuard and did not come out. `what` describes the packet.
     pub(super) fn lost_in_wireguard(&self, what: &str, from: NodeId, to: NodeId) -> Hop {
         let mut detail = format!(
             "{what} enters {} on {} and never reaches {}",
-            self.wireguard(from, to),
-            self.name(from),
-            self.name(to)
+            self.describe_wireguard(from, to),
+            self.hostname(from),
+            self.hostname(to)
         );
-        detail.extend(self.withheld(from, to).map(|why| format!(": {why}")));
-        failed(Tunnel, self.name(to), "lost", detail, "netctl doctor")
+        detail.extend(self.unreachable_reason(from, to).map(|why| format!(": {why}")));
+        failed(Tunnel, self.hostname(to), "lost", detail, "netctl doctor")
     }
 
-    /// Set if `from` has found that its tunnel does not reach `to`.
-    pub(super) fn withheld(&self, from: NodeId, to: NodeId) -> Option<String> {
+    /// Returns the reason if `from` has found that its encrypted tunnel does not reach `to`.
+    pub(super) fn unreachable_reason(&self, from: NodeId, to: NodeId) -> Option<String> {
         let view = self.report(from)?.encryption.as_ref()?;
         let peer = view.peer(to).filter(|peer| peer.withheld)?;
-        let (from, to) = (self.name(from), self.name(to));
+        let from = self.hostname(from);
+        let to = self.hostname(to);
         Some(if view.behind_nat && peer.behind_nat {
             format!("{from} and {to} are both behind NAT")
         } else {
@@ -100,24 +121,36 @@ impl<'a> Walk<'a> {
         })
     }
 
-    fn wireguard(&self, from: NodeId, to: NodeId) -> String {
+    fn describe_wireguard(&self, from: NodeId, to: NodeId) -> String {
         let view = self.report(from).and_then(|report| report.encryption.as_ref());
         let session = view.and_then(|view| Some(format!(" ({}/udp, {})", view.port, view.peer(to)?.handshake())));
         format!("WireGuard{}", session.unwrap_or_default())
     }
 
-    pub(super) fn way(&self, node: NodeId, backend: &Candidate) -> Option<&'a Entry<Way>> {
+    /// Where the kernel of `node` sends packets for the backend.
+    pub(super) fn forwarding_entry(&self, node: NodeId, backend: &Candidate) -> Option<&'a Entry<Forwarding>> {
         self.report(node)?.ways.get(&backend.address.ip())
     }
 
-    fn unsent(&mut self, node: NodeId, backend: &Candidate) -> Next {
-        let (name, far) = (self.name(node), self.name(backend.node));
-        let (reason, detail) = match self.way(node, backend).map(|way| &way.value) {
-            _ if self.report(node).is_none() => return self.gap(Tunnel, node),
-            Some(Way::Tunnel(vtep)) if self.seen.owners.get(vtep).is_some_and(|owners| owners.len() > 1) => {
-                return self.lost(Tunnel, backend.node, *vtep, "VXLAN");
+    /// Explains why no VXLAN packet has left `node`.
+    fn explain_unsent(&mut self, node: NodeId, backend: &Candidate) -> Next {
+        if self.report(node).is_none() {
+            return self.add_unobserved(Tunnel, node);
+        }
+
+        let name = self.hostname(node);
+        let far = self.hostname(backend.node);
+        let (reason, detail) = match self.forwarding_entry(node, backend).map(|way| &way.value) {
+            Some(Forwarding::Tunnel(vtep))
+                if self
+                    .observations
+                    .owners
+                    .get(vtep)
+                    .is_some_and(|owners| owners.len() > 1) =>
+            {
+                return self.explain_loss(Tunnel, backend.node, *vtep, "VXLAN");
             }
-            Some(Way::Tunnel(vtep)) => (
+            Some(Forwarding::Tunnel(vtep)) => (
                 "not_sent",
                 format!(
                     "no VXLAN leaves for {far} at {vtep}: it has no route, answers no ARP or ND, or an output rule drops the packet"
@@ -131,21 +164,26 @@ impl<'a> Walk<'a> {
                 ),
             ),
         };
-        self.missing(node, failed(Tunnel, name, reason, detail, "netctl doctor"))
+        self.add_inferred_failure(node, failed(Tunnel, name, reason, detail, "netctl doctor"))
     }
 
     /// Whether the probe ended between the wire and the VXLAN device. The eBPF programs may bypass that device, so
     /// other causes must be ruled out.
     fn stops_before_device(&self, backend: &Candidate) -> bool {
-        let ready = self
-            .way(backend.node, backend)
-            .is_some_and(|way| matches!(way.value, Way::Device { up: true, .. }));
+        let veth_is_up = self
+            .forwarding_entry(backend.node, backend)
+            .is_some_and(|way| matches!(way.value, Forwarding::Device { up: true, .. }));
         let tapped = self.is_tapped(backend.node, &Place::Task(backend.id.clone()));
-        ready && tapped && self.arrival(backend).is_none() && self.request(backend.node, on_vxlan_device).is_none()
+        veth_is_up
+            && tapped
+            && self.find_arrival(backend).is_none()
+            && self.find_request(backend.node, on_vxlan_device).is_none()
     }
 
-    pub(super) fn closed(&self, node: NodeId, what: &str, outer: Outer) -> Hop {
-        let (name, port) = (self.name(node), outer.to.port());
+    /// Builds the failure of a packet that reached `node` on the wire, but was not decapsulated.
+    pub(super) fn tunnel_closed_hop(&self, node: NodeId, what: &str, outer: Outer) -> Hop {
+        let name = self.hostname(node);
+        let port = outer.to.port();
         let detail = format!(
             "{what} reaches {name} but does not leave the tunnel: its firewall drops {port}/udp, or its VXLAN device is down"
         );

@@ -1,4 +1,7 @@
-//! One node's part in a trace.
+//! Performs the steps that the coordinator of a trace asks of this node.
+//!
+//! [`session`] captures packets between `Step::Watch` and `Step::Report`, [`resolve`] and [`send`] act as the client,
+//! and [`tables`] adds the kernel's forwarding state to the report.
 
 mod namespace;
 mod resolve;
@@ -19,10 +22,10 @@ use crate::{
 };
 use namespace::{Namespace, blocking};
 
-/// Performs a step on this node.
+/// Performs a step on this node, and returns the answer that [`Step`] documents for it as JSON.
 pub async fn perform(agent: Arc<Agent>, step: Step) -> Result<Value, ApiError> {
     Ok(match step {
-        Step::Addresses {} => json!(blocking(move || addresses(&agent)).await?),
+        Step::Addresses {} => json!(blocking(move || list_addresses(&agent)).await?),
         Step::HasLocalRoute { to } => {
             let routes =
                 blocking(|| host::local_routes().map_err(|e| ApiError::internal("the host's routes", e))).await?;
@@ -34,22 +37,25 @@ pub async fn perform(agent: Arc<Agent>, step: Step) -> Result<Value, ApiError> {
             name,
             ipv6,
         } => json!(resolve::in_task(&agent, task, &name, ipv6).await?),
-        Step::Bind { task, proto, to } => json!(send::source(Namespace::of_client(&agent, task)?, proto, to).await?),
+        Step::Bind { task, proto, to } => {
+            json!(send::choose_source(Namespace::of_client(&agent, task)?, proto, to).await?)
+        }
         Step::Watch(watch) => {
             session::open(agent, watch).await?;
             Value::Null
         }
         Step::Send { id, task, probe, wait } => {
-            destination::check(probe.to.ip(), &Source::Host(agent.me))?;
+            // The step may come from another node, so its destination and its wait are checked again.
+            destination::ensure_traceable(probe.to.ip(), &Source::Host(agent.me))?;
             let session = session::find(id)?;
             let (response, socket) =
-                send::probe(Namespace::of_client(&agent, task)?, probe, wait.min(MAX_WAIT)).await?;
-            session.hold(socket);
+                send::send_probe(Namespace::of_client(&agent, task)?, probe, wait.min(MAX_WAIT)).await?;
+            session.keep_open(socket);
             json!(response)
         }
         Step::Expect { id, client, to, wait } => {
             let session = session::find(id)?;
-            json!(blocking(move || Ok(session.expect(client, to, wait.min(MAX_WAIT)))).await?)
+            json!(blocking(move || Ok(session.await_client(client, to, wait.min(MAX_WAIT)))).await?)
         }
         Step::Report {
             id,
@@ -72,10 +78,14 @@ pub async fn perform(agent: Arc<Agent>, step: Step) -> Result<Value, ApiError> {
     })
 }
 
-fn addresses(agent: &Agent) -> Result<Vec<IpAddr>, ApiError> {
-    let mut all = host::local_addresses().map_err(|e| ApiError::internal("the host's addresses", e))?;
-    let own = agent.addresses().gossip.ip();
-    let device = all.iter().find(|a| a.address == own).map(|a| a.interface.clone());
-    all.sort_by_key(|a| Some(&a.interface) != device.as_ref());
-    Ok(all.iter().map(|a| a.address).collect())
+/// Lists the host's addresses, those on the device of the advertised address first.
+fn list_addresses(agent: &Agent) -> Result<Vec<IpAddr>, ApiError> {
+    let mut addresses = host::local_addresses().map_err(|e| ApiError::internal("the host's addresses", e))?;
+    let advertised = agent.addresses().gossip.ip();
+    let device = addresses
+        .iter()
+        .find(|local| local.address == advertised)
+        .map(|local| local.interface.clone());
+    addresses.sort_by_key(|local| Some(&local.interface) != device.as_ref());
+    Ok(addresses.iter().map(|local| local.address).collect())
 }

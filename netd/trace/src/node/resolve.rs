@@ -12,9 +12,19 @@ use netd_agent::{Agent, dns_server};
 use super::{namespace::Namespace, send::exchange};
 use crate::step::{NAME_WAIT, Resolved};
 
+const DNS_PORT: u16 = 53;
+/// The response code of success (RFC 1035 4.1.1).
+const NOERROR: u8 = 0;
+
+/// Resolves `name` with the host's resolver.
 pub(super) async fn on_host(name: &str, ipv6: bool) -> Resolved {
     match tokio::time::timeout(NAME_WAIT, tokio::net::lookup_host((name, 0))).await {
-        Ok(Ok(all)) => Resolved::Records(all.map(|a| a.ip()).filter(|a| a.is_ipv6() == ipv6).collect()),
+        Ok(Ok(addresses)) => Resolved::Records(
+            addresses
+                .map(|address| address.ip())
+                .filter(|address| address.is_ipv6() == ipv6)
+                .collect(),
+        ),
         Ok(Err(e)) => Resolved::Failed(format!("the host cannot resolve {name}: {e}")),
         Err(_) => Resolved::Failed(format!(
             "the host's resolvers gave no answer for {name} within {NAME_WAIT:?}"
@@ -22,17 +32,19 @@ pub(super) async fn on_host(name: &str, ipv6: bool) -> Resolved {
     }
 }
 
+/// Sends a query to netd's resolver from within a task. A failed query is `Resolved::Failed`, and no error.
 pub(super) async fn in_task(agent: &Agent, task: EndpointId, name: &str, ipv6: bool) -> Result<Resolved, ApiError> {
     let kind = if ipv6 { stub::AAAA } else { stub::A };
     let invalid = || ApiError::new(Code::Invalid, format!("{name:?} is no DNS name"), "netctl service ls");
     let query = stub::query(rand::random(), name, kind).ok_or_else(invalid)?;
-    let server = SocketAddr::from((dns_server::ADDRESS, 53));
+    let server = SocketAddr::from((dns_server::ADDRESS, DNS_PORT));
     let ask = move || {
         let answer = exchange(&UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?, server, &query, NAME_WAIT);
         Ok(answer.map(|answer| stub::records(&query, &answer, kind)))
     };
-    let what = match Namespace::of_client(agent, Some(task.clone()))?.socket(ask).await? {
-        Ok(Some((0 | rcode::NXDOMAIN, records))) => {
+
+    let failure = match Namespace::of_client(agent, Some(task.clone()))?.socket(ask).await? {
+        Ok(Some((NOERROR | rcode::NXDOMAIN, records))) => {
             let addresses = records
                 .iter()
                 .filter_map(|text| text.trim_matches(['[', ']']).parse().ok());
@@ -44,18 +56,20 @@ pub(super) async fn in_task(agent: &Agent, task: EndpointId, name: &str, ipv6: b
         Err(e) if e.kind() == ErrorKind::WouldBlock => format!("no answer within {NAME_WAIT:?}"),
         Err(e) => return Ok(Resolved::Failed(format!("{task} cannot query {server}: {e}"))),
     };
-    let upstream = upstream(agent, &task).join(", ");
+
+    let upstream = upstream_servers(agent, &task).join(", ");
     Ok(Resolved::Failed(format!(
-        "the query for {name} got {what}; netd forwards foreign names to {upstream}"
+        "the query for {name} got {failure}; netd forwards foreign names to {upstream}"
     )))
 }
 
-fn upstream(agent: &Agent, task: &EndpointId) -> Vec<String> {
+/// The servers that netd forwards this task's queries to: its own, or else the host's.
+fn upstream_servers(agent: &Agent, task: &EndpointId) -> Vec<String> {
     let mut servers = agent
         .endpoints()
         .all()
         .get(task)
-        .map(|e| e.dns.clone())
+        .map(|endpoint| endpoint.dns.clone())
         .unwrap_or_default();
     if servers.is_empty() {
         servers.extend(

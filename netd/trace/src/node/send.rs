@@ -1,4 +1,7 @@
 //! Sends a probe from an ordinary socket in the client's namespace.
+//!
+//! The probe is a TCP SYN or a UDP datagram. It carries a random tag, as its sequence number or its first four bytes,
+//! by which the nodes recognise it after address translation.
 
 use std::{
     io,
@@ -16,8 +19,11 @@ use tokio::{
 use super::namespace::Namespace;
 use crate::{packet::Probe, step::Response};
 
+/// In bytes. The rest of a longer datagram is cut off.
+const MAX_ANSWER: usize = 4096;
+
 /// The address and port that the kernel would connect from, or why it has no route.
-pub(super) async fn source(
+pub(super) async fn choose_source(
     namespace: Namespace,
     proto: Proto,
     to: SocketAddr,
@@ -28,21 +34,24 @@ pub(super) async fn source(
         } else {
             Ipv6Addr::UNSPECIFIED.into()
         };
+        // Connecting a UDP socket selects a route and a source address without sending anything.
         let udp = net::UdpSocket::bind((any, 0))?;
         udp.connect(to)?;
         let mut from = udp.local_addr()?;
         if proto == Proto::Udp {
             return Ok(from);
         }
+
+        // That port is known to be free only for UDP.
         from.set_port(0);
-        bound(from)?.local_addr()
+        bind_tcp(from)?.local_addr()
     };
     namespace
         .socket(move || Ok(choose().map_err(|e: io::Error| e.to_string())))
         .await
 }
 
-fn bound(from: SocketAddr) -> io::Result<TcpSocket> {
+fn bind_tcp(from: SocketAddr) -> io::Result<TcpSocket> {
     let socket = if from.is_ipv4() {
         TcpSocket::new_v4()
     } else {
@@ -52,8 +61,9 @@ fn bound(from: SocketAddr) -> io::Result<TcpSocket> {
     Ok(socket)
 }
 
-/// Also returns the connection, whose flow entry lasts while it is open.
-pub(super) async fn probe(
+/// Sends the probe and waits for its answer. Also returns an established connection, which the caller keeps open so
+/// that its flow entry can still be read.
+pub(super) async fn send_probe(
     namespace: Namespace,
     probe: Probe,
     wait: Duration,
@@ -61,20 +71,22 @@ pub(super) async fn probe(
     if probe.proto == Proto::Udp {
         let send = move || {
             let socket = net::UdpSocket::bind(probe.from)?;
-            let (start, payload) = (Instant::now(), [&probe.tag.to_be_bytes()[..], b"netd trace\n"].concat());
-            Ok(response(start, &exchange(&socket, probe.to, &payload, wait)))
+            let payload = [&probe.tag.to_be_bytes()[..], b"netd trace\n"].concat();
+            let start = Instant::now();
+            Ok(classify_response(start, &exchange(&socket, probe.to, &payload, wait)))
         };
         return Ok((namespace.socket(send).await?, None));
     }
+
     let open = move || {
-        let socket = bound(probe.from)?;
+        let socket = bind_tcp(probe.from)?;
         set_initial_sequence(&socket, probe.tag)?;
         Ok(socket)
     };
     let socket = namespace.socket(open).await?;
     let start = Instant::now();
     Ok(match timeout(wait, socket.connect(probe.to)).await {
-        Ok(connected) => (response(start, &connected), connected.ok()),
+        Ok(connected) => (classify_response(start, &connected), connected.ok()),
         Err(_) => (Response::Silence, None),
     })
 }
@@ -84,13 +96,13 @@ pub(super) fn exchange(socket: &net::UdpSocket, to: SocketAddr, payload: &[u8], 
     socket.set_read_timeout(Some(wait))?;
     socket.connect(to)?;
     socket.send(payload)?;
-    let mut answer = vec![0; 4096];
+    let mut answer = vec![0; MAX_ANSWER];
     let length = socket.recv(&mut answer)?;
     answer.truncate(length);
     Ok(answer)
 }
 
-fn response<T>(start: Instant, result: &io::Result<T>) -> Response {
+fn classify_response<T>(start: Instant, result: &io::Result<T>) -> Response {
     match result {
         Ok(_) => Response::Answer(Some(start.elapsed())),
         Err(e) if e.kind() == io::ErrorKind::WouldBlock => Response::Silence,

@@ -1,4 +1,7 @@
-//! The taps of the traces in progress. They are sockets, so nothing outlives netd.
+//! Captures packets on this node for the traces in progress.
+//!
+//! Each trace has a session with one tap, a filtered packet socket, in each namespace that its probe may pass. A
+//! captured packet with its device is a sighting. Taps are only sockets, so nothing outlives netd.
 
 use std::{
     collections::BTreeMap,
@@ -31,20 +34,25 @@ const MAX_SESSIONS: usize = 8;
 const MAX_TAPS: usize = 128;
 /// Most sightings in each direction that a node reports.
 const MAX_SIGHTINGS: usize = 64;
-/// A session ends by itself after this time, in case the leading node has died.
-const LIFETIME: Duration = Duration::from_secs(60);
+/// Most sightings that are kept between two polls while waiting for a client.
+const MAX_BUFFERED: usize = 16 * MAX_SIGHTINGS;
+/// A session ends by itself after this time, in case the coordinating node has died.
+const SESSION_LIFETIME: Duration = Duration::from_secs(60);
 /// How often a wait for a client reads the host's tap.
-const POLL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 static SESSIONS: Mutex<BTreeMap<u64, Arc<Session>>> = Mutex::new(BTreeMap::new());
-static ROOM: Semaphore = Semaphore::const_new(MAX_SESSIONS);
+static SESSION_PERMITS: Semaphore = Semaphore::const_new(MAX_SESSIONS);
 
+/// The tap of one namespace.
 struct PlacedTap {
     place: Place,
     tap: Tap,
+    /// The names of the namespace's devices, by index.
     devices: BTreeMap<u32, String>,
 }
 
+/// One trace's state on this node.
 pub(super) struct Session {
     pub(super) watch: Watch,
     /// The data path's counters at the start.
@@ -55,16 +63,17 @@ pub(super) struct Session {
     /// The first one is the host's.
     taps: Vec<PlacedTap>,
     problems: Vec<String>,
-    _room: SemaphorePermit<'static>,
+    _permit: SemaphorePermit<'static>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().ignore_poison()
 }
 
+/// Opens the taps of a trace. They stay open until [`close`], or for [`SESSION_LIFETIME`].
 pub(super) async fn open(agent: Arc<Agent>, watch: Watch) -> Result<(), ApiError> {
     // Finished traces may still be closing their taps.
-    let Ok(Ok(room)) = tokio::time::timeout(ANSWER_WAIT, ROOM.acquire()).await else {
+    let Ok(Ok(permit)) = tokio::time::timeout(ANSWER_WAIT, SESSION_PERMITS.acquire()).await else {
         let message = format!("{} already takes part in {MAX_SESSIONS} traces", agent.hostname);
         return Err(ApiError::new(
             Code::Unavailable,
@@ -72,11 +81,12 @@ pub(super) async fn open(agent: Arc<Agent>, watch: Watch) -> Result<(), ApiError
             "repeat the command in a minute",
         ));
     };
+
     let id = watch.id;
-    let session = blocking(move || Session::new(&agent, watch, room)).await?;
+    let session = blocking(move || Session::new(&agent, watch, permit)).await?;
     lock(&SESSIONS).insert(id, Arc::new(session));
     tokio::spawn(async move {
-        tokio::time::sleep(LIFETIME).await;
+        tokio::time::sleep(SESSION_LIFETIME).await;
         close(id);
     });
     Ok(())
@@ -100,9 +110,12 @@ pub(super) fn close(id: u64) {
 }
 
 /// The sandboxes and tasks to tap.
-fn places(agent: &Agent, watch: &Watch) -> Vec<Place> {
-    let routed = agent.datapath().chosen().datapath == Datapath::Ipvs;
-    let sandboxes = watch.networks.iter().filter(|_| routed).map(|vni| Place::Sandbox(*vni));
+fn places_to_tap(agent: &Agent, watch: &Watch) -> Vec<Place> {
+    let mut places = Vec::new();
+    if agent.datapath().chosen().datapath == Datapath::Ipvs {
+        places.extend(watch.networks.iter().copied().map(Place::Sandbox));
+    }
+
     let named: Vec<_> = watch
         .tasks
         .iter()
@@ -110,15 +123,15 @@ fn places(agent: &Agent, watch: &Watch) -> Vec<Place> {
         .map(|(_, id)| id)
         .collect();
     let table = agent.endpoints();
-    let backends = table
-        .all()
-        .iter()
-        .filter(|(id, e)| e.service.is_some() && e.service == watch.service && !named.contains(id));
+    let backends = table.all().iter().filter(|(id, endpoint)| {
+        endpoint.service.is_some() && endpoint.service == watch.service && !named.contains(id)
+    });
     let tasks = named.iter().copied().chain(backends.map(|(id, _)| id));
-    sandboxes
-        .chain(tasks.cloned().map(Place::Task))
-        .take(MAX_TAPS - 1)
-        .collect()
+    places.extend(tasks.take(MAX_TAPS).cloned().map(Place::Task));
+
+    // The host takes one tap.
+    places.truncate(MAX_TAPS - 1);
+    places
 }
 
 impl PlacedTap {
@@ -147,16 +160,18 @@ impl PlacedTap {
 }
 
 impl Session {
-    fn new(agent: &Agent, watch: Watch, room: SemaphorePermit<'static>) -> Result<Session, ApiError> {
+    /// Fails if the host cannot be tapped. A failure in another namespace only becomes a problem in the report.
+    fn new(agent: &Agent, watch: Watch, permit: SemaphorePermit<'static>) -> Result<Session, ApiError> {
         let filter = watch.filter.lower(watch.vxlan_port);
         let mut taps = vec![PlacedTap::open(agent, Place::Host, &filter)?];
         let mut problems = agent.reconciled().problems.clone();
-        for place in places(agent, &watch) {
+        for place in places_to_tap(agent, &watch) {
             match PlacedTap::open(agent, place, &filter) {
                 Ok(tap) => taps.push(tap),
                 Err(e) => problems.push(e.message),
             }
         }
+
         Ok(Session {
             watch,
             counters: agent.datapath().counters(),
@@ -164,15 +179,16 @@ impl Session {
             connection: Mutex::default(),
             taps,
             problems,
-            _room: room,
+            _permit: permit,
         })
     }
 
     /// Keeps the probe's connection open until the session ends.
-    pub(super) fn hold(&self, connection: Option<TcpStream>) {
+    pub(super) fn keep_open(&self, connection: Option<TcpStream>) {
         *lock(&self.connection) = connection;
     }
 
+    /// Takes the packets that a tap has captured since the last call.
     fn read(&self, tap: &PlacedTap) -> Vec<Sighting> {
         let copies = tap.tap.read().into_iter();
         let sightings = copies.filter_map(|copy| {
@@ -186,63 +202,67 @@ impl Session {
         sightings.collect()
     }
 
-    /// Blocks until the host's tap has a `wanted` packet. Collects the packets in `seen`, up to a bound.
+    /// Blocks until the host's tap has a `wanted` packet. Collects the packets in `captured`, up to a bound.
     fn wait_for(
         &self,
-        seen: &mut Vec<Sighting>,
+        captured: &mut Vec<Sighting>,
         wait: Duration,
         wanted: impl Fn(&Sighting) -> bool,
     ) -> Option<Sighting> {
         let deadline = Instant::now() + wait;
         loop {
-            if let Some(found) = seen.iter().find(|s| wanted(s)) {
+            if let Some(found) = captured.iter().find(|sighting| wanted(sighting)) {
                 return Some(found.clone());
             }
             if Instant::now() > deadline {
                 return None;
             }
-            seen.truncate(16 * MAX_SIGHTINGS);
-            std::thread::sleep(POLL);
-            seen.extend(self.read(self.taps.first()?));
+            captured.truncate(MAX_BUFFERED);
+            std::thread::sleep(POLL_INTERVAL);
+            captured.extend(self.read(self.taps.first()?));
         }
     }
 
-    /// Blocks until `client` has sent to `to`, and then until the answer has left.
-    pub(super) fn expect(&self, client: IpAddr, to: SocketAddr, wait: Duration) -> Option<(Probe, Response)> {
-        // Earlier packets may have passed other nodes before those had their taps.
+    /// Blocks until `client` has sent to `to`, and then until the answer has left. Returns `None` if the client does
+    /// not come within `wait`.
+    pub(super) fn await_client(&self, client: IpAddr, to: SocketAddr, wait: Duration) -> Option<(Probe, Response)> {
+        // Discard earlier packets, which may have passed other nodes before those had their taps.
         self.read(self.taps.first()?);
-        let mut seen = Vec::new();
-        let request = self.wait_for(&mut seen, wait, |Sighting { packet: p, .. }| {
-            matches!(p.kind, Kind::Syn | Kind::Datagram) && p.outer.is_none() && (p.from.ip(), p.to) == (client, to)
+        let mut captured = Vec::new();
+        let request = self.wait_for(&mut captured, wait, |Sighting { packet, .. }| {
+            let opens_flow = matches!(packet.kind, Kind::Syn | Kind::Datagram) && packet.outer.is_none();
+            opens_flow && packet.from.ip() == client && packet.to == to
         })?;
-        seen = seen.into_iter().skip_while(|s| *s != request).collect();
-        let leaves = |s: &Sighting| s.outgoing && s.packet.from == to && s.answers(&request);
-        let response = match self.wait_for(&mut seen, ANSWER_WAIT, leaves) {
+        captured = captured
+            .into_iter()
+            .skip_while(|sighting| *sighting != request)
+            .collect();
+
+        let leaves =
+            |sighting: &Sighting| sighting.outgoing && sighting.packet.from == to && sighting.answers(&request);
+        let response = match self.wait_for(&mut captured, ANSWER_WAIT, leaves) {
             Some(reply) if reply.packet.kind == Kind::Reset => Response::Refused,
             Some(_) => Response::Answer(None),
             None => Response::Silence,
         };
-        *lock(&self.taken) = seen;
+        *lock(&self.taken) = captured;
+
         let Packet { from, tag, .. } = request.packet;
-        Some((
-            Probe {
-                proto: self.watch.filter.proto,
-                from,
-                to,
-                tag,
-            },
-            response,
-        ))
+        let proto = self.watch.filter.proto;
+        Some((Probe { proto, from, to, tag }, response))
     }
 
     /// A report with the packets of the probe's connection.
     pub(super) fn sightings(&self, probe: &Probe, ports: &[u16]) -> Report {
         let mut all = std::mem::take(&mut *lock(&self.taken));
         all.extend(self.taps.iter().flat_map(|tap| self.read(tap)));
-        let requests = distinct(all.iter().filter(|s| probe.is(&s.packet, ports)));
+        let requests = distinct(all.iter().filter(|sighting| probe.matches(&sighting.packet, ports)));
         Report {
             tapped: self.taps.iter().map(|tap| tap.place.clone()).collect(),
-            replies: distinct(all.iter().filter(|s| requests.iter().any(|request| s.answers(request)))),
+            replies: distinct(
+                all.iter()
+                    .filter(|sighting| requests.iter().any(|request| sighting.answers(request))),
+            ),
             requests,
             problems: self.problems.clone(),
             ..Report::default()
@@ -252,14 +272,14 @@ impl Session {
 
 /// Leaves out retransmissions and further datagrams.
 fn distinct<'a>(all: impl Iterator<Item = &'a Sighting>) -> Vec<Sighting> {
-    let mut out = Vec::new();
+    let mut unique = Vec::new();
     for mut sighting in all.cloned() {
         if sighting.packet.kind == Kind::Datagram {
             sighting.packet.tag = 0;
         }
-        if out.len() < MAX_SIGHTINGS && !out.contains(&sighting) {
-            out.push(sighting);
+        if unique.len() < MAX_SIGHTINGS && !unique.contains(&sighting) {
+            unique.push(sighting);
         }
     }
-    out
+    unique
 }
