@@ -1,4 +1,7 @@
-//! Propagates changes of this node's address and of the managers' addresses.
+//! Background tasks that keep a member connected when its own address or a manager's changes.
+//!
+//! The Raft log records each manager's address, but a manager that has moved must be reached before the log can be
+//! updated. So nodes also learn addresses from gossip and, as a last resort, from the discovery that they joined with.
 
 use std::{
     collections::BTreeMap,
@@ -7,8 +10,8 @@ use std::{
     time::Duration,
 };
 
-use cluster::state::Command;
-use model::{ApiError, NodeId, api::NodeHealth, intent::Role};
+use cluster::{rows::Facts, state::Command};
+use model::{ApiError, Intent, NodeId, api::NodeHealth, intent::Role};
 use netd_agent::address::NodeAddress;
 use netd_rpc::NodeAddresses;
 use netd_util::IgnorePoison;
@@ -22,11 +25,38 @@ use crate::{
 /// After this long without a manager, the node runs discovery again.
 const REDISCOVER_AFTER: Duration = Duration::from_secs(5);
 /// Retry interval for writing this manager's address to the log.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 async fn discover_addresses(source: &str, context: &DiscoverContext, port: u16) -> Result<Vec<SocketAddr>, ApiError> {
     let named = discover::find(source, context).await?;
     resolve::resolve(&named, port).await
+}
+
+/// The RPC addresses of the other managers: the address that each gossips from, with its port from the log.
+fn gossiped_manager_addresses(intent: &Intent, facts: &Facts, me: NodeId) -> BTreeMap<NodeId, SocketAddr> {
+    intent
+        .nodes
+        .iter()
+        .filter(|(id, node)| node.role == Role::Manager && **id != me)
+        .filter_map(|(id, node)| {
+            let rpc: SocketAddr = node.rpc.as_ref()?.parse().ok()?;
+            let row = cluster::view::node_row(facts, *id)?;
+            Some((*id, SocketAddr::new(row.gossip.ip(), rpc.port())))
+        })
+        .collect()
+}
+
+/// Replaces the managers' RPC addresses. The intent is copied only if one differs.
+fn with_manager_addresses(mut intent: Arc<Intent>, addresses: &BTreeMap<NodeId, SocketAddr>) -> Arc<Intent> {
+    for (id, addr) in addresses {
+        let rpc = Some(addr.to_string());
+        if intent.nodes.get(id).is_some_and(|node| node.rpc != rpc)
+            && let Some(node) = Arc::make_mut(&mut intent).nodes.get_mut(id)
+        {
+            node.rpc = rpc;
+        }
+    }
+    intent
 }
 
 impl ClusterMember {
@@ -37,15 +67,15 @@ impl ClusterMember {
 
     /// Recomputes and publishes this node's addresses whenever the host's addresses or the tunnels' family change.
     pub(crate) async fn follow_addresses(self: Arc<Self>) {
-        // A change of the members or their rows leads to a pass too.
+        // The reconciler also runs when the members change, so its status covers both inputs.
         let mut reconciled = self.reconcile_changes();
-        let mut seen = None;
+        let mut last_inputs = None;
         loop {
             let addresses = reconciled.borrow_and_update().addresses.clone();
             let ipv6_tunnels = self.ipv6_tunnels();
-            let now = Some((addresses, ipv6_tunnels));
-            if now != seen {
-                seen = now;
+            let inputs = Some((addresses, ipv6_tunnels));
+            if inputs != last_inputs {
+                last_inputs = inputs;
                 self.update_addresses(ipv6_tunnels).await;
             }
             if reconciled.changed().await.is_err() {
@@ -61,6 +91,7 @@ impl ClusterMember {
         Some(cluster::view::node_row(&facts, oldest)?.datapath_addr.is_ipv6())
     }
 
+    /// Detects this node's addresses, and saves and publishes them if they have changed.
     async fn update_addresses(&self, ipv6_tunnels: Option<bool>) {
         let mut addressing = self.addressing().clone();
         let old = self.addresses();
@@ -69,43 +100,45 @@ impl ClusterMember {
             addressing.ipv6_tunnels = ipv6_tunnels;
         }
         let ipv6_wanted = ipv6_tunnels.or(addressing.ipv6_tunnels).unwrap_or(false);
+
         match addressing.detect(&self.config).await {
             // The device has lost its address of the tunnels' family. A new one usually follows.
-            Ok(now) if was_ipv6 == ipv6_wanted && now.data_path.is_ipv6() != was_ipv6 => {}
-            Ok(now) if now != old => {
-                match &now.problem {
+            Ok(new) if was_ipv6 == ipv6_wanted && new.data_path.is_ipv6() != was_ipv6 => {}
+            Ok(new) if new != old => {
+                match &new.problem {
                     Some(problem) => tracing::warn!("{problem}"),
                     None => {
-                        tracing::info!(from = %old.advertise, to = %now.advertise, tunnel = %now.data_path, "this node's address changed");
+                        tracing::info!(from = %old.advertise, to = %new.advertise, tunnel = %new.data_path, "this node's address changed");
                     }
                 }
-                addressing.record(&now);
+                addressing.record(&new);
                 netd_config::failures::note(
                     "save this node's new address",
                     "df -h",
                     &addressing.save(&self.config).map_err(|e| e.message),
                 );
                 *self.addressing() = addressing;
-                self.publish_addresses(now);
+                self.publish_addresses(new);
             }
             Ok(_) => {}
             Err(e) => tracing::warn!("{}; continuing with the last address; hint: {}", e.message, e.hint),
         }
     }
 
-    fn publish_addresses(&self, now: NodeAddresses) {
-        let old = self.set_addresses(now.clone());
+    /// Makes every subsystem use the new addresses.
+    fn publish_addresses(&self, new: NodeAddresses) {
+        let old = self.set_addresses(new.clone());
         // Move gossip first, because it carries the announcement.
-        if old.gossip != now.gossip {
-            self.gossip.set_address(now.gossip);
+        if old.gossip != new.gossip {
+            self.gossip.set_address(new.gossip);
         }
         self.publish_node();
         self.update_announcement();
         self.datapath().resync();
         self.to_manager.reconnect();
-        if let Some(m) = self.manager_now() {
-            m.peers.reconnect();
-            m.leader_client.drop_connections();
+        if let Some(manager) = self.manager_now() {
+            manager.peers.reconnect();
+            manager.leader_client.drop_connections();
         }
     }
 
@@ -114,22 +147,23 @@ impl ClusterMember {
         loop {
             let rpc = Some(self.addresses().rpc.to_string());
             let intent = self.intent();
-            let (Some(m), Some(node)) = (self.manager_now(), intent.nodes.get(&self.me)) else {
+            let (Some(manager), Some(node)) = (self.manager_now(), intent.nodes.get(&self.me)) else {
                 return;
             };
             if node.role != Role::Manager || node.rpc == rpc {
                 return;
             }
+
             let command = Command::SetRole {
                 node: self.me,
                 role: Role::Manager,
                 rpc,
             };
-            match m.propose(command).await {
+            match manager.propose(command).await {
                 Ok(_) => return,
                 Err(e) => tracing::warn!("this manager's address is not in the log yet: {}", e.message),
             }
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
@@ -140,35 +174,23 @@ impl ClusterMember {
         let mut intent = self.intent_changes();
         let mut dead = Vec::new();
         loop {
-            let known = self.facts();
-            let now = intent.borrow_and_update().clone();
-            let managers = now
-                .nodes
-                .iter()
-                .filter(|(id, n)| n.role == Role::Manager && **id != self.me);
-            let addresses: BTreeMap<NodeId, SocketAddr> = managers
-                .filter_map(|(id, n)| {
-                    let rpc: SocketAddr = n.rpc.as_ref()?.parse().ok()?;
-                    let row = cluster::view::node_row(&known, *id)?;
-                    Some((*id, SocketAddr::new(row.gossip.ip(), rpc.port())))
-                })
-                .collect();
-            let mut reachable = now;
-            for (id, addr) in &addresses {
-                let rpc = Some(addr.to_string());
-                if reachable.nodes.get(id).is_some_and(|n| n.rpc != rpc)
-                    && let Some(n) = Arc::make_mut(&mut reachable).nodes.get_mut(id)
-                {
-                    n.rpc = rpc;
-                }
-            }
+            let current_facts = self.facts();
+            let current_intent = intent.borrow_and_update().clone();
+            let addresses = gossiped_manager_addresses(&current_intent, &current_facts, self.me);
+            let reachable = with_manager_addresses(current_intent, &addresses);
             self.reachable_intent.send_if_modified(|old| {
-                let new = !Arc::ptr_eq(old, &reachable) && *old != reachable;
+                let changed = !Arc::ptr_eq(old, &reachable) && *old != reachable;
                 *old = reachable;
-                new
+                changed
             });
+
             // Gossip notices a dead leader long before the stream's heartbeats do, and a worker's clients are waiting.
-            let is_dead = |id: &NodeId| matches!(known.health.get(id), Some(NodeHealth::Down | NodeHealth::DaemonDown));
+            let is_dead = |id: &NodeId| {
+                matches!(
+                    current_facts.health.get(id),
+                    Some(NodeHealth::Down | NodeHealth::DaemonDown)
+                )
+            };
             let leader_died = self
                 .to_manager
                 .leader()
@@ -178,11 +200,12 @@ impl ClusterMember {
                 self.to_manager.reconnect();
             }
             self.to_manager.set_gossiped(addresses);
-            let r = tokio::select! {
-                r = facts.changed() => r,
-                r = intent.changed() => r,
+
+            let changed = tokio::select! {
+                changed = facts.changed() => changed,
+                changed = intent.changed() => changed,
             };
-            if r.is_err() {
+            if changed.is_err() {
                 return;
             }
         }
@@ -195,12 +218,12 @@ impl ClusterMember {
         let mut intent = self.intent_changes();
         loop {
             self.write_address_to_log().await;
-            let r = tokio::select! {
-                r = manager.changed() => r,
-                r = addresses.changed() => r,
-                r = intent.changed() => r,
+            let changed = tokio::select! {
+                changed = manager.changed() => changed,
+                changed = addresses.changed() => changed,
+                changed = intent.changed() => changed,
             };
-            if r.is_err() {
+            if changed.is_err() {
                 return;
             }
         }
@@ -209,42 +232,49 @@ impl ClusterMember {
     /// Repeats the discovery used at join when no manager is reachable. All managers may have moved without this node
     /// noticing.
     pub(crate) async fn rediscover_managers(self: Arc<Self>) {
-        let addressing = self.addressing().discover.clone();
-        let sources: Vec<String> = addressing
+        let join_url = self.addressing().discover.clone();
+        let sources: Vec<String> = join_url
             .into_iter()
             .chain(self.config.cluster.join.iter().cloned())
             .collect();
         if sources.is_empty() {
             return;
         }
+
         let context = DiscoverContext {
             resolv_conf: self.config.dns.resolv_conf.clone(),
         };
         let mut connected = self.to_manager.connected();
         loop {
-            let up = tokio::time::timeout(REDISCOVER_AFTER, connected.wait_for(|c| *c)).await;
-            match up.map(|r| r.map(|_| ())) {
-                Ok(Ok(())) => {
-                    if connected.wait_for(|c| !*c).await.is_err() {
+            match tokio::time::timeout(REDISCOVER_AFTER, connected.wait_for(|is_up| *is_up))
+                .await
+                .map(|woken| woken.is_ok())
+            {
+                Ok(true) => {
+                    if connected.wait_for(|is_up| !*is_up).await.is_err() {
                         return;
                     }
-                    continue;
                 }
-                Ok(Err(_)) => return,
-                Err(_) => {}
+                // The client has stopped.
+                Ok(false) => return,
+                Err(_elapsed) => self.run_discovery(&sources, &context).await,
             }
-            for source in &sources {
-                match discover_addresses(source, &context, self.config.cluster.listen.port()).await {
-                    Ok(found) => {
-                        let gossip = found
-                            .iter()
-                            .map(|a| SocketAddr::new(a.ip(), self.config.cluster.gossip_port));
-                        let gossip: Vec<SocketAddr> = gossip.collect();
-                        self.to_manager.set_discovered(found);
-                        self.gossip.join(&gossip).await;
-                    }
-                    Err(e) => tracing::info!("no manager is reached, and none is found: {}", e.message),
+        }
+    }
+
+    /// Hands the managers that each source lists to the RPC client and to gossip.
+    async fn run_discovery(&self, sources: &[String], context: &DiscoverContext) {
+        for source in sources {
+            match discover_addresses(source, context, self.config.cluster.listen.port()).await {
+                Ok(found) => {
+                    let gossip = found
+                        .iter()
+                        .map(|manager| SocketAddr::new(manager.ip(), self.config.cluster.gossip_port));
+                    let gossip: Vec<SocketAddr> = gossip.collect();
+                    self.to_manager.set_discovered(found);
+                    self.gossip.join(&gossip).await;
                 }
+                Err(e) => tracing::info!("no manager is reached, and none is found: {}", e.message),
             }
         }
     }

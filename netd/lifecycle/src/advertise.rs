@@ -1,4 +1,4 @@
-//! `cluster advertise`: this node gets another address.
+//! Implements `netctl cluster advertise`, which moves a running member to another address.
 
 use std::{
     net::SocketAddr,
@@ -20,50 +20,59 @@ use crate::{ClusterMember, Daemon, join, resolve};
 
 /// Longest wait for the other nodes. Gossip informs the rest later.
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Longest wait for contact with the leader afterwards.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
-const NOTIFIED_AT_ONCE: usize = 64;
+const MAX_CONCURRENT_NOTIFICATIONS: usize = 64;
 
 impl Daemon {
-    /// Restarts this member's parts on the new address, and notifies the other nodes. Tasks keep running.
-    pub async fn advertise(self: &Arc<Self>, req: ClusterAdvertise) -> Result<AdvertiseAnswer, ApiError> {
+    /// Restarts this member's subsystems on the new address, and notifies the other nodes. Tasks keep running.
+    ///
+    /// If the start fails, the member returns to its old address. If that fails too, the daemon exits.
+    pub async fn advertise(self: &Arc<Self>, request: ClusterAdvertise) -> Result<AdvertiseAnswer, ApiError> {
         let _guard = self.membership_lock.lock().await;
-        let c = self.cluster()?;
+        let member = self.cluster()?;
         let flags = AddressFlags {
-            advertise: Some(&req.advertise_addr),
-            listen: req.listen_addr.as_deref(),
-            data_path: req.data_path_addr.as_deref(),
+            advertise: Some(&request.advertise_addr),
+            listen: request.listen_addr.as_deref(),
+            data_path: request.data_path_addr.as_deref(),
             ..AddressFlags::default()
         };
-        let old = c.addressing().clone();
-        let (new, now) = old.moved(flags, &self.config).await?;
-        join::ensure_outside_networks(&c.intent(), &now)?;
-        if c.intent().nodes.len() > 1 {
-            join::ensure_not_loopback(&now)?;
+        let old = member.addressing().clone();
+        let (new, addresses) = old.moved(flags, &self.config).await?;
+        join::ensure_outside_networks(&member.intent(), &addresses)?;
+        if member.intent().nodes.len() > 1 {
+            join::ensure_not_loopback(&addresses)?;
         }
-        let managers = resolve::resolve(req.manager.as_slice(), self.config.cluster.listen.port()).await?;
+        let managers = resolve::resolve(request.manager.as_slice(), self.config.cluster.listen.port()).await?;
 
         self.restarting.store(true, Ordering::Release);
         self.cluster.send_replace(None);
-        c.stop().await;
-        drop(c);
-        let c = match self.resume_at(&new).await {
-            Ok(c) => c,
-            Err(refusal) => {
+        member.stop().await;
+        drop(member);
+        let member = match self.resume_at(&new).await {
+            Ok(member) => member,
+            Err(error) => {
                 if let Err(e) = self.resume_at(&old).await {
                     let _ = self.fatal.try_send(e.message);
                 }
-                return Err(refusal);
+                return Err(error);
             }
         };
-        let unreached = c.notify_members(managers).await;
-        // The user's next command may be a change.
-        let _ = timeout(LEADER_TIMEOUT, c.to_manager.leader_changes().wait_for(Option::is_some)).await;
+
+        let unreached = member.notify_members(managers).await;
+        // Wait for the leader, which the user's next command may need.
+        let _ = timeout(
+            LEADER_TIMEOUT,
+            member.to_manager.leader_changes().wait_for(Option::is_some),
+        )
+        .await;
         Ok(AdvertiseAnswer {
-            addr: now.advertise.to_string(),
+            addr: addresses.advertise.to_string(),
             unreached,
         })
     }
 
+    /// Saves these address settings, and starts the member with them.
     async fn resume_at(self: &Arc<Self>, addressing: &NodeAddress) -> Result<Arc<ClusterMember>, ApiError> {
         addressing.save(&self.config)?;
         let credentials =
@@ -73,7 +82,8 @@ impl Daemon {
 }
 
 impl ClusterMember {
-    /// Gossips with every node, since those that took this one for dead call its old address. Returns the silent ones.
+    /// Gossips with every node, since those that took this one for dead still call its old address. Returns the host
+    /// names of the nodes that did not answer in time.
     async fn notify_members(&self, managers: Vec<SocketAddr>) -> Vec<String> {
         if !managers.is_empty() {
             let gossip = |manager: &SocketAddr| SocketAddr::new(manager.ip(), self.config.cluster.gossip_port);
@@ -81,14 +91,17 @@ impl ClusterMember {
             self.to_manager.set_discovered(managers);
             self.gossip.join(&seeds).await;
         }
-        let (intent, facts) = (self.intent(), self.facts());
+
+        let intent = self.intent();
+        let facts = self.facts();
         let mut silent = (*intent.nodes).clone();
         silent.remove(&self.me);
-        let row_of = |id: &NodeId| Some((*id, self.gossip.way_to(*id, node_row(&facts, *id)?.gossip)));
-        let peers: Vec<(NodeId, SocketAddr)> = silent.keys().filter_map(row_of).collect();
+        let gossip_address = |id: &NodeId| Some((*id, self.gossip.way_to(*id, node_row(&facts, *id)?.gossip)));
+        let peers: Vec<(NodeId, SocketAddr)> = silent.keys().filter_map(gossip_address).collect();
+
         let mut answers = stream::iter(peers)
-            .map(|(id, at)| async move { (id, self.gossip.join(&[at]).await) })
-            .buffer_unordered(NOTIFIED_AT_ONCE);
+            .map(|(id, addr)| async move { (id, self.gossip.join(&[addr]).await) })
+            .buffer_unordered(MAX_CONCURRENT_NOTIFICATIONS);
         let collect = async {
             while let Some((id, answered)) = answers.next().await {
                 if answered {

@@ -46,24 +46,36 @@ impl AuditFile {
     }
 }
 
-/// For each file, the number of entries lost since its last line, and the latest cause.
+/// The entries that a file has lost since its last line.
 #[derive(Default)]
-struct Losses(Mutex<BTreeMap<AuditFile, (u64, String)>>);
+struct Loss {
+    count: u64,
+    latest_cause: String,
+}
+
+#[derive(Default)]
+struct Losses(Mutex<BTreeMap<AuditFile, Loss>>);
 
 impl Losses {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<AuditFile, (u64, String)>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<AuditFile, Loss>> {
         self.0.lock().ignore_poison()
     }
 
     fn add(&self, file: AuditFile, count: u64, cause: String) {
         let mut losses = self.lock();
         let loss = losses.entry(file).or_default();
-        *loss = (loss.0 + count, cause);
+        loss.count += count;
+        loss.latest_cause = cause;
     }
 }
 
-type QueuedLine = (AuditFile, String, oneshot::Sender<()>);
+struct QueuedLine {
+    file: AuditFile,
+    json: String,
+    done: oneshot::Sender<()>,
+}
 
+/// The handle through which requests are recorded. The writer's thread ends when it is dropped.
 pub struct AuditLog {
     dir: PathBuf,
     queue: mpsc::Sender<QueuedLine>,
@@ -92,19 +104,20 @@ impl AuditLog {
 
     /// Queues a JSON object. The receiver completes when the kernel has the line, or the entry is lost.
     pub fn append(&self, file: AuditFile, entry: &impl Serialize) -> oneshot::Receiver<()> {
-        let entry = serde_json::to_string(entry).unwrap_or_default();
+        let json = serde_json::to_string(entry).unwrap_or_default();
         let (done, written) = oneshot::channel();
-        if self.queue.try_send((file, entry, done)).is_err() {
+        if self.queue.try_send(QueuedLine { file, json, done }).is_err() {
             self.losses.add(file, 1, "the disk is too slow".to_owned());
         }
         written
     }
 
+    /// Returns a message for the node's status while a file is losing entries.
     pub(crate) fn problem(&self) -> Option<String> {
         let losses = self.losses.lock();
-        let (file, (count, cause)) = losses.first_key_value()?;
+        let (file, Loss { count, latest_cause }) = losses.first_key_value()?;
         Some(format!(
-            "the audit log {} lacks its last entries ({count}): {cause}; hint: check audit.dir and its disk: df -h",
+            "the audit log {} lacks its last entries ({count}): {latest_cause}; hint: check audit.dir and its disk: df -h",
             self.dir.join(file.name()).display()
         ))
     }
@@ -112,7 +125,9 @@ impl AuditLog {
 
 struct AuditWriter {
     dir: PathBuf,
+    /// The size in bytes beyond which a file is rotated.
     max_size: u64,
+    /// The number of rotated files to keep.
     keep: u8,
     losses: Arc<Losses>,
 }
@@ -124,21 +139,13 @@ impl AuditWriter {
             // Each batch opens its files anew, so that other programs may move or delete them.
             let mut open = BTreeMap::new();
             let is_busy = batch.len() > 1;
-            for lines in batch.chunk_by(|a, b| a.0 == b.0) {
-                let (file, size) = (
-                    lines[0].0,
-                    lines.iter().map(|(_, line, _)| line.len() as u64 + 1).sum::<u64>(),
-                );
-                let open = open.entry(file).or_default();
-                self.write(file, open, &lines[..1]);
-                // A file rotates between lines.
-                let all_fit = open.as_ref().is_some_and(|(_, used)| used + size <= self.max_size);
-                for lines in lines[1..].chunks(if all_fit { lines.len() } else { 1 }) {
-                    self.write(file, open, lines);
-                }
+            for lines in batch.chunk_by(|left, right| left.file == right.file) {
+                let file = lines[0].file;
+                self.write_run(file, open.entry(file).or_default(), lines);
             }
-            for (_, _, done) in batch.drain(..) {
-                let _ = done.send(());
+
+            for line in batch.drain(..) {
+                let _ = line.done.send(());
             }
             if is_busy {
                 std::thread::sleep(BATCH_PAUSE);
@@ -146,12 +153,29 @@ impl AuditWriter {
         }
     }
 
+    /// Writes one or more consecutive lines of the same file with as few calls as possible.
+    fn write_run(&self, file: AuditFile, open: &mut Option<(File, u64)>, lines: &[QueuedLine]) {
+        // The first write opens the file, and so reveals its size.
+        let (first, rest) = lines.split_at(1);
+        self.write(file, open, first);
+
+        // Near the limit, write line by line, so that the file can rotate between any two.
+        let size: u64 = lines.iter().map(|line| line.json.len() as u64 + 1).sum();
+        let all_fit = open.as_ref().is_some_and(|(_, used)| used + size <= self.max_size);
+        let lines_per_write = if all_fit { lines.len() } else { 1 };
+        for chunk in rest.chunks(lines_per_write) {
+            self.write(file, open, chunk);
+        }
+    }
+
+    /// Appends the lines, or counts them as lost. The first line after a loss gets the field `lost_before`.
     fn write(&self, file: AuditFile, open: &mut Option<(File, u64)>, lines: &[QueuedLine]) {
-        let mut text: String = lines.iter().flat_map(|(_, line, _)| [line, "\n"]).collect();
-        let lost = self.losses.lock().remove(&file).map_or(0, |(count, _)| count);
+        let mut text: String = lines.iter().flat_map(|line| [&line.json, "\n"]).collect();
+        let lost = self.losses.lock().remove(&file).map_or(0, |loss| loss.count);
         if lost > 0 {
             text = text.replacen('{', &format!("{{\"lost_before\":{lost},"), 1);
         }
+
         let path = self.dir.join(file.name());
         match self.append_line(&path, open.take(), &text) {
             Ok(still_open) => *open = Some(still_open),
@@ -164,7 +188,8 @@ impl AuditWriter {
         }
     }
 
-    /// Takes and returns the open file with its size.
+    /// Appends `line`, after rotating the file if it would grow too large. Takes and returns the open file with its
+    /// size.
     fn append_line(&self, path: &Path, open: Option<(File, u64)>, line: &str) -> io::Result<(File, u64)> {
         let (mut file, mut size) = match open {
             Some(open) => open,
@@ -179,7 +204,8 @@ impl AuditWriter {
             file = self.open(path)?;
             size = 0;
         }
-        // A full disk may take half a line.
+
+        // A full disk may take half a line, which is cut off again.
         file.write_all(line.as_bytes())
             .inspect_err(|_| drop(file.set_len(size)))?;
         Ok((file, size + line.len() as u64))

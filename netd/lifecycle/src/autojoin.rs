@@ -1,4 +1,4 @@
-//! `[cluster] join`: a node joins by itself at its first boot.
+//! Joins a cluster without a command, if the configuration lists managers under `[cluster] join`.
 
 use std::{
     sync::{Arc, Weak},
@@ -12,53 +12,54 @@ use netd_util::Backoff;
 use crate::Daemon;
 
 /// First and longest pause between two rounds over all addresses.
-const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 /// The setting's name, for problem reports.
 const PROBLEM_KEY: &str = "cluster.join";
 
 /// Retries every address until this node is in a cluster. An existing member stays, and reports a problem if the token
 /// is for another cluster.
-pub(crate) async fn run(daemon: Weak<Daemon>) {
-    let mut backoff = RETRY;
+pub(crate) async fn run(weak_daemon: Weak<Daemon>) {
+    let mut backoff = RETRY_BACKOFF;
     loop {
-        let Some(d) = daemon.upgrade() else { return };
-        if let Some(c) = d.cluster_now() {
-            let elsewhere = token_is_for_another_cluster(&d);
-            d.set_problem(
-                PROBLEM_KEY,
-                elsewhere.then(|| {
-                    format!(
-                        "this node is in cluster {}, and [cluster] join names another one; hint: take cluster.join out of the configuration, or restart netd after: netctl cluster leave",
-                        c.intent().cluster
-                    )
-                }),
-            );
+        let Some(daemon) = weak_daemon.upgrade() else { return };
+        if let Some(member) = daemon.cluster_now() {
+            let mut problem = None;
+            if token_is_for_another_cluster(&daemon) {
+                problem = Some(format!(
+                    "this node is in cluster {}, and [cluster] join names another one; hint: take cluster.join out of the configuration, or restart netd after: netctl cluster leave",
+                    member.intent().cluster
+                ));
+            }
+            daemon.set_problem(PROBLEM_KEY, problem);
             return;
         }
-        match try_each_address(&d).await {
+
+        match try_each_address(&daemon).await {
             Ok(()) => {
-                d.set_problem(PROBLEM_KEY, None);
+                daemon.set_problem(PROBLEM_KEY, None);
                 return;
             }
-            Err(_) if d.cluster_now().is_some() => continue,
+            Err(_) if daemon.cluster_now().is_some() => continue,
             Err(e) => {
                 let text = model::hint::inline(&e.message.replace('\n', "; "), &e.hint);
                 let text = format!("not joined yet: {text}");
                 tracing::warn!("{text}");
-                d.set_problem(PROBLEM_KEY, Some(text));
+                daemon.set_problem(PROBLEM_KEY, Some(text));
             }
         }
-        let mut changed = d.cluster_changes();
-        drop(d);
+
+        let mut changed = daemon.cluster_changes();
+        drop(daemon);
         // Somebody may init or join by hand meanwhile.
         let _ = tokio::time::timeout(backoff.next_delay(), changed.wait_for(Option::is_some)).await;
     }
 }
 
-async fn try_each_address(d: &Arc<Daemon>) -> Result<(), ApiError> {
-    let token = configured_token(d)?;
-    let mut last = None;
-    for target in &d.config.cluster.join {
+/// Tries the configured addresses and discovery URLs in order. If all fail, returns the last error.
+async fn try_each_address(daemon: &Arc<Daemon>) -> Result<(), ApiError> {
+    let token = configured_token(daemon)?;
+    let mut last_error = None;
+    for target in &daemon.config.cluster.join {
         let (addr, discover) = if target.contains("://") {
             (String::new(), Some(target.clone()))
         } else {
@@ -75,18 +76,20 @@ async fn try_each_address(d: &Arc<Daemon>) -> Result<(), ApiError> {
             announce: None,
             availability: Availability::Active,
         };
-        match d.join(request, false).await.map(|joined| joined.member) {
+
+        match daemon.join(request, false).await.map(|joined| joined.member) {
             Ok(joined) => {
                 tracing::info!(node = %joined.node, cluster = %joined.cluster, at = %target, "joined");
                 return Ok(());
             }
-            Err(e) => last = Some(e),
+            Err(e) => last_error = Some(e),
         }
     }
-    Err(last.unwrap_or_else(|| ApiError::new(Code::Invalid, "[cluster] join is empty", "join = [\"192.0.2.1:2377\"]")))
+    Err(last_error
+        .unwrap_or_else(|| ApiError::new(Code::Invalid, "[cluster] join is empty", "join = [\"192.0.2.1:2377\"]")))
 }
 
-fn configured_token(d: &Daemon) -> Result<JoinToken, ApiError> {
+fn configured_token(daemon: &Daemon) -> Result<JoinToken, ApiError> {
     let invalid = |why: String| {
         ApiError::new(
             Code::Invalid,
@@ -94,7 +97,7 @@ fn configured_token(d: &Daemon) -> Result<JoinToken, ApiError> {
             "write into that file what a manager prints: netctl cluster token worker -q",
         )
     };
-    let path = d
+    let path = daemon
         .config
         .cluster
         .token_file
@@ -104,10 +107,12 @@ fn configured_token(d: &Daemon) -> Result<JoinToken, ApiError> {
 }
 
 /// Whether the token pins a different CA than this node's. `false` if the token is unreadable.
-fn token_is_for_another_cluster(d: &Daemon) -> bool {
-    let Ok(token) = configured_token(d) else { return false };
-    match Credentials::load(&d.vault) {
-        Ok(Some(c)) => !token.pins(&c.ca),
+fn token_is_for_another_cluster(daemon: &Daemon) -> bool {
+    let Ok(token) = configured_token(daemon) else {
+        return false;
+    };
+    match Credentials::load(&daemon.vault) {
+        Ok(Some(credentials)) => !token.pins(&credentials.ca),
         _ => false,
     }
 }

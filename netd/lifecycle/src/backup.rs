@@ -1,4 +1,7 @@
 //! Creates a backup of the managers' state, and restores a cluster from one.
+//!
+//! A backup is the Raft state machine, encrypted with a passphrase. It includes the cluster's CA, so the restoring node
+//! can issue its own certificate, which surviving nodes trust.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -9,13 +12,14 @@ use model::{
     api::{AloneAnswer, BackupAnswer, BackupView, Restore},
     intent::Role,
 };
-use netd_agent::address::{AddressFlags, bind_rpc, rpc_listen};
+use netd_agent::address::{AddressFlags, NodeAddress, bind_rpc, rpc_listen};
 use netd_identity::{ClusterSecrets, Credentials, Csr, NodeKey, Subject, Tls};
 use netd_manager::{
     Manager,
     backup::{self, BackupContent},
     store::Store,
 };
+use netd_rpc::NodeAddresses;
 use netd_util::clock::unix_ms;
 use tokio::{net::TcpStream, time::timeout};
 
@@ -27,11 +31,11 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const UNUSED_ID: NodeId = NodeId(u32::MAX as u64);
 
 /// Creates an encrypted backup of the managers' state.
-pub async fn backup(m: &Manager, secret: &str) -> Result<BackupAnswer, ApiError> {
+pub async fn backup(manager: &Manager, secret: &str) -> Result<BackupAnswer, ApiError> {
     let secret = decode_base64(secret, "the passphrase")?;
 
     // A large state takes long to encode. On a copy and on another thread, that holds up neither Raft nor the API.
-    let store = m.store.clone();
+    let store = manager.store.clone();
     let encoded = tokio::task::spawn_blocking(move || {
         let state = store.with(State::clone);
         (state.applied(), state.intent().cluster.clone(), state.encode())
@@ -53,36 +57,20 @@ pub async fn backup(m: &Manager, secret: &str) -> Result<BackupAnswer, ApiError>
     })
 }
 
-async fn open(req: &Restore) -> Result<(BackupContent, State), ApiError> {
-    let file = decode_base64(&req.file, "the file")?;
-    let secret = decode_base64(&req.secret, "the passphrase")?;
+/// Decrypts and decodes a backup.
+async fn open_backup(request: &Restore) -> Result<(BackupContent, State), ApiError> {
+    let file = decode_base64(&request.file, "the file")?;
+    let secret = decode_base64(&request.secret, "the passphrase")?;
     let opened = tokio::task::spawn_blocking(move || backup::open(&file, &secret));
     let content = opened.await.map_err(|e| ApiError::internal("the backup", e))??;
     let state = State::decode(&content.state).map_err(|e| ApiError::internal("the backup's state", e))?;
     Ok((content, state))
 }
 
-/// Opens a backup, and changes nothing.
-pub async fn preview_backup(req: &Restore) -> Result<BackupView, ApiError> {
-    let (content, state) = open(req).await?;
+/// Summarises what a backup contains, without restoring it.
+pub async fn preview_backup(request: &Restore) -> Result<BackupView, ApiError> {
+    let (content, state) = open_backup(request).await?;
     let intent = state.intent();
-    let hosts = |role| {
-        let nodes = intent.nodes.values().filter(|node| node.role == role);
-        nodes
-            .map(|node| {
-                node.rpc
-                    .as_ref()
-                    .map_or_else(|| node.hostname.clone(), |rpc| format!("{} ({rpc})", node.hostname))
-            })
-            .collect()
-    };
-    let files = |kind: &str| {
-        intent
-            .records
-            .keys()
-            .filter_map(|key| Some(key.strip_prefix(kind)?.to_owned()))
-            .collect()
-    };
     Ok(BackupView {
         cluster: content.cluster,
         version: content.version,
@@ -95,18 +83,45 @@ pub async fn preview_backup(req: &Restore) -> Result<BackupView, ApiError> {
             .unwrap_or(0),
         revision: intent.revision,
         encryption: intent.fields.cluster.encryption_phase.sends_encrypted(),
-        managers: hosts(Role::Manager),
-        workers: hosts(Role::Worker),
+        managers: describe_nodes(&intent, Role::Manager),
+        workers: describe_nodes(&intent, Role::Worker),
         networks: intent.networks.keys().cloned().collect(),
         services: intent.services.keys().cloned().collect(),
-        secrets: files("secret/"),
-        configs: files("config/"),
+        secrets: record_names(&intent, "secret/"),
+        configs: record_names(&intent, "config/"),
     })
 }
 
+fn describe_nodes(intent: &Intent, role: Role) -> Vec<String> {
+    intent
+        .nodes
+        .values()
+        .filter(|node| node.role == role)
+        .map(|node| match &node.rpc {
+            Some(rpc) => format!("{} ({rpc})", node.hostname),
+            None => node.hostname.clone(),
+        })
+        .collect()
+}
+
+fn record_names(intent: &Intent, prefix: &str) -> Vec<String> {
+    intent
+        .records
+        .keys()
+        .filter_map(|key| key.strip_prefix(prefix))
+        .map(str::to_owned)
+        .collect()
+}
+
 /// A manager's credentials, from the CA in the backup.
-fn certify(state: &State, csr: &Csr, node: NodeId, managers: &[String]) -> Result<Credentials, ApiError> {
-    let (intent, secrets) = (state.intent(), ClusterSecrets::from_map(|name| state.secret(name))?);
+fn issue_manager_credentials(
+    state: &State,
+    csr: &Csr,
+    node: NodeId,
+    managers: &[String],
+) -> Result<Credentials, ApiError> {
+    let intent = state.intent();
+    let secrets = ClusterSecrets::from_map(|name| state.secret(name))?;
     let subject = Subject {
         cluster: intent.cluster.clone(),
         node,
@@ -135,34 +150,28 @@ fn decode_base64(text: &str, what: &str) -> Result<Vec<u8>, ApiError> {
 
 impl Daemon {
     /// Restores a backup, with this node as the only manager.
-    pub async fn restore(self: &Arc<Self>, req: Restore) -> Result<AloneAnswer, ApiError> {
+    pub async fn restore(self: &Arc<Self>, request: Restore) -> Result<AloneAnswer, ApiError> {
         let _guard = self.membership_lock.lock().await;
-        if let Some(c) = self.cluster_now() {
+        if let Some(member) = self.cluster_now() {
             return Err(ApiError::new(
                 Code::Conflict,
                 format!(
                     "this node is in cluster {}, as {}: a backup can be restored only on a node that is in no cluster",
-                    c.intent().cluster,
-                    c.me
+                    member.intent().cluster,
+                    member.me
                 ),
                 "netctl cluster leave",
             )
             .because("exists")
             .about("cluster", "self"));
         }
+
         self.ensure_host_usable().await?;
-        let (_, mut state) = open(&req).await?;
-        let flags = AddressFlags {
-            advertise: req.advertise_addr.as_deref(),
-            ..AddressFlags::default()
-        };
-        let (mut addressing, now) = self.choose_addresses(flags).await?;
-        let (rpc, listen) = (now.rpc, self.config.cluster.listen);
-        // A restore has no --listen-addr, and no NAT leads from this host's own address to the default port.
-        let is_default = listen.port() == netd_config::Config::default().cluster.listen.port();
-        if is_default && now.interface.is_some() && rpc.port() != listen.port() {
-            addressing.listen = Some(SocketAddr::new(listen.ip(), rpc.port()));
-        }
+        let (_, mut state) = open_backup(&request).await?;
+        let (addressing, addresses) = self.choose_restore_addresses(&request).await?;
+        let rpc = addresses.rpc;
+
+        // A provisional certificate lets this node talk to what is left of the cluster.
         let key = NodeKey::load_or_create(&self.vault)?;
         let before = state.intent();
         let me = NewNode {
@@ -172,26 +181,29 @@ impl Daemon {
             rpc: Some(rpc.to_string()),
         };
         let csr = Csr::parse(&key.csr(&self.hostname)?)?;
-        let managers = Vec::from_iter(before.nodes.values().filter_map(|n| n.rpc.clone()));
-        let tls = Tls::new(&certify(&state, &csr, UNUSED_ID, &managers)?, &key)?;
-        if !req.force {
+        let managers = Vec::from_iter(before.nodes.values().filter_map(|node| node.rpc.clone()));
+        let tls = Tls::new(&issue_manager_credentials(&state, &csr, UNUSED_ID, &managers)?, &key)?;
+        if !request.force {
             self.ensure_cluster_is_down(&before, &tls, rpc).await?;
         }
-        let own = before
+
+        // This host may itself be a node of the backup. The new log must begin above the revisions of all others.
+        let own_id = before
             .nodes
             .iter()
-            .find(|(_, n)| n.rpc == me.rpc || n.key == me.key)
+            .find(|(_, node)| node.rpc == me.rpc || node.key == me.key)
             .map(|(id, _)| *id);
-        let former = other_managers(&before, own);
-        let others = before.nodes.keys().copied().filter(|id| Some(*id) != own).collect();
-        let listener = bind_rpc(rpc_listen(&addressing.effective(&self.config), &now)).await?;
+        let former = other_managers(&before, own_id);
+        let others = before.nodes.keys().copied().filter(|id| Some(*id) != own_id).collect();
+        let listener = bind_rpc(rpc_listen(&addressing.effective(&self.config), &addresses)).await?;
         let restart = Restart {
             highest_revision: survivors::highest_revision(listener, &tls, others).await,
             at_ms: unix_ms(),
             from_backup: true,
         };
         let (node, raft) = state.alone(&me, restart)?;
-        let credentials = certify(&state, &csr, node, &managers)?;
+        let credentials = issue_manager_credentials(&state, &csr, node, &managers)?;
+
         self.wipe_log()?;
         let dir = self.config.log_dir();
         let log_key = log_dir::log_key(&self.vault)?;
@@ -202,45 +214,61 @@ impl Daemon {
                 .await
                 .map_err(|e| ApiError::internal("the log", e))?
                 .map_err(|e| ApiError::internal("the log", e))?;
-            let c = self.start_member(credentials.clone(), None, None).await?;
+            let member = self.start_member(credentials.clone(), None, None).await?;
             self.save_credentials(&credentials)?;
-            Ok::<_, ApiError>(c)
+            Ok::<_, ApiError>(member)
         };
-        let c = match entered.await {
-            Ok(c) => c,
-            Err(e) => {
-                self.roll_back_entry().await;
-                return Err(e);
-            }
-        };
+        let member = self.roll_back_on_error(entered.await).await?;
+
         Ok(AloneAnswer {
-            cluster: c.intent().cluster.clone(),
-            node: c.me,
-            revision: c.intent().revision,
+            cluster: member.intent().cluster.clone(),
+            node: member.me,
+            revision: member.intent().revision,
             former,
         })
     }
 
+    async fn choose_restore_addresses(&self, request: &Restore) -> Result<(NodeAddress, NodeAddresses), ApiError> {
+        let flags = AddressFlags {
+            advertise: request.advertise_addr.as_deref(),
+            ..AddressFlags::default()
+        };
+        let (mut addressing, addresses) = self.choose_addresses(flags).await?;
+
+        // A restore has no --listen-addr. If the advertised address is this host's own, no NAT translates its port to
+        // the default one, so the node must listen on the advertised port.
+        let listen = self.config.cluster.listen;
+        let is_default = listen.port() == netd_config::Config::default().cluster.listen.port();
+        if is_default && addresses.interface.is_some() && addresses.rpc.port() != listen.port() {
+            addressing.listen = Some(SocketAddr::new(listen.ip(), addresses.rpc.port()));
+        }
+        Ok((addressing, addresses))
+    }
+
     /// Refuses to restore if an authenticated manager of that cluster answers, because the cluster would exist twice.
     async fn ensure_cluster_is_down(&self, intent: &Intent, tls: &Tls, own_addr: SocketAddr) -> Result<(), ApiError> {
-        let managers = intent.nodes.values().filter(|n| n.role == Role::Manager);
-        let addrs: Vec<SocketAddr> = managers.filter_map(|n| n.rpc.as_ref()?.parse().ok()).collect();
-        let probes = addrs.into_iter().filter(|a| *a != own_addr).map(|addr| async move {
-            let answered = timeout(PROBE_TIMEOUT, async {
-                tls.connect(TcpStream::connect(addr).await?).await
-            })
-            .await;
-            matches!(answered, Ok(Ok(_))).then_some(addr)
-        });
+        let managers = intent.nodes.values().filter(|node| node.role == Role::Manager);
+        let addrs: Vec<SocketAddr> = managers.filter_map(|node| node.rpc.as_ref()?.parse().ok()).collect();
+        let probes = addrs
+            .into_iter()
+            .filter(|addr| *addr != own_addr)
+            .map(|addr| async move {
+                let answered = timeout(PROBE_TIMEOUT, async {
+                    tls.connect(TcpStream::connect(addr).await?).await
+                })
+                .await;
+                matches!(answered, Ok(Ok(_))).then_some(addr)
+            });
         let alive: Vec<String> = futures_util::future::join_all(probes)
             .await
             .into_iter()
             .flatten()
-            .map(|a| a.to_string())
+            .map(|addr| addr.to_string())
             .collect();
         if alive.is_empty() {
             return Ok(());
         }
+
         Err(ApiError::new(
             Code::Conflict,
             format!(

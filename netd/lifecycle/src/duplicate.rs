@@ -1,4 +1,7 @@
-//! A host that has started from a copy of another node's disk stands down until it is reset.
+//! Handles a host that has started from a copy of another node's disk, such as a cloned VM.
+//!
+//! Both hosts have the same identity, so the managers refuse the second. That host then stops acting as a member, until
+//! `netctl cluster leave` resets it.
 
 use std::sync::Arc;
 
@@ -6,41 +9,48 @@ use model::{ApiError, hint};
 
 use crate::{Daemon, member::ClusterMember};
 
-const PROBLEM: &str = "duplicate";
+const PROBLEM_KEY: &str = "duplicate";
 
 impl Daemon {
-    /// Ends the membership of `c` if the managers refuse it later.
-    pub(crate) fn watch_for_original(self: &Arc<Self>, c: &Arc<ClusterMember>) {
-        let (daemon, mut refusal) = (Arc::downgrade(self), c.to_manager.duplicate());
+    /// Spawns a task that ends this membership if the managers later refuse the node as a duplicate.
+    pub(crate) fn watch_for_original(self: &Arc<Self>, member: &Arc<ClusterMember>) {
+        let daemon = Arc::downgrade(self);
+        let mut refusal = member.to_manager.duplicate();
         tokio::spawn(async move {
-            let is_refused = refusal.wait_for(Option::is_some).await.is_ok();
-            let Some(daemon) = daemon.upgrade().filter(|_| is_refused) else {
+            if refusal.wait_for(Option::is_some).await.is_err() {
+                return;
+            }
+            let Some(daemon) = daemon.upgrade() else {
                 return;
             };
             let _guard = daemon.membership_lock.lock().await;
-            if let Some(c) = daemon.cluster_now() {
-                daemon.stand_down_if_copy(&c).await;
+            if let Some(member) = daemon.cluster_now() {
+                daemon.stand_down_if_copy(&member).await;
             }
         });
     }
 
-    /// Returns whether it is one. Runners then get no assignments, and stop their tasks. The state folder stays.
-    pub(crate) async fn stand_down_if_copy(&self, c: &Arc<ClusterMember>) -> bool {
-        let Some(refusal) = c.to_manager.duplicate().borrow().clone() else {
+    /// Stops the member and removes its kernel objects if the managers have refused it. Returns whether they have.
+    ///
+    /// Runners then get no assignments, and stop their tasks. The state directory stays.
+    pub(crate) async fn stand_down_if_copy(&self, member: &Arc<ClusterMember>) -> bool {
+        let Some(refusal) = member.to_manager.duplicate().borrow().clone() else {
             return false;
         };
+
         let advice =
             "if this host is the copy: netctl cluster leave\notherwise stop the other host, and restart netd here";
-        self.set_problem(PROBLEM, Some(hint::inline(&refusal.message, advice)));
+        self.set_problem(PROBLEM_KEY, Some(hint::inline(&refusal.message, advice)));
         self.duplicate.send_replace(Some(ApiError {
             hint: advice.to_owned(),
             ..refusal
         }));
+
         self.cluster.send_replace(None);
         netd_config::failures::note(
             "remove this copy's objects from the kernel",
             "",
-            &c.stop_and_unload().await,
+            &member.stop_and_unload().await,
         );
         true
     }
@@ -49,7 +59,7 @@ impl Daemon {
     pub(crate) fn reset_copy(&self) -> Result<(), ApiError> {
         self.wipe_state()?;
         self.duplicate.send_replace(None);
-        self.set_problem(PROBLEM, None);
+        self.set_problem(PROBLEM_KEY, None);
         Ok(())
     }
 }

@@ -19,15 +19,16 @@ impl Daemon {
             .map_err(|e| ApiError::internal("probing the kernel", e))?
     }
 
-    /// Chooses this node's addresses from the flags and the configuration.
+    /// Chooses this node's addresses from the flags and the configuration. Returns the settings to save, and the
+    /// addresses that they currently resolve to.
     pub(crate) async fn choose_addresses(
         &self,
         flags: AddressFlags<'_>,
     ) -> Result<(NodeAddress, NodeAddresses), ApiError> {
         let mut addressing = NodeAddress::from_flags(flags, &self.config).await?;
-        let now = addressing.detect(&addressing.effective(&self.config)).await?;
-        addressing.record(&now);
-        Ok((addressing, now))
+        let addresses = addressing.detect(&addressing.effective(&self.config)).await?;
+        addressing.record(&addresses);
+        Ok((addressing, addresses))
     }
 
     /// Fails if a port that this node needs is in use, and names the holder.
@@ -48,11 +49,16 @@ impl Daemon {
             .map_err(|e| ApiError::internal("listing the ports in use", e))?
     }
 
+    /// Fails if this node belongs to a cluster, even as a locked manager or as the copy of another node.
     pub(crate) fn ensure_no_cluster(&self) -> Result<(), ApiError> {
         match self.cluster_now() {
-            Some(c) => Err(ApiError::new(
+            Some(member) => Err(ApiError::new(
                 Code::Conflict,
-                format!("this node is in cluster {} already, as {}", c.intent().cluster, c.me),
+                format!(
+                    "this node is in cluster {} already, as {}",
+                    member.intent().cluster,
+                    member.me
+                ),
                 "netctl status\nnetctl cluster leave",
             )
             .because("exists")
@@ -70,10 +76,18 @@ impl Daemon {
         }
     }
 
+    /// Passes on the result of entering a cluster, after a rollback if it is an error.
+    pub(crate) async fn roll_back_on_error<T>(&self, result: Result<T, ApiError>) -> Result<T, ApiError> {
+        if result.is_err() {
+            self.roll_back_entry().await;
+        }
+        result
+    }
+
     /// Rolls back a failed init or join, leaving this node in no cluster.
     pub(crate) async fn roll_back_entry(&self) {
-        if let Some(c) = self.cluster.send_replace(None)
-            && let Err(e) = c.stop_and_unload().await
+        if let Some(member) = self.cluster.send_replace(None)
+            && let Err(e) = member.stop_and_unload().await
         {
             tracing::warn!("undoing: {e}");
         }

@@ -1,4 +1,6 @@
-//! `cluster init`: this node founds a cluster.
+//! Implements `netctl cluster init`, which creates a cluster with this node as its first manager.
+//!
+//! Saving the credentials commits the membership. A failure before that leaves the node in no cluster.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -22,19 +24,20 @@ use netd_identity::NodeKey;
 use crate::Daemon;
 
 fn is_loopback(listen: &str) -> bool {
-    matches!(listen.parse(), Ok(ListenAddress { at: AddressName::Address(a), .. }) if a.is_loopback())
+    matches!(listen.parse(), Ok(ListenAddress { at: AddressName::Address(address), .. }) if address.is_loopback())
 }
 
-/// The field `format` of a new cluster. The previous release's lets nodes of that release join.
-fn initial_format(asked: Option<String>) -> Result<Option<Release>, ApiError> {
-    let Some(asked) = asked else {
+/// Parses the requested data format of a new cluster. An older format lets nodes of that release join. `None` stands
+/// for [`UNNAMED`], which predates the field.
+fn initial_format(requested: Option<String>) -> Result<Option<Release>, ApiError> {
+    let Some(requested) = requested else {
         return Ok(Some(CURRENT));
     };
-    match Release::read(asked.trim()) {
+    match Release::read(requested.trim()) {
         Some(format @ (CURRENT | PREVIOUS)) => Ok(Some(format)),
         Some(UNNAMED) => Ok(None),
         _ => {
-            let message = format!("format: \"{asked:.80}\" is not {UNNAMED}, {PREVIOUS} or {CURRENT}");
+            let message = format!("format: \"{requested:.80}\" is not {UNNAMED}, {PREVIOUS} or {CURRENT}");
             Err(ApiError::new(Code::Invalid, message, format!("format={PREVIOUS}")))
         }
     }
@@ -42,88 +45,95 @@ fn initial_format(asked: Option<String>) -> Result<Option<Release>, ApiError> {
 
 impl Daemon {
     /// Creates a cluster with this node as its only manager.
-    pub async fn init(self: &Arc<Self>, mut req: ClusterInit) -> Result<ClusterInitAnswer, ApiError> {
+    pub async fn init(self: &Arc<Self>, mut request: ClusterInit) -> Result<ClusterInitAnswer, ApiError> {
         let _guard = self.membership_lock.lock().await;
         self.ensure_no_cluster()?;
         self.ensure_host_usable().await?;
-        // A manager that listens on loopback has no other address to advertise.
-        let loopback = req
-            .listen_addr
-            .as_deref()
-            .filter(|at| is_loopback(at) && self.config.cluster.advertise.is_none());
-        let flags = AddressFlags {
-            advertise: req.advertise_addr.as_deref().or(loopback),
-            listen: req.listen_addr.as_deref(),
-            data_path: req.data_path_addr.as_deref(),
-            gossip_port: req.gossip_port,
-            announce: req.announce.as_deref(),
-            discover: None,
-            toward: None,
-        };
-        let (addressing, now) = self.choose_addresses(flags).await?;
+        let (addressing, addresses) = self.choose_addresses(self.init_address_flags(&request)).await?;
+
         let mut defaults = ClusterFields::default();
-        defaults.format = initial_format(req.settings.remove("format"))?;
+        defaults.format = initial_format(request.settings.remove("format"))?;
         defaults.worker_access = Some(worker_access::DEFAULT);
         let SettingsChange {
             changes, mut fields, ..
-        } = SettingsChange::parse(req.settings, &defaults)?;
-        let older_access = fields.worker_access.take_if(|_| defaults.format.is_none());
+        } = SettingsChange::parse(request.settings, &defaults)?;
+        // The oldest format has no field for the workers' access, so it is set by a separate command below.
+        let older_access = match defaults.format {
+            None => fields.worker_access.take(),
+            Some(_) => None,
+        };
         if fields.encryption {
             netd_agent::encryption::check_host(&self.hostname).await?;
-            // A single node has nobody to keep in step with.
+            // The intermediate phases only keep several nodes in step, so a single node skips them.
             fields.encryption_phase = EncryptionPhase::On;
         }
         let settings = self.initial_settings(&changes)?;
         cluster::state::check_pools(&settings, &fields)?;
+
         let config = addressing.effective(&self.config);
         self.ensure_ports_free(Some(config.cluster.listen), &config, settings.data_path_port)
             .await?;
         let key = NodeKey::load_or_create(&self.vault)?;
-        let rpc = now.rpc;
+        let rpc = addresses.rpc;
         let routed = host::routed_subnets().map_err(|e| ApiError::internal("routes of this host", e))?;
-        let (credentials, first) = netd_manager::found(&self.hostname, &key, rpc, settings, routed)?;
-        let unlock = first.unlock.clone();
+        let (credentials, first_command) = netd_manager::found(&self.hostname, &key, rpc, settings, routed)?;
+        let unlock = first_command.unlock.clone();
+
         self.wipe_log()?;
         let entered = async {
             addressing.save(&self.config)?;
-            let c = self.start_member(credentials.clone(), Some(first), None).await?;
+            let member = self
+                .start_member(credentials.clone(), Some(first_command), None)
+                .await?;
             if fields != ClusterFields::default() {
                 let patch = ObjectPatch::Cluster(Patch::between(&ClusterFields::default(), &fields));
-                c.manager()?
+                member
+                    .manager()?
                     .propose(Command::SetFields { patch, command: None })
                     .await?;
             }
             if let Some(role) = older_access {
-                c.manager()?
+                member
+                    .manager()?
                     .change_with_older_worker_access(role, Command::UpdateSettings(Vec::new()), BTreeMap::new())
                     .await?;
             }
             self.save_credentials(&credentials)?;
-            Ok::<_, ApiError>(c)
+            Ok::<_, ApiError>(member)
         };
-        let c = match entered.await {
-            Ok(c) => c,
-            Err(e) => {
-                self.roll_back_entry().await;
-                return Err(e);
-            }
-        };
+        let member = self.roll_back_on_error(entered.await).await?;
         if unlock.is_some() {
-            self.seal(&c, unlock.clone()).await?;
+            self.seal(&member, unlock.clone()).await?;
         }
-        let m = c.manager()?;
+
+        let manager = member.manager()?;
         Ok(ClusterInitAnswer {
-            cluster: c.intent().cluster.clone(),
-            node: c.me,
-            addr: m.rpc(),
-            worker_token: m.token(Role::Worker)?,
-            unlock_key: unlock.map(|k| k.reveal()),
+            cluster: member.intent().cluster.clone(),
+            node: member.me,
+            addr: manager.rpc(),
+            worker_token: manager.token(Role::Worker)?,
+            unlock_key: unlock.map(|key| key.reveal()),
         })
+    }
+
+    fn init_address_flags<'a>(&self, request: &'a ClusterInit) -> AddressFlags<'a> {
+        // A manager that listens on loopback has no other address to advertise.
+        let listen = request.listen_addr.as_deref();
+        let loopback = listen.filter(|listen| is_loopback(listen) && self.config.cluster.advertise.is_none());
+        AddressFlags {
+            advertise: request.advertise_addr.as_deref().or(loopback),
+            listen,
+            data_path: request.data_path_addr.as_deref(),
+            gossip_port: request.gossip_port,
+            announce: request.announce.as_deref(),
+            discover: None,
+            toward: None,
+        }
     }
 
     /// A new cluster's settings: this node's configuration, overridden by the request.
     fn initial_settings(&self, changes: &[Change]) -> Result<ClusterSettings, ApiError> {
-        let ms = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
+        let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let cluster = &self.config.cluster;
         let mut settings = ClusterSettings {
             node_grace_ms: ms(cluster.node_grace),

@@ -1,4 +1,4 @@
-//! Stores the last intent on disk, for a start without managers.
+//! Stores the last intent, the cluster's configuration, on disk, for a start without managers.
 //!
 //! One file holds a snapshot, another one line for each later change. So the cost of a change does not grow with the
 //! cluster. Reading skips lines that do not continue the current revision, so a crash loses at most the last change.
@@ -24,13 +24,14 @@ pub(crate) const CHANGES: &str = "intent-changes.json";
 /// The changes may grow to this many bytes, however small the snapshot is.
 const MIN_CHANGES_LIMIT: usize = 64 << 10;
 
-/// Returns `None` if the last view is missing or unreadable.
-pub(crate) fn read(state: &Path) -> Option<Arc<Intent>> {
-    let bytes = std::fs::read(state.join(SNAPSHOT)).ok()?;
+/// Reads the snapshot and applies its changes. Returns `None` if the snapshot is missing or unreadable.
+pub(crate) fn read(state_dir: &Path) -> Option<Arc<Intent>> {
+    let bytes = std::fs::read(state_dir.join(SNAPSHOT)).ok()?;
     let mut intent: Intent = serde_json::from_slice(&bytes)
         .inspect_err(|e| tracing::warn!("{SNAPSHOT}: {e}; managers will send it again"))
         .ok()?;
-    let changes = std::fs::read(state.join(CHANGES)).unwrap_or_default();
+
+    let changes = std::fs::read(state_dir.join(CHANGES)).unwrap_or_default();
     for line in changes.split(|b| *b == b'\n') {
         // The last one may be half-written.
         let Ok(delta) = serde_json::from_slice::<IntentDelta>(line) else {
@@ -45,7 +46,7 @@ pub(crate) fn read(state: &Path) -> Option<Arc<Intent>> {
 
 /// Writes the snapshot and its changes.
 pub(crate) struct IntentFile {
-    state: PathBuf,
+    state_dir: PathBuf,
     /// The intent on disk; the default value if unknown.
     saved: Arc<Intent>,
     /// Sizes of the snapshot and of the changes, in bytes.
@@ -55,41 +56,43 @@ pub(crate) struct IntentFile {
 
 impl IntentFile {
     /// The first write is a snapshot, because the existing changes may end in a partial line.
-    pub(crate) fn new(state: PathBuf) -> IntentFile {
+    pub(crate) fn new(state_dir: PathBuf) -> IntentFile {
         IntentFile {
-            state,
+            state_dir,
             saved: Arc::default(),
             snapshot_bytes: 0,
             changes_bytes: 0,
         }
     }
 
-    /// Brings the disk up to date.
-    pub(crate) fn write(&mut self, now: &Arc<Intent>) -> io::Result<()> {
+    /// Appends the difference to `current`, or writes a new snapshot once the changes exceed half of the old one.
+    pub(crate) fn write(&mut self, current: &Arc<Intent>) -> io::Result<()> {
+        // After a failure below, `saved` stays empty, so that the next write is a snapshot.
         let saved = std::mem::take(&mut self.saved);
-        if saved.revision > 0 && saved.cluster == now.cluster {
-            let mut line = serde_json::to_vec(&saved.delta_to(now))?;
+        if saved.revision > 0 && saved.cluster == current.cluster {
+            let mut line = serde_json::to_vec(&saved.delta_to(current))?;
             line.push(b'\n');
             if self.changes_bytes + line.len() <= MIN_CHANGES_LIMIT.max(self.snapshot_bytes / 2) {
-                let path = self.state.join(CHANGES);
+                let path = self.state_dir.join(CHANGES);
                 let mut file = OpenOptions::new().append(true).create(true).mode(0o600).open(path)?;
                 file.write_all(&line)?;
                 netd_config::failures::watch_write(|| file.sync_data())?;
                 self.changes_bytes += line.len();
-                self.saved = now.clone();
+                self.saved = current.clone();
                 return Ok(());
             }
         }
-        let bytes = serde_json::to_vec(&**now)?;
-        netd_config::write_atomic(&self.state.join(SNAPSHOT), &bytes, 0o600)?;
-        match File::options().write(true).open(self.state.join(CHANGES)) {
+
+        let bytes = serde_json::to_vec(&**current)?;
+        netd_config::write_atomic(&self.state_dir.join(SNAPSHOT), &bytes, 0o600)?;
+        match File::options().write(true).open(self.state_dir.join(CHANGES)) {
             Ok(file) => file.set_len(0)?,
             Err(e) if e.kind() == io::ErrorKind::NotFound => {}
             Err(e) => return Err(e),
         }
         self.snapshot_bytes = bytes.len();
         self.changes_bytes = 0;
-        self.saved = now.clone();
+        self.saved = current.clone();
         Ok(())
     }
 }
@@ -105,39 +108,40 @@ const RETRY_AFTER: Duration = Duration::from_secs(2);
 
 /// Keeps the last intent on disk, so that the node can reboot without managers.
 pub(crate) async fn keep_intent_saved(
-    state: PathBuf,
+    state_dir: PathBuf,
     mut intent: watch::Receiver<Arc<Intent>>,
     manager: watch::Receiver<Option<Arc<Manager>>>,
     problem: watch::Sender<Option<String>>,
 ) {
-    let folder = state.display().to_string();
-    let mut written = read(&state).map_or(0, |i| i.revision);
-    let disk = Arc::new(Mutex::new(IntentFile::new(state)));
+    let folder = state_dir.display().to_string();
+    let mut saved_revision = read(&state_dir).map_or(0, |intent| intent.revision);
+    let disk = Arc::new(Mutex::new(IntentFile::new(state_dir)));
     loop {
-        let now = intent.borrow_and_update().clone();
-        if now.revision != written {
-            written = now.revision;
+        let current = intent.borrow_and_update().clone();
+        if current.revision != saved_revision {
+            saved_revision = current.revision;
             let disk = disk.clone();
             let done = tokio::task::spawn_blocking(move || {
                 // After a panic, the next write is a full one.
-                disk.lock().ignore_poison().write(&now)
+                disk.lock().ignore_poison().write(&current)
             });
             if let Ok(Err(e)) = done.await {
                 tracing::warn!("cannot save the last view: {e}");
                 problem.send_replace(Some(format!("cannot save the cluster's changes, so a restart without managers would miss them: {e}; try: df -h {folder}")));
-                written = 0;
+                saved_revision = 0;
                 tokio::time::sleep(RETRY_AFTER).await;
                 continue;
             }
             problem.send_if_modified(|problem| problem.take().is_some());
         }
+
         // Coalesce bursts. A manager writes less often, since its disk is busy with the log, which holds everything. It
         // still needs this view while locked.
         let written_at = tokio::time::Instant::now();
         loop {
             tokio::time::sleep(SAVE_INTERVAL).await;
-            let late = written_at.elapsed() >= MANAGER_SAVE_INTERVAL;
-            if late || manager.borrow().is_none() || intent.borrow().settings.autolock {
+            let is_due = written_at.elapsed() >= MANAGER_SAVE_INTERVAL;
+            if is_due || manager.borrow().is_none() || intent.borrow().settings.autolock {
                 break;
             }
         }

@@ -1,4 +1,7 @@
-//! `cluster join`: this node enters an existing cluster.
+//! Implements `netctl cluster join`, which enters an existing cluster with a token.
+//!
+//! A manager registers the node and issues its certificate first, since some checks need the cluster's settings. If a
+//! later step fails, the node asks the managers to remove it again and wipes its state.
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -19,9 +22,9 @@ use crate::{Daemon, discover, reachability, resolve};
 
 /// Refuses a node address inside an overlay network. Members would treat it as a task's address and never reach the
 /// node. Also refuses a floating address.
-pub(crate) fn ensure_outside_networks(intent: &Intent, now: &NodeAddresses) -> Result<(), ApiError> {
-    let floats = |address: &std::net::IpAddr| intent.fields.cluster.addresses.contains_key(address);
-    if let Some(address) = [now.advertise, now.data_path].into_iter().find(floats) {
+pub(crate) fn ensure_outside_networks(intent: &Intent, addresses: &NodeAddresses) -> Result<(), ApiError> {
+    let is_floating = |address: &std::net::IpAddr| intent.fields.cluster.addresses.contains_key(address);
+    if let Some(address) = [addresses.advertise, addresses.data_path].into_iter().find(is_floating) {
         let message = format!("{address} is an address of the cluster, which moves between nodes");
         let error = ApiError::new(
             Code::Conflict,
@@ -30,8 +33,12 @@ pub(crate) fn ensure_outside_networks(intent: &Intent, now: &NodeAddresses) -> R
         );
         return Err(error.because("in_use").about("address", address));
     }
-    let all = [now.advertise, now.data_path, now.source];
-    let Some((address, (name, subnet))) = all.into_iter().find_map(|a| Some((a, view::inside(intent, a)?))) else {
+
+    let all = [addresses.advertise, addresses.data_path, addresses.source];
+    let Some((address, (name, subnet))) = all
+        .into_iter()
+        .find_map(|address| Some((address, view::inside(intent, address)?)))
+    else {
         return Ok(());
     };
     Err(ApiError::new(
@@ -43,8 +50,9 @@ pub(crate) fn ensure_outside_networks(intent: &Intent, now: &NodeAddresses) -> R
     ).because("in_use").about("address", address))
 }
 
-pub(crate) fn ensure_not_loopback(now: &NodeAddresses) -> Result<(), ApiError> {
-    let Some(loopback) = now.loopback() else {
+/// Refuses a loopback address, which other nodes cannot reach.
+pub(crate) fn ensure_not_loopback(addresses: &NodeAddresses) -> Result<(), ApiError> {
+    let Some(loopback) = addresses.loopback() else {
         return Ok(());
     };
     Err(ApiError::new(
@@ -54,13 +62,14 @@ pub(crate) fn ensure_not_loopback(now: &NodeAddresses) -> Result<(), ApiError> {
     ))
 }
 
-/// Users paste the command that a manager on a loopback address prints.
-fn explain_failure(to: SocketAddr, error: JoinError) -> ApiError {
+/// Converts the error of a join. A loopback address gets its own advice, because users paste the join command that a
+/// manager on such an address prints.
+fn explain_failure(manager: SocketAddr, error: JoinError) -> ApiError {
     match error {
-        JoinError::Connect { .. } if to.ip().is_loopback() => ApiError::new(
+        JoinError::Connect { .. } if manager.ip().is_loopback() => ApiError::new(
             Code::Unavailable,
             format!(
-                "no manager at {to}, which is this host itself: a cluster that advertises a loopback address has one node"
+                "no manager at {manager}, which is this host itself: a cluster that advertises a loopback address has one node"
             ),
             "on the manager, with an address that this host reaches: netctl cluster advertise ADDR",
         ),
@@ -70,14 +79,15 @@ fn explain_failure(to: SocketAddr, error: JoinError) -> ApiError {
 
 impl Daemon {
     /// Joins through the given manager, or through the first discovered one that admits this node.
-    pub async fn join(self: &Arc<Self>, req: ClusterJoin, behind_nat: bool) -> Result<ClusterJoined, ApiError> {
+    pub async fn join(self: &Arc<Self>, request: ClusterJoin, behind_nat: bool) -> Result<ClusterJoined, ApiError> {
         let _guard = self.membership_lock.lock().await;
         self.ensure_no_cluster()?;
         self.ensure_host_usable().await?;
+
         let behind_nat = behind_nat || self.config.cluster.behind_nat;
-        let token = req.token.parse()?;
+        let token = request.token.parse()?;
         let port = self.config.cluster.listen.port();
-        let named = match (&req.discover, req.addr.as_str()) {
+        let named = match (&request.discover, request.addr.as_str()) {
             (None, addr) if !addr.is_empty() => vec![addr.to_owned()],
             (Some(url), "") => discover::find(url, &self.discover_context()).await?,
             _ => {
@@ -88,53 +98,57 @@ impl Daemon {
                 ));
             }
         };
-        let all = resolve::resolve(&named, port).await?;
-        if let [one] = all.as_slice() {
-            return self.join_at(&req, &token, *one, behind_nat).await;
+
+        let managers = resolve::resolve(&named, port).await?;
+        if let [only] = managers.as_slice() {
+            return self.join_at(&request, &token, *only, behind_nat).await;
         }
-        let mut probes = resolve::probe(all);
-        let mut why = Vec::new();
+
+        let mut probes = resolve::probe(managers);
+        let mut failures = Vec::new();
         while let Some((addr, reached)) = probes.next().await {
-            let tried = match reached {
+            let result = match reached {
                 Ok(()) => self
-                    .join_at(&req, &token, addr, behind_nat)
+                    .join_at(&request, &token, addr, behind_nat)
                     .await
                     .map_err(|e| e.message),
                 Err(e) => Err(e),
             };
-            match tried {
+            match result {
                 Ok(joined) => return Ok(joined),
-                Err(e) => why.push(format!("{addr}: {e}")),
+                Err(e) => failures.push(format!("{addr}: {e}")),
             }
         }
-        Err(resolve::not_admitted_error(&why))
+        Err(resolve::not_admitted_error(&failures))
     }
 
+    /// Joins through one manager.
     async fn join_at(
         self: &Arc<Self>,
-        req: &ClusterJoin,
+        request: &ClusterJoin,
         token: &JoinToken,
-        to: SocketAddr,
+        manager: SocketAddr,
         behind_nat: bool,
     ) -> Result<ClusterJoined, ApiError> {
         let flags = AddressFlags {
-            advertise: req.advertise_addr.as_deref(),
-            listen: req.listen_addr.as_deref(),
-            data_path: req.data_path_addr.as_deref(),
-            gossip_port: req.gossip_port,
-            announce: req.announce.as_deref(),
-            discover: req.discover.as_deref(),
-            toward: Some(to.ip()),
+            advertise: request.advertise_addr.as_deref(),
+            listen: request.listen_addr.as_deref(),
+            data_path: request.data_path_addr.as_deref(),
+            gossip_port: request.gossip_port,
+            announce: request.announce.as_deref(),
+            discover: request.discover.as_deref(),
+            toward: Some(manager.ip()),
         };
-        let (mut addressing, now) = self.choose_addresses(flags).await?;
-        ensure_not_loopback(&now)?;
+        let (mut addressing, addresses) = self.choose_addresses(flags).await?;
+        ensure_not_loopback(&addresses)?;
         let config = addressing.effective(&self.config);
         self.ensure_ports_free(None, &config, None).await?;
+
         let key = NodeKey::load_or_create(&self.vault)?;
         let offer = JoinOffer {
             hostname: &self.hostname,
-            rpc: now.rpc,
-            availability: req.availability,
+            rpc: addresses.rpc,
+            availability: request.availability,
             behind_nat,
         };
         let Joined {
@@ -142,58 +156,68 @@ impl Daemon {
             intent,
             gossip,
             seen,
-        } = join_client::join(token, to, &key, &offer)
+        } = join_client::join(token, manager, &key, &offer)
             .await
-            .map_err(|e| explain_failure(to, e))?;
+            .map_err(|e| explain_failure(manager, e))?;
         addressing.seeds = gossip;
+
         let port = intent.settings.data_path_port;
         let entered = async {
             if behind_nat {
                 nat::check_join(&intent.fields, &self.hostname, credentials.role)?;
             }
             self.ensure_ports_free(None, &config, Some(port)).await?;
-            ensure_outside_networks(&intent, &now)?;
+            ensure_outside_networks(&intent, &addresses)?;
             if intent.fields.cluster.encryption_phase.receives_encrypted() {
                 netd_agent::encryption::check_host(&self.hostname).await?;
             }
+
             addressing.save(&self.config)?;
-            let c = self.start_member(credentials.clone(), None, Some(intent)).await?;
+            let member = self.start_member(credentials.clone(), None, Some(intent)).await?;
             self.save_credentials(&credentials)?;
             if behind_nat {
-                reachability::wait_for_tunnel(&c, to.ip()).await?;
+                reachability::wait_for_tunnel(&member, manager.ip()).await?;
             }
-            Ok::<_, ApiError>(c)
+            Ok::<_, ApiError>(member)
         };
-        let c = match entered.await {
-            Ok(c) => c,
+        let member = match entered.await {
+            Ok(member) => member,
             Err(e) => {
                 self.deregister(&credentials, &key).await;
                 self.roll_back_entry().await;
                 return Err(e);
             }
         };
-        c.wait_for_first_intent().await?;
+
+        member.wait_for_first_intent().await?;
         let warning = if behind_nat {
             None
         } else {
-            reachability::undeclared_nat(&c, seen).await
+            reachability::undeclared_nat_warning(&member, seen).await
         };
         if let Some(warning) = &warning {
             tracing::warn!("{warning}");
         }
-        let member = ClusterJoinAnswer {
+
+        let answer = ClusterJoinAnswer {
             cluster: credentials.cluster,
             node: credentials.node,
             role: credentials.role,
         };
-        Ok(ClusterJoined { member, warning })
+        Ok(ClusterJoined {
+            member: answer,
+            warning,
+        })
     }
 
     /// Asks the managers to remove this node again after a failed join.
     async fn deregister(&self, credentials: &Credentials, key: &NodeKey) {
-        if let Some(c) = self.cluster_now() {
-            if let Err(e) = c.announce_leave().await {
-                tracing::warn!("cannot undo the join: {e}; hint: on a manager: netctl node rm {}", c.me);
+        if let Some(member) = self.cluster_now() {
+            if let Err(e) = member.announce_leave().await {
+                tracing::warn!(
+                    "cannot undo the join: {e}; hint: on a manager: netctl node rm {}",
+                    member.me
+                );
             }
             return;
         }

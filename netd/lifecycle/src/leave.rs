@@ -1,4 +1,4 @@
-//! `cluster leave`: this node leaves its cluster.
+//! Implements `netctl cluster leave`, which takes this node out of its cluster.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,9 +13,19 @@ use crate::{Daemon, member::ClusterMember};
 
 /// Longest wait for this node to see its own demotion.
 const DEMOTION_TIMEOUT: Duration = Duration::from_secs(15);
+const MAX_ERROR_BODY_BYTES: usize = 64 << 10;
+
+fn unload_error(cause: String) -> ApiError {
+    ApiError::internal(
+        "left the cluster, but the kernel still holds objects that netd created",
+        cause,
+    )
+}
 
 impl Daemon {
     /// Leaves the cluster: deregisters from the managers, removes netd's kernel objects and wipes the state.
+    ///
+    /// With `force`, it leaves even if it is locked or the only manager, or if no manager confirms.
     pub async fn leave(self: &Arc<Self>, force: bool) -> Result<(), ApiError> {
         let _guard = self.membership_lock.lock().await;
         if force && self.vault.locked().is_some() {
@@ -24,24 +34,21 @@ impl Daemon {
         if self.duplicate.borrow().is_some() {
             return self.reset_copy();
         }
-        let c = self.cluster()?;
-        let notified = self.notify_managers(&c, force).await;
+
+        let member = self.cluster()?;
+        let notified = self.notify_managers(&member, force).await;
         if let Err(e) = notified {
             if !force {
                 return Err(e);
             }
             tracing::warn!("leaving without the managers' confirmation: {}", e.message);
         }
+
         self.cluster.send_replace(None);
-        c.withdraw_announcement().await;
-        let cleared = c.stop_and_unload().await;
+        member.withdraw_announcement().await;
+        let cleared = member.stop_and_unload().await;
         self.wipe_state()?;
-        cleared.map_err(|e| {
-            ApiError::internal(
-                "left the cluster, but the kernel still holds objects that netd created",
-                e,
-            )
-        })
+        cleared.map_err(unload_error)
     }
 
     /// Leaves the cluster without notifying it, for a locked manager whose key is lost.
@@ -53,24 +60,19 @@ impl Daemon {
         self.wipe_state()?;
         // Watchers of assignments now get an empty list.
         self.cluster.send_replace(None);
-        cleared.map_err(|e| {
-            ApiError::internal(
-                "left the cluster, but the kernel still holds objects that netd created",
-                e,
-            )
-        })
+        cleared.map_err(unload_error)
     }
 
     /// Notifies the managers. A manager is demoted first, so that the others keep their quorum.
-    async fn notify_managers(self: &Arc<Self>, c: &Arc<ClusterMember>, force: bool) -> Result<(), ApiError> {
-        let intent = c.intent();
-        let others = intent.nodes.keys().filter(|n| **n != c.me).count();
-        let managers = intent
+    async fn notify_managers(self: &Arc<Self>, member: &Arc<ClusterMember>, force: bool) -> Result<(), ApiError> {
+        let intent = member.intent();
+        let others = intent.nodes.keys().filter(|id| **id != member.me).count();
+        let other_managers = intent
             .nodes
             .iter()
-            .filter(|(id, n)| **id != c.me && n.role == Role::Manager);
-        if c.role() == Role::Manager {
-            if managers.count() == 0 {
+            .filter(|(id, node)| **id != member.me && node.role == Role::Manager);
+        if member.role() == Role::Manager {
+            if other_managers.count() == 0 {
                 if others > 0 && !force {
                     return Err(ApiError::new(
                         Code::Conflict,
@@ -82,10 +84,11 @@ impl Daemon {
                 }
                 return Ok(());
             }
-            self.demote_self(c, force).await?;
+            self.demote_self(member, force).await?;
         }
-        c.floating().hand_over().await;
-        c.announce_leave().await.map_err(|e| {
+
+        member.floating().hand_over().await;
+        member.announce_leave().await.map_err(|e| {
             ApiError::new(
                 Code::Unavailable,
                 format!("no manager could be notified: {e}"),
@@ -94,29 +97,32 @@ impl Daemon {
         })
     }
 
-    async fn demote_self(self: &Arc<Self>, c: &Arc<ClusterMember>, force: bool) -> Result<(), ApiError> {
+    /// Asks the leader to make this node a worker, and waits until its manager has stopped.
+    async fn demote_self(self: &Arc<Self>, member: &Arc<ClusterMember>, force: bool) -> Result<(), ApiError> {
         let change = RoleChange {
             role: Role::Worker,
             force,
         };
         let body = serde_json::to_vec(&change).map_err(|e| ApiError::internal("demoting this node", e))?;
-        let request = axum::http::Request::post(format!("/v1/nodes/{}/role", c.me.in_path()))
+        let request = axum::http::Request::post(format!("/v1/nodes/{}/role", member.me.in_path()))
             .extension(CallerRole::Administer)
             .body(axum::body::Body::from(body))
             .map_err(|e| ApiError::internal("demoting this node", e))?;
+
         // Go through the API router, which forwards to the leader.
-        let answer = match (self.plugins.router)(self.clone()).oneshot(request).await {
-            Ok(answer) => answer,
+        let response = match (self.plugins.router)(self.clone()).oneshot(request).await {
+            Ok(response) => response,
             Err(never) => match never {},
         };
-        if !answer.status().is_success() {
-            let body = axum::body::to_bytes(answer.into_body(), 64 << 10)
+        if !response.status().is_success() {
+            let body = axum::body::to_bytes(response.into_body(), MAX_ERROR_BODY_BYTES)
                 .await
                 .unwrap_or_default();
             return Err(serde_json::from_slice(&body)
                 .unwrap_or_else(|_| ApiError::internal("demoting this node", "no reason was given")));
         }
-        if c.wait_for_role(Role::Worker, DEMOTION_TIMEOUT).await {
+
+        if member.wait_for_role(Role::Worker, DEMOTION_TIMEOUT).await {
             return Ok(());
         }
         Err(ApiError::new(

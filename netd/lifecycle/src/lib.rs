@@ -2,6 +2,13 @@
 //!
 //! The API talks to `Daemon`. While this node is a member, that holds a `ClusterMember`, which owns all running
 //! subsystems. Leaving drops it.
+//!
+//! - Entering a cluster: `init`, `join`, `autojoin` and `backup`, with their shared steps in `entry`. [`discover`]
+//!   finds the managers.
+//! - Being a member: `member` starts the subsystems, `role` follows promotions, and `address_watch` addresses.
+//! - Repairs and special states: `advertise`, `renew`, `recover`, `locked`, `unlock` and `duplicate`.
+//! - Leaving: `leave` and `wipe`.
+//! - Files: `log_dir` (the Raft log), `intent_file` (the last known configuration) and `audit_log`.
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 mod address_watch;
@@ -52,7 +59,7 @@ pub use backup::{backup, preview_backup};
 pub use member::ClusterMember;
 pub use membership::MemberLocal;
 
-/// The parts above this one, which the program plugs in.
+/// Entry points of the packages that this one does not depend on. The program supplies them.
 #[derive(Clone, Copy)]
 pub struct Plugins {
     pub open_datapath: OpenDatapath,
@@ -61,6 +68,7 @@ pub struct Plugins {
     pub query: netd_manager::QueryHandler,
 }
 
+/// The state of a running netd, in a cluster or not.
 pub struct Daemon {
     pub config: Config,
     /// Display name.
@@ -99,25 +107,32 @@ fn no_cluster() -> ApiError {
     )
 }
 
+/// Creates the daemon's directories, and locks the state directory against a second netd.
+fn lock_state_dir(config: &Config) -> anyhow::Result<Flock<std::fs::File>> {
+    use std::os::unix::fs::DirBuilderExt;
+
+    let state = &config.node.state_dir;
+    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(state)?;
+    std::fs::create_dir_all(&config.node.run_dir)?;
+
+    let file = std::fs::File::create(state.join("lock"))?;
+    Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, e)| {
+        anyhow::anyhow!(
+            "{} is in use by another netd ({e}); hint: use another node.state_dir for a second one: systemctl status netd",
+            state.display()
+        )
+    })
+}
+
 impl Daemon {
     /// Starts the daemon and resumes its membership, if any. The receiver yields fatal errors.
     pub async fn start(config: Config, plugins: Plugins) -> anyhow::Result<(Arc<Daemon>, mpsc::Receiver<String>)> {
-        use std::os::unix::fs::DirBuilderExt;
-        let state = &config.node.state_dir;
-        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(state)?;
-        std::fs::create_dir_all(&config.node.run_dir)?;
-        let lock = std::fs::File::create(state.join("lock"))?;
-        let lock = Flock::lock(lock, FlockArg::LockExclusiveNonblock).map_err(|(_, e)| {
-            anyhow::anyhow!(
-                "{} is in use by another netd ({e}); hint: use another node.state_dir for a second one: systemctl status netd",
-                state.display()
-            )
-        })?;
+        let lock = lock_state_dir(&config)?;
         let hostname = match &config.node.name {
-            Some(n) => n.clone(),
+            Some(name) => name.clone(),
             None => nix::unistd::gethostname()?.to_string_lossy().into_owned(),
         };
-        let vault = Arc::new(Vault::open(state)?);
+        let vault = Arc::new(Vault::open(&config.node.state_dir)?);
         let (fatal, fatal_errors) = mpsc::channel(4);
         let assigned = AssignmentWatch::open(&config.node.run_dir);
         let daemon = Arc::new(Daemon {
@@ -140,13 +155,15 @@ impl Daemon {
             fatal,
             _lock: lock,
         });
+
         for fault in daemon.config.faults() {
             if let ConfigError::Value { key, .. } = &fault {
                 daemon.set_problem(key, Some(fault.to_string()));
             }
         }
-        if let Some(about) = daemon.vault.locked() {
-            daemon.start_locked(&about).await?;
+
+        if let Some(locked_node) = daemon.vault.locked() {
+            daemon.start_locked(&locked_node).await?;
         } else if let Some(credentials) = Credentials::load(&daemon.vault)? {
             tracing::info!(node = %credentials.node, cluster = %credentials.cluster, "resuming cluster membership");
             let _guard = daemon.membership_lock.lock().await;
@@ -155,6 +172,7 @@ impl Daemon {
                 .await
                 .map_err(|e| anyhow::anyhow!(model::hint::inline(&e.message, &e.hint)))?;
         }
+
         if !daemon.config.cluster.join.is_empty() {
             tokio::spawn(autojoin::run(Arc::downgrade(&daemon)));
         }
@@ -177,7 +195,8 @@ impl Daemon {
         self.is_locked() || self.restarting.load(Ordering::Acquire)
     }
 
-    /// Call this after [`Daemon::cluster_now`]: a stopping node is still a member.
+    /// Whether the daemon is shutting down. Check it after [`Daemon::cluster_now`] returns `None`, because a stopping
+    /// node is still a member.
     pub fn is_stopping(&self) -> bool {
         self.stopping.load(Ordering::Acquire)
     }
@@ -201,6 +220,7 @@ impl Daemon {
         }
     }
 
+    /// The running member. `None` outside a cluster, and while locked, restarting or stopping.
     pub fn cluster_now(&self) -> Option<Arc<ClusterMember>> {
         self.cluster.borrow().clone()
     }
@@ -213,36 +233,41 @@ impl Daemon {
     /// Whether the first plan is applied; without a cluster the plan is empty.
     pub fn is_ready(&self) -> bool {
         match self.cluster_now() {
-            Some(c) => c.reconciled().writes.runs > 0,
+            Some(member) => member.reconciled().writes.runs > 0,
             None => self.vault.locked().is_none() || *self.locked_ready.borrow(),
         }
     }
 
     /// Waits for [`Daemon::is_ready`].
     pub async fn wait_ready(&self) {
-        if let Some(c) = self.cluster_now() {
-            let mut status = c.reconcile_changes();
-            let _ = status.wait_for(|s| s.writes.runs > 0).await;
+        if let Some(member) = self.cluster_now() {
+            let mut status = member.reconcile_changes();
+            let _ = status.wait_for(|status| status.writes.runs > 0).await;
         } else if self.vault.locked().is_some() {
-            let _ = self.locked_ready.subscribe().wait_for(|s| *s).await;
+            let _ = self.locked_ready.subscribe().wait_for(|ready| *ready).await;
         }
     }
 
     /// Problems other than the reconciler's.
     pub fn problems(&self) -> Vec<String> {
-        let problems = self.problems.lock().map(|p| p.values().cloned().collect::<Vec<_>>());
-        let cluster = self.cluster_now();
-        let more = cluster.map(|c| c.announce_problem().into_iter().chain(c.tasks().runner_problems()));
-        let more = more.into_iter().flatten().chain(self.audit.problem());
-        problems.unwrap_or_default().into_iter().chain(more).collect()
+        let mut problems = Vec::new();
+        if let Ok(recorded) = self.problems.lock() {
+            problems.extend(recorded.values().cloned());
+        }
+        if let Some(member) = self.cluster_now() {
+            problems.extend(member.announce_problem());
+            problems.extend(member.tasks().runner_problems());
+        }
+        problems.extend(self.audit.problem());
+        problems
     }
 
     /// Sets or clears a line of [`Daemon::problems`].
-    pub fn set_problem(&self, about: &'static str, what: Option<String>) {
-        if let Ok(mut p) = self.problems.lock() {
-            match what {
-                Some(what) => p.insert(about, what),
-                None => p.remove(about),
+    pub fn set_problem(&self, key: &'static str, problem: Option<String>) {
+        if let Ok(mut problems) = self.problems.lock() {
+            match problem {
+                Some(problem) => problems.insert(key, problem),
+                None => problems.remove(key),
             };
         }
     }
@@ -261,21 +286,22 @@ impl Daemon {
     /// Stops all subsystems and leaves the kernel state in place.
     pub async fn stop(&self) {
         self.stopping.store(true, Ordering::Release);
-        if let Some(c) = self.cluster.send_replace(None) {
-            c.stop().await;
+        if let Some(member) = self.cluster.send_replace(None) {
+            member.stop().await;
         }
-        if let Some(l) = self.locked.lock().await.take() {
-            l.stop().await;
+        if let Some(locked) = self.locked.lock().await.take() {
+            locked.stop().await;
         }
     }
 
+    /// Starts the member's subsystems and publishes it. `first` is set for a new cluster, and `known` after a join.
     async fn start_member(
         self: &Arc<Self>,
         credentials: Credentials,
         first: Option<FirstCommand>,
         known: Option<Arc<Intent>>,
     ) -> Result<Arc<ClusterMember>, ApiError> {
-        let c = ClusterMember::start(
+        let member = ClusterMember::start(
             &self.config,
             &self.hostname,
             credentials,
@@ -291,11 +317,12 @@ impl Daemon {
             },
         )
         .await?;
-        if !self.stand_down_if_copy(&c).await {
-            self.cluster.send_replace(Some(c.clone()));
-            self.watch_for_original(&c);
+
+        if !self.stand_down_if_copy(&member).await {
+            self.cluster.send_replace(Some(member.clone()));
+            self.watch_for_original(&member);
         }
         self.restarting.store(false, Ordering::Release);
-        Ok(c)
+        Ok(member)
     }
 }

@@ -12,7 +12,7 @@ use netd_agent::{
     address::{self, NodeAddress},
     datapath::{DatapathInputs, OpenDatapath, Reconcile, Reconciled, open_kernel},
     dns_server::DnsServer,
-    endpoints::{Endpoints, listening_ports},
+    endpoints::{Endpoints, Scope, listening_ports},
     gossip::last_facts,
     lock_notice::{self, LockNotice},
     name_table,
@@ -40,23 +40,27 @@ pub(crate) struct LockedManager {
 }
 
 impl LockedManager {
+    /// Starts the reconciler and the DNS server on the state that was last saved.
     pub(crate) async fn start(
         config: &Config,
         node: &LockedNode,
         open: OpenDatapath,
     ) -> Result<LockedManager, ApiError> {
-        let state = config.node.state_dir.clone();
+        let state_dir = config.node.state_dir.clone();
         let addressing = NodeAddress::load(config)?;
         let config = &addressing.effective(config);
-        let (_, now) = address::startup_addresses(addressing, config).await?;
-        let addresses = watch::Sender::new(now);
+        let (_, addresses) = address::startup_addresses(addressing, config).await?;
+        let addresses = watch::Sender::new(addresses);
         let start_datapath = open_kernel(open, config, true).await?;
-        let last = intent_file::read(&state).unwrap_or_default();
-        let facts = last_facts(&state, node, last.clone()).map_err(|e| ApiError::internal("the last view", e))?;
-        let lock_notice = lock_notice::start(config, &last, node.node);
-        let intent = watch::Sender::new(last);
+
+        let last_intent = intent_file::read(&state_dir).unwrap_or_default();
+        let facts =
+            last_facts(&state_dir, node, last_intent.clone()).map_err(|e| ApiError::internal("the last view", e))?;
+        let lock_notice = lock_notice::start(config, &last_intent, node.node);
+        let intent = watch::Sender::new(last_intent);
         let facts = watch::Sender::new(facts);
-        let mut endpoints = Endpoints::open(&state).map_err(|e| ApiError::internal("endpoints", e))?;
+
+        let mut endpoints = Endpoints::open(&state_dir).map_err(|e| ApiError::internal("endpoints", e))?;
         endpoints.restore_served(
             facts
                 .borrow()
@@ -67,6 +71,7 @@ impl LockedManager {
         );
         let endpoints = Arc::new(Mutex::new(endpoints));
         listening_ports::refresh(&endpoints).await;
+
         let inputs = DatapathInputs {
             me: node.node,
             config: config.clone(),
@@ -82,37 +87,17 @@ impl LockedManager {
         let table = watch::Sender::new(Arc::new(table));
         let dns_server = Arc::new(DnsServer::start(table.subscribe(), config));
         dns_server.serve_host(config).await;
+
         let reconciled = reconciler.status();
         let mut tasks = JoinSet::new();
         tasks.spawn(netd_agent::floating::yield_while_locked());
-        tasks.spawn({
-            let dns_server = dns_server.clone();
-            let address = config.dns.address;
-            let mut reconciled = reconciled.clone();
-            async move {
-                // Must live as long as the DNS server.
-                let _table = table;
-                // Before the first pass no endpoint counts as attached, and the kernel would lose its names.
-                let _ = reconciled.wait_for(|s| s.writes.runs > 0).await;
-                loop {
-                    let views = {
-                        let status = reconciled.borrow().clone();
-                        let endpoints = endpoints.lock().ignore_poison();
-                        name_table::served_namespaces(
-                            endpoints.all(),
-                            &netd_agent::endpoints::Scope::All,
-                            &status.shut_in,
-                            address,
-                        )
-                    };
-                    // `sync` logs its own failures.
-                    let _ = dns_server.sync(views).await;
-                    if reconciled.changed().await.is_err() {
-                        return;
-                    }
-                }
-            }
+        let keep_serving = serve_names_in_tasks(dns_server.clone(), config.dns.address, endpoints, reconciled.clone());
+        tasks.spawn(async move {
+            // Must live as long as the DNS server.
+            let _table = table;
+            keep_serving.await;
         });
+
         Ok(LockedManager {
             reconciler,
             reconciled,
@@ -142,5 +127,28 @@ impl LockedManager {
         let dns_unloaded = self.dns_server.unload().await;
         let done = tokio::task::spawn_blocking(move || self.reconciler.unload());
         done.await.map_err(|e| e.to_string())?.and(dns_unloaded)
+    }
+}
+
+/// Updates the namespaces in which the DNS server answers, after each pass of the reconciler.
+async fn serve_names_in_tasks(
+    dns_server: Arc<DnsServer>,
+    address: std::net::Ipv4Addr,
+    endpoints: Arc<Mutex<Endpoints>>,
+    mut reconciled: watch::Receiver<Arc<Reconciled>>,
+) {
+    // Before the first pass no endpoint counts as attached, and the kernel would lose its names.
+    let _ = reconciled.wait_for(|status| status.writes.runs > 0).await;
+    loop {
+        let namespaces = {
+            let status = reconciled.borrow().clone();
+            let endpoints = endpoints.lock().ignore_poison();
+            name_table::served_namespaces(endpoints.all(), &Scope::All, &status.shut_in, address)
+        };
+        // `sync` logs its own failures.
+        let _ = dns_server.sync(namespaces).await;
+        if reconciled.changed().await.is_err() {
+            return;
+        }
     }
 }

@@ -27,7 +27,7 @@ pub(crate) struct OpenLog {
     pub(crate) transport: Arc<OnceLock<RaftTransport>>,
 }
 
-/// Opens the local log. Returns `None` if this node has no manager state.
+/// Opens the local log, or creates it with `first` for a new cluster. Returns `None` if this node has no manager state.
 ///
 /// Sets a damaged log aside if other managers exist. This node then copies theirs as a new voter.
 pub(crate) async fn open_log(
@@ -36,20 +36,22 @@ pub(crate) async fn open_log(
     first: Option<FirstCommand>,
 ) -> Result<Option<OpenLog>, ApiError> {
     let dir = config.log_dir();
-    let state = config.node.state_dir.clone();
-    ensure_not_moved(&state, &dir)?;
+    let state_dir = config.node.state_dir.clone();
+    ensure_not_moved(&state_dir, &dir)?;
     let key = log_key(vault)?;
     let (transport, send) = deferred_transport();
+
     let opened = tokio::task::spawn_blocking(move || match first {
-        Some(f) => Store::create(&dir, key, f.command, send).map(Some),
+        Some(first) => Store::create(&dir, key, first.command, send).map(Some),
         None => Store::open(&dir, key, send).or_else(|e| match e {
-            StoreError::Manager(RaftNodeError::Log(LogError::Damaged { .. })) if has_other_managers(&state) => {
+            StoreError::Manager(RaftNodeError::Log(LogError::Damaged { .. })) if has_other_managers(&state_dir) => {
                 tracing::error!("{e}; continuing without it: the other managers have the same log, and will send it");
                 set_aside_damaged(&dir).map(|()| None)
             }
             e => Err(e),
         }),
     });
+
     match opened.await.map_err(|e| ApiError::internal("the log", e))? {
         Ok(Some(store)) => {
             record_dir(config)?;
@@ -73,12 +75,13 @@ fn record_dir(config: &Config) -> Result<(), ApiError> {
 
 /// Refuses a `log_dir` that does not contain the existing log. Otherwise this node would start an empty log or, as the
 /// only manager, have none.
-fn ensure_not_moved(state: &Path, dir: &Path) -> Result<(), ApiError> {
-    let last = std::fs::read(state.join(LOG_DIR_FILE)).map(|text| PathBuf::from(OsString::from_vec(text)));
-    let last = last.unwrap_or_else(|_| state.join("raft"));
+fn ensure_not_moved(state_dir: &Path, dir: &Path) -> Result<(), ApiError> {
+    let last = std::fs::read(state_dir.join(LOG_DIR_FILE)).map(|text| PathBuf::from(OsString::from_vec(text)));
+    let last = last.unwrap_or_else(|_| state_dir.join("raft"));
     if last == dir || !holds_log(&last) || holds_log(dir) {
         return Ok(());
     }
+
     let last = last.display();
     let dir = dir.display();
     Err(ApiError::new(
@@ -94,7 +97,7 @@ fn holds_log(dir: &Path) -> bool {
     let files = std::fs::read_dir(dir).into_iter().flatten().flatten();
     files
         .into_iter()
-        .any(|f| f.file_name().as_encoded_bytes().starts_with(b"log-"))
+        .any(|file| file.file_name().as_encoded_bytes().starts_with(b"log-"))
 }
 
 /// Replaces any existing log with an empty one. `id` must never have voted.
@@ -119,22 +122,22 @@ pub(crate) fn wipe_log(config: &Config, vault: &Vault) -> Result<(), ApiError> {
 
 /// A sender for Raft messages, and the cell in which to install its transport later.
 fn deferred_transport() -> (Arc<OnceLock<RaftTransport>>, RaftSender) {
-    let to: Arc<OnceLock<RaftTransport>> = Arc::default();
+    let transport: Arc<OnceLock<RaftTransport>> = Arc::default();
     let send: RaftSender = Box::new({
-        let to = to.clone();
-        move |m| {
-            if let Some(peers) = to.get() {
-                peers.send(m);
+        let transport = transport.clone();
+        move |message| {
+            if let Some(peers) = transport.get() {
+                peers.send(message);
             }
         }
     });
-    (to, send)
+    (transport, send)
 }
 
 /// Whether the last view names managers beside this node.
-fn has_other_managers(state: &std::path::Path) -> bool {
-    let managers = |i: &Intent| i.nodes.values().filter(|n| n.role == Role::Manager).count();
-    intent_file::read(state).is_some_and(|i| managers(&i) > 1)
+fn has_other_managers(state_dir: &Path) -> bool {
+    let count_managers = |intent: &Intent| intent.nodes.values().filter(|node| node.role == Role::Manager).count();
+    intent_file::read(state_dir).is_some_and(|intent| count_managers(&intent) > 1)
 }
 
 /// Renames a damaged log instead of deleting it, so that an operator can inspect it.

@@ -1,4 +1,7 @@
 //! Starts and stops the parts of a cluster member: its agent and its manager.
+//!
+//! Every member runs an agent, which has gossip, the local endpoints and the data path. A member with a Raft log also
+//! runs a manager. The intent is the cluster's configuration, which that log replicates.
 
 use std::sync::{Arc, Mutex};
 
@@ -75,8 +78,9 @@ impl ClusterMember {
         let me = credentials.node;
         let addressing = NodeAddress::load(config)?;
         let config = &addressing.effective(config);
-        let (addressing, now) = startup_addresses(addressing, config).await?;
+        let (addressing, addresses) = startup_addresses(addressing, config).await?;
         let seeds = addressing.seeds.clone();
+
         let vault = inputs.vault;
         let key = Arc::new(NodeKey::load_or_create(&vault)?);
         let tls = Arc::new(Tls::new(&credentials, &key)?);
@@ -93,25 +97,27 @@ impl ClusterMember {
 
         // The intent comes from disk at first, then from the local log or a manager's stream.
         let log = open_log(config, &vault, first).await?;
-        let last = inputs.known.or_else(|| intent_file::read(&state)).unwrap_or_default();
+        let last_intent = inputs.known.or_else(|| intent_file::read(&state)).unwrap_or_default();
         if log.is_none() {
-            cert_renewal::replace_expired(&mut credentials, &last, &key, &vault, &tls).await;
+            cert_renewal::replace_expired(&mut credentials, &last_intent, &key, &vault, &tls).await;
         }
-        let known = IntentWatch::new(last);
+        let known = IntentWatch::new(last_intent);
         let listener = match &log {
             Some(log) => {
                 known.offer(&log.store.intent().borrow());
-                let at = rpc_listen(config, &now);
-                Some(match addressing.held.contains(&at.ip()) {
-                    true => bind_rpc_ahead(at)?,
-                    false => bind_rpc(at).await?,
+                let listen = rpc_listen(config, &addresses);
+                Some(if addressing.held.contains(&listen.ip()) {
+                    bind_rpc_ahead(listen)?
+                } else {
+                    bind_rpc(listen).await?
                 })
             }
             None => None,
         };
+
         let parts = AgentParts {
             hostname: hostname.to_owned(),
-            now,
+            now: addresses,
             seeds,
             known,
             has_log: log.is_some(),
@@ -121,7 +127,8 @@ impl ClusterMember {
             runners: inputs.runners,
             start_datapath,
         };
-        let (agent, asked) = Agent::start(config, &credentials, parts).await?;
+        let (agent, queries) = Agent::start(config, &credentials, parts).await?;
+
         let node = Arc::new(OwnNode {
             me,
             intent: agent.intent_changes(),
@@ -133,7 +140,7 @@ impl ClusterMember {
             router: inputs.router,
             query: inputs.query,
         });
-        let c = Arc::new(ClusterMember {
+        let member = Arc::new(ClusterMember {
             node,
             manager: watch::Sender::new(None),
             role_problem: watch::Sender::new(None),
@@ -144,27 +151,33 @@ impl ClusterMember {
             locals: Mutex::default(),
             agent,
         });
+
         if let (Some(log), Some(listener)) = (log, listener) {
-            c.start_manager(log, listener);
+            member.start_manager(log, listener);
         }
-        c.agent.run(credentials);
-        c.spawn(c.clone().follow_addresses());
-        c.spawn(c.clone().follow_managers());
-        c.spawn(c.clone().rediscover_managers());
-        c.spawn(c.clone().keep_announced());
-        c.spawn(c.clone().keep_address_in_log());
-        c.spawn(c.agent.clone().answer_queries(asked, {
-            let c = c.clone();
-            move || c.clone().check_rpc_listen()
+        member.agent.run(credentials);
+        member.spawn_address_tasks();
+        member.spawn(member.agent.clone().answer_queries(queries, {
+            let member = member.clone();
+            move || member.clone().check_rpc_listen()
         }));
-        c.spawn(c.clone().follow_role());
-        c.spawn(keep_intent_saved(
+        member.spawn(member.clone().follow_role());
+        member.spawn(keep_intent_saved(
             config.node.state_dir.clone(),
-            c.intent_source().watch(),
-            c.manager.subscribe(),
-            c.save_problem.clone(),
+            member.intent_source().watch(),
+            member.manager.subscribe(),
+            member.save_problem.clone(),
         ));
-        Ok(c)
+        Ok(member)
+    }
+
+    /// Spawns the tasks that track this node's and the managers' addresses.
+    fn spawn_address_tasks(self: &Arc<Self>) {
+        self.spawn(self.clone().follow_addresses());
+        self.spawn(self.clone().follow_managers());
+        self.spawn(self.clone().rediscover_managers());
+        self.spawn(self.clone().keep_announced());
+        self.spawn(self.clone().keep_address_in_log());
     }
 
     /// The socket's API.
@@ -191,29 +204,29 @@ impl ClusterMember {
     /// Announces this node only while it is a manager, since nodes cannot join through a worker.
     pub(crate) fn update_announcement(&self) {
         let addr = self.manager_now().map(|_| self.addresses().rpc.to_string());
-        if let Ok(a) = self.announcer.lock()
-            && let Some(a) = a.as_ref()
+        if let Ok(announcer) = self.announcer.lock()
+            && let Some(announcer) = announcer.as_ref()
         {
-            a.set_address(addr);
+            announcer.set_address(addr);
         }
     }
 
     /// Takes this node out of the registry.
     pub(crate) async fn withdraw_announcement(&self) {
-        let announcer = self.announcer.lock().ok().and_then(|mut a| a.take());
-        if let Some(a) = announcer {
-            a.stop().await;
+        let announcer = self.announcer.lock().ok().and_then(|mut announcer| announcer.take());
+        if let Some(announcer) = announcer {
+            announcer.stop().await;
         }
     }
 
     /// Stops all subsystems and leaves the kernel state in place.
     pub async fn stop(self: &Arc<Self>) {
-        if let Some(m) = self.manager_now() {
-            m.step_down().await;
+        if let Some(manager) = self.manager_now() {
+            manager.step_down().await;
         }
         self.stop_subsystems().await;
-        let c = self.clone();
-        let _ = tokio::task::spawn_blocking(move || c.datapath().stop()).await;
+        let member = self.clone();
+        let _ = tokio::task::spawn_blocking(move || member.datapath().stop()).await;
     }
 
     /// Stops all subsystems and removes netd's kernel objects.
@@ -224,9 +237,9 @@ impl ClusterMember {
 
     async fn stop_subsystems(&self) {
         self.abort_background_tasks().await;
-        if let Some(m) = self.manager.send_replace(None) {
+        if let Some(manager) = self.manager.send_replace(None) {
             self.local_manager().send_replace(None);
-            m.stop().await;
+            manager.stop().await;
         }
         // Free the port now, even if other tasks still hold this `ClusterMember`.
         if let Err(e) = self.gossip.stop().await {

@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 const TUNNEL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Covers ten of SWIM's probes.
 const DATAGRAM_TIMEOUT: Duration = Duration::from_secs(3);
-const POLL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Waits until a node behind NAT gossips through WireGuard. Without that it could take part in nothing.
 pub(crate) async fn wait_for_tunnel(agent: &Agent, manager: IpAddr) -> Result<(), ApiError> {
@@ -23,19 +23,22 @@ pub(crate) async fn wait_for_tunnel(agent: &Agent, manager: IpAddr) -> Result<()
         let mut peers = facts.health.iter().filter(|(id, _)| **id != agent.me);
         peers.any(|(id, health)| *health == NodeHealth::Ready && !facts.unreached.contains(id))
     };
-    if timeout(TUNNEL_TIMEOUT, agent.facts_changes().wait_for(has_peer))
-        .await
-        .is_ok_and(|seen| seen.is_ok())
-    {
+    let is_connected = matches!(
+        timeout(TUNNEL_TIMEOUT, agent.facts_changes().wait_for(has_peer)).await,
+        Ok(Ok(_))
+    );
+    if is_connected {
         return Ok(());
     }
+
+    // A known fault on this node is a better explanation than a closed port.
     let port = agent.intent().fields.encryption_port();
-    let pass = agent.reconciled();
-    let own = pass
+    let status = agent.reconciled();
+    let device_problem = status
         .encryption
         .as_ref()
         .and_then(|status| status.report.device_problem.clone());
-    let problem = own.or_else(|| agent.gossip.tunnel_problem()).unwrap_or_else(|| {
+    let problem = device_problem.or_else(|| agent.gossip.tunnel_problem()).unwrap_or_else(|| {
         format!("{manager} does not answer through WireGuard on {port}/udp; hint: open {port}/udp on every node that is not behind NAT")
     });
     let (why, hint) = model::hint::split(&problem);
@@ -43,26 +46,31 @@ pub(crate) async fn wait_for_tunnel(agent: &Agent, manager: IpAddr) -> Result<()
     Err(ApiError::new(Code::Unavailable, message, hint))
 }
 
-/// Warns if the manager has `seen` a foreign address, and no datagram arrives. The former alone may be a proxy's doing.
-pub(crate) async fn undeclared_nat(agent: &Agent, seen: IpAddr) -> Option<String> {
+/// Returns a warning if this node seems to be behind NAT, although it has not joined with `--behind-nat`.
+///
+/// `observed` is the address that the manager saw the join come from. A proxy could make it differ from this host's
+/// too, so the warning also requires that no gossip datagram arrives.
+pub(crate) async fn undeclared_nat_warning(agent: &Agent, observed: IpAddr) -> Option<String> {
     let advertised = agent.addresses().advertise;
     let local = tokio::task::spawn_blocking(local_addresses).await.ok()?.ok()?;
-    if seen.is_loopback() || local.iter().any(|own| own.address == seen) {
+    if observed.is_loopback() || local.iter().any(|own| own.address == observed) {
         return None;
     }
+
     let deadline = Instant::now() + DATAGRAM_TIMEOUT;
     while Instant::now() < deadline {
         if agent.gossip.stats().received > 0 {
             return None;
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
-    let forwarded = if seen == advertised {
-        format!("or forward the cluster's ports from {seen} to this host")
+
+    let alternative = if observed == advertised {
+        format!("or forward the cluster's ports from {observed} to this host")
     } else {
-        format!("or, if the ports of {seen} lead to this host: netctl cluster advertise {seen}")
+        format!("or, if the ports of {observed} lead to this host: netctl cluster advertise {observed}")
     };
     Some(format!(
-        "this node seems to be behind NAT: the manager sees it as {seen}, and no gossip arrives at {advertised}; hint: leave, and join with --behind-nat; {forwarded}"
+        "this node seems to be behind NAT: the manager sees it as {observed}, and no gossip arrives at {advertised}; hint: leave, and join with --behind-nat; {alternative}"
     ))
 }

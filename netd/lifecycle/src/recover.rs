@@ -1,4 +1,4 @@
-//! Recovers a cluster with one manager, from a survivor's log.
+//! Recovers a cluster that has lost the majority of its managers, from the Raft log of a surviving one.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -21,19 +21,19 @@ pub(crate) fn other_managers(intent: &Intent, me: Option<NodeId>) -> Vec<String>
     let managers = intent
         .nodes
         .iter()
-        .filter(|(id, n)| n.role == Role::Manager && Some(**id) != me);
-    managers.map(|(id, n)| format!("{} ({id})", n.hostname)).collect()
+        .filter(|(id, node)| node.role == Role::Manager && Some(**id) != me);
+    managers.map(|(id, node)| format!("{} ({id})", node.hostname)).collect()
 }
 
 impl Daemon {
-    /// Restarts the cluster from this manager's log, with no other managers.
+    /// Restarts the cluster from this manager's log, with no other managers. Refuses while a majority still answers.
     pub async fn recover(self: &Arc<Self>) -> Result<AloneAnswer, ApiError> {
         let _guard = self.membership_lock.lock().await;
-        let c = self.cluster()?;
-        let m = c.manager()?;
-        let before = c.intent();
-        let former = other_managers(&before, Some(c.me));
-        if let Ok(Ok(_)) = timeout(QUORUM_TIMEOUT, m.settle()).await {
+        let member = self.cluster()?;
+        let manager = member.manager()?;
+        let before = member.intent();
+        let former = other_managers(&before, Some(member.me));
+        if let Ok(Ok(_)) = timeout(QUORUM_TIMEOUT, manager.settle()).await {
             return Err(ApiError::new(
                 Code::Conflict,
                 "a majority of the managers answers: the cluster does not need recovery",
@@ -42,34 +42,38 @@ impl Daemon {
             .because("wrong_state")
             .about("cluster", "self"));
         }
-        let node = before.nodes.get(&c.me).cloned();
+
+        let node = before.nodes.get(&member.me).cloned();
         let node = node.ok_or_else(|| ApiError::internal("this node", "it is not in its own log"))?;
         let me = NewNode {
             hostname: node.hostname,
             role: Role::Manager,
             key: node.key,
-            rpc: Some(c.rpc_addr().to_string()),
+            rpc: Some(member.rpc_addr().to_string()),
         };
-        drop(m);
+        drop(manager);
+
         tracing::warn!(?former, "the cluster was re-created with this node as its only manager");
         // Local tasks keep running, so watchers must not see empty assignments.
         self.restarting.store(true, Ordering::Release);
         self.cluster.send_replace(None);
-        c.stop().await;
-        drop(c);
+        member.stop().await;
+        drop(member);
+
         let dir = self.config.log_dir();
         let key = log_dir::log_key(&self.vault)?;
         let rebuilt = tokio::task::spawn_blocking(move || Store::recover(&dir, key, &me));
         let rebuilt = rebuilt.await.map_err(|e| ApiError::internal("the log", e))?;
+
         // Resume even after a failure: the old log is unchanged.
         let credentials =
             Credentials::load(&self.vault)?.ok_or_else(|| ApiError::internal("this node's identity", "it is gone"))?;
-        let c = self.start_member(credentials, None, None).await?;
+        let member = self.start_member(credentials, None, None).await?;
         rebuilt.map_err(|e| ApiError::internal("the log", e))?;
         Ok(AloneAnswer {
-            cluster: c.intent().cluster.clone(),
-            node: c.me,
-            revision: c.intent().revision,
+            cluster: member.intent().cluster.clone(),
+            node: member.me,
+            revision: member.intent().revision,
             former,
         })
     }

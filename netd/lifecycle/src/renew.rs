@@ -1,4 +1,4 @@
-//! `cluster renew`: this node gets a new certificate with a token.
+//! Implements `netctl cluster renew`, which gets this node a new certificate with a join token.
 
 use std::time::Duration;
 
@@ -16,25 +16,26 @@ const INSTALL_TIMEOUT: Duration = Duration::from_secs(5);
 impl Daemon {
     /// Gets a new certificate with a token, when the old certificate or its CA is too old for normal renewal. Keeps all
     /// other state.
-    pub async fn renew(&self, req: ClusterRenew) -> Result<(), ApiError> {
+    pub async fn renew(&self, request: ClusterRenew) -> Result<(), ApiError> {
         let _guard = self.membership_lock.lock().await;
-        let c = self.cluster()?;
-        let token = req.token.parse()?;
-        let all = resolve::resolve(&[req.addr], self.config.cluster.listen.port()).await?;
-        let to = *all.first().ok_or_else(|| resolve::not_admitted_error(&[]))?;
+        let member = self.cluster()?;
+        let token = request.token.parse()?;
+        let addresses = resolve::resolve(&[request.addr], self.config.cluster.listen.port()).await?;
+        let manager = *addresses.first().ok_or_else(|| resolve::not_admitted_error(&[]))?;
+
         let offer = JoinOffer {
             hostname: &self.hostname,
-            rpc: c.rpc_addr(),
+            rpc: member.rpc_addr(),
             behind_nat: false,
             availability: Availability::default(),
         };
-        let (new, ..) = join_client::request_certificate(&token, to, c.credentials().key(), &offer).await?;
-        c.install_credentials(new).await
+        let (new, ..) = join_client::request_certificate(&token, manager, member.credentials().key(), &offer).await?;
+        member.install_credentials(new).await
     }
 }
 
 impl ClusterMember {
-    /// Installs newly issued credentials for this node.
+    /// Installs newly issued credentials, and waits until they are in use. Refuses those of another node or cluster.
     async fn install_credentials(&self, new: Credentials) -> Result<(), ApiError> {
         let old = Credentials::load(self.credentials().vault())?
             .ok_or_else(|| ApiError::internal("this node's credentials", "they are missing"))?;
@@ -50,6 +51,7 @@ impl ClusterMember {
             .because("wrong_state")
             .about("node", "self"));
         }
+
         let until = PeerId::of_pem(&new.certificate)?.until;
         let until = since_epoch(until).as_secs();
         self.credentials().install(Issued {
@@ -58,8 +60,14 @@ impl ClusterMember {
             issuer: new.issuer,
             role: new.role,
         });
-        let mut holding = self.credentials().holding_changes();
-        let installed = timeout(INSTALL_TIMEOUT, holding.wait_for(|h| h.until == until)).await;
+
+        // The installation is asynchronous. The expiry time identifies the new certificate.
+        let mut certificate_changes = self.credentials().holding_changes();
+        let installed = timeout(
+            INSTALL_TIMEOUT,
+            certificate_changes.wait_for(|current| current.until == until),
+        )
+        .await;
         match installed {
             Ok(Ok(_)) => Ok(()),
             _ => Err(ApiError::internal(

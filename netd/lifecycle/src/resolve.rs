@@ -17,15 +17,15 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Addresses tried at once.
 const MAX_CONCURRENT: usize = 64;
 
-/// `host[:port]`, a name or an address, as socket addresses.
-pub(crate) async fn resolve(named: &[String], port: u16) -> Result<Vec<SocketAddr>, ApiError> {
-    let mut out = Vec::new();
+/// Resolves each `host[:port]`, with `port` as the default. A name that fails is an error only if nothing resolves.
+pub(crate) async fn resolve(hosts: &[String], port: u16) -> Result<Vec<SocketAddr>, ApiError> {
+    let mut addresses = Vec::new();
     let mut failure = None;
-    for text in named {
+    for text in hosts {
         if let Ok(addr) = text.parse::<SocketAddr>() {
-            out.push(addr);
+            addresses.push(addr);
         } else if let Ok(ip) = text.parse::<IpAddr>() {
-            out.push(SocketAddr::new(ip, port));
+            addresses.push(SocketAddr::new(ip, port));
         } else {
             let name = if text.contains(':') {
                 text.clone()
@@ -33,23 +33,24 @@ pub(crate) async fn resolve(named: &[String], port: u16) -> Result<Vec<SocketAdd
                 format!("{text}:{port}")
             };
             match lookup_host(&name).await {
-                Ok(found) => out.extend(found),
+                Ok(found) => addresses.extend(found),
                 Err(e) => failure = Some(format!("{text:?} is neither an address nor a name that resolves: {e}")),
             }
         }
     }
+
     match failure {
-        Some(why) if out.is_empty() => Err(ApiError::new(
+        Some(why) if addresses.is_empty() => Err(ApiError::new(
             Code::Invalid,
             why,
             "netctl cluster join TOKEN 192.0.2.1:2377",
         )),
-        _ => Ok(out),
+        _ => Ok(addresses),
     }
 }
 
-/// Yields each address with its probe result, in order of completion.
-pub(crate) fn probe(all: Vec<SocketAddr>) -> impl Stream<Item = (SocketAddr, Result<(), String>)> + Unpin {
+/// Tries a TCP connection to each address, and yields the results in order of completion.
+pub(crate) fn probe(addresses: Vec<SocketAddr>) -> impl Stream<Item = (SocketAddr, Result<(), String>)> + Unpin {
     let connect = |addr: SocketAddr| async move {
         let reached = match timeout(CONNECT_TIMEOUT, TcpStream::connect(addr)).await {
             Ok(Ok(_)) => Ok(()),
@@ -58,22 +59,23 @@ pub(crate) fn probe(all: Vec<SocketAddr>) -> impl Stream<Item = (SocketAddr, Res
         };
         (addr, reached)
     };
-    Box::pin(stream::iter(all).map(connect).buffer_unordered(MAX_CONCURRENT))
+    Box::pin(stream::iter(addresses).map(connect).buffer_unordered(MAX_CONCURRENT))
 }
 
 /// The error for when no manager admitted this node. Lists the first few reasons.
-pub(crate) fn not_admitted_error(why: &[String]) -> ApiError {
+pub(crate) fn not_admitted_error(failures: &[String]) -> ApiError {
     const SHOWN: usize = 5;
-    let mut lines: Vec<&str> = why.iter().take(SHOWN).map(String::as_str).collect();
-    let more = format!("and {} more", why.len().saturating_sub(SHOWN));
-    if why.len() > SHOWN {
+    let mut lines: Vec<&str> = failures.iter().take(SHOWN).map(String::as_str).collect();
+    let more = format!("and {} more", failures.len().saturating_sub(SHOWN));
+    if failures.len() > SHOWN {
         lines.push(&more);
     }
+
     ApiError::new(
         Code::Unavailable,
         format!(
             "none of {} addresses let this node in:\n{}",
-            why.len(),
+            failures.len(),
             lines.join("\n")
         ),
         "take both from a manager: netctl cluster token worker",

@@ -1,4 +1,7 @@
 //! Starts this node's manager on promotion and stops it on demotion, while the other subsystems keep running.
+//!
+//! The role comes from the intent, the configuration that the Raft log replicates. A promoted node waits for a
+//! manager's certificate, and then joins Raft with an empty log. A demoted one deletes its log.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -18,7 +21,7 @@ use crate::{
 };
 
 /// Retry interval for a failed role change.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest wait for a certificate with a new role.
 const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -32,20 +35,17 @@ impl ClusterMember {
     pub fn manager(&self) -> Result<Arc<Manager>, ApiError> {
         self.manager_now().ok_or_else(|| {
             let intent = self.intent();
-            let managers = intent.nodes.iter().filter(|(_, n)| n.role == Role::Manager);
+            let managers = intent.nodes.iter().filter(|(_, node)| node.role == Role::Manager);
             let names: Vec<String> = managers
-                .map(|(id, n)| {
-                    format!(
-                        "{} ({id}{})",
-                        n.hostname,
-                        n.rpc.as_ref().map(|r| format!(", {r}")).unwrap_or_default()
-                    )
+                .map(|(id, node)| match &node.rpc {
+                    Some(rpc) => format!("{} ({id}, {rpc})", node.hostname),
+                    None => format!("{} ({id})", node.hostname),
                 })
                 .collect();
-            let mut message = "this node is a worker: changes are made on a manager".to_owned();
-            if let Some(why) = self.role_problem() {
-                message = format!("this node's promotion to manager is not complete: {why}");
-            }
+            let message = match self.role_problem() {
+                Some(why) => format!("this node's promotion to manager is not complete: {why}"),
+                None => "this node is a worker: changes are made on a manager".to_owned(),
+            };
             ApiError::new(
                 Code::NotManager,
                 message,
@@ -56,18 +56,18 @@ impl ClusterMember {
 
     /// This manager, if it leads.
     pub fn leading(&self) -> Option<Arc<Manager>> {
-        self.manager_now().filter(|m| m.leads())
+        self.manager_now().filter(|manager| manager.leads())
     }
 
     /// Role of this node in the log.
     pub fn role(&self) -> Role {
-        self.intent().nodes.get(&self.me).map_or(Role::Worker, |n| n.role)
+        self.intent().nodes.get(&self.me).map_or(Role::Worker, |node| node.role)
     }
 
-    /// Waits until this node has assumed `role`.
+    /// Waits until this node has assumed `role`. Returns `false` if `limit` passes first.
     pub(crate) async fn wait_for_role(&self, role: Role, limit: Duration) -> bool {
         let mut manager = self.manager.subscribe();
-        let done = manager.wait_for(|m| m.is_some() == (role == Role::Manager));
+        let done = manager.wait_for(|manager| manager.is_some() == (role == Role::Manager));
         matches!(tokio::time::timeout(limit, done).await, Ok(Ok(_)))
     }
 
@@ -76,9 +76,10 @@ impl ClusterMember {
         self.role_problem.borrow().clone()
     }
 
+    /// The current leader, as far as this node knows.
     pub fn leader(&self) -> Option<NodeId> {
         match self.manager_now() {
-            Some(m) => match m.leader().borrow().clone() {
+            Some(manager) => match manager.leader().borrow().clone() {
                 Leader::Me => Some(self.me),
                 Leader::Other { node, .. } => Some(node),
                 Leader::Nobody => None,
@@ -98,11 +99,21 @@ impl ClusterMember {
             known: self.intent_source().clone(),
             reach: self.reachable_intent.subscribe(),
         };
-        let m = Manager::start(parts, self.node.clone());
-        tracing::info!(raft = m.raft(), "this node is a manager");
+        let manager = Manager::start(parts, self.node.clone());
+        tracing::info!(raft = manager.raft(), "this node is a manager");
+
+        self.spawn_leadership_watch(&manager);
+        self.spawn(follow_leader_with_stream(manager.leader(), self.to_manager.clone()));
+        self.spawn_recovery_watch(&manager);
+        self.spawn_log_failure_watch(&manager);
+        self.manager.send_replace(Some(manager));
+    }
+
+    /// Keeps the agent informed of the local manager, and of whether it leads.
+    fn spawn_leadership_watch(&self, manager: &Manager) {
         let local = self.local_manager().clone();
-        let dispatcher = Arc::new(m.dispatcher.clone());
-        let mut leader = m.leader();
+        let dispatcher = Arc::new(manager.dispatcher.clone());
+        let mut leader = manager.leader();
         self.spawn(async move {
             loop {
                 let leads = *leader.borrow_and_update() == Leader::Me;
@@ -115,30 +126,36 @@ impl ClusterMember {
                 }
             }
         });
-        self.spawn(follow_leader_with_stream(m.leader(), self.to_manager.clone()));
+    }
+
+    /// Redirects this node if the cluster turns out to have been re-created without this manager.
+    fn spawn_recovery_watch(&self, manager: &Manager) {
         let to_manager = self.to_manager.clone();
-        let mut superseded = m.peers.superseded();
+        let mut superseded = manager.peers.superseded();
         self.spawn(async move {
             while superseded.changed().await.is_ok() {
-                let met = *superseded.borrow_and_update();
-                if let Some(addr) = met {
+                let new_manager = *superseded.borrow_and_update();
+                if let Some(addr) = new_manager {
                     tracing::warn!(%addr, "the cluster was re-created without this manager: contacting its new manager");
                     to_manager.prefer(addr);
                 }
             }
         });
+    }
+
+    /// Stops the daemon if the log cannot be written.
+    fn spawn_log_failure_watch(&self, manager: &Manager) {
         let fatal = self.fatal.clone();
-        let mut failed = m.store.fatal();
+        let mut failed = manager.store.fatal();
         self.spawn(async move {
             let why = failed
                 .wait_for(Option::is_some)
                 .await
-                .map(|w| w.clone().unwrap_or_default());
+                .map(|failure| failure.clone().unwrap_or_default());
             if let Ok(why) = why {
                 let _ = fatal.send(format!("the log cannot be written: {why}")).await;
             }
         });
-        self.manager.send_replace(Some(m));
     }
 
     fn rpc_listen(&self) -> SocketAddr {
@@ -155,8 +172,8 @@ impl ClusterMember {
         let mut intent = self.intent_source().watch();
         loop {
             intent.mark_unchanged();
-            let done = self.apply_role().await;
-            let problem = done.as_ref().err().map(|e| e.message.clone());
+            let result = self.apply_role().await;
+            let problem = result.as_ref().err().map(|e| e.message.clone());
             self.role_problem.send_if_modified(|old| {
                 let changed = *old != problem;
                 if changed && let Some(why) = &problem {
@@ -165,40 +182,39 @@ impl ClusterMember {
                 *old = problem;
                 changed
             });
-            let changed = match done {
-                Ok(()) => intent.changed().await,
-                Err(_) => {
-                    tokio::time::sleep(RETRY).await;
-                    Ok(())
-                }
-            };
-            if changed.is_err() {
+
+            if result.is_err() {
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            } else if intent.changed().await.is_err() {
                 return;
             }
         }
     }
 
+    /// Starts, restarts or stops the local manager to match the intent.
     async fn apply_role(self: &Arc<Self>) -> Result<(), ApiError> {
         let intent = self.intent();
         // A removed or not yet known node has no role.
         let Some(node) = intent.nodes.get(&self.me) else {
             return Ok(());
         };
-        match (node.raft.filter(|_| node.role == Role::Manager), self.manager_now()) {
+        let raft_id = if node.role == Role::Manager { node.raft } else { None };
+
+        match (raft_id, self.manager_now()) {
             // The manager's Raft id may be newer than the one in the last intent, but never older.
-            (Some(raft), Some(m)) if m.raft() >= raft => Ok(()),
-            (Some(raft), Some(m)) => {
+            (Some(raft), Some(manager)) if manager.raft() >= raft => Ok(()),
+            (Some(raft), Some(manager)) => {
                 tracing::warn!(
-                    had = m.raft(),
+                    had = manager.raft(),
                     has = raft,
                     "the log has given this manager another id in Raft"
                 );
-                self.stop_manager(&m).await?;
+                self.stop_manager(&manager).await?;
                 self.become_manager(raft).await
             }
             (Some(raft), None) => self.become_manager(raft).await,
-            (None, Some(m)) => {
-                self.stop_manager(&m).await?;
+            (None, Some(manager)) => {
+                self.stop_manager(&manager).await?;
                 self.wait_for_certificate(Role::Worker).await
             }
             (None, None) => self.wait_for_certificate(Role::Worker).await,
@@ -208,7 +224,11 @@ impl ClusterMember {
     /// Waits for a certificate with this role. Renewal starts by itself when the role in the log changes.
     async fn wait_for_certificate(&self, role: Role) -> Result<(), ApiError> {
         let mut certified = self.credentials().role_changes();
-        let done = tokio::time::timeout(CERTIFICATE_TIMEOUT, certified.wait_for(|r| *r == role)).await;
+        let done = tokio::time::timeout(
+            CERTIFICATE_TIMEOUT,
+            certified.wait_for(|certified_role| *certified_role == role),
+        )
+        .await;
         match done {
             Ok(Ok(_)) => Ok(()),
             _ => Err(ApiError::new(
@@ -218,7 +238,7 @@ impl ClusterMember {
                     role_name(role),
                     self.credentials()
                         .renewal_problem()
-                        .map(|t| format!(": {t}"))
+                        .map(|problem| format!(": {problem}"))
                         .unwrap_or_default()
                 ),
                 "netctl cluster members",
@@ -236,10 +256,10 @@ impl ClusterMember {
     }
 
     /// Stops the manager and deletes its log, because a worker must not hold the managers' secrets.
-    async fn stop_manager(&self, m: &Arc<Manager>) -> Result<(), ApiError> {
+    async fn stop_manager(&self, manager: &Arc<Manager>) -> Result<(), ApiError> {
         self.manager.send_replace(None);
         self.local_manager().send_replace(None);
-        m.stop().await;
+        manager.stop().await;
         tracing::info!("this node is no manager any more");
         log_dir::wipe_log(&self.config, self.credentials().vault())?;
         self.unseal().await

@@ -1,4 +1,7 @@
-//! Asks the surviving nodes for their revisions before a restore. They would ignore a log that begins below those.
+//! Learns the revisions of the surviving nodes before a backup is restored.
+//!
+//! Nodes ignore a configuration with a lower revision than their own, so the restored log must begin above all of them.
+//! They keep dialling the managers' addresses, and name their revision in the first message.
 
 use std::{collections::BTreeSet, io, time::Duration};
 
@@ -11,14 +14,15 @@ use netd_rpc::{
 use tokio::{net::TcpListener, task::JoinSet, time::timeout};
 
 /// A node without a manager dials every 5 s at the latest.
-const LISTENING: Duration = Duration::from_millis(5500);
-/// In bytes.
-const MAX_HELLO: usize = 4 << 10;
+const LISTEN_TIMEOUT: Duration = Duration::from_millis(5500);
+const MAX_HELLO_BYTES: usize = 4 << 10;
 const MAX_HANDSHAKES: usize = 256;
 
-/// Listens until each of `expected` has dialled, or the time is over. Returns 0 if nobody has.
+/// Returns the highest revision that a node reports, or 0 if none dials. Listens until each of `expected` has dialled,
+/// for at most [`LISTEN_TIMEOUT`].
 pub(crate) async fn highest_revision(listener: TcpListener, tls: &Tls, mut expected: BTreeSet<NodeId>) -> u64 {
-    let (mut highest, mut greetings) = (0, JoinSet::new());
+    let mut highest = 0;
+    let mut greetings = JoinSet::new();
     let listen = async {
         while !expected.is_empty() {
             tokio::select! {
@@ -27,8 +31,8 @@ pub(crate) async fn highest_revision(listener: TcpListener, tls: &Tls, mut expec
                     greetings.spawn(async {
                         let mut stream = accepted.await?;
                         let peer = PeerId::of(stream.get_ref().1).map_err(io::Error::other)?;
-                        let hello: ToManager = frame::read(&mut stream, MAX_HELLO).await?;
-                        // After any message, a node dials again soon.
+                        let hello: ToManager = frame::read(&mut stream, MAX_HELLO_BYTES).await?;
+                        // A node that has got any message dials again soon, and so finds the restored manager early.
                         frame::write(&mut stream, &ToNode::Ping).await?;
                         io::Result::Ok((peer.node, hello))
                     });
@@ -43,6 +47,7 @@ pub(crate) async fn highest_revision(listener: TcpListener, tls: &Tls, mut expec
             }
         }
     };
-    let _ = timeout(LISTENING, listen).await;
+
+    let _ = timeout(LISTEN_TIMEOUT, listen).await;
     highest
 }

@@ -1,4 +1,7 @@
 //! Locks and unlocks a manager.
+//!
+//! With autolock, a manager's secrets are sealed (encrypted) on its disk. After a restart it runs as a
+//! [`LockedManager`] until an operator supplies the unlock key.
 
 use std::{
     net::{IpAddr, Ipv4Addr},
@@ -17,15 +20,16 @@ const LOCAL_CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 impl Daemon {
     /// Keeps forwarding while waiting for the unlock key.
-    pub(crate) async fn start_locked(self: &Arc<Self>, about: &LockedNode) -> anyhow::Result<()> {
-        tracing::warn!(node = %about.node, cluster = %about.cluster, "this manager is locked; try: netctl cluster unlock");
-        let subsystems = LockedManager::start(&self.config, about, self.plugins.open_datapath)
+    pub(crate) async fn start_locked(self: &Arc<Self>, node: &LockedNode) -> anyhow::Result<()> {
+        tracing::warn!(node = %node.node, cluster = %node.cluster, "this manager is locked; try: netctl cluster unlock");
+        let subsystems = LockedManager::start(&self.config, node, self.plugins.open_datapath)
             .await
             .map_err(|e| anyhow::anyhow!(model::hint::inline(&e.message, &e.hint)))?;
+
         let mut reconciled = subsystems.reconciled();
         let daemon = self.clone();
         tokio::spawn(async move {
-            if reconciled.wait_for(|s| s.writes.runs > 0).await.is_ok() {
+            if reconciled.wait_for(|status| status.writes.runs > 0).await.is_ok() {
                 daemon.locked_ready.send_replace(true);
             }
         });
@@ -34,7 +38,7 @@ impl Daemon {
     }
 
     /// Unseals this manager's secrets and resumes its membership. A wrong key changes nothing.
-    pub async fn unlock(self: &Arc<Self>, req: ClusterUnlock) -> Result<(), ApiError> {
+    pub async fn unlock(self: &Arc<Self>, request: ClusterUnlock) -> Result<(), ApiError> {
         let _guard = self.membership_lock.lock().await;
         if self.vault.locked().is_none() {
             return Err(
@@ -43,30 +47,10 @@ impl Daemon {
                     .about("node", "self"),
             );
         }
-        let limiter = || self.unlock_limiter.lock().ignore_poison();
-        if !limiter().open(Instant::now(), LOCAL_CLIENT) {
-            return Err(ApiError::new(
-                Code::Unavailable,
-                "too many wrong unlock keys were tried",
-                "again in a minute",
-            ));
-        }
-        let key: UnlockKey = req.key.parse()?;
-        let vault = self.vault.clone();
-        // Covers the gap between unsealing and starting the subsystems.
-        self.restarting.store(true, Ordering::Release);
-        let opened = tokio::task::spawn_blocking(move || vault.unlock(&key)).await;
-        if !matches!(opened, Ok(Ok(()))) {
-            self.restarting.store(false, Ordering::Release);
-        }
-        if let Err(e) = opened.map_err(|e| ApiError::internal("unlocking", e))? {
-            if matches!(e, IdentityError::WrongKey { .. }) {
-                limiter().failed(Instant::now(), LOCAL_CLIENT);
-                tracing::warn!("a wrong unlock key was tried");
-            }
-            return Err(e.into());
-        }
+
+        self.unlock_vault(&request.key).await?;
         tracing::info!("unlocked");
+
         if let Some(subsystems) = self.locked.lock().await.take() {
             subsystems.stop().await;
         }
@@ -87,9 +71,37 @@ impl Daemon {
         Ok(())
     }
 
+    /// Tries a key, with a rate limit on wrong ones. On success the daemon counts as restarting.
+    async fn unlock_vault(&self, key: &str) -> Result<(), ApiError> {
+        let limiter = || self.unlock_limiter.lock().ignore_poison();
+        if !limiter().open(Instant::now(), LOCAL_CLIENT) {
+            return Err(ApiError::new(
+                Code::Unavailable,
+                "too many wrong unlock keys were tried",
+                "again in a minute",
+            ));
+        }
+
+        let key: UnlockKey = key.parse()?;
+        let vault = self.vault.clone();
+        // Between unsealing and starting the subsystems, the node must not seem to be in no cluster.
+        self.restarting.store(true, Ordering::Release);
+        let opened = tokio::task::spawn_blocking(move || vault.unlock(&key)).await;
+        if !matches!(opened, Ok(Ok(()))) {
+            self.restarting.store(false, Ordering::Release);
+        }
+
+        let opened = opened.map_err(|e| ApiError::internal("unlocking", e))?;
+        if matches!(opened, Err(IdentityError::WrongKey { .. })) {
+            limiter().failed(Instant::now(), LOCAL_CLIENT);
+            tracing::warn!("a wrong unlock key was tried");
+        }
+        Ok(opened?)
+    }
+
     /// Seals or unseals this manager's disk immediately.
-    pub async fn seal(&self, c: &ClusterMember, key: Option<UnlockKey>) -> Result<(), ApiError> {
-        c.seal(key).await
+    pub async fn seal(&self, member: &ClusterMember, key: Option<UnlockKey>) -> Result<(), ApiError> {
+        member.seal(key).await
     }
 }
 
@@ -99,7 +111,7 @@ impl ClusterMember {
         self.node.seal(key).await
     }
 
-    /// A worker holds no secrets that justify an unlock key.
+    /// Unseals the disk after a demotion, since a worker holds no secrets that justify an unlock key.
     pub(crate) async fn unseal(&self) -> Result<(), ApiError> {
         if self.credentials().vault().is_sealed() {
             self.seal(None).await

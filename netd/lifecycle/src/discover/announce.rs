@@ -1,4 +1,4 @@
-//! Keeps this node in a registry while it is a manager.
+//! Keeps this manager's address in a registry (etcd, Consul or ZooKeeper), where joining nodes can discover it.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use tokio::{task::JoinHandle, time::timeout};
 use super::{DiscoverContext, DiscoverError, OPERATION_TIMEOUT, Registry, open};
 
 /// First and longest pause after a failure.
-const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 /// Longest interval between renewals, in case someone deleted the entry.
 const MAX_RENEW_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -23,7 +23,7 @@ pub(crate) struct Announcer {
 }
 
 impl Announcer {
-    /// Fails if the URL is invalid or the registry is read-only.
+    /// Starts the background task, without an address yet. Fails if the URL is invalid.
     pub(crate) fn start(url: &str, context: &DiscoverContext) -> Result<Announcer, DiscoverError> {
         let ttl = url.parse::<Url>()?.ttl;
         let registry = open(url, context)?;
@@ -41,9 +41,9 @@ impl Announcer {
     /// Sets the address to announce; `None` withdraws it, e.g. on a worker.
     pub(crate) fn set_address(&self, addr: Option<String>) {
         self.addr.send_if_modified(|old| {
-            let new = *old != addr;
+            let changed = *old != addr;
             *old = addr;
-            new
+            changed
         });
     }
 
@@ -62,54 +62,62 @@ impl Announcer {
     }
 }
 
+/// Announces the current value of `addr` and renews it after a third of its TTL, or withdraws it for `None`.
 pub(super) async fn keep_announced(
     mut registry: Box<dyn Registry>,
     ttl: Duration,
     mut addr: watch::Receiver<Option<String>>,
     problem: watch::Sender<Option<String>>,
 ) {
-    let mut backoff = RETRY;
+    let mut backoff = RETRY_BACKOFF;
+    // Whether the registry may hold an entry. A failed request may have created one too.
     let mut announced = false;
     loop {
-        let now = addr.borrow_and_update().clone();
-        let result = match &now {
-            Some(a) => timeout(OPERATION_TIMEOUT, registry.announce(a)).await,
-            None if announced => timeout(OPERATION_TIMEOUT, registry.withdraw())
-                .await
-                .map(|result| result.map(|()| ttl)),
-            None => Ok(Ok(ttl)),
+        let wanted = addr.borrow_and_update().clone();
+        let result = match &wanted {
+            Some(address) => with_timeout(registry.announce(address)).await,
+            None if announced => with_timeout(registry.withdraw()).await.map(|()| ttl),
+            None => Ok(ttl),
         };
-        let result = match result {
-            Ok(result) => result.map_err(|e| e.to_string()),
-            Err(_) => Err(format!("no answer within {} s", OPERATION_TIMEOUT.as_secs())),
-        };
-        let failed = result.as_ref().err().cloned();
-        let wait = match result {
+
+        let wait = match &result {
             Ok(granted) => {
-                announced = now.is_some();
+                announced = wanted.is_some();
                 backoff.reset();
-                (granted / 3).min(MAX_RENEW_INTERVAL)
+                (*granted / 3).min(MAX_RENEW_INTERVAL)
             }
             Err(why) => {
-                announced |= now.is_some();
-                let wait = backoff.next_delay().min(ttl / 3);
-                if *problem.borrow() != failed {
+                announced |= wanted.is_some();
+                if problem.borrow().as_ref() != Some(why) {
                     tracing::warn!("this manager cannot be announced: {why}");
                 }
-                wait
+                backoff.next_delay().min(ttl / 3)
             }
         };
-        let succeeded = failed.is_none();
-        problem.send_replace(failed.map(|why| format!("this manager cannot be announced: {why}")));
-        if now.is_none() && addr.has_changed().is_err() {
+        let succeeded = result.is_ok();
+        problem.send_replace(
+            result
+                .err()
+                .map(|why| format!("this manager cannot be announced: {why}")),
+        );
+
+        // `Announcer::stop` clears the address and closes the channel.
+        if wanted.is_none() && addr.has_changed().is_err() {
             return;
         }
         tokio::select! {
             () = tokio::time::sleep(wait) => {}
-            () = registry.lost(), if now.is_some() && succeeded => {}
+            () = registry.lost(), if wanted.is_some() && succeeded => {}
             changed = addr.changed() => if changed.is_err() && !announced {
                 return;
             }
         }
+    }
+}
+
+async fn with_timeout<T>(operation: impl Future<Output = Result<T, DiscoverError>>) -> Result<T, String> {
+    match timeout(OPERATION_TIMEOUT, operation).await {
+        Ok(result) => result.map_err(|e| e.to_string()),
+        Err(_) => Err(format!("no answer within {} s", OPERATION_TIMEOUT.as_secs())),
     }
 }

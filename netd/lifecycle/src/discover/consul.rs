@@ -21,10 +21,12 @@ const MIN_TTL: Duration = Duration::from_secs(10);
 
 pub(super) struct Consul {
     hosts: Hosts,
+    /// The session and the key of the current announcement.
     session: Option<String>,
     key: Option<String>,
 }
 
+/// An entry of the key-value store. Its value is in base64.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Pair {
@@ -46,7 +48,7 @@ impl Consul {
         }
     }
 
-    fn folder(&self) -> String {
+    fn key_prefix(&self) -> String {
         match self.hosts.url.path.as_str() {
             "" => format!("/v1/kv/{FOLDER}/"),
             path => format!("/v1/kv/{path}/{FOLDER}/"),
@@ -71,6 +73,7 @@ impl Consul {
                 _ => return Err(renewed.unexpected_answer(&self.hosts.url)),
             }
         }
+
         // Without checks only the TTL ends the session. By default, restarting the Consul agent would too.
         let body = json!({
             "Name": "netd",
@@ -82,6 +85,7 @@ impl Consul {
         });
         let created = self.put("/v1/session/create", body.to_string().into_bytes()).await?;
         let ConsulSession { id } = created.json(&self.hosts.url)?;
+        // The id becomes part of later URLs.
         if id.is_empty() || !id.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-') {
             return Err(created.unexpected_answer(&self.hosts.url));
         }
@@ -94,22 +98,22 @@ impl Consul {
         self.hosts.url.ttl.max(MIN_TTL)
     }
 
+    /// Writes `addr` under a key that this node's session holds. Returns the session's TTL.
     async fn register(&mut self, addr: &str) -> Result<Duration, DiscoverError> {
         let session = self.ensure_session().await?;
-        let key = format!("{}{}", self.folder(), encode_key(addr));
+        let key = format!("{}{}", self.key_prefix(), encode_key(addr));
         if let Some(old) = self.key.replace(key.clone()).filter(|old| *old != key) {
             self.delete(&old).await?;
         }
+
         let acquire = format!("{key}?acquire={session}");
         for _ in 0..2 {
-            if self
-                .put(&acquire, addr.as_bytes().to_vec())
-                .await?
-                .json::<bool>(&self.hosts.url)?
-            {
+            let response = self.put(&acquire, addr.as_bytes().to_vec()).await?;
+            let acquired: bool = response.json(&self.hosts.url)?;
+            if acquired {
                 return Ok(self.session_ttl());
             }
-            // A session from this node's previous run holds the key.
+            // A session from this node's previous run holds the key. Delete it, and try once more.
             self.delete(&key).await?;
         }
         Err(DiscoverError::UnexpectedAnswer {
@@ -127,25 +131,25 @@ impl Consul {
 /// Encodes an address for a key: Consul 1.21.5 accepts only letters, digits and `,_./-?&=`. Readers use the value, not
 /// the key.
 fn encode_key(addr: &str) -> String {
-    let one = |c| match c {
+    let escape = |c| match c {
         ':' => ',',
         '[' | ']' => '=',
         c => c,
     };
-    addr.chars().map(one).collect()
+    addr.chars().map(escape).collect()
 }
 
 /// The addresses in an answer.
 pub(super) fn parse_addresses(answer: &HttpAnswer, url: &Url) -> Result<Vec<String>, DiscoverError> {
     let found: Vec<Pair> = answer.json(url)?;
-    let text = |p: Pair| String::from_utf8(STANDARD.decode(p.value?).ok()?).ok();
+    let text = |pair: Pair| String::from_utf8(STANDARD.decode(pair.value?).ok()?).ok();
     Ok(valid_addresses(found.into_iter().filter_map(text)))
 }
 
 impl Registry for Consul {
     fn list(&mut self) -> BoxFuture<'_, Result<Vec<String>, DiscoverError>> {
         Box::pin(async move {
-            let path = format!("{}?recurse=true", self.folder());
+            let path = format!("{}?recurse=true", self.key_prefix());
             let answer = http::request(&self.hosts, Method::GET, &path, Vec::new()).await?;
             if answer.status == 404 {
                 return Ok(Vec::new());

@@ -1,4 +1,4 @@
-//! `dns://name`: SRV records of `_netd._tcp.name`, else the name's own addresses.
+//! Discovers managers through `dns://name`: the SRV records of `_netd._tcp.name`, or else the name's own addresses.
 
 use std::{
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
@@ -20,8 +20,11 @@ use super::{DiscoverError, HOST_TIMEOUT, Registry, valid_addresses};
 
 /// UDP receive buffer, in bytes. Longer answers come over TCP.
 const MAX_UDP: usize = 4096;
-/// `NXDOMAIN` (RFC 1035 4.1.1).
+// Response codes, and flags in the third byte of a message (RFC 1035 4.1.1).
+const NOERROR: u8 = 0;
 const NXDOMAIN: u8 = 3;
+const FLAG_RESPONSE: u8 = 0x80;
+const FLAG_TRUNCATED: u8 = 0x02;
 
 pub(super) struct Dns {
     url: Url,
@@ -35,30 +38,30 @@ impl Dns {
 
     async fn resolve_all(&self) -> Result<Vec<String>, DiscoverError> {
         let conf = dns_server::read_resolv_conf(&self.resolv_conf);
-        let mut out = Vec::new();
+        let mut addresses = Vec::new();
         for host in &self.url.hosts {
             let (name, port) = host.rsplit_once(':').unwrap_or((host, ""));
             if name.starts_with('[') {
                 return Err(bad(host, "is an address, not a name", "dns://managers.example.net").into());
             }
-            let mut failed = None;
-            for name in conf.candidates(name) {
-                match self.resolve_name(&conf, &name, port).await {
-                    Ok(found) if found.is_empty() => continue,
-                    Ok(found) => out.extend(found),
-                    Err(e) => {
-                        failed.get_or_insert(e);
-                        continue;
-                    }
+            addresses.extend(self.search(&conf, name, port).await?);
+        }
+        Ok(valid_addresses(addresses))
+    }
+
+    /// Tries `name` with each search domain until one has records. If none has, returns the first error, if any.
+    async fn search(&self, conf: &ResolvConf, name: &str, port: &str) -> Result<Vec<String>, DiscoverError> {
+        let mut first_error = None;
+        for candidate in conf.candidates(name) {
+            match self.resolve_name(conf, &candidate, port).await {
+                Ok(found) if found.is_empty() => {}
+                Ok(found) => return Ok(found),
+                Err(e) => {
+                    first_error.get_or_insert(e);
                 }
-                failed = None;
-                break;
-            }
-            if let Some(e) = failed {
-                return Err(e);
             }
         }
-        Ok(valid_addresses(out))
+        first_error.map_or(Ok(Vec::new()), Err)
     }
 
     /// Resolves one name: SRV records first, then addresses.
@@ -74,56 +77,56 @@ impl Dns {
             None => Ok(Vec::new()),
         };
         // Some resolvers refuse SRV but still answer address queries.
-        let refused = match found {
+        let srv_error = match found {
             Ok(found) if found.is_empty() => None,
             Ok(found) => return Ok(found),
             Err(e) => Some(e),
         };
-        let mut out = Vec::new();
+
+        let mut addresses = Vec::new();
         if !name.starts_with('_') {
             for kind in [A, AAAA] {
                 match self.query_servers(conf, name, kind).await {
-                    Ok(found) => out.extend(found.into_iter().map(|a| format!("{a}:{port}"))),
-                    Err(e) if kind == AAAA && !out.is_empty() => tracing::debug!("{e}"),
+                    Ok(found) => addresses.extend(found.into_iter().map(|address| format!("{address}:{port}"))),
+                    Err(e) if kind == AAAA && !addresses.is_empty() => tracing::debug!("{e}"),
                     Err(e) => return Err(e),
                 }
             }
         }
-        match refused.filter(|_| out.is_empty()) {
-            Some(e) => Err(e),
-            None => Ok(out),
+        match srv_error {
+            Some(e) if addresses.is_empty() => Err(e),
+            _ => Ok(addresses),
         }
     }
 
+    /// Asks the host's resolvers in turn for records of the type `kind`. An unknown name gives an empty list.
     async fn query_servers(&self, conf: &ResolvConf, name: &str, kind: u16) -> Result<Vec<String>, DiscoverError> {
         let id: [u8; 2] = netd_identity::random().map_err(|e| self.unexpected_answer(e.to_string()))?;
         let query = query(u16::from_be_bytes(id), name, kind)
             .ok_or_else(|| DiscoverError::Url(bad(name, "is too long for a name", "a shorter one")))?;
-        let mut why = Vec::new();
+
+        let mut failures = Vec::new();
         for server in &conf.servers {
             let answer = match timeout(HOST_TIMEOUT, exchange(*server, &query)).await {
-                Ok(Ok(a)) => a,
+                Ok(Ok(answer)) => answer,
                 Ok(Err(e)) => {
-                    why.push(format!("{server}: {e}"));
+                    failures.push(format!("{server}: {e}"));
                     continue;
                 }
                 Err(_) => {
-                    why.push(format!("{server}: no answer within {} s", HOST_TIMEOUT.as_secs()));
+                    failures.push(format!("{server}: no answer within {} s", HOST_TIMEOUT.as_secs()));
                     continue;
                 }
             };
-            return match records(&query, &answer, kind) {
-                Some((0 | NXDOMAIN, found)) => Ok(found),
-                Some((code, _)) => {
-                    why.push(format!("{server}: response code {code}"));
-                    continue;
-                }
-                None => Err(self.unexpected_answer(format!("cannot parse the answer of {server}"))),
-            };
+            match records(&query, &answer, kind) {
+                Some((NOERROR | NXDOMAIN, found)) => return Ok(found),
+                Some((code, _)) => failures.push(format!("{server}: response code {code}")),
+                None => return Err(self.unexpected_answer(format!("cannot parse the answer of {server}"))),
+            }
         }
         Err(DiscoverError::Unreachable {
             url: self.url.to_string(),
-            why: why.join("; "),
+            why: failures.join("; "),
         })
     }
 
@@ -145,25 +148,36 @@ async fn exchange(server: SocketAddr, query: &[u8]) -> std::io::Result<Vec<u8>> 
     let socket = UdpSocket::bind(any).await?;
     socket.connect(server).await?;
     socket.send(query).await?;
+
     let mut buf = vec![0; MAX_UDP];
     loop {
-        let n = socket.recv(&mut buf).await?;
-        let answer = buf.get(..n).unwrap_or_default();
+        let len = socket.recv(&mut buf).await?;
+        let answer = buf.get(..len).unwrap_or_default();
+        let flags = answer.get(2).copied().unwrap_or(0);
         // Ignore forged answers and keep waiting.
-        if answer.get(..2) == query.get(..2) && answer.get(2).is_some_and(|f| f & 0x80 != 0) {
-            if answer.get(2).is_some_and(|f| f & 2 == 0) {
-                return Ok(answer.to_vec());
-            }
-            break;
+        if !has_same_id(answer, query) || flags & FLAG_RESPONSE == 0 {
+            continue;
         }
+        if flags & FLAG_TRUNCATED != 0 {
+            return exchange_over_tcp(server, query).await;
+        }
+        return Ok(answer.to_vec());
     }
+}
+
+fn has_same_id(answer: &[u8], query: &[u8]) -> bool {
+    answer.get(..2) == query.get(..2)
+}
+
+async fn exchange_over_tcp(server: SocketAddr, query: &[u8]) -> std::io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(server).await?;
     let len = u16::try_from(query.len()).map_err(std::io::Error::other)?;
     stream.write_all(&[&len.to_be_bytes(), query].concat()).await?;
+
     let len = usize::from(stream.read_u16().await?);
     let mut answer = vec![0; len];
     stream.read_exact(&mut answer).await?;
-    if answer.get(..2) == query.get(..2) {
+    if has_same_id(&answer, query) {
         Ok(answer)
     } else {
         Err(std::io::Error::other("the answer does not match the query"))

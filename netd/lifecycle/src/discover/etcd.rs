@@ -1,4 +1,5 @@
-//! etcd v3, by its gateway (gRPC as JSON over HTTP): `/v3/...`, before etcd 3.4 `/v3beta/...`.
+//! Discovery through etcd v3, by its gateway (gRPC as JSON over HTTP). Each key is bound to a lease and expires
+//! with it.
 
 use std::time::Duration;
 
@@ -22,6 +23,7 @@ pub(super) struct Etcd {
     announcement: Option<(String, String)>,
 }
 
+/// The response of `kv/range`. Keys and values are in base64.
 #[derive(Deserialize)]
 struct Range {
     #[serde(default)]
@@ -51,26 +53,28 @@ impl Etcd {
         }
     }
 
-    fn folder(&self) -> String {
+    fn key_prefix(&self) -> String {
         match self.hosts.url.path.as_str() {
             "" => format!("/{FOLDER}/"),
             path => format!("/{path}/{FOLDER}/"),
         }
     }
 
-    async fn call(&self, what: &str, body: Value) -> Result<HttpAnswer, DiscoverError> {
+    /// Calls `/v3/METHOD`, and falls back to `/v3beta/METHOD` for etcd before 3.4.
+    async fn call(&self, method: &str, body: Value) -> Result<HttpAnswer, DiscoverError> {
         let body = body.to_string().into_bytes();
-        let answer = http::request(&self.hosts, Method::POST, &format!("/v3/{what}"), body.clone()).await?;
+        let answer = http::request(&self.hosts, Method::POST, &format!("/v3/{method}"), body.clone()).await?;
         // The gateway answers an unknown path with plain `Not Found`, and an unknown key or lease with JSON.
-        let unknown =
-            answer.status == 404 && serde_json::from_slice::<Value>(&answer.body).map_or(true, |v| !v.is_object());
-        if unknown {
-            http::request(&self.hosts, Method::POST, &format!("/v3beta/{what}"), body).await
+        let is_unknown_path = answer.status == 404
+            && serde_json::from_slice::<Value>(&answer.body).map_or(true, |json| !json.is_object());
+        if is_unknown_path {
+            http::request(&self.hosts, Method::POST, &format!("/v3beta/{method}"), body).await
         } else {
             Ok(answer)
         }
     }
 
+    /// Writes or renews the key of `addr`. Returns the TTL that etcd has granted.
     async fn register(&mut self, addr: &str) -> Result<Duration, DiscoverError> {
         // Move the key to a new lease each time, because renewal is a streaming call in this API.
         let ttl = self.hosts.url.ttl.as_secs().to_string();
@@ -78,10 +82,12 @@ impl Etcd {
             .call("lease/grant", json!({ "TTL": ttl }))
             .await?
             .json(&self.hosts.url)?;
-        let key = format!("{}{addr}", self.folder());
+
+        let key = format!("{}{addr}", self.key_prefix());
         let body = json!({ "key": STANDARD.encode(&key), "value": STANDARD.encode(addr), "lease": lease.id });
         let _: Value = self.call("kv/put", body).await?.json(&self.hosts.url)?;
         let granted = lease.ttl.parse().map_or(self.hosts.url.ttl, Duration::from_secs);
+
         if let Some((old, lease)) = self.announcement.replace((key.clone(), lease.id)) {
             if old != key {
                 self.delete(&old).await?;
@@ -112,17 +118,17 @@ fn range_end(prefix: &str) -> Vec<u8> {
 /// The addresses in an answer.
 pub(super) fn parse_addresses(answer: &HttpAnswer, url: &Url) -> Result<Vec<String>, DiscoverError> {
     let found: Range = answer.json(url)?;
-    let text = |p: Pair| String::from_utf8(STANDARD.decode(p.value).ok()?).ok();
+    let text = |pair: Pair| String::from_utf8(STANDARD.decode(pair.value).ok()?).ok();
     Ok(valid_addresses(found.kvs.into_iter().filter_map(text)))
 }
 
 impl Registry for Etcd {
     fn list(&mut self) -> BoxFuture<'_, Result<Vec<String>, DiscoverError>> {
         Box::pin(async move {
-            let folder = self.folder();
+            let key_prefix = self.key_prefix();
             let body = json!({
-                "key": STANDARD.encode(&folder),
-                "range_end": STANDARD.encode(range_end(&folder)),
+                "key": STANDARD.encode(&key_prefix),
+                "range_end": STANDARD.encode(range_end(&key_prefix)),
                 "limit": MAX_ADDRESSES.to_string(),
             });
             parse_addresses(&self.call("kv/range", body).await?, &self.hosts.url)

@@ -1,4 +1,4 @@
-//! `nodes://` and `file://`: static lists of addresses.
+//! Discovers managers from a static list: in the URL itself (`nodes://`) or in a file (`file://`).
 
 use std::{path::PathBuf, time::Duration};
 
@@ -9,8 +9,8 @@ use tokio::io::AsyncReadExt;
 
 use super::{DiscoverError, Registry, valid_addresses};
 
-/// In bytes.
-const MAX_FILE: u64 = 1 << 20;
+/// The rest of a longer file is ignored.
+const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// Addresses from the URL itself, or from a file that each lookup reads again.
 pub(super) struct FileRegistry {
@@ -31,19 +31,19 @@ impl FileRegistry {
     }
 }
 
-/// Parses addresses and ranges, separated by newlines or commas. `#` starts a comment.
+/// Parses addresses and ranges, separated by newlines, commas or semicolons. `#` starts a comment.
 pub(super) fn parse_lines(text: &str) -> Result<Vec<String>, DiscoverError> {
-    let mut out = Vec::new();
+    let mut addresses = Vec::new();
     for line in text.lines() {
         let line = line.split('#').next().unwrap_or_default();
         for entry in line.split([',', ';']) {
-            out.extend(ranges(unquoted(entry))?);
+            addresses.extend(ranges(unquoted(entry))?);
         }
-        if out.len() > MAX_ADDRESSES {
+        if addresses.len() > MAX_ADDRESSES {
             return Err(registry_url::bad(line, "is one of more than 4096 addresses", "a shorter file").into());
         }
     }
-    Ok(out)
+    Ok(addresses)
 }
 
 impl Registry for FileRegistry {
@@ -52,6 +52,7 @@ impl Registry for FileRegistry {
             let Some(path) = &self.file else {
                 return Ok(valid_addresses(self.url.hosts.clone()));
             };
+
             let unreadable = |why: String| DiscoverError::Unreachable {
                 url: self.url.to_string(),
                 why,
@@ -59,7 +60,7 @@ impl Registry for FileRegistry {
             let mut bytes = Vec::new();
             let read = async {
                 let file = tokio::fs::File::open(path).await?;
-                file.take(MAX_FILE).read_to_end(&mut bytes).await
+                file.take(MAX_FILE_BYTES).read_to_end(&mut bytes).await
             };
             read.await.map_err(|e| unreadable(e.to_string()))?;
             let text = model::text::decode(&bytes).map_err(|e| unreadable(e.to_string()))?;

@@ -1,9 +1,23 @@
-//! Fuzz targets for registry URLs and responses.
+//! Fuzz targets for registry URLs and responses, with their seed inputs. `tests/fuzz` runs them.
+//!
+//! Results are discarded: a target fails only by panicking.
 
+use ::dns::stub::{self, A, AAAA, SRV};
 use netd_config::registry_url::{Url, addresses, ranges};
 
 use super::{DiscoverContext, consul, etcd, file, http::HttpAnswer, open, zk};
 
+// The first byte of an input to `answer`.
+const CONSUL: u8 = 0;
+const ETCD: u8 = 1;
+const ZOOKEEPER: u8 = 2;
+const DNS: u8 = 3;
+const REGISTRY_KINDS: u8 = 4;
+
+const QUERY_ID: u16 = 0x1234;
+const QUERY_NAME: &str = "managers.example.net";
+
+/// Feeds the input to every parser of URLs and address lists.
 pub fn url(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     let context = DiscoverContext {
@@ -32,13 +46,13 @@ pub fn url_seeds() -> Vec<Vec<u8>> {
         "zk://127.0.0.1:2181/a/b",
         "10.0.0.1\n# a comment\n10.0.0.[2:5]:99, host\n",
     ]
-    .map(|t| t.as_bytes().to_vec())
+    .map(|text| text.as_bytes().to_vec())
     .into()
 }
 
-/// The first byte selects the kind of registry.
+/// Parses the input as a registry's response. The first byte selects the kind of registry.
 pub fn answer(bytes: &[u8]) {
-    let Some((what, rest)) = bytes.split_first() else {
+    let Some((selector, rest)) = bytes.split_first() else {
         return;
     };
     let Ok(url) = "etcd://192.0.2.1/netd".parse::<Url>() else {
@@ -48,55 +62,65 @@ pub fn answer(bytes: &[u8]) {
         status: 200,
         body: rest.to_vec().into(),
     };
-    match what % 4 {
-        0 => drop(consul::parse_addresses(&body, &url)),
-        1 => drop(etcd::parse_addresses(&body, &url)),
-        2 => zk::parse_for_fuzzing(rest),
-        _ => {
-            for kind in [1, 28, 33] {
-                if let Some(query) = ::dns::stub::query(0x1234, "managers.example.net", kind) {
-                    let _ = ::dns::stub::records(&query, rest, kind);
-                    // Prefix the matching question, as a resolver would.
-                    let _ = ::dns::stub::records(&query, &[query.as_slice(), rest].concat(), kind);
-                }
-            }
-        }
+
+    match selector % REGISTRY_KINDS {
+        CONSUL => drop(consul::parse_addresses(&body, &url)),
+        ETCD => drop(etcd::parse_addresses(&body, &url)),
+        ZOOKEEPER => zk::parse_for_fuzzing(rest),
+        _ => parse_dns_response(rest),
     }
     let _ = body.unexpected_answer(&url);
 }
 
+fn parse_dns_response(response: &[u8]) {
+    for kind in [A, AAAA, SRV] {
+        if let Some(query) = stub::query(QUERY_ID, QUERY_NAME, kind) {
+            let _ = stub::records(&query, response, kind);
+            // Prefix the matching question, as a resolver would.
+            let _ = stub::records(&query, &[query.as_slice(), response].concat(), kind);
+        }
+    }
+}
+
+/// One valid response of each kind of registry.
 pub fn answer_seeds() -> Vec<Vec<u8>> {
-    let mut srv = ::dns::stub::query(0x1234, "managers.example.net", 33).unwrap_or_default();
-    if let Some(head) = srv.get_mut(2..8) {
-        head.copy_from_slice(&[0x81, 0x80, 0, 1, 0, 2]);
+    let consul = br#"[{"Key":"netd/a","Value":"MTkyLjAuMi4xOjIzNzc="},{"Value":null}]"#;
+    let etcd = br#"{"header":{},"kvs":[{"key":"YQ==","value":"MTkyLjAuMi4xOjIzNzc="}],"count":"1"}"#;
+    let seed = |selector: u8, response: &[u8]| [&[selector], response].concat();
+    vec![
+        seed(CONSUL, consul),
+        seed(ETCD, etcd),
+        seed(ZOOKEEPER, &zookeeper_children()),
+        seed(DNS, &srv_response()),
+    ]
+}
+
+fn zookeeper_children() -> Vec<u8> {
+    [
+        &[0, 0, 0, 1][..], // xid
+        &[0; 8],           // zxid
+        &[0; 4],           // no error
+        &[0, 0, 0, 2],     // two strings
+        b"\0\0\0\x04a:23", // one of four bytes
+        &[0xff; 4],        // and a null string
+    ]
+    .concat()
+}
+
+/// A response with two SRV records, whose targets use name compression.
+fn srv_response() -> Vec<u8> {
+    let mut message = stub::query(QUERY_ID, QUERY_NAME, SRV).unwrap_or_default();
+    if let Some(header) = message.get_mut(2..8) {
+        // The flags of a response, one question, two answers.
+        header.copy_from_slice(&[0x81, 0x80, 0, 1, 0, 2]);
     }
     for target in [&b"\x02m1\xc0\x15"[..], b"\xc0\x0c"] {
-        srv.extend_from_slice(&[0xc0, 12, 0, 33, 0, 1, 0, 0, 0, 60]);
-        srv.extend_from_slice(&u16::try_from(6 + target.len()).unwrap_or(6).to_be_bytes());
-        srv.extend_from_slice(&[0, 1, 0, 1, 9, 73]);
-        srv.extend_from_slice(target);
+        // A pointer to the question's name, type SRV, class IN, TTL 60.
+        message.extend_from_slice(&[0xc0, 12, 0, 33, 0, 1, 0, 0, 0, 60]);
+        // Priority 1, weight 1, port 2377.
+        let data = [&[0, 1, 0, 1, 9, 73], target].concat();
+        message.extend_from_slice(&(data.len() as u16).to_be_bytes());
+        message.extend_from_slice(&data);
     }
-    let strings = [
-        &[0, 0, 0, 1][..],
-        &[0; 8],
-        &[0; 4],
-        &[0, 0, 0, 2, 0, 0, 0, 4],
-        b"a:23",
-        &[0xff; 4],
-    ]
-    .concat();
-    vec![
-        [
-            &[0][..],
-            br#"[{"Key":"netd/a","Value":"MTkyLjAuMi4xOjIzNzc="},{"Value":null}]"#,
-        ]
-        .concat(),
-        [
-            &[1][..],
-            br#"{"header":{},"kvs":[{"key":"YQ==","value":"MTkyLjAuMi4xOjIzNzc="}],"count":"1"}"#,
-        ]
-        .concat(),
-        [&[2][..], &strings].concat(),
-        [&[3][..], &srv].concat(),
-    ]
+    message
 }

@@ -1,4 +1,4 @@
-//! Failover between the hosts of a registry.
+//! Failover between the hosts in a registry's URL, such as `etcd://a,b,c/path`.
 
 use std::{
     sync::atomic::{AtomicUsize, Ordering},
@@ -10,7 +10,8 @@ use tokio::time::timeout;
 
 use super::{DiscoverError, HOST_TIMEOUT, OPERATION_TIMEOUT};
 
-/// Tries the host that answered last first, so that dead hosts do not delay every request.
+/// The hosts of one registry. Each request starts with the one that answered most recently, so that dead hosts do not
+/// delay every request.
 pub(super) struct Hosts {
     pub(super) url: Url,
     last_answered: AtomicUsize,
@@ -29,23 +30,25 @@ impl Hosts {
     where
         F: Future<Output = Result<T, String>>,
     {
-        let all = &self.url.hosts;
-        let limit = host_timeout(all.len());
-        let from = self.last_answered.load(Ordering::Relaxed);
-        let mut why = Vec::new();
-        for (at, host) in all.iter().enumerate().cycle().skip(from).take(all.len()) {
+        let hosts = &self.url.hosts;
+        let limit = host_timeout(hosts.len());
+        let first = self.last_answered.load(Ordering::Relaxed);
+
+        let mut failures = Vec::new();
+        for (index, host) in hosts.iter().enumerate().cycle().skip(first).take(hosts.len()) {
             match timeout(limit, request(host.clone())).await {
                 Ok(Ok(answer)) => {
-                    self.last_answered.store(at, Ordering::Relaxed);
+                    self.last_answered.store(index, Ordering::Relaxed);
                     return Ok(answer);
                 }
-                Ok(Err(e)) => why.push(format!("{host}: {e}")),
-                Err(_) => why.push(format!("{host}: no answer within {:.1} s", limit.as_secs_f32())),
+                Ok(Err(e)) => failures.push(format!("{host}: {e}")),
+                Err(_) => failures.push(format!("{host}: no answer within {:.1} s", limit.as_secs_f32())),
             }
         }
+
         Err(DiscoverError::Unreachable {
             url: self.url.to_string(),
-            why: why.join("; "),
+            why: failures.join("; "),
         })
     }
 }

@@ -9,8 +9,9 @@ use tokio::net::TcpStream;
 
 use super::{DiscoverError, hosts::Hosts};
 
-/// In bytes.
-const MAX_ANSWER: usize = 4 << 20;
+/// The most characters of a body that an error quotes.
+const MAX_QUOTED_CHARS: usize = 200;
+const MAX_BODY_BYTES: usize = 4 << 20;
 
 pub(super) struct HttpAnswer {
     pub(super) status: u16,
@@ -18,6 +19,7 @@ pub(super) struct HttpAnswer {
 }
 
 impl HttpAnswer {
+    /// Decodes the body of a successful response. `url` names the registry in errors.
     pub(super) fn json<T: DeserializeOwned>(&self, url: &Url) -> Result<T, DiscoverError> {
         if !(200..300).contains(&self.status) {
             return Err(self.unexpected_answer(url));
@@ -31,7 +33,11 @@ impl HttpAnswer {
     /// An error with the status and the start of the body.
     pub(super) fn unexpected_answer(&self, url: &Url) -> DiscoverError {
         let text = String::from_utf8_lossy(&self.body);
-        let text: String = text.chars().filter(|c| !c.is_control()).take(200).collect();
+        let text: String = text
+            .chars()
+            .filter(|c| !c.is_control())
+            .take(MAX_QUOTED_CHARS)
+            .collect();
         DiscoverError::UnexpectedAnswer {
             url: url.to_string(),
             why: format!("HTTP status {}: {text}", self.status),
@@ -53,8 +59,8 @@ pub(super) async fn request(
             let body = body.clone();
             async move {
                 match request_host(&host, method, path, body).await {
-                    Ok(a) if (502..=504).contains(&a.status) => Err(format!("HTTP status {}", a.status)),
-                    Ok(a) => Ok(a),
+                    Ok(answer) if (502..=504).contains(&answer.status) => Err(format!("HTTP status {}", answer.status)),
+                    Ok(answer) => Ok(answer),
                     Err(e) => Err(e.to_string()),
                 }
             }
@@ -75,6 +81,6 @@ async fn request_host(host: &str, method: Method, path: &str, body: Bytes) -> Re
     let (head, body) = netd_http::send(stream, request).await?;
     Ok(HttpAnswer {
         status: head.status.as_u16(),
-        body: body.read(MAX_ANSWER).await?,
+        body: body.read(MAX_BODY_BYTES).await?,
     })
 }

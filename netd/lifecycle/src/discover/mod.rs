@@ -65,7 +65,7 @@ pub enum DiscoverError {
 impl From<DiscoverError> for ApiError {
     fn from(e: DiscoverError) -> ApiError {
         let (code, hint) = match &e {
-            DiscoverError::Url(u) => (Code::Invalid, u.hint),
+            DiscoverError::Url(bad_url) => (Code::Invalid, bad_url.hint),
             DiscoverError::Unreachable { .. } => (Code::Unavailable, "check that this host reaches the registry"),
             DiscoverError::UnexpectedAnswer { .. } => (Code::Unavailable, "the registry's own tools"),
             DiscoverError::NoManagers { .. } => {
@@ -133,12 +133,12 @@ pub async fn find(url: &str, context: &DiscoverContext) -> Result<Vec<String>, D
 
 /// Keeps only entries that parse as addresses, since anyone may write to a registry.
 fn valid_addresses(entries: impl IntoIterator<Item = String>) -> Vec<String> {
-    let mut all: Vec<String> = entries
+    let mut addresses: Vec<String> = entries
         .into_iter()
-        .filter_map(|e| registry_url::address(&e).ok())
+        .filter_map(|entry| registry_url::address(&entry).ok())
         .take(MAX_ADDRESSES)
         .collect();
-    all.sort();
-    all.dedup();
-    all
+    addresses.sort();
+    addresses.dedup();
+    addresses
 }

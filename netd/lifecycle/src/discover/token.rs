@@ -29,26 +29,27 @@ impl TokenRegistry {
         Ok(TokenRegistry { url, token })
     }
 
+    /// Returns the list from the first host of the URL that provides one.
     async fn list_managers(&self) -> Result<Vec<String>, DiscoverError> {
-        let mut why = Vec::new();
+        let mut failures = Vec::new();
         for host in &self.url.hosts {
             let addrs = match lookup_host(host).await {
-                Ok(a) => a.collect::<Vec<_>>(),
+                Ok(addrs) => addrs.collect::<Vec<_>>(),
                 Err(e) => {
-                    why.push(format!("{host}: {e}"));
+                    failures.push(format!("{host}: {e}"));
                     continue;
                 }
             };
             for addr in addrs {
                 match join_client::list_managers(&self.token, addr).await {
                     Ok(found) => return Ok(valid_addresses(found)),
-                    Err(e) => why.push(e.to_string()),
+                    Err(e) => failures.push(e.to_string()),
                 }
             }
         }
         Err(DiscoverError::Unreachable {
             url: self.url.to_string(),
-            why: why.join("; "),
+            why: failures.join("; "),
         })
     }
 }

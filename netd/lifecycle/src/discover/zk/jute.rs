@@ -14,11 +14,14 @@ pub(super) const EVENT_XID: i32 = -1;
 pub(super) const NO_NODE: i32 = -101;
 pub(super) const NODE_EXISTS: i32 = -110;
 /// `ZooDefs.Perms.ALL`.
-const ALL: i32 = 31;
+const ALL_PERMISSIONS: i32 = 31;
 /// `CreateMode`: persistent, or deleted with the session.
 pub(super) const PERSISTENT: i32 = 0;
 pub(super) const EPHEMERAL: i32 = 1;
+/// The version that makes a delete unconditional.
+pub(super) const ANY_VERSION: i32 = -1;
 
+/// Builds a message field by field.
 #[derive(Debug, Default)]
 pub(super) struct JuteWriter(Vec<u8>);
 
@@ -28,33 +31,33 @@ impl JuteWriter {
         JuteWriter::default().int(xid).int(op)
     }
 
-    pub(super) fn int(mut self, v: i32) -> JuteWriter {
-        self.0.extend(v.to_be_bytes());
+    pub(super) fn int(mut self, value: i32) -> JuteWriter {
+        self.0.extend(value.to_be_bytes());
         self
     }
 
-    pub(super) fn long(mut self, v: i64) -> JuteWriter {
-        self.0.extend(v.to_be_bytes());
+    pub(super) fn long(mut self, value: i64) -> JuteWriter {
+        self.0.extend(value.to_be_bytes());
         self
     }
 
-    pub(super) fn flag(mut self, v: bool) -> JuteWriter {
-        self.0.push(u8::from(v));
+    pub(super) fn flag(mut self, value: bool) -> JuteWriter {
+        self.0.push(u8::from(value));
         self
     }
 
     /// A buffer or a string.
-    pub(super) fn bytes(mut self, v: &[u8]) -> JuteWriter {
+    pub(super) fn bytes(mut self, value: &[u8]) -> JuteWriter {
         // Bounded by the callers: paths and addresses.
-        let len = i32::try_from(v.len()).unwrap_or(i32::MAX);
+        let len = i32::try_from(value.len()).unwrap_or(i32::MAX);
         self.0.extend(len.to_be_bytes());
-        self.0.extend(v);
+        self.0.extend(value);
         self
     }
 
     /// An ACL that allows everything. Access control is left to the registry.
     pub(super) fn open_to_all(self) -> JuteWriter {
-        self.int(1).int(ALL).bytes(b"world").bytes(b"anyone")
+        self.int(1).int(ALL_PERMISSIONS).bytes(b"world").bytes(b"anyone")
     }
 
     /// The message with its length in front.
@@ -64,15 +67,15 @@ impl JuteWriter {
     }
 }
 
-/// The connect request: protocol 0, no last zxid, the session timeout, a new session.
+/// Encodes the request for a new session.
 pub(super) fn connect(timeout_ms: i32) -> Vec<u8> {
     JuteWriter::default()
-        .int(0)
-        .long(0)
+        .int(0) // protocol version
+        .long(0) // last zxid seen
         .int(timeout_ms)
-        .long(0)
-        .bytes(&[0; 16])
-        .flag(false)
+        .long(0) // session id
+        .bytes(&[0; 16]) // password
+        .flag(false) // read-only
         .frame()
 }
 
@@ -99,23 +102,23 @@ impl<'a> JuteReader<'a> {
     pub(super) fn bytes(&mut self) -> Option<&'a [u8]> {
         let len = match self.int()? {
             -1 => 0,
-            n => usize::try_from(n).ok()?,
+            len => usize::try_from(len).ok()?,
         };
         let (head, rest) = self.0.split_at_checked(len)?;
         self.0 = rest;
         Some(head)
     }
 
-    /// Strings, at most `max`.
+    /// Reads a list of strings, and keeps the first `max`.
     pub(super) fn strings(&mut self, max: usize) -> Option<Vec<String>> {
-        let n = usize::try_from(self.int()?).ok()?;
-        let mut out = Vec::new();
-        for _ in 0..n {
-            let s = String::from_utf8(self.bytes()?.to_vec()).ok()?;
-            if out.len() < max {
-                out.push(s);
+        let count = usize::try_from(self.int()?).ok()?;
+        let mut strings = Vec::new();
+        for _ in 0..count {
+            let string = String::from_utf8(self.bytes()?.to_vec()).ok()?;
+            if strings.len() < max {
+                strings.push(string);
             }
         }
-        Some(out)
+        Some(strings)
     }
 }

@@ -69,33 +69,21 @@ impl Zk {
         }
     }
 
+    /// Announces `addr` in a new session, unless a live session announces it already. Returns the session's timeout.
     async fn register(&mut self, addr: &str) -> std::result::Result<Duration, DiscoverError> {
         let announcement = self
             .announcement
             .as_ref()
-            .filter(|h| h.addr == addr && !h.task.is_finished());
+            .filter(|announcement| announcement.addr == addr && !announcement.task.is_finished());
         if let Some(announcement) = announcement {
             return Ok(announcement.session_timeout);
         }
+
         self.release().await;
         let mut session = self.open_session(self.hosts.url.ttl).await?;
-        let folder = self.folder();
-        let created = async {
-            let parents = folder.match_indices('/').skip(1).map(|(i, _)| &folder[..i]);
-            for parent in parents.chain([folder.as_str()]) {
-                session.create(parent, b"", jute::PERSISTENT).await?;
-            }
-            let path = format!("{folder}/{addr}");
-            if !session.create(&path, addr.as_bytes(), jute::EPHEMERAL).await? {
-                // A session from this node's previous run still owns the node.
-                session.delete(&path).await?;
-                if !session.create(&path, addr.as_bytes(), jute::EPHEMERAL).await? {
-                    return Err(Error::other(format!("another session holds {path}")));
-                }
-            }
-            Ok(())
-        };
-        created.await.map_err(|e| self.unexpected_answer(&e))?;
+        let created = session.create_entry(&self.folder(), addr).await;
+        created.map_err(|e| self.unexpected_answer(&e))?;
+
         let (end, ended) = oneshot::channel();
         let session_timeout = session.session_timeout;
         let task = tokio::spawn(session.keep_alive(ended));
@@ -108,6 +96,7 @@ impl Zk {
         Ok(session_timeout)
     }
 
+    /// Closes the announcement's session, which deletes its node.
     async fn release(&mut self) {
         if let Some(ZkAnnouncement { end, task, .. }) = self.announcement.take() {
             let _ = end.send(());
@@ -154,6 +143,7 @@ impl Registry for Zk {
 /// A connection with its own session. Handles one request at a time.
 struct ZkSession {
     stream: TcpStream,
+    /// The id of the last request, which its response repeats.
     xid: i32,
     /// The session timeout that the server granted.
     session_timeout: Duration,
@@ -165,6 +155,7 @@ impl ZkSession {
         stream.set_nodelay(true)?;
         let ms = i32::try_from(session_timeout.as_millis()).unwrap_or(i32::MAX);
         stream.write_all(&jute::connect(ms)).await?;
+
         let answer = read_message(&mut stream).await?;
         let granted = granted_timeout(&answer).ok_or_else(invalid_response)?;
         if granted.is_zero() {
@@ -191,12 +182,12 @@ impl ZkSession {
                 .await?;
             loop {
                 let message = read_message(&mut self.stream).await?;
-                let mut m = JuteReader(&message);
-                let reply_xid = m.int().ok_or_else(invalid_response)?;
-                let _zxid = m.long().ok_or_else(invalid_response)?;
-                let code = m.int().ok_or_else(invalid_response)?;
+                let mut reader = JuteReader(&message);
+                let reply_xid = reader.int().ok_or_else(invalid_response)?;
+                let _zxid = reader.long().ok_or_else(invalid_response)?;
+                let code = reader.int().ok_or_else(invalid_response)?;
                 match reply_xid {
-                    _ if reply_xid == xid => return Ok(if code == 0 { Ok(m.0.to_vec()) } else { Err(code) }),
+                    _ if reply_xid == xid => return Ok(if code == 0 { Ok(reader.0.to_vec()) } else { Err(code) }),
                     jute::PING_XID | jute::EVENT_XID => {}
                     _ => return Err(invalid_response()),
                 }
@@ -205,9 +196,27 @@ impl ZkSession {
         timeout(HOST_TIMEOUT, exchange).await?
     }
 
+    /// Creates the ephemeral node for `addr` in `folder`, and any missing parents.
+    async fn create_entry(&mut self, folder: &str, addr: &str) -> Result<()> {
+        let parents = folder.match_indices('/').skip(1).map(|(end, _)| &folder[..end]);
+        for parent in parents.chain([folder]) {
+            self.create(parent, b"", jute::PERSISTENT).await?;
+        }
+
+        let path = format!("{folder}/{addr}");
+        if !self.create(&path, addr.as_bytes(), jute::EPHEMERAL).await? {
+            // A session from this node's previous run still owns the node.
+            self.delete(&path).await?;
+            if !self.create(&path, addr.as_bytes(), jute::EPHEMERAL).await? {
+                return Err(Error::other(format!("another session holds {path}")));
+            }
+        }
+        Ok(())
+    }
+
     /// Returns `false` if the node already exists.
     async fn create(&mut self, path: &str, data: &[u8], mode: i32) -> Result<bool> {
-        let body = |o: JuteWriter| o.bytes(path.as_bytes()).bytes(data).open_to_all().int(mode);
+        let body = |writer: JuteWriter| writer.bytes(path.as_bytes()).bytes(data).open_to_all().int(mode);
         match self.call(jute::CREATE, body).await? {
             Ok(_) => Ok(true),
             Err(jute::NODE_EXISTS) => Ok(false),
@@ -216,7 +225,8 @@ impl ZkSession {
     }
 
     async fn delete(&mut self, path: &str) -> Result<()> {
-        match self.call(jute::DELETE, |o| o.bytes(path.as_bytes()).int(-1)).await? {
+        let body = |writer: JuteWriter| writer.bytes(path.as_bytes()).int(jute::ANY_VERSION);
+        match self.call(jute::DELETE, body).await? {
             Ok(_) | Err(jute::NO_NODE) => Ok(()),
             Err(code) => Err(refused("delete", path, code)),
         }
@@ -224,7 +234,7 @@ impl ZkSession {
 
     async fn children(&mut self, path: &str) -> Result<Vec<String>> {
         match self
-            .call(jute::GET_CHILDREN, |o| o.bytes(path.as_bytes()).flag(false))
+            .call(jute::GET_CHILDREN, |writer| writer.bytes(path.as_bytes()).flag(false))
             .await?
         {
             Ok(body) => JuteReader(&body).strings(MAX_ADDRESSES).ok_or_else(invalid_response),
@@ -234,19 +244,19 @@ impl ZkSession {
     }
 
     async fn close(mut self) -> Result<()> {
-        self.call(jute::CLOSE, |o| o).await.map(|_| ())
+        self.call(jute::CLOSE, |writer| writer).await.map(|_| ())
     }
 
     /// Sends pings until `end` fires or the connection breaks.
     async fn keep_alive(mut self, mut end: oneshot::Receiver<()>) {
-        let mut beat = interval(self.session_timeout / 3);
+        let mut ping_timer = interval(self.session_timeout / 3);
         loop {
             tokio::select! {
                 _ = &mut end => {
                     let _ = self.close().await;
                     return;
                 }
-                _ = beat.tick() => {
+                _ = ping_timer.tick() => {
                     let ping = JuteWriter::request(jute::PING_XID, jute::PING).frame();
                     let pinged = timeout(HOST_TIMEOUT, async {
                         self.stream.write_all(&ping).await?;
@@ -263,20 +273,20 @@ impl ZkSession {
 
 /// Reads the session timeout from the connect response; 0 means refused.
 fn granted_timeout(message: &[u8]) -> Option<Duration> {
-    let mut m = JuteReader(message);
-    let _protocol = m.int()?;
-    let ms = u64::try_from(m.int()?).ok()?;
-    let _session = m.long()?;
-    let _password = m.bytes()?;
+    let mut reader = JuteReader(message);
+    let _protocol = reader.int()?;
+    let ms = u64::try_from(reader.int()?).ok()?;
+    let _session = reader.long()?;
+    let _password = reader.bytes()?;
     Some(Duration::from_millis(ms))
 }
 
 /// Parses a message as every kind of response, for the fuzzer.
 pub(super) fn parse_for_fuzzing(message: &[u8]) {
     let _ = granted_timeout(message);
-    let mut m = JuteReader(message);
-    if let (Some(_), Some(_), Some(_)) = (m.int(), m.long(), m.int()) {
-        let _ = m.strings(MAX_ADDRESSES);
+    let mut reader = JuteReader(message);
+    if let (Some(_), Some(_), Some(_)) = (reader.int(), reader.long(), reader.int()) {
+        let _ = reader.strings(MAX_ADDRESSES);
     }
 }
 
