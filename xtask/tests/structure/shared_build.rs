@@ -47,6 +47,11 @@ fn netd_all_installs_every_program_of_the_daemon_and_the_clients() {
     let mut installed = BTreeSet::new();
     let mut programs = BTreeSet::new();
     for package in packages::all() {
+        // The eBPF programs are embedded in netd, not installed.
+        if package.name.starts_with("netd-bpf") {
+            continue;
+        }
+
         for target in package.targets.iter().filter(|target| target.kind == ["bin"]) {
             let source = target.src_path.canonicalize().unwrap();
             if package.name == "netd-all" {
