@@ -291,7 +291,7 @@ pub(super) fn moved_tasks(before: &Intent, now: &Intent) -> BTreeSet<(EndpointId
     tasks
 }
 
-/// Combines a task's placement with its last report. Returns `None` if the task is not placed on `node`.
+/// Combines a task's placement with its last report. Returns `None` unless it is placed on `node` or leaving it.
 fn describe_task(now: &Sources, id: &EndpointId, node: NodeId) -> Option<TaskInfo> {
     let (service, slot) = id.slot().filter(|(name, slot)| now.intent.holds(name, node, *slot))?;
     let status = now

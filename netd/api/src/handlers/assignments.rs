@@ -54,10 +54,8 @@ pub(crate) struct RunnerWatch {
     /// Its slots that another runner has not released yet.
     withheld: BTreeMap<EndpointId, RunnerName>,
     /// The gossip on which the last line was based. Set only while a change of it can start or stop a task.
-    /// The facts behind its tasks, while a change of them can start or stop one.
     facts: Option<Arc<Facts>>,
     /// Whether a task waits until an endpoint with a wrong address is detached.
-    /// Whether a slot waits for an endpoint to go whose row does not count.
     awaits_detach: bool,
     /// Registers the runner as connected. `None` for a caller that may only read, which is no runner.
     presence: Option<RunnerGuard>,

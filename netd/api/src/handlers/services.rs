@@ -1,8 +1,8 @@
 //! Handles `/v1/services`. Changes of a service's specification are in `service_update`.
 //!
 //! The description of a service combines the intent (desired state) with the facts (gossip), which show its
-//! backends. Only if tasks are missing or a rollout is under way does it also need the leader. A *slot* is one
-//! replica.
+//! backends. Only if tasks are missing, or a rollout or move is under way, does it also need the leader. A *slot*
+//! is one replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 

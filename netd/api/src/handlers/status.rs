@@ -146,7 +146,7 @@ fn frozen_policy(intent: &model::Intent, facts: &cluster::rows::Facts) -> Vec<St
     guards.iter().map(|guard| guard.problem()).collect()
 }
 
-/// Returns the status without the healthy backends of a large cluster.
+/// Returns the status. In a large cluster, it omits the backends of healthy services.
 pub(crate) async fn summary(daemon: State<ApiState>) -> Result<Answer<StatusSummary>, Fail> {
     let Answer(mut status) = status(daemon).await?;
     let omitted_backends = omit_backends(&mut status.services);
