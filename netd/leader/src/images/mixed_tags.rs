@@ -182,3 +182,108 @@ fn unpinned_tag(service: &Service) -> Option<&str> {
     let image = service.spec.run().image.as_deref();
     image.filter(|image| !image.contains('@') && pushed_image::digest(image).is_none())
 }
+
+#[cfg(test)]
+mod tests {
+    use model::intent::RolloutState;
+
+    use super::*;
+    use crate::fixtures::{add_workers, intent_with, rollout, service_with_image};
+
+    /// What sets the second of two nodes apart, besides its image.
+    #[derive(Debug, Clone, Copy, PartialEq)]
+    enum SecondNode {
+        Ordinary,
+        OtherArchitecture,
+        NotAskedYet,
+        RestartedItsTask,
+        StopsAnOldTask,
+    }
+
+    fn web() -> Name {
+        "web".parse().unwrap()
+    }
+
+    fn inventory(slot: u32, checksum: &str) -> Inventory {
+        let mut images = NodeImages::default();
+        images.running.insert("web".into(), [checksum.to_owned()].into());
+        Inventory {
+            tasks: [(EndpointId::task(&web(), slot), Some(100))].into(),
+            images,
+        }
+    }
+
+    #[test]
+    fn only_a_settled_service_with_several_tasks_and_a_plain_tag_is_compared() {
+        let pushed = format!("{}web:{}", pushed_image::PREFIX, "a".repeat(64));
+        for (image, nodes, state, runner, expected) in [
+            ("web:1", vec![1, 2], None, None, true),
+            ("web:1", vec![1], None, None, false),
+            ("web:1@sha256:abc", vec![1, 2], None, None, false),
+            (pushed.as_str(), vec![1, 2], None, None, false),
+            ("web:1", vec![1, 2], Some(RolloutState::Updating), None, false),
+            ("web:1", vec![1, 2], Some(RolloutState::Paused), None, false),
+            ("web:1", vec![1, 2], Some(RolloutState::Completed), None, true),
+            ("web:1", vec![1, 2], None, Some("other"), false),
+        ] {
+            let mut service = service_with_image(image);
+            service.rollout = state.map(rollout);
+            service.spec.runner = runner.map(|name| name.parse().unwrap());
+
+            let intent = intent_with("web", &service, &nodes);
+            let is_compared = !services_to_compare(&intent).is_empty();
+            assert_eq!(is_compared, expected, "{image}, {nodes:?}, {state:?}, {runner:?}");
+        }
+    }
+
+    #[test]
+    fn images_are_mixed_only_if_current_inventories_of_one_architecture_differ() {
+        for (checksum, case, is_mixed) in [
+            ("a", SecondNode::Ordinary, false),
+            ("b", SecondNode::Ordinary, true),
+            ("b", SecondNode::OtherArchitecture, false),
+            ("b", SecondNode::NotAskedYet, false),
+            ("b", SecondNode::RestartedItsTask, false),
+            ("b", SecondNode::StopsAnOldTask, false),
+        ] {
+            let mut intent = intent_with("web", &service_with_image("web:1"), &[1, 2]);
+            add_workers(&mut intent, &[1, 2]);
+            if case == SecondNode::OtherArchitecture {
+                intent.nodes.get_mut(&NodeId(2)).unwrap().machine.arch = "riscv64".into();
+            }
+
+            let first = inventory(1, "a");
+            let mut second = inventory(2, checksum);
+            if case == SecondNode::StopsAnOldTask {
+                second.tasks.insert(EndpointId::task(&web(), 3), Some(50));
+            }
+            let running = BTreeMap::from([(NodeId(1), first.tasks.clone()), (NodeId(2), second.tasks.clone())]);
+            if case == SecondNode::RestartedItsTask {
+                second.tasks.insert(EndpointId::task(&web(), 2), Some(50));
+            }
+            let mut inventories = BTreeMap::from([(NodeId(1), first)]);
+            if case != SecondNode::NotAskedYet {
+                inventories.insert(NodeId(2), second);
+            }
+
+            let found = find_mixed_images(&intent, &web(), &inventories, &running);
+            let both = HostsByImage::from([("a", ["h1"].into()), ("b", ["h2"].into())]);
+            assert_eq!(found, is_mixed.then_some(both), "{checksum}, {case:?}");
+        }
+    }
+
+    #[test]
+    fn a_problem_counts_all_images_but_names_only_a_few_hosts() {
+        let images = HostsByImage::from([
+            ("a", ["h1", "h2", "h3", "h4"].into()),
+            ("b", ["h5"].into()),
+            ("c", ["h6"].into()),
+            ("d", ["h7"].into()),
+        ]);
+        assert_eq!(
+            describe_problem(&web(), "web:1", &images),
+            "web: its tasks run 4 different images named web:1: one on h1 and h2 and h3, one on h5, one on h6; \
+             try: netctl service update web --push"
+        );
+    }
+}

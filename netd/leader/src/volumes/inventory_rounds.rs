@@ -77,6 +77,12 @@ impl InventoryRounds {
             return;
         }
 
+        self.track_runs(intent);
+        self.poll_started_tasks(leader, intent);
+    }
+
+    /// Brings `pending` and `done` up to date with the finished inventories and with `intent`.
+    fn track_runs(&mut self, intent: &Arc<Intent>) {
         while let Ok((name, run)) = self.finished.try_recv() {
             if self.pending.get_mut(&name).is_some_and(|pending| pending.remove(&run)) {
                 self.done.entry(name).or_default().insert(run);
@@ -86,8 +92,6 @@ impl InventoryRounds {
             self.update_pending(intent);
         }
         self.pending.retain(|_, runs| !runs.is_empty());
-
-        self.poll_started_tasks(leader, intent);
     }
 
     /// Recomputes the pending runs. It visits only the services that have changed, since all services of a large
@@ -209,4 +213,153 @@ fn current_runs(intent: &Intent, name: &Name, service: &Service) -> BTreeSet<Run
         }));
     }
     runs
+}
+
+#[cfg(test)]
+mod tests {
+    use model::{
+        intent::{JobProgress, Pending, RolloutState},
+        register::UnnamedVolume,
+    };
+
+    use super::*;
+    use crate::fixtures::{intent_with, rollout, service_with_image};
+
+    type Edit = fn(&mut Intent);
+
+    fn db() -> Name {
+        "db".parse().unwrap()
+    }
+
+    /// Returns a cluster with the policy `stay-all`, in which `db` has the slots 1 and 2, and one unnamed volume.
+    fn initial_intent() -> Intent {
+        let mut intent = intent_with("db", &service_with_image("db:1"), &[1, 2]);
+        intent.revision = 1;
+        intent.fields.cluster.stay_all = true;
+        record_volumes(&mut intent, &[1]);
+        intent
+    }
+
+    fn service(intent: &mut Intent) -> &mut Service {
+        intent.services.get_mut(&db()).unwrap()
+    }
+
+    fn record_volumes(intent: &mut Intent, slots: &[u32]) {
+        let of_slot = BTreeMap::from([("/data".to_owned(), UnnamedVolume::new("abc".into(), true))]);
+        let volumes = slots.iter().map(|slot| (*slot, of_slot.clone())).collect();
+        intent.fields.cluster.unnamed_volumes.insert(db(), volumes);
+    }
+
+    fn place_on_third_node(intent: &mut Intent, slot: u32) {
+        let placed = intent.placements.get_mut(&db()).unwrap();
+        placed.retain(|_, slots| !slots.contains(slot));
+        placed.insert(NodeId(3), [slot].into_iter().collect());
+    }
+
+    /// Starts an update that has reached slot 1 but not slot 2, and that has slot 3 as its additional task.
+    fn start_update(intent: &mut Intent) {
+        place_on_third_node(intent, 3);
+        let service = service(intent);
+        let mut update = rollout(RolloutState::Updating);
+        update.surge = [3].into_iter().collect();
+        update.pending.push(Pending {
+            spec: Box::new(service.spec.clone()),
+            generation: service.generation,
+            slots: [2].into_iter().collect(),
+        });
+        service.rollout = Some(update);
+        service.generation += 1;
+    }
+
+    fn finish_inventory(rounds: &InventoryRounds, slot: u32) {
+        let run = Run {
+            slot,
+            node: NodeId(slot.into()),
+            generation: 0,
+        };
+        assert!(rounds.finished_sender.send((db(), run)).is_ok());
+    }
+
+    /// Shows `rounds` the next revision, which `edit` makes. Returns the slots that then await an inventory.
+    fn pending_after(rounds: &mut InventoryRounds, edit: Edit) -> Vec<u32> {
+        let mut intent = Intent::clone(&rounds.last_intent);
+        edit(&mut intent);
+        intent.revision += 1;
+        rounds.track_runs(&Arc::new(intent));
+        rounds.pending.values().flatten().map(|run| run.slot).collect()
+    }
+
+    fn new_rounds() -> InventoryRounds {
+        let mut rounds = InventoryRounds::default();
+        assert_eq!(pending_after(&mut rounds, |intent| *intent = initial_intent()), [1, 2]);
+        rounds
+    }
+
+    #[test]
+    fn an_inventory_is_repeated_only_for_a_new_run_or_a_forgotten_volume() {
+        let cases: [(&str, Edit, &[u32]); 8] = [
+            ("no change", |_| {}, &[]),
+            ("same generation", |intent| service(intent).changed += 1, &[]),
+            ("new generation", |intent| service(intent).generation += 1, &[1, 2]),
+            ("partial update", start_update, &[1]),
+            ("new slot", |intent| place_on_third_node(intent, 3), &[3]),
+            ("moved slot", |intent| place_on_third_node(intent, 2), &[2]),
+            ("further volume", |intent| record_volumes(intent, &[1, 2]), &[]),
+            ("forgotten volume", |intent| record_volumes(intent, &[]), &[1, 2]),
+        ];
+        for (case, edit, expected) in cases {
+            let mut rounds = new_rounds();
+            finish_inventory(&rounds, 1);
+            finish_inventory(&rounds, 2);
+
+            assert_eq!(pending_after(&mut rounds, edit), expected, "{case}");
+            assert_eq!(rounds.is_idle(), expected.is_empty(), "{case}");
+        }
+    }
+
+    #[test]
+    fn a_run_stays_pending_only_while_its_service_needs_an_inventory() {
+        let cases: [(&str, Edit, &[u32]); 4] = [
+            ("no change", |_| {}, &[2]),
+            ("policy is off", |intent| intent.fields.cluster.stay_all = false, &[]),
+            ("service is gone", |intent| intent.services = Default::default(), &[]),
+            (
+                "process without data",
+                |intent| {
+                    service(intent).spec.run = None;
+                    intent.fields.cluster.unnamed_volumes = Default::default();
+                },
+                &[],
+            ),
+        ];
+        for (case, edit, expected) in cases {
+            let mut rounds = new_rounds();
+            finish_inventory(&rounds, 1);
+            assert_eq!(pending_after(&mut rounds, edit), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn a_late_inventory_does_not_count_for_the_next_generation() {
+        let mut rounds = new_rounds();
+        pending_after(&mut rounds, |intent| service(intent).generation += 1);
+        finish_inventory(&rounds, 1);
+
+        assert_eq!(pending_after(&mut rounds, |_| {}), [1, 2]);
+        assert!(rounds.done.is_empty());
+    }
+
+    #[test]
+    fn ended_slots_count_only_if_the_service_itself_has_the_policy() {
+        for (stay_all, expected) in [(false, vec![1, 2]), (true, vec![1, 2, 3])] {
+            let mut intent = initial_intent();
+            service(&mut intent).spec.fields.stay_all = stay_all;
+            let mut progress = JobProgress::default();
+            progress.ran_on.insert(NodeId(1), [3].into_iter().collect());
+            intent.jobs.insert(db(), progress);
+
+            let runs = current_runs(&intent, &db(), &intent.services[&db()]);
+            assert_eq!(Vec::from_iter(runs.iter().map(|run| run.slot)), expected);
+        }
+    }
 }

@@ -36,15 +36,24 @@ pub async fn find_source(leader: &Leader, name: &str) -> Result<NodeId, ApiError
     if sources.is_empty() {
         sources = search_for_sources(leader, &intent, name).await?;
     }
+    choose_source(&intent, name, &sources, |node| leader.hostname(node))
+}
 
-    match sources[..] {
+/// Returns the only one of `sources`, provided that its claim to the volume can be trusted.
+fn choose_source(
+    intent: &Intent,
+    name: &str,
+    sources: &[NodeId],
+    hostname: impl Fn(NodeId) -> String,
+) -> Result<NodeId, ApiError> {
+    match *sources {
         [] => Err(ApiError::new(
             Code::NotFound,
             format!("no node has a current volume {name}"),
             "netctl volume ls",
         )),
-        [node] if is_untrusted_claim(&intent, name, node) => {
-            let host = leader.hostname(node);
+        [node] if is_untrusted_claim(intent, name, node) => {
+            let host = hostname(node);
             Err(ApiError::new(
                 Code::Conflict,
                 format!("only the confined worker {host} says that it has the volume {name}"),
@@ -53,7 +62,7 @@ pub async fn find_source(leader: &Leader, name: &str) -> Result<NodeId, ApiError
         }
         [node] => Ok(node),
         _ => {
-            let hosts = Vec::from_iter(sources.iter().map(|node| leader.hostname(*node))).join(", ");
+            let hosts = Vec::from_iter(sources.iter().map(|node| hostname(*node))).join(", ");
             Err(ApiError::new(
                 Code::Ambiguous,
                 format!("{hosts} each have a volume {name}"),
@@ -63,18 +72,27 @@ pub async fn find_source(leader: &Leader, name: &str) -> Result<NodeId, ApiError
     }
 }
 
-/// Asks all nodes for the volume. Returns those that have files in it, or else those that have it empty.
+/// Asks all nodes for the volume, and returns the [`possible_sources`]. Fails if any node does not answer.
 async fn search_for_sources(leader: &Leader, intent: &Intent, name: &str) -> Result<Vec<NodeId>, ApiError> {
     let call = leader.search(&search_for(&[name.to_owned()].into()));
-    let mut with_files = Vec::new();
-    let mut empty = Vec::new();
+    let mut reports = Vec::new();
     for (node, response) in call.on_each::<NodeData>(intent.nodes.keys().copied().collect()).await {
         let data = response.map_err(|error| {
             let host = leader.hostname(node);
             let message = format!("{host} may have the volume {name}, but does not say: {}", error.message);
             ApiError::new(Code::Conflict, message, source_hint(name))
         })?;
+        reports.push((node, data));
+    }
+    Ok(possible_sources(intent, name, reports))
+}
 
+/// Returns the nodes that have files in the volume, or else those that have it empty. What a move has left behind, or
+/// has not completed, does not count.
+fn possible_sources(intent: &Intent, name: &str, reports: Vec<(NodeId, NodeData)>) -> Vec<NodeId> {
+    let mut with_files = Vec::new();
+    let mut empty = Vec::new();
+    for (node, data) in reports {
         let state = volumes::copy(intent, name, node).map(|copy| copy.state);
         if matches!(state, Some(CopyState::Incoming | CopyState::Outdated)) {
             continue;
@@ -85,7 +103,7 @@ async fn search_for_sources(leader: &Leader, intent: &Intent, name: &str) -> Res
             None => {}
         }
     }
-    Ok(if with_files.is_empty() { empty } else { with_files })
+    if with_files.is_empty() { empty } else { with_files }
 }
 
 /// Whether the only evidence of a copy is the report of a confined worker, that is, one with read-only access.
@@ -183,11 +201,7 @@ impl<'a> Source<'a> {
     pub async fn plan_move_to_any_node(&self) -> Result<VolumeMove, ApiError> {
         let intent = self.leader.intent();
         let facts = self.leader.member.facts();
-        let candidates = intent.nodes.iter().filter(|(id, node)| {
-            **id != self.from && node.availability == Availability::Active && forwards(&facts, **id)
-        });
-        let mut targets = Vec::from_iter(candidates.map(|(id, _)| *id));
-        targets.sort_by_cached_key(|node| intent.tasks_on(*node).count());
+        let targets = rank_targets(&intent, self.from, |node| forwards(&facts, node));
 
         let mut refusals = Vec::new();
         for node in targets {
@@ -257,6 +271,17 @@ impl<'a> Source<'a> {
             to,
         }
     }
+}
+
+/// Returns the live, active nodes other than `from`, those with the fewest tasks first.
+fn rank_targets(intent: &Intent, from: NodeId, is_live: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
+    let candidates = intent
+        .nodes
+        .iter()
+        .filter(|(id, node)| **id != from && node.availability == Availability::Active && is_live(**id));
+    let mut targets = Vec::from_iter(candidates.map(|(id, _)| *id));
+    targets.sort_by_cached_key(|node| intent.tasks_on(*node).count());
+    targets
 }
 
 /// The copy of one volume that a move would create.
@@ -341,4 +366,162 @@ fn bind_hint(volume: &str) -> String {
     format!(
         "share that path, or scale the service to 0 and copy it; then: netctl volume move {volume} NODE --ignore-binds"
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use model::{
+        api::{CallerRole, DataStore},
+        fields::NodeFields,
+        intent::Service,
+        register::{
+            CopyState::{Current, Incoming, Outdated, Unconfirmed},
+            VolumeRecord,
+        },
+    };
+
+    use self::OnNode::{Absent, Empty, Files};
+    use super::*;
+    use crate::fixtures::{add_workers, intent_with};
+
+    #[derive(Debug, Clone, Copy, PartialEq)]
+    enum OnNode {
+        Absent,
+        Empty,
+        Files,
+    }
+
+    fn node_data(content: OnNode) -> NodeData {
+        let mut data = NodeData::default();
+        if content != Absent {
+            let store = DataStore {
+                empty: content == Empty,
+                ..DataStore::default()
+            };
+            data.volumes.insert("db".into(), store);
+        }
+        data
+    }
+
+    /// Returns two workers. The register lists a copy of `db` on the first, if there is a `state`.
+    fn intent_with_copy(state: Option<CopyState>) -> Intent {
+        let mut intent = Intent::default();
+        add_workers(&mut intent, &[1, 2]);
+        if let Some(state) = state {
+            let mut record = VolumeRecord::default();
+            record.copies.entry(NodeId(1)).or_default().state = state;
+            intent.fields.cluster.register.volumes.insert("db".into(), record);
+        }
+        intent
+    }
+
+    fn target(state: Option<CopyState>) -> TargetCopy<'static> {
+        TargetCopy {
+            name: "db",
+            host: "h2",
+            state,
+        }
+    }
+
+    #[test]
+    fn files_outrank_an_empty_volume_unless_a_move_has_left_them() {
+        for (state, first, second, expected) in [
+            (None, Absent, Absent, vec![]),
+            (None, Empty, Absent, vec![1]),
+            (None, Empty, Files, vec![2]),
+            (None, Files, Files, vec![1, 2]),
+            (Some(Current), Files, Empty, vec![1]),
+            (Some(Outdated), Files, Empty, vec![2]),
+            (Some(Incoming), Files, Absent, vec![]),
+        ] {
+            let reports = vec![(NodeId(1), node_data(first)), (NodeId(2), node_data(second))];
+            let sources = possible_sources(&intent_with_copy(state), "db", reports);
+            let expected = Vec::from_iter(expected.into_iter().map(NodeId));
+            assert_eq!(sources, expected, "{state:?}, {first:?}, {second:?}");
+        }
+    }
+
+    #[test]
+    fn the_source_must_be_unique_and_trusted() {
+        for (sources, access, state, expected) in [
+            (vec![], CallerRole::Operate, None, Err(Code::NotFound)),
+            (vec![1, 2], CallerRole::Operate, None, Err(Code::Ambiguous)),
+            (vec![1], CallerRole::Operate, None, Ok(NodeId(1))),
+            (vec![1], CallerRole::Read, None, Err(Code::Conflict)),
+            (vec![1], CallerRole::Read, Some(Unconfirmed), Err(Code::Conflict)),
+            (vec![1], CallerRole::Read, Some(Current), Ok(NodeId(1))),
+        ] {
+            let mut intent = intent_with_copy(state);
+            let mut fields = NodeFields::default();
+            fields.access = Some(access);
+            intent.fields.nodes.insert(NodeId(1), fields);
+
+            let sources = Vec::from_iter(sources.into_iter().map(NodeId));
+            let chosen = choose_source(&intent, "db", &sources, |node| node.to_string());
+            assert_eq!(
+                chosen.map_err(|e| e.code),
+                expected,
+                "{sources:?}, {access:?}, {state:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn the_least_busy_live_and_active_node_is_tried_first() {
+        for (busy, drained, dead, expected) in [
+            (1, None, None, vec![2, 3, 4]),
+            (2, None, None, vec![3, 4, 2]),
+            (2, Some(NodeId(3)), None, vec![4, 2]),
+            (2, None, Some(NodeId(4)), vec![3, 2]),
+        ] {
+            let mut intent = intent_with("web", &Service::default(), &[busy]);
+            add_workers(&mut intent, &[1, 2, 3, 4]);
+            if let Some(node) = drained {
+                intent.nodes.get_mut(&node).unwrap().availability = Availability::Drain;
+            }
+
+            let targets = rank_targets(&intent, NodeId(1), |node| Some(node) != dead);
+            assert_eq!(targets, Vec::from_iter(expected.into_iter().map(NodeId)));
+        }
+    }
+
+    #[test]
+    fn only_the_files_of_an_interrupted_move_may_be_overwritten() {
+        for (state, content, obstacle) in [
+            (None, Absent, None),
+            (Some(Outdated), Empty, None),
+            (Some(Incoming), Files, None),
+            (Some(Outdated), Files, Some("the source of an earlier move")),
+            (Some(Current), Files, Some("other data")),
+            (None, Files, Some("other data")),
+        ] {
+            let refusal = target(state).check_name_is_free(&node_data(content)).err();
+            let expected = obstacle.map(|what| format!("h2 has {what} under the name db"));
+            assert_eq!(refusal.map(|e| e.message), expected, "{state:?}, {content:?}");
+        }
+    }
+
+    #[test]
+    fn the_target_needs_enough_room_and_the_same_user_ids() {
+        let clear_target = "an interrupted move has left files there; to delete that: netctl volume rm db --node h2";
+        for (state, free_bytes, remapped_root, hint) in [
+            (None, MIB, None, None),
+            (None, MIB, Some("1000.1000"), Some("choose another node")),
+            (
+                None,
+                MIB - 1,
+                None,
+                Some("free some room there, or choose another node"),
+            ),
+            (Some(Incoming), MIB - 1, None, Some(clear_target)),
+        ] {
+            let facts = VolumeFacts {
+                free_bytes,
+                remapped_root: remapped_root.map(str::to_owned),
+                ..VolumeFacts::default()
+            };
+            let refusal = target(state).check_storage(&VolumeFacts::default(), &facts, MIB).err();
+            assert_eq!(refusal.map(|e| e.hint).as_deref(), hint, "{state:?}, {facts:?}");
+        }
+    }
 }
