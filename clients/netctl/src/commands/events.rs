@@ -94,8 +94,8 @@ pub(crate) async fn run(cx: &Context, args: EventArgs) -> CommandResult {
     }
 }
 
-/// Formats an event as a line, such as `2026-11-28T19:03:11.042Z task web.1@2 updated: failed: exit status
-/// 1`.
+/// Formats an event as a line, such as
+/// `2026-11-28T19:03:11.042Z task web.1@2 updated: failed: exit status 1`.
 fn format_event(format: Format, event: &Event) -> Result<String, ApiError> {
     let Event { kind, name, .. } = event;
     let action = match event.action {

@@ -124,8 +124,9 @@ fn write_files(host: &Host, hosts: &[Host], args: &UpArgs) -> Result<(), Box<dyn
     Ok(())
 }
 
-/// Starts a host and connects it to the bridge, so `client` must start first. Returns the input of its PID
-/// 1.
+/// Starts a host and connects it to the bridge, so `client` must start first.
+///
+/// Returns the standard input of the host's PID 1.
 fn start_host(host: &Host, client: &Host) -> Result<ChildStdin, Box<dyn Error>> {
     let daemons: &[&str] = if host.is_node() { &["netd", "netd-run"] } else { &[] };
     let mut command = Command::new(std::env::current_exe()?);

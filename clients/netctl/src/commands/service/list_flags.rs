@@ -1,6 +1,7 @@
 //! The `--*-add` and `--*-rm` flags of `netctl service update`.
 //!
-//! They change single items of a list, whereas a plain flag such as `--network` replaces the whole list.
+//! They change single items of a list. Some plain flags, such as `--network`, replace the whole list instead;
+//! `--env`, `--label` and `--publish` merge into it.
 
 use std::{collections::BTreeSet, fmt::Display};
 

@@ -127,7 +127,7 @@ pub(super) async fn change_ports(
     wait_for_rollout(cx, wait, name, &answer, &sentence, RolloutTarget::Update).await
 }
 
-/// Forces replacement of the tasks by making the spec differ from that at revision `revision`.
+/// Forces replacement of the tasks by making the spec differ from that at `revision`.
 fn force_restart(spec: &mut ServiceSpec, revision: u64) {
     spec.env.insert(ServiceSpec::RESTART.to_owned(), revision.to_string());
 }

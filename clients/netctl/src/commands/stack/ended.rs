@@ -61,7 +61,8 @@ impl Ended {
 
     /// Replaces only the ended tasks, by scaling down and up again: scaling down removes them first.
     ///
-    /// Scaling up is not left to the following update, whose rollback would then lose replicas.
+    /// A restart would replace the living tasks too. Scaling up is not left to the following update, whose
+    /// rollback would then lose replicas.
     pub(super) async fn revive(self, cx: &Context, args: &WaitArgs, name: &Name) -> CommandResult {
         let Ended::Some { living, replicas } = self else {
             return Ok(());

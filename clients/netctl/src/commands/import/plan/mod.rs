@@ -144,8 +144,7 @@ impl Plan {
             unfinished.push(*original);
         }
 
-        // Finished peers stay in the plan, so that it waits for them.
-        // An interruption may have skipped the wait for a service that the others need.
+        // Finished peers stay in the plan, because an interruption may have skipped the wait for them.
         moves.retain(|planned| {
             !planned.is_finished() || unfinished.iter().any(|peer| peer.is_peer_of(planned.original))
         });

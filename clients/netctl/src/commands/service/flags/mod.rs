@@ -1,6 +1,7 @@
 //! Flags of a service spec. `create` applies them to the defaults, `update` to the current spec.
 //!
-//! Each submodule declares a group of flags, with a method `apply` that writes them into a [`ServiceSpec`].
+//! Most submodules declare a group of flags, with a method `apply` that writes them into a [`ServiceSpec`].
+//! The others parse the values of such flags.
 
 mod addresses;
 pub(super) mod aliases;

@@ -163,7 +163,7 @@ impl Group {
     }
 
     /// Returns the sources for which one node's copy cannot replace another's: volumes, and paths that are
-    /// written.
+    /// written. Files that are only read may be on many nodes.
     pub(super) fn stateful_sources(&self) -> impl Iterator<Item = &Source> {
         let changes = |mount: &&DataMount| mount.writes || matches!(mount.source, Source::Volume(_));
         self.mounts.iter().filter(changes).map(|mount| &mount.source)
