@@ -3,7 +3,11 @@
 use std::io;
 
 use http_body_util::{BodyExt, Limited};
-use hyper::{Method, StatusCode, upgrade::Upgraded};
+use hyper::{
+    Method, Response, StatusCode,
+    body::{Bytes, Incoming},
+    upgrade::Upgraded,
+};
 use hyper_util::rt::TokioIo;
 use model::{
     ApiError,
@@ -14,7 +18,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::{Client, Connection, MAX_ANSWER, encode, refusal};
+use crate::{BoxFuture, Client, Connection, MAX_ANSWER, encode, refusal};
 
 /// The connection to a running command. Dropping it ends the command.
 #[derive(Debug)]
@@ -44,27 +48,44 @@ impl Client {
         protocol: &str,
         body: &(impl serde::Serialize + Sync),
     ) -> Result<ExecStream, ApiError> {
-        let what = format!("POST {path}");
-        let client = self
-            .with_header("connection", "upgrade")
-            .with_header("upgrade", protocol);
-        let upgrade = async {
-            let (response, _connection) = client.send(Method::POST, path, encode(body)?).await?;
-            match response.status() {
-                StatusCode::SWITCHING_PROTOCOLS => match hyper::upgrade::on(response).await {
-                    Ok(stream) => Ok(ExecStream {
-                        stream: TokioIo::new(stream),
-                        _connection,
-                    }),
-                    Err(e) => Err(self.unreachable(format!("the answer to {what} was interrupted: {e}"))),
-                },
-                status => {
-                    let body = Limited::new(response.into_body(), MAX_ANSWER).collect().await;
-                    Err(refusal(&what, status, &body.unwrap_or_default().to_bytes()))
-                }
-            }
-        };
-        timeout(self.timeout, upgrade).await.map_err(|_| self.slow(&what))?
+        self.request_upgrade(path, protocol, encode(body)?).await
+    }
+
+    /// The I/O of [`Client::upgrade`], which does not depend on the type of the body.
+    fn request_upgrade<'a>(
+        &'a self,
+        path: &'a str,
+        protocol: &'a str,
+        body: Bytes,
+    ) -> BoxFuture<'a, Result<ExecStream, ApiError>> {
+        Box::pin(async move {
+            let request_line = format!("POST {path}");
+            let client = self
+                .with_header("connection", "upgrade")
+                .with_header("upgrade", protocol);
+
+            let upgrade = async {
+                let (response, _connection) = client.send(Method::POST, path, body).await?;
+                let stream = TokioIo::new(self.finish_upgrade(&request_line, response).await?);
+                Ok(ExecStream { stream, _connection })
+            };
+            timeout(self.timeout, upgrade)
+                .await
+                .map_err(|_| self.slow(&request_line))?
+        })
+    }
+
+    /// Takes over the connection if netd has switched protocols. Otherwise returns the error in the response.
+    async fn finish_upgrade(&self, request_line: &str, response: Response<Incoming>) -> Result<Upgraded, ApiError> {
+        let status = response.status();
+        if status != StatusCode::SWITCHING_PROTOCOLS {
+            let body = Limited::new(response.into_body(), MAX_ANSWER).collect().await;
+            return Err(refusal(request_line, status, &body.unwrap_or_default().to_bytes()));
+        }
+
+        hyper::upgrade::on(response)
+            .await
+            .map_err(|e| self.unreachable(format!("the answer to {request_line} was interrupted: {e}")))
     }
 }
 

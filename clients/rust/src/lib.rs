@@ -9,7 +9,7 @@ mod watch;
 #[cfg(test)]
 mod tests;
 
-use std::{io, path::PathBuf, time::Duration};
+use std::{io, path::PathBuf, pin::Pin, time::Duration};
 
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper::{
@@ -42,6 +42,12 @@ pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Largest answer, bytes. The status of a cluster with a million backends fits.
 pub const MAX_ANSWER: usize = 512 << 20;
+
+/// The future of a private function that does I/O.
+///
+/// The body of an `async fn` is compiled again in each package that awaits it, and for each type argument.
+/// Behind this box it is compiled once, so the public methods are generic only in their handling of JSON.
+type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Client of one netd. Cheap to clone; holds no connection.
 #[derive(Debug, Clone)]
@@ -94,33 +100,33 @@ impl Client {
 
     /// `GET path`.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ApiError> {
-        self.call(Method::GET, path, Bytes::new()).await
+        self.exchange(Method::GET, path, Bytes::new()).await?.decode()
     }
 
     /// `GET path`, with the `ETag` that a change can send as `If-Match`.
     pub async fn get_tagged<T: DeserializeOwned>(&self, path: &str) -> Result<(T, Option<String>), ApiError> {
-        let (value, headers) = self.exchange(Method::GET, path, Bytes::new()).await?;
-        Ok((value, header_text(&headers, "etag")))
+        let response = self.exchange(Method::GET, path, Bytes::new()).await?;
+        Ok((response.decode()?, response.header("etag")))
     }
 
     /// `PATCH path` with a JSON merge patch.
     pub async fn patch<T: DeserializeOwned>(&self, path: &str, body: &(impl Serialize + Sync)) -> Result<T, ApiError> {
-        self.call(Method::PATCH, path, encode(body)?).await
+        self.exchange(Method::PATCH, path, encode(body)?).await?.decode()
     }
 
     /// `PUT path` with a JSON body. Idempotent.
     pub async fn put<T: DeserializeOwned>(&self, path: &str, body: &(impl Serialize + Sync)) -> Result<T, ApiError> {
-        self.call(Method::PUT, path, encode(body)?).await
+        self.exchange(Method::PUT, path, encode(body)?).await?.decode()
     }
 
     /// `POST path` with a JSON body.
     pub async fn post<T: DeserializeOwned>(&self, path: &str, body: &(impl Serialize + Sync)) -> Result<T, ApiError> {
-        self.call(Method::POST, path, encode(body)?).await
+        self.exchange(Method::POST, path, encode(body)?).await?.decode()
     }
 
     /// `DELETE path`. For an empty answer, use `()` or [`serde::de::IgnoredAny`] as `T`.
     pub async fn delete<T: DeserializeOwned>(&self, path: &str) -> Result<T, ApiError> {
-        self.call(Method::DELETE, path, Bytes::new()).await
+        self.exchange(Method::DELETE, path, Bytes::new()).await?.decode()
     }
 
     /// Follows the lines of `GET path` without end. When the stream is reopened, the client sends `resume` of the last
@@ -129,37 +135,47 @@ impl Client {
         Watch::new(self.clone(), path.to_owned(), resume)
     }
 
-    async fn call<T: DeserializeOwned>(&self, method: Method, path: &str, body: Bytes) -> Result<T, ApiError> {
-        Ok(self.exchange(method, path, body).await?.0)
+    /// Sends a request and reads the whole response, within the timeout. A status other than 2xx is an error.
+    fn exchange<'a>(
+        &'a self,
+        method: Method,
+        path: &'a str,
+        body: Bytes,
+    ) -> BoxFuture<'a, Result<JsonResponse, ApiError>> {
+        Box::pin(async move {
+            let request_line = format!("{method} {path}");
+            let exchange = async {
+                let (response, _connection) = self.send(method, path, body).await?;
+                self.read_response(&request_line, response).await
+            };
+            timeout(self.timeout, exchange)
+                .await
+                .map_err(|_| self.slow(&request_line))?
+        })
     }
 
-    async fn exchange<T: DeserializeOwned>(
-        &self,
-        method: Method,
-        path: &str,
-        body: Bytes,
-    ) -> Result<(T, HeaderMap), ApiError> {
-        let what = format!("{method} {path}");
-        let exchange = async {
-            let (response, _connection) = self.send(method, path, body).await?;
-            let (head, body) = response.into_parts();
-            if let Some(notify) = self.notice
-                && let Some(why) = head.headers.get(STALE_HEADER).and_then(|v| v.to_str().ok())
-            {
-                notify(why);
-            }
-            let bytes = Limited::new(body, MAX_ANSWER)
-                .collect()
-                .await
-                .map_err(|e| match e.is::<LengthLimitError>() {
-                    true => too_long(&what),
-                    false => self.unreachable(format!("the answer to {what} was interrupted: {e}")),
-                })?
-                .to_bytes();
-            Ok::<_, ApiError>((head, bytes))
+    async fn read_response(&self, request_line: &str, response: Response<Incoming>) -> Result<JsonResponse, ApiError> {
+        let (head, body) = response.into_parts();
+        if let Some(notify) = self.notice
+            && let Some(why) = head.headers.get(STALE_HEADER).and_then(|value| value.to_str().ok())
+        {
+            notify(why);
+        }
+
+        let body = match Limited::new(body, MAX_ANSWER).collect().await {
+            Ok(body) => body.to_bytes(),
+            Err(e) if e.is::<LengthLimitError>() => return Err(too_long(request_line)),
+            Err(e) => return Err(self.unreachable(format!("the answer to {request_line} was interrupted: {e}"))),
         };
-        let (head, bytes) = timeout(self.timeout, exchange).await.map_err(|_| self.slow(&what))??;
-        Ok((decode(&what, head.status, &bytes)?, head.headers))
+        if !head.status.is_success() {
+            return Err(refusal(request_line, head.status, &body));
+        }
+
+        Ok(JsonResponse {
+            request_line: request_line.to_owned(),
+            headers: head.headers,
+            body,
+        })
     }
 
     /// Sends a request and reads the head of the answer. The connection closes when the guard is dropped.
@@ -264,22 +280,30 @@ impl Drop for Connection {
     }
 }
 
-fn header_text(headers: &HeaderMap, name: &str) -> Option<String> {
-    Some(headers.get(name)?.to_str().ok()?.to_owned())
+/// A successful response that has been read completely, but not decoded.
+struct JsonResponse {
+    /// The request's method and path, for error messages.
+    request_line: String,
+    headers: HeaderMap,
+    body: Bytes,
+}
+
+impl JsonResponse {
+    fn header(&self, name: &str) -> Option<String> {
+        Some(self.headers.get(name)?.to_str().ok()?.to_owned())
+    }
+
+    /// Parses the body. An empty one counts as `null`.
+    fn decode<T: DeserializeOwned>(&self) -> Result<T, ApiError> {
+        let json: &[u8] = if self.body.is_empty() { b"null" } else { &self.body };
+        parse(json).map_err(|e| foreign(&self.request_line, &e))
+    }
 }
 
 fn encode(body: &impl Serialize) -> Result<Bytes, ApiError> {
     serde_json::to_vec(body)
         .map(Bytes::from)
         .map_err(|e| ApiError::new(Code::Invalid, format!("the request cannot be written as JSON: {e}"), ""))
-}
-
-fn decode<T: DeserializeOwned>(what: &str, status: StatusCode, bytes: &[u8]) -> Result<T, ApiError> {
-    if !status.is_success() {
-        return Err(refusal(what, status, bytes));
-    }
-    let text: &[u8] = if bytes.is_empty() { b"null" } else { bytes };
-    parse(text).map_err(|e| foreign(what, &e))
 }
 
 /// Keeping unknown keys costs a copy of each specification, and few answers have one. So that is the second try.

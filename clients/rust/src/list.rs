@@ -7,10 +7,10 @@ use model::{
 };
 use serde::de::DeserializeOwned;
 
-use super::{Client, header_text};
+use super::{BoxFuture, Client, JsonResponse};
 
-/// Objects in one answer.
-const PAGE: usize = 500;
+/// The number of objects that one request asks for.
+const PAGE_SIZE: usize = 500;
 
 /// All pages of a list.
 #[derive(Debug, Clone)]
@@ -24,16 +24,24 @@ pub struct List<T> {
 impl Client {
     /// Reads all pages of a list, such as `/v1/services?label=tier=db`.
     pub async fn list<T: DeserializeOwned>(&self, path: &str) -> Result<List<T>, ApiError> {
-        let first = format!("{path}{}limit={PAGE}", if path.contains('?') { '&' } else { '?' });
-        let (mut items, mut headers): (Vec<T>, _) = self.exchange(Method::GET, &first, Bytes::new()).await?;
-        let position = header_text(&headers, POSITION_HEADER);
-        while let Some(after) = header_text(&headers, NEXT_HEADER) {
-            let page: Vec<T>;
-            (page, headers) = self
-                .exchange(Method::GET, &format!("{first}&after={after}"), Bytes::new())
-                .await?;
-            items.extend(page);
+        let mut page = self.fetch_page(path, None).await?;
+        let position = page.header(POSITION_HEADER);
+        let mut items: Vec<T> = page.decode()?;
+
+        while let Some(cursor) = page.header(NEXT_HEADER) {
+            page = self.fetch_page(path, Some(&cursor)).await?;
+            items.extend(page.decode::<Vec<T>>()?);
         }
         Ok(List { items, position })
+    }
+
+    /// Requests the page that follows `cursor`, or the first page.
+    fn fetch_page(&self, path: &str, cursor: Option<&str>) -> BoxFuture<'_, Result<JsonResponse, ApiError>> {
+        let separator = if path.contains('?') { '&' } else { '?' };
+        let path = match cursor {
+            Some(cursor) => format!("{path}{separator}limit={PAGE_SIZE}&after={cursor}"),
+            None => format!("{path}{separator}limit={PAGE_SIZE}"),
+        };
+        Box::pin(async move { self.exchange(Method::GET, &path, Bytes::new()).await })
     }
 }
