@@ -1,4 +1,6 @@
-//! Commands in tasks: the upgraded connection and its frames.
+//! Runs a command inside a task, like `docker exec`.
+//!
+//! The request upgrades its HTTP connection. Input and output then travel on it as [`ExecFrame`]s.
 
 use std::io;
 
@@ -18,7 +20,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::{BoxFuture, Client, Connection, MAX_ANSWER, encode, refusal};
+use crate::{BoxFuture, Client, Connection, MAX_ANSWER, encode, error_from_response};
 
 /// The connection to a running command. Dropping it ends the command.
 #[derive(Debug)]
@@ -71,7 +73,7 @@ impl Client {
             };
             timeout(self.timeout, upgrade)
                 .await
-                .map_err(|_| self.slow(&request_line))?
+                .map_err(|_| self.timeout_error(&request_line))?
         })
     }
 
@@ -80,7 +82,11 @@ impl Client {
         let status = response.status();
         if status != StatusCode::SWITCHING_PROTOCOLS {
             let body = Limited::new(response.into_body(), MAX_ANSWER).collect().await;
-            return Err(refusal(request_line, status, &body.unwrap_or_default().to_bytes()));
+            return Err(error_from_response(
+                request_line,
+                status,
+                &body.unwrap_or_default().to_bytes(),
+            ));
         }
 
         hyper::upgrade::on(response)

@@ -22,7 +22,7 @@ use hyper_util::rt::TokioIo;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::{task::JoinHandle, time::timeout};
 
-use self::target::Helper;
+use self::target::SshProcess;
 use model::{ApiError, Code, api::STALE_HEADER};
 
 pub use exec::{ExecStream, read_frame, write_frame};
@@ -59,12 +59,12 @@ pub struct Client {
 }
 
 impl Client {
-    /// Does not connect yet.
+    /// Creates a client for the Unix socket at this path. Does not connect yet.
     pub fn new(socket: impl Into<PathBuf>) -> Self {
         Client::to(Target::Unix(socket.into()))
     }
 
-    /// Does not connect yet.
+    /// Creates a client for a local or remote netd. Does not connect yet.
     pub fn to(target: Target) -> Self {
         Client {
             target,
@@ -150,7 +150,7 @@ impl Client {
             };
             timeout(self.timeout, exchange)
                 .await
-                .map_err(|_| self.slow(&request_line))?
+                .map_err(|_| self.timeout_error(&request_line))?
         })
     }
 
@@ -164,11 +164,11 @@ impl Client {
 
         let body = match Limited::new(body, MAX_ANSWER).collect().await {
             Ok(body) => body.to_bytes(),
-            Err(e) if e.is::<LengthLimitError>() => return Err(too_long(request_line)),
+            Err(e) if e.is::<LengthLimitError>() => return Err(too_long_error(request_line)),
             Err(e) => return Err(self.unreachable(format!("the answer to {request_line} was interrupted: {e}"))),
         };
         if !head.status.is_success() {
-            return Err(refusal(request_line, head.status, &body));
+            return Err(error_from_response(request_line, head.status, &body));
         }
 
         Ok(JsonResponse {
@@ -197,29 +197,34 @@ impl Client {
             .header(header::ACCEPT, "application/json")
             .body(Full::new(body))
             .map_err(|e| ApiError::new(Code::Invalid, format!("{path:?} is not a path: {e}"), ""))?;
+
         let (mut sender, mut connection) = self.connect().await?;
         match sender.send_request(request).await {
             Ok(response) => Ok((response, connection)),
-            Err(e) => Err(match connection.helper.complaint().await {
-                said if said.is_empty() => self.unreachable(format!("netd closed the connection: {e}")),
-                said => self.unreachable(said),
+            Err(e) => Err(match connection.ssh_process.stderr_tail().await {
+                stderr if stderr.is_empty() => self.unreachable(format!("netd closed the connection: {e}")),
+                stderr => self.unreachable(stderr),
             }),
         }
     }
 
     async fn connect(&self) -> Result<(SendRequest<Full<Bytes>>, Connection), ApiError> {
-        let (stream, helper) = target::connect(&self.target).await.map_err(|e| self.no_socket(&e))?;
+        let (stream, ssh_process) = target::connect(&self.target)
+            .await
+            .map_err(|e| self.connect_error(&e))?;
         let (sender, connection) = http1::handshake(TokioIo::new(stream))
             .await
             .map_err(|e| self.unreachable(format!("no HTTP on the socket: {e}")))?;
+
         let task = tokio::spawn(async move {
             // The request that uses this connection gets the error, too.
             let _ = connection.with_upgrades().await;
         });
-        Ok((sender, Connection { task, helper }))
+        Ok((sender, Connection { task, ssh_process }))
     }
 
-    fn no_socket(&self, e: &io::Error) -> ApiError {
+    /// Explains why the socket could not be opened, or `ssh` not started.
+    fn connect_error(&self, e: &io::Error) -> ApiError {
         let socket = match &self.target {
             Target::Unix(path) => path.display(),
             Target::Ssh(_) => {
@@ -230,6 +235,7 @@ impl Client {
                 );
             }
         };
+
         match e.kind() {
             io::ErrorKind::NotFound => ApiError::new(
                 Code::Unreachable,
@@ -262,8 +268,11 @@ impl Client {
         )
     }
 
-    fn slow(&self, what: &str) -> ApiError {
-        self.unreachable(format!("no answer to {what} within {} s", self.timeout.as_secs_f32()))
+    fn timeout_error(&self, request_line: &str) -> ApiError {
+        self.unreachable(format!(
+            "no answer to {request_line} within {} s",
+            self.timeout.as_secs_f32()
+        ))
     }
 }
 
@@ -271,7 +280,7 @@ impl Client {
 #[derive(Debug)]
 struct Connection {
     task: JoinHandle<()>,
-    helper: Helper,
+    ssh_process: SshProcess,
 }
 
 impl Drop for Connection {
@@ -296,7 +305,7 @@ impl JsonResponse {
     /// Parses the body. An empty one counts as `null`.
     fn decode<T: DeserializeOwned>(&self) -> Result<T, ApiError> {
         let json: &[u8] = if self.body.is_empty() { b"null" } else { &self.body };
-        parse(json).map_err(|e| foreign(&self.request_line, &e))
+        parse(json).map_err(|e| parse_error(&self.request_line, &e))
     }
 }
 
@@ -306,22 +315,26 @@ fn encode(body: &impl Serialize) -> Result<Bytes, ApiError> {
         .map_err(|e| ApiError::new(Code::Invalid, format!("the request cannot be written as JSON: {e}"), ""))
 }
 
-/// Keeping unknown keys costs a copy of each specification, and few answers have one. So that is the second try.
+/// Parses JSON strictly, and on failure again with unknown keys allowed.
+///
+/// Keeping unknown keys costs a copy of each specification, and few responses have any.
 fn parse<T: DeserializeOwned>(json: &[u8]) -> serde_json::Result<T> {
     let read = || serde_json::from_slice(json);
     read().or_else(|_| model::keeping_unknown_keys(read))
 }
 
-fn too_long(what: &str) -> ApiError {
-    let message = format!("the answer to {what} is longer than {} MiB", MAX_ANSWER >> 20);
+fn too_long_error(request_line: &str) -> ApiError {
+    let message = format!("the answer to {request_line} is longer than {} MiB", MAX_ANSWER >> 20);
     ApiError::new(Code::Invalid, message, "ask for one service or node")
 }
 
-/// The error in an answer. Makes one up if there is none, as from another program on the socket or an older netd.
-fn refusal(what: &str, status: StatusCode, bytes: &[u8]) -> ApiError {
+/// Extracts the error from a failed response. If the body is not an [`ApiError`], as from an older netd or
+/// another program on the socket, derives one from the status.
+fn error_from_response(request_line: &str, status: StatusCode, bytes: &[u8]) -> ApiError {
     if let Ok(e) = serde_json::from_slice::<ApiError>(bytes) {
         return e;
     }
+
     let text: String = String::from_utf8_lossy(bytes).trim().chars().take(200).collect();
     let code = match status.as_u16() {
         400 => Code::Invalid,
@@ -334,15 +347,17 @@ fn refusal(what: &str, status: StatusCode, bytes: &[u8]) -> ApiError {
     };
     ApiError::new(
         code,
-        format!("{what}: netd answered {status} {text}").trim_end().to_owned(),
+        format!("{request_line}: netd answered {status} {text}")
+            .trim_end()
+            .to_owned(),
         "netd --version; netctl --version",
     )
 }
 
-fn foreign(what: &str, e: &serde_json::Error) -> ApiError {
+fn parse_error(request_line: &str, e: &serde_json::Error) -> ApiError {
     ApiError::new(
         Code::Internal,
-        format!("cannot parse the answer to {what} (netd may be a different version): {e}"),
+        format!("cannot parse the answer to {request_line} (netd may be a different version): {e}"),
         "netd --version; netctl --version",
     )
 }

@@ -1,4 +1,4 @@
-//! Lists, read page by page.
+//! Reads paginated lists. Each response names the cursor of the next page in a header, except the last one.
 
 use hyper::{Method, body::Bytes};
 use model::{

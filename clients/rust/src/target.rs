@@ -4,7 +4,7 @@ use std::{
     collections::VecDeque,
     fmt,
     io::{self, ErrorKind},
-    path::{Path, PathBuf},
+    path::PathBuf,
     process::Stdio,
     str::FromStr,
     sync::{Arc, Mutex},
@@ -21,7 +21,7 @@ use super::DEFAULT_SOCKET;
 use model::BadValue;
 
 /// Bytes of `ssh`'s error output that are kept for the error message. The end is kept.
-const MAX_COMPLAINT: usize = 2048;
+const MAX_STDERR_BYTES: usize = 2048;
 
 /// Address of a netd: the path of its Unix socket, `unix://PATH`, or `ssh://[user@]host[:port][/path]`.
 ///
@@ -59,149 +59,170 @@ impl fmt::Display for Target {
             Target::Unix(path) => return write!(f, "{}", path.display()),
             Target::Ssh(ssh) => ssh,
         };
+
         f.write_str("ssh://")?;
-        user.iter().try_for_each(|u| write!(f, "{u}@"))?;
-        match host.contains(':') {
-            true => write!(f, "[{host}]")?,
-            false => f.write_str(host)?,
+        if let Some(user) = user {
+            write!(f, "{user}@")?;
         }
-        port.iter().try_for_each(|p| write!(f, ":{p}"))?;
-        path.iter().try_for_each(|p| f.write_str(p))
+        if host.contains(':') {
+            write!(f, "[{host}]")?;
+        } else {
+            f.write_str(host)?;
+        }
+        if let Some(port) = port {
+            write!(f, ":{port}")?;
+        }
+        f.write_str(path.as_deref().unwrap_or_default())
     }
 }
 
 impl FromStr for Target {
     type Err = BadValue;
     fn from_str(s: &str) -> Result<Self, BadValue> {
-        let bad = |why| BadValue::new("socket", s, why, "/run/netd/netd.sock or ssh://root@198.51.100.1");
-        let Some(rest) = s.strip_prefix("ssh://") else {
-            let path = s.strip_prefix("unix://").unwrap_or(s);
-            return match path.contains("://") || path.is_empty() {
-                true => Err(bad("is neither a path nor ssh://HOST")),
-                false => Ok(Target::Unix(path.into())),
-            };
-        };
-        let (authority, path) = match rest.find('/') {
-            Some(at) => rest.split_at(at),
-            None => (rest, ""),
-        };
-        let (user, at) = match authority.rsplit_once('@') {
-            Some((user, at)) => (Some(user), at),
-            None => (None, authority),
-        };
-        let (host, port) = match at.strip_prefix('[').and_then(|r| r.split_once(']')) {
-            Some((ip, "")) => (ip, None),
-            Some((ip, port)) => (
-                ip,
-                Some(
-                    port.strip_prefix(':')
-                        .ok_or_else(|| bad("has text after its closing bracket"))?,
-                ),
-            ),
-            None => match at.split_once(':') {
-                Some((host, port)) => (host, Some(port)),
-                None => (at, None),
-            },
-        };
-        // These become arguments of ssh, and the path becomes an argument of a remote shell. So only harmless
-        // characters pass.
-        let word = |w: &str, more: &str| {
-            !w.is_empty() && !w.starts_with('-') && w.chars().all(|c| c.is_ascii_alphanumeric() || more.contains(c))
-        };
-        if !word(host, "-._:") || user.is_some_and(|u| !word(u, "-._")) {
-            return Err(bad("has no host or user of letters, digits and -._"));
+        let invalid = |why| BadValue::new("socket", s, why, "/run/netd/netd.sock or ssh://root@198.51.100.1");
+        if let Some(address) = s.strip_prefix("ssh://") {
+            return Ssh::parse(address).map(Target::Ssh).map_err(invalid);
         }
-        if !path.is_empty() && path != "/" && !word(path, "-._/") {
-            return Err(bad("has a path with other characters than letters, digits and -._/"));
+
+        let path = s.strip_prefix("unix://").unwrap_or(s);
+        if path.contains("://") || path.is_empty() {
+            return Err(invalid("is neither a path nor ssh://HOST"));
         }
-        let port = match port {
-            None => None,
-            Some(p) => Some(
-                p.parse()
-                    .ok()
-                    .filter(|p| *p > 0)
-                    .ok_or_else(|| bad("has no port between 1 and 65535"))?,
-            ),
-        };
-        Ok(Target::Ssh(Ssh {
-            user: user.map(str::to_owned),
-            host: host.to_owned(),
-            port,
-            path: (path.len() > 1).then(|| path.to_owned()),
-        }))
+        Ok(Target::Unix(path.into()))
     }
 }
 
 impl Ssh {
-    fn command(&self) -> Command {
-        let mut c = Command::new("ssh");
-        c.args(["-T"]);
-        self.user.iter().for_each(|u| {
-            c.args(["-l", u]);
-        });
-        self.port.iter().for_each(|p| {
-            c.args(["-p", &p.to_string()]);
-        });
-        c.args(["--", &self.host, "netctl"]);
-        self.path.iter().for_each(|p| {
-            c.args(["--socket", p]);
-        });
-        c.arg("dial-stdio");
-        c
+    /// Parses the part of an address after `ssh://`.
+    fn parse(rest: &str) -> Result<Ssh, &'static str> {
+        let (authority, path) = match rest.find('/') {
+            Some(at) => rest.split_at(at),
+            None => (rest, ""),
+        };
+        let (user, host_and_port) = match authority.rsplit_once('@') {
+            Some((user, host_and_port)) => (Some(user), host_and_port),
+            None => (None, authority),
+        };
+        let (host, port) = split_host_and_port(host_and_port)?;
+
+        // These become arguments of ssh, and the path becomes an argument of a remote shell. So only harmless
+        // characters pass.
+        if !is_safe_argument(host, "-._:") || user.is_some_and(|user| !is_safe_argument(user, "-._")) {
+            return Err("has no host or user of letters, digits and -._");
+        }
+        let path = match path {
+            "" | "/" => None,
+            _ if is_safe_argument(path, "-._/") => Some(path.to_owned()),
+            _ => return Err("has a path with other characters than letters, digits and -._/"),
+        };
+        let port = match port.map(str::parse::<u16>) {
+            None => None,
+            Some(Ok(port @ 1..)) => Some(port),
+            Some(_) => return Err("has no port between 1 and 65535"),
+        };
+
+        Ok(Ssh {
+            user: user.map(str::to_owned),
+            host: host.to_owned(),
+            port,
+            path,
+        })
     }
+
+    /// Builds the `ssh` command whose standard input and output lead to the remote socket.
+    fn command(&self) -> Command {
+        let mut command = Command::new("ssh");
+        command.arg("-T");
+        if let Some(user) = &self.user {
+            command.args(["-l", user]);
+        }
+        if let Some(port) = self.port {
+            command.args(["-p", &port.to_string()]);
+        }
+
+        command.args(["--", &self.host, "netctl"]);
+        if let Some(path) = &self.path {
+            command.args(["--socket", path]);
+        }
+        command.arg("dial-stdio");
+        command
+    }
+}
+
+/// Splits `host[:port]`, and strips the brackets from an IPv6 address.
+fn split_host_and_port(text: &str) -> Result<(&str, Option<&str>), &'static str> {
+    match text.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+        Some((ip, "")) => Ok((ip, None)),
+        Some((ip, rest)) => {
+            let port = rest.strip_prefix(':').ok_or("has text after its closing bracket")?;
+            Ok((ip, Some(port)))
+        }
+        None => match text.split_once(':') {
+            Some((host, port)) => Ok((host, Some(port))),
+            None => Ok((text, None)),
+        },
+    }
+}
+
+/// Whether `word` cannot be taken for an option, and has only letters, digits and `punctuation`.
+fn is_safe_argument(word: &str, punctuation: &str) -> bool {
+    !word.is_empty()
+        && !word.starts_with('-')
+        && word
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || punctuation.contains(c))
 }
 
 pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// The `ssh` process behind a connection. It ends with the connection.
+/// The `ssh` process behind a connection. It ends with the connection. For a local socket, all fields are empty.
 #[derive(Debug, Default)]
-pub(super) struct Helper {
+pub(super) struct SshProcess {
     child: Option<Child>,
-    complaint: Arc<Mutex<VecDeque<u8>>>,
+    stderr_tail: Arc<Mutex<VecDeque<u8>>>,
     reader: Option<JoinHandle<()>>,
 }
 
-impl Helper {
+impl SshProcess {
     /// Error output of `ssh`, once it has ended. Empty if `ssh` reported none, or if there is no `ssh`.
-    pub(super) async fn complaint(&mut self) -> String {
+    pub(super) async fn stderr_tail(&mut self) -> String {
         let Some(child) = &mut self.child else {
             return String::new();
         };
+
         // `ssh` has closed the connection, so it is about to end. If it hangs, the output so far must do.
         let _ = tokio::time::timeout(std::time::Duration::from_secs(2), child.wait()).await;
         if let Some(reader) = self.reader.take() {
             let _ = tokio::time::timeout(std::time::Duration::from_secs(1), reader).await;
         }
-        let said: Vec<u8> = match self.complaint.lock() {
-            Ok(c) => c.iter().copied().collect(),
+
+        let output: Vec<u8> = match self.stderr_tail.lock() {
+            Ok(buffer) => buffer.iter().copied().collect(),
             Err(_) => Vec::new(),
         };
-        String::from_utf8_lossy(&said).trim().to_owned()
+        String::from_utf8_lossy(&output).trim().to_owned()
     }
 }
 
-impl Drop for Helper {
+impl Drop for SshProcess {
     fn drop(&mut self) {
-        if let Some(r) = &self.reader {
-            r.abort();
+        if let Some(reader) = &self.reader {
+            reader.abort();
         }
     }
 }
 
-pub(super) async fn connect(target: &Target) -> io::Result<(Box<dyn Stream>, Helper)> {
+/// Opens a byte stream to netd's socket. Keep the [`SshProcess`] for as long as the stream is in use.
+pub(super) async fn connect(target: &Target) -> io::Result<(Box<dyn Stream>, SshProcess)> {
     match target {
-        Target::Unix(path) => Ok((Box::new(unix(path).await?), Helper::default())),
-        Target::Ssh(ssh) => through(ssh),
+        Target::Unix(path) => Ok((Box::new(UnixStream::connect(path).await?), SshProcess::default())),
+        Target::Ssh(ssh) => spawn_ssh(ssh),
     }
 }
 
-async fn unix(path: &Path) -> io::Result<UnixStream> {
-    UnixStream::connect(path).await
-}
-
-fn through(ssh: &Ssh) -> io::Result<(Box<dyn Stream>, Helper)> {
+fn spawn_ssh(ssh: &Ssh) -> io::Result<(Box<dyn Stream>, SshProcess)> {
     let mut child = ssh
         .command()
         .stdin(Stdio::piped())
@@ -209,32 +230,34 @@ fn through(ssh: &Ssh) -> io::Result<(Box<dyn Stream>, Helper)> {
         .stderr(Stdio::piped())
         .kill_on_drop(true)
         .spawn()?;
+
     let pipe = |what| io::Error::new(ErrorKind::BrokenPipe, what);
     let stdin = child.stdin.take().ok_or_else(|| pipe("ssh has no input"))?;
     let stdout = child.stdout.take().ok_or_else(|| pipe("ssh has no output"))?;
-    let complaint: Arc<Mutex<VecDeque<u8>>> = Arc::default();
-    let reader = child.stderr.take().map(|mut from| {
-        let complaint = complaint.clone();
-        tokio::spawn(async move {
-            let mut buf = [0; 512];
-            while let Ok(n) = from.read(&mut buf).await
-                && n > 0
-            {
-                if let Ok(mut c) = complaint.lock() {
-                    c.extend(buf.iter().take(n));
-                    // The reason stands at the end.
-                    let over = c.len().saturating_sub(MAX_COMPLAINT);
-                    c.drain(..over);
-                }
-            }
-        })
-    });
-    let helper = Helper {
+    let stderr_tail: Arc<Mutex<VecDeque<u8>>> = Arc::default();
+    let reader = child
+        .stderr
+        .take()
+        .map(|stderr| tokio::spawn(collect_stderr(stderr, stderr_tail.clone())));
+
+    let ssh_process = SshProcess {
         child: Some(child),
-        complaint,
+        stderr_tail,
         reader,
     };
-    Ok((Box::new(tokio::io::join(stdout, stdin)), helper))
+    Ok((Box::new(tokio::io::join(stdout, stdin)), ssh_process))
+}
+
+/// Keeps the last [`MAX_STDERR_BYTES`] of `stderr` in `tail`, since `ssh` prints the reason for a failure last.
+async fn collect_stderr(mut stderr: tokio::process::ChildStderr, tail: Arc<Mutex<VecDeque<u8>>>) {
+    let mut buffer = [0; 512];
+    while let Ok(length @ 1..) = stderr.read(&mut buffer).await {
+        if let Ok(mut tail) = tail.lock() {
+            tail.extend(buffer.iter().take(length));
+            let excess = tail.len().saturating_sub(MAX_STDERR_BYTES);
+            tail.drain(..excess);
+        }
+    }
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use hyper::{
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::{BoxFuture, Client, Connection, MAX_ANSWER, foreign, refusal};
+use super::{BoxFuture, Client, Connection, MAX_ANSWER, error_from_response, parse_error};
 use model::{ApiError, Code};
 
 /// Longest line, bytes. A longer one breaks the stream. 10,000 assignments fit.
@@ -141,7 +141,7 @@ impl LineStream {
 
     /// Calls [`Self::disconnect`] because the last line could not be decoded.
     fn reject_line(&mut self, error: &serde_json::Error) -> Option<ApiError> {
-        self.disconnect(foreign(&format!("GET {}", self.path), error))
+        self.disconnect(parse_error(&format!("GET {}", self.path), error))
     }
 
     /// Closes the stream and schedules the next attempt. Returns `error` unless the outage is already reported.
@@ -172,7 +172,7 @@ impl LineStream {
         let head = self.client.send(Method::GET, &path, Bytes::new());
         let (response, connection) = timeout(self.client.timeout, head)
             .await
-            .map_err(|_| self.client.slow(&path))??;
+            .map_err(|_| self.client.timeout_error(&path))??;
 
         let status = response.status();
         if status == StatusCode::GONE && self.position.take().is_some() {
@@ -184,7 +184,7 @@ impl LineStream {
             let body = http_body_util::Limited::new(response.into_body(), MAX_ANSWER).collect();
             let bytes = timeout(self.client.timeout, body).await.ok().and_then(Result::ok);
             let bytes = bytes.map(|b| b.to_bytes()).unwrap_or_default();
-            return Err(refusal(&format!("GET {path}"), status, &bytes));
+            return Err(error_from_response(&format!("GET {path}"), status, &bytes));
         }
 
         self.lines = Lines::default();
@@ -221,8 +221,8 @@ impl LineStream {
 /// Splits a stream of bytes into lines.
 #[derive(Debug, Default)]
 pub(super) struct Lines {
-    whole: VecDeque<Vec<u8>>,
-    part: Vec<u8>,
+    complete: VecDeque<Vec<u8>>,
+    partial: Vec<u8>,
 }
 
 impl Lines {
@@ -230,26 +230,26 @@ impl Lines {
         while let Some(at) = data.iter().position(|b| *b == b'\n') {
             let (line, rest) = data.split_at(at);
             self.extend(line)?;
-            self.whole.push_back(std::mem::take(&mut self.part));
+            self.complete.push_back(std::mem::take(&mut self.partial));
             data = rest.get(1..).unwrap_or_default();
         }
         self.extend(data)
     }
 
     fn extend(&mut self, data: &[u8]) -> Result<(), ApiError> {
-        if self.part.len() + data.len() > MAX_LINE {
-            self.part = Vec::new();
+        if self.partial.len() + data.len() > MAX_LINE {
+            self.partial = Vec::new();
             return Err(ApiError::new(
                 Code::Internal,
                 format!("a line of the stream is longer than {MAX_LINE} bytes"),
                 "",
             ));
         }
-        self.part.extend_from_slice(data);
+        self.partial.extend_from_slice(data);
         Ok(())
     }
 
     pub(super) fn pop(&mut self) -> Option<Vec<u8>> {
-        self.whole.pop_front()
+        self.complete.pop_front()
     }
 }
