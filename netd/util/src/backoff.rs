@@ -43,9 +43,24 @@ impl Backoff {
     }
 }
 
+/// Returns `first * factor^earlier_attempts`, but at most `max`.
+///
+/// This suits a caller that keeps a count of attempts instead of a [`Backoff`], for example on disk.
+pub fn exponential_delay(first: Duration, factor: u32, max: Duration, earlier_attempts: u32) -> Duration {
+    first.saturating_mul(factor.saturating_pow(earlier_attempts)).min(max)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_delay_grows_with_the_count_of_attempts_up_to_the_maximum() {
+        for (attempts, expected) in [(0, 60), (1, 240), (4, 15_360), (5, 21_600), (u32::MAX, 21_600)] {
+            let delay = exponential_delay(Duration::from_secs(60), 4, Duration::from_secs(21_600), attempts);
+            assert_eq!(delay.as_secs(), expected);
+        }
+    }
 
     #[test]
     fn delays_double_up_to_the_maximum_until_a_reset() {

@@ -1,6 +1,6 @@
 //! Small helpers that the daemon and its clients share. This package has no dependencies.
 //!
-//! - [`Backoff`] computes the delays between retries.
+//! - [`Backoff`] and [`exponential_delay`] compute the delays between retries.
 //! - [`IgnorePoison`] takes a lock even if an earlier holder panicked.
 //! - [`text`] shortens lists for messages.
 //! - [`clock`] reads the wall clock. Deterministic packages may use everything but this.
@@ -10,5 +10,5 @@ pub mod clock;
 mod poison;
 pub mod text;
 
-pub use backoff::Backoff;
+pub use backoff::{Backoff, exponential_delay};
 pub use poison::IgnorePoison;
