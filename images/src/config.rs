@@ -1,19 +1,25 @@
-//! An image's config. It lists the digests of the layers, so its own digest stands for the whole image.
+//! Parses an image's config, the JSON document of the OCI image format.
+//!
+//! The config lists the digests of the layers, so its own digest identifies the whole image. netd names pushed
+//! images by that digest.
 
 use std::io;
 
 use serde::Deserialize;
 
-/// In bytes.
-pub(crate) const MAX_CONFIG: u64 = 8 << 20;
-/// Docker's stores take 127.
+/// The largest config that is read into memory.
+pub(crate) const MAX_CONFIG_BYTES: u64 = 8 << 20;
+/// A generous bound: Docker's image stores accept 127 layers.
 const MAX_LAYERS: usize = 1000;
 
+/// An image's config, with the fields that a transfer needs.
 #[derive(Debug, Clone)]
 pub struct Config {
+    /// The original bytes, which the digest covers.
     pub(crate) json: Vec<u8>,
-    /// In hexadecimal.
+    /// The SHA-256 of `json`, in hexadecimal.
     pub digest: String,
+    /// For example `linux/amd64`.
     pub platform: String,
     /// Digests of the uncompressed layers, from the bottom.
     pub layers: Vec<String>,
@@ -38,6 +44,7 @@ impl Config {
         if layers.len() > MAX_LAYERS {
             return Err(io::Error::other(format!("the image has more than {MAX_LAYERS} layers")));
         }
+
         Ok(Config {
             digest: sha256(&json),
             platform: format!("{}/{}", fields.os, fields.architecture),
@@ -46,13 +53,15 @@ impl Config {
         })
     }
 
-    /// Docker can reuse a layer only together with all below it.
+    /// Counts the bottom layers that this image has in common with `layers`.
+    ///
+    /// Only a common prefix counts, because Docker can reuse a layer only together with all below it.
     pub fn shared_with(&self, layers: &[String]) -> usize {
         self.layers.iter().zip(layers).take_while(|(a, b)| a == b).count()
     }
 }
 
-/// In hexadecimal.
+/// Returns the SHA-256 of `bytes` in hexadecimal.
 pub fn sha256(bytes: &[u8]) -> String {
     let digest = ring::digest::digest(&ring::digest::SHA256, bytes);
     digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()

@@ -1,4 +1,6 @@
-//! Writes the input of `docker load`. The receiver names every file and tag itself, so a sender controls only content.
+//! Writes the tar archive that `docker load` reads, as the layers of a transfer arrive.
+//!
+//! The receiver chooses every file name and the tag itself, so a sender controls only the files' content.
 
 use std::io;
 
@@ -7,8 +9,9 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use crate::{Config, transfer::copy_exactly};
 
-const BLOCK: usize = 512;
+const TAR_BLOCK_BYTES: usize = 512;
 
+/// Streams one image to `W`. Write the layers, then call [`LoadWriter::finish`].
 pub struct LoadWriter<W>(pub W);
 
 fn layer_name(index: usize) -> String {
@@ -16,11 +19,12 @@ fn layer_name(index: usize) -> String {
 }
 
 impl<W: AsyncWrite + Unpin> LoadWriter<W> {
-    pub async fn layer(&mut self, index: usize, bytes: u64, content: impl AsyncRead + Unpin) -> io::Result<()> {
-        self.file(&layer_name(index), bytes, content).await
+    /// Writes the layer at `index`, counted from the bottom. Fails if `content` ends before `size` bytes.
+    pub async fn layer(&mut self, index: usize, size: u64, content: impl AsyncRead + Unpin) -> io::Result<()> {
+        self.write_file(&layer_name(index), size, content).await
     }
 
-    /// Docker loads nothing from an archive that broke off before this.
+    /// Writes the config and the manifest. Docker loads nothing from an archive that ends before them.
     pub async fn finish(mut self, config: &Config, tag: &str) -> io::Result<()> {
         let layers = Vec::from_iter((0..config.layers.len()).map(layer_name));
         let manifest = json!([{"Config": "config.json", "RepoTags": [tag], "Layers": layers}]).to_string();
@@ -28,20 +32,23 @@ impl<W: AsyncWrite + Unpin> LoadWriter<W> {
             ("config.json", &config.json[..]),
             ("manifest.json", manifest.as_bytes()),
         ] {
-            self.file(name, content.len() as u64, content).await?;
+            self.write_file(name, content.len() as u64, content).await?;
         }
-        self.0.write_all(&[0; 2 * BLOCK]).await
+
+        // Two empty blocks end a tar archive.
+        self.0.write_all(&[0; 2 * TAR_BLOCK_BYTES]).await
     }
 
-    async fn file(&mut self, name: &str, bytes: u64, content: impl AsyncRead + Unpin) -> io::Result<()> {
+    async fn write_file(&mut self, name: &str, size: u64, content: impl AsyncRead + Unpin) -> io::Result<()> {
         let mut header = tar::Header::new_gnu();
         header.set_path(name)?;
-        header.set_size(bytes);
+        header.set_size(size);
         header.set_mode(0o600);
         header.set_cksum();
         self.0.write_all(header.as_bytes()).await?;
-        copy_exactly(content, &mut self.0, bytes, drop).await?;
-        let padding = bytes.next_multiple_of(BLOCK as u64) - bytes;
-        self.0.write_all(&[0; BLOCK][..padding as usize]).await
+
+        copy_exactly(content, &mut self.0, size, drop).await?;
+        let padding = size.next_multiple_of(TAR_BLOCK_BYTES as u64) - size;
+        self.0.write_all(&[0; TAR_BLOCK_BYTES][..padding as usize]).await
     }
 }

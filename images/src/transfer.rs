@@ -1,11 +1,14 @@
-//! One image on a stream.
+//! The protocol that sends one image over a byte stream, without the layers that the receiver already has.
 //!
 //! 1. The sender writes the config, as a length of eight bytes and the content.
 //! 2. The receiver answers with the number of layers that it has.
 //! 3. The sender writes each other layer like the config.
 //! 4. The receiver answers when Docker has the whole image, or at its first error.
 //!
-//! Answers are lines of JSON. Empty lines before one show that its writer is at work.
+//! Answers are lines of JSON. Empty lines before an answer are keepalives: a read fails after [`SILENCE`].
+//!
+//! [`send`] is the sender's side. The receiver, netd-run, uses the `read_*` functions. Between two nodes, the
+//! cluster's leader passes the stream on with [`relay`].
 
 use std::{io, time::Duration};
 
@@ -19,13 +22,13 @@ use tokio::{
     time::timeout,
 };
 
-use crate::{Archive, Config, config::MAX_CONFIG};
+use crate::{Archive, Config, config::MAX_CONFIG_BYTES};
 
-const PULSE: Duration = Duration::from_secs(5);
-/// In bytes.
-const BUFFER: usize = 128 << 10;
-const MAX_LAYER: u64 = 64 << 30;
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+const BUFFER_BYTES: usize = 128 << 10;
+const MAX_LAYER_BYTES: u64 = 64 << 30;
 
+/// Converts an error of the stream into one for the user.
 pub fn broken(e: io::Error) -> ApiError {
     ApiError::new(
         Code::Unavailable,
@@ -34,20 +37,21 @@ pub fn broken(e: io::Error) -> ApiError {
     )
 }
 
-async fn patiently<T>(read: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+async fn with_idle_timeout<T>(read: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     timeout(SILENCE, read).await?
 }
 
-/// Calls `progress` with the length of each piece.
+/// Copies `bytes` bytes, and fails if `from` ends earlier. Calls `progress` with the length of each chunk.
 pub(crate) async fn copy_exactly(
     from: impl AsyncRead + Unpin,
     to: &mut (impl AsyncWrite + Unpin),
     bytes: u64,
     mut progress: impl FnMut(u64),
 ) -> io::Result<()> {
-    let (mut from, mut buffer) = (from.take(bytes), vec![0; BUFFER]);
+    let mut from = from.take(bytes);
+    let mut buffer = vec![0; BUFFER_BYTES];
     while from.limit() > 0 {
-        let length = patiently(from.read(&mut buffer)).await?;
+        let length = with_idle_timeout(from.read(&mut buffer)).await?;
         if length == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
@@ -57,11 +61,11 @@ pub(crate) async fn copy_exactly(
     to.flush().await
 }
 
-/// Writes empty lines until `work` is done. Fails if the other side has gone.
+/// Awaits `work` and sends keepalives meanwhile. Fails if the peer has gone.
 pub async fn at_work<T>(to: &mut (impl AsyncWrite + Unpin), work: impl Future<Output = T>) -> io::Result<T> {
     let mut work = Box::pin(work);
     loop {
-        if let Ok(result) = timeout(PULSE, &mut work).await {
+        if let Ok(result) = timeout(KEEPALIVE_INTERVAL, &mut work).await {
             return Ok(result);
         }
         to.write_all(b"\n").await?;
@@ -69,42 +73,47 @@ pub async fn at_work<T>(to: &mut (impl AsyncWrite + Unpin), work: impl Future<Ou
     }
 }
 
+/// Writes `value` as one line of JSON.
 pub async fn write_line(to: &mut (impl AsyncWrite + Unpin), value: &(impl Serialize + Sync)) -> io::Result<()> {
     to.write_all(format!("{}\n", serde_json::json!(value)).as_bytes())
         .await?;
     to.flush().await
 }
 
-/// The outer error is that of the stream. Waits as long as the other side shows that it is at work.
+/// Reads the next answer, skipping keepalives. The outer error is the stream's, the inner one the peer's.
 pub async fn read_answer<T: DeserializeOwned>(
     from: &mut (impl AsyncBufRead + Unpin),
 ) -> io::Result<Result<T, ApiError>> {
     let mut line = b"\n".to_vec();
     while line == b"\n" {
         line.clear();
-        if patiently((&mut *from).take(MAX_RUNNER_LINE as u64).read_until(b'\n', &mut line)).await? == 0 {
+        let mut limited = (&mut *from).take(MAX_RUNNER_LINE as u64);
+        if with_idle_timeout(limited.read_until(b'\n', &mut line)).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
     }
+
     Ok(match serde_json::from_slice(&line)? {
         RunnerAnswer::Ok(answer) => Ok(answer),
         RunnerAnswer::Error(e) => Err(e),
     })
 }
 
-async fn read_length(from: &mut (impl AsyncRead + Unpin), most: u64) -> io::Result<u64> {
-    match patiently(from.read_u64()).await? {
-        bytes if bytes <= most => Ok(bytes),
+async fn read_length(from: &mut (impl AsyncRead + Unpin), limit: u64) -> io::Result<u64> {
+    match with_idle_timeout(from.read_u64()).await? {
+        bytes if bytes <= limit => Ok(bytes),
         bytes => Err(io::Error::other(format!(
-            "a part of the image has {bytes} bytes, more than {most}"
+            "a part of the image has {bytes} bytes, more than {limit}"
         ))),
     }
 }
 
-/// Refuses a config with another digest.
+/// Reads the image's config (step 1), and fails unless it has the expected `digest`.
 pub async fn read_config(from: &mut (impl AsyncRead + Unpin), digest: &str) -> io::Result<Config> {
-    let (bytes, mut json) = (read_length(from, MAX_CONFIG).await?, Vec::new());
+    let bytes = read_length(from, MAX_CONFIG_BYTES).await?;
+    let mut json = Vec::new();
     copy_exactly(from, &mut json, bytes, drop).await?;
+
     let config = Config::parse(json)?;
     if config.digest != digest {
         return Err(io::Error::other("the sender has another image under this name"));
@@ -112,11 +121,14 @@ pub async fn read_config(from: &mut (impl AsyncRead + Unpin), digest: &str) -> i
     Ok(config)
 }
 
+/// Reads the length that precedes a layer's content (step 3).
 pub async fn read_layer_length(from: &mut (impl AsyncRead + Unpin)) -> io::Result<u64> {
-    read_length(from, MAX_LAYER).await
+    read_length(from, MAX_LAYER_BYTES).await
 }
 
-/// The sender's side. Calls `progress` with the bytes sent and to send, and returns the latter.
+/// Sends an image, and returns the total size of the layers that the receiver lacked.
+///
+/// Calls `progress` with the bytes sent so far and that total.
 pub async fn send(
     archive: &mut Archive,
     mut answers: impl AsyncBufRead + Unpin,
@@ -128,10 +140,12 @@ pub async fn send(
     copy_exactly(json, &mut to, json.len() as u64, drop)
         .await
         .map_err(broken)?;
-    let shared: usize = read_answer(&mut answers).await.map_err(broken)??;
-    let (mut sent, total) = (0, archive.bytes_from(shared));
-    let layers = async {
-        for index in shared..archive.config.layers.len() {
+    let shared_layers: usize = read_answer(&mut answers).await.map_err(broken)??;
+
+    let total = archive.bytes_from(shared_layers);
+    let mut sent = 0;
+    let send_layers = async {
+        for index in shared_layers..archive.config.layers.len() {
             let (bytes, content) = archive.layer(index)?;
             to.write_u64(bytes).await?;
             let count = |piece| {
@@ -142,25 +156,28 @@ pub async fn send(
         }
         io::Result::Ok(())
     };
-    let mut verdict = std::pin::pin!(read_answer::<Done>(&mut answers));
-    let verdict = tokio::select! {
-        early = &mut verdict => early,
+
+    // The receiver reports an error at once, so listen while sending.
+    let mut outcome = std::pin::pin!(read_answer::<Done>(&mut answers));
+    let outcome = tokio::select! {
+        early = &mut outcome => early,
         // After a failed write, the receiver knows the better reason.
-        _ = layers => verdict.await,
+        _ = send_layers => outcome.await,
     };
-    verdict.map_err(broken)?.map(|_| total)
+    outcome.map_err(broken)?.map(|_| total)
 }
 
-/// Joins a sender and a receiver, and returns the receiver's verdict. Calls `progress` with the length of each piece.
+/// Connects a sender to a receiver, and returns the receiver's result. Calls `progress` with each chunk's length.
 pub async fn relay(
     sender: impl AsyncRead + AsyncWrite,
     receiver: impl AsyncRead + AsyncWrite,
     progress: impl Fn(u64),
 ) -> Result<(), ApiError> {
-    let ((mut content, mut to_sender), (answers, mut to_receiver)) =
-        (tokio::io::split(sender), tokio::io::split(receiver));
-    let forth = async {
-        let mut buffer = vec![0; BUFFER];
+    let (mut content, mut to_sender) = tokio::io::split(sender);
+    let (answers, mut to_receiver) = tokio::io::split(receiver);
+
+    let forward_content = async {
+        let mut buffer = vec![0; BUFFER_BYTES];
         while let Ok(length @ 1..) = content.read(&mut buffer).await {
             to_receiver.write_all(&buffer[..length]).await?;
             to_receiver.flush().await?;
@@ -168,15 +185,17 @@ pub async fn relay(
         }
         to_receiver.shutdown().await
     };
-    let mut back = std::pin::pin!(async {
+
+    let mut forward_answers = std::pin::pin!(async {
         let mut answers = tokio::io::BufReader::new(answers);
-        let shared: usize = at_work(&mut to_sender, read_answer(&mut answers))
+        let shared_layers: usize = at_work(&mut to_sender, read_answer(&mut answers))
             .await
             .flatten()
             .map_err(broken)??;
-        write_line(&mut to_sender, &RunnerAnswer::Ok(shared))
+        write_line(&mut to_sender, &RunnerAnswer::Ok(shared_layers))
             .await
             .map_err(broken)?;
+
         let Done {} = at_work(&mut to_sender, read_answer(&mut answers))
             .await
             .flatten()
@@ -185,8 +204,9 @@ pub async fn relay(
         let _ = write_line(&mut to_sender, &RunnerAnswer::Ok(Done {})).await;
         Ok(())
     });
+
     tokio::select! {
-        verdict = &mut back => verdict,
-        _ = forth => back.await,
+        outcome = &mut forward_answers => outcome,
+        _ = forward_content => forward_answers.await,
     }
 }

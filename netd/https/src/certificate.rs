@@ -1,4 +1,6 @@
-//! A chain of certificates with its key.
+//! Parses and validates a certificate chain with its private key, and says when it is due for renewal.
+//!
+//! The PEM comes from the CA or from a user's secret, so the parser tolerates files that were joined by hand.
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use rustls::{
@@ -8,20 +10,28 @@ use rustls::{
 };
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
-/// In bytes. Those of all routes must fit into the files of one task.
-const MAX_PEM: usize = 24 << 10;
+/// The certificates of all routes must fit into the files of one proxy task, so each is limited.
+const MAX_PEM_BYTES: usize = 24 << 10;
+/// The earliest that a certificate counts as near its expiry.
+const MAX_EXPIRY_WARNING_SECS: u64 = 14 * 86_400;
+/// This many bytes make one line of 64 characters in base64.
+const PEM_LINE_BYTES: usize = 48;
 
+/// A chain whose leaf matches both its private key and a host name.
+///
 /// Times are in seconds since 1970. It has no `Debug`, since it holds the key.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Certificate {
-    /// Written anew, so that Caddy reads exactly what was checked.
+    /// The chain, leaf first, and the key. It is re-encoded, so that Caddy reads exactly what was checked.
     pub(crate) pem: String,
     pub issued_at: u64,
     pub expires_at: u64,
 }
 
 impl Certificate {
-    /// Reads PEM in any order and encoding. An error completes the sentence "the secret ...".
+    /// Parses PEM blocks in any order and text encoding, and checks that the leaf is for the host `name`.
+    ///
+    /// An error completes the sentence "the secret ...".
     pub fn parse(bytes: &[u8], name: &str) -> Result<Certificate, String> {
         let text = model::text::decode(bytes).map_err(|_| "is not PEM")?;
         // `cat` joins two files without a line end between them.
@@ -30,65 +40,73 @@ impl Certificate {
         if text.contains("BEGIN ENCRYPTED") || text.contains("4,ENCRYPTED") {
             return Err("has a key with a passphrase".into());
         }
-        // The errors of the PEM reader may quote the key.
+
+        // Discard the PEM reader's errors, because they may quote the key.
         let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
         let mut chain = chain.map_err(|_| "is damaged PEM")?;
         if chain.is_empty() {
             return Err("has no certificate in PEM".into());
         }
         let key = PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|_| "has no private key")?;
-        let signer = default_provider().key_provider.load_private_key(key.clone_key());
-        let signer =
-            signer.map_err(|_| "has a key that is none of RSA with 2048 to 4096 bits, P-256, P-384 and Ed25519")?;
-        let has_key = |der: &CertificateDer<'static>| {
-            CertifiedKey::new(vec![der.clone()], signer.clone())
-                .keys_match()
-                .is_ok()
-        };
-        let leaf = chain
-            .iter()
-            .position(has_key)
-            .ok_or("has no X.509 v3 certificate for its key")?;
-        chain[..=leaf].rotate_right(1);
+        move_leaf_to_front(&mut chain, &key)?;
 
         let (_, leaf) = X509Certificate::from_der(&chain[0]).map_err(|_| "has a damaged certificate")?;
-        let names = names_of(&leaf);
-        if !names.iter().any(|pattern| covers(pattern, name)) {
+        let names = dns_names(&leaf);
+        if !names.iter().any(|pattern| matches_name(pattern, name)) {
             return Err(format!(
                 "has a certificate for [{:.300}], not for {name}",
                 names.join(", ")
             ));
         }
-        let pem = write(&chain, &key);
-        if pem.len() > MAX_PEM {
-            return Err(format!("has more than {MAX_PEM} bytes of certificates"));
+
+        let pem = encode_pem(&chain, &key);
+        if pem.len() > MAX_PEM_BYTES {
+            return Err(format!("has more than {MAX_PEM_BYTES} bytes of certificates"));
         }
+
         let validity = leaf.validity();
-        let [issued_at, expires_at] =
-            [validity.not_before, validity.not_after].map(|at| u64::try_from(at.timestamp()).unwrap_or(0));
         Ok(Certificate {
             pem,
-            issued_at,
-            expires_at,
+            issued_at: u64::try_from(validity.not_before.timestamp()).unwrap_or(0),
+            expires_at: u64::try_from(validity.not_after.timestamp()).unwrap_or(0),
         })
     }
 
-    pub(crate) fn life(&self) -> u64 {
+    pub(crate) fn lifetime(&self) -> u64 {
         self.expires_at.saturating_sub(self.issued_at)
     }
 
-    /// After two thirds of its life.
+    /// Returns when to renew the certificate: after two thirds of its lifetime.
     pub(crate) fn renewal_at(&self) -> u64 {
-        self.expires_at - self.life() / 3
+        self.expires_at - self.lifetime() / 3
     }
 
-    /// For its last sixth, and 14 days at most. The alert in `dist/monitoring` has the same rule.
+    /// Whether at most a sixth of the lifetime and at most 14 days remain. The alert in `dist/monitoring` agrees.
     pub(crate) fn is_near_expiry(&self, now: u64) -> bool {
-        now + (self.life() / 6).min(14 * 86_400) >= self.expires_at
+        now + (self.lifetime() / 6).min(MAX_EXPIRY_WARNING_SECS) >= self.expires_at
     }
 }
 
-fn names_of(leaf: &X509Certificate<'_>) -> Vec<String> {
+/// Moves the certificate that belongs to `key` to the front, and keeps the order of the others.
+fn move_leaf_to_front(chain: &mut [CertificateDer<'static>], key: &PrivateKeyDer<'_>) -> Result<(), &'static str> {
+    let signer = default_provider()
+        .key_provider
+        .load_private_key(key.clone_key())
+        .map_err(|_| "has a key that is none of RSA with 2048 to 4096 bits, P-256, P-384 and Ed25519")?;
+    let leaf_index = chain
+        .iter()
+        .position(|der| {
+            CertifiedKey::new(vec![der.clone()], signer.clone())
+                .keys_match()
+                .is_ok()
+        })
+        .ok_or("has no X.509 v3 certificate for its key")?;
+
+    chain[..=leaf_index].rotate_right(1);
+    Ok(())
+}
+
+fn dns_names(leaf: &X509Certificate<'_>) -> Vec<String> {
     let extension = leaf.subject_alternative_name().ok().flatten();
     let names = extension.iter().flat_map(|extension| &extension.value.general_names);
     names
@@ -99,19 +117,20 @@ fn names_of(leaf: &X509Certificate<'_>) -> Vec<String> {
         .collect()
 }
 
-/// A wildcard stands for one label (RFC 9525 6.3).
-fn covers(pattern: &str, name: &str) -> bool {
+/// Whether a certificate for `pattern` is valid for `name`. A wildcard stands for one label (RFC 9525 6.3).
+fn matches_name(pattern: &str, name: &str) -> bool {
     pattern == name
         || name
             .split_once('.')
             .is_some_and(|(_, parent)| pattern.strip_prefix("*.") == Some(parent))
 }
 
-fn write(chain: &[CertificateDer<'_>], key: &PrivateKeyDer<'_>) -> String {
-    let block = |kind: &str, der: &[u8]| {
-        let lines = Vec::from_iter(der.chunks(48).map(|line| BASE64_STANDARD.encode(line)));
-        format!("-----BEGIN {kind}-----\n{}\n-----END {kind}-----\n", lines.join("\n"))
-    };
+fn pem_block(kind: &str, der: &[u8]) -> String {
+    let lines = Vec::from_iter(der.chunks(PEM_LINE_BYTES).map(|line| BASE64_STANDARD.encode(line)));
+    format!("-----BEGIN {kind}-----\n{}\n-----END {kind}-----\n", lines.join("\n"))
+}
+
+fn encode_pem(chain: &[CertificateDer<'_>], key: &PrivateKeyDer<'_>) -> String {
     let kind = match key {
         PrivateKeyDer::Pkcs1(_) => "RSA PRIVATE KEY",
         PrivateKeyDer::Sec1(_) => "EC PRIVATE KEY",
@@ -119,7 +138,7 @@ fn write(chain: &[CertificateDer<'_>], key: &PrivateKeyDer<'_>) -> String {
     };
     chain
         .iter()
-        .map(|der| block("CERTIFICATE", der))
-        .chain([block(kind, key.secret_der())])
+        .map(|der| pem_block("CERTIFICATE", der))
+        .chain([pem_block(kind, key.secret_der())])
         .collect()
 }

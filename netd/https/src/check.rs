@@ -1,4 +1,7 @@
-//! Refuses changes after which a route could not be served.
+//! Validates a new or changed service, and refuses it if one of its HTTPS routes could not be served.
+//!
+//! A *route* leads from a public host name to a port of a service. The leader runs these checks against the
+//! [`Intent`], the cluster's desired state, before it stores the change.
 
 use model::{
     ApiError, Code, Intent, Name, PortRange, ServiceSpec,
@@ -9,99 +12,107 @@ use model::{
 use crate::{
     Secrets,
     proxy::{self, MARK, MAX_NETWORKS},
-    routes::{own_certificate, show_time},
+    routes::{format_time, read_user_certificate},
 };
 
-/// In a cluster. Their certificates must fit into the files of one task.
+/// The limit for a whole cluster. The certificates of all routes must fit into the files of one proxy task.
 const MAX_ROUTES: usize = 250;
 
 fn invalid(message: String, hint: impl Into<String>) -> Result<(), ApiError> {
     Err(ApiError::new(Code::Invalid, message, hint))
 }
 
-/// Only these are checked, so that an expired certificate blocks no other change.
+/// Returns the routes that `spec` adds or changes. Only these are checked, so that an expired certificate
+/// blocks no other change.
 fn new_routes<'a>(intent: &Intent, service: &Name, spec: &'a ServiceSpec) -> Vec<(&'a String, &'a HttpsRoute)> {
-    let had = |name: &str| intent.services.get(service)?.spec.fields.https.get(name);
+    let stored_route = |name: &str| intent.services.get(service)?.spec.fields.https.get(name);
     spec.fields
         .https
         .iter()
-        .filter(|(name, route)| had(name) != Some(route))
+        .filter(|(name, route)| stored_route(name) != Some(route))
         .collect()
 }
 
 /// Checks a new or changed service against the others and the settings.
 pub fn service(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
     if name.as_str() == PROXY {
-        return change_of_proxy(intent, spec);
+        return check_proxy_change(intent, spec);
     }
     if spec.fields.https.is_empty() {
         return Ok(());
     }
+
     let others = intent.services.iter().filter(|(other, _)| *other != name);
-    let all = Vec::from_iter(
+    let services = Vec::from_iter(
         others
             .map(|(other, service)| (other, &service.spec))
             .chain([(name, spec)]),
     );
-    let count: usize = all.iter().map(|(_, spec)| spec.fields.https.len()).sum();
+    let count: usize = services.iter().map(|(_, spec)| spec.fields.https.len()).sum();
     if count > MAX_ROUTES {
         return invalid(
             format!("the cluster would have {count} names for HTTPS, more than {MAX_ROUTES}"),
             "use a wildcard with a certificate of your own",
         );
     }
+
     for (host, route) in new_routes(intent, name, spec) {
         check_route(intent, host, route)?;
-        if let Some((other, holder)) = all
-            .iter()
-            .find(|(other, spec)| *other != name && spec.fields.https.contains_key(host))
-        {
-            let hint = match model::https::labelled(holder) {
-                Ok(labelled) if labelled.contains_key(host) => {
-                    format!("first take it out of the label netd.https of {other}")
-                }
-                _ => format!("netctl service unpublish {other} https://{host}"),
-            };
-            return Err(ApiError::new(
-                Code::Conflict,
-                format!("https://{host} leads to the service {other}"),
-                hint,
-            )
-            .because("in_use")
-            .about("service", other));
-        }
+        check_host_is_free(&services, name, host)?;
     }
+
     if spec.job.is_some() {
         return invalid(
             format!("{name} is a job, whose tasks end"),
             "give the name to a lasting service",
         );
     }
-    let has_overlay = spec.networks.is_empty() || !proxy::ways_to(intent, spec).is_empty();
+    let has_overlay = spec.networks.is_empty() || !proxy::overlay_networks(intent, spec).is_empty();
     if spec.run().host_network || spec.fields.joins.network.is_some() || !has_overlay {
         return invalid(
             format!("the proxy cannot reach {name}, which has no address of its own on an overlay network"),
             "give the name to a service that has one",
         );
     }
-    if proxy::networks(intent, all.iter().map(|(_, spec)| *spec)).len() > MAX_NETWORKS {
+
+    if proxy::networks(intent, services.iter().map(|(_, spec)| *spec)).len() > MAX_NETWORKS {
         return invalid(
             format!("the proxy would have to join more than {MAX_NETWORKS} networks"),
             format!("put {name} on the network {PROXY} too"),
         );
     }
     if proxy::find(intent).is_none() {
-        room_for_proxy(&all)?;
+        check_room_for_proxy(&services)?;
     }
     Ok(())
 }
 
+/// Fails if a service other than `claimant` has a route for `host`.
+fn check_host_is_free(services: &[(&Name, &ServiceSpec)], claimant: &Name, host: &str) -> Result<(), ApiError> {
+    let conflict = services
+        .iter()
+        .find(|(name, spec)| *name != claimant && spec.fields.https.contains_key(host));
+    let Some((owner, spec)) = conflict else {
+        return Ok(());
+    };
+
+    let hint = match model::https::labelled(spec) {
+        Ok(labelled) if labelled.contains_key(host) => format!("first take it out of the label netd.https of {owner}"),
+        _ => format!("netctl service unpublish {owner} https://{host}"),
+    };
+    let message = format!("https://{host} leads to the service {owner}");
+    Err(ApiError::new(Code::Conflict, message, hint)
+        .because("in_use")
+        .about("service", owner))
+}
+
+/// Checks that a route is well-formed, and that it has a certificate or netd can order one.
 fn check_route(intent: &Intent, name: &str, route: &HttpsRoute) -> Result<(), ApiError> {
-    let plain = parse_name(name)?;
-    if plain != name || route.port == 0 {
+    let normalized = parse_name(name)?;
+    if normalized != name || route.port == 0 {
         invalid(
             format!("{name:?} with port {} is not a route", route.port),
-            format!("write {plain}, and a port from 1"),
+            format!("write {normalized}, and a port from 1"),
         )
     } else if route.certificate.is_some() {
         Ok(())
@@ -120,9 +131,10 @@ fn check_route(intent: &Intent, name: &str, route: &HttpsRoute) -> Result<(), Ap
     }
 }
 
-fn room_for_proxy(all: &[(&Name, &ServiceSpec)]) -> Result<(), ApiError> {
+/// Checks that the proxy can be created: no service may have its name or publish one of its ports.
+fn check_room_for_proxy(services: &[(&Name, &ServiceSpec)]) -> Result<(), ApiError> {
     let ports = proxy::first_spec()?.publish;
-    for (name, spec) in all {
+    for (name, spec) in services {
         if name.as_str() == PROXY {
             return Err(ApiError::new(
                 Code::Conflict,
@@ -130,10 +142,11 @@ fn room_for_proxy(all: &[(&Name, &ServiceSpec)]) -> Result<(), ApiError> {
                 "create that service under another name",
             ));
         }
-        let held = PortList::of(spec);
+
+        let published = PortList::of(spec);
         if let Some(port) = ports
             .iter()
-            .find(|port| held.places().any(|place| place.clashes(&PortRange::of(port))))
+            .find(|port| published.places().any(|place| place.clashes(&PortRange::of(port))))
         {
             let port = port.published;
             let message = format!("HTTPS needs port {port}, which the service {name} publishes");
@@ -149,18 +162,17 @@ fn room_for_proxy(all: &[(&Name, &ServiceSpec)]) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// The leader would undo such a change at once.
-fn change_of_proxy(intent: &Intent, spec: &ServiceSpec) -> Result<(), ApiError> {
-    let owned = |spec: &ServiceSpec| {
-        let run = spec.run();
-        (
-            spec.networks.clone(),
-            spec.placement.constraints.clone(),
-            spec.annotations.get(MARK).cloned(),
-            run.secrets.clone(),
-        )
-    };
-    if spec.fields.https.is_empty() && proxy::find(intent).is_none_or(|proxy| owned(&proxy.spec) == owned(spec)) {
+/// Whether two specifications of the proxy agree in the fields that the leader sets.
+fn same_managed_fields(old: &ServiceSpec, new: &ServiceSpec) -> bool {
+    old.networks == new.networks
+        && old.placement.constraints == new.placement.constraints
+        && old.annotations.get(MARK) == new.annotations.get(MARK)
+        && old.run().secrets == new.run().secrets
+}
+
+/// Refuses a change to the proxy's own service that the leader would undo at once.
+fn check_proxy_change(intent: &Intent, spec: &ServiceSpec) -> Result<(), ApiError> {
+    if spec.fields.https.is_empty() && proxy::find(intent).is_none_or(|proxy| same_managed_fields(&proxy.spec, spec)) {
         return Ok(());
     }
     invalid(
@@ -179,12 +191,12 @@ pub fn certificates(
 ) -> Result<(), ApiError> {
     for (name, route) in new_routes(intent, service, spec) {
         let Some(secret) = &route.certificate else { continue };
-        let why = match own_certificate(secrets, secret, name) {
-            Ok(own) if (own.issued_at..own.expires_at).contains(&now) => continue,
-            Ok(own) => format!(
+        let why = match read_user_certificate(secrets, secret, name) {
+            Ok(certificate) if (certificate.issued_at..certificate.expires_at).contains(&now) => continue,
+            Ok(certificate) => format!(
                 "the certificate in the secret {secret} is valid from {} to {}",
-                show_time(own.issued_at),
-                show_time(own.expires_at)
+                format_time(certificate.issued_at),
+                format_time(certificate.expires_at)
             ),
             Err(why) => why,
         };

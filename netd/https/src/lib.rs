@@ -1,6 +1,13 @@
-//! Routes of HTTPS. A stock Caddy serves them, and the leader orders their certificates (docs/design/https.md).
+//! Publishes services under public host names, with HTTPS (docs/design/https.md).
 //!
-//! Only [`acme`] does input and output. The leader's loop is `https` in `netd-leader`.
+//! A *route* leads from a host name to a port of a service. An unmodified Caddy, the *proxy*, serves all routes,
+//! and the cluster's leader orders their certificates.
+//!
+//! - [`check`] validates a service's routes, and [`Routes`] collects those of the cluster.
+//! - [`proxy`] defines the proxy's service, and [`Bundle`] packs its configuration and certificates.
+//! - [`OrderRecord`] schedules the orders for a name, and [`acme`] places them with the CA.
+//!
+//! Only [`acme`] does I/O. The loop that drives all this is `https` in `netd-leader`.
 
 pub mod acme;
 mod bundle;

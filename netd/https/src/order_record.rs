@@ -1,31 +1,46 @@
-//! What the managers remember of a name's orders, and when the next one is due. Times are in seconds since 1970.
+//! Records the attempts to get a certificate for one host name, and schedules the next one.
+//!
+//! The leader calls [`OrderRecord::begin`] and [`OrderRecord::end`] around each attempt, and replicates the
+//! record to all managers. So a new leader resumes an interrupted attempt, and elections cannot exhaust the
+//! CA's rate limits. Times are in seconds since 1970.
+
+use std::time::Duration;
 
 use model::{fields::ClusterFields, https::DEFAULT_DIRECTORY};
+use netd_util::exponential_delay;
 use serde::{Deserialize, Serialize};
 
 use crate::Certificate;
 
-/// The pause after a first failure. It grows fourfold, so an hour has four attempts; Let's Encrypt allows five.
-const FIRST_PAUSE: u64 = 60;
-/// Let's Encrypt forgives a failure every 12 minutes.
-const SUSTAINED_PAUSE: u64 = 15 * 60;
-const LONGEST_PAUSE: u64 = 6 * 3600;
-/// So many leaders in a row may take up one attempt without a pause.
+/// The delay after a first failure.
+const FIRST_RETRY_DELAY: Duration = Duration::from_secs(60);
+/// With this growth of the delay, the first hour has four attempts. Let's Encrypt allows five.
+const RETRY_FACTOR: u32 = 4;
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(6 * 3600);
+/// A delay that is safe for any number of attempts: Let's Encrypt forgives one failure every 12 minutes.
+const SUSTAINABLE_RETRY_DELAY: Duration = Duration::from_secs(15 * 60);
+/// A longer `Retry-After` from the CA is cut to this.
+const MAX_RETRY_AFTER_SECS: u64 = 8 * 86_400;
+const MIN_SECS_AFTER_SUCCESS: u64 = 5;
+/// From this attempt on, a failure discards the order. One that the CA never finishes must not block the name.
+const DISCARD_ORDER_AT_ATTEMPT: u32 = 3;
+/// How many leaders in a row may work on one attempt without a delay.
 const MAX_LEADERS: u32 = 4;
 
 /// The settings that choose the CA, and the account there.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Authority {
+    /// The URL of the CA's ACME directory.
     pub directory: String,
     pub email: String,
-    /// PEM; `None`: the host's.
+    /// The roots to trust for the connection to the CA, in PEM. `None` means the host's roots.
     pub roots: Option<String>,
-    /// Of the account's key.
+    /// The thumbprint of the account's key.
     pub thumbprint: String,
 }
 
 impl Authority {
-    /// `None` until the user has accepted the CA's terms, by setting `acme-email`.
+    /// Reads the cluster's settings. Returns `None` until the user accepts the CA's terms by setting `acme-email`.
     pub fn of(fields: &ClusterFields, thumbprint: &str) -> Option<Authority> {
         Some(Authority {
             email: fields.acme_email.clone()?,
@@ -50,21 +65,21 @@ impl Authority {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenOrder {
     pub url: String,
-    /// PEM.
+    /// The private key of the future certificate, in PEM.
     pub key: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OrderFailure {
-    /// With its hint.
+    /// The message for the user, including its hint.
     pub why: String,
-    /// Whether the order is lost, and not just out of reach.
+    /// Whether the CA has rejected the order for good. Otherwise a later attempt can resume it.
     pub is_final: bool,
     /// The CA's `Retry-After`, in seconds.
     pub pause: u64,
 }
 
-/// Stored as JSON in a secret of the managers, since it holds keys.
+/// The state of one name's orders. The managers store it as JSON among their secrets, since it holds keys.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct OrderRecord {
@@ -73,24 +88,25 @@ pub struct OrderRecord {
     /// The directory and the account that `pem` is from.
     issuer: String,
     pub order: Option<OpenOrder>,
-    /// Of the last attempt's [`Authority`].
+    /// The checksum of the last attempt's [`Authority`].
     settings: [u8; 8],
     began_at: u64,
     /// Attempts since the last success.
     attempts: u32,
-    /// The leaders that have worked on the last attempt; 0: it has ended.
+    /// How many leaders have worked on the current attempt, or 0 if it has ended.
     leaders: u32,
-    /// netd's own pause ends then.
+    /// When netd's own backoff ends.
     next_at: u64,
-    /// The pause that the CA has demanded ends then.
+    /// When the CA's `Retry-After` ends.
     allowed_at: u64,
     failure: Option<String>,
 }
 
 impl OrderRecord {
-    /// The name follows.
+    /// The prefix of the secret's name. The host name follows it.
     pub const SECRET: &str = "https.name.";
 
+    /// Parses a stored record. An unreadable one counts as empty.
     pub fn decode(json: &[u8]) -> OrderRecord {
         serde_json::from_slice(json).unwrap_or_default()
     }
@@ -103,14 +119,22 @@ impl OrderRecord {
         Certificate::parse(self.pem.as_ref()?.as_bytes(), name).ok()
     }
 
-    /// New settings may have mended the cause of a failure, so they end the pause.
+    /// Whether an attempt has begun but not ended, and one more leader may take it over at once.
+    fn is_resumable(&self) -> bool {
+        (1..MAX_LEADERS).contains(&self.leaders)
+    }
+
+    /// Returns when the next attempt should begin. 0 means at once.
     pub(crate) fn due_at(&self, authority: &Authority, certificate: Option<&Certificate>) -> u64 {
-        let needed_at = certificate
-            .filter(|_| self.issuer == authority.account())
-            .map_or(0, Certificate::renewal_at);
+        let needed_at = match certificate {
+            Some(certificate) if self.issuer == authority.account() => certificate.renewal_at(),
+            _ => 0,
+        };
+
         let allowed_at = if self.settings != authority.checksum() {
+            // New settings may have fixed the cause of a failure, so they end the backoff.
             0
-        } else if (1..MAX_LEADERS).contains(&self.leaders) {
+        } else if self.is_resumable() {
             self.began_at
         } else {
             self.next_at.max(self.allowed_at)
@@ -120,12 +144,14 @@ impl OrderRecord {
 
     /// Why the last attempt with these settings has failed.
     pub(crate) fn failure(&self, authority: &Authority) -> Option<&str> {
-        self.failure
-            .as_deref()
-            .filter(|_| self.settings == authority.checksum())
+        let failure = self.failure.as_deref()?;
+        if self.settings != authority.checksum() {
+            return None;
+        }
+        Some(failure)
     }
 
-    /// The log must have the result before the CA hears of the attempt.
+    /// Starts an attempt, or takes over an interrupted one. Store the record before contacting the CA.
     pub fn begin(&mut self, authority: &Authority, now: u64) {
         if self.settings != authority.checksum() {
             *self = OrderRecord {
@@ -135,47 +161,55 @@ impl OrderRecord {
                 ..OrderRecord::default()
             };
         }
-        if (1..MAX_LEADERS).contains(&self.leaders) {
+
+        if self.is_resumable() {
             self.leaders += 1;
             return;
         }
-        let pause = FIRST_PAUSE.saturating_mul(4u64.saturating_pow(self.attempts));
-        self.next_at = now + pause.min(LONGEST_PAUSE);
+
+        let delay = exponential_delay(FIRST_RETRY_DELAY, RETRY_FACTOR, MAX_RETRY_DELAY, self.attempts);
+        self.next_at = now + delay.as_secs();
         self.attempts = self.attempts.saturating_add(1);
-        (self.began_at, self.leaders, self.failure) = (now, 1, None);
+        self.began_at = now;
+        self.leaders = 1;
+        self.failure = None;
     }
 
+    /// Records the result of the current attempt.
     pub fn end(&mut self, authority: &Authority, result: Result<Certificate, OrderFailure>, now: u64) {
         self.leaders = 0;
         match result {
             Ok(certificate) => {
-                // With a wrong clock, the new certificate may seem due at once.
-                self.next_at = now + (certificate.life() / 3).max(5);
-                (self.pem, self.issuer) = (Some(certificate.pem), authority.account());
-                (self.order, self.attempts) = (None, 0);
+                // With a wrong clock, the new certificate may seem due at once. This delay prevents a loop.
+                self.next_at = now + (certificate.lifetime() / 3).max(MIN_SECS_AFTER_SUCCESS);
+                self.pem = Some(certificate.pem);
+                self.issuer = authority.account();
+                self.order = None;
+                self.attempts = 0;
             }
             Err(failure) => {
-                // An order that the CA never finishes must not block the name.
-                self.order.take_if(|_| failure.is_final || self.attempts > 2);
-                self.allowed_at = now + failure.pause.min(8 * 86_400);
+                if failure.is_final || self.attempts >= DISCARD_ORDER_AT_ATTEMPT {
+                    self.order = None;
+                }
+                self.allowed_at = now + failure.pause.min(MAX_RETRY_AFTER_SECS);
                 self.failure = Some(failure.why);
             }
         }
     }
 
-    /// Shortens netd's pause after a failure to the least one, at the user's request.
+    /// Shortens the backoff as far as the CA's rate limits allow, at the user's request.
     pub fn hurry(&mut self) {
-        let pause = match self.attempts {
+        let delay = match self.attempts {
             0 => return,
-            1..=3 => FIRST_PAUSE,
-            _ => SUSTAINED_PAUSE,
+            1..=3 => FIRST_RETRY_DELAY,
+            _ => SUSTAINABLE_RETRY_DELAY,
         };
-        self.next_at = self.next_at.min(self.began_at + pause);
+        self.next_at = self.next_at.min(self.began_at + delay.as_secs());
     }
 
-    /// When the record of a name without a route is of no more use.
+    /// Returns when the record can be deleted, if no route uses its name.
     pub fn obsolete_at(&self, name: &str) -> u64 {
         let expires_at = self.certificate(name).map_or(0, |certificate| certificate.expires_at);
-        expires_at.max(self.next_at.max(self.allowed_at) + LONGEST_PAUSE)
+        expires_at.max(self.next_at.max(self.allowed_at) + MAX_RETRY_DELAY.as_secs())
     }
 }

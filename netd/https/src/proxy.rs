@@ -1,4 +1,7 @@
-//! The service `netd-proxy`.
+//! Defines `netd-proxy`, the service that runs Caddy for all HTTPS routes.
+//!
+//! The leader creates it, and keeps its specification equal to [`wanted`]. The proxy must share a network with
+//! each *routed* service, which is one that has a public host name.
 
 use std::collections::BTreeMap;
 
@@ -10,25 +13,26 @@ use model::{
 };
 use serde_json::json;
 
-/// Marks the service, the network and the secret as netd's. On the service it holds the image as the setting names it.
+/// The annotation that marks the proxy's service, network and secret as netd's own. On the service, its value
+/// is the configured image, so that a change of that setting can be detected.
 pub const MARK: &str = "netd.proxy";
-/// The secret of each task. A manager delivers a [`crate::Bundle`] in its place.
+/// The path of each task's secret. A manager delivers a [`crate::Bundle`] as its content.
 pub const BUNDLE: &str = "/run/secrets/netd-proxy";
 /// A tmpfs with the unpacked bundle.
-pub(crate) const FOLDER: &str = "/run/proxy";
-/// No DNS name has an underscore, so no certificate has this name.
-pub(crate) const CONFIG: &str = "_caddy.json";
+pub(crate) const RUN_DIR: &str = "/run/proxy";
+/// The file name of Caddy's configuration. No DNS name has an underscore, so no certificate's file collides.
+pub(crate) const CONFIG_FILE: &str = "_caddy.json";
 pub(crate) const HTTP_PORT: u16 = 8080;
 pub(crate) const HTTPS_PORT: u16 = 8443;
-/// The limit of every service.
+/// The most networks that any service can join.
 pub(crate) const MAX_NETWORKS: usize = 16;
-const NOBODY: u32 = 65534;
+const NOBODY_ID: u32 = 65534;
 
 pub fn name() -> Name {
     PROXY.parse().expect("a valid name")
 }
 
-/// `None` also if a user's own service has the name.
+/// Returns the proxy's service. A user's own service of the same name does not count.
 pub fn find(intent: &Intent) -> Option<&Service> {
     intent
         .services
@@ -36,56 +40,68 @@ pub fn find(intent: &Intent) -> Option<&Service> {
         .filter(|service| service.spec.annotations.contains_key(MARK))
 }
 
-/// Unpacks the bundle, and calls `caddy VERB`. A handshake never reads half a file, since `mv` renames.
+/// Returns the command that unpacks the bundle, deletes stale files, and runs `caddy VERB`.
+///
+/// It unpacks into a temporary directory (`.$$`) and renames, so that a handshake never reads half a file.
 pub fn command(verb: &str) -> Vec<String> {
     let script = format!(
-        "cd {FOLDER}; mkdir .$$; tar -xf {BUNDLE} -C .$$; for old in *; do [ -e \".$$/$old\" ] || rm -f $old; done; \
-         mv -f .$$/* .; rmdir .$$; exec caddy {verb} --config {CONFIG}"
+        "cd {RUN_DIR}; mkdir .$$; tar -xf {BUNDLE} -C .$$; for old in *; do [ -e \".$$/$old\" ] || rm -f $old; done; \
+         mv -f .$$/* .; rmdir .$$; exec caddy {verb} --config {CONFIG_FILE}"
     );
     vec!["sh".into(), "-ec".into(), script]
 }
 
 /// The networks on which the proxy could reach a service.
-pub(crate) fn ways_to<'a>(intent: &Intent, spec: &'a ServiceSpec) -> Vec<&'a Name> {
+pub(crate) fn overlay_networks<'a>(intent: &Intent, spec: &'a ServiceSpec) -> Vec<&'a Name> {
     spec.networks
         .iter()
         .filter(|name| intent.fields.network(name).docker_network.is_none())
         .collect()
 }
 
-/// Its own network, and one of each routed service. It keeps those that it has, since a change replaces its tasks.
+/// Chooses the proxy's networks: its own, and at least one of each routed service.
 pub(crate) fn networks<'a>(intent: &Intent, specs: impl Iterator<Item = &'a ServiceSpec>) -> Vec<Name> {
     let routed = specs.filter(|spec| !spec.fields.https.is_empty());
-    let mut unreached = Vec::from_iter(routed.map(|spec| ways_to(intent, spec)));
-    let had = find(intent).map_or(&[][..], |proxy| &proxy.spec.networks);
+    let mut unreached = Vec::from_iter(routed.map(|spec| overlay_networks(intent, spec)));
     let mut chosen = vec![name()];
-    let kept = had
-        .iter()
-        .filter(|had| had.as_str() != PROXY && unreached.iter().any(|ways| ways.contains(had)));
-    chosen.extend(kept.cloned());
-    loop {
-        unreached.retain(|ways| !ways.iter().any(|way| chosen.contains(way)));
-        let mut users = BTreeMap::<&Name, usize>::new();
-        for way in unreached.iter().flatten() {
-            *users.entry(way).or_default() += 1;
+
+    // Keep the current networks that are still of use, since a change replaces the proxy's tasks.
+    if let Some(proxy) = find(intent) {
+        for network in &proxy.spec.networks {
+            if network.as_str() != PROXY && unreached.iter().any(|options| options.contains(&network)) {
+                chosen.push(network.clone());
+            }
         }
-        // A network without a way out usually has the databases.
-        let is_open = |name: &Name| intent.networks.get(name).is_none_or(|network| !network.internal);
-        match users.into_iter().max_by_key(|(name, users)| (is_open(name), *users)) {
+    }
+
+    // Greedy set cover: add the network that reaches the most remaining services.
+    loop {
+        unreached.retain(|options| !options.iter().any(|network| chosen.contains(network)));
+        let mut users = BTreeMap::<&Name, usize>::new();
+        for network in unreached.iter().flatten() {
+            *users.entry(network).or_default() += 1;
+        }
+
+        // Internal networks are the last choice, because they usually hold the databases.
+        let has_egress = |name: &Name| intent.networks.get(name).is_none_or(|network| !network.internal);
+        match users.into_iter().max_by_key(|(name, users)| (has_egress(name), *users)) {
             Some((best, _)) => chosen.push(best.clone()),
             None => return chosen,
         }
     }
 }
 
-/// The proxy as the routes and settings need it. Fields that a user has changed, such as limits, stay.
+/// Returns the specification that the routes and settings call for. A user's changes, such as limits, are kept.
 pub fn wanted(intent: &Intent) -> Result<ServiceSpec, ApiError> {
     let mut spec = find(intent).map_or_else(first_spec, |proxy| Ok(proxy.spec.clone()))?;
     let settings = &intent.fields.cluster;
+
     let image = settings.https_image.as_deref().unwrap_or(DEFAULT_IMAGE);
-    if spec.annotations.insert(MARK.into(), image.into()).as_deref() != Some(image) {
+    let previous_image = spec.annotations.insert(MARK.into(), image.into());
+    if previous_image.as_deref() != Some(image) {
         spec.run_mut().image = Some(image.into());
     }
+
     spec.placement.constraints = settings
         .https_constraints
         .clone()
@@ -95,7 +111,9 @@ pub fn wanted(intent: &Intent) -> Result<ServiceSpec, ApiError> {
     Ok(spec)
 }
 
-/// A task on a manager without Docker would never start, and so hold up each update.
+/// Places the proxy on the managers that have Docker, or on all managers if none has.
+///
+/// A task on a manager without Docker would never start, and so block each update.
 fn default_constraints(intent: &Intent) -> Vec<String> {
     let managers = intent
         .nodes
@@ -108,20 +126,22 @@ fn default_constraints(intent: &Intent) -> Vec<String> {
             .annotations
             .contains_key(EngineDescription::ANNOTATION)
     };
-    let (with, without): (Vec<_>, Vec<_>) = managers.partition(has_docker);
-    let excluded = without
-        .iter()
-        .filter(|_| !with.is_empty())
-        .map(|id| format!("node.id!={id}"));
-    [DEFAULT_CONSTRAINT.to_owned()].into_iter().chain(excluded).collect()
+    let (with_docker, without_docker): (Vec<_>, Vec<_>) = managers.partition(has_docker);
+
+    let mut constraints = vec![DEFAULT_CONSTRAINT.to_owned()];
+    if !with_docker.is_empty() {
+        constraints.extend(without_docker.iter().map(|id| format!("node.id!={id}")));
+    }
+    constraints
 }
 
-/// The specifications that its tasks run, the newest first.
+/// Returns the specifications that a service's tasks run, the newest first. There are several during an update.
 pub(crate) fn running_specs(service: &Service) -> impl Iterator<Item = &ServiceSpec> {
     let pending = service.rollout.iter().flat_map(|rollout| &rollout.pending);
     [&service.spec].into_iter().chain(pending.map(|pending| &*pending.spec))
 }
 
+/// Returns the specification of a new proxy, without its image, networks and constraints.
 pub fn first_spec() -> Result<ServiceSpec, ApiError> {
     // A failed update pauses beside the old tasks. After a rollback the leader would only try again.
     let update = json!({"order": "start-first", "parallelism": 0, "monitor_ms": 1500});
@@ -135,16 +155,16 @@ pub fn first_spec() -> Result<ServiceSpec, ApiError> {
             {"published": 80, "target": HTTP_PORT, "proto": "tcp"},
             {"published": 443, "target": HTTPS_PORT, "proto": "tcp"},
         ],
-        "env": {"XDG_CONFIG_HOME": format!("{FOLDER}/.config"), "XDG_DATA_HOME": format!("{FOLDER}/.data")},
+        "env": {"XDG_CONFIG_HOME": format!("{RUN_DIR}/.config"), "XDG_DATA_HOME": format!("{RUN_DIR}/.data")},
         "run": {
             "entrypoint": command("run"),
-            "user": format!("{NOBODY}:{NOBODY}"),
+            "user": format!("{NOBODY_ID}:{NOBODY_ID}"),
             "read_only": true,
             "cap_drop": ["ALL"],
             // The program of the official image has it as a file capability, and does not start without it.
             "cap_add": ["CAP_NET_BIND_SERVICE"],
-            "mounts": [{"type": "tmpfs", "target": FOLDER, "mode": 0o1777}],
-            "secrets": [{"source": PROXY, "uid": NOBODY, "mode": 0o400}],
+            "mounts": [{"type": "tmpfs", "target": RUN_DIR, "mode": 0o1777}],
+            "secrets": [{"source": PROXY, "uid": NOBODY_ID, "mode": 0o400}],
         },
     });
     serde_json::from_value(spec).map_err(|e| ApiError::internal("the specification of the proxy", e))

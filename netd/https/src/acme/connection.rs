@@ -1,4 +1,6 @@
-//! HTTPS for instant-acme. Its own client takes roots only from a file, has no time limit, and hides `Retry-After`.
+//! The HTTPS client through which instant-acme talks to the CA.
+//!
+//! The library's own client takes roots only from a file, has no timeout, and hides `Retry-After`.
 
 use std::{
     pin::Pin,
@@ -25,27 +27,27 @@ use tokio_rustls::TlsConnector;
 
 use crate::Authority;
 
-/// For one request.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// For one of the CA's addresses. Hosts often have a route for IPv6 that leads nowhere.
-const CONNECTING: Duration = Duration::from_secs(5);
-/// In bytes.
-const MAX_ANSWER: usize = 256 << 10;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeout for each of the CA's addresses. Hosts often have an IPv6 route that leads nowhere.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_RESPONSE_BYTES: usize = 256 << 10;
 
+/// Opens a new connection for each request. Clones share the recorded `Retry-After`.
 #[derive(Clone)]
 pub(super) struct Connector {
     tls: TlsConnector,
-    pause: Arc<AtomicU64>,
+    retry_after_secs: Arc<AtomicU64>,
 }
 
 impl Connector {
     pub(super) fn new(authority: &Authority) -> Result<Connector, String> {
-        // The library would panic.
+        // instant-acme would panic on a malformed URL.
         authority
             .directory
             .parse::<Uri>()
             .map_err(|e| format!("acme-directory is no URL: {e}"))?;
-        let (certificates, none) = match &authority.roots {
+
+        let (certificates, error_if_empty) = match &authority.roots {
             Some(pem) => (
                 CertificateDer::pem_slice_iter(pem.as_bytes())
                     .map_while(Result::ok)
@@ -60,8 +62,9 @@ impl Connector {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(certificates);
         if roots.is_empty() {
-            return Err(none.into());
+            return Err(error_if_empty.into());
         }
+
         let config = ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
             .with_safe_default_protocol_versions()
             .map_err(|e| e.to_string())?
@@ -69,21 +72,20 @@ impl Connector {
             .with_no_client_auth();
         Ok(Connector {
             tls: Arc::new(config).into(),
-            pause: Arc::default(),
+            retry_after_secs: Arc::default(),
         })
     }
 
-    /// The `Retry-After` of the last refusal, in seconds.
-    pub(super) fn demanded_pause(&self) -> u64 {
-        self.pause.load(Ordering::Relaxed)
+    /// Returns the latest `Retry-After` of an error response, or 0 if there was none.
+    pub(super) fn retry_after_secs(&self) -> u64 {
+        self.retry_after_secs.load(Ordering::Relaxed)
     }
 
     async fn send(&self, mut request: Request<BodyWrapper<Bytes>>) -> Result<BytesResponse, BoxError> {
         let uri = request.uri().clone();
-        let server = uri
-            .authority()
-            .filter(|_| uri.scheme_str() == Some("https"))
-            .ok_or("it is no https URL")?;
+        let (Some("https"), Some(server)) = (uri.scheme_str(), uri.authority()) else {
+            return Err("it is no https URL".into());
+        };
         let host = server.host().trim_matches(['[', ']']);
         let tcp = connect(host, server.port_u16().unwrap_or(443)).await?;
         let tls = self.tls.connect(ServerName::try_from(host.to_owned())?, tcp).await?;
@@ -92,14 +94,15 @@ impl Connector {
         *request.uri_mut() = uri.path_and_query().map_or("/", |path| path.as_str()).parse()?;
         let (parts, body) = netd_http::send(tls, request).await?;
         if !parts.status.is_success()
-            && let Some(pause) = parts
+            && let Some(retry_after_secs) = parts
                 .headers
                 .get(RETRY_AFTER)
-                .and_then(|value| seconds(value.to_str().ok()?))
+                .and_then(|value| parse_retry_after(value.to_str().ok()?))
         {
-            self.pause.store(pause, Ordering::Relaxed);
+            self.retry_after_secs.store(retry_after_secs, Ordering::Relaxed);
         }
-        let body = body.read(MAX_ANSWER).await?;
+
+        let body = body.read(MAX_RESPONSE_BYTES).await?;
         Ok(BytesResponse {
             parts,
             body: Box::new(body),
@@ -107,28 +110,27 @@ impl Connector {
     }
 }
 
+/// Tries the host's addresses in turn.
 async fn connect(host: &str, port: u16) -> Result<TcpStream, BoxError> {
-    let mut last = "its name has no address".into();
+    let mut last_error = "its name has no address".into();
     for address in tokio::net::lookup_host((host, port)).await? {
-        match timeout(CONNECTING, TcpStream::connect(address)).await {
+        match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
             Ok(Ok(tcp)) => return Ok(tcp),
-            Ok(Err(e)) => last = e.into(),
-            Err(_) => last = format!("{address} does not answer").into(),
+            Ok(Err(e)) => last_error = e.into(),
+            Err(_) => last_error = format!("{address} does not answer").into(),
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
-/// A number or a date (RFC 9110 10.2.3).
+/// Converts a `Retry-After`, which is a number or a date (RFC 9110 10.2.3), to seconds from now.
 #[allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
-fn seconds(text: &str) -> Option<u64> {
-    let until = || {
-        httpdate::parse_http_date(text)
-            .ok()?
-            .duration_since(SystemTime::now())
-            .ok()
-    };
-    text.trim().parse().ok().or_else(|| Some(until()?.as_secs()))
+fn parse_retry_after(text: &str) -> Option<u64> {
+    if let Ok(seconds) = text.trim().parse() {
+        return Some(seconds);
+    }
+    let date = httpdate::parse_http_date(text).ok()?;
+    Some(date.duration_since(SystemTime::now()).ok()?.as_secs())
 }
 
 impl HttpClient for Connector {
@@ -136,12 +138,13 @@ impl HttpClient for Connector {
         &self,
         request: Request<BodyWrapper<Bytes>>,
     ) -> Pin<Box<dyn Future<Output = Result<BytesResponse, Error>> + Send>> {
-        let (connector, uri) = (self.clone(), request.uri().clone());
+        let connector = self.clone();
+        let uri = request.uri().clone();
         Box::pin(async move {
-            let answer = timeout(PATIENCE, connector.send(request))
+            let response = timeout(REQUEST_TIMEOUT, connector.send(request))
                 .await
                 .unwrap_or_else(|_| Err("no answer in time".into()));
-            answer.map_err(|e| Error::Other(format!("cannot ask {uri}: {e}").into()))
+            response.map_err(|e| Error::Other(format!("cannot ask {uri}: {e}").into()))
         })
     }
 }
