@@ -1,30 +1,32 @@
-//! Sets of IP addresses of both families.
+//! Set operations on IPv4 and IPv6 addresses, used to work out which clients a host's firewall refuses.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
-/// Sorted ranges, each with its first and last address. They neither overlap nor touch.
+/// A set of addresses, stored as sorted inclusive ranges that neither overlap nor touch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AddressSet(Vec<(IpAddr, IpAddr)>);
 
 impl AddressSet {
-    /// All of IPv4, and all of IPv6.
+    /// Returns the set of all IPv4 addresses, and that of all IPv6 addresses.
     pub fn families() -> [AddressSet; 2] {
         [IpNet::V4(Ipv4Net::default()), IpNet::V6(Ipv6Net::default())].map(AddressSet::from)
     }
 
-    /// Skips ranges that are empty or span both families.
+    /// Builds a set from inclusive ranges in any order. Skips those that are empty or span both families.
     pub fn of_ranges(ranges: impl IntoIterator<Item = (IpAddr, IpAddr)>) -> AddressSet {
         let mut ranges = Vec::from_iter(ranges);
         ranges.retain(|(first, last)| first <= last && first.is_ipv4() == last.is_ipv4());
         ranges.sort();
-        ranges.dedup_by(|(first, last), (_, end)| {
-            let joins = first <= end || step(*end, 1) == Some(*first);
-            if joins {
-                *end = *last.max(end);
+
+        // Merge each range into its predecessor if they overlap or touch.
+        ranges.dedup_by(|(first, last), (_, previous_last)| {
+            let merges = first <= previous_last || checked_offset(*previous_last, 1) == Some(*first);
+            if merges {
+                *previous_last = *last.max(previous_last);
             }
-            joins
+            merges
         });
         AddressSet(ranges)
     }
@@ -41,6 +43,7 @@ impl AddressSet {
         AddressSet::of_ranges(self.0.iter().chain(&other.0).copied())
     }
 
+    /// Returns the set difference.
     pub fn without(&self, other: &AddressSet) -> AddressSet {
         self.complement().union(other).complement()
     }
@@ -49,15 +52,21 @@ impl AddressSet {
         self.without(&other.complement())
     }
 
+    /// Returns all addresses of both families that are not in this set.
     pub fn complement(&self) -> AddressSet {
         let mut gaps = Vec::new();
         for (lowest, highest) in AddressSet::families().into_iter().flat_map(|family| family.0) {
-            let mut start = Some(lowest);
+            // `None` once a range has reached the family's highest address.
+            let mut gap_start = Some(lowest);
             for (first, last) in self.0.iter().filter(|(first, _)| first.is_ipv4() == lowest.is_ipv4()) {
-                gaps.extend(start.zip(step(*first, -1)));
-                start = step(*last, 1);
+                if let (Some(start), Some(end)) = (gap_start, checked_offset(*first, -1)) {
+                    gaps.push((start, end));
+                }
+                gap_start = checked_offset(*last, 1);
             }
-            gaps.extend(start.zip(Some(highest)));
+            if let Some(start) = gap_start {
+                gaps.push((start, highest));
+            }
         }
         AddressSet(gaps)
     }
@@ -65,12 +74,8 @@ impl AddressSet {
     /// The fewest subnets that cover exactly this set.
     pub fn subnets(&self) -> impl Iterator<Item = IpNet> {
         self.0.iter().flat_map(|&(first, last)| {
-            let largest_at = move |start: IpAddr| {
-                let mut subnets = (0..=128).filter_map(|length| IpNet::new(start, length).ok());
-                subnets.find(|subnet| subnet.network() == start && subnet.broadcast() <= last)
-            };
-            std::iter::successors(largest_at(first), move |subnet| {
-                largest_at(step(subnet.broadcast(), 1)?)
+            std::iter::successors(largest_subnet(first, last), move |subnet| {
+                largest_subnet(checked_offset(subnet.broadcast(), 1)?, last)
             })
         })
     }
@@ -82,11 +87,18 @@ impl From<IpNet> for AddressSet {
     }
 }
 
-/// `None` beyond the ends of the family.
-fn step(address: IpAddr, by: i32) -> Option<IpAddr> {
+/// Returns the largest subnet that begins at `start` and does not extend beyond `last`.
+fn largest_subnet(start: IpAddr, last: IpAddr) -> Option<IpNet> {
+    (0..=128)
+        .filter_map(|prefix_len| IpNet::new(start, prefix_len).ok())
+        .find(|subnet| subnet.network() == start && subnet.broadcast() <= last)
+}
+
+/// Adds `by` to an address. Returns `None` beyond the ends of its family.
+fn checked_offset(address: IpAddr, by: i32) -> Option<IpAddr> {
     Some(match address {
-        IpAddr::V4(a) => Ipv4Addr::from_bits(a.to_bits().checked_add_signed(by)?).into(),
-        IpAddr::V6(a) => Ipv6Addr::from_bits(a.to_bits().checked_add_signed(by.into())?).into(),
+        IpAddr::V4(address) => Ipv4Addr::from_bits(address.to_bits().checked_add_signed(by)?).into(),
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits().checked_add_signed(by.into())?).into(),
     })
 }
 

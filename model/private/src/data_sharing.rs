@@ -1,5 +1,7 @@
 //! Recognises services that may run the same program on the same files, as a renamed service and its former self do.
 //!
+//! Two such tasks on one node, for example two databases on one volume, could destroy each other's data.
+//!
 //! These functions see only specifications. The final decision is netd-run's, because only a node knows which paths
 //! are the same directory and which tasks run. docs/design/data-guard.md has the whole design.
 
@@ -231,24 +233,28 @@ fn split_repository(reference: &str) -> (&str, &str) {
 }
 
 /// Whether two services could be copies of each other on some node, whatever their environments are.
-pub fn are_similar(one: &ServiceSpec, other: &ServiceSpec) -> bool {
-    Program::of(one).survives_rename_as(&Program::of(other)) && may_write_same_files(one.run(), other.run())
+pub fn are_similar(first: &ServiceSpec, second: &ServiceSpec) -> bool {
+    Program::of(first).survives_rename_as(&Program::of(second)) && may_write_same_files(first.run(), second.run())
 }
 
 /// Whether both write at one target to sources that could be the same files.
-pub fn may_write_same_files(one: &RunSpec, other: &RunSpec) -> bool {
-    written_mounts(one).any(|mount| {
-        written_mounts(other)
-            .any(|theirs| Path::new(&mount.target) == Path::new(&theirs.target) && may_be_same(mount, theirs))
+pub fn may_write_same_files(first: &RunSpec, second: &RunSpec) -> bool {
+    written_mounts(first).any(|mount| {
+        written_mounts(second)
+            .any(|theirs| Path::new(&mount.target) == Path::new(&theirs.target) && may_have_same_source(mount, theirs))
     })
 }
 
+/// Whether two mounts could lead to the same files.
+///
 /// Only the node can tell: a path may lead through a link, and a volume may be another name of a directory or of a
 /// server's export. Two volumes that a stack creates without options are known to differ by their names alone.
-fn may_be_same(one: &Mount, other: &Mount) -> bool {
-    one.source == other.source || !(is_plain_volume(one) && is_plain_volume(other))
+fn may_have_same_source(first: &Mount, second: &Mount) -> bool {
+    first.source == second.source || !(is_plain_volume(first) && is_plain_volume(second))
 }
 
+/// Whether a stack creates this volume, without driver options or a template in its name.
+///
 /// An external volume has no labels in the specification, and may have been created with any options.
 fn is_plain_volume(mount: &Mount) -> bool {
     mount.kind == MountKind::Volume

@@ -1,4 +1,7 @@
-//! Routes of HTTPS as users write them: names, and the label `netd.https`.
+//! Parses HTTPS routes as users write them, such as `shop.example.com=8080`.
+//!
+//! A *route* leads from a public host name to a port of a service's tasks. Users set routes with netctl or in the
+//! label `netd.https`. Both end up in the service's field `https`; [`follow_labels`] keeps it in step with the label.
 
 use std::collections::BTreeMap;
 
@@ -6,29 +9,29 @@ use released_model::{ApiError, Code, ServiceSpec, spec::HttpsRoute, text::unquot
 
 /// Holds `NAME=PORT`, or several with commas between them.
 pub const LABEL: &str = "netd.https";
-/// Names the secret with the certificate for all names of [`LABEL`]. With `.NAME` at its end, for that one.
+/// Names the secret with the certificate for all names of [`LABEL`]. With the suffix `.NAME`, it applies to one.
 pub const CERTIFICATE_LABEL: &str = "netd.https.certificate";
 /// The name of the proxy's service, of its own network and of its secret.
 pub const PROXY: &str = "netd-proxy";
 
+/// The ACME directory of the default CA.
 pub const DEFAULT_DIRECTORY: &str = "https://acme-v02.api.letsencrypt.org/directory";
 pub const DEFAULT_IMAGE: &str = "caddy:2.11";
-/// The proxy holds every key.
+/// The proxy holds the keys of all certificates, so by default it runs only on managers.
 pub const DEFAULT_CONSTRAINT: &str = "node.role==manager";
 
-/// Reads a DNS name, also as `HTTPS://Name./`. The first label may be `*`.
+/// The limits of a DNS name in text form, and of each of its labels.
+const MAX_NAME_BYTES: usize = 253;
+const MAX_DNS_LABEL_BYTES: usize = 63;
+
+/// Validates and normalizes a host name, so `HTTPS://Name./` becomes `name`. The first label may be `*`.
 pub fn parse_name(text: &str) -> Result<String, ApiError> {
     let lower = unquoted(text.trim()).to_ascii_lowercase();
-    let name = lower.strip_prefix("https://").unwrap_or(&lower);
-    let name = ["/", ":443", "."]
-        .iter()
-        .fold(name, |name, end| name.strip_suffix(end).unwrap_or(name));
-    let is_label = |label: &str| {
-        (1..=63).contains(&label.len())
-            && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
-            && !label.starts_with('-')
-            && !label.ends_with('-')
-    };
+    let mut name = lower.strip_prefix("https://").unwrap_or(&lower);
+    for suffix in ["/", ":443", "."] {
+        name = name.strip_suffix(suffix).unwrap_or(name);
+    }
+
     let (why, hint) = if !name.is_ascii() {
         ("has letters outside of ASCII", "write it in Punycode, as xn--...")
     } else if name.contains(',') {
@@ -47,7 +50,7 @@ pub fn parse_name(text: &str) -> Result<String, ApiError> {
             "has a port, but the proxy serves only 443",
             "write NAME=PORT for the port of the tasks",
         )
-    } else if name.len() > 253 || !name.strip_prefix("*.").unwrap_or(name).split('.').all(is_label) {
+    } else if !is_dns_name(name) {
         ("is not a DNS name", "use letters, digits, '-' and '.'")
     } else {
         return Ok(name.to_owned());
@@ -57,6 +60,18 @@ pub fn parse_name(text: &str) -> Result<String, ApiError> {
         format!("\"{:.300}\" {why}", text.escape_debug().to_string()),
         hint,
     ))
+}
+
+fn is_dns_name(name: &str) -> bool {
+    let without_wildcard = name.strip_prefix("*.").unwrap_or(name);
+    name.len() <= MAX_NAME_BYTES && without_wildcard.split('.').all(is_dns_label)
+}
+
+fn is_dns_label(label: &str) -> bool {
+    (1..=MAX_DNS_LABEL_BYTES).contains(&label.len())
+        && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
+        && !label.starts_with('-')
+        && !label.ends_with('-')
 }
 
 /// Reads `NAME` or `NAME=PORT`.
@@ -78,73 +93,81 @@ pub fn parse_route(text: &str) -> Result<(String, Option<u16>), ApiError> {
     }
 }
 
-/// Compose's `labels` are those of the containers, so they count too.
-fn label<'a>(spec: &'a ServiceSpec, key: &str) -> Option<&'a str> {
-    let mut all = spec.labels.iter().chain(&spec.run().container_labels);
-    all.find(|(name, _)| name.eq_ignore_ascii_case(key))
+/// Looks up a label of the service, or else of its containers, which is where Compose's `labels` go.
+fn find_label<'a>(spec: &'a ServiceSpec, key: &str) -> Option<&'a str> {
+    let mut labels = spec.labels.iter().chain(&spec.run().container_labels);
+    labels
+        .find(|(name, _)| name.eq_ignore_ascii_case(key))
         .map(|(_, text)| unquoted(text.trim()))
 }
 
 /// The routes that a service's labels name.
 pub fn labelled(spec: &ServiceSpec) -> Result<BTreeMap<String, HttpsRoute>, ApiError> {
-    let refusal = |why: String, hint: String| ApiError::new(Code::Invalid, format!("label {LABEL}: {why}"), hint);
+    let label_error = |why: String, hint: String| ApiError::new(Code::Invalid, format!("label {LABEL}: {why}"), hint);
     let mut routes = BTreeMap::new();
-    let entries = label(spec, LABEL).unwrap_or_default().split([',', '\n']);
+    let entries = find_label(spec, LABEL).unwrap_or_default().split([',', '\n']);
     for entry in entries.filter(|entry| !entry.trim().is_empty()) {
-        let (name, port) = parse_route(entry).map_err(|e| refusal(e.message, e.hint))?;
+        let (name, port) = parse_route(entry).map_err(|e| label_error(e.message, e.hint))?;
         let port = port.ok_or_else(|| {
-            refusal(
+            label_error(
                 format!("{name} lacks the port of the tasks"),
                 format!("write {name}=8080"),
             )
         })?;
-        let secret = label(spec, &format!("{CERTIFICATE_LABEL}.{name}")).or(label(spec, CERTIFICATE_LABEL));
+
+        let secret = find_label(spec, &format!("{CERTIFICATE_LABEL}.{name}")).or(find_label(spec, CERTIFICATE_LABEL));
         let route = HttpsRoute::new(port, secret.map(str::to_owned));
         if routes
             .insert(name.clone(), route)
             .is_some_and(|other| other.port != port)
         {
-            return Err(refusal(format!("{name} has two ports"), "name it once".into()));
+            return Err(label_error(format!("{name} has two ports"), "name it once".into()));
         }
     }
     Ok(routes)
 }
 
-/// Makes the field `https` follow the labels. Routes that no label has named stay, so a deployment keeps those of netctl.
-pub fn follow_labels(spec: &mut ServiceSpec, had: &ServiceSpec) -> Result<(), ApiError> {
+/// Updates the field `https` from the labels, for a service whose specification was `previous`.
+///
+/// Routes that came from no label are kept, so a deployment does not remove those that netctl has added.
+pub fn follow_labels(spec: &mut ServiceSpec, previous: &ServiceSpec) -> Result<(), ApiError> {
     let routes = match check_labels(spec) {
-        Err(_) if has_dormant_labels(spec, had) => return Ok(()),
+        Err(_) if has_dormant_labels(spec, previous) => return Ok(()),
         routes => routes?,
     };
-    for name in labelled(had).unwrap_or_default().keys() {
+
+    for name in labelled(previous).unwrap_or_default().keys() {
         spec.fields.https.remove(name);
     }
     spec.fields.https.extend(routes);
     Ok(())
 }
 
-/// Whether `spec` leaves labels of HTTPS unchanged that have never had an effect. Release 0.3 stored any label, and such
-/// a service must stay changeable.
-pub fn has_dormant_labels(spec: &ServiceSpec, had: &ServiceSpec) -> bool {
+/// Whether the service's HTTPS labels are unchanged, and have never taken effect.
+///
+/// Release 0.3 stored any label without checking it, and such a service must remain updatable.
+pub fn has_dormant_labels(spec: &ServiceSpec, previous: &ServiceSpec) -> bool {
     let are_in_effect =
-        check_labels(had).is_ok_and(|routes| routes.keys().all(|name| had.fields.https.contains_key(name)));
-    !are_in_effect && labels_of_https(spec).eq(labels_of_https(had))
+        check_labels(previous).is_ok_and(|routes| routes.keys().all(|name| previous.fields.https.contains_key(name)));
+    !are_in_effect && labels_of_https(spec).eq(labels_of_https(previous))
 }
 
 fn labels_of_https(spec: &ServiceSpec) -> impl Iterator<Item = (&String, &String)> {
-    let all = spec.labels.iter().chain(&spec.run().container_labels);
-    all.filter(|(key, _)| key.to_ascii_lowercase().starts_with(LABEL))
+    let labels = spec.labels.iter().chain(&spec.run().container_labels);
+    labels.filter(|(key, _)| key.to_ascii_lowercase().starts_with(LABEL))
 }
 
 /// Like [`labelled`], but also refuses a label of a certificate that applies to none of the routes.
 pub fn check_labels(spec: &ServiceSpec) -> Result<BTreeMap<String, HttpsRoute>, ApiError> {
     let routes = labelled(spec)?;
-    // A misspelt name must not send a private one to a public CA.
+
+    // If a misspelt label were ignored, netd would order a certificate, and reveal a private name to a public CA.
     let is_known = |key: &str| match key.strip_prefix(CERTIFICATE_LABEL) {
         Some("") => !routes.is_empty(),
         Some(name) => name.strip_prefix('.').is_some_and(|name| routes.contains_key(name)),
         None => !key.starts_with("netd.https."),
     };
+
     let mut keys = spec.labels.keys().chain(spec.run().container_labels.keys());
     if let Some(key) = keys.find(|key| !is_known(&key.to_ascii_lowercase())) {
         let message = format!("the label {key:.300} applies to no name in the label {LABEL}");

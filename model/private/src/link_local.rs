@@ -1,4 +1,7 @@
-//! The link-local addresses that a service may open for its tasks.
+//! Parses and validates the link-local addresses that a service *opens* for its tasks.
+//!
+//! Tasks cannot reach 169.254.0.0/16 by default. A service lists the single addresses that they need there, such
+//! as that of a cloud's metadata service.
 
 use std::{
     collections::BTreeSet,
@@ -6,15 +9,16 @@ use std::{
 };
 
 const MAX_ADDRESSES: usize = 16;
-/// It answers inside each task's network, so no packet to it reaches the host.
+/// The tasks' default gateway. It answers inside each task's network, so no packet to it reaches the host.
 const TASK_GATEWAY: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
 
-/// Reads addresses that commas or blanks separate, or `none`.
+/// Parses a list that is separated by commas or spaces, or the word `none`. An error is a message for the user.
 pub fn parse(text: &str) -> Result<BTreeSet<Ipv4Addr>, String> {
     let mut addresses = BTreeSet::new();
     if text.trim().eq_ignore_ascii_case("none") {
         return Ok(addresses);
     }
+
     for word in text.split(',').flat_map(str::split_whitespace) {
         match word.trim_end_matches("/32").parse() {
             Ok(IpAddr::V4(address)) => addresses.insert(address),
@@ -27,10 +31,12 @@ pub fn parse(text: &str) -> Result<BTreeSet<Ipv4Addr>, String> {
             Err(_) => return Err(format!("\"{word:.80}\" is not a single address in 169.254.0.0/16")),
         };
     }
+
     check(&addresses)?;
     Ok(addresses)
 }
 
+/// Checks that a service may open all of these addresses.
 pub fn check(addresses: &BTreeSet<Ipv4Addr>) -> Result<(), String> {
     if addresses.len() > MAX_ADDRESSES {
         Err(format!(

@@ -1,22 +1,35 @@
-//! Names of the images that the cluster holds itself: `netd.invalid/NAME:DIGEST`.
+//! The names of *pushed* images, which `netctl image push` stores on the cluster's nodes instead of in a registry.
+//!
+//! Such a name is `netd.invalid/NAME:DIGEST`, where the tag is the SHA-256 of the image's config.
 
 use released_model::{ApiError, Code, ServiceSpec, intent::Service};
 
 /// No registry can have this name (RFC 2606).
 pub const PREFIX: &str = "netd.invalid/";
 
-/// The SHA-256 of the image's config in hexadecimal. `None`: it is no pushed image.
+const MAX_REPOSITORY_BYTES: usize = 200;
+const DIGEST_DIGITS: usize = 64;
+const SHORT_DIGEST_DIGITS: usize = 12;
+
+/// Returns the hexadecimal digest in a pushed image's name, or `None` for any other name.
 pub fn digest(image: &str) -> Option<&str> {
     let (repository, digest) = image.strip_prefix(PREFIX)?.split_once(':')?;
-    let is_plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
-    let is_valid = repository.len() <= 200
-        && repository.bytes().next().is_some_and(is_plain)
-        && repository.bytes().all(|b| is_plain(b) || b"._-".contains(&b))
-        && digest.len() == 64
-        && digest.bytes().all(|b| is_plain(b) && b.is_ascii_hexdigit());
-    is_valid.then_some(digest)
+    (is_repository(repository) && is_digest(digest)).then_some(digest)
 }
 
+fn is_repository(text: &str) -> bool {
+    text.len() <= MAX_REPOSITORY_BYTES
+        && matches!(text.bytes().next(), Some(b'a'..=b'z' | b'0'..=b'9'))
+        && text
+            .bytes()
+            .all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'_' | b'-'))
+}
+
+fn is_digest(text: &str) -> bool {
+    text.len() == DIGEST_DIGITS && text.bytes().all(|b| matches!(b, b'a'..=b'f' | b'0'..=b'9'))
+}
+
+/// Like [`digest`], but with an error for the user.
 pub fn require_digest(image: &str) -> Result<&str, ApiError> {
     digest(image).ok_or_else(|| {
         let message = format!("{image:.300} is not the whole name of a pushed image");
@@ -24,25 +37,32 @@ pub fn require_digest(image: &str) -> Result<&str, ApiError> {
     })
 }
 
-/// The name in the cluster for a local image such as `team/shop:1`.
+/// Returns the pushed name of a local image: `team/shop:1` becomes `netd.invalid/shop:DIGEST`.
 pub fn name(local: &str, digest: &str) -> String {
     let last = local.rsplit('/').next().unwrap_or_default();
     let repository = last.split([':', '@']).next().unwrap_or_default();
     format!("{PREFIX}{repository}:{digest}")
 }
 
-/// The name as people read it, with 12 digits. Other images keep theirs.
+/// Abbreviates the digest in a pushed image's name, for display. Other names are returned unchanged.
 pub fn short(image: &str) -> &str {
-    digest(image).map_or(image, |digest| &image[..image.len() - digest.len() + 12])
+    digest(image).map_or(image, |digest| {
+        &image[..image.len() - digest.len() + SHORT_DIGEST_DIGITS]
+    })
 }
 
+/// Returns the specification's image if it is a pushed one.
 pub fn of_spec(spec: &ServiceSpec) -> Option<&str> {
     spec.run().image.as_deref().filter(|image| digest(image).is_some())
 }
 
-/// Those that its tasks run now, and that of a rollback.
+/// Returns the pushed images that a service's tasks run now, or would run after a rollback.
 pub fn of_service(service: &Service) -> impl Iterator<Item = &str> {
-    let pending = service.rollout.iter().flat_map(|r| &r.pending).map(|p| &*p.spec);
+    let pending = service
+        .rollout
+        .iter()
+        .flat_map(|rollout| &rollout.pending)
+        .map(|pending| &*pending.spec);
     pending
         .chain([&service.spec])
         .chain(service.previous.as_deref())

@@ -1,4 +1,8 @@
-//! The rows that gossip spreads, with the facts that the frozen types have no field for.
+//! The records that nodes share by gossip.
+//!
+//! A *row* describes a node, an endpoint (a task's attachment to a network) or a floating address. Only the node
+//! that owns a row writes it. These types extend those of `released_model`, which cannot gain fields. On the
+//! wire, the additions are tagged values, so that older nodes can skip them.
 
 use std::{
     collections::BTreeSet,
@@ -10,12 +14,14 @@ use serde::{Deserialize, Serialize};
 
 pub use released_model::row::*;
 
-/// Tags after those of [`EndpointExtras`]. Older nodes skip them.
-const IPV4_ONLY: u16 = 5;
-const AWAITS_ACK: u16 = 6;
-const PROBE_KEY: u16 = 7;
+// These continue the numbering of the tags of `EndpointExtras`.
+const TAG_IPV4_ONLY: u16 = 5;
+const TAG_AWAITS_ACK: u16 = 6;
+const TAG_PROBE_KEY: u16 = 7;
 
-/// A fact. `version` increases with each change that the owner makes to any of its rows, also across restarts. For one
+/// One version of a record.
+///
+/// `version` increases with each change that the owner makes to any of its rows, also across restarts. For one
 /// owner and key, the higher version wins.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Row {
@@ -43,7 +49,7 @@ enum PackedBody {
     Node(NodeRow),
     Endpoint(EndpointRow),
     Tombstone,
-    /// Release 0.1 cannot read this.
+    /// An endpoint with tagged values. Release 0.1 cannot read this.
     ExtendedEndpoint(EndpointRow, Vec<(u16, Vec<u8>)>),
     Address(AddressRow),
 }
@@ -55,9 +61,15 @@ impl From<RowBody> for PackedBody {
             RowBody::Endpoint(row) if !row.has_tagged_fields() => PackedBody::Endpoint(row),
             RowBody::Endpoint(row) => {
                 let mut fields = row.extras.encode();
-                fields.extend(row.ipv4_only.then(|| (IPV4_ONLY, Vec::new())));
-                fields.extend(row.awaits_ack.then(|| (AWAITS_ACK, Vec::new())));
-                fields.extend(row.probe_key.map(|key| (PROBE_KEY, key.0.to_vec())));
+                if row.ipv4_only {
+                    fields.push((TAG_IPV4_ONLY, Vec::new()));
+                }
+                if row.awaits_ack {
+                    fields.push((TAG_AWAITS_ACK, Vec::new()));
+                }
+                if let Some(key) = row.probe_key {
+                    fields.push((TAG_PROBE_KEY, key.0.to_vec()));
+                }
                 PackedBody::ExtendedEndpoint(row, fields)
             }
             RowBody::Tombstone => PackedBody::Tombstone,
@@ -76,11 +88,11 @@ impl TryFrom<PackedBody> for RowBody {
             PackedBody::Address(row) => RowBody::Address(row),
             PackedBody::ExtendedEndpoint(row, fields) => RowBody::Endpoint(EndpointRow {
                 extras: EndpointExtras::decode(&fields)?,
-                ipv4_only: fields.iter().any(|(tag, _)| *tag == IPV4_ONLY),
-                awaits_ack: fields.iter().any(|(tag, _)| *tag == AWAITS_ACK),
+                ipv4_only: fields.iter().any(|(tag, _)| *tag == TAG_IPV4_ONLY),
+                awaits_ack: fields.iter().any(|(tag, _)| *tag == TAG_AWAITS_ACK),
                 probe_key: fields
                     .iter()
-                    .find(|(tag, _)| *tag == PROBE_KEY)
+                    .find(|(tag, _)| *tag == TAG_PROBE_KEY)
                     .and_then(|(_, bytes)| Some(ProbeKey(*bytes.first_chunk()?))),
                 ..row
             }),
@@ -88,7 +100,7 @@ impl TryFrom<PackedBody> for RowBody {
     }
 }
 
-/// An endpoint's facts.
+/// What other nodes need to know to send traffic to an endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointRow {
     pub vni: Vni,
@@ -111,7 +123,7 @@ pub struct EndpointRow {
     /// Its task starts once all nodes have acknowledged this row. Encoded by [`RowBody`].
     #[serde(skip)]
     pub awaits_ack: bool,
-    /// Set if policy judges the connections to it, and lets probes with this key pass. Encoded by [`RowBody`].
+    /// Set if network policy guards the endpoint. Probes with this key pass it. Encoded by [`RowBody`].
     #[serde(skip)]
     pub probe_key: Option<ProbeKey>,
 }

@@ -1,6 +1,9 @@
 //! Which of a task's mounts hold data that must not be lost.
 //!
-//! Placement in the log depends on [`is_system_path`], so all releases from 0.5 on must agree on its result.
+//! A *bind* mounts a path of the host. An *unnamed volume* has no name in the service's specification, like one
+//! from an image's `VOLUME`. A *target* is the path inside the task, and a *slot* the number of a replica.
+//!
+//! Each manager computes placement from [`is_system_path`], so all releases from 0.5 on must agree on its result.
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -11,15 +14,15 @@ use released_model::{
 
 use crate::{api::NodeData, format};
 
-/// The first format that can record unnamed volumes, and that has the policy `stay-all`.
+/// The first cluster format that can record unnamed volumes, and that has the volume policy `stay-all`.
 pub const RELEASE: Release = Release(0, 5);
 
-/// Each host has its own of these, with all that is below them. A service that mounts one works on any host.
+/// Directory trees that belong to each host's system. A service that mounts a part of one works on any host.
 #[rustfmt::skip]
 const SYSTEM_TREES: [&str; 9] = [
     "/dev", "/proc", "/sys", "/run", "/var/run", "/lib/modules", "/usr/share/zoneinfo", "/var/log", "/etc/ssl/certs",
 ];
-/// The same for single paths. Below them there may be data.
+/// Single paths that belong to each host's system. Directories below them may hold a service's data.
 #[rustfmt::skip]
 const SYSTEM_PATHS: [&str; 14] = [
     "/", "/tmp", "/etc", "/etc/localtime", "/etc/timezone", "/etc/machine-id", "/etc/hosts", "/etc/resolv.conf",
@@ -28,7 +31,7 @@ const SYSTEM_PATHS: [&str; 14] = [
 ];
 /// A program must cope with the loss of the files below these directories of its container.
 const SCRATCH_TREES: [&str; 6] = ["/dev", "/sys", "/run", "/var/run", "/var/cache", "/var/log"];
-/// The same for a directory with one of these names, wherever it is.
+/// Directories with one of these names are disposable too, wherever they are.
 const SCRATCH_NAMES: [&str; 4] = ["tmp", "temp", "cache", ".cache"];
 
 /// Whether a path of the host belongs to its operating system, and not to any service.
@@ -47,7 +50,7 @@ pub fn is_scratch_target(target: &str) -> bool {
     SCRATCH_TREES.iter().any(|tree| path.starts_with(tree)) || SCRATCH_NAMES.iter().any(|name| path.ends_with(name))
 }
 
-/// Whether Docker has made this name of a volume up.
+/// Whether this looks like a name that Docker generates for a volume: 64 hexadecimal digits.
 pub fn is_random_name(volume: &str) -> bool {
     volume.len() == 64 && volume.bytes().all(|byte| byte.is_ascii_hexdigit())
 }

@@ -1,4 +1,9 @@
-//! One node's judgement of whether another serves (docs/design/verdicts.md).
+//! One node's judgement of whether another node can serve traffic (docs/design/verdicts.md).
+//!
+//! A host can be half alive: its kernel answers, but its programs or its tunnel do not. So each node keeps a
+//! [`Verdict`] on each peer, from the [`Fault`] that it observes and the [`Condition`]s that the peer reports. Load
+//! balancing, placement and `netctl status` read it. The *runner* is netd-run, which starts a node's tasks, and
+//! the *engine* is Docker.
 
 use std::collections::BTreeSet;
 
@@ -13,9 +18,9 @@ pub enum Fault {
     Silent,
     /// Its netd has ended, and so have its tasks.
     TasksGone,
-    /// The plain tunnel between the two nodes loses every packet, in one direction or both.
+    /// The unencrypted tunnel between the two nodes loses every packet, in one direction or both.
     Cut,
-    /// It loses those of full size.
+    /// The tunnel loses packets of full size, but carries small ones.
     Narrow,
     /// The path between the two nodes fails again and again.
     Flapping,
@@ -27,12 +32,12 @@ impl Fault {
         matches!(self, Fault::Hung | Fault::Silent | Fault::TasksGone)
     }
 
-    /// Whether it rests on missing answers alone.
+    /// Whether the fault is only inferred from missing responses, so that the node's tasks may still work.
     pub fn is_doubt(self) -> bool {
         self != Fault::TasksGone
     }
 
-    /// Its name in the API and in metrics.
+    /// Returns the fault's name in the API and in metrics.
     pub fn word(self) -> &'static str {
         match self {
             Fault::Hung => "hung",
@@ -45,13 +50,13 @@ impl Fault {
     }
 }
 
-/// A trouble that a node reports about itself. The numbers are those of bits on the wire.
+/// A problem that a node reports about itself. Each discriminant is a bit position on the wire.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Condition {
     RunnerSilent = 0,
     EngineSilent = 1,
     DiskStalled = 2,
-    /// It misses changes that other nodes get.
+    /// The node misses changes of the cluster's state that other nodes receive.
     StaleView = 3,
     /// Its tunnel reaches no other node.
     Isolated = 4,
@@ -69,7 +74,7 @@ impl Condition {
         Condition::RunsNothing,
     ];
 
-    /// Its name in the API and in metrics.
+    /// Returns the condition's name in the API and in metrics.
     pub fn word(self) -> &'static str {
         match self {
             Condition::RunnerSilent => "runner_silent",
@@ -82,14 +87,14 @@ impl Condition {
     }
 }
 
-/// The default finds nothing against the node.
+/// Everything that is known to be wrong with one node. The default describes a healthy node.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Verdict {
     pub fault: Option<Fault>,
     pub conditions: BTreeSet<Condition>,
-    /// The endpoints that have ended since its netd fell silent. Their rows cannot say so.
+    /// The node's endpoints that have ended since its netd fell silent, and so are not withdrawn by gossip.
     pub ended: BTreeSet<EndpointId>,
-    /// The services that keep their backends there in spite of a doubt, because they have no others.
+    /// The services that keep their backends on the node despite an inferred fault, because they have no others.
     pub spared: BTreeSet<Name>,
     /// Its netd is silent because it waits for the unlock key.
     pub is_locked: bool,
@@ -105,12 +110,12 @@ impl Verdict {
         self.has(Condition::Isolated) || self.has(Condition::RunsNothing)
     }
 
-    /// Whether a change of the cluster would wait for it in vain.
+    /// Whether the node cannot apply changes, so that a command should not wait for it.
     pub fn is_stuck(&self) -> bool {
         self.has(Condition::StaleView) || self.has(Condition::DiskStalled)
     }
 
-    /// The fault, the lock, then the conditions.
+    /// Returns the API's names for this verdict: the fault, then `locked`, then the conditions.
     pub fn words(&self) -> impl Iterator<Item = &'static str> {
         let conditions = self.conditions.iter().map(|condition| condition.word());
         let lock = self.is_locked.then_some("locked");

@@ -1,4 +1,6 @@
-//! The sections `[socket]` and `[audit]`.
+//! The configuration's sections on access to the API.
+//!
+//! `[socket]` grants roles on netd's Unix socket to groups of the host. `[audit]` configures the audit log's files.
 
 use std::{collections::BTreeMap, num::NonZeroU8, path::PathBuf};
 
@@ -6,6 +8,8 @@ use model::{api::CallerRole, units};
 use serde::{Deserialize, Deserializer, de::Error as _};
 
 use crate::ConfigError;
+
+const MIN_AUDIT_FILE_BYTES: u64 = 4096;
 
 /// `[socket]`: the groups that have each role. Default: none, so only root may connect.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize)]
@@ -24,6 +28,7 @@ enum Group {
 }
 
 impl Group {
+    /// Resolves the group on this host. An unknown name that is a number counts as a gid.
     fn gid(&self) -> Result<u32, String> {
         match self {
             Group::Id(gid) => Ok(*gid),
@@ -39,7 +44,7 @@ impl Group {
 }
 
 impl SocketSection {
-    /// In ascending order of roles.
+    /// Yields each group with its configuration key and its role, from the lowest role to the highest.
     fn groups(&self) -> impl Iterator<Item = (&'static str, CallerRole, &Group)> {
         [
             ("socket.read", CallerRole::Read, &self.read),
@@ -50,13 +55,14 @@ impl SocketSection {
         .flat_map(|(key, role, groups)| groups.iter().map(move |group| (key, role, group)))
     }
 
-    /// The highest role of each gid. Skips unknown groups, which are faults of the configuration.
+    /// Returns the highest role of each gid. Skips unknown groups, which [`crate::Config::faults`] reports.
     pub fn roles(&self) -> BTreeMap<u32, CallerRole> {
         self.groups()
             .filter_map(|(_, role, group)| Some((group.gid().ok()?, role)))
             .collect()
     }
 
+    /// Returns an error for each group that cannot be resolved.
     pub(crate) fn faults(&self) -> impl Iterator<Item = ConfigError> {
         self.groups().filter_map(|(key, _, group)| {
             Some(ConfigError::Value {
@@ -68,7 +74,7 @@ impl SocketSection {
     }
 }
 
-/// `[audit]`.
+/// `[audit]`: where the audit log is written, and how it is rotated.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct AuditSection {
@@ -91,10 +97,11 @@ impl Default for AuditSection {
     }
 }
 
-fn file_size<'de, D: Deserializer<'de>>(d: D) -> Result<u64, D::Error> {
-    let value = toml::Value::deserialize(d)?;
+/// Accepts a number of bytes, or a string such as `"8M"`.
+fn file_size<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
+    let value = toml::Value::deserialize(deserializer)?;
     let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-    let size = units::parse_size(&text).filter(|size| *size >= 4096);
+    let size = units::parse_size(&text).filter(|size| *size >= MIN_AUDIT_FILE_BYTES);
     size.ok_or_else(|| D::Error::custom(format!("{text:?} is not a size of at least 4K")))
 }
 

@@ -1,4 +1,4 @@
-//! An address as people name it: an IP address or a device.
+//! The value of settings such as `cluster.advertise`, which take an IP address or the name of a network device.
 
 use std::{
     fmt,
@@ -22,15 +22,15 @@ pub enum AddressName {
 impl fmt::Display for AddressName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            AddressName::Address(a) => write!(f, "{a}"),
-            AddressName::Interface(i) => f.write_str(i),
+            AddressName::Address(address) => write!(f, "{address}"),
+            AddressName::Interface(name) => f.write_str(name),
         }
     }
 }
 
 impl From<AddressName> for String {
-    fn from(w: AddressName) -> String {
-        w.to_string()
+    fn from(name: AddressName) -> String {
+        name.to_string()
     }
 }
 
@@ -44,21 +44,29 @@ impl TryFrom<String> for AddressName {
 impl FromStr for AddressName {
     type Err = BadValue;
     fn from_str(s: &str) -> Result<Self, BadValue> {
-        let bad = |why| BadValue::new("address", s, why, "198.51.100.1 or eth0");
-        if let Ok(a) = s.parse::<IpAddr>() {
-            let a = a.to_canonical();
-            // A link-local address needs an interface scope, which other nodes do not know.
-            let local = matches!(a, IpAddr::V6(a) if a.is_unicast_link_local());
-            return match local || a.is_unspecified() || a.is_multicast() || a == IpAddr::V4(Ipv4Addr::BROADCAST) {
-                true => Err(bad("is no address of one host")),
-                false => Ok(AddressName::Address(a)),
-            };
-        }
-        // dev_valid_name() of net/core/dev.c. A name with dots and digits alone is a mistyped address.
-        let name = (1..16).contains(&s.len()) && s.bytes().all(|b| b.is_ascii_graphic() && !matches!(b, b'/' | b':'));
-        match name && s.bytes().any(|b| b.is_ascii_alphabetic()) {
-            true => Ok(AddressName::Interface(s.to_owned())),
-            false => Err(bad("is neither an IP address nor the name of a device")),
+        let invalid = |why| BadValue::new("address", s, why, "198.51.100.1 or eth0");
+        match s.parse::<IpAddr>().map(|address| address.to_canonical()) {
+            Ok(address) if identifies_one_host(address) => Ok(AddressName::Address(address)),
+            Ok(_) => Err(invalid("is no address of one host")),
+            Err(_) if is_device_name(s) => Ok(AddressName::Interface(s.to_owned())),
+            Err(_) => Err(invalid("is neither an IP address nor the name of a device")),
         }
     }
+}
+
+fn identifies_one_host(address: IpAddr) -> bool {
+    // A link-local address needs an interface scope, which other nodes do not know.
+    let needs_scope = matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local());
+    let is_group = address.is_multicast() || address == IpAddr::V4(Ipv4Addr::BROADCAST);
+    !needs_scope && !is_group && !address.is_unspecified()
+}
+
+/// Follows `dev_valid_name()` of Linux's net/core/dev.c, but also requires a letter, because a name of only dots
+/// and digits is a mistyped address.
+fn is_device_name(name: &str) -> bool {
+    const IFNAMSIZ: usize = 16;
+
+    (1..IFNAMSIZ).contains(&name.len())
+        && name.bytes().all(|b| b.is_ascii_graphic() && !matches!(b, b'/' | b':'))
+        && name.bytes().any(|b| b.is_ascii_alphabetic())
 }

@@ -7,25 +7,30 @@ use std::{
     path::Path,
 };
 
-/// Writes a file so that after a crash it holds the old bytes or the new ones: a temporary beside it, fsync, rename,
-/// fsync of the folder.
+/// Replaces a file so that after a crash it holds either the old bytes or the new ones.
+///
+/// The bytes go to `<path>.new` first, which is created with the permissions `mode`. The call blocks until they
+/// are on disk, and [`crate::failures::has_stalled_write`] reports it if that takes too long.
 pub fn write_atomic(path: &Path, bytes: &[u8], mode: u32) -> std::io::Result<()> {
-    crate::failures::watch_write(|| replace(path, bytes, mode))
+    crate::failures::watch_write(|| write_and_rename(path, bytes, mode))
 }
 
-fn replace(path: &Path, bytes: &[u8], mode: u32) -> std::io::Result<()> {
+fn write_and_rename(path: &Path, bytes: &[u8], mode: u32) -> std::io::Result<()> {
     let dir = path.parent().ok_or_else(|| std::io::Error::other("no folder"))?;
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(".new");
-    let tmp = dir.join(name);
-    let mut f = OpenOptions::new()
+    let temporary = dir.join(name);
+
+    let mut file = OpenOptions::new()
         .write(true)
         .create(true)
         .truncate(true)
         .mode(mode)
-        .open(&tmp)?;
-    f.write_all(bytes)?;
-    f.sync_all()?;
-    std::fs::rename(&tmp, path)?;
+        .open(&temporary)?;
+    file.write_all(bytes)?;
+    file.sync_all()?;
+
+    // The rename is durable only once the directory is synced.
+    std::fs::rename(&temporary, path)?;
     File::open(dir)?.sync_all()
 }

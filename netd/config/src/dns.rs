@@ -1,4 +1,4 @@
-//! The section `[dns]`.
+//! The configuration's section `[dns]`, for the resolver through which tasks look up services by name.
 
 use std::{
     net::{Ipv4Addr, SocketAddrV4},
@@ -7,15 +7,15 @@ use std::{
 
 use serde::Deserialize;
 
-/// `[dns]`.
+/// `[dns]`: where netd's resolver listens, and where it forwards to.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct DnsSection {
-    /// Address inside task namespaces, port 53. Default 127.0.0.11.
+    /// The resolver's address inside each task's network namespace, on port 53. Default 127.0.0.11.
     pub address: Ipv4Addr,
-    /// File that names the host's resolvers, for foreign names. Default `/etc/resolv.conf`.
+    /// The file that lists the resolvers for names outside the cluster. Default `/etc/resolv.conf`.
     pub resolv_conf: PathBuf,
-    /// Whether a program in the kernel answers the cluster's names. Default `auto`.
+    /// Whether an eBPF program answers queries for the cluster's names. Default `auto`.
     pub kernel: KernelDns,
     /// Loopback address and port on which netd answers processes of the host. Default: none.
     pub host_listen: Option<SocketAddrV4>,
@@ -32,11 +32,12 @@ impl Default for DnsSection {
     }
 }
 
-/// `[dns] kernel`.
+/// The values of `dns.kernel`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum KernelDns {
-    /// If the kernel loads the program.
+    /// Use the eBPF program if the kernel can load it.
     Auto,
+    /// Answer all queries in the daemon.
     Off,
 }

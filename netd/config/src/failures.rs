@@ -1,4 +1,7 @@
-//! The failures of background work in this process, for `netctl status`. Such work has no caller to return them to.
+//! A process-wide record of failed background work and of running disk writes.
+//!
+//! Background work has no caller to return an error to. It passes each result to [`note`], and `netctl status`
+//! shows the [`current`] failures. Writes run inside [`watch_write`], so that a stalled disk can be detected.
 
 use std::{
     collections::BTreeMap,
@@ -13,16 +16,16 @@ use std::{
 use netd_util::IgnorePoison;
 
 /// A failure is shown until its work succeeds, or for so long if nothing tries again.
-const SHOWN: Duration = Duration::from_secs(300);
+const FAILURE_TTL: Duration = Duration::from_secs(300);
 /// A write that takes longer has stalled.
-const STALL: Duration = Duration::from_secs(10);
+const STALL_THRESHOLD: Duration = Duration::from_secs(10);
 const MAX_SHOWN: usize = 16;
 
 /// The length of `Register::writes`, for a reader that must not wait for the register's lock.
 static RUNNING_WRITES: AtomicUsize = AtomicUsize::new(0);
 
 struct Register {
-    /// By the work that failed.
+    /// The time and the message of the latest failure, by the description of the work.
     failures: BTreeMap<String, (Instant, String)>,
     /// The starts of the running writes.
     writes: Vec<Instant>,
@@ -36,10 +39,12 @@ fn register() -> MutexGuard<'static, Register> {
     REGISTER.lock().ignore_poison()
 }
 
-/// Records the result of some work, and logs a new failure. `work` completes the words "cannot ...".
+/// Records the result of some work. A success clears its failure, and a failure is logged unless it repeats.
+///
+/// `work` identifies the work, and completes the words "cannot ...".
 pub fn note<T, E: Display>(work: &str, hint: &str, result: &Result<T, E>) {
     let mut register = register();
-    let known = register.failures.remove(work);
+    let previous = register.failures.remove(work);
     let Err(e) = result else { return };
     let text = model::hint::inline(&format!("cannot {work}: {e}"), hint);
 
@@ -47,14 +52,16 @@ pub fn note<T, E: Display>(work: &str, hint: &str, result: &Result<T, E>) {
         .failures
         .insert(work.to_owned(), (Instant::now(), text.clone()));
     drop(register);
-    if known.is_none_or(|(_, known)| known != text) {
+
+    if previous.is_none_or(|(_, previous)| previous != text) {
         tracing::warn!("{text}");
     }
 }
 
+/// Returns the messages of the recent failures, and forgets the expired ones.
 pub fn current() -> Vec<String> {
     let failures = &mut register().failures;
-    failures.retain(|_, (at, _)| at.elapsed() < SHOWN);
+    failures.retain(|_, (failed_at, _)| failed_at.elapsed() < FAILURE_TTL);
     failures
         .values()
         .take(MAX_SHOWN)
@@ -62,12 +69,12 @@ pub fn current() -> Vec<String> {
         .collect()
 }
 
-/// Forgets the failures of a membership that has ended.
+/// Forgets all failures, for when the node has left its cluster.
 pub fn clear() {
     register().failures.clear();
 }
 
-/// Runs a write to the state folder, so that [`is_writing`] and [`has_stalled_write`] see it.
+/// Runs a write to the state directory, so that [`is_writing`] and [`has_stalled_write`] see it.
 pub fn watch_write<T>(write: impl FnOnce() -> T) -> T {
     let start = Instant::now();
     register().writes.push(start);
@@ -77,19 +84,20 @@ pub fn watch_write<T>(write: impl FnOnce() -> T) -> T {
     RUNNING_WRITES.fetch_sub(1, Ordering::Relaxed);
 
     let writes = &mut register().writes;
-    if let Some(at) = writes.iter().position(|other| *other == start) {
-        writes.swap_remove(at);
+    if let Some(index) = writes.iter().position(|other| *other == start) {
+        writes.swap_remove(index);
     }
     result
 }
 
-/// Whether a write to the state folder is under way. It takes no lock.
+/// Whether a write to the state directory is under way. It takes no lock.
 pub fn is_writing() -> bool {
     RUNNING_WRITES.load(Ordering::Relaxed) > 0
 }
 
+/// Whether a running write has taken so long that the disk seems stalled.
 pub fn has_stalled_write() -> bool {
-    register().writes.iter().any(|start| start.elapsed() > STALL)
+    register().writes.iter().any(|start| start.elapsed() > STALL_THRESHOLD)
 }
 
 #[cfg(test)]

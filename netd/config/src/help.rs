@@ -1,5 +1,6 @@
 //! The accepted values of each configuration key, for error messages.
 
+/// Each key, with a phrase that completes the sentence "it takes ...".
 const HELP: &[(&str, &str)] = &[
     ("node.name", "a name for people, such as \"n1\""),
     (
@@ -61,15 +62,18 @@ const HELP: &[(&str, &str)] = &[
 const GROUPS: &str = "a list of group names or gids, such as [\"netd\", 990]";
 
 /// Formats a parse error on one line, with the values that its key accepts.
-pub(crate) fn explain(e: &toml::de::Error) -> String {
-    let text = e.to_string();
+pub(crate) fn explain(error: &toml::de::Error) -> String {
+    let text = error.to_string();
     // The parser names the key on a separate line: "in `datapath.port`".
-    let key = text.lines().find_map(|l| l.strip_prefix("in `")?.strip_suffix('`'));
-    let takes = key.and_then(|key| HELP.iter().find(|(known, _)| *known == key));
-    match (key, takes) {
-        (_, Some((key, takes))) => format!("{key}: {}; it takes {takes}", e.message()),
-        (Some(key), None) => format!("{key}: {}", e.message()),
-        (None, None) => e.message().to_owned(),
+    let key = text
+        .lines()
+        .find_map(|line| line.strip_prefix("in `")?.strip_suffix('`'));
+    let accepted = key.and_then(|key| HELP.iter().find(|(known, _)| *known == key));
+
+    match (key, accepted) {
+        (_, Some((key, accepted))) => format!("{key}: {}; it takes {accepted}", error.message()),
+        (Some(key), None) => format!("{key}: {}", error.message()),
+        (None, None) => error.message().to_owned(),
     }
 }
 

@@ -1,5 +1,8 @@
 //! Node configuration, read from a TOML file and the environment (`NETD_<SECTION>__<KEY>`), with defaults for the rest.
 //! Unknown keys are errors.
+//!
+//! [`Config::load`] is the entry point, and [`registry_url`] parses the URLs by which a node finds its managers.
+//! The package also has two helpers for all parts of the daemon: [`write_atomic`] and [`failures`].
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 mod access;
@@ -29,6 +32,10 @@ pub use atomic_file::write_atomic;
 pub use dns::{DnsSection, KernelDns};
 pub use metrics::MetricsSection;
 
+/// The accepted values of `datapath.flows`.
+const FLOWS_RANGE: std::ops::RangeInclusive<u32> = 8192..=16_777_216;
+const MAX_LOOKUP_CELLS: u32 = 134_217_728;
+
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     #[error("cannot read the configuration {path}")]
@@ -53,6 +60,7 @@ pub enum ConfigError {
     },
 }
 
+/// The configuration of one node. Each field is a section of the file.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
@@ -223,39 +231,39 @@ impl Config {
         self.node.run_dir.join("netd.sock")
     }
 
-    /// Folder of the managers' log.
+    /// Directory of the managers' log.
     pub fn log_dir(&self) -> PathBuf {
         let default = || self.node.state_dir.join("raft");
         self.cluster.log_dir.clone().unwrap_or_else(default)
     }
 
-    /// Folder of the audit log.
+    /// Directory of the audit log.
     pub fn audit_dir(&self) -> PathBuf {
         let default = || self.node.state_dir.join("audit");
         self.audit.dir.clone().unwrap_or_else(default)
     }
 
-    /// Folder of the namespaces that netd makes.
+    /// Directory of the namespaces that netd makes.
     pub fn netns_dir(&self) -> PathBuf {
         self.node.run_dir.join("netns")
     }
 
-    /// Folder of the DNS program's pins. It lies beside the data path's, which goes when the node changes to IPVS.
+    /// Directory of the DNS program's BPF pins. It is outside `bpffs_dir`, which a switch to IPVS removes.
     pub fn names_pin_dir(&self) -> PathBuf {
         self.beside_bpffs_dir("-names")
     }
 
-    /// Folder of the pins of the IPVS data path's flow program.
+    /// Directory of the pins of the IPVS data path's flow program.
     pub fn ipvs_pin_dir(&self) -> PathBuf {
         self.beside_bpffs_dir("-ipvs")
     }
 
-    /// Folder of the policy program's pins.
+    /// Directory of the policy program's pins.
     pub fn policy_pin_dir(&self) -> PathBuf {
         self.beside_bpffs_dir("-policy")
     }
 
-    /// The namespace of WireGuard. In `netns_dir` an endpoint could ask for its name.
+    /// The path of WireGuard's network namespace. It is outside `netns_dir`, where an endpoint's name could collide.
     pub fn tunnel_namespace(&self) -> PathBuf {
         self.node.run_dir.join("tunnel")
     }
@@ -266,31 +274,24 @@ impl Config {
         self.node.bpffs_dir.with_file_name(name)
     }
 
-    /// Why this configuration keeps names out of the kernel, if it does.
+    /// Returns the reason if this configuration rules out answering DNS queries in the kernel.
     pub fn kernel_names_disabled(&self) -> Option<String> {
         match self.dns.kernel {
             KernelDns::Off => Some("dns.kernel is off".to_owned()),
-            KernelDns::Auto => self.hidden().map(|why| format!("node.bpffs_dir {why}")),
+            KernelDns::Auto => self
+                .find_path_hidden_by_bpffs()
+                .map(|why| format!("node.bpffs_dir {why}")),
         }
     }
 
     /// Reads the file, if one is given, and the environment.
     pub fn load(file: Option<&Path>, env: impl Iterator<Item = (String, String)>) -> Result<Config, ConfigError> {
-        let mut table = toml::Table::new();
-        if let Some(path) = file {
-            let read = |source| ConfigError::Read {
-                path: path.into(),
-                source,
-            };
-            let bytes = std::fs::read(path).map_err(read)?;
-            let text = model::text::decode(&bytes).map_err(|e| read(std::io::Error::other(e)))?;
-            let parsed = text.parse::<toml::Table>().or_else(|_| pasted::plain(&text).parse());
-            table = parsed.map_err(|source| ConfigError::Syntax {
-                path: path.into(),
-                source: Box::new(source),
-            })?;
-        }
-        overlay(&mut table, env)?;
+        let mut table = match file {
+            Some(path) => read_toml(path)?,
+            None => toml::Table::new(),
+        };
+        apply_environment(&mut table, env)?;
+
         let config =
             Config::deserialize(toml::Value::Table(table)).map_err(|e| ConfigError::Shape(help::explain(&e)))?;
         config.check()?;
@@ -300,32 +301,35 @@ impl Config {
     /// Errors that do not prevent a start, because an upgrade must not stop a working node. `netd --check` rejects
     /// them, and `netctl status` shows them.
     pub fn faults(&self) -> Vec<ConfigError> {
-        let fault = |key, why: String, hint| ConfigError::Value { key, why, hint };
-        let name = self.node.name.as_deref();
-        let bad_name = name.filter(|name| !is_host_name(name)).map(|name| {
-            let why = format!("is {name:?}, which is not a valid host name: letters, digits, dots and hyphens");
-            fault("node.name", why, "name = \"web-1\"")
-        });
-        let bad_level = (!is_log_level(&self.log.level)).then(|| {
-            let why = format!("is {:?}, which is not a log level; info is used", self.log.level);
-            fault(
-                "log.level",
-                why,
-                "error, warn, info, debug, trace, or info,netd::gossip=debug",
-            )
-        });
-        [bad_name, bad_level]
-            .into_iter()
-            .flatten()
-            .chain(self.socket.faults())
-            .collect()
+        let mut faults = Vec::new();
+        if let Some(name) = &self.node.name
+            && !is_host_name(name)
+        {
+            faults.push(ConfigError::Value {
+                key: "node.name",
+                why: format!("is {name:?}, which is not a valid host name: letters, digits, dots and hyphens"),
+                hint: "name = \"web-1\"",
+            });
+        }
+        if !is_log_level(&self.log.level) {
+            faults.push(ConfigError::Value {
+                key: "log.level",
+                why: format!("is {:?}, which is not a log level; info is used", self.log.level),
+                hint: "error, warn, info, debug, trace, or info,netd::gossip=debug",
+            });
+        }
+        faults.extend(self.socket.faults());
+        faults
     }
 
     /// Checks the join token file. Not fatal for a running netd, since the file may appear later.
     pub fn bad_token<T>(&self, read: impl FnOnce(&Path) -> Result<T, String>) -> Option<ConfigError> {
         let joined = self.node.state_dir.join("identity/credentials.json").exists();
-        let file = self.cluster.token_file.as_ref();
-        let file = file.filter(|_| !joined && !self.cluster.join.is_empty())?;
+        if joined || self.cluster.join.is_empty() {
+            return None;
+        }
+
+        let file = self.cluster.token_file.as_ref()?;
         read(file).err().map(|why| ConfigError::Value {
             key: "cluster.token_file",
             why: format!("cannot be used: {why}"),
@@ -333,64 +337,78 @@ impl Config {
         })
     }
 
+    /// Fails at the first value with which netd cannot start.
     fn check(&self) -> Result<(), ConfigError> {
-        let value = |key, why: &str, hint| {
-            Err(ConfigError::Value {
-                key,
-                why: why.to_owned(),
-                hint,
-            })
-        };
+        self.check_datapath()?;
+        self.check_discovery()?;
+        self.check_listeners()?;
+        self.check_paths()
+    }
+
+    fn check_datapath(&self) -> Result<(), ConfigError> {
         if self.datapath.port == 0 || self.cluster.gossip_port == 0 {
-            return value("datapath.port / cluster.gossip_port", "is 0", "4789 and 7946");
+            return reject("datapath.port / cluster.gossip_port", "is 0", "4789 and 7946");
         }
-        if let Some(n) = self.datapath.flows.filter(|n| !(1 << 13..=1 << 24).contains(n)) {
-            return value(
+        if let Some(count) = self.datapath.flows.filter(|count| !FLOWS_RANGE.contains(count)) {
+            return reject(
                 "datapath.flows",
-                &format!("is {n}, not 8192 to 16777216"),
+                &format!("is {count}, not 8192 to 16777216"),
                 "flows = 262144",
             );
         }
-        if let Some(n) = self.datapath.lookup_cells.filter(|n| *n > 1 << 27) {
-            let why = format!("is {n}, more than 134217728");
-            return value("datapath.lookup_cells", &why, "lookup_cells = 4194304");
+        if let Some(count) = self.datapath.lookup_cells.filter(|count| *count > MAX_LOOKUP_CELLS) {
+            let why = format!("is {count}, more than 134217728");
+            return reject("datapath.lookup_cells", &why, "lookup_cells = 4194304");
         }
+        Ok(())
+    }
+
+    fn check_discovery(&self) -> Result<(), ConfigError> {
         if !self.cluster.join.is_empty() && self.cluster.token_file.is_none() {
-            return value(
+            return reject(
                 "cluster.token_file",
                 "is missing beside cluster.join",
                 "token_file = \"/etc/netd/token\"",
             );
         }
-        for (key, text) in (self.cluster.join.iter().map(|j| ("cluster.join", j)))
-            .chain(self.cluster.announce.iter().map(|a| ("cluster.announce", a)))
-        {
+
+        let join_urls = self.cluster.join.iter().map(|url| ("cluster.join", url));
+        let announce_url = self.cluster.announce.iter().map(|url| ("cluster.announce", url));
+        for (key, text) in join_urls.chain(announce_url) {
             if let Err(e) = text.parse::<registry_url::Url>() {
-                return value(key, &e.to_string(), e.hint);
+                return reject(key, &e.to_string(), e.hint);
             }
         }
+        Ok(())
+    }
+
+    fn check_listeners(&self) -> Result<(), ConfigError> {
         if !self.dns.address.is_loopback() || self.dns.address == Ipv4Addr::LOCALHOST {
-            return value(
+            return reject(
                 "dns.address",
                 "is not a loopback address other than 127.0.0.1",
                 "127.0.0.11",
             );
         }
-        if let Some(at) = self.metrics.listen.filter(|at| at.port() == 0) {
-            let why = format!("is {at}, which has no port");
-            return value("metrics.listen", &why, "127.0.0.1:9377");
+        if let Some(address) = self.metrics.listen.filter(|address| address.port() == 0) {
+            let why = format!("is {address}, which has no port");
+            return reject("metrics.listen", &why, "127.0.0.1:9377");
         }
         if self
             .dns
             .host_listen
-            .is_some_and(|at| !at.ip().is_loopback() || at.port() == 0)
+            .is_some_and(|address| !address.ip().is_loopback() || address.port() == 0)
         {
-            return value(
+            return reject(
                 "dns.host_listen",
                 "is not a loopback address with a port",
                 "127.0.0.153:53",
             );
         }
+        Ok(())
+    }
+
+    fn check_paths(&self) -> Result<(), ConfigError> {
         let log_dir = self.log_dir();
         for (key, dir) in [
             ("cluster.log_dir", &log_dir),
@@ -401,18 +419,19 @@ impl Config {
             ("audit.dir", &self.audit_dir()),
         ] {
             if !dir.is_absolute() {
-                return value(key, "is not an absolute path", "/var/lib/netd");
+                return reject(key, "is not an absolute path", "/var/lib/netd");
             }
         }
-        match self.hidden().filter(|_| self.datapath.mode != Mode::Ipvs) {
-            Some(why) => value("node.bpffs_dir", &why, "/sys/fs/bpf/netd"),
-            None => Ok(()),
+
+        match self.find_path_hidden_by_bpffs() {
+            Some(why) if self.datapath.mode != Mode::Ipvs => reject("node.bpffs_dir", &why, "/sys/fs/bpf/netd"),
+            _ => Ok(()),
         }
     }
 
     /// Finds a netd path that the eBPF data path's bpffs mount would hide; `auto` may choose eBPF at any start. Without
     /// this check, the symptom is a puzzling EPERM later.
-    fn hidden(&self) -> Option<String> {
+    fn find_path_hidden_by_bpffs(&self) -> Option<String> {
         let dir = &self.node.bpffs_dir;
         let mount = dir.parent().unwrap_or(dir);
         let log_dir = self.log_dir();
@@ -424,30 +443,59 @@ impl Config {
             ("dns.resolv_conf", Some(&self.dns.resolv_conf)),
             ("audit.dir", self.audit.dir.as_ref()),
         ];
-        let hides = |at: &Path| at.starts_with(mount) || real(at).starts_with(real(mount));
-        let (key, at) = own_paths
+
+        let hides =
+            |path: &Path| path.starts_with(mount) || resolve_symlinks(path).starts_with(resolve_symlinks(mount));
+        let (key, path) = own_paths
             .into_iter()
-            .find_map(|(key, at)| Some((key, at.filter(|at| hides(at))?)))?;
+            .find_map(|(key, path)| Some((key, path.filter(|path| hides(path))?)))?;
+
         Some(format!(
             "= {} hides {key} = {}; the folder above it, {}, is mounted as a bpffs, which takes no files",
             dir.display(),
-            at.display(),
+            path.display(),
             mount.display()
         ))
     }
 }
 
+fn reject(key: &'static str, why: &str, hint: &'static str) -> Result<(), ConfigError> {
+    Err(ConfigError::Value {
+        key,
+        why: why.to_owned(),
+        hint,
+    })
+}
+
+/// Parses a file. If it is not valid TOML, tries again with typographic quotes and spaces replaced.
+fn read_toml(path: &Path) -> Result<toml::Table, ConfigError> {
+    let read_error = |source| ConfigError::Read {
+        path: path.into(),
+        source,
+    };
+    let bytes = std::fs::read(path).map_err(read_error)?;
+    let text = model::text::decode(&bytes).map_err(|e| read_error(std::io::Error::other(e)))?;
+
+    let parsed = text
+        .parse::<toml::Table>()
+        .or_else(|_| pasted::normalize(&text).parse());
+    parsed.map_err(|source| ConfigError::Syntax {
+        path: path.into(),
+        source: Box::new(source),
+    })
+}
+
 /// Resolves symbolic links in the part of the path that exists.
-fn real(path: &Path) -> PathBuf {
-    let known = path.ancestors().find_map(|a| {
-        let rest = path.strip_prefix(a).ok()?;
-        Some(a.canonicalize().ok()?.join(rest))
+fn resolve_symlinks(path: &Path) -> PathBuf {
+    let known = path.ancestors().find_map(|ancestor| {
+        let rest = path.strip_prefix(ancestor).ok()?;
+        Some(ancestor.canonicalize().ok()?.join(rest))
     });
     known.unwrap_or_else(|| path.to_owned())
 }
 
 /// `NETD_DATAPATH__PORT=4790` becomes `datapath.port`. A value that reads as TOML is taken as such, else as a string.
-fn overlay(table: &mut toml::Table, env: impl Iterator<Item = (String, String)>) -> Result<(), ConfigError> {
+fn apply_environment(table: &mut toml::Table, env: impl Iterator<Item = (String, String)>) -> Result<(), ConfigError> {
     for (name, text) in env {
         let Some((section, key)) = name.strip_prefix("NETD_").and_then(|n| n.split_once("__")) else {
             continue;
@@ -455,13 +503,14 @@ fn overlay(table: &mut toml::Table, env: impl Iterator<Item = (String, String)>)
         let value = format!("v = {text}")
             .parse::<toml::Table>()
             .ok()
-            .and_then(|mut t| t.remove("v"))
+            .and_then(|mut table| table.remove("v"))
             .unwrap_or(toml::Value::String(text));
+
         let section = table
             .entry(section.to_ascii_lowercase())
             .or_insert_with(|| toml::Value::Table(toml::Table::new()));
         match section {
-            toml::Value::Table(t) => t.insert(key.to_ascii_lowercase(), value),
+            toml::Value::Table(table) => table.insert(key.to_ascii_lowercase(), value),
             _ => {
                 return Err(ConfigError::Shape(format!(
                     "{name} sets a key of something that is not a section"
@@ -473,8 +522,8 @@ fn overlay(table: &mut toml::Table, env: impl Iterator<Item = (String, String)>)
 }
 
 /// Accepts a duration string or a number of seconds.
-fn duration<'de, D: Deserializer<'de>>(d: D) -> Result<Duration, D::Error> {
-    let value = toml::Value::deserialize(d)?;
+fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
+    let value = toml::Value::deserialize(deserializer)?;
     let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let ms = units::parse_time(&text);
     ms.map(Duration::from_millis)
@@ -483,16 +532,16 @@ fn duration<'de, D: Deserializer<'de>>(d: D) -> Result<Duration, D::Error> {
 
 /// Whether managers accept this node name, and users can type it.
 fn is_host_name(name: &str) -> bool {
-    let good = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
-    (1..=253).contains(&name.len()) && name.chars().all(good)
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
+    (1..=253).contains(&name.len()) && name.chars().all(is_allowed)
 }
 
 /// Whether a log filter names a level or modules. Any other word would silence all logging.
 pub fn is_log_level(filter: &str) -> bool {
     let is_level = |word: &str| word.parse::<tracing_subscriber::filter::LevelFilter>().is_ok();
-    let says = |part: &str| match part.trim().rsplit_once('=') {
+    let is_directive = |part: &str| match part.trim().rsplit_once('=') {
         Some((_, level)) => is_level(level),
         None => is_level(part.trim()) || part.contains("::") || part.trim().split('_').next() == Some("netd"),
     };
-    tracing_subscriber::EnvFilter::try_new(filter).is_ok() && filter.split(',').all(says)
+    tracing_subscriber::EnvFilter::try_new(filter).is_ok() && filter.split(',').all(is_directive)
 }

@@ -1,9 +1,10 @@
-//! `[metrics]`.
+//! The configuration's section `[metrics]`.
 
 use std::net::SocketAddr;
 
 use serde::Deserialize;
 
+/// `[metrics]`: where netd serves its Prometheus metrics, and how closely it measures traffic.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct MetricsSection {

@@ -1,46 +1,61 @@
 //! Repairs TOML that was pasted from a web page or a word processor.
+//!
+//! Such text often has typographic quotes, non-breaking spaces and invisible characters. The configuration's
+//! loader tries this repair only after the file has failed to parse.
 
-/// The part of the text that a character belongs to.
+/// The lexical context of a character.
 #[derive(Clone, Copy)]
-enum Within {
+enum State {
+    /// Outside strings and comments.
     Syntax,
     Comment,
-    /// Up to one of these.
-    Text(&'static [char]),
+    /// In a string that any of these quotes closes.
+    Quoted(&'static [char]),
+    /// After a backslash in a basic string.
     Escape,
 }
 
+// The quotes that close each kind of string. The last of each list is the ASCII one, which replaces the others.
 const BASIC: &[char] = &['"'];
 const LITERAL: &[char] = &['\''];
 const CURLY_DOUBLE: &[char] = &['“', '”', '„', '«', '»', '"'];
 const CURLY_SINGLE: &[char] = &['‘', '’', '‚', '\''];
+
+/// The soft hyphen, zero-width characters, direction marks and the byte order mark.
 const INVISIBLE: [char; 8] = [
     '\u{ad}', '\u{200b}', '\u{200c}', '\u{200d}', '\u{200e}', '\u{200f}', '\u{2060}', '\u{feff}',
 ];
 
-/// Makes blanks and quotes plain where TOML allows no others. The contents of strings stay, and so do the lines' numbers.
-pub(crate) fn plain(text: &str) -> String {
-    let mut within = Within::Syntax;
-    let repair = |c: char| {
-        let (next, out) = match within {
-            Within::Syntax => match c {
-                '#' => (Within::Comment, c),
-                '"' => (Within::Text(BASIC), c),
-                '\'' => (Within::Text(LITERAL), c),
-                _ if CURLY_DOUBLE.contains(&c) => (Within::Text(CURLY_DOUBLE), '"'),
-                _ if CURLY_SINGLE.contains(&c) => (Within::Text(CURLY_SINGLE), '\''),
-                _ if INVISIBLE.contains(&c) => return None,
-                _ if c.is_whitespace() && !c.is_ascii() => (within, ' '),
-                _ => (within, c),
-            },
-            Within::Comment if c == '\n' => (Within::Syntax, c),
-            Within::Text(ends) if ends.contains(&c) => (Within::Syntax, *ends.last()?),
-            Within::Text(BASIC) if c == '\\' => (Within::Escape, c),
-            Within::Escape => (Within::Text(BASIC), c),
-            Within::Comment | Within::Text(_) => (within, c),
-        };
-        within = next;
-        Some(out)
-    };
-    text.chars().filter_map(repair).collect()
+/// Replaces quotes and spaces with ASCII where TOML requires that. Strings' contents and line numbers are kept.
+pub(crate) fn normalize(text: &str) -> String {
+    let mut state = State::Syntax;
+    let mut output = String::new();
+    for c in text.chars() {
+        if let Some((next_state, replacement)) = advance(state, c) {
+            state = next_state;
+            output.push(replacement);
+        }
+    }
+    output
+}
+
+/// Returns the state after `c` and the character to write for it, or `None` to drop it.
+fn advance(state: State, c: char) -> Option<(State, char)> {
+    Some(match state {
+        State::Syntax => match c {
+            '#' => (State::Comment, c),
+            '"' => (State::Quoted(BASIC), c),
+            '\'' => (State::Quoted(LITERAL), c),
+            _ if CURLY_DOUBLE.contains(&c) => (State::Quoted(CURLY_DOUBLE), '"'),
+            _ if CURLY_SINGLE.contains(&c) => (State::Quoted(CURLY_SINGLE), '\''),
+            _ if INVISIBLE.contains(&c) => return None,
+            _ if c.is_whitespace() && !c.is_ascii() => (state, ' '),
+            _ => (state, c),
+        },
+        State::Comment if c == '\n' => (State::Syntax, c),
+        State::Quoted(ends) if ends.contains(&c) => (State::Syntax, *ends.last()?),
+        State::Quoted(BASIC) if c == '\\' => (State::Escape, c),
+        State::Escape => (State::Quoted(BASIC), c),
+        State::Comment | State::Quoted(_) => (state, c),
+    })
 }

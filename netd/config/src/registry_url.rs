@@ -1,4 +1,7 @@
-//! Parses registry URLs and address ranges in Swarm's syntax, without I/O.
+//! Parses the URLs by which a node discovers its managers, in Swarm's syntax and without I/O.
+//!
+//! A *registry* is anything that lists the managers' addresses: `etcd://10.0.0.9/production`,
+//! `file:///etc/netd/managers`, or the URL itself, as in `nodes://10.0.0.[1:3]`.
 
 use std::{fmt, net::Ipv6Addr, str::FromStr, time::Duration};
 
@@ -6,12 +9,16 @@ use model::settings::parse_time;
 
 /// Most addresses that a URL, a file or a registry may yield.
 pub const MAX_ADDRESSES: usize = 4096;
-/// In bytes.
-const MAX_URL: usize = 2048;
+const MAX_URL_BYTES: usize = 2048;
 /// Default port of managers.
-const PORT: u16 = 2377;
+const MANAGER_PORT: u16 = 2377;
 /// Default TTL of an announcement, as in Swarm v1.
-const TTL: Duration = Duration::from_secs(180);
+const DEFAULT_TTL: Duration = Duration::from_secs(180);
+const MIN_TTL: Duration = Duration::from_secs(3);
+const MAX_TTL: Duration = Duration::from_secs(86_400);
+/// The limits of a DNS name in text form, and of each of its labels.
+const MAX_NAME_BYTES: usize = 253;
+const MAX_LABEL_BYTES: usize = 63;
 
 /// Why a registry URL is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -63,7 +70,7 @@ impl Scheme {
             Scheme::Etcd => 2379,
             Scheme::Consul => 8500,
             Scheme::Zk => 2181,
-            Scheme::Nodes | Scheme::File | Scheme::Dns | Scheme::Token => PORT,
+            Scheme::Nodes | Scheme::File | Scheme::Dns | Scheme::Token => MANAGER_PORT,
         }
     }
 }
@@ -107,39 +114,35 @@ impl FromStr for Url {
     fn from_str(s: &str) -> Result<Url, BadUrl> {
         const HINT: &str = "nodes://, file://, dns://, token://, etcd://, consul:// or zk://";
         let s = s.trim();
-        if s.len() > MAX_URL || s.chars().any(char::is_control) {
+        if s.len() > MAX_URL_BYTES || s.chars().any(char::is_control) {
             return Err(bad(s, "is not a URL: it is too long, or has line breaks", HINT));
         }
-        let bare = if s.starts_with('/') { "file" } else { "nodes" };
-        let (name, rest) = s.split_once("://").unwrap_or((bare, s));
-        let scheme = SCHEMES.iter().find(|(n, _)| n.eq_ignore_ascii_case(name));
-        let scheme = scheme.map(|(_, s)| *s);
-        let scheme = scheme.ok_or_else(|| bad(name, "is no way to discover managers", HINT))?;
+
+        let default_scheme = if s.starts_with('/') { "file" } else { "nodes" };
+        let (name, rest) = s.split_once("://").unwrap_or((default_scheme, s));
+        let Some(&(_, scheme)) = SCHEMES.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)) else {
+            return Err(bad(name, "is no way to discover managers", HINT));
+        };
         // File paths may contain spaces, and lists may have them after commas.
         if !matches!(scheme, Scheme::File | Scheme::Nodes) && rest.contains(char::is_whitespace) {
             return Err(bad(s, "has blanks", HINT));
         }
+
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
-        let ttl = match query.split_once('=') {
-            None if query.is_empty() => TTL,
-            Some(("ttl", t)) => parse_time(t)
-                .map(Duration::from_millis)
-                .filter(|t| (Duration::from_secs(3)..=Duration::from_secs(86_400)).contains(t))
-                .ok_or_else(|| bad(t, "is no time to live", "ttl=3s to ttl=24h"))?,
-            _ => return Err(bad(query, "is not known behind the question mark", "?ttl=30s")),
-        };
+        let ttl = parse_ttl_query(query)?;
         if scheme == Scheme::File {
-            return match rest.starts_with('/') {
-                true => Ok(Url {
-                    scheme,
-                    hosts: Vec::new(),
-                    port_said: false,
-                    path: rest.to_owned(),
-                    ttl,
-                }),
-                false => Err(bad(rest, "is no absolute path", "file:///etc/netd/managers")),
-            };
+            if !rest.starts_with('/') {
+                return Err(bad(rest, "is no absolute path", "file:///etc/netd/managers"));
+            }
+            return Ok(Url {
+                scheme,
+                hosts: Vec::new(),
+                port_said: false,
+                path: rest.to_owned(),
+                ttl,
+            });
         }
+
         let (hosts, path) = rest.split_once('/').unwrap_or((rest, ""));
         let path = path.trim_matches('/');
         if scheme == Scheme::Nodes {
@@ -152,44 +155,70 @@ impl FromStr for Url {
                 ttl,
             });
         }
-        let good = |c: char| c.is_ascii_alphanumeric() || "-._~/".contains(c);
-        if !path.chars().all(good) || path.split('/').any(|p| p == "." || p == "..") {
+
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-._~/".contains(c);
+        if !path.chars().all(is_allowed) || path.split('/').any(|p| p == "." || p == "..") {
             return Err(bad(
                 path,
                 "is no path of letters, digits and -._~/",
                 "zk://127.0.0.1/production",
             ));
         }
+
         let hosts: Vec<(String, bool)> = hosts
             .split(',')
-            .map(|h| with_port(h, scheme.port()))
+            .map(|host| with_port(host, scheme.port()))
             .collect::<Result<_, _>>()?;
         Ok(Url {
             scheme,
-            port_said: hosts.iter().any(|(_, said)| *said),
-            hosts: hosts.into_iter().map(|(h, _)| h).collect(),
+            port_said: hosts.iter().any(|(_, explicit)| *explicit),
+            hosts: hosts.into_iter().map(|(host, _)| host).collect(),
             path: path.to_owned(),
             ttl,
         })
     }
 }
 
+/// Parses a URL's query, whose only parameter is `ttl`.
+fn parse_ttl_query(query: &str) -> Result<Duration, BadUrl> {
+    match query.split_once('=') {
+        None if query.is_empty() => Ok(DEFAULT_TTL),
+        Some(("ttl", value)) => parse_time(value)
+            .map(Duration::from_millis)
+            .filter(|ttl| (MIN_TTL..=MAX_TTL).contains(ttl))
+            .ok_or_else(|| bad(value, "is no time to live", "ttl=3s to ttl=24h")),
+        _ => Err(bad(query, "is not known behind the question mark", "?ttl=30s")),
+    }
+}
+
+fn is_host_name(host: &str) -> bool {
+    host.len() <= MAX_NAME_BYTES && host.split('.').all(is_host_label)
+}
+
+fn is_host_label(label: &str) -> bool {
+    (1..=MAX_LABEL_BYTES).contains(&label.len())
+        && label
+            .bytes()
+            .all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
+}
+
 /// Adds the default port to `host[:port]`, and returns whether the port was explicit. The host is a name or an IP
 /// address; IPv6 needs brackets before a port.
 fn with_port(s: &str, default: u16) -> Result<(String, bool), BadUrl> {
-    let wrong = |why| bad(s, why, "198.51.100.1:2377, [2001:db8::1]:2377 or host.example.net");
+    let invalid = |why| bad(s, why, "198.51.100.1:2377, [2001:db8::1]:2377 or host.example.net");
     if let Ok(ip) = s.parse::<Ipv6Addr>() {
         return Ok((format!("[{ip}]:{default}"), false));
     }
+
     let (host, port) = match s.strip_prefix('[').and_then(|r| r.split_once(']')) {
         Some((ip, after)) => {
-            let ip: Ipv6Addr = ip.parse().map_err(|_| wrong("has no IPv6 address in its brackets"))?;
+            let ip: Ipv6Addr = ip.parse().map_err(|_| invalid("has no IPv6 address in its brackets"))?;
             let port = match after {
                 "" => None,
                 _ => Some(
                     after
                         .strip_prefix(':')
-                        .ok_or_else(|| wrong("has text after its closing bracket"))?,
+                        .ok_or_else(|| invalid("has text after its closing bracket"))?,
                 ),
             };
             (format!("[{ip}]"), port)
@@ -199,75 +228,100 @@ fn with_port(s: &str, default: u16) -> Result<(String, bool), BadUrl> {
             None => (s.to_owned(), None),
         },
     };
-    let label =
-        |l: &str| (1..=63).contains(&l.len()) && l.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_');
-    if !host.starts_with('[') && (host.len() > 253 || !host.split('.').all(label)) {
-        return Err(wrong("is neither an address nor a name"));
+
+    if !host.starts_with('[') && !is_host_name(&host) {
+        return Err(invalid("is neither an address nor a name"));
     }
-    let numbers = host.bytes().all(|b| b.is_ascii_digit() || b == b'.');
-    if numbers && host.parse::<std::net::Ipv4Addr>().is_err() {
-        return Err(wrong("is no IPv4 address"));
+    let looks_like_ipv4 = host.bytes().all(|b| b.is_ascii_digit() || b == b'.');
+    if looks_like_ipv4 && host.parse::<std::net::Ipv4Addr>().is_err() {
+        return Err(invalid("is no IPv4 address"));
     }
+
     match port {
         None => Ok((format!("{host}:{default}"), false)),
-        Some(p) => match p.parse::<u16>() {
-            Ok(p) if p > 0 => Ok((format!("{host}:{p}"), true)),
-            _ => Err(wrong("has no port between 1 and 65535")),
+        Some(port) => match port.parse::<u16>() {
+            Ok(port) if port > 0 => Ok((format!("{host}:{port}"), true)),
+            _ => Err(invalid("has no port between 1 and 65535")),
         },
     }
 }
 
-/// A manager's address with its port.
+/// Validates a manager's address, and adds the default port if it has none.
 pub fn address(s: &str) -> Result<String, BadUrl> {
-    with_port(s, PORT).map(|(a, _)| a)
+    with_port(s, MANAGER_PORT).map(|(a, _)| a)
 }
 
 /// Expands each `[a:b]` in an entry to the numbers from `a` to `b`.
 pub fn addresses(entry: &str) -> Result<Vec<String>, BadUrl> {
     let hint = "10.0.0.[1:9]:2377";
-    let Some((before, from, to, after)) = range(entry) else {
+    let Some(RangePattern {
+        before,
+        from,
+        to,
+        after,
+    }) = find_range(entry)
+    else {
         return Ok(vec![address(entry)?]);
     };
     if from > to || to - from >= MAX_ADDRESSES {
         return Err(bad(entry, "has a range that is empty or too wide", hint));
     }
-    let mut out = Vec::new();
+
+    let mut expanded = Vec::new();
     for n in from..=to {
-        out.extend(addresses(&format!("{before}{n}{after}"))?);
-        if out.len() > MAX_ADDRESSES {
+        expanded.extend(addresses(&format!("{before}{n}{after}"))?);
+        if expanded.len() > MAX_ADDRESSES {
             return Err(bad(entry, "expands to more than 4096 addresses", hint));
         }
     }
-    Ok(out)
+    Ok(expanded)
 }
 
-/// The first `[a:b]` of two decimal numbers. An IPv6 address in brackets has more colons.
-fn range(s: &str) -> Option<(&str, usize, usize, &str)> {
-    let mut from = 0;
-    while let Some(open) = s.get(from..)?.find('[').map(|i| i + from) {
-        let close = s.get(open..)?.find(']')? + open;
-        let number = |t: &str| {
-            let digits = (1..=5).contains(&t.len()) && t.bytes().all(|b| b.is_ascii_digit());
-            digits.then(|| t.parse::<usize>().ok()).flatten()
-        };
-        if let Some((a, b)) = s.get(open + 1..close)?.split_once(':')
-            && let (Some(a), Some(b)) = (number(a), number(b))
+/// A text of the form `before[from:to]after`.
+struct RangePattern<'a> {
+    before: &'a str,
+    from: usize,
+    to: usize,
+    after: &'a str,
+}
+
+/// Finds the first `[a:b]` of two decimal numbers. An IPv6 address in brackets has more colons, and is skipped.
+fn find_range(text: &str) -> Option<RangePattern<'_>> {
+    let mut offset = 0;
+    loop {
+        let open = offset + text.get(offset..)?.find('[')?;
+        let close = open + text.get(open..)?.find(']')?;
+        if let Some((from, to)) = text.get(open + 1..close)?.split_once(':')
+            && let Some(from) = parse_range_bound(from)
+            && let Some(to) = parse_range_bound(to)
         {
-            return Some((s.get(..open)?, a, b, s.get(close + 1..)?));
+            return Some(RangePattern {
+                before: text.get(..open)?,
+                from,
+                to,
+                after: text.get(close + 1..)?,
+            });
         }
-        from = close + 1;
+        offset = close + 1;
     }
-    None
+}
+
+/// Parses up to five digits, which is enough for a port.
+fn parse_range_bound(text: &str) -> Option<usize> {
+    if text.len() > 5 || !text.bytes().all(|b| b.is_ascii_digit()) {
+        return None;
+    }
+    text.parse().ok()
 }
 
 /// Expands a comma-separated list of entries.
 pub fn ranges(text: &str) -> Result<Vec<String>, BadUrl> {
-    let mut out = Vec::new();
+    let mut expanded = Vec::new();
     for entry in text.split(',').map(str::trim).filter(|e| !e.is_empty()) {
-        out.extend(addresses(entry)?);
-        if out.len() > MAX_ADDRESSES {
+        expanded.extend(addresses(entry)?);
+        if expanded.len() > MAX_ADDRESSES {
             return Err(bad(text, "expands to more than 4096 addresses", "fewer of them"));
         }
     }
-    Ok(out)
+    Ok(expanded)
 }

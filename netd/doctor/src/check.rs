@@ -1,11 +1,16 @@
-//! The names of the checks, and the constructors of their findings.
+//! Names the checks of `netctl doctor`, and builds their results.
+//!
+//! A check yields [`Finding`]s. Each has a verdict, a reason and perhaps a fix, which is a command or advice
+//! for the user. [`report`] orders the findings of all nodes for display.
 
 use model::{
     NodeId,
     api::{DoctorReport, DoctorVerdict, Finding},
 };
 
-/// docs/guides/troubleshooting.md lists each. Programs match on the names, so a released one never changes.
+/// The name of a check. docs/reference/doctor.md lists them all.
+///
+/// Programs match on the names, so a released one never changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Check(&'static str);
 
@@ -32,7 +37,7 @@ impl Check {
     pub const HTTPS: Check = Check("https");
     pub const STATUS: Check = Check("status");
 
-    /// Causes come before their usual effects.
+    /// The order of a report, in which causes come before their usual effects.
     const ORDER: [Check; 21] = [
         Check::NETD,
         Check::KERNEL,
@@ -79,7 +84,7 @@ impl Check {
         self.failed(reason, fix)
     }
 
-    /// A failure for each problem, or `otherwise`.
+    /// Returns a failure for each problem, or only `otherwise` if there is none.
     pub fn problems(self, problems: &[String], otherwise: Finding) -> Vec<Finding> {
         match problems {
             [] => vec![otherwise],
@@ -87,7 +92,7 @@ impl Check {
         }
     }
 
-    /// The observation itself failed.
+    /// Reports the check as skipped, because `error` prevented it from reading the host's state.
     pub fn unobserved(self, error: &dyn std::error::Error) -> Finding {
         Finding {
             verdict: DoctorVerdict::Skipped,
@@ -111,17 +116,19 @@ impl Check {
 /// Names the node that these findings are about.
 pub fn assign(mut findings: Vec<Finding>, node: &str, id: Option<NodeId>) -> Vec<Finding> {
     for finding in &mut findings {
-        (finding.node, finding.node_id) = (node.to_owned(), id);
+        finding.node = node.to_owned();
+        finding.node_id = id;
     }
     findings
 }
 
-/// Sorts the findings. A check that has another result on a node loses its `ok` there.
+/// Sorts the findings by check and node. Drops an `ok` if the same check has another verdict on that node.
 pub fn report(mut findings: Vec<Finding>) -> DoctorReport {
-    findings.sort_by_cached_key(|f| {
-        let position = Check::ORDER.iter().position(|check| check.0 == f.check);
-        (position, f.node_id, std::cmp::Reverse(f.verdict))
+    findings.sort_by_cached_key(|finding| {
+        let position = Check::ORDER.iter().position(|check| check.0 == finding.check);
+        (position, finding.node_id, std::cmp::Reverse(finding.verdict))
     });
+
     findings.dedup_by(|next, first| {
         let same_subject = (&next.check, next.node_id) == (&first.check, first.node_id);
         same_subject && next.verdict == DoctorVerdict::Ok && first.verdict != DoctorVerdict::Ok

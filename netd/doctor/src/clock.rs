@@ -1,4 +1,7 @@
-//! Compares the nodes' clocks with that of the majority.
+//! The check `clock`: compares each node's clock with that of the majority.
+//!
+//! The examining node asks each node for its time, which gives a [`ClockOffset`]. The clock that agrees with the
+//! most others is the reference, since the examiner's own may be the wrong one.
 
 use std::collections::BTreeMap;
 
@@ -7,9 +10,9 @@ use netd_util::clock::unix_ms;
 
 use crate::{check::Check, members::Members};
 
-/// From here on, logs and events of several nodes sort wrongly.
+/// With this much skew, the logs and events of several nodes sort wrongly.
 const WARN_MS: i64 = 1000;
-/// From here on, short-lived certificates are at risk.
+/// With this much skew, short-lived certificates are at risk.
 const FAIL_MS: i64 = 60_000;
 
 /// Milliseconds since 1970.
@@ -17,52 +20,64 @@ pub fn now_ms() -> i64 {
     unix_ms().cast_signed()
 }
 
-/// Bounds of a node's clock minus the asker's, in milliseconds. A slow answer widens them, and so accuses nobody.
+/// The bounds of a node's clock minus the examiner's. A slow response widens them, so latency is no skew.
 #[derive(Debug, Clone, Copy)]
 pub struct ClockOffset {
-    least: i64,
-    most: i64,
+    min_ms: i64,
+    max_ms: i64,
 }
 
 impl ClockOffset {
-    pub fn new(asked: i64, theirs: i64, answered: i64) -> ClockOffset {
+    /// The node read `remote_time` at some point between the local times `sent_at` and `received_at`.
+    pub fn new(sent_at: i64, remote_time: i64, received_at: i64) -> ClockOffset {
         ClockOffset {
-            least: theirs.saturating_sub(answered),
-            most: theirs.saturating_sub(asked),
+            min_ms: remote_time.saturating_sub(received_at),
+            max_ms: remote_time.saturating_sub(sent_at),
         }
     }
 
-    /// The least difference between the two clocks.
+    /// Returns the smallest possible difference between the two clocks, which is 0 if the bounds overlap.
     fn distance(self, other: ClockOffset) -> i64 {
-        self.least
-            .saturating_sub(other.most)
-            .max(other.least.saturating_sub(self.most))
+        self.min_ms
+            .saturating_sub(other.max_ms)
+            .max(other.min_ms.saturating_sub(self.max_ms))
             .max(0)
     }
 }
 
+/// Returns a finding for each node in `offsets`, or none if there are no two clocks to compare.
 pub fn judge(members: &Members, offsets: &BTreeMap<NodeId, ClockOffset>) -> Vec<Finding> {
     let clocks: Vec<_> = members
         .values()
-        .filter_map(|m| Some((m, *offsets.get(&m.id)?)))
+        .filter_map(|member| Some((member, *offsets.get(&member.id)?)))
         .collect();
-    let agreeing = |with: ClockOffset| clocks.iter().filter(|(_, c)| c.distance(with) < WARN_MS).count();
-    let majority = clocks
-        .iter()
-        .max_by_key(|(member, clock)| (agreeing(*clock), member.manager));
-    let Some((reference, right)) = majority.filter(|_| clocks.len() > 1) else {
+    if clocks.len() < 2 {
+        return Vec::new();
+    }
+
+    // A manager wins a tie.
+    let majority = clocks.iter().max_by_key(|(member, clock)| {
+        let agreeing = clocks.iter().filter(|(_, other)| other.distance(*clock) < WARN_MS);
+        (agreeing.count(), member.manager)
+    });
+    let Some((reference, reference_offset)) = majority else {
         return Vec::new();
     };
+
     let findings = clocks.iter().map(|(member, clock)| {
-        let off = clock.distance(*right);
-        let side = if clock.least > right.most { "ahead of" } else { "behind" };
+        let skew_ms = clock.distance(*reference_offset);
+        let side = if clock.min_ms > reference_offset.max_ms {
+            "ahead of"
+        } else {
+            "behind"
+        };
         let reason = format!(
             "the clock of {} is {} {side} that of {}",
             member.name,
-            rounded(off),
+            format_skew(skew_ms),
             reference.name
         );
-        member.assign(match off {
+        member.assign(match skew_ms {
             ..WARN_MS => Check::CLOCK.ok("the clock agrees with the other nodes' within 1 s"),
             WARN_MS..FAIL_MS => Check::CLOCK.warning(reason, "timedatectl set-ntp true"),
             _ => Check::CLOCK.failed(reason, "timedatectl set-ntp true"),
@@ -71,7 +86,7 @@ pub fn judge(members: &Members, offsets: &BTreeMap<NodeId, ClockOffset>) -> Vec<
     findings.collect()
 }
 
-fn rounded(ms: i64) -> String {
+fn format_skew(ms: i64) -> String {
     match ms / 1000 {
         seconds @ ..120 => format!("{seconds} s"),
         seconds => format!("{} min", (seconds + 30) / 60),

@@ -1,6 +1,12 @@
 //! The checks of `netctl doctor`. Each one observes, and a pure function turns the observation into a verdict.
 //!
 //! netd runs them on every node. netctl runs those of [`host`] itself while netd is down. All of them block.
+//!
+//! - [`host`] looks at one host: its kernel, disk, firewall, ports and resolvers.
+//! - [`links`] probes the ports and the MTU between nodes.
+//! - [`members`] and [`clock`] compare what the nodes report about themselves.
+//! - [`prefer`] and [`size`] look at the cluster as a whole.
+//! - [`Check`] names the checks, and [`report`] orders their findings.
 
 mod check;
 pub mod clock;

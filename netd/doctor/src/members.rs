@@ -1,4 +1,5 @@
-//! The nodes under examination: whether they answer, and whether two of them claim one address.
+//! The nodes that `netctl doctor` examines, and two checks on them: whether each node's netd responds, and
+//! whether two nodes claim one address.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,6 +17,7 @@ use crate::check::Check;
 
 pub type Members = BTreeMap<NodeId, Member>;
 
+/// What the examining node knows about one node.
 #[derive(Debug, Clone)]
 pub struct Member {
     pub id: NodeId,
@@ -23,7 +25,9 @@ pub struct Member {
     pub manager: bool,
     pub behind_nat: bool,
     pub health: NodeHealth,
+    /// The addresses and ports that the node advertises by gossip, if they are known.
     pub row: Option<NodeRow>,
+    /// The node's response to this examination, or why it gave none.
     pub answer: Result<HostNetwork, ApiError>,
 }
 
@@ -42,6 +46,7 @@ pub struct HostNetwork {
 }
 
 impl Member {
+    /// Marks `finding` as being about this node.
     pub fn assign(&self, finding: Finding) -> Finding {
         Finding {
             node: self.name.clone(),
@@ -54,24 +59,29 @@ impl Member {
         self.answer.as_ref().is_ok_and(|host| host.lost_address)
     }
 
-    fn advertised(&self) -> BTreeSet<IpAddr> {
+    fn advertised_addresses(&self) -> BTreeSet<IpAddr> {
         self.row
             .iter()
             .flat_map(|row| [row.datapath_addr, row.gossip.ip()])
             .collect()
     }
 
-    /// Whether netd answered. `contested`: another node has its address, which explains any silence.
+    /// Reports whether the node's netd responded, and the likely cause if not.
+    ///
+    /// `contested` says that another node has its address, which explains any silence.
     pub fn presence(&self, contested: bool) -> Finding {
         let name = &self.name;
         let Err(error) = &self.answer else {
             return self.assign(Check::NETD.ok("netd answers"));
         };
+
         let why = model::hint::split(&error.message).0;
-        let on_the_way = is_manager_unreachable(error) && !self.manager;
+        // The request failed at a manager on the way to this worker, which says nothing about the worker.
+        let relay_failed = is_manager_unreachable(error) && !self.manager;
+
         self.assign(match self.health {
             _ if contested => Check::NETD.skipped(format!("another node has the address of {name}: {why}"), ""),
-            _ if !on_the_way && ErrorReason::ClockSkew.matches(error) => {
+            _ if !relay_failed && ErrorReason::ClockSkew.matches(error) => {
                 Check::CLOCK.failed(why, "timedatectl set-ntp true")
             }
             NodeHealth::DaemonDown => Check::NETD.failed(
@@ -90,7 +100,7 @@ impl Member {
                 ),
             ),
             _ if error.code == Code::Unsupported || error.reason == "busy" => Check::NETD.skipped(why, &error.hint),
-            _ if on_the_way => Check::NETD.skipped(why, "netctl doctor"),
+            _ if relay_failed => Check::NETD.skipped(why, "netctl doctor"),
             _ => Check::NETD.failed(why, "sudo netctl doctor"),
         })
     }
@@ -98,27 +108,28 @@ impl Member {
 
 /// Returns each node whose address another one holds or advertises, with a finding about that other node.
 pub fn contested_addresses(members: &Members) -> Vec<(NodeId, Finding)> {
-    // Private networks may have the same addresses. The check of each host finds a rival on its own link.
-    let public = || members.values().filter(|member| !member.behind_nat);
+    // Nodes behind different NATs may share private addresses. `host::address` finds conflicts on their links.
+    let public_members = || members.values().filter(|member| !member.behind_nat);
     let mut owners = BTreeMap::new();
-    for member in public() {
-        for address in member.advertised() {
+    for member in public_members() {
+        for address in member.advertised_addresses() {
             owners.entry(address).or_insert(member);
         }
     }
-    let mut out = Vec::new();
-    for member in public() {
-        let mut held = member.advertised();
-        held.extend(member.answer.iter().flat_map(|host| &host.addresses));
-        for address in held {
+
+    let mut conflicts = Vec::new();
+    for member in public_members() {
+        let mut addresses = member.advertised_addresses();
+        addresses.extend(member.answer.iter().flat_map(|host| &host.addresses));
+        for address in addresses {
             if let Some(owner) = owners.get(&address).filter(|owner| owner.id != member.id) {
                 let reason = format!("{} and {} both have the address {address}", member.name, owner.name);
                 let fix = "give one of them another address. If one has replaced the other: netctl node rm NODE";
-                out.push((owner.id, member.assign(Check::ADDRESS.failed(reason, fix))));
+                conflicts.push((owner.id, member.assign(Check::ADDRESS.failed(reason, fix))));
             }
         }
     }
-    out
+    conflicts
 }
 
 #[cfg(test)]

@@ -4,20 +4,28 @@ use model::api::Finding;
 
 use crate::check::Check;
 
-/// `cargo xtask bench scale` has 4,700 simulated nodes and 100,000 endpoints. A few more make no difference.
+/// The size of the simulated cluster in `cargo xtask bench scale`.
+const TESTED_NODES: usize = 4700;
+const TESTED_ENDPOINTS: usize = 100_000;
+/// A slightly larger cluster behaves no differently, and gets no warning.
 const MARGIN_PERCENT: usize = 5;
 
-/// A warning for each number beyond the tested one.
+/// Returns a warning for each count that exceeds the tested one by more than the margin.
 pub fn examine(nodes: usize, endpoints: usize) -> Vec<Finding> {
-    let sizes = [("nodes", nodes, 4700), ("endpoints", endpoints, 100_000)].into_iter();
-    let beyond = sizes.filter(|(_, count, tested)| count * 100 > tested * (100 + MARGIN_PERCENT));
-    let warn = |(what, count, tested)| {
-        Check::SIZE.warning(
-            format!("the cluster has {count} {what}, and netd is tested with {tested}"),
-            "plan more memory and slower starts on every node, or split the cluster",
-        )
-    };
-    beyond.map(warn).collect()
+    let mut warnings = Vec::new();
+    warnings.extend(warn_if_untested("nodes", nodes, TESTED_NODES));
+    warnings.extend(warn_if_untested("endpoints", endpoints, TESTED_ENDPOINTS));
+    warnings
+}
+
+fn warn_if_untested(what: &str, count: usize, tested: usize) -> Option<Finding> {
+    if count * 100 <= tested * (100 + MARGIN_PERCENT) {
+        return None;
+    }
+    Some(Check::SIZE.warning(
+        format!("the cluster has {count} {what}, and netd is tested with {tested}"),
+        "plan more memory and slower starts on every node, or split the cluster",
+    ))
 }
 
 #[cfg(test)]

@@ -1,4 +1,7 @@
-//! The cluster's CA: creates roots, node certificates and cross-certificates.
+//! Creates the X.509 certificates of the cluster's CA. Only managers do this.
+//!
+//! A [`Root`] signs a node's request ([`Csr`]) for an identity ([`Subject`]). When the CA is rotated, the old
+//! root cross-signs the new one, so that nodes that missed the rotation can still verify their peers.
 
 use std::time::{Duration, SystemTime};
 
@@ -19,7 +22,7 @@ use x509_parser::{
     prelude::{FromDer, X509Certificate, X509Name},
 };
 
-use crate::{IdentityError, certificate, random};
+use crate::{IdentityError, certificate_error, random};
 
 /// The DNS name in every node certificate, since callers often know only an address. The URI identifies the node and is
 /// checked after the handshake.
@@ -28,17 +31,17 @@ pub(crate) const SERVER_NAME: &str = "node.netd.internal";
 /// Default validity of a node certificate.
 pub const CERTIFICATE_LIFE: Duration = Duration::from_secs(90 * 24 * 3600);
 /// Validity of a root certificate.
-const CA_LIFE: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
+const ROOT_LIFETIME: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
 /// Certificates are backdated by this much, at most by their lifetime, for hosts whose clocks lag.
 const BACKDATE: Duration = Duration::from_secs(3600);
 /// Maximum cross-certificates between a root and a node's certificate.
-const CROSS_DEPTH: u8 = 4;
+const MAX_CROSS_DEPTH: u8 = 4;
 /// `SubjectPublicKeyInfo` of an Ed25519 key (RFC 8410 4) less the key.
 const ED25519_SPKI: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
 /// `id-Ed25519` (RFC 8410 3).
 const ED25519_OID: &str = "1.3.101.112";
 
-fn bad(what: &'static str, why: impl Into<String>) -> IdentityError {
+fn invalid(what: &'static str, why: impl Into<String>) -> IdentityError {
     IdentityError::Certificate { what, why: why.into() }
 }
 
@@ -55,20 +58,23 @@ impl Csr {
     pub fn parse(pem: &str) -> Result<Csr, IdentityError> {
         const WHAT: &str = "the certificate request";
         let der = CertificateSigningRequestDer::from_pem_slice(pem.as_bytes())
-            .map_err(|_| bad(WHAT, "it is not a PEM certificate request"))?;
+            .map_err(|_| invalid(WHAT, "it is not a PEM certificate request"))?;
         let (rest, csr) =
-            X509CertificationRequest::from_der(&der).map_err(|_| bad(WHAT, "it is not a certificate request"))?;
+            X509CertificationRequest::from_der(&der).map_err(|_| invalid(WHAT, "it is not a certificate request"))?;
+
         let spki = &csr.certification_request_info.subject_pki;
-        let ed25519 = |oid: &x509_parser::der_parser::oid::Oid<'_>| oid.to_id_string() == ED25519_OID;
-        if !rest.is_empty() || !ed25519(&spki.algorithm.algorithm) || !ed25519(&csr.signature_algorithm.algorithm) {
-            return Err(bad(WHAT, "its key is not Ed25519"));
+        let is_ed25519 = |oid: &x509_parser::der_parser::oid::Oid<'_>| oid.to_id_string() == ED25519_OID;
+        if !rest.is_empty() || !is_ed25519(&spki.algorithm.algorithm) || !is_ed25519(&csr.signature_algorithm.algorithm)
+        {
+            return Err(invalid(WHAT, "its key is not Ed25519"));
         }
         let key: [u8; 32] = (*spki.subject_public_key.data)
             .try_into()
-            .map_err(|_| bad(WHAT, "its key is not Ed25519"))?;
+            .map_err(|_| invalid(WHAT, "its key is not Ed25519"))?;
+
         UnparsedPublicKey::new(&ED25519, key)
             .verify(csr.certification_request_info.raw, &csr.signature_value.data)
-            .map_err(|_| bad(WHAT, "it is not signed with its own key"))?;
+            .map_err(|_| invalid(WHAT, "it is not signed with its own key"))?;
         Ok(Csr {
             pem: pem.to_owned(),
             key,
@@ -101,19 +107,19 @@ impl Subject {
     }
 }
 
-fn validity(params: &mut CertificateParams, life: Duration) {
+fn set_validity(params: &mut CertificateParams, lifetime: Duration) {
     let now = SystemTime::now();
-    params.not_before = now.checked_sub(BACKDATE.min(life)).unwrap_or(now).into();
-    params.not_after = (now + life).into();
+    params.not_before = now.checked_sub(BACKDATE.min(lifetime)).unwrap_or(now).into();
+    params.not_after = (now + lifetime).into();
 }
 
 /// Derives the time of issue from the validity period, undoing the backdating of [`Root::sign`].
-pub(crate) fn made_at(not_before: SystemTime, not_after: SystemTime) -> SystemTime {
-    let all = not_after.duration_since(not_before).unwrap_or_default();
-    not_before + (all / 2).min(BACKDATE)
+pub(crate) fn issue_time(not_before: SystemTime, not_after: SystemTime) -> SystemTime {
+    let span = not_after.duration_since(not_before).unwrap_or_default();
+    not_before + (span / 2).min(BACKDATE)
 }
 
-fn serial() -> Result<SerialNumber, IdentityError> {
+fn random_serial() -> Result<SerialNumber, IdentityError> {
     // A clear top bit keeps the number positive (RFC 5280 4.1.2.2).
     let mut serial = random::<16>()?;
     serial[0] &= 0x7f;
@@ -139,16 +145,18 @@ impl std::fmt::Debug for Root {
 impl Root {
     /// A new root with a new key. `number` counts the cluster's roots.
     pub fn create(cluster: &str, number: u32) -> Result<Root, IdentityError> {
-        let err = certificate("the cluster's CA");
+        let err = certificate_error("the cluster's CA");
         let pair = KeyPair::generate_for(&PKCS_ED25519).map_err(&err)?;
+
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         let name = format!("netd CA {cluster} {number}");
         params.distinguished_name.push(DnType::CommonName, name);
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(CROSS_DEPTH));
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(MAX_CROSS_DEPTH));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        params.serial_number = Some(serial()?);
-        validity(&mut params, CA_LIFE);
+        params.serial_number = Some(random_serial()?);
+        set_validity(&mut params, ROOT_LIFETIME);
+
         let ca = params.self_signed(&pair).map_err(&err)?;
         Ok(Root {
             cert: ca.pem(),
@@ -156,25 +164,27 @@ impl Root {
         })
     }
 
-    /// A root without its key: exactly one certificate of a CA, PEM.
+    /// Parses a root that the user supplies, without its key. `pem` must hold exactly one valid CA certificate.
     pub fn given(pem: &str) -> Result<Root, IdentityError> {
         const WHAT: &str = "the CA's certificate";
-        let all: Vec<CertificateDer<'_>> = CertificateDer::pem_slice_iter(pem.as_bytes())
+        let certs: Vec<CertificateDer<'_>> = CertificateDer::pem_slice_iter(pem.as_bytes())
             .collect::<Result<_, _>>()
-            .map_err(|_| bad(WHAT, "it is not in PEM format"))?;
-        let [der] = all.as_slice() else {
-            return Err(bad(WHAT, format!("{} certificates, one is needed", all.len())));
+            .map_err(|_| invalid(WHAT, "it is not in PEM format"))?;
+        let [der] = certs.as_slice() else {
+            return Err(invalid(WHAT, format!("{} certificates, one is needed", certs.len())));
         };
-        let (_, x) = X509Certificate::from_der(der).map_err(|_| bad(WHAT, "it cannot be read"))?;
-        if !x.is_ca() {
-            return Err(bad(WHAT, "it is not a CA certificate"));
+
+        let (_, cert) = X509Certificate::from_der(der).map_err(|_| invalid(WHAT, "it cannot be read"))?;
+        if !cert.is_ca() {
+            return Err(invalid(WHAT, "it is not a CA certificate"));
         }
-        if !x.validity().is_valid() {
-            return Err(bad(WHAT, "it has expired, or is not valid yet"));
+        if !cert.validity().is_valid() {
+            return Err(invalid(WHAT, "it has expired, or is not valid yet"));
         }
+
         // Cross-signing must be able to reproduce this name.
-        distinguished_name(x.subject())?;
-        public_key(&x)?;
+        distinguished_name(cert.subject())?;
+        public_key(&cert)?;
         Ok(Root {
             cert: pem.trim().to_owned() + "\n",
             key: None,
@@ -184,28 +194,32 @@ impl Root {
     /// Adds the root's private key: PEM, as PKCS #8, SEC 1 or PKCS #1.
     pub fn with_key(self, pem: &str) -> Result<Root, IdentityError> {
         const WHAT: &str = "the CA's key";
-        let unreadable = || bad("the CA's certificate", "it cannot be read");
+        let unreadable = || invalid("the CA's certificate", "it cannot be read");
         let der = CertificateDer::from_pem_slice(self.cert.as_bytes()).map_err(|_| unreadable())?;
-        let (_, x) = X509Certificate::from_der(&der).map_err(|_| unreadable())?;
-        if x.subject().as_raw() != x.issuer().as_raw() {
-            return Err(bad("the CA's certificate", "it is not self-signed"));
+        let (_, cert) = X509Certificate::from_der(&der).map_err(|_| unreadable())?;
+        if cert.subject().as_raw() != cert.issuer().as_raw() {
+            return Err(invalid("the CA's certificate", "it is not self-signed"));
         }
+
         let key = PrivateKeyDer::from_pem_slice(pem.as_bytes())
-            .map_err(|_| bad(WHAT, "it is not a private key in PEM format, or it is encrypted"))?;
+            .map_err(|_| invalid(WHAT, "it is not a private key in PEM format, or it is encrypted"))?;
         let pkcs8 = match &key {
             PrivateKeyDer::Pkcs8(key) => key.secret_pkcs8_der().to_vec(),
-            bare => pkcs8(x.public_key().raw, bare.secret_der()).ok_or_else(unreadable)?,
+            bare => wrap_as_pkcs8(cert.public_key().raw, bare.secret_der()).ok_or_else(unreadable)?,
         };
-        let pair = KeyPair::try_from(pkcs8).ok();
-        let pair = pair.filter(|pair| pair.public_key_raw() == &*x.public_key().subject_public_key.data);
+
         let why = "it does not belong to the certificate, or is none of Ed25519, P-256, P-384 and RSA from 2048 bits";
+        let pair = KeyPair::try_from(pkcs8).map_err(|_| invalid(WHAT, why))?;
+        if pair.public_key_raw() != &*cert.public_key().subject_public_key.data {
+            return Err(invalid(WHAT, why));
+        }
         Ok(Root {
-            key: Some(pair.ok_or_else(|| bad(WHAT, why))?.serialize_pem()),
+            key: Some(pair.serialize_pem()),
             ..self
         })
     }
 
-    /// Its certificate, PEM.
+    /// Returns the certificate in PEM.
     pub fn cert(&self) -> &str {
         &self.cert
     }
@@ -219,45 +233,47 @@ impl Root {
         Root { key: None, ..self }
     }
 
-    /// SHA-256 of its certificate, hexadecimal.
+    /// Returns the SHA-256 of the certificate in hexadecimal.
     pub fn fingerprint(&self) -> String {
         fingerprint(&self.cert)
     }
 
-    /// SHA-256 of its certificate.
+    /// Returns the SHA-256 of the certificate, with which a join token pins this root.
     pub fn pin(&self) -> Result<[u8; 32], IdentityError> {
         let der = CertificateDer::from_pem_slice(self.cert.as_bytes());
         der.ok()
-            .and_then(|d| pin_of(&d))
-            .ok_or_else(|| bad("the CA's certificate", "it cannot be read"))
+            .and_then(|der| pin_of(&der))
+            .ok_or_else(|| invalid("the CA's certificate", "it cannot be read"))
     }
 
     fn issuer(&self) -> Result<Issuer<'static, KeyPair>, IdentityError> {
-        let err = certificate("the cluster's CA");
+        let err = certificate_error("the cluster's CA");
         let key = self
             .key
             .as_ref()
-            .ok_or_else(|| bad("the cluster's CA", "its key is kept by an external signer"))?;
+            .ok_or_else(|| invalid("the cluster's CA", "its key is kept by an external signer"))?;
         let pair = KeyPair::from_pem(key).map_err(&err)?;
         Issuer::from_ca_cert_pem(&self.cert, pair).map_err(&err)
     }
 
-    /// Issues a node certificate (PEM) valid for `life`. Takes only the key from the request.
-    pub fn sign(&self, csr: &Csr, who: &Subject, life: Duration) -> Result<String, IdentityError> {
-        let err = certificate("a node's certificate");
+    /// Issues a node certificate (PEM) valid for `lifetime`. Takes only the key from the request.
+    pub fn sign(&self, csr: &Csr, subject: &Subject, lifetime: Duration) -> Result<String, IdentityError> {
+        let err = certificate_error("a node's certificate");
         let mut params = CertificateParams::new(vec![SERVER_NAME.to_owned()]).map_err(&err)?;
-        let uri = who.uri().try_into().map_err(&err)?;
+        let uri = subject.uri().try_into().map_err(&err)?;
         params.subject_alt_names.push(SanType::URI(uri));
+
         params.distinguished_name = DistinguishedName::new();
-        params.distinguished_name.push(DnType::CommonName, who.node.plain());
+        params.distinguished_name.push(DnType::CommonName, subject.node.plain());
         params
             .distinguished_name
-            .push(DnType::OrganizationalUnitName, role_name(who.role));
+            .push(DnType::OrganizationalUnitName, role_name(subject.role));
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        params.serial_number = Some(serial()?);
-        validity(&mut params, life);
+        params.serial_number = Some(random_serial()?);
+        set_validity(&mut params, lifetime);
+
         let key = SubjectPublicKeyInfo::from_der(&[&ED25519_SPKI, csr.key()].concat()).map_err(&err)?;
         Ok(params.signed_by(&key, &self.issuer()?).map_err(&err)?.pem())
     }
@@ -265,30 +281,32 @@ impl Root {
     /// Cross-signs `new` (PEM), so that nodes that know only this root can verify the new root's certificates.
     pub fn vouch(&self, new: &Root) -> Result<String, IdentityError> {
         const WHAT: &str = "the new CA's certificate";
-        let err = certificate(WHAT);
-        let der =
-            CertificateDer::from_pem_slice(new.cert.as_bytes()).map_err(|_| bad(WHAT, "it is not in PEM format"))?;
-        let (_, x) = X509Certificate::from_der(&der).map_err(|_| bad(WHAT, "it cannot be read"))?;
+        let err = certificate_error(WHAT);
+        let der = CertificateDer::from_pem_slice(new.cert.as_bytes())
+            .map_err(|_| invalid(WHAT, "it is not in PEM format"))?;
+        let (_, cert) = X509Certificate::from_der(&der).map_err(|_| invalid(WHAT, "it cannot be read"))?;
+
         let mut params = CertificateParams::default();
-        params.distinguished_name = distinguished_name(x.subject())?;
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(CROSS_DEPTH));
+        params.distinguished_name = distinguished_name(cert.subject())?;
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(MAX_CROSS_DEPTH));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        params.serial_number = Some(serial()?);
-        validity(&mut params, CA_LIFE);
-        params.not_after = x.validity().not_after.to_datetime();
-        let cross = params.signed_by(&public_key(&x)?, &self.issuer()?).map_err(&err)?;
+        params.serial_number = Some(random_serial()?);
+        set_validity(&mut params, ROOT_LIFETIME);
+        params.not_after = cert.validity().not_after.to_datetime();
+        let cross = params.signed_by(&public_key(&cert)?, &self.issuer()?).map_err(&err)?;
+
         // Chains are built by comparing names octet by octet.
-        let same =
-            X509Certificate::from_der(cross.der()).is_ok_and(|(_, c)| c.subject().as_raw() == x.subject().as_raw());
-        match same {
-            true => Ok(cross.pem()),
-            false => Err(bad(WHAT, "its subject cannot be re-encoded")),
+        let has_same_subject = X509Certificate::from_der(cross.der())
+            .is_ok_and(|(_, signed)| signed.subject().as_raw() == cert.subject().as_raw());
+        if !has_same_subject {
+            return Err(invalid(WHAT, "its subject cannot be re-encoded"));
         }
+        Ok(cross.pem())
     }
 }
 
 /// Wraps a private key as `PrivateKeyInfo` (RFC 5208 5), with the algorithm of its `SubjectPublicKeyInfo`.
-fn pkcs8(spki: &[u8], key: &[u8]) -> Option<Vec<u8>> {
+fn wrap_as_pkcs8(spki: &[u8], key: &[u8]) -> Option<Vec<u8>> {
     const VERSION_0: &[u8] = &[0x02, 0x01, 0x00];
     let (_, spki) = Any::from_der(spki).ok()?;
     let (public_key, _) = Any::from_der(spki.data).ok()?;
@@ -299,27 +317,30 @@ fn pkcs8(spki: &[u8], key: &[u8]) -> Option<Vec<u8>> {
         .ok()
 }
 
-fn public_key(x: &X509Certificate<'_>) -> Result<SubjectPublicKeyInfo, IdentityError> {
-    SubjectPublicKeyInfo::from_der(x.public_key().raw).map_err(certificate("the new CA's certificate"))
+fn public_key(cert: &X509Certificate<'_>) -> Result<SubjectPublicKeyInfo, IdentityError> {
+    SubjectPublicKeyInfo::from_der(cert.public_key().raw).map_err(certificate_error("the new CA's certificate"))
 }
 
-/// Accepts only names that re-encode identically: one attribute per RDN, UTF-8 or printable.
+/// Converts a parsed name for rcgen. Accepts only names that re-encode identically: one attribute per RDN,
+/// as a UTF-8 or printable string.
 fn distinguished_name(name: &X509Name<'_>) -> Result<DistinguishedName, IdentityError> {
     let unsupported = || {
-        bad(
+        invalid(
             "the new CA's certificate",
             "its subject has attributes of an unsupported type",
         )
     };
+
     let mut dn = DistinguishedName::new();
-    for step in name.iter() {
-        let mut attributes = step.iter();
-        let (Some(a), None) = (attributes.next(), attributes.next()) else {
+    for rdn in name.iter() {
+        let mut attributes = rdn.iter();
+        let (Some(attribute), None) = (attributes.next(), attributes.next()) else {
             return Err(unsupported());
         };
-        let oid: Vec<u64> = a.attr_type().iter().ok_or_else(unsupported)?.collect();
-        let text = a.as_str().map_err(|_| unsupported())?;
-        let value = match a.attr_value().tag() {
+
+        let oid: Vec<u64> = attribute.attr_type().iter().ok_or_else(unsupported)?.collect();
+        let text = attribute.as_str().map_err(|_| unsupported())?;
+        let value = match attribute.attr_value().tag() {
             Tag::Utf8String => DnValue::Utf8String(text.to_owned()),
             Tag::PrintableString => DnValue::PrintableString(text.try_into().map_err(|_| unsupported())?),
             _ => return Err(unsupported()),
@@ -340,12 +361,12 @@ pub(crate) fn role_name(role: Role) -> &'static str {
 pub fn fingerprint(pem: &str) -> String {
     let der = CertificateDer::from_pem_slice(pem.as_bytes());
     der.ok()
-        .and_then(|d| pin_of(&d))
+        .and_then(|der| pin_of(&der))
         .map(|pin| hex(&pin))
         .unwrap_or_default()
 }
 
-/// Lower case.
+/// Encodes `bytes` in lower-case hexadecimal.
 pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|b| format!("{b:02x}")).collect()
 }
@@ -354,7 +375,6 @@ pub(crate) fn pin_of(der: &CertificateDer<'_>) -> Option<[u8; 32]> {
     digest(&SHA256, der).as_ref().try_into().ok()
 }
 
-/// Compares in constant time.
-pub(crate) fn same(a: &[u8], b: &[u8]) -> bool {
+pub(crate) fn constant_time_eq(a: &[u8], b: &[u8]) -> bool {
     a.len() == b.len() && a.iter().zip(b).fold(0, |acc, (x, y)| acc | (x ^ y)) == 0
 }

@@ -1,4 +1,7 @@
 //! Explains certificate errors caused by a wrong clock.
+//!
+//! A certificate that seems expired or not yet valid often means that one of two hosts has the wrong time. The
+//! error for the user therefore shows this host's time beside the certificate's.
 
 use std::io;
 
@@ -7,26 +10,28 @@ use x509_parser::time::ASN1Time;
 
 use crate::IdentityError;
 
-/// Adds both times to a handshake error that concerns a certificate's validity period.
-pub(crate) fn named(e: io::Error) -> io::Error {
-    let about = match e.get_ref().and_then(|e| e.downcast_ref::<Error>()) {
-        Some(Error::InvalidCertificate(about)) => wrong_clock(about),
-        _ => None,
-    };
-    about.map_or(e, io::Error::other)
+/// Replaces a handshake error about a certificate's validity period with one that shows both times.
+/// Other errors pass unchanged.
+pub(crate) fn explain(error: io::Error) -> io::Error {
+    if let Some(Error::InvalidCertificate(cause)) = error.get_ref().and_then(|inner| inner.downcast_ref())
+        && let Some(clock_error) = to_clock_error(cause)
+    {
+        return io::Error::other(clock_error);
+    }
+    error
 }
 
-fn wrong_clock(about: &CertificateError) -> Option<IdentityError> {
-    let (here, there) = match about {
+fn to_clock_error(error: &CertificateError) -> Option<IdentityError> {
+    let (local_time, validity) = match error {
         CertificateError::NotValidYetContext { time, not_before } => {
-            (time, format!("begins only at {}", shown(*not_before)))
+            (time, format!("begins only at {}", format_time(*not_before)))
         }
-        CertificateError::ExpiredContext { time, not_after } => (time, format!("ended at {}", shown(*not_after))),
+        CertificateError::ExpiredContext { time, not_after } => (time, format!("ended at {}", format_time(*not_after))),
         _ => return None,
     };
     Some(IdentityError::Clock {
-        here: shown(*here),
-        there,
+        local_time: format_time(*local_time),
+        validity,
     })
 }
 
@@ -35,12 +40,13 @@ pub fn is_clock_skew(error: &io::Error) -> bool {
     let Some(cause) = error.get_ref() else {
         return false;
     };
+
     let refused_here = matches!(cause.downcast_ref(), Some(IdentityError::Clock { .. }));
     let expired_alert = Error::AlertReceived(rustls::AlertDescription::CertificateExpired);
     refused_here || cause.downcast_ref::<Error>() == Some(&expired_alert)
 }
 
-fn shown(time: UnixTime) -> String {
+fn format_time(time: UnixTime) -> String {
     let seconds = i64::try_from(time.as_secs()).ok();
     let date = seconds.and_then(|s| ASN1Time::from_timestamp(s).ok());
     date.map_or_else(|| format!("{} s", time.as_secs()), |date| date.to_string())
@@ -59,7 +65,7 @@ mod tests {
     #[test]
     fn a_wrong_clock_is_named_with_both_times() {
         let (before, after) = (at(1_790_000_000), at(1_790_007_200));
-        let error = |about| named(io::Error::other(Error::InvalidCertificate(about))).to_string();
+        let error = |error| explain(io::Error::other(Error::InvalidCertificate(error))).to_string();
         let early = error(CertificateError::NotValidYetContext {
             time: before,
             not_before: after,

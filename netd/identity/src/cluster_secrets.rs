@@ -1,4 +1,4 @@
-//! The managers' secrets in the log: the CA, join tokens, gossip keys and the unlock key.
+//! The secrets that the managers replicate in their Raft log: the CA, join tokens, gossip keys and the unlock key.
 //!
 //! [`cluster::key_rotation`] decides the steps of a rotation; this module adds the certificates and the randomness.
 
@@ -14,15 +14,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     IdentityError,
-    ca::{Csr, Root, Subject, same},
+    ca::{Csr, Root, Subject, constant_time_eq},
     credentials::Issued,
-    join_token::{JoinToken, SECRET},
+    join_token::{JoinToken, SECRET_BYTES},
     random,
     vault::UnlockKey,
 };
 
 /// Name of the unlock key among the managers' secrets.
-const UNLOCK: &str = "unlock";
+const UNLOCK_SECRET: &str = "unlock";
 
 impl RootCertificate for Root {
     fn cert(&self) -> &str {
@@ -56,18 +56,23 @@ impl Ca {
         Ok(Ca(CaRoots::new(Root::create(cluster, 1)?)))
     }
 
-    /// Starts a rotation, to a generated root or to a given one.
+    /// Starts a rotation to the `given` root, or to a generated one. Fails if a rotation is already running.
     pub fn begin(&mut self, cluster: &str, given: Option<Root>, now_ms: u64) -> Result<(), IdentityError> {
         let new = match given {
             Some(root) => root,
             None => Root::create(cluster, self.next_number())?,
         };
+
         // Cross-signing needs the old key. Without it, nodes that miss the rotation need a token to return.
-        let cross = self.root().signs().then(|| self.root().vouch(&new)).transpose()?;
-        match self.0.rotate_to(new, cross, now_ms) {
-            true => Ok(()),
-            false => Err(IdentityError::UnderWay),
+        let cross_certificate = if self.root().signs() {
+            Some(self.root().vouch(&new)?)
+        } else {
+            None
+        };
+        if !self.0.rotate_to(new, cross_certificate, now_ms) {
+            return Err(IdentityError::RotationUnderWay);
         }
+        Ok(())
     }
 
     /// Trusted roots in one PEM.
@@ -87,8 +92,8 @@ impl Ca {
     }
 
     /// Signs a node's certificate. Fails where an external signer keeps the key.
-    pub fn sign(&self, csr: &Csr, who: &Subject, life: Duration) -> Result<Issued, IdentityError> {
-        Ok(self.issued(&self.root().sign(csr, who, life)?, who.role))
+    pub fn sign(&self, csr: &Csr, subject: &Subject, lifetime: Duration) -> Result<Issued, IdentityError> {
+        Ok(self.issued(&self.root().sign(csr, subject, lifetime)?, subject.role))
     }
 }
 
@@ -99,8 +104,10 @@ pub struct ClusterSecrets {
     pub gossip: GossipKeys,
     /// Seals the managers' disks; `None` without autolock.
     pub unlock: Option<UnlockKey>,
-    worker: [u8; SECRET],
-    manager: [u8; SECRET],
+    /// The secret part of the workers' join token.
+    worker: [u8; SECRET_BYTES],
+    /// The secret part of the managers' join token.
+    manager: [u8; SECRET_BYTES],
 }
 
 impl std::fmt::Debug for ClusterSecrets {
@@ -123,39 +130,34 @@ impl ClusterSecrets {
 
     /// Encodes the secrets by name, for the log. `None` marks an absent one.
     pub fn to_map(&self) -> Result<BTreeMap<String, Option<Vec<u8>>>, IdentityError> {
-        let json = |r: serde_json::Result<Vec<u8>>| r.map_err(|e| unreadable("the managers' secrets", &e.to_string()));
         let map = [
-            (CA_SECRET, Some(json(serde_json::to_vec(&self.ca))?)),
-            (GOSSIP_SECRET, Some(json(serde_json::to_vec(&self.gossip))?)),
+            (CA_SECRET, Some(encode_json(&self.ca)?)),
+            (GOSSIP_SECRET, Some(encode_json(&self.gossip)?)),
             (TOKEN_WORKER, Some(self.worker.to_vec())),
             (TOKEN_MANAGER, Some(self.manager.to_vec())),
-            (UNLOCK, self.unlock.as_ref().map(|k| k.octets().to_vec())),
+            (UNLOCK_SECRET, self.unlock.as_ref().map(|key| key.octets().to_vec())),
         ];
-        Ok(map.map(|(name, v)| (name.to_owned(), v)).into())
+        Ok(map.map(|(name, value)| (name.to_owned(), value)).into())
     }
 
-    /// The inverse of `to_map`.
+    /// Decodes the output of [`Self::to_map`]. `get` looks up a secret by its name.
     pub fn from_map<'a>(get: impl Fn(&str) -> Option<&'a [u8]>) -> Result<Self, IdentityError> {
-        let octets = |name| get(name).ok_or_else(|| unreadable(name, "it is missing"));
-        let secret = |name| {
-            octets(name)?
-                .try_into()
-                .map_err(|_| unreadable(name, "it has the wrong length"))
-        };
-        let gossip: GossipKeys =
-            serde_json::from_slice(octets(GOSSIP_SECRET)?).map_err(|e| unreadable(GOSSIP_SECRET, &e.to_string()))?;
+        let require = |name| get(name).ok_or_else(|| unreadable(name, "it is missing"));
+
+        let gossip: GossipKeys = decode_json(GOSSIP_SECRET, require(GOSSIP_SECRET)?)?;
         if gossip.keys().is_empty() || gossip.keys().len() > MAX_KEYS {
             return Err(unreadable(GOSSIP_SECRET, "there is no key"));
         }
-        let unlock = get(UNLOCK).map(|k| k.try_into().map(UnlockKey::from_octets));
+
         Ok(ClusterSecrets {
-            ca: serde_json::from_slice(octets(CA_SECRET)?).map_err(|e| unreadable(CA_SECRET, &e.to_string()))?,
+            ca: decode_json(CA_SECRET, require(CA_SECRET)?)?,
             gossip,
-            unlock: unlock
-                .transpose()
-                .map_err(|_| unreadable(UNLOCK, "it has the wrong length"))?,
-            worker: secret(TOKEN_WORKER)?,
-            manager: secret(TOKEN_MANAGER)?,
+            unlock: match get(UNLOCK_SECRET) {
+                Some(bytes) => Some(UnlockKey::from_octets(decode_array(UNLOCK_SECRET, bytes)?)),
+                None => None,
+            },
+            worker: decode_array(TOKEN_WORKER, require(TOKEN_WORKER)?)?,
+            manager: decode_array(TOKEN_MANAGER, require(TOKEN_MANAGER)?)?,
         })
     }
 
@@ -190,8 +192,8 @@ impl ClusterSecrets {
 
     /// The role that a token's secret grants. Runs in constant time.
     pub fn role_of(&self, secret: &[u8]) -> Option<Role> {
-        let worker = same(secret, &self.worker);
-        let manager = same(secret, &self.manager);
+        let worker = constant_time_eq(secret, &self.worker);
+        let manager = constant_time_eq(secret, &self.manager);
         match (worker, manager) {
             (_, true) => Some(Role::Manager),
             (true, _) => Some(Role::Worker),
@@ -208,6 +210,20 @@ impl ClusterSecrets {
         }
         Ok(())
     }
+}
+
+fn encode_json(secret: &impl Serialize) -> Result<Vec<u8>, IdentityError> {
+    serde_json::to_vec(secret).map_err(|e| unreadable("the managers' secrets", &e.to_string()))
+}
+
+fn decode_json<'a, T: Deserialize<'a>>(name: &str, json: &'a [u8]) -> Result<T, IdentityError> {
+    serde_json::from_slice(json).map_err(|e| unreadable(name, &e.to_string()))
+}
+
+fn decode_array<const N: usize>(name: &str, bytes: &[u8]) -> Result<[u8; N], IdentityError> {
+    bytes
+        .try_into()
+        .map_err(|_| unreadable(name, "it has the wrong length"))
 }
 
 fn unreadable(what: &str, why: &str) -> IdentityError {

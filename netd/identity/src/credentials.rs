@@ -1,4 +1,7 @@
 //! A node's stored identity: its key, and the credentials that it got when joining.
+//!
+//! The [`NodeKey`] lasts as long as the node is in its cluster. The [`Credentials`] change with each renewal of
+//! the certificate. Both are files in the [`Vault`].
 
 use cluster::{rows::RowSigner, seal::GossipKey};
 use model::{ids::NodeId, intent::Role};
@@ -8,11 +11,11 @@ use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    IdentityError, certificate,
-    vault::{CREDENTIALS, KEY, Vault},
+    IdentityError, certificate_error,
+    vault::{CREDENTIALS_FILE, KEY_FILE, Vault},
 };
 
-fn spoilt(name: &str, why: impl std::fmt::Display) -> IdentityError {
+fn corrupt_file(name: &str, why: impl std::fmt::Display) -> IdentityError {
     IdentityError::Disk {
         path: name.into(),
         why: why.to_string(),
@@ -30,27 +33,28 @@ impl std::fmt::Debug for NodeKey {
 
 impl NodeKey {
     pub fn load_or_create(vault: &Vault) -> Result<NodeKey, IdentityError> {
-        let Some(pem) = vault.read(KEY)? else {
+        let Some(pem) = vault.read(KEY_FILE)? else {
             let key = NodeKey::generate()?;
-            vault.write(KEY, key.0.serialize_pem().as_bytes())?;
+            vault.write(KEY_FILE, key.0.serialize_pem().as_bytes())?;
             return Ok(key);
         };
+
         std::str::from_utf8(&pem)
             .ok()
             .and_then(|pem| KeyPair::from_pem(pem).ok())
-            .filter(|k| k.is_compatible(&PKCS_ED25519))
+            .filter(|pair| pair.is_compatible(&PKCS_ED25519))
             .map(NodeKey)
-            .ok_or_else(|| spoilt(KEY, "it is not an Ed25519 key"))
+            .ok_or_else(|| corrupt_file(KEY_FILE, "it is not an Ed25519 key"))
     }
 
     /// Generates a key without saving it.
     pub fn generate() -> Result<NodeKey, IdentityError> {
         KeyPair::generate_for(&PKCS_ED25519)
             .map(NodeKey)
-            .map_err(certificate("the node's key"))
+            .map_err(certificate_error("the node's key"))
     }
 
-    /// The 32-byte public key, as listed in the intent.
+    /// Returns the 32-byte public key, which the cluster records for this node when it joins.
     pub fn public(&self) -> &[u8] {
         self.0.public_key_raw()
     }
@@ -62,25 +66,27 @@ impl NodeKey {
         })
     }
 
-    /// Signs this node's rows.
+    /// Returns the signer of this node's rows, the records that it spreads by gossip.
     pub fn signer(&self, cluster: &str) -> Result<RowSigner, IdentityError> {
         Ok(RowSigner::new(cluster, self.pair()?))
     }
 
-    /// The key for other nodes' probes of this node's tasks. It is derived, so it is the same after each restart.
+    /// Returns the key that lets other nodes' probes through the network policy of this node's tasks.
+    ///
+    /// It is derived from the node's key, so it is the same after each restart.
     pub fn probe_key(&self) -> model::row::ProbeKey {
         let secret = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, self.0.serialized_der());
         let tag = ring::hmac::sign(&secret, b"netd probe key");
         model::row::ProbeKey(std::array::from_fn(|at| tag.as_ref()[at]))
     }
 
-    pub fn sign(&self, octets: &[u8]) -> Result<Vec<u8>, IdentityError> {
-        Ok(self.pair()?.sign(octets).as_ref().to_vec())
+    pub fn sign(&self, message: &[u8]) -> Result<Vec<u8>, IdentityError> {
+        Ok(self.pair()?.sign(message).as_ref().to_vec())
     }
 
-    /// A request for a certificate, PEM.
+    /// Creates a certificate signing request, in PEM.
     pub fn csr(&self, hostname: &str) -> Result<String, IdentityError> {
-        let err = certificate("the certificate request");
+        let err = certificate_error("the certificate request");
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, hostname);
@@ -93,7 +99,7 @@ impl NodeKey {
     }
 }
 
-/// Received when joining. A node without credentials is in no cluster.
+/// What a node receives when it joins. A node without credentials is in no cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Credentials {
     pub cluster: String,
@@ -107,23 +113,23 @@ pub struct Credentials {
     /// Fingerprint of the issuing root.
     #[serde(default)]
     pub issuer: String,
-    /// The first key encrypts.
+    /// The keys of gossip. The first one encrypts outgoing messages.
     #[serde(default)]
     pub gossip: Vec<GossipKey>,
-    /// Managers' RPC addresses known when it joined, `ip:port`; newer ones are in the intent.
+    /// The managers' RPC addresses (`ip:port`) at the time of joining. The cluster's state has the current ones.
     pub managers: Vec<String>,
 }
 
 /// A certificate as a manager issues it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Issued {
-    /// As in [`Credentials`].
+    /// The node's certificate and the cross-certificates of its root, in PEM.
     pub certificate: String,
-    /// As in [`Credentials`].
+    /// The trusted roots, in PEM.
     pub ca: String,
-    /// As in [`Credentials`].
+    /// The fingerprint of the issuing root.
     pub issuer: String,
-    /// As in the certificate.
+    /// The role that the certificate grants.
     pub role: Role,
 }
 
@@ -138,19 +144,22 @@ impl Credentials {
 
     /// Returns `None` if this node is in no cluster.
     pub fn load(vault: &Vault) -> Result<Option<Credentials>, IdentityError> {
-        let json = vault.read(CREDENTIALS)?;
-        let read = |json: Vec<u8>| serde_json::from_slice(&json).map_err(|e| spoilt(CREDENTIALS, e));
-        json.map(read).transpose()
+        let Some(json) = vault.read(CREDENTIALS_FILE)? else {
+            return Ok(None);
+        };
+        serde_json::from_slice(&json)
+            .map(Some)
+            .map_err(|e| corrupt_file(CREDENTIALS_FILE, e))
     }
 
     pub fn save(&self, vault: &Vault) -> Result<(), IdentityError> {
-        let json = serde_json::to_vec_pretty(self).map_err(|e| spoilt(CREDENTIALS, e))?;
-        vault.write(CREDENTIALS, &json)
+        let json = serde_json::to_vec_pretty(self).map_err(|e| corrupt_file(CREDENTIALS_FILE, e))?;
+        vault.write(CREDENTIALS_FILE, &json)
     }
 
     /// Deletes the credentials and the key, so a node that joins again has a new identity.
     pub fn remove(vault: &Vault) -> Result<(), IdentityError> {
-        vault.remove(CREDENTIALS)?;
-        vault.remove(KEY)
+        vault.remove(CREDENTIALS_FILE)?;
+        vault.remove(KEY_FILE)
     }
 }

@@ -28,27 +28,28 @@ use crate::{
 };
 
 /// Longest wait for one signer.
-const PATIENCE: Duration = Duration::from_secs(8);
-/// In bytes.
-const MAX_ANSWER: usize = 64 << 10;
+const SIGNER_TIMEOUT: Duration = Duration::from_secs(8);
+const MAX_RESPONSE_BYTES: usize = 64 << 10;
+/// A signer's error message is cut to this length.
+const MAX_MESSAGE_CHARS: usize = 200;
 
 /// `signer.SignRequest` of cfssl.
 #[derive(Serialize)]
-struct Sign<'a> {
+struct SignRequest<'a> {
     certificate_request: &'a str,
     hosts: [&'a str; 2],
-    subject: Name<'a>,
+    subject: SubjectName<'a>,
 }
 
 #[derive(Serialize)]
-struct Name<'a> {
+struct SubjectName<'a> {
     #[serde(rename = "CN")]
     common: &'a str,
-    names: [Names<'a>; 1],
+    names: [NameAttributes<'a>; 1],
 }
 
 #[derive(Serialize)]
-struct Names<'a> {
+struct NameAttributes<'a> {
     #[serde(rename = "O")]
     cluster: &'a str,
     #[serde(rename = "OU")]
@@ -70,108 +71,123 @@ struct Certificate {
     certificate: String,
 }
 
+/// One error in a response.
 #[derive(Deserialize)]
 struct Complaint {
     #[serde(default)]
     message: String,
 }
 
-enum SignerAnswer {
+enum SignOutcome {
     /// A certificate from the current signing root.
-    Good(String),
+    CurrentRoot(String),
     /// An otherwise valid certificate from another root.
-    Other,
+    OtherRoot,
 }
 
 /// Tries the external signers in turn. Returns `None` if they sign for another root while the cluster still holds its
 /// own key: the rotation to their root is still to come.
-pub(crate) async fn sign_outside(
+pub(crate) async fn sign_externally(
     signers: &[ExternalCa],
     tls: &Tls,
     ca: &Ca,
     csr: &Csr,
-    who: &Subject,
+    subject: &Subject,
 ) -> Result<Option<Issued>, IdentityError> {
-    let mut last = IdentityError::Outside {
+    let mut last_error = IdentityError::ExternalSigner {
         url: "(none)".into(),
         why: "none is set, and the CA's key is not here; try: netctl cluster update external-ca=url=https://...".into(),
     };
+
     for signer in signers {
-        let asked = timeout(PATIENCE, ask(signer, tls, ca, csr, who)).await;
-        let asked = asked.unwrap_or_else(|_| Err(format!("no answer within {} s", PATIENCE.as_secs())));
-        match asked {
-            Ok(SignerAnswer::Good(pem)) => return Ok(Some(ca.issued(&pem, who.role))),
-            Ok(SignerAnswer::Other) if ca.root().signs() => return Ok(None),
-            Ok(SignerAnswer::Other) => {
-                last = IdentityError::Outside {
-                    url: signer.url.clone(),
-                    why: format!("it signs for another root than {}", ca.root().fingerprint()),
-                }
-            }
-            Err(why) => {
-                last = IdentityError::Outside {
-                    url: signer.url.clone(),
-                    why,
-                }
-            }
-        }
-        tracing::warn!("{last}");
+        let outcome = timeout(SIGNER_TIMEOUT, request_certificate(signer, tls, ca, csr, subject)).await;
+        let why = match outcome {
+            Ok(Ok(SignOutcome::CurrentRoot(pem))) => return Ok(Some(ca.issued(&pem, subject.role))),
+            Ok(Ok(SignOutcome::OtherRoot)) if ca.root().signs() => return Ok(None),
+            Ok(Ok(SignOutcome::OtherRoot)) => format!("it signs for another root than {}", ca.root().fingerprint()),
+            Ok(Err(why)) => why,
+            Err(_) => format!("no answer within {} s", SIGNER_TIMEOUT.as_secs()),
+        };
+
+        last_error = IdentityError::ExternalSigner {
+            url: signer.url.clone(),
+            why,
+        };
+        tracing::warn!("{last_error}");
     }
-    Err(last)
+    Err(last_error)
 }
 
-async fn ask(signer: &ExternalCa, tls: &Tls, ca: &Ca, csr: &Csr, who: &Subject) -> Result<SignerAnswer, String> {
+/// Asks one signer for a certificate, and verifies it. In an error, "it" is the signer.
+async fn request_certificate(
+    signer: &ExternalCa,
+    tls: &Tls,
+    ca: &Ca,
+    csr: &Csr,
+    subject: &Subject,
+) -> Result<SignOutcome, String> {
     let uri: Uri = signer.url.parse().map_err(|e| format!("its URL cannot be read: {e}"))?;
     let host = uri.host().ok_or("its URL has no host")?;
     if uri.scheme_str() != Some("https") {
         return Err("its URL is not https".into());
     }
-    let bare = host.trim_start_matches('[').trim_end_matches(']');
-    let name = ServerName::try_from(bare.to_owned()).map_err(|e| format!("its host: {e}"))?;
+
+    let unbracketed_host = host.trim_start_matches('[').trim_end_matches(']');
+    let name = ServerName::try_from(unbracketed_host.to_owned()).map_err(|e| format!("its host: {e}"))?;
     let config = tls.client_of_signer(signer.ca.as_deref()).map_err(|e| e.to_string())?;
-    let tcp = TcpStream::connect((bare, uri.port_u16().unwrap_or(443)))
+    let tcp = TcpStream::connect((unbracketed_host, uri.port_u16().unwrap_or(443)))
         .await
         .map_err(|e| format!("it cannot be reached: {e}"))?;
     let stream = TlsConnector::from(config)
         .connect(name, tcp)
         .await
         .map_err(|e| format!("its HTTPS is not trusted: {e}"))?;
-    let pem = exchange(stream, &uri, csr, who).await?;
+    let pem = post_sign_request(stream, &uri, csr, subject).await?;
 
     let trusted = ca.root().cert();
-    match check_issued(&pem, [trusted].into_iter(), who, csr.key()) {
-        Ok(()) => Ok(SignerAnswer::Good(pem)),
-        // Check whether only the root is wrong.
-        Err(e) => {
-            let theirs = signer.ca.as_deref().unwrap_or_default();
-            let roots = ca.known().chain(std::iter::once(theirs)).filter(|r| !r.is_empty());
-            match check_issued(&pem, roots, who, csr.key()) {
-                Ok(()) => Ok(SignerAnswer::Other),
-                Err(_) => Err(match issued_below(&pem, trusted) {
-                    Some((issuer, root)) => format!(
-                        "its certificate was issued by {issuer:?}, not by the cluster's root {root:?}: name the issuing CA itself, netctl cluster ca rotate --ca-cert ISSUING.pem"
-                    ),
-                    None => format!("the signed certificate is not what was asked for: {e}"),
-                }),
-            }
-        }
+    let Err(error) = check_issued(&pem, [trusted].into_iter(), subject, csr.key()) else {
+        return Ok(SignOutcome::CurrentRoot(pem));
+    };
+
+    // Check whether only the root is wrong.
+    let signer_root = signer.ca.as_deref().unwrap_or_default();
+    let roots = ca
+        .known()
+        .chain(std::iter::once(signer_root))
+        .filter(|root| !root.is_empty());
+    if check_issued(&pem, roots, subject, csr.key()).is_ok() {
+        return Ok(SignOutcome::OtherRoot);
     }
+
+    Err(match differing_issuer(&pem, trusted) {
+        Some((issuer, root)) => format!(
+            "its certificate was issued by {issuer:?}, not by the cluster's root {root:?}: name the issuing CA itself, netctl cluster ca rotate --ca-cert ISSUING.pem"
+        ),
+        None => format!("the signed certificate is not what was asked for: {error}"),
+    })
 }
 
-async fn exchange(stream: TlsStream<TcpStream>, uri: &Uri, csr: &Csr, who: &Subject) -> Result<String, String> {
-    let (node, named) = (who.node.plain(), who.uri());
-    let sign = Sign {
+async fn post_sign_request(
+    stream: TlsStream<TcpStream>,
+    uri: &Uri,
+    csr: &Csr,
+    subject: &Subject,
+) -> Result<String, String> {
+    let node = subject.node.plain();
+    let subject_uri = subject.uri();
+    let sign_request = SignRequest {
         certificate_request: csr.pem(),
-        hosts: [SERVER_NAME, &named],
-        subject: Name {
+        hosts: [SERVER_NAME, &subject_uri],
+        subject: SubjectName {
             common: &node,
-            names: [Names {
-                cluster: &who.cluster,
-                role: role_name(who.role),
+            names: [NameAttributes {
+                cluster: &subject.cluster,
+                role: role_name(subject.role),
             }],
         },
     };
-    let body = serde_json::to_vec(&sign).map_err(|e| e.to_string())?;
+
+    let body = serde_json::to_vec(&sign_request).map_err(|e| e.to_string())?;
     let path = uri.path_and_query().map_or("/", |p| p.as_str());
     let authority = uri.authority().map(|a| a.as_str()).unwrap_or_default();
     let request = Request::builder()
@@ -182,43 +198,56 @@ async fn exchange(stream: TlsStream<TcpStream>, uri: &Uri, csr: &Csr, who: &Subj
         .body(Full::new(Bytes::from(body)))
         .map_err(|e| e.to_string())?;
 
-    let (head, body) = netd_http::send(stream, request).await.map_err(|e| refused(&e))?;
+    let (head, body) = netd_http::send(stream, request)
+        .await
+        .map_err(|e| describe_disconnect(&e))?;
     let status = head.status;
-    let body = body.read(MAX_ANSWER).await.map_err(|e| format!("its answer: {e}"))?;
+    let body = body
+        .read(MAX_RESPONSE_BYTES)
+        .await
+        .map_err(|e| format!("its answer: {e}"))?;
     let signed: Signed = match serde_json::from_slice(&body) {
-        Ok(s) => s,
+        Ok(signed) => signed,
         Err(_) if status != StatusCode::OK => return Err(format!("it answered {status}")),
         Err(e) => return Err(format!("its answer cannot be read: {e}")),
     };
+
     match signed.result {
-        Some(r) if signed.success => Ok(r.certificate),
-        _ => {
-            let why: Vec<String> = signed.errors.into_iter().map(|c| c.message).collect();
-            // Users see this text, so bound it and strip control characters.
-            let why: String = why.join("; ").chars().filter(|c| !c.is_control()).take(200).collect();
-            // cfssl 1.2 rejects Ed25519 requests with this message.
-            let old = match why.contains("algorithm unimplemented") {
-                true => {
-                    " (nodes have Ed25519 keys, which this version of the signer does not know: a newer one is needed)"
-                }
-                false => "",
-            };
-            Err(format!("it refused ({status}): {why}{old}"))
-        }
+        Some(result) if signed.success => Ok(result.certificate),
+        _ => Err(describe_refusal(status, signed.errors)),
     }
 }
 
-/// Returns the issuer's and the root's names if they differ, which means that an intermediate CA signed.
-fn issued_below(pem: &str, root: &str) -> Option<(String, String)> {
-    let read = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).ok();
-    let (leaf, root) = (read(pem)?, read(root)?);
-    let (_, leaf) = X509Certificate::from_der(&leaf).ok()?;
-    let (_, root) = X509Certificate::from_der(&root).ok()?;
-    let names = (leaf.issuer().to_string(), root.subject().to_string());
-    (names.0 != names.1).then_some(names)
+fn describe_refusal(status: StatusCode, errors: Vec<Complaint>) -> String {
+    let messages: Vec<String> = errors.into_iter().map(|error| error.message).collect();
+    // Users see this text, so bound it and strip control characters.
+    let mut why: String = messages
+        .join("; ")
+        .chars()
+        .filter(|c| !c.is_control())
+        .take(MAX_MESSAGE_CHARS)
+        .collect();
+
+    // cfssl 1.2 rejects Ed25519 requests with this message.
+    if why.contains("algorithm unimplemented") {
+        why += " (nodes have Ed25519 keys, which this version of the signer does not know: a newer one is needed)";
+    }
+    format!("it refused ({status}): {why}")
 }
 
-fn refused(e: &hyper::Error) -> String {
+/// Returns the issuer's and the root's names if they differ, which means that an intermediate CA signed.
+fn differing_issuer(pem: &str, root: &str) -> Option<(String, String)> {
+    let leaf = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
+    let root = CertificateDer::from_pem_slice(root.as_bytes()).ok()?;
+    let (_, leaf) = X509Certificate::from_der(&leaf).ok()?;
+    let (_, root) = X509Certificate::from_der(&root).ok()?;
+
+    let issuer_name = leaf.issuer().to_string();
+    let root_name = root.subject().to_string();
+    (issuer_name != root_name).then_some((issuer_name, root_name))
+}
+
+fn describe_disconnect(e: &hyper::Error) -> String {
     format!("it ended the connection (it may not take this manager's certificate): {e}")
 }
 
@@ -233,14 +262,14 @@ pub struct CertificateSigner<'a> {
 }
 
 impl CertificateSigner<'_> {
-    /// Certifies a node.
-    pub async fn certify(&self, csr: &Csr, who: &Subject) -> Result<Issued, IdentityError> {
+    /// Issues a node's certificate. External signers take precedence over the managers' own key.
+    pub async fn certify(&self, csr: &Csr, subject: &Subject) -> Result<Issued, IdentityError> {
         if !self.outside.is_empty() || !self.ca.root().signs() {
-            if let Some(issued) = sign_outside(self.outside, self.tls, self.ca, csr, who).await? {
+            if let Some(issued) = sign_externally(self.outside, self.tls, self.ca, csr, subject).await? {
                 return Ok(issued);
             }
             tracing::warn!("the external signer signs for another root; try: netctl cluster ca rotate --ca-cert FILE");
         }
-        self.ca.sign(csr, who, self.life)
+        self.ca.sign(csr, subject, self.life)
     }
 }

@@ -12,27 +12,26 @@ use std::{
 
 use crate::IdentityError;
 
-/// In bytes: 160 bits.
-pub(crate) const SECRET: usize = 20;
-/// In bytes: a SHA-256 digest.
-const PIN: usize = 32;
+pub(crate) const SECRET_BYTES: usize = 20;
+/// The length of a SHA-256 digest.
+const PIN_BYTES: usize = 32;
 const PREFIX: &str = "NETD1";
 /// Lengths of pin and secret in base32.
-const PIN_DIGITS: usize = (PIN * 8).div_ceil(5);
-const SECRET_DIGITS: usize = (SECRET * 8).div_ceil(5);
+const PIN_DIGITS: usize = (PIN_BYTES * 8).div_ceil(5);
+const SECRET_DIGITS: usize = (SECRET_BYTES * 8).div_ceil(5);
 /// The hyphen, and the dashes that word processors substitute for it.
 const DASHES: [char; 4] = ['-', '\u{2010}', '\u{2011}', '\u{2013}'];
 /// Maximum length of pasted text to search, in bytes.
-const MAX_TEXT: usize = 4096;
+const MAX_TEXT_BYTES: usize = 4096;
 /// RFC 4648 6, in lower case, without padding.
 const BASE32: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
 
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
     /// SHA-256 of the CA's certificate (DER).
-    pub pin: [u8; PIN],
+    pub pin: [u8; PIN_BYTES],
     /// Sent to the manager.
-    pub secret: [u8; SECRET],
+    pub secret: [u8; SECRET_BYTES],
 }
 
 impl fmt::Debug for JoinToken {
@@ -44,7 +43,12 @@ impl fmt::Debug for JoinToken {
 
 impl fmt::Display for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{PREFIX}-{}-{}", encode(&self.pin), encode(&self.secret))
+        write!(
+            f,
+            "{PREFIX}-{}-{}",
+            encode_base32(&self.pin),
+            encode_base32(&self.secret)
+        )
     }
 }
 
@@ -53,26 +57,27 @@ impl FromStr for JoinToken {
     /// Extracts the token from pasted text. Tolerates quotes, comments, line breaks and a whole `netctl cluster join`
     /// command.
     fn from_str(s: &str) -> Result<Self, IdentityError> {
-        if s.len() > MAX_TEXT {
+        if s.len() > MAX_TEXT_BYTES {
             return Err(IdentityError::Token("is too long"));
         }
+
         let lines = s.lines().filter(|line| !line.trim_start().starts_with('#'));
         let text = lines.collect::<Vec<_>>().join("\n");
-        let mut found = starts(&text).map(read);
+        let mut found = token_candidates(&text).map(parse_after_prefix);
         let first = found
             .next()
             .ok_or(IdentityError::Token("does not begin with NETD1-"))??;
-        match found.any(|other| other.is_ok_and(|other| other != first)) {
-            true => Err(IdentityError::Token(
+        if found.any(|other| other.is_ok_and(|other| other != first)) {
+            return Err(IdentityError::Token(
                 "is followed by another one: keep the one to join with",
-            )),
-            false => Ok(first),
+            ));
         }
+        Ok(first)
     }
 }
 
 /// Yields the text after each `NETD1-`.
-fn starts(text: &str) -> impl Iterator<Item = &str> {
+fn token_candidates(text: &str) -> impl Iterator<Item = &str> {
     text.char_indices().filter_map(|(at, _)| {
         let (prefix, rest) = text.get(at..)?.split_at_checked(PREFIX.len())?;
         let rest = rest.strip_prefix(DASHES)?;
@@ -81,30 +86,33 @@ fn starts(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Parses the part of a token after `NETD1-`.
-fn read(mut rest: &str) -> Result<JoinToken, IdentityError> {
-    let mut digits = |length| take_digits(&mut rest, length);
-    let (pin, dash, secret) = (digits(PIN_DIGITS), digits(1), digits(SECRET_DIGITS));
+fn parse_after_prefix(mut rest: &str) -> Result<JoinToken, IdentityError> {
+    let pin = take_digits(&mut rest, PIN_DIGITS);
+    let dash = take_digits(&mut rest, 1);
+    let secret = take_digits(&mut rest, SECRET_DIGITS);
     if rest.starts_with(|c: char| c.is_ascii_alphanumeric() || DASHES.contains(&c)) {
         return Err(IdentityError::Token("is longer than a token"));
     }
-    let wrong = || IdentityError::Token("is cut short, or has a character that is invalid in a token");
+
+    let malformed = || IdentityError::Token("is cut short, or has a character that is invalid in a token");
     if !dash.starts_with(DASHES) {
-        return Err(wrong());
+        return Err(malformed());
     }
-    let octets = |text: &str| decode(text).ok_or_else(wrong);
+    let pin = decode_base32(&pin).ok_or_else(malformed)?;
+    let secret = decode_base32(&secret).ok_or_else(malformed)?;
     Ok(JoinToken {
-        pin: octets(&pin)?.try_into().map_err(|_| wrong())?,
-        secret: octets(&secret)?.try_into().map_err(|_| wrong())?,
+        pin: pin.try_into().map_err(|_| malformed())?,
+        secret: secret.try_into().map_err(|_| malformed())?,
     })
 }
 
 /// Takes at most `length` characters, skipping line breaks.
 pub(crate) fn take_digits(rest: &mut &str, length: usize) -> String {
-    (0..length).map_while(|_| next(rest)).collect()
+    (0..length).map_while(|_| next_char(rest)).collect()
 }
 
 /// Returns the next character, skipping a line break and the spaces and backslashes around it.
-fn next(rest: &mut &str) -> Option<char> {
+fn next_char(rest: &mut &str) -> Option<char> {
     let after = rest.trim_start_matches(|c: char| c.is_whitespace() || c == '\\');
     if rest.get(..rest.len() - after.len())?.contains('\n') {
         *rest = after;
@@ -125,31 +133,33 @@ impl JoinToken {
     }
 }
 
-pub(crate) fn encode(bytes: &[u8]) -> String {
+pub(crate) fn encode_base32(bytes: &[u8]) -> String {
     let mut out = String::new();
-    let (mut buffer, mut bits) = (0u32, 0);
+    let mut buffer = 0u32;
+    let mut bits = 0;
     for b in bytes {
         buffer = (buffer << 8) | u32::from(*b);
         bits += 8;
         while bits >= 5 {
             bits -= 5;
-            out.push(digit(buffer >> bits));
+            out.push(base32_digit(buffer >> bits));
         }
     }
     if bits > 0 {
-        out.push(digit(buffer << (5 - bits)));
+        out.push(base32_digit(buffer << (5 - bits)));
     }
     out
 }
 
-fn digit(n: u32) -> char {
+fn base32_digit(n: u32) -> char {
     let i = usize::try_from(n & 31).unwrap_or(0);
     BASE32.get(i).map_or('?', |b| char::from(*b))
 }
 
-pub(crate) fn decode(s: &str) -> Option<Vec<u8>> {
+pub(crate) fn decode_base32(s: &str) -> Option<Vec<u8>> {
     let mut out = Vec::new();
-    let (mut buffer, mut bits) = (0u32, 0);
+    let mut buffer = 0u32;
+    let mut bits = 0;
     for c in s.bytes() {
         let value = BASE32.iter().position(|b| *b == c.to_ascii_lowercase())?;
         buffer = ((buffer << 5) | u32::try_from(value).ok()?) & 0xffff;
@@ -164,7 +174,7 @@ pub(crate) fn decode(s: &str) -> Option<Vec<u8>> {
 }
 
 /// The rate limiter's key. For IPv6 it is the /64, which one host may own entirely.
-fn source(from: IpAddr) -> IpAddr {
+fn rate_limit_key(from: IpAddr) -> IpAddr {
     match from.to_canonical() {
         IpAddr::V6(a) => IpAddr::V6((u128::from(a) & !u128::from(u64::MAX)).into()),
         v4 => v4,
@@ -175,8 +185,25 @@ fn source(from: IpAddr) -> IpAddr {
 /// high, so that a few attackers cannot lock out real nodes.
 #[derive(Debug, Default)]
 pub struct TokenLimiter {
-    failed: BTreeMap<IpAddr, (u32, Instant)>,
-    all: Option<(u32, Instant)>,
+    by_address: BTreeMap<IpAddr, Failures>,
+    total: Option<Failures>,
+}
+
+/// A count of failed attempts, which is forgotten [`TokenLimiter::WINDOW`] after `since`.
+#[derive(Debug)]
+struct Failures {
+    count: u32,
+    since: Instant,
+}
+
+impl Failures {
+    fn new(since: Instant) -> Failures {
+        Failures { count: 0, since }
+    }
+
+    fn has_expired(&self, now: Instant) -> bool {
+        now.saturating_duration_since(self.since) >= TokenLimiter::WINDOW
+    }
 }
 
 impl TokenLimiter {
@@ -188,27 +215,32 @@ impl TokenLimiter {
 
     /// Whether this address may make an attempt now.
     pub fn open(&mut self, now: Instant, from: IpAddr) -> bool {
-        let from = source(from);
-        let fresh = |since: &Instant| now.saturating_duration_since(*since) < Self::WINDOW;
-        self.failed.retain(|_, (_, since)| fresh(since));
-        self.all = self.all.filter(|(_, since)| fresh(since));
-        self.all.is_none_or(|(n, _)| n < Self::TOTAL)
-            && self.failed.get(&from).is_none_or(|(n, _)| *n < Self::PER_ADDRESS)
+        self.by_address.retain(|_, failures| !failures.has_expired(now));
+        self.total.take_if(|failures| failures.has_expired(now));
+
+        let of_address = self.by_address.get(&rate_limit_key(from));
+        self.total.as_ref().is_none_or(|failures| failures.count < Self::TOTAL)
+            && of_address.is_none_or(|failures| failures.count < Self::PER_ADDRESS)
     }
 
     /// Counts a failure. The map stays small, because `TOTAL` failures block everyone.
     pub fn failed(&mut self, now: Instant, from: IpAddr) {
-        let entry = self.failed.entry(source(from)).or_insert((0, now));
-        *entry = (entry.0 + 1, now);
-        let (n, since) = self.all.unwrap_or((0, now));
-        self.all = Some((n + 1, since));
+        // Each failure restarts its address's window. The global window runs from its first failure.
+        let of_address = self
+            .by_address
+            .entry(rate_limit_key(from))
+            .or_insert(Failures::new(now));
+        of_address.count += 1;
+        of_address.since = now;
+
+        self.total.get_or_insert(Failures::new(now)).count += 1;
     }
 }
 
 /// Reads a token file. Also used by `netd --check`.
 pub fn read_token(path: &Path) -> Result<JoinToken, String> {
-    let about = |why: &dyn std::fmt::Display| format!("the token file {}: {why}", path.display());
-    let bytes = std::fs::read(path).map_err(|e| about(&e))?;
-    let text = model::text::decode(&bytes).map_err(|e| about(&e))?;
-    text.parse().map_err(|e| about(&e))
+    let describe_error = |why: &dyn std::fmt::Display| format!("the token file {}: {why}", path.display());
+    let bytes = std::fs::read(path).map_err(|e| describe_error(&e))?;
+    let text = model::text::decode(&bytes).map_err(|e| describe_error(&e))?;
+    text.parse().map_err(|e| describe_error(&e))
 }

@@ -1,8 +1,13 @@
 //! Node identity: keys, the cluster's CA, join tokens and TLS.
 //!
-//! Each node creates one permanent Ed25519 key ([`NodeKey`]) before it joins. The key signs its rows, certificate
-//! requests and TLS handshakes. The CA certifies `netd://<cluster>/n3/worker`. A peer is accepted only if the intent
-//! also lists that key and role, so a valid certificate does not help a removed or demoted node.
+//! Each node creates one permanent Ed25519 key ([`NodeKey`]) before it joins. The key signs its gossip,
+//! certificate requests and TLS handshakes. The CA certifies a URI such as `netd://<cluster>/n3/worker`. A peer
+//! is accepted only if the cluster's replicated state also lists that key and role, so a valid certificate does
+//! not help a removed or demoted node.
+//!
+//! - On every node: [`Credentials`] and the [`Vault`] that stores them, [`Tls`] and [`WireguardKeys`].
+//! - On managers: [`ClusterSecrets`] with the CA's [`Root`], and the [`CertificateSigner`].
+//! - For joining: [`JoinToken`] and [`connect_pinned`].
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 mod ca;
@@ -36,14 +41,12 @@ pub use tls::{PeerId, Tls, admit_manager, admit_node, admit_node_at, binding, co
 pub use vault::{LOG_KEY, LockedNode, UnlockKey, Vault};
 pub use wireguard_keys::WireguardKeys;
 
+/// An error of this package. Its `Display` form includes a hint for the user.
 #[derive(Debug, thiserror::Error)]
 #[error("{}", self.describe())]
 pub enum IdentityError {
     /// The key or certificate on disk cannot be used.
-    Disk {
-        path: std::path::PathBuf,
-        why: String,
-    },
+    Disk { path: std::path::PathBuf, why: String },
     /// A file cannot be replaced. Its old content is intact.
     DiskFull(std::path::PathBuf),
     /// A malformed join token.
@@ -61,30 +64,21 @@ pub enum IdentityError {
     /// This host's clock is wrong, or that of the certificate's issuer.
     Clock {
         /// Local time.
-        here: String,
+        local_time: String,
         /// How the certificate's validity period contradicts it.
-        there: String,
+        validity: String,
     },
     /// The peer was removed, or is not known yet.
     NotMember(NodeId),
     /// A different node answered than the one dialled.
-    Other {
-        want: NodeId,
-        got: NodeId,
-    },
+    Other { want: NodeId, got: NodeId },
     /// The managers' secrets cannot be decoded.
-    Secrets {
-        what: String,
-        why: String,
-    },
+    Secrets { what: String, why: String },
     /// A CA rotation is already running, or the new root is the current one.
-    UnderWay,
+    RotationUnderWay,
     /// An external signer did not sign.
-    Outside {
-        url: String,
-        why: String,
-    },
-    /// The certificate expired too long ago to be renewed.
+    ExternalSigner { url: String, why: String },
+    /// The certificate expired this many days ago, which is too long for a renewal.
     TooOld(u64),
     /// This manager's secrets are sealed.
     Locked,
@@ -97,6 +91,7 @@ pub enum IdentityError {
         /// Name of the given key.
         got: String,
     },
+    /// The kernel supplied no random bytes, or a cipher could not be used.
     Random,
 }
 
@@ -122,8 +117,10 @@ impl IdentityError {
                 format!("the peer is not a node of this cluster: {why}"),
                 "netctl cluster members",
             ),
-            Self::Clock { here, there } => Problem::new(
-                format!("this host's clock says {here}, and the certificate of the other node {there}: {WRONG_CLOCK}"),
+            Self::Clock { local_time, validity } => Problem::new(
+                format!(
+                    "this host's clock says {local_time}, and the certificate of the other node {validity}: {WRONG_CLOCK}"
+                ),
                 "timedatectl set-ntp true",
             ),
             Self::NotMember(node) => Problem::new(
@@ -138,11 +135,11 @@ impl IdentityError {
                 format!("the managers' secrets cannot be read: {what}: {why}"),
                 "run the same version of netd on all managers",
             ),
-            Self::UnderWay => Problem::new(
+            Self::RotationUnderWay => Problem::new(
                 "the CA is being changed already, or the new CA equals the current one",
                 "netctl cluster ca show",
             ),
-            Self::Outside { url, why } => Problem::new(
+            Self::ExternalSigner { url, why } => Problem::new(
                 format!("the external signer {url} did not sign: {why}"),
                 "the signer's log may tell more: netctl cluster inspect",
             ),
@@ -178,14 +175,15 @@ impl From<IdentityError> for model::ApiError {
             | IdentityError::NotMember(_)
             | IdentityError::TooOld(_)
             | IdentityError::WrongKey { .. } => model::Code::Forbidden,
-            IdentityError::UnderWay => model::Code::Conflict,
+            IdentityError::RotationUnderWay => model::Code::Conflict,
             IdentityError::Locked => model::Code::Locked,
-            IdentityError::Outside { .. } | IdentityError::Clock { .. } => model::Code::Unavailable,
+            IdentityError::ExternalSigner { .. } | IdentityError::Clock { .. } => model::Code::Unavailable,
             _ => model::Code::Internal,
         };
+
         let error = e.describe().into_error(code);
         match e {
-            IdentityError::UnderWay => error.because("wrong_state").about("cluster", "self"),
+            IdentityError::RotationUnderWay => error.because("wrong_state").about("cluster", "self"),
             IdentityError::Token(_) => error.because(ErrorReason::BadToken.as_str()),
             IdentityError::Clock { .. } => error.because(ErrorReason::ClockSkew.as_str()),
             _ => error,
@@ -193,13 +191,15 @@ impl From<IdentityError> for model::ApiError {
     }
 }
 
+/// Returns cryptographically secure random bytes.
 pub fn random<const N: usize>() -> Result<[u8; N], IdentityError> {
     let mut out = [0; N];
     ring::rand::SecureRandom::fill(&ring::rand::SystemRandom::new(), &mut out).map_err(|_| IdentityError::Random)?;
     Ok(out)
 }
 
-fn certificate(what: &'static str) -> impl Fn(rcgen::Error) -> IdentityError {
+/// Returns a function for `map_err` that attributes an error of rcgen to `what`.
+fn certificate_error(what: &'static str) -> impl Fn(rcgen::Error) -> IdentityError {
     move |e| IdentityError::Certificate {
         what,
         why: e.to_string(),

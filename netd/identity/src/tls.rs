@@ -1,4 +1,8 @@
-//! TLS 1.3 between nodes, both sides with certificates of the cluster's CA.
+//! Mutual TLS 1.3 between nodes, with certificates of the cluster's CA.
+//!
+//! A peer passes two checks. The handshake ([`Tls`]) verifies its certificate, and yields a [`PeerId`]. Then
+//! [`admit_node`] or [`admit_manager`] compares that with the [`Intent`], the cluster's state from the managers'
+//! log. A node that is joining has no certificate yet, and uses [`connect_pinned`].
 
 use std::{
     net::SocketAddr,
@@ -21,7 +25,7 @@ use rustls::{
     },
     crypto::{CryptoProvider, ring::default_provider},
     pki_types::{CertificateDer, ServerName, UnixTime, pem::PemObject},
-    server::{NoServerSessionStorage, WebPkiClientVerifier},
+    server::{ClientCertVerifierBuilder, NoServerSessionStorage, WebPkiClientVerifier},
     version::{TLS12, TLS13},
 };
 use tokio::{net::TcpStream, sync::Notify};
@@ -30,7 +34,7 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 use crate::{
     IdentityError,
-    ca::{SERVER_NAME, Subject, made_at, pin_of, same},
+    ca::{SERVER_NAME, Subject, constant_time_eq, issue_time, pin_of},
     clock_skew,
     credentials::{Credentials, NodeKey},
 };
@@ -55,11 +59,11 @@ pub fn admit_node(intent: &Intent, peer: &PeerId) -> Result<(), IdentityError> {
 
 /// [`admit_node`] for a caller that supplies the time.
 pub fn admit_node_at(intent: &Intent, peer: &PeerId, now: SystemTime) -> Result<(), IdentityError> {
-    known(intent, peer)?;
-    match peer.until > now {
-        true => Ok(()),
-        false => Err(IdentityError::NotOurs("its certificate has expired")),
+    check_membership(intent, peer)?;
+    if peer.until <= now {
+        return Err(IdentityError::NotOurs("its certificate has expired"));
     }
+    Ok(())
 }
 
 /// Admits a peer as a manager if both its certificate and the log agree. A demoted node keeps its old certificate for a
@@ -70,7 +74,7 @@ pub fn admit_manager(intent: &Intent, peer: &PeerId) -> Result<(), IdentityError
 }
 
 /// Checks that the log lists the node with this key, ignoring expiry. For a server that was verified at the handshake.
-pub(crate) fn known(intent: &Intent, peer: &PeerId) -> Result<(), IdentityError> {
+pub(crate) fn check_membership(intent: &Intent, peer: &PeerId) -> Result<(), IdentityError> {
     if peer.cluster != intent.cluster {
         return Err(IdentityError::NotOurs("its certificate names another cluster"));
     }
@@ -78,34 +82,37 @@ pub(crate) fn known(intent: &Intent, peer: &PeerId) -> Result<(), IdentityError>
         .nodes
         .get(&peer.node)
         .ok_or(IdentityError::NotMember(peer.node))?;
-    match node.key == peer.key {
-        true => Ok(()),
-        false => Err(IdentityError::NotOurs("its key is not the one it joined with")),
+    if node.key != peer.key {
+        return Err(IdentityError::NotOurs("its key is not the one it joined with"));
     }
+    Ok(())
 }
 
-/// As [`known`], and both its certificate and the log say that it is a manager.
+/// Like [`admit_manager`], but ignores the certificate's expiry.
 pub fn manages(intent: &Intent, peer: &PeerId) -> Result<(), IdentityError> {
-    known(intent, peer)?;
-    let role = intent.nodes.get(&peer.node).map(|n| n.role);
-    match peer.role == Role::Manager && role == Some(Role::Manager) {
-        true => Ok(()),
-        false => Err(IdentityError::NotOurs("it is no manager")),
+    check_membership(intent, peer)?;
+    let role = intent.nodes.get(&peer.node).map(|node| node.role);
+    if peer.role != Role::Manager || role != Some(Role::Manager) {
+        return Err(IdentityError::NotOurs("it is no manager"));
     }
+    Ok(())
 }
 
-struct Bundle {
-    mutual: Arc<ServerConfig>,
-    open: Arc<ServerConfig>,
+/// The rustls configurations for one certificate of this node.
+struct Configs {
+    mutual_server: Arc<ServerConfig>,
+    /// Makes the client's certificate optional.
+    open_server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
-    bare: Arc<ClientConfig>,
+    anonymous_client: Arc<ClientConfig>,
     roots: Arc<RootCertStore>,
-    life: (SystemTime, SystemTime),
+    not_before: SystemTime,
+    not_after: SystemTime,
 }
 
 /// This node's TLS settings. [`Tls::replace`] swaps them without closing connections.
 pub struct Tls {
-    bundle: ArcSwap<Bundle>,
+    configs: ArcSwap<Configs>,
     refused: Notify,
     replaced: watch::Sender<u64>,
 }
@@ -120,64 +127,92 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(default_provider())
 }
 
-fn pem_list(pem: &str) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
+fn parse_certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
     let list: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
     list.ok()
-        .filter(|l| !l.is_empty())
+        .filter(|list| !list.is_empty())
         .ok_or(IdentityError::NotOurs("its certificate is not in PEM format"))
 }
 
-impl Bundle {
-    fn new(c: &Credentials, key: &NodeKey) -> Result<Bundle, IdentityError> {
-        let cas = pem_list(&c.ca)?;
+/// Collects the certificates of all these PEM texts.
+fn root_store<'a>(pems: impl IntoIterator<Item = &'a str>) -> Result<Arc<RootCertStore>, IdentityError> {
+    let mut store = RootCertStore::empty();
+    for pem in pems {
+        for root in parse_certificates(pem)? {
+            store.add(root)?;
+        }
+    }
+    Ok(Arc::new(store))
+}
+
+/// Returns the start and the end of a certificate's validity.
+fn validity_period(der: &CertificateDer<'_>) -> Option<(SystemTime, SystemTime)> {
+    let (_, cert) = X509Certificate::from_der(der).ok()?;
+    let validity = cert.validity();
+    Some((
+        to_system_time(validity.not_before)?,
+        to_system_time(validity.not_after)?,
+    ))
+}
+
+fn server_config(
+    verifier: ClientCertVerifierBuilder,
+    chain: &[CertificateDer<'static>],
+    key: &NodeKey,
+) -> Result<Arc<ServerConfig>, IdentityError> {
+    let verifier = verifier.build().map_err(|e| IdentityError::Certificate {
+        what: "the CA's certificate",
+        why: e.to_string(),
+    })?;
+    let mut config = ServerConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[&TLS13])?
+        .with_client_cert_verifier(verifier)
+        .with_single_cert(chain.to_vec(), key.der())?;
+
+    // No resumption: each connection presents its certificate, so a removed node is refused at once.
+    config.session_storage = Arc::new(NoServerSessionStorage {});
+    config.send_tls13_tickets = 0;
+    Ok(Arc::new(config))
+}
+
+impl Configs {
+    fn new(credentials: &Credentials, key: &NodeKey) -> Result<Configs, IdentityError> {
+        let cas = parse_certificates(&credentials.ca)?;
         let mut roots = RootCertStore::empty();
         for ca in &cas {
             roots.add(ca.clone())?;
         }
         let roots = Arc::new(roots);
-        let mut chain = pem_list(&c.certificate)?;
-        let life = chain
+
+        let mut chain = parse_certificates(&credentials.certificate)?;
+        let (not_before, not_after) = chain
             .first()
-            .and_then(|leaf| X509Certificate::from_der(leaf).ok())
-            .and_then(|(_, x)| Some((time(x.validity().not_before)?, time(x.validity().not_after)?)))
+            .and_then(validity_period)
             .ok_or(IdentityError::NotOurs("its certificate cannot be read"))?;
         // Send the CA too, because a joining node knows only its digest.
         chain.extend(cas);
-        let verifier = |open: bool| {
-            let b = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider());
-            let b = if open { b.allow_unauthenticated() } else { b };
-            b.build().map_err(|e| IdentityError::Certificate {
-                what: "the CA's certificate",
-                why: e.to_string(),
-            })
-        };
-        let server = |open| -> Result<_, IdentityError> {
-            let mut s = ServerConfig::builder_with_provider(provider())
-                .with_protocol_versions(&[&TLS13])?
-                .with_client_cert_verifier(verifier(open)?)
-                .with_single_cert(chain.clone(), key.der())?;
-            // No resumption: each connection presents its certificate, so a removed node is refused at once.
-            s.session_storage = Arc::new(NoServerSessionStorage {});
-            s.send_tls13_tickets = 0;
-            Ok(Arc::new(s))
-        };
+
         let mut client = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&TLS13])?
             .with_root_certificates(roots.clone())
             .with_client_auth_cert(chain.clone(), key.der())?;
         client.resumption = Resumption::disabled();
-        let mut bare = ClientConfig::builder_with_provider(provider())
+
+        let mut anonymous_client = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&TLS13])?
             .with_root_certificates(roots.clone())
             .with_no_client_auth();
-        bare.resumption = Resumption::disabled();
-        Ok(Bundle {
-            mutual: server(false)?,
-            open: server(true)?,
+        anonymous_client.resumption = Resumption::disabled();
+
+        let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider());
+        Ok(Configs {
+            mutual_server: server_config(verifier.clone(), &chain, key)?,
+            open_server: server_config(verifier.allow_unauthenticated(), &chain, key)?,
             client: Arc::new(client),
-            bare: Arc::new(bare),
+            anonymous_client: Arc::new(anonymous_client),
             roots,
-            life,
+            not_before,
+            not_after,
         })
     }
 }
@@ -187,17 +222,17 @@ fn server_name() -> Result<ServerName<'static>, IdentityError> {
 }
 
 impl Tls {
-    pub fn new(c: &Credentials, key: &NodeKey) -> Result<Tls, IdentityError> {
+    pub fn new(credentials: &Credentials, key: &NodeKey) -> Result<Tls, IdentityError> {
         Ok(Tls {
-            bundle: ArcSwap::from_pointee(Bundle::new(c, key)?),
+            configs: ArcSwap::from_pointee(Configs::new(credentials, key)?),
             refused: Notify::new(),
             replaced: watch::Sender::new(0),
         })
     }
 
     /// Uses a new certificate or CA from now on.
-    pub fn replace(&self, c: &Credentials, key: &NodeKey) -> Result<(), IdentityError> {
-        self.bundle.store(Arc::new(Bundle::new(c, key)?));
+    pub fn replace(&self, credentials: &Credentials, key: &NodeKey) -> Result<(), IdentityError> {
+        self.configs.store(Arc::new(Configs::new(credentials, key)?));
         self.replaced.send_modify(|n| *n += 1);
         Ok(())
     }
@@ -209,31 +244,26 @@ impl Tls {
 
     /// Issue and expiry times of this node's certificate.
     pub fn life(&self) -> (SystemTime, SystemTime) {
-        let (from, until) = self.bundle.load().life;
-        (made_at(from, until), until)
+        let configs = self.configs.load();
+        (issue_time(configs.not_before, configs.not_after), configs.not_after)
     }
 
     pub fn not_after(&self) -> SystemTime {
-        self.bundle.load().life.1
+        self.configs.load().not_after
     }
 
     /// Settings of a client that shows its certificate.
     pub fn client(&self) -> Arc<ClientConfig> {
-        self.bundle.load().client.clone()
+        self.configs.load().client.clone()
     }
 
     /// Client settings for an external signer, which may use TLS 1.2 and another CA (PEM).
     pub(crate) fn client_of_signer(&self, ca: Option<&str>) -> Result<Arc<ClientConfig>, IdentityError> {
         let roots = match ca {
-            None => self.bundle.load().roots.clone(),
-            Some(ca) => {
-                let mut roots = RootCertStore::empty();
-                for root in pem_list(ca)? {
-                    roots.add(root)?;
-                }
-                Arc::new(roots)
-            }
+            None => self.configs.load().roots.clone(),
+            Some(ca) => root_store([ca])?,
         };
+
         let resolver = self.client().client_auth_cert_resolver.clone();
         let config = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&TLS13, &TLS12])?
@@ -244,43 +274,43 @@ impl Tls {
 
     /// Accepts only clients with a node certificate.
     pub fn acceptor(&self) -> TlsAcceptor {
-        self.bundle.load().mutual.clone().into()
+        self.configs.load().mutual_server.clone().into()
     }
 
     /// Also accepts clients without a valid certificate, for joining and renewal.
     pub fn open_acceptor(&self) -> TlsAcceptor {
-        self.bundle.load().open.clone().into()
+        self.configs.load().open_server.clone().into()
     }
 
     /// Performs the client handshake and returns the peer's identity.
     pub async fn connect(&self, tcp: TcpStream) -> std::io::Result<(client::TlsStream<TcpStream>, PeerId)> {
-        let done = handshake(self.client(), tcp).await;
-        if let Err(e) = &done {
+        let result = handshake(self.client(), tcp).await;
+        if let Err(e) = &result {
             self.note(e);
         }
-        done
+        result
     }
 
     /// Like `connect`, without a client certificate.
     pub async fn connect_bare(&self, tcp: TcpStream) -> std::io::Result<(client::TlsStream<TcpStream>, PeerId)> {
-        handshake(self.bundle.load().bare.clone(), tcp).await
+        handshake(self.configs.load().anonymous_client.clone(), tcp).await
     }
 
     /// Records whether an error means that either side rejected the other's certificate. A TLS 1.3 client learns that
     /// only on its first read, so readers must call this.
     pub fn note(&self, e: &std::io::Error) {
-        use rustls::{AlertDescription as A, Error::*};
+        use rustls::{AlertDescription as Alert, Error::*};
         let inner = e.get_ref().and_then(|e| e.downcast_ref::<rustls::Error>());
         let refused = match inner {
-            Some(AlertReceived(a)) => matches!(
-                a,
-                A::UnknownCA
-                    | A::BadCertificate
-                    | A::CertificateExpired
-                    | A::CertificateUnknown
-                    | A::CertificateRequired
-                    | A::CertificateRevoked
-                    | A::DecryptError
+            Some(AlertReceived(alert)) => matches!(
+                alert,
+                Alert::UnknownCA
+                    | Alert::BadCertificate
+                    | Alert::CertificateExpired
+                    | Alert::CertificateUnknown
+                    | Alert::CertificateRequired
+                    | Alert::CertificateRevoked
+                    | Alert::DecryptError
             ),
             // A root that is not known here yet.
             Some(InvalidCertificate(rustls::CertificateError::UnknownIssuer)) => true,
@@ -310,13 +340,13 @@ async fn handshake(
     let stream = TlsConnector::from(config)
         .connect(name, tcp)
         .await
-        .map_err(|e| plain(clock_skew::named(e)))?;
+        .map_err(|e| strip_rustls_prefix(clock_skew::explain(e)))?;
     let peer = PeerId::of(stream.get_ref().1).map_err(std::io::Error::other)?;
     Ok((stream, peer))
 }
 
 /// Strips the rustls prefix from our own verifier's errors.
-fn plain(e: std::io::Error) -> std::io::Error {
+fn strip_rustls_prefix(e: std::io::Error) -> std::io::Error {
     match e.get_ref().and_then(|e| e.downcast_ref()) {
         Some(rustls::Error::General(ours)) => std::io::Error::other(ours.clone()),
         _ => e,
@@ -331,25 +361,21 @@ pub fn binding<D>(connection: &rustls::ConnectionCommon<D>) -> Result<[u8; 32], 
 
 /// Returns the identity in a certificate chain (PEM), even if it has expired. It must chain to one of `roots` (PEM).
 pub fn former<'a>(pem: &str, roots: impl Iterator<Item = &'a str>) -> Result<PeerId, IdentityError> {
-    let chain = pem_list(pem)?;
-    let (leaf, rest) = chain
+    let chain = parse_certificates(pem)?;
+    let (leaf, intermediates) = chain
         .split_first()
         .ok_or(IdentityError::NotOurs("it presented no certificate"))?;
     let peer = PeerId::read(leaf)?;
-    let mut store = RootCertStore::empty();
-    for root in roots {
-        for ca in pem_list(root)? {
-            store.add(ca)?;
-        }
-    }
-    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(store), provider())
+
+    let verifier = WebPkiClientVerifier::builder_with_provider(root_store(roots)?, provider())
         .build()
         .map_err(|_| IdentityError::NotOurs("no root certificate is known"))?;
+
     // Verify as of its last valid second. The caller judges the expiry.
     let last = since_epoch(peer.until);
     let last = UnixTime::since_unix_epoch(last.saturating_sub(Duration::from_secs(1)));
     verifier
-        .verify_client_cert(leaf, rest, last)
+        .verify_client_cert(leaf, intermediates, last)
         .map_err(|_| IdentityError::NotOurs("its certificate is from another CA"))?;
     Ok(peer)
 }
@@ -359,41 +385,37 @@ pub fn former<'a>(pem: &str, roots: impl Iterator<Item = &'a str>) -> Result<Pee
 pub(crate) fn check_issued<'a>(
     pem: &str,
     roots: impl Iterator<Item = &'a str>,
-    who: &Subject,
+    subject: &Subject,
     key: &[u8],
 ) -> Result<(), IdentityError> {
-    let chain = pem_list(pem)?;
-    let (leaf, rest) = chain
+    let chain = parse_certificates(pem)?;
+    let (leaf, intermediates) = chain
         .split_first()
         .ok_or(IdentityError::NotOurs("it presented no certificate"))?;
+
     let peer = PeerId::read(leaf).map_err(|_| {
         IdentityError::NotOurs("it has no URI name, which cfssl 1.2 cannot make: a newer signer is needed")
     })?;
-    if (&peer.cluster, peer.node, peer.role) != (&who.cluster, who.node, who.role) || peer.key != key {
+    if (&peer.cluster, peer.node, peer.role) != (&subject.cluster, subject.node, subject.role) || peer.key != key {
         return Err(IdentityError::NotOurs("it is for another node, role or key"));
     }
-    let mut store = RootCertStore::empty();
-    for root in roots {
-        for ca in pem_list(root)? {
-            store.add(ca)?;
-        }
-    }
-    let store = Arc::new(store);
+
+    let store = root_store(roots)?;
     let unusable = |_| IdentityError::NotOurs("no root certificate is known");
     let now = UnixTime::now();
     WebPkiClientVerifier::builder_with_provider(store.clone(), provider())
         .build()
         .map_err(unusable)?
-        .verify_client_cert(leaf, rest, now)?;
+        .verify_client_cert(leaf, intermediates, now)?;
     WebPkiServerVerifier::builder_with_provider(store, provider())
         .build()
         .map_err(unusable)?
-        .verify_server_cert(leaf, rest, &server_name()?, &[], now)?;
+        .verify_server_cert(leaf, intermediates, &server_name()?, &[], now)?;
     Ok(())
 }
 
-fn time(t: x509_parser::time::ASN1Time) -> Option<SystemTime> {
-    let seconds = u64::try_from(t.timestamp()).ok()?;
+fn to_system_time(time: x509_parser::time::ASN1Time) -> Option<SystemTime> {
+    let seconds = u64::try_from(time.timestamp()).ok()?;
     SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds))
 }
 
@@ -402,52 +424,50 @@ impl PeerId {
     pub fn of(state: &CommonState) -> Result<PeerId, IdentityError> {
         let leaf = state
             .peer_certificates()
-            .and_then(|c| c.first())
+            .and_then(|certs| certs.first())
             .ok_or(IdentityError::NotOurs("it presented no certificate"))?;
         PeerId::read(leaf)
     }
 
     /// The node of a certificate whose signature was checked elsewhere.
     pub fn of_pem(pem: &str) -> Result<PeerId, IdentityError> {
-        let chain = pem_list(pem)?;
+        let chain = parse_certificates(pem)?;
         let leaf = chain
             .first()
             .ok_or(IdentityError::NotOurs("it presented no certificate"))?;
         PeerId::read(leaf)
     }
 
+    /// Extracts the identity from a certificate's URI, `netd://CLUSTER/NODE/ROLE`. Verifies no signature.
     pub(crate) fn read(leaf: &CertificateDer<'_>) -> Result<PeerId, IdentityError> {
-        let bad = || IdentityError::NotOurs("its certificate names no node");
-        let (_, x) = X509Certificate::from_der(leaf).map_err(|_| bad())?;
-        let san = x.subject_alternative_name().ok().flatten().ok_or_else(bad)?;
-        let uri = |n: &GeneralName<'_>| match n {
-            GeneralName::URI(u) => u.strip_prefix("netd://").map(str::to_owned),
+        let no_node = || IdentityError::NotOurs("its certificate names no node");
+        let (_, cert) = X509Certificate::from_der(leaf).map_err(|_| no_node())?;
+        let san = cert.subject_alternative_name().ok().flatten().ok_or_else(no_node)?;
+        let uri = san.value.general_names.iter().find_map(|name| match name {
+            GeneralName::URI(uri) => uri.strip_prefix("netd://"),
             _ => None,
+        });
+
+        let parts: Vec<&str> = uri.ok_or_else(no_node)?.split('/').collect();
+        let [cluster, node, role] = parts[..] else {
+            return Err(no_node());
         };
-        let uri = san.value.general_names.iter().find_map(uri).ok_or_else(bad)?;
-        let mut parts = uri.split('/');
-        let mut part = || parts.next().ok_or_else(bad);
-        let (cluster, node, role) = (part()?, part()?, part()?);
-        if parts.next().is_some() {
-            return Err(bad());
-        }
         let role = match role {
             "manager" => Role::Manager,
             "worker" => Role::Worker,
-            _ => return Err(bad()),
+            _ => return Err(no_node()),
         };
         Ok(PeerId {
             cluster: cluster.to_owned(),
-            node: node.parse().map_err(|_| bad())?,
+            node: node.parse().map_err(|_| no_node())?,
             role,
-            key: x.public_key().subject_public_key.data.to_vec(),
-            until: time(x.validity().not_after).ok_or_else(bad)?,
+            key: cert.public_key().subject_public_key.data.to_vec(),
+            until: to_system_time(cert.validity().not_after).ok_or_else(no_node)?,
         })
     }
 }
 
-/// Connects to a manager, knowing only its CA's digest. Also returns the CA's certificate (DER). Fails if the peer is
-/// not a manager.
+/// Connects to a manager, knowing only the digest of its CA's certificate. Fails if the peer is not a manager.
 pub async fn connect_pinned(
     addr: SocketAddr,
     pin: [u8; 32],
@@ -463,6 +483,7 @@ pub async fn connect_pinned(
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_no_client_auth();
     config.resumption = Resumption::disabled();
+
     let tcp = TcpStream::connect(addr).await?;
     tcp.set_nodelay(true)?;
     let (stream, peer) = handshake(Arc::new(config), tcp).await?;
@@ -488,9 +509,11 @@ impl ServerCertVerifier for PinnedCa {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let wrong = || rustls::Error::General("the manager's CA does not match the token".into());
-        let ours = |c: &&CertificateDer<'_>| pin_of(c).is_some_and(|p| same(&p, &self.pin));
-        let ca = chain.iter().find(ours).ok_or_else(wrong)?;
+        let ca = chain
+            .iter()
+            .find(|cert| pin_of(cert).is_some_and(|pin| constant_time_eq(&pin, &self.pin)))
+            .ok_or_else(|| rustls::Error::General("the manager's CA does not match the token".into()))?;
+
         let mut roots = RootCertStore::empty();
         roots.add(ca.clone().into_owned())?;
         WebPkiServerVerifier::builder_with_provider(Arc::new(roots), self.provider.clone())

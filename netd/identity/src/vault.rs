@@ -1,4 +1,7 @@
-//! A node's secrets on disk, in `<state_dir>/identity` (0700, files 0600). With `autolock`, managers seal them.
+//! A node's secrets on disk, in `<state_dir>/identity` (0700, files 0600).
+//!
+//! With the setting `autolock`, managers *seal* (encrypt) these files, and start *locked* until the operator
+//! supplies the key.
 //!
 //! The operator's [`UnlockKey`] seals only the file `lock`, which holds the key for all other files. So one key always
 //! opens everything, even after a crash during sealing or key rotation. Reading from a locked vault fails.
@@ -23,26 +26,24 @@ use serde::{Deserialize, Serialize};
 use crate::{
     IdentityError,
     ca::hex,
-    join_token::{decode, encode, take_digits},
+    join_token::{decode_base32, encode_base32, take_digits},
     random,
 };
 
-pub(crate) const KEY: &str = "key.pem";
-
-pub(crate) const CREDENTIALS: &str = "credentials.json";
-
-pub(crate) const FOLDER: &str = "identity";
-const LOCK: &str = "lock";
+pub(crate) const KEY_FILE: &str = "key.pem";
+pub(crate) const CREDENTIALS_FILE: &str = "credentials.json";
+pub(crate) const IDENTITY_DIR: &str = "identity";
+const LOCK_FILE: &str = "lock";
 /// The files that `autolock` seals.
-const SEALED: [&str; 3] = [KEY, CREDENTIALS, LOG_KEY];
+const SEALED: [&str; 3] = [KEY_FILE, CREDENTIALS_FILE, LOG_KEY];
 /// Key of the managers' log.
 pub const LOG_KEY: &str = "log.key";
 /// First bytes of a sealed file.
 const MAGIC: &[u8] = b"NETD-SEALED-1\n";
 const PREFIX: &str = "NETDKEY-1-";
-const CHECK: usize = 4;
+const CHECKSUM_BYTES: usize = 4;
 /// Digits of a key in base32.
-const KEY_DIGITS: usize = ((32 + CHECK) * 8).div_ceil(5);
+const KEY_DIGITS: usize = ((32 + CHECKSUM_BYTES) * 8).div_ceil(5);
 
 /// The operator's key for `autolock`. It has 256 random bits, so it needs no stretching.
 #[derive(Clone, PartialEq, Eq)]
@@ -69,13 +70,13 @@ impl UnlockKey {
 
     /// The text form, `NETDKEY-1-...`, with a 32-bit checksum against typos.
     pub fn reveal(&self) -> String {
-        let text = [&self.0[..], &self.check()].concat();
-        format!("{PREFIX}{}", encode(&text))
+        let text = [&self.0[..], &self.checksum()].concat();
+        format!("{PREFIX}{}", encode_base32(&text))
     }
 
-    fn check(&self) -> [u8; CHECK] {
+    fn checksum(&self) -> [u8; CHECKSUM_BYTES] {
         let sum = digest(&SHA256, &[b"netd unlock check", &self.0[..]].concat());
-        *sum.as_ref().first_chunk().unwrap_or(&[0; CHECK])
+        *sum.as_ref().first_chunk().unwrap_or(&[0; CHECKSUM_BYTES])
     }
 
     /// An identifier that reveals nothing about the key.
@@ -88,20 +89,21 @@ impl UnlockKey {
 impl FromStr for UnlockKey {
     type Err = IdentityError;
     fn from_str(s: &str) -> Result<Self, IdentityError> {
-        const FORM: IdentityError = IdentityError::UnlockKey("is not of the form NETDKEY-1-...");
+        const MALFORMED: IdentityError = IdentityError::UnlockKey("is not of the form NETDKEY-1-...");
         // Tolerate quotes, a comment, or netctl's whole output.
-        let (_, mut rest) = s.split_once(PREFIX).ok_or(FORM)?;
+        let (_, mut rest) = s.split_once(PREFIX).ok_or(MALFORMED)?;
         let digits = take_digits(&mut rest, KEY_DIGITS);
         if rest.starts_with(|c: char| c.is_ascii_alphanumeric()) {
-            return Err(FORM);
+            return Err(MALFORMED);
         }
-        let octets = decode(&digits).ok_or(FORM)?;
-        let (key, check) = octets.split_first_chunk::<32>().ok_or(FORM)?;
+
+        let octets = decode_base32(&digits).ok_or(MALFORMED)?;
+        let (key, checksum) = octets.split_first_chunk::<32>().ok_or(MALFORMED)?;
         let key = UnlockKey(*key);
-        match key.check() == *check {
-            true => Ok(key),
-            false => Err(IdentityError::UnlockKey("has a typo: its checksum does not match")),
+        if key.checksum() != *checksum {
+            return Err(IdentityError::UnlockKey("has a typo: its checksum does not match"));
         }
+        Ok(key)
     }
 }
 
@@ -131,6 +133,7 @@ enum VaultState {
     Open { key: [u8; 32], name: String },
 }
 
+/// Reads and writes the files with a node's secrets, and seals them transparently.
 pub struct Vault {
     dir: PathBuf,
     /// Held throughout sealing, unsealing and unlocking. Concurrent calls would each pick a file key, and the lock file
@@ -145,7 +148,7 @@ impl std::fmt::Debug for Vault {
     }
 }
 
-fn failed(path: &Path) -> impl Fn(std::io::Error) -> IdentityError {
+fn disk_error(path: &Path) -> impl Fn(std::io::Error) -> IdentityError {
     let path = path.to_owned();
     move |e| match e.kind() {
         std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded => IdentityError::DiskFull(path.clone()),
@@ -156,11 +159,11 @@ fn failed(path: &Path) -> impl Fn(std::io::Error) -> IdentityError {
     }
 }
 
-fn read(path: &Path) -> Result<Option<Vec<u8>>, IdentityError> {
+fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>, IdentityError> {
     match fs::read(path) {
-        Ok(b) => Ok(Some(b)),
+        Ok(bytes) => Ok(Some(bytes)),
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(e) => Err(failed(path)(e)),
+        Err(e) => Err(disk_error(path)(e)),
     }
 }
 
@@ -183,7 +186,7 @@ fn seal(key: &[u8; 32], name: &str, plain: &[u8]) -> Result<Vec<u8>, IdentityErr
     Ok([&nonce[..], &body].concat())
 }
 
-fn open(key: &[u8; 32], name: &str, sealed: &[u8]) -> Option<Vec<u8>> {
+fn unseal(key: &[u8; 32], name: &str, sealed: &[u8]) -> Option<Vec<u8>> {
     let (nonce, body) = sealed.split_first_chunk::<NONCE_LEN>()?;
     let mut body = body.to_vec();
     let nonce = Nonce::assume_unique_for_key(*nonce);
@@ -197,9 +200,9 @@ fn open(key: &[u8; 32], name: &str, sealed: &[u8]) -> Option<Vec<u8>> {
 impl Vault {
     /// Opens a state directory's vault. It starts locked if it has a lock file.
     pub fn open(state_dir: &Path) -> Result<Vault, IdentityError> {
-        let dir = state_dir.join(FOLDER);
-        let path = dir.join(LOCK);
-        let state = match read(&path)? {
+        let dir = state_dir.join(IDENTITY_DIR);
+        let path = dir.join(LOCK_FILE);
+        let state = match read_if_exists(&path)? {
             None => VaultState::Plain,
             Some(json) => VaultState::Locked(serde_json::from_slice(&json).map_err(|e| IdentityError::Disk {
                 path,
@@ -218,14 +221,14 @@ impl Vault {
         self.state.lock().ignore_poison()
     }
 
-    fn change(&self) -> MutexGuard<'_, ()> {
+    fn begin_change(&self) -> MutexGuard<'_, ()> {
         self.change.lock().ignore_poison()
     }
 
     /// The node's identity, if the vault is locked.
     pub fn locked(&self) -> Option<LockedNode> {
         match &*self.lock() {
-            VaultState::Locked(l) => Some(l.about.clone()),
+            VaultState::Locked(lock_file) => Some(lock_file.about.clone()),
             _ => None,
         }
     }
@@ -241,32 +244,39 @@ impl Vault {
 
     /// Opens a locked vault. A wrong key changes nothing.
     pub fn unlock(&self, key: &UnlockKey) -> Result<(), IdentityError> {
-        let _change = self.change();
+        let _change_guard = self.begin_change();
         let mut state = self.lock();
-        let VaultState::Locked(l) = &*state else { return Ok(()) };
-        let opened = open(key.octets(), LOCK, &l.sealed).and_then(|k| k.try_into().ok());
-        let Some(inner) = opened else {
+        let VaultState::Locked(lock_file) = &*state else {
+            return Ok(());
+        };
+
+        let opened = unseal(key.octets(), LOCK_FILE, &lock_file.sealed).and_then(|key| key.try_into().ok());
+        let Some(file_key) = opened else {
             return Err(IdentityError::WrongKey {
-                want: l.key.clone(),
+                want: lock_file.key.clone(),
                 got: key.name(),
             });
         };
-        let name = l.key.clone();
-        *state = VaultState::Open { key: inner, name };
+
+        let name = lock_file.key.clone();
+        *state = VaultState::Open { key: file_key, name };
         drop(state);
         // Finish any sealing that a crash interrupted.
-        self.rewrite()
+        self.seal_plain_files()
     }
 
     /// Returns `None` if the file does not exist.
     pub fn read(&self, name: &str) -> Result<Option<Vec<u8>>, IdentityError> {
         let path = self.dir.join(name);
-        let Some(bytes) = read(&path)? else { return Ok(None) };
+        let Some(bytes) = read_if_exists(&path)? else {
+            return Ok(None);
+        };
         let Some(sealed) = bytes.strip_prefix(MAGIC) else {
             return Ok(Some(bytes));
         };
+
         match &*self.lock() {
-            VaultState::Open { key, .. } => open(key, name, sealed).map(Some).ok_or(IdentityError::Disk {
+            VaultState::Open { key, .. } => unseal(key, name, sealed).map(Some).ok_or(IdentityError::Disk {
                 path,
                 why: "it cannot be decrypted with this node's key".into(),
             }),
@@ -288,25 +298,26 @@ impl Vault {
             VaultState::Open { key, .. } => Some([MAGIC, &seal(key, name, bytes)?].concat()),
             VaultState::Locked(_) => return Err(IdentityError::Locked),
         };
-        let folder = fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
-        folder.map_err(failed(&self.dir))?;
-        write_atomic(&path, sealed.as_deref().unwrap_or(bytes), 0o600).map_err(failed(&path))
+
+        let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
+        created.map_err(disk_error(&self.dir))?;
+        write_atomic(&path, sealed.as_deref().unwrap_or(bytes), 0o600).map_err(disk_error(&path))
     }
 
     /// Deletes a file, if it is there.
     pub fn remove(&self, name: &str) -> Result<(), IdentityError> {
         let path = self.dir.join(name);
         match fs::remove_file(&path) {
-            Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(failed(&path)(e)),
+            Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(disk_error(&path)(e)),
             _ => Ok(()),
         }
     }
 
     /// Deletes all files, including the lock file.
     pub fn wipe(&self) -> Result<(), IdentityError> {
-        let _change = self.change();
+        let _change_guard = self.begin_change();
         match fs::remove_dir_all(&self.dir) {
-            Err(e) if e.kind() != std::io::ErrorKind::NotFound => return Err(failed(&self.dir)(e)),
+            Err(e) if e.kind() != std::io::ErrorKind::NotFound => return Err(disk_error(&self.dir)(e)),
             _ => {}
         }
         *self.lock() = VaultState::Plain;
@@ -315,51 +326,60 @@ impl Vault {
 
     /// Seals the files under `unlock`, or unseals them for `None`. Idempotent.
     pub fn keep_sealed(&self, unlock: Option<&UnlockKey>, about: &LockedNode) -> Result<(), IdentityError> {
-        let _change = self.change();
-        let inner = match (&*self.lock(), unlock) {
+        let _change_guard = self.begin_change();
+        let file_key = match (&*self.lock(), unlock) {
             (VaultState::Plain, None) => return Ok(()),
-            (VaultState::Open { name, .. }, Some(k)) if *name == k.name() => return Ok(()),
+            (VaultState::Open { name, .. }, Some(key)) if *name == key.name() => return Ok(()),
             (VaultState::Locked(_), _) => return Err(IdentityError::Locked),
             (VaultState::Open { key, .. }, _) => *key,
             (VaultState::Plain, Some(_)) => random()?,
         };
         let Some(unlock) = unlock else {
-            let mut state = self.lock();
-            for name in SEALED {
-                let path = self.dir.join(name);
-                if let Some(sealed) = read(&path)?.as_deref().and_then(|b| b.strip_prefix(MAGIC))
-                    && let Some(plain) = open(&inner, name, sealed)
-                {
-                    write_atomic(&path, &plain, 0o600).map_err(failed(&path))?;
-                }
-            }
-            // Remove the lock file last: files that are still sealed need its key.
-            self.remove(LOCK)?;
-            *state = VaultState::Plain;
-            return Ok(());
+            return self.unseal_all_files(&file_key);
         };
+
         let file = LockFile {
             key: unlock.name(),
             about: about.clone(),
-            sealed: seal(unlock.octets(), LOCK, &inner)?,
+            sealed: seal(unlock.octets(), LOCK_FILE, &file_key)?,
         };
-        let path = self.dir.join(LOCK);
+        let path = self.dir.join(LOCK_FILE);
         let json = serde_json::to_vec(&file).map_err(|e| IdentityError::Disk {
             path: path.clone(),
             why: e.to_string(),
         })?;
-        write_atomic(&path, &json, 0o600).map_err(failed(&path))?;
+        write_atomic(&path, &json, 0o600).map_err(disk_error(&path))?;
+
         *self.lock() = VaultState::Open {
-            key: inner,
+            key: file_key,
             name: unlock.name(),
         };
-        self.rewrite()
+        self.seal_plain_files()
+    }
+
+    /// Rewrites the sealed files in plain text, and removes the lock file. The caller holds `change`.
+    fn unseal_all_files(&self, file_key: &[u8; 32]) -> Result<(), IdentityError> {
+        let mut state = self.lock();
+        for name in SEALED {
+            let path = self.dir.join(name);
+            if let Some(bytes) = read_if_exists(&path)?
+                && let Some(sealed) = bytes.strip_prefix(MAGIC)
+                && let Some(plain) = unseal(file_key, name, sealed)
+            {
+                write_atomic(&path, &plain, 0o600).map_err(disk_error(&path))?;
+            }
+        }
+
+        // Remove the lock file last: files that are still sealed need its key.
+        self.remove(LOCK_FILE)?;
+        *state = VaultState::Plain;
+        Ok(())
     }
 
     /// Seals what is not sealed yet.
-    fn rewrite(&self) -> Result<(), IdentityError> {
+    fn seal_plain_files(&self) -> Result<(), IdentityError> {
         for name in SEALED {
-            if let Some(plain) = read(&self.dir.join(name))?
+            if let Some(plain) = read_if_exists(&self.dir.join(name))?
                 && !plain.starts_with(MAGIC)
             {
                 self.write(name, &plain)?;
@@ -390,7 +410,7 @@ mod tests {
             Dir(dir)
         }
         fn holds(&self, needle: &[u8]) -> bool {
-            fs::read_dir(self.0.join(FOLDER)).unwrap().any(|f| {
+            fs::read_dir(self.0.join(IDENTITY_DIR)).unwrap().any(|f| {
                 let bytes = fs::read(f.unwrap().path()).unwrap();
                 bytes.windows(needle.len()).any(|w| w == needle)
             })
@@ -402,7 +422,7 @@ mod tests {
         }
     }
 
-    const SECRET: &[u8] = b"the canary that must not be seen";
+    const SECRET_BYTES: &[u8] = b"the canary that must not be seen";
 
     #[test]
     fn a_key_survives_its_text_and_slips_are_seen() {
@@ -428,19 +448,19 @@ mod tests {
         let dir = Dir::new("seal");
         let vault = Vault::open(&dir.0).unwrap();
         for name in SEALED {
-            vault.write(name, SECRET).unwrap();
+            vault.write(name, SECRET_BYTES).unwrap();
         }
-        assert!(dir.holds(SECRET));
+        assert!(dir.holds(SECRET_BYTES));
         let key = UnlockKey::create().unwrap();
         vault.keep_sealed(Some(&key), &about()).unwrap();
-        assert!(!dir.holds(SECRET) && !dir.holds(key.octets()));
-        assert_eq!(vault.read(LOG_KEY).unwrap().as_deref(), Some(SECRET));
+        assert!(!dir.holds(SECRET_BYTES) && !dir.holds(key.octets()));
+        assert_eq!(vault.read(LOG_KEY).unwrap().as_deref(), Some(SECRET_BYTES));
         vault.write(LOG_KEY, b"anew").unwrap();
 
         let again = Vault::open(&dir.0).unwrap();
         assert_eq!(again.locked(), Some(about()));
         assert!(matches!(again.read(LOG_KEY), Err(IdentityError::Locked)));
-        assert!(matches!(again.write(LOG_KEY, SECRET), Err(IdentityError::Locked)));
+        assert!(matches!(again.write(LOG_KEY, SECRET_BYTES), Err(IdentityError::Locked)));
         let wrong = again.unlock(&UnlockKey::create().unwrap());
         assert!(matches!(wrong, Err(IdentityError::WrongKey { .. })));
         assert!(again.locked().is_some());
@@ -453,7 +473,7 @@ mod tests {
         let third = Vault::open(&dir.0).unwrap();
         assert!(third.unlock(&key).is_err());
         third.unlock(&new).unwrap();
-        assert_eq!(third.read(super::KEY).unwrap().as_deref(), Some(SECRET));
+        assert_eq!(third.read(super::KEY_FILE).unwrap().as_deref(), Some(SECRET_BYTES));
 
         third.keep_sealed(None, &about()).unwrap();
         let plain = Vault::open(&dir.0).unwrap();
@@ -467,7 +487,7 @@ mod tests {
             let dir = Dir::new("both");
             let vault = Vault::open(&dir.0).unwrap();
             for name in SEALED {
-                vault.write(name, SECRET).unwrap();
+                vault.write(name, SECRET_BYTES).unwrap();
             }
             let key = UnlockKey::create().unwrap();
             // An API request races with the background task that saw the same log entry.
@@ -480,7 +500,7 @@ mod tests {
             let again = Vault::open(&dir.0).unwrap();
             again.unlock(&key).unwrap();
             for name in SEALED {
-                assert_eq!(again.read(name).unwrap().as_deref(), Some(SECRET), "{name}");
+                assert_eq!(again.read(name).unwrap().as_deref(), Some(SECRET_BYTES), "{name}");
             }
         }
     }
@@ -493,29 +513,32 @@ mod tests {
         vault.write(LOG_KEY, b"other").unwrap();
         vault.keep_sealed(Some(&key), &about()).unwrap();
         // Simulate a crash before the credentials were sealed.
-        fs::write(dir.0.join(FOLDER).join(super::CREDENTIALS), SECRET).unwrap();
+        fs::write(dir.0.join(IDENTITY_DIR).join(super::CREDENTIALS_FILE), SECRET_BYTES).unwrap();
         let again = Vault::open(&dir.0).unwrap();
         again.unlock(&key).unwrap();
-        assert!(!dir.holds(SECRET));
-        assert_eq!(again.read(super::CREDENTIALS).unwrap().as_deref(), Some(SECRET));
+        assert!(!dir.holds(SECRET_BYTES));
+        assert_eq!(
+            again.read(super::CREDENTIALS_FILE).unwrap().as_deref(),
+            Some(SECRET_BYTES)
+        );
     }
 
     #[test]
     fn a_file_moved_or_changed_does_not_open() {
         let dir = Dir::new("moved");
         let vault = Vault::open(&dir.0).unwrap();
-        vault.write(LOG_KEY, SECRET).unwrap();
+        vault.write(LOG_KEY, SECRET_BYTES).unwrap();
         vault
             .keep_sealed(Some(&UnlockKey::create().unwrap()), &about())
             .unwrap();
-        let folder = dir.0.join(FOLDER);
-        let sealed = fs::read(folder.join(LOG_KEY)).unwrap();
-        fs::write(folder.join(super::KEY), &sealed).unwrap();
-        assert!(vault.read(super::KEY).is_err());
+        let created = dir.0.join(IDENTITY_DIR);
+        let sealed = fs::read(created.join(LOG_KEY)).unwrap();
+        fs::write(created.join(super::KEY_FILE), &sealed).unwrap();
+        assert!(vault.read(super::KEY_FILE).is_err());
         for at in MAGIC.len()..sealed.len() {
             let mut bad = sealed.clone();
             bad[at] ^= 1;
-            fs::write(folder.join(LOG_KEY), &bad).unwrap();
+            fs::write(created.join(LOG_KEY), &bad).unwrap();
             assert!(vault.read(LOG_KEY).is_err(), "octet {at}");
         }
     }

@@ -1,4 +1,10 @@
-//! This node's WireGuard key. Autolock does not seal it, since a locked manager must forward after a reboot.
+//! Stores and rotates this node's WireGuard key.
+//!
+//! The managers request a new key by raising the node's `key_generation`. The node generates one, registers
+//! its public half with them, and switches once the cluster's state lists it.
+//!
+//! Unlike the node's other secrets, this file is never encrypted by `autolock`: a manager must forward traffic
+//! after a reboot, before anyone has unlocked it.
 
 use std::{io, path::Path};
 
@@ -9,7 +15,7 @@ use model::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::{random, vault::FOLDER};
+use crate::{random, vault::IDENTITY_DIR};
 
 const FILE: &str = "wireguard.json";
 
@@ -35,17 +41,20 @@ impl KeyPair {
     }
 }
 
+/// The key in use, and its successor during a rotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WireguardKeys {
     current: KeyPair,
-    /// It waits until the log has it, so that this node and its peers change at one revision.
+    /// Unused until the managers have recorded it, so that this node and its peers switch at the same revision.
     next: Option<KeyPair>,
 }
 
 impl WireguardKeys {
-    /// Reads the keys, and makes or replaces them as this node's fields ask. A lost or damaged key is replaced too.
+    /// Loads the keys, advances the rotation according to this node's `fields`, and saves any change.
+    ///
+    /// A missing or damaged file is replaced with a new key.
     pub fn follow(state_dir: &Path, fields: &NodeFields) -> io::Result<WireguardKeys> {
-        let path = state_dir.join(FOLDER).join(FILE);
+        let path = state_dir.join(IDENTITY_DIR).join(FILE);
         let stored: Option<WireguardKeys> = match std::fs::read(&path) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => None,
             read => serde_json::from_slice(&read?).ok(),
@@ -57,6 +66,7 @@ impl WireguardKeys {
                 next: None,
             },
         };
+
         let registered = fields.wireguard.map(|registration| registration.public_key);
         if let Some(next) = keys.next.take_if(|next| Some(next.public) == registered) {
             keys.current = next;
@@ -64,6 +74,7 @@ impl WireguardKeys {
         if keys.newest().generation < fields.key_generation {
             keys.next = Some(KeyPair::new(fields.key_generation)?);
         }
+
         if stored != Some(keys) {
             netd_config::write_atomic(&path, &serde_json::to_vec(&keys)?, 0o600)?;
         }
@@ -78,7 +89,7 @@ impl WireguardKeys {
         self.current.private
     }
 
-    /// What the log should hold.
+    /// Returns what the node should register with the managers: its newest public key.
     pub fn registration(&self, underlay_mtu: u32) -> Registration {
         Registration {
             public_key: self.newest().public,

@@ -17,20 +17,24 @@ use tracing_subscriber::layer::{Context, Layer};
 
 const SOCKET: &str = "/run/systemd/journal/socket";
 
+/// A `tracing` layer that sends each event to journald.
 pub(crate) struct Journal {
-    /// Not connected, so that it survives a new socket of journald.
+    /// Unconnected, so that it keeps working after journald has recreated its socket.
     socket: UnixDatagram,
     path: PathBuf,
     program: String,
 }
 
 impl Journal {
-    /// Returns `None` unless standard error is the stream that `JOURNAL_STREAM` names. Children inherit that variable.
+    /// Returns a layer if standard error leads to the journal.
+    ///
+    /// Children inherit `JOURNAL_STREAM`, so its presence is not enough: it must name this very stream.
     pub(crate) fn of_stderr() -> Option<Journal> {
         let stderr = nix::sys::stat::fstat(io::stderr()).ok()?;
         if std::env::var("JOURNAL_STREAM").ok()? != format!("{}:{}", stderr.st_dev, stderr.st_ino) {
             return None;
         }
+
         let program = PathBuf::from(std::env::args_os().next()?);
         Some(Journal {
             socket: UnixDatagram::unbound().ok()?,
@@ -46,18 +50,20 @@ impl<S: Subscriber> Layer<S> for Journal {
         event.record(&mut entry);
         let message = format!("{}{}", entry.message, entry.pairs);
         let priority = priority(*event.metadata().level());
+
         entry.add("MESSAGE", &message);
         entry.add("PRIORITY", priority);
         entry.add("TARGET", event.metadata().target());
         entry.add("SYSLOG_IDENTIFIER", &self.program);
+
         if self.socket.send_to(&entry.datagram, &self.path).is_err() {
-            // The entry may exceed a datagram. The stream takes it without its fields.
+            // The entry may be too large for a datagram. Standard error takes it, without the structured fields.
             let _ = writeln!(io::stderr(), "<{priority}>{message}");
         }
     }
 }
 
-/// The numbers of syslog(3).
+/// Maps a level to its priority in syslog(3).
 fn priority(level: Level) -> &'static str {
     match level {
         Level::ERROR => "3",
@@ -76,7 +82,7 @@ struct Entry {
 }
 
 impl Entry {
-    /// Uses the form with a length, in which a newline of the value cannot begin another field.
+    /// Appends a field. It is length-prefixed, so that a newline in the value cannot begin another field.
     fn add(&mut self, name: &str, value: &str) {
         let length = (value.len() as u64).to_le_bytes();
         for part in [name.as_bytes(), b"\n", &length, value.as_bytes(), b"\n"] {

@@ -1,4 +1,8 @@
-//! The first steps of each program's `main`: manual pages, logging and panics.
+//! The first steps of `main`, shared by all of netd's programs.
+//!
+//! - [`man`] writes the program's manual pages if the command line asks for them.
+//! - [`log`] sets up logging to journald or to standard error.
+//! - [`mod@panic`] makes a panic in any thread end the process.
 
 mod journal;
 pub mod log;

@@ -1,4 +1,7 @@
-//! Sends the log to the journal if standard error leads there, else to standard error.
+//! Sets up logging: to journald if standard error leads there, and otherwise to standard error.
+//!
+//! A program calls one of the `init` functions once. To change the level at run time, it passes a filter from
+//! [`adjustable`].
 
 use std::{
     io::{self, IsTerminal},
@@ -15,29 +18,30 @@ use crate::journal::Journal;
 /// Makes the filter for a level as users write it.
 pub type ParseLevel = fn(&str) -> Result<EnvFilter, ParseError>;
 
-struct Adjustable {
+struct ReloadableFilter {
     handle: reload::Handle<EnvFilter, Registry>,
     parse: ParseLevel,
     level: Mutex<String>,
 }
 
-static ADJUSTABLE: OnceLock<Adjustable> = OnceLock::new();
+static RELOADABLE_FILTER: OnceLock<ReloadableFilter> = OnceLock::new();
 
 /// Logs text at the level of `RUST_LOG`. Default: `info`.
 pub fn init() {
     init_text(EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info")));
 }
 
+/// Logs the events that pass `filter` as text.
 pub fn init_text(filter: impl Layer<Registry> + Send + Sync) {
-    let log = tracing_subscriber::registry().with(filter);
+    let subscriber = tracing_subscriber::registry().with(filter);
     let lines = fmt::layer().with_ansi(io::stderr().is_terminal());
     match Journal::of_stderr() {
-        Some(journal) => log.with(journal).init(),
-        None => log.with(lines.with_writer(io::stderr)).init(),
+        Some(journal) => subscriber.with(journal).init(),
+        None => subscriber.with(lines.with_writer(io::stderr)).init(),
     }
 }
 
-/// Always writes to standard error, because collectors parse the whole line.
+/// Logs JSON lines. They always go to standard error, because log collectors parse the whole line.
 pub fn init_json(filter: impl Layer<Registry> + Send + Sync) {
     tracing_subscriber::registry()
         .with(filter)
@@ -45,10 +49,10 @@ pub fn init_json(filter: impl Layer<Registry> + Send + Sync) {
         .init();
 }
 
-/// A filter that [`set_level`] can change. A program has at most one.
+/// Creates a filter that [`set_level`] can change. A program has at most one.
 pub fn adjustable(level: &str, parse: ParseLevel) -> Result<reload::Layer<EnvFilter, Registry>, ParseError> {
     let (filter, handle) = reload::Layer::new(parse(level)?);
-    ADJUSTABLE.get_or_init(|| Adjustable {
+    RELOADABLE_FILTER.get_or_init(|| ReloadableFilter {
         handle,
         parse,
         level: Mutex::new(level.to_owned()),
@@ -56,18 +60,19 @@ pub fn adjustable(level: &str, parse: ParseLevel) -> Result<reload::Layer<EnvFil
     Ok(filter)
 }
 
-/// Empty without an [`adjustable`] filter.
+/// Returns the current level, or an empty string without an [`adjustable`] filter.
 pub fn level() -> String {
-    ADJUSTABLE
+    RELOADABLE_FILTER
         .get()
-        .map(|log| log.level.lock().ignore_poison().clone())
+        .map(|filter| filter.level.lock().ignore_poison().clone())
         .unwrap_or_default()
 }
 
+/// Changes the level. Fails if it does not parse, or if the program has no [`adjustable`] filter.
 pub fn set_level(level: &str) -> Result<(), Box<dyn std::error::Error>> {
-    let log = ADJUSTABLE.get().ok_or("this program's level is fixed")?;
-    let mut current = log.level.lock().ignore_poison();
-    log.handle.reload((log.parse)(level)?)?;
+    let filter = RELOADABLE_FILTER.get().ok_or("this program's level is fixed")?;
+    let mut current = filter.level.lock().ignore_poison();
+    filter.handle.reload((filter.parse)(level)?)?;
     level.clone_into(&mut current);
     Ok(())
 }

@@ -4,20 +4,24 @@
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 
-/// That of a panic in `main`.
+/// The status with which Rust exits after a panic in `main`.
 const EXIT_STATUS: i32 = 101;
 
-/// `except` names the threads that catch their panics and recover.
+/// Installs a hook that prints each panic and exits the process.
+///
+/// `except` names the threads that catch their panics and recover. Their panics are only printed.
 pub fn exit_on_panic(except: &'static [&'static str]) {
     std::panic::set_hook(Box::new(move |panic| {
         let thread = std::thread::current();
         let name = thread.name().unwrap_or("without a name");
-        // Not through tracing, whose locks this thread may hold.
+
+        // Bypass tracing, whose locks this thread may hold.
         crate::log::fatal(&format!("thread {name} {panic}"));
         let backtrace = Backtrace::capture();
         if backtrace.status() == BacktraceStatus::Captured {
             crate::log::fatal(&backtrace.to_string());
         }
+
         if !except.contains(&name) {
             std::process::exit(EXIT_STATUS);
         }

@@ -1,4 +1,6 @@
-//! Copies of the released answers about convergence, extended by the origin of a node's problems.
+//! API responses that say whether all nodes have applied a *revision*, a numbered change of the cluster's state.
+//!
+//! These are copies of the frozen types in `released_model`, extended by [`NodeProgress::seen_by_leader`].
 
 use released_model::NodeId;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,7 @@
-//! A node's data path, and the rules of its host's firewall that the data path bypasses.
+//! API responses about a node's *data path*, the mechanism that forwards its packets: eBPF or IPVS.
+//!
+//! eBPF bypasses the forwarding rules of the host's firewall. Nodes report those rules as [`PortGuard`]s, from
+//! which [`crate::bypass`] derives warnings.
 
 use std::net::IpAddr;
 
@@ -44,8 +47,8 @@ pub struct PortGuard {
 }
 
 impl PortGuard {
-    /// Most guards of a host.
+    /// The maximum number of guards that one host reports.
     pub const MAX: usize = 128;
-    /// Most ranges of a guard.
+    /// The maximum length of `refused`.
     pub const MAX_RANGES: usize = 32;
 }

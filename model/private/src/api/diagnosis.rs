@@ -1,4 +1,7 @@
-//! The ways to ask a node why: its verdicts, and the level of its log.
+//! API types for troubleshooting: verdicts, outages and the log level.
+//!
+//! A *verdict* is one node's judgement of whether another can serve traffic; see [`crate::verdict`]. An *outage*
+//! means that a host is up, but its netd or its task runner is not available.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,7 @@
-//! Answers about routes of HTTPS.
+//! API responses with the status of HTTPS routes.
+//!
+//! A *route* leads from a public host name to a service. The *proxy* is the service that terminates TLS for all
+//! routes. The cluster's leader *orders* certificates from an ACME CA, unless the user supplies one.
 
 use released_model::Name;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,7 @@
-//! Requests and answers about pushed images.
+//! API types for *pushed* images, which the cluster stores on its own nodes instead of in a registry.
+//!
+//! `netctl image push` uploads an image ([`ImagePush`]), and waits until the leader has replicated it
+//! ([`ImageCopies`]). Each node reports what it has as [`NodeImages`], and [`ImageList`] merges those reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,7 @@
-//! Requests and answers on the sockets of netd and of runners.
+//! The JSON requests and responses on the sockets of netd and of its task runners.
+//!
+//! This re-exports the released API types, and adds those that only netd's own programs use. A type that is
+//! re-exported by name below takes precedence over a released one of the same name.
 
 mod convergence;
 mod datapath;

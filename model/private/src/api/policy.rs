@@ -1,4 +1,8 @@
-//! Requests and answers about who may talk to whom.
+//! API types for network policy, which decides which services may connect to which.
+//!
+//! A *rule* allows connections. A *mode* ([`PolicyMode`]) on a network or service says how traffic without a rule
+//! is treated. Nodes count the traffic between each two parties as an *edge*, and report a *gap* where their
+//! counts may be incomplete.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -101,7 +105,7 @@ pub struct PolicyEdge {
 }
 
 impl PolicyEdge {
-    /// Both ends may have counted the same connections.
+    /// Returns the number of connections. This is no sum, since both ends may have counted the same ones.
     pub fn connections(&self) -> u64 {
         self.passed_in.max(self.passed_out)
     }

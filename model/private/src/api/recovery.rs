@@ -1,4 +1,7 @@
-//! What a backup holds, and what a restore has found.
+//! API responses about disaster recovery (docs/design/restore.md).
+//!
+//! [`BackupView`] previews a backup before it is restored. Nodes that survived may know of changes that the backup
+//! lacks, so the restored manager waits for their reports. [`RecoveryView`] shows that progress.
 
 use released_model::Name;
 use serde::{Deserialize, Serialize};

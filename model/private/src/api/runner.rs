@@ -1,4 +1,7 @@
-//! Requests on the socket of a runner.
+//! The requests that netd sends to a *runner*, the program that starts a node's tasks, such as netd-run.
+//!
+//! A connection to the runner's socket begins with one [`RunnerRequest`] as a line of JSON, and the runner answers
+//! with a line. For some requests, the connection then carries binary data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{DataSearch, ImageQuestion};
 
-/// The first line of a connection. The released enum is frozen at the first two requests.
+/// The first line of a connection. This extends the released enum, which has only `Exec` and `Check`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(tag = "request", rename_all = "snake_case")]
 pub enum RunnerRequest {
@@ -20,7 +23,7 @@ pub enum RunnerRequest {
     Check(Box<TaskCheck>),
     /// Asks netd-run for the node's data. The answer is a [`super::NodeData`].
     Data { search: DataSearch },
-    /// The answer is a [`super::DeclaredVolumes`].
+    /// Asks which volumes an image declares. The answer is a [`super::DeclaredVolumes`].
     DeclaredVolumes { question: ImageQuestion },
     /// Acts on a volume of Docker, or of process tasks.
     Volume {
@@ -30,14 +33,14 @@ pub enum RunnerRequest {
     },
     /// Makes the unnamed volumes of these tasks outlive them. The answer is a [`KeptVolumes`].
     KeepUnnamedVolumes { tasks: BTreeSet<EndpointId> },
-    /// The answer is a [`super::NodeImages`].
+    /// Lists the node's images. The answer is a [`super::NodeImages`].
     Images,
-    /// The answer is [`super::Done`]. Then the runner is the sender of a transfer of `netd-images`.
+    /// The runner answers [`super::Done`], and then sends the image by the transfer protocol of `netd-images`.
     SendImage { name: String },
-    /// The answer is [`super::Done`]. Then the runner is the receiver.
+    /// The runner answers [`super::Done`], and then receives the image by that protocol.
     ReceiveImage { name: String },
-    /// Gives a secret of a task new content, also for its restarts. The runner answers [`super::Done`], reads so many
-    /// bytes, and answers again.
+    /// Replaces the content of a task's secret, also for its restarts. The runner answers [`super::Done`], reads
+    /// `bytes` bytes, and answers again.
     RewriteSecret {
         task: EndpointId,
         path: String,
@@ -48,7 +51,7 @@ pub enum RunnerRequest {
 /// The names of unnamed volumes, by task and then by target. A task without such volumes has no entry.
 pub type KeptVolumes = BTreeMap<EndpointId, BTreeMap<String, String>>;
 
-/// Empty lines before an answer show that the runner is at work.
+/// An operation on one volume. While it lasts, the runner sends empty lines as keepalives.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum VolumeAction {
@@ -58,10 +61,11 @@ pub enum VolumeAction {
     Send,
     /// The answer is [`super::Done`]. Then the runner reads frames, and answers again when the copy is on its disk.
     Receive { labels: BTreeMap<String, String> },
-    /// The answer is [`super::Done`].
+    /// Deletes the volume. The answer is [`super::Done`].
     Remove,
 }
 
+/// What the leader needs to know about a node before it moves a volume from or to it.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct VolumeFacts {
     /// Room on the disk for such volumes.
@@ -72,12 +76,13 @@ pub struct VolumeFacts {
     pub remapped_root: Option<String>,
 }
 
-/// A frame is a length of four bytes, and so many bytes of an archive. An empty one shows that the sender lives.
+/// The framing of a volume's archive: a four-byte length, then that many bytes. An empty frame is a keepalive.
 pub mod archive_frame {
     use std::time::Duration;
 
+    /// The largest payload of a frame, in bytes.
     pub const MAX: usize = 256 << 10;
-    /// In place of a length. A [`released_model::api::RunnerAnswer`] with the digest of the files follows, as one line.
+    /// The length that marks the end. One line follows: a [`released_model::api::RunnerAnswer`] with the files' digest.
     pub const END: u32 = u32::MAX;
     /// A sender that is silent for so long has failed.
     pub const SILENCE: Duration = Duration::from_secs(30);
@@ -88,6 +93,6 @@ pub mod archive_frame {
 pub struct Leases(pub BTreeMap<EndpointId, u64>);
 
 impl Leases {
-    /// netd writes it beside its socket, and netd-run reads it. A reboot removes it.
+    /// The name of the file that netd writes beside its socket, for netd-run to read. A reboot removes it.
     pub const FILE: &str = "leases.json";
 }

@@ -1,4 +1,6 @@
-//! A copy of the released answer with task logs, extended by the reason why a log is missing.
+//! The API response with the output of tasks.
+//!
+//! This is a copy of the frozen type in `released_model`, extended by [`Logs::without_log`].
 
 use released_model::api::{LogCursor, LogLine};
 use serde::{Deserialize, Serialize};
@@ -28,6 +30,8 @@ impl Logs {
     pub fn ignore_tasks_without_log(&mut self) {
         let mut without_log = std::mem::take(&mut self.without_log);
         without_log.sort();
+
+        // Nodes of release 0.4 do not fill in `without_log`, so their messages are recognised by the text.
         self.problems
             .retain(|problem| without_log.binary_search(problem).is_err() && !v0_4::is_missing_log(problem));
     }

@@ -1,4 +1,7 @@
-//! Copies of the released types of task reports, extended by a [`TaskReason`].
+//! The status of a task, as the program that runs it reports it, and the history of such reports.
+//!
+//! A *slot* is one replica of a service, and a *run* is one start of a task in that slot. These types are copies
+//! of the frozen ones in `released_model`, extended by a [`TaskReason`] so that no code has to parse a message.
 
 use std::{borrow::Cow, collections::BTreeMap};
 

@@ -1,16 +1,20 @@
-//! `/v1/volumes/register` and `/v1/volumes/NAME/...`: which copy of a volume counts, and the requests that change it.
+//! API types that list, move and remove the copies of volumes (docs/design/volumes.md).
+//!
+//! Volumes are local to a node, so one name can have a *copy* on several nodes. The managers' log records which
+//! copy holds the data of each *slot* (a replica of a service), and tasks are placed on that node, their *home*.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use released_model::{ApiError, Code, Name, NodeId, register::CopyState};
 use serde::{Deserialize, Serialize};
 
-/// Such a name is safe in a path and in a query.
+/// Checks that `name` is a valid volume name, which makes it safe in a path and in a URL's query.
 pub fn check_volume_name(name: &str) -> Result<(), ApiError> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
     if (1..=255).contains(&name.len()) && !name.starts_with('.') && name.chars().all(is_allowed) {
         return Ok(());
     }
+
     let message = format!("\"{name:.80}\" is not the name of a volume, which has letters, digits, _, . and -");
     Err(ApiError::new(Code::Invalid, message, "netctl volume ls"))
 }

@@ -1,4 +1,6 @@
-//! `/v1/volumes`: where data is, and who uses it. Nothing of it is stored; each request asks the nodes.
+//! API types of `/v1/volumes`, which finds out where volumes and bind-mounted paths are, and who uses them.
+//!
+//! None of this is stored. Each [`DataSearch`] goes to the nodes, and yields one [`DataReport`] for each.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -63,7 +65,7 @@ pub struct NodeData {
 }
 
 impl NodeData {
-    /// The volume of either kind. One with files comes first.
+    /// Looks up a volume of Docker or of process tasks. If both exist, prefers one that has files.
     pub fn volume(&self, name: &str) -> Option<&DataStore> {
         let both = self.volumes.get(name).into_iter().chain(self.process_volumes.get(name));
         both.min_by_key(|store| store.empty)

@@ -1,4 +1,5 @@
-//! Room and latency of the disks that hold the node's state and the managers' log.
+//! The check `disk`: free space, sync latency and permissions of the node's state directory, and the first two
+//! also for the directory of the managers' Raft log.
 
 use std::{
     fs::{self, File},
@@ -16,80 +17,86 @@ use nix::{fcntl::OFlag, sys::statvfs::statvfs};
 use super::remedy::Remedy;
 use crate::check::Check;
 
-/// In MiB. The log grows by whole segments, and needs room for a snapshot.
-const FULL: u64 = 32;
-const LOW: u64 = 256;
-/// Each change of the cluster waits for a sync.
-const SLOW: Duration = Duration::from_millis(50);
-const STALLED: Duration = Duration::from_secs(8);
-const SYNCS: usize = 7;
+/// The log grows by whole segments and needs room for a snapshot, so a disk is full before it reaches zero.
+const FULL_BELOW_MIB: u64 = 32;
+const LOW_BELOW_MIB: u64 = 256;
+/// A slower sync earns a warning, since each change of the cluster waits for one.
+const SLOW_SYNC: Duration = Duration::from_millis(50);
+const STALL_TIMEOUT: Duration = Duration::from_secs(8);
+const MAX_SYNC_SAMPLES: usize = 7;
 /// No further sync starts after this long.
-const SAMPLING: Duration = Duration::from_millis(500);
+const SAMPLING_TIME: Duration = Duration::from_millis(500);
 
 /// The start of the measurement under way. A stalled disk must not collect a thread for each request.
-static MEASURING: Mutex<Option<Instant>> = Mutex::new(None);
+static MEASURING_SINCE: Mutex<Option<Instant>> = Mutex::new(None);
 
+/// Measures the disks on a separate thread, since I/O on a stalled disk can block forever.
 pub(super) fn examine(config: &Config) -> Vec<Finding> {
-    let state = config.node.state_dir.clone();
+    let state_dir = config.node.state_dir.clone();
     let reason = format!(
-        "the disk of {} or of the log has stalled for {STALLED:?}",
-        state.display()
+        "the disk of {} or of the log has stalled for {STALL_TIMEOUT:?}",
+        state_dir.display()
     );
     let stalled = vec![Check::DISK.failed(reason, "dmesg")];
-    if MEASURING
+    if MEASURING_SINCE
         .lock()
-        .is_ok_and(|mut since| since.get_or_insert_with(Instant::now).elapsed() >= STALLED)
+        .is_ok_and(|mut since| since.get_or_insert_with(Instant::now).elapsed() >= STALL_TIMEOUT)
     {
         return stalled;
     }
-    let (folders, (done, measured)) = ([config.log_dir(), state], mpsc::sync_channel(1));
+
+    let dirs = [config.log_dir(), state_dir];
+    let (done, measured) = mpsc::sync_channel(1);
     std::thread::spawn(move || {
-        let findings = measure(&folders);
-        let _ = MEASURING.lock().map(|mut since| since.take());
+        let findings = measure(&dirs);
+        let _ = MEASURING_SINCE.lock().map(|mut since| since.take());
         let _ = done.send(findings);
     });
-    measured.recv_timeout(STALLED).unwrap_or(stalled)
+    measured.recv_timeout(STALL_TIMEOUT).unwrap_or(stalled)
 }
 
-/// One finding for each file system. A missing folder counts as its parent.
-fn measure(folders: &[PathBuf]) -> Vec<Finding> {
-    let mut folders: Vec<&Path> = folders
+/// Returns one finding for each file system. A missing directory is measured at its nearest ancestor.
+fn measure(dirs: &[PathBuf]) -> Vec<Finding> {
+    let mut dirs: Vec<&Path> = dirs
         .iter()
-        .filter_map(|f| f.ancestors().find(|f| f.exists()))
+        .filter_map(|path| path.ancestors().find(|path| path.exists()))
         .collect();
-    folders.dedup_by_key(|folder| fs::metadata(folder).map(|m| m.dev()).ok());
-    let findings = folders.into_iter().map(|folder| match statvfs(folder) {
-        Ok(disk) => judge(
-            folder,
-            (disk.blocks_available() * disk.fragment_size()) >> 20,
-            median_sync(folder),
-        ),
+    dirs.dedup_by_key(|dir| fs::metadata(dir).map(|metadata| metadata.dev()).ok());
+
+    let findings = dirs.into_iter().map(|dir| match statvfs(dir) {
+        Ok(disk) => {
+            let free_mib = (disk.blocks_available() * disk.fragment_size()) >> 20;
+            judge(dir, free_mib, median_sync_time(dir))
+        }
         Err(e) => Check::DISK.unobserved(&e),
     });
     findings.collect()
 }
 
-fn median_sync(folder: &Path) -> io::Result<Duration> {
-    let (mut file, start) = (unnamed_file(folder)?, Instant::now());
+fn median_sync_time(dir: &Path) -> io::Result<Duration> {
+    let mut file = create_unnamed_file(dir)?;
+    let start = Instant::now();
     let mut times = Vec::new();
-    while times.is_empty() || (times.len() < SYNCS && start.elapsed() < SAMPLING) {
+    while times.is_empty() || (times.len() < MAX_SYNC_SAMPLES && start.elapsed() < SAMPLING_TIME) {
         let began = Instant::now();
         file.write_all(&[0x6e; 4096])?;
         file.sync_data()?;
         times.push(began.elapsed());
     }
+
     times.sort_unstable();
     Ok(times[times.len() / 2])
 }
 
-fn unnamed_file(folder: &Path) -> io::Result<File> {
+/// Uses `O_TMPFILE`, or else unlinks a new file at once, so that nothing is left behind.
+fn create_unnamed_file(dir: &Path) -> io::Result<File> {
     match File::options()
         .write(true)
         .custom_flags(OFlag::O_TMPFILE.bits())
-        .open(folder)
+        .open(dir)
     {
         Err(e) if e.kind() == io::ErrorKind::Unsupported => {
-            let path = folder.join(format!(".doctor-{}", nix::unistd::gettid()));
+            let path = dir.join(format!(".doctor-{}", nix::unistd::gettid()));
             let file = File::create_new(&path)?;
             fs::remove_file(path).map(|()| file)
         }
@@ -97,37 +104,45 @@ fn unnamed_file(folder: &Path) -> io::Result<File> {
     }
 }
 
-fn judge(folder: &Path, free_mib: u64, sync: io::Result<Duration>) -> Finding {
-    let (check, folder) = (Check::DISK, folder.display());
-    let make_room = format!("free some space; netd continues by itself: df -h {folder}");
+fn judge(dir: &Path, free_mib: u64, sync: io::Result<Duration>) -> Finding {
+    let check = Check::DISK;
+    let dir = dir.display();
+    let make_room = format!("free some space; netd continues by itself: df -h {dir}");
     match sync {
-        _ if free_mib < FULL => check.failed(
-            format!("the disk of {folder} is full: {free_mib} MiB are free"),
-            make_room,
-        ),
-        Err(e) => check.failed(
-            format!("cannot write in {folder}: {e}"),
-            format!("df -i {folder}\ndmesg"),
-        ),
-        _ if free_mib < LOW => check.warning(format!("the disk of {folder} has only {free_mib} MiB free"), make_room),
-        Ok(sync) if sync >= SLOW => check.warning(
-            format!("a sync in {folder} takes {sync:.0?}; on a manager, every change waits for one"),
+        _ if free_mib < FULL_BELOW_MIB => {
+            check.failed(format!("the disk of {dir} is full: {free_mib} MiB are free"), make_room)
+        }
+        Err(e) => check.failed(format!("cannot write in {dir}: {e}"), format!("df -i {dir}\ndmesg")),
+        _ if free_mib < LOW_BELOW_MIB => {
+            check.warning(format!("the disk of {dir} has only {free_mib} MiB free"), make_room)
+        }
+        Ok(sync) if sync >= SLOW_SYNC => check.warning(
+            format!("a sync in {dir} takes {sync:.0?}; on a manager, every change waits for one"),
             "give the log a fast disk of its own with cluster.log_dir",
         ),
-        Ok(sync) => check.ok(format!(
-            "a sync in {folder} takes {sync:.1?}, and {free_mib} MiB are free"
-        )),
+        Ok(sync) => check.ok(format!("a sync in {dir} takes {sync:.1?}, and {free_mib} MiB are free")),
     }
 }
 
-pub(super) fn permissions(state: &Path) -> Option<(Finding, Option<Remedy>)> {
-    // The sticky bit protects the files, and marks a folder that others rely on.
-    fs::metadata(state).ok().filter(|m| m.mode() & 0o1002 == 0o002)?;
+/// Returns a failure and its remedy if every user can write to the state directory.
+pub(super) fn check_permissions(state_dir: &Path) -> Option<(Finding, Option<Remedy>)> {
+    const WORLD_WRITABLE: u32 = 0o002;
+    const STICKY: u32 = 0o1000;
+
+    // The sticky bit protects the files, and marks a directory that others rely on, such as `/tmp`.
+    let mode = fs::metadata(state_dir).ok()?.mode();
+    if mode & WORLD_WRITABLE == 0 || mode & STICKY != 0 {
+        return None;
+    }
+
     let reason = format!(
         "every user can replace this node's keys and state in {}",
-        state.display()
+        state_dir.display()
     );
-    Some((Check::DISK.failed(reason, ""), Some(Remedy::Protect(state.to_owned()))))
+    Some((
+        Check::DISK.failed(reason, ""),
+        Some(Remedy::RestrictDirectory(state_dir.to_owned())),
+    ))
 }
 
 #[cfg(test)]

@@ -1,4 +1,7 @@
-//! Other programs' chains that drop whatever no rule accepts, and rules that published ports bypass.
+//! The check `firewall`: finds conflicts between netd and the host's own packet filter.
+//!
+//! Another program's chain that drops by default may block netd's traffic. Conversely, the eBPF data path
+//! bypasses forwarding rules, so a rule that is meant to guard a published port has no effect.
 
 use kernel::firewall::foreign_chains::{RefusingChain, refusing};
 use model::{
@@ -10,21 +13,22 @@ use netd_config::Config;
 
 use crate::check::Check;
 
-/// `obstacles` are the chains that the reconciler could not open. It is `None` without a reconciler, and then no probes
-/// test the ports either.
+/// Reports the chains that drop packets by default.
+///
+/// `obstacles` describes the chains to which netd could not add its accept rules. It is `None` unless netd runs
+/// in a cluster. No probes test the ports then, so a dropping input chain earns a warning.
 pub fn examine(config: &Config, obstacles: Option<&[String]>) -> Vec<Finding> {
-    Check::FIREWALL.problems(
-        obstacles.unwrap_or_default(),
-        match refusing() {
-            Ok(chains) => judge(config, &chains, obstacles.is_some()),
-            Err(e) => Check::FIREWALL.unobserved(&e),
-        },
-    )
+    let default_policies = match refusing() {
+        Ok(chains) => judge(config, &chains, obstacles.is_some()),
+        Err(e) => Check::FIREWALL.unobserved(&e),
+    };
+    Check::FIREWALL.problems(obstacles.unwrap_or_default(), default_policies)
 }
 
-/// A warning for each service whose ports bypass rules of this host.
+/// Returns a warning for each service whose published ports bypass `guards`, this host's forwarding rules.
 pub fn bypassed_rules(intent: &Intent, hostname: &str, guards: &[PortGuard]) -> Vec<Finding> {
-    const MAX_SERVICES: usize = 16;
+    const MAX_WARNINGS: usize = 16;
+
     let hosts = [BypassedRules {
         nodes: vec![hostname.to_owned()],
         guards: guards.to_vec(),
@@ -33,19 +37,21 @@ pub fn bypassed_rules(intent: &Intent, hostname: &str, guards: &[PortGuard]) -> 
         let bypass = Bypass::of_service(service, &hosts)?;
         Some(Check::FIREWALL.warning(format!("service {name}: {bypass}"), bypass.command(name)))
     });
-    warnings.take(MAX_SERVICES).collect()
+    warnings.take(MAX_WARNINGS).collect()
 }
 
 fn judge(config: &Config, chains: &[RefusingChain], in_cluster: bool) -> Finding {
     let names: Vec<&str> = chains.iter().map(|chain| chain.name.as_str()).collect();
-    let drop = format!("packets are dropped by default in {}", names.join(", "));
+    let reason = format!("packets are dropped by default in {}", names.join(", "));
+
     if chains.is_empty() {
         Check::FIREWALL.ok("no other program's chain drops packets by default")
     } else if !in_cluster && chains.iter().any(|chain| chain.input) {
-        let (rpc, gossip) = (config.cluster.listen.port(), config.cluster.gossip_port);
+        let rpc = config.cluster.listen.port();
+        let gossip = config.cluster.gossip_port;
         let fix = format!("accept {rpc}/tcp, {gossip}/tcp and {gossip}/udp from the other nodes, unless you have");
-        Check::FIREWALL.warning(drop, fix)
+        Check::FIREWALL.warning(reason, fix)
     } else {
-        Check::FIREWALL.ok(format!("{drop}; rules there accept netd's tasks and its tunnel"))
+        Check::FIREWALL.ok(format!("{reason}; rules there accept netd's tasks and its tunnel"))
     }
 }

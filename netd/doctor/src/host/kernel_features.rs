@@ -1,4 +1,6 @@
-//! The kernel's features and modules. Its version proves nothing: RHEL 9 calls a much newer kernel 5.14.
+//! The check `kernel`: whether netd has the privileges, kernel features and modules that its data path needs.
+//!
+//! It probes each feature, because the version proves nothing: RHEL 9 calls a much newer kernel 5.14.
 
 use kernel::{features, ipvs, modules::Lack, rights, sysctl};
 use model::{
@@ -10,18 +12,19 @@ use netd_config::Mode;
 
 use crate::check::Check;
 
+/// Checks the data path `in_use`, or else the one that `mode` would choose.
 pub(super) fn examine(mode: Mode, in_use: Option<Datapath>) -> Vec<Finding> {
     if let Err(denial) = rights::check() {
         return vec![Check::KERNEL.problem(&denial.to_string())];
     }
     let datapath = in_use.unwrap_or_else(|| expected_datapath(mode));
-    [required(datapath), optional(datapath)].concat()
+    [check_required_features(datapath), check_optional_features(datapath)].concat()
 }
 
 /// Fails on a host where netd cannot work. It changes nothing, except that the kernel loads modules.
 pub fn ensure_usable(mode: Mode) -> Result<(), ApiError> {
     let findings = match rights::check() {
-        Ok(()) => required(expected_datapath(mode)),
+        Ok(()) => check_required_features(expected_datapath(mode)),
         Err(denial) => vec![Check::KERNEL.problem(&denial.to_string())],
     };
     match findings
@@ -41,43 +44,50 @@ fn expected_datapath(mode: Mode) -> Datapath {
     }
 }
 
-fn linux() -> String {
+fn kernel_name() -> String {
     format!(
         "Linux {}",
         sysctl::read("kernel/osrelease").ok().flatten().unwrap_or_default()
     )
 }
 
-fn required(datapath: Datapath) -> Vec<Finding> {
-    let (linux, title) = (linux(), datapath.title());
-    let failure = |lack: &Lack| {
-        let mut fix = lack.advice();
-        if lack.module == "ip_vs" {
-            fix += "\nwithout that module, set datapath.mode = \"auto\"";
-        }
-        Check::KERNEL.failed(
-            format!(
-                "{linux} lacks {} ({}), which the {title} data path needs",
-                lack.what, lack.option
-            ),
-            fix,
-        )
-    };
+fn missing_feature(linux: &str, datapath: Datapath, lack: &Lack) -> Finding {
+    let title = datapath.title();
+    let reason = format!(
+        "{linux} lacks {} ({}), which the {title} data path needs",
+        lack.what, lack.option
+    );
+
+    let mut fix = lack.advice();
+    if lack.module == "ip_vs" {
+        fix += "\nwithout that module, set datapath.mode = \"auto\"";
+    }
+    Check::KERNEL.failed(reason, fix)
+}
+
+fn check_required_features(datapath: Datapath) -> Vec<Finding> {
+    let linux = kernel_name();
+    let title = datapath.title();
     match features::lacks(datapath) {
         Ok(lacks) if lacks.is_empty() => {
             vec![Check::KERNEL.ok(format!("{linux} has the features of the {title} data path"))]
         }
-        Ok(lacks) => lacks.iter().map(failure).collect(),
+        Ok(lacks) => lacks
+            .iter()
+            .map(|lack| missing_feature(&linux, datapath, lack))
+            .collect(),
         Err(e) => vec![Check::KERNEL.unobserved(&e)],
     }
 }
 
-fn optional(datapath: Datapath) -> Vec<Finding> {
-    let linux = linux();
+/// Warns of missing features that only some tasks or load-balancing algorithms need.
+fn check_optional_features(datapath: Datapath) -> Vec<Finding> {
+    let linux = kernel_name();
     let mut findings = Vec::new();
     for lack in features::lacks_for_tasks().unwrap_or_default() {
         findings.push(Check::KERNEL.warning(format!("{linux} lacks {}", lack.what), lack.advice()));
     }
+
     if datapath == Datapath::Ipvs
         && let Ok(abilities) = ipvs::probe()
     {

@@ -1,4 +1,4 @@
-//! Other programs on netd's own ports.
+//! The check `listeners`: finds other programs that listen on the ports that netd needs.
 
 use kernel::sockdiag;
 use model::{Proto, api::Finding};
@@ -7,6 +7,8 @@ use netd_config::Config;
 use crate::check::Check;
 
 /// Checks the configured ports on a host whose netd is down.
+///
+/// The result always ends with an `ok`, which [`crate::report`] drops if there is a conflict.
 pub fn examine(config: &Config) -> Vec<Finding> {
     let ports = [
         (Proto::Tcp, config.cluster.listen.port(), "cluster.listen"),
@@ -21,19 +23,23 @@ pub fn examine(config: &Config) -> Vec<Finding> {
         .collect()
 }
 
+/// Returns the finding for a host without conflicts.
 pub fn free() -> Finding {
     Check::LISTENERS.ok("no other program holds a port that netd needs")
 }
 
+/// Returns a failure if another program listens on `port`. `setting` names the option that changes the port.
+///
 /// Ignores sockets without a process, since netd's own tunnel is one.
 pub fn held(proto: Proto, port: u16, setting: &str) -> Option<Finding> {
     let holders = match sockdiag::listening(proto, port) {
         Ok(holders) => holders,
         Err(e) => return Some(Check::LISTENERS.unobserved(&e)),
     };
+
     let holder = holders
         .iter()
-        .find(|h| h.command.as_ref().is_some_and(|name| name != "netd"))?;
+        .find(|holder| holder.command.as_ref().is_some_and(|name| name != "netd"))?;
     Some(Check::LISTENERS.failed(
         format!("netd's port {port}/{proto} is held by {holder}"),
         format!("stop that program, or change {setting}"),

@@ -1,19 +1,21 @@
-//! The fixes that `--fix` applies. None cuts a connection, opens a port or deletes data.
+//! The fixes that `netctl doctor --fix` applies. None cuts a connection, opens a port or deletes data.
 
 use std::{error::Error, fs, os::unix::fs::PermissionsExt, path::PathBuf};
 
 use kernel::sysctl;
 use model::api::{DoctorVerdict, Finding};
 
+/// A change to the host that resolves a finding.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Remedy {
     /// Raises sysctls to these values, until the next boot.
-    Raise(Vec<(String, u64)>),
-    /// Leaves a folder to its owner alone.
-    Protect(PathBuf),
+    RaiseSysctls(Vec<(String, u64)>),
+    /// Makes a directory accessible only to its owner.
+    RestrictDirectory(PathBuf),
 }
 
 impl Remedy {
+    /// Adds the equivalent command to `finding`, and whether `--fix` could apply it. Changes nothing on the host.
     pub(super) fn offer(&self, finding: Finding) -> Finding {
         Finding {
             fix: self.command(),
@@ -22,9 +24,13 @@ impl Remedy {
         }
     }
 
-    /// Returns `None` if this process cannot apply it.
+    /// Applies the remedy, and returns `finding` with the outcome. Returns `None` if this process cannot apply it.
     pub(super) fn apply(&self, finding: Finding) -> Option<Finding> {
-        let (verdict, reason) = match self.is_possible().then(|| self.write())? {
+        if !self.is_possible() {
+            return None;
+        }
+
+        let (verdict, reason) = match self.execute() {
             Ok(()) => (DoctorVerdict::Fixed, finding.reason),
             Err(e) => (
                 DoctorVerdict::Skipped,
@@ -39,34 +45,37 @@ impl Remedy {
         })
     }
 
+    /// Returns the shell command with the same effect.
     fn command(&self) -> String {
         match self {
-            Remedy::Raise(limits) => limits.iter().fold("sysctl -w".to_owned(), |line, (key, value)| {
+            Remedy::RaiseSysctls(limits) => limits.iter().fold("sysctl -w".to_owned(), |line, (key, value)| {
                 format!("{line} {}={value}", key.replace('/', "."))
             }),
-            Remedy::Protect(folder) => format!("sudo chmod 700 {}", folder.display()),
+            Remedy::RestrictDirectory(dir) => format!("sudo chmod 700 {}", dir.display()),
         }
     }
 
-    /// The limits of the whole machine are absent or read-only outside its initial network namespace.
+    /// Whether this process can apply the remedy. Machine-wide sysctls are absent or read-only outside the
+    /// initial network namespace.
     fn is_possible(&self) -> bool {
         let writable = |key| fs::metadata(format!("/proc/sys/{key}")).is_ok_and(|m| !m.permissions().readonly());
         match self {
-            Remedy::Raise(limits) => limits.iter().all(|(key, _)| writable(key)),
-            Remedy::Protect(_) => true,
+            Remedy::RaiseSysctls(limits) => limits.iter().all(|(key, _)| writable(key)),
+            Remedy::RestrictDirectory(_) => true,
         }
     }
 
-    fn write(&self) -> Result<(), Box<dyn Error>> {
+    fn execute(&self) -> Result<(), Box<dyn Error>> {
         match self {
-            Remedy::Raise(limits) => {
+            Remedy::RaiseSysctls(limits) => {
                 for (key, value) in limits {
-                    if sysctl::read(key)?.unwrap_or_default().parse::<u64>()? < *value {
+                    let current: u64 = sysctl::read(key)?.unwrap_or_default().parse()?;
+                    if current < *value {
                         sysctl::set(key, &value.to_string())?;
                     }
                 }
             }
-            Remedy::Protect(folder) => fs::set_permissions(folder, fs::Permissions::from_mode(0o700))?,
+            Remedy::RestrictDirectory(dir) => fs::set_permissions(dir, fs::Permissions::from_mode(0o700))?,
         }
         Ok(())
     }
@@ -81,7 +90,8 @@ mod tests {
     fn a_limit_is_raised_and_never_lowered() {
         // Each namespace has a value of its own.
         const KEY: &str = "net/core/somaxconn";
-        let raise = |key: &str, to| Remedy::Raise(vec![(key.to_owned(), to)]).apply(Check::CONNTRACK.failed("", ""));
+        let raise =
+            |key: &str, to| Remedy::RaiseSysctls(vec![(key.to_owned(), to)]).apply(Check::CONNTRACK.failed("", ""));
         kernel::netns::run_in_new(|| {
             for to in [9000, 10] {
                 assert_eq!(raise(KEY, to).unwrap().verdict, DoctorVerdict::Fixed);

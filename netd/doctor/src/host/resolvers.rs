@@ -1,4 +1,4 @@
-//! The host's resolvers, to which netd forwards the tasks' queries for foreign names.
+//! The check `names`: queries the host's DNS resolvers, to which netd forwards names outside the cluster.
 
 use std::{
     io,
@@ -12,48 +12,68 @@ use model::api::Finding;
 use crate::check::Check;
 
 /// A recursive query for the root's NS records (RFC 1035 4.1). It reveals nothing, and resolvers have the answer cached.
-const QUERY: [u8; 17] = [0x6e, 0x64, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1];
+const QUERY: [u8; 17] = [
+    0x6e, 0x64, // id
+    1, 0, // flags: recursion desired
+    0, 1, 0, 0, 0, 0, 0, 0, // one question, no records
+    0, // name: the root
+    0, 2, // type NS
+    0, 1, // class IN
+];
 const TRIES: usize = 3;
 const TIMEOUT: Duration = Duration::from_secs(1);
+
+// Response codes, RFC 1035 4.1.1.
 const SERVFAIL: u8 = 2;
 const REFUSED: u8 = 5;
 
-/// `servers` are those of `file`.
+/// Queries all `servers` in parallel. `file` is the `resolv.conf` that lists them.
 pub fn examine(file: &Path, servers: &[SocketAddr]) -> Finding {
     let rcodes = std::thread::scope(|scope| {
-        let ask = |server| scope.spawn(move || (0..TRIES).find_map(|_| rcode(server).ok()));
-        let asked: Vec<_> = servers.iter().map(|server| (server.ip(), ask(*server))).collect();
-        Vec::from_iter(
-            asked
-                .into_iter()
-                .map(|(server, thread)| (server, thread.join().ok().flatten())),
-        )
+        let mut threads = Vec::new();
+        for &server in servers {
+            let thread = scope.spawn(move || (0..TRIES).find_map(|_| query_rcode(server).ok()));
+            threads.push((server.ip(), thread));
+        }
+
+        let results = threads
+            .into_iter()
+            .map(|(server, thread)| (server, thread.join().ok().flatten()));
+        Vec::from_iter(results)
     });
     judge(file, &rcodes)
 }
 
-fn rcode(server: SocketAddr) -> io::Result<u8> {
+/// Sends [`QUERY`] once, and returns the response code.
+fn query_rcode(server: SocketAddr) -> io::Result<u8> {
     let socket = UdpSocket::bind(if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
     socket.connect(server)?;
     socket.set_read_timeout(Some(TIMEOUT))?;
     socket.send(&QUERY)?;
+
     let mut header = [0; 4];
     socket.recv(&mut header)?;
     Ok(header[3] & 0xf)
 }
 
-fn judge(file: &Path, rcodes: &[(IpAddr, Option<u8>)]) -> Finding {
-    let fault = |(server, rcode): &(IpAddr, Option<u8>)| match *rcode {
+/// Says what is wrong with a resolver, if anything. `rcode` is `None` if it never responded.
+fn describe_fault(server: IpAddr, rcode: Option<u8>) -> Option<String> {
+    match rcode {
         None => Some(format!("the resolver {server} does not answer")),
         Some(SERVFAIL) => Some(format!("the resolver {server} answers SERVFAIL for the root zone")),
         Some(REFUSED) => Some(format!("the resolver {server} refuses a query for the root zone")),
         Some(_) => None,
-    };
-    let (file, faults) = (
-        file.display(),
-        Vec::from_iter(rcodes.iter().filter_map(fault)).join(", "),
-    );
+    }
+}
+
+fn judge(file: &Path, rcodes: &[(IpAddr, Option<u8>)]) -> Finding {
+    let faults = rcodes
+        .iter()
+        .filter_map(|&(server, rcode)| describe_fault(server, rcode));
+    let faults = Vec::from_iter(faults).join(", ");
+    let file = file.display();
     let fix = format!("repair the resolver, or name another one in {file}");
+
     if rcodes.is_empty() {
         Check::NAMES.failed(format!("{file} names no usable resolver"), fix)
     } else if rcodes.iter().all(|(_, rcode)| rcode.is_none()) {

@@ -1,4 +1,7 @@
-//! With eBPF on an older kernel, the route chooses the source of tunnel packets. Peers accept only the data-path address.
+//! Checks that tunnel packets leave with the source address that the other nodes expect.
+//!
+//! Peers accept tunnel packets only from a node's data-path address. On older kernels, an eBPF program cannot
+//! set the source, so the host's route chooses it, and may choose another address.
 
 use std::net::IpAddr;
 
@@ -7,27 +10,30 @@ use model::api::Finding;
 
 use crate::check::Check;
 
-/// `own` is the tunnel's local address, and `peers` are the other nodes' data-path addresses.
-pub fn examine(own: IpAddr, peers: &[IpAddr]) -> Option<Finding> {
+/// Returns a failure for the first peer whose route has the wrong source, if this kernel has that limitation.
+///
+/// `local` is the tunnel's local address, and `peers` are the other nodes' data-path addresses.
+pub fn examine(local: IpAddr, peers: &[IpAddr]) -> Option<Finding> {
     match can_set_tunnel_source() {
-        Ok(false) => compare_routes(own, peers),
+        Ok(false) => compare_routes(local, peers),
         Ok(true) | Err(_) => None,
     }
 }
 
-fn compare_routes(own: IpAddr, peers: &[IpAddr]) -> Option<Finding> {
+fn compare_routes(local: IpAddr, peers: &[IpAddr]) -> Option<Finding> {
     let mut rtnl = Rtnl::open().ok()?;
-    let mut peers = peers.iter().filter(|peer| peer.is_ipv4() == own.is_ipv4());
+    let mut peers = peers.iter().filter(|peer| peer.is_ipv4() == local.is_ipv4());
     peers.find_map(|peer| {
         let route = rtnl.way_to(*peer).ok()?;
-        let source = route.source.filter(|source| *source != own)?;
+        let source = route.source.filter(|source| *source != local)?;
+
         let via = route.via.map(|via| format!(" via {via}")).unwrap_or_default();
         Some(Check::ADDRESS.failed(
             format!(
-                "this kernel sends tunnel packets to {peer} from the route's source {source}, not from the data-path address {own}, so that node drops them"
+                "this kernel sends tunnel packets to {peer} from the route's source {source}, not from the data-path address {local}, so that node drops them"
             ),
             format!(
-                "ip route replace {peer}{via} dev {} src {own}\nor set datapath.mode = \"ipvs\", or use Linux 6.0",
+                "ip route replace {peer}{via} dev {} src {local}\nor set datapath.mode = \"ipvs\", or use Linux 6.0",
                 route.link.name
             ),
         ))

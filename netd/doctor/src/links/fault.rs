@@ -1,9 +1,11 @@
-//! Reads the faults of one link from the observations at its two ends.
+//! Diagnoses one link by comparing the probes that its sender sent with those that its receiver saw.
+//!
+//! The receiver observes each UDP probe before and after its firewall, which shows where a lost one was dropped.
 
 use std::net::IpAddr;
 
 use super::{
-    probe::{Probe, SMALL, Sent},
+    probe::{Probe, SMALL_PROBE_BYTES, Sent},
     receiver::Received,
 };
 use crate::members::Member;
@@ -18,17 +20,17 @@ pub struct Link {
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Fault {
+    /// Probes to a UDP port are lost. `purpose` names the port for the user.
     Udp {
         port: u16,
         purpose: &'static str,
         at: DropPoint,
     },
-    Tcp {
-        port: u16,
-        error: String,
-    },
+    /// A TCP port accepts no connection.
+    Tcp { port: u16, error: String },
     /// Tunnel packets arrive from this address, which is not the sender's.
     Translated(IpAddr),
+    /// The tunnel sends packets of `needed` bytes, but the largest unfragmented probe to arrive had `passes`.
     Mtu {
         needed: u16,
         passes: u16,
@@ -36,6 +38,7 @@ pub(super) enum Fault {
     },
 }
 
+/// Where a probe was dropped: in one of the two hosts' firewalls, or between them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum DropPoint {
     Sender,
@@ -44,6 +47,7 @@ pub(super) enum DropPoint {
 }
 
 impl Link {
+    /// Whether the link has no fault.
     pub fn is_sound(&self, from: &Member, to: &Member) -> bool {
         self.faults(from, to).is_empty()
     }
@@ -56,31 +60,52 @@ impl Link {
         }
     }
 
+    /// Lists the link's faults. The tunnel contributes at most one, the most basic.
     pub(super) fn faults(&self, from: &Member, to: &Member) -> Vec<Fault> {
         let closed = self.sent.closed.clone().into_iter();
         let mut faults: Vec<Fault> = closed.map(|(port, error)| Fault::Tcp { port, error }).collect();
-        let behind_nat = from.behind_nat;
-        let (Some(received), Ok(host), Some(from), Some(to)) = (&self.received, &from.answer, &from.row, &to.row)
-        else {
+
+        // UDP can be judged only with the reports and addresses of both ends.
+        let (Some(received), Ok(sender_host)) = (&self.received, &from.answer) else {
             return faults;
         };
-        let lost = |probe, port, purpose| {
-            self.drop_point(received, probe)
-                .map(|at| Fault::Udp { port, purpose, at })
+        let (Some(sender), Some(receiver)) = (&from.row, &to.row) else {
+            return faults;
         };
-        faults.extend(lost(Probe::Gossip, to.gossip.port(), "gossip").filter(|_| !behind_nat));
-        // The check `status` reports tunnels of two families.
-        if from.datapath_addr.is_ipv4() == to.datapath_addr.is_ipv4() {
-            let translated = received
-                .source
-                .filter(|source| !behind_nat && *source != from.datapath_addr)
-                .map(Fault::Translated);
-            let closed = lost(Probe::Tunnel(SMALL), to.datapath_port, "tunnel");
-            faults.extend(translated.or(closed).or(too_narrow(received, host.largest_packet)));
+
+        if !from.behind_nat
+            && let Some(at) = self.drop_point(received, Probe::Gossip)
+        {
+            faults.push(Fault::Udp {
+                port: receiver.gossip.port(),
+                purpose: "gossip",
+                at,
+            });
+        }
+
+        // The check `status` reports a tunnel between different address families.
+        if sender.datapath_addr.is_ipv4() != receiver.datapath_addr.is_ipv4() {
+            return faults;
+        }
+
+        if !from.behind_nat
+            && let Some(source) = received.source
+            && source != sender.datapath_addr
+        {
+            faults.push(Fault::Translated(source));
+        } else if let Some(at) = self.drop_point(received, Probe::Tunnel(SMALL_PROBE_BYTES)) {
+            faults.push(Fault::Udp {
+                port: receiver.datapath_port,
+                purpose: "tunnel",
+                at,
+            });
+        } else {
+            faults.extend(mtu_fault(received, sender_host.largest_packet));
         }
         faults
     }
 
+    /// Returns where `probe` was dropped, or `None` if it arrived.
     fn drop_point(&self, received: &Received, probe: Probe) -> Option<DropPoint> {
         if received.delivered.contains(&probe) {
             None
@@ -94,8 +119,9 @@ impl Link {
     }
 }
 
-fn too_narrow(received: &Received, needed: u16) -> Option<Fault> {
+fn mtu_fault(received: &Received, needed: u16) -> Option<Fault> {
     let fragments_pass = received.delivered.contains(&Probe::Fragmentable);
+    // The largest tunnel probe sorts last.
     match *received.delivered.last()? {
         Probe::Tunnel(passes) if passes < needed => Some(Fault::Mtu {
             needed,

@@ -1,7 +1,7 @@
 use model::api::DoctorVerdict;
 
 use super::{
-    probe::{Probe, SMALL},
+    probe::{Probe, SMALL_PROBE_BYTES},
     receiver::Received,
     *,
 };
@@ -14,7 +14,7 @@ fn complaints(hit: fn(u64, u64) -> bool, damage: fn(&mut Received)) -> Vec<Strin
         let mut received = Received {
             delivered: [
                 Probe::Gossip,
-                Probe::Tunnel(SMALL),
+                Probe::Tunnel(SMALL_PROBE_BYTES),
                 Probe::Tunnel(1400),
                 Probe::Tunnel(1500),
             ]

@@ -1,4 +1,7 @@
-//! Attributes the faults of links to nodes, and words them.
+//! Turns the faults of links into the findings of the checks `ports` and `mtu`.
+//!
+//! A link is one direction between two nodes. One firewall rule can break many links, so equal faults are
+//! grouped, and reported once for the node that most likely causes them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,12 +21,13 @@ use crate::{
     members::{Member, Members},
 };
 
-/// Peers that a finding names. It counts the others.
-const NAMED: usize = 3;
+/// A finding names this many peers, and counts the others.
+const MAX_NAMED_PEERS: usize = 3;
 
+/// The sender and the receiver of a link.
 type Pair<'a> = (&'a Member, &'a Member);
 
-/// The checks `ports` and `mtu`. One cause gives one finding, however many links it breaks.
+/// Returns each node's successes, and one finding for each cause of faults.
 pub fn judge(members: &Members, links: &Links) -> Vec<Finding> {
     let mut broken: BTreeMap<Fault, Vec<Pair<'_>>> = BTreeMap::new();
     for ((from, to), link) in links {
@@ -33,43 +37,59 @@ pub fn judge(members: &Members, links: &Links) -> Vec<Finding> {
             }
         }
     }
-    let mut findings: Vec<Finding> = members.values().flat_map(|m| passed(members, links, m)).collect();
+
+    let mut findings: Vec<Finding> = members
+        .values()
+        .flat_map(|member| summarize_working_links(members, links, member))
+        .collect();
     for (fault, pairs) in &broken {
-        for (node, pairs) in by_culprit(fault, pairs).into_values() {
-            findings.push(node.assign(describe(fault, node, &directions(node, &pairs))));
+        for (node, pairs) in group_by_culprit(fault, pairs).into_values() {
+            findings.push(node.assign(describe_fault(fault, node, &describe_directions(node, &pairs))));
         }
     }
     findings
 }
 
-/// Counts the peers that this node's probes reached.
-fn passed(members: &Members, links: &Links, node: &Member) -> Vec<Finding> {
+/// Returns `ok` findings that count the peers that this node's probes reached.
+fn summarize_working_links(members: &Members, links: &Links, node: &Member) -> Vec<Finding> {
     let size = node.answer.as_ref().map_or(0, |host| host.largest_packet);
-    let (mut probed, mut open, mut wide) = (0, 0, 0);
+    let mut probed = 0;
+    let mut open = 0;
+    let mut full_size = 0;
     for ((_, to), link) in links.range((node.id, NodeId(0))..=(node.id, NodeId(u64::MAX))) {
         if let Some((to, received)) = members.get(to).zip(link.received.as_ref()) {
             probed += 1;
-            open += usize::from(link.faults(node, to).iter().all(|f| matches!(f, Fault::Mtu { .. })));
-            wide += usize::from(received.delivered.contains(&Probe::Tunnel(size)));
+            open += usize::from(
+                link.faults(node, to)
+                    .iter()
+                    .all(|fault| matches!(fault, Fault::Mtu { .. })),
+            );
+            full_size += usize::from(received.delivered.contains(&Probe::Tunnel(size)));
         }
     }
-    let ports = (open > 0).then(|| Check::PORTS.ok(format!("all ports are open to {open} of {probed} peers")));
-    let mtu =
-        (wide > 0).then(|| Check::MTU.ok(format!("tunnel packets of {size} bytes reach {wide} of {probed} peers")));
-    ports
-        .into_iter()
-        .chain(mtu)
-        .map(|finding| node.assign(finding))
-        .collect()
+
+    let mut findings = Vec::new();
+    if open > 0 {
+        let reason = format!("all ports are open to {open} of {probed} peers");
+        findings.push(node.assign(Check::PORTS.ok(reason)));
+    }
+    if full_size > 0 {
+        let reason = format!("tunnel packets of {size} bytes reach {full_size} of {probed} peers");
+        findings.push(node.assign(Check::MTU.ok(reason)));
+    }
+    findings
 }
 
-/// A fault between two hosts goes to the one that has it on more links, else to the receiver.
-fn by_culprit<'a>(fault: &Fault, pairs: &[Pair<'a>]) -> BTreeMap<NodeId, (&'a Member, Vec<Pair<'a>>)> {
-    let mut involved: BTreeMap<NodeId, usize> = BTreeMap::new();
+/// Groups the links that have `fault` by the node to blame.
+///
+/// If the fault itself points at neither end, that is the node with more such links, or else the receiver.
+fn group_by_culprit<'a>(fault: &Fault, pairs: &[Pair<'a>]) -> BTreeMap<NodeId, (&'a Member, Vec<Pair<'a>>)> {
+    let mut link_counts: BTreeMap<NodeId, usize> = BTreeMap::new();
     for id in pairs.iter().flat_map(|(from, to)| [from.id, to.id]) {
-        *involved.entry(id).or_default() += 1;
+        *link_counts.entry(id).or_default() += 1;
     }
-    let mut out = BTreeMap::new();
+
+    let mut groups = BTreeMap::new();
     for &(from, to) in pairs {
         let culprit = match fault {
             Fault::Udp {
@@ -80,33 +100,30 @@ fn by_culprit<'a>(fault: &Fault, pairs: &[Pair<'a>]) -> BTreeMap<NodeId, (&'a Me
                 at: DropPoint::Receiver,
                 ..
             } => to,
-            _ if involved[&from.id] > involved[&to.id] => from,
+            _ if link_counts[&from.id] > link_counts[&to.id] => from,
             _ => to,
         };
-        out.entry(culprit.id)
-            .or_insert((culprit, Vec::new()))
-            .1
-            .push((from, to));
+        let (_, links) = groups.entry(culprit.id).or_insert((culprit, Vec::new()));
+        links.push((from, to));
     }
-    out
+    groups
 }
 
-/// Such as `from n1, n3 to n2`.
-fn directions(node: &Member, pairs: &[Pair<'_>]) -> String {
-    let senders = list(
-        pairs
-            .iter()
-            .filter(|(_, to)| to.id == node.id)
-            .map(|(from, _)| &*from.name)
-            .collect(),
-    );
-    let receivers = list(
-        pairs
-            .iter()
-            .filter(|(from, _)| from.id == node.id)
-            .map(|(_, to)| &*to.name)
-            .collect(),
-    );
+/// Describes the links of `node` in a phrase such as `from n1, n3 to n2`.
+fn describe_directions(node: &Member, pairs: &[Pair<'_>]) -> String {
+    let mut senders = BTreeSet::new();
+    let mut receivers = BTreeSet::new();
+    for (from, to) in pairs {
+        if to.id == node.id {
+            senders.insert(from.name.as_str());
+        }
+        if from.id == node.id {
+            receivers.insert(to.name.as_str());
+        }
+    }
+
+    let senders = list_at_most(senders, MAX_NAMED_PEERS);
+    let receivers = list_at_most(receivers, MAX_NAMED_PEERS);
     let name = &node.name;
     match (&*senders, &*receivers) {
         (_, "") => format!("from {senders} to {name}"),
@@ -116,11 +133,7 @@ fn directions(node: &Member, pairs: &[Pair<'_>]) -> String {
     }
 }
 
-fn list(names: BTreeSet<&str>) -> String {
-    list_at_most(names, NAMED)
-}
-
-fn describe(fault: &Fault, node: &Member, way: &str) -> Finding {
+fn describe_fault(fault: &Fault, node: &Member, directions: &str) -> Finding {
     let name = &node.name;
     match fault {
         Fault::Udp {
@@ -128,19 +141,19 @@ fn describe(fault: &Fault, node: &Member, way: &str) -> Finding {
             purpose,
             at: DropPoint::Network,
         } => Check::PORTS.failed(
-            format!("{port}/udp ({purpose}) is lost in the network {way}"),
+            format!("{port}/udp ({purpose}) is lost in the network {directions}"),
             format!("open {port}/udp in the firewalls or security groups between these nodes"),
         ),
         Fault::Udp { port, purpose, .. } => Check::PORTS.failed(
-            format!("the firewall of {name} drops {port}/udp ({purpose}) {way}"),
+            format!("the firewall of {name} drops {port}/udp ({purpose}) {directions}"),
             format!("accept {port}/udp between the nodes; nft list ruleset and iptables-save show the rules"),
         ),
         Fault::Tcp { port, error } => Check::PORTS.failed(
-            format!("{port}/tcp is closed {way}: {error}"),
+            format!("{port}/tcp is closed {directions}: {error}"),
             format!("open {port}/tcp in the firewalls on and between these nodes"),
         ),
         Fault::Translated(source) => Check::PORTS.failed(
-            format!("tunnel packets {way} arrive with the source {source}, which is not the address of {name}"),
+            format!("tunnel packets {directions} arrive with the source {source}, which is not the address of {name}"),
             format!(
                 "exempt the tunnel from NAT, or set datapath.address = \"{source}\", or join again with --behind-nat"
             ),
@@ -154,7 +167,7 @@ fn describe(fault: &Fault, node: &Member, way: &str) -> Finding {
                 true => (DoctorVerdict::Warning, "are fragmented"),
                 false => (DoctorVerdict::Failed, "are lost"),
             };
-            let reason = format!("tunnel packets of {needed} bytes {fate} {way}; {passes} bytes pass");
+            let reason = format!("tunnel packets of {needed} bytes {fate} {directions}; {passes} bytes pass");
             Check::MTU.finding(verdict, reason, mtu_fix(node, *needed, *passes))
         }
     }

@@ -14,7 +14,7 @@ use crate::{
     ca::{CERTIFICATE_LIFE, Csr, Subject},
     cluster_secrets::ClusterSecrets,
     credentials::{Credentials, NodeKey},
-    join_token::{JoinToken, SECRET, TokenLimiter},
+    join_token::{JoinToken, SECRET_BYTES, TokenLimiter},
     tls::{PeerId, admit_manager, admit_node, connect_pinned},
     vault::Vault,
 };
@@ -76,7 +76,7 @@ fn tokens_survive_their_text() {
         assert_eq!(s.role_of(&t.secret), Some(role));
         assert!(!format!("{t:?}").contains(&text[60..]));
     }
-    assert_eq!(s.role_of(&[0; SECRET]), None);
+    assert_eq!(s.role_of(&[0; SECRET_BYTES]), None);
     assert_eq!(s.role_of(&[]), None);
 }
 
