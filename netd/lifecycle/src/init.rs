@@ -27,8 +27,8 @@ fn is_loopback(listen: &str) -> bool {
     matches!(listen.parse(), Ok(ListenAddress { at: AddressName::Address(address), .. }) if address.is_loopback())
 }
 
-/// Parses the requested data format of a new cluster. An older format lets nodes of that release join. `None` stands
-/// for [`UNNAMED`], which predates the field.
+/// Parses the requested data format of a new cluster. An older format lets nodes of that release join. The default
+/// is [`CURRENT`]. Returns `None` for [`UNNAMED`], which predates the field.
 fn initial_format(requested: Option<String>) -> Result<Option<Release>, ApiError> {
     let Some(requested) = requested else {
         return Ok(Some(CURRENT));

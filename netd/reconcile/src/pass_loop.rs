@@ -545,7 +545,8 @@ impl PassLoop {
     }
 }
 
-/// Logs the pass if it has changed anything, and the warnings and problems that are new since the status `before`.
+/// Logs the warnings and problems that are new since the status `before`, and a summary if the pass has written
+/// anything or its problems differ.
 fn log_outcome(outcome: &PassOutcome, before: &Reconciled, revision: u64, began: Instant) {
     for warning in outcome.warnings.iter().filter(|text| !before.problems.contains(text)) {
         tracing::warn!("{warning}");

@@ -183,7 +183,7 @@ pub(crate) struct Entry<T> {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Report {
-    /// The namespaces in which packets were captured.
+    /// The namespaces that had a tap, whether or not it captured anything.
     pub tapped: Vec<Place>,
     /// Sightings of the probe.
     pub requests: Vec<Sighting>,

@@ -141,7 +141,7 @@ mod tests {
         assert!(
             (0..=u16::MAX)
                 .map(|number| choose_mark(number, &of_log))
-                .all(|choose_mark| choose_mark < VIP_MARKS && taken.insert(choose_mark))
+                .all(|mark| mark < VIP_MARKS && taken.insert(mark))
         );
     }
 }

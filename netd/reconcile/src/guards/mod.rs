@@ -63,7 +63,7 @@ pub(crate) struct Guards {
     /// The endpoints that need a guard.
     locals: BTreeMap<u64, Local>,
     tables: Tables,
-    /// Those that may reach nothing outside the cluster.
+    /// The guarded endpoints that may reach nothing outside the cluster.
     shut_in: BTreeSet<u64>,
     /// Whether the kernel has the rules and ranges of `tables`.
     is_written: bool,
