@@ -15,7 +15,7 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::fr
 const MAX_RENEW_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Keeps renewing an address in a registry. [`Announcer::stop`] withdraws it; after a plain drop it expires with its
-/// TTL.
+/// TTL, or in ZooKeeper at once with its session.
 pub(crate) struct Announcer {
     addr: watch::Sender<Option<String>>,
     pub(super) problem: watch::Receiver<Option<String>>,
@@ -108,7 +108,8 @@ pub(super) async fn keep_announced(
         tokio::select! {
             () = tokio::time::sleep(wait) => {}
             () = registry.lost(), if wanted.is_some() && succeeded => {}
-            changed = addr.changed() => if changed.is_err() && !announced {
+            // A last value arrives before the error, so `Announcer::stop` still gets its withdrawal.
+            changed = addr.changed() => if changed.is_err() {
                 return;
             }
         }

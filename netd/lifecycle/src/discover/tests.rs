@@ -471,6 +471,24 @@ async fn what_a_registry_loses_is_announced_again_at_once() {
     }
 }
 
+#[tokio::test]
+async fn a_dropped_announcer_stops_announcing() {
+    let (announced, mut announcements) = tokio::sync::mpsc::unbounded_channel();
+    let registry = Box::new(FlakyRegistry {
+        announced,
+        cut: Arc::default(),
+    });
+    let addr = netd_sync::watch::Sender::new(Some("a:1".to_owned()));
+    let problem = netd_sync::watch::Sender::new(None);
+    let day = Duration::from_secs(86_400);
+    tokio::spawn(announce::keep_announced(registry, day, addr.subscribe(), problem));
+    assert_eq!(announcements.recv().await.as_deref(), Some("a:1"));
+
+    drop(addr);
+    let next = tokio::time::timeout(Duration::from_secs(5), announcements.recv()).await;
+    assert_eq!(next, Ok(None), "the task ends, and drops the registry");
+}
+
 /// A resolver that refuses SRV, and knows the address of one name.
 async fn refuses_srv(socket: tokio::net::UdpSocket, known: &'static [u8]) {
     let mut buf = [0; 512];
