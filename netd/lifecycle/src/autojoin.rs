@@ -9,7 +9,7 @@ use model::{ApiError, Code, api::ClusterJoin, intent::Availability};
 use netd_identity::{Credentials, JoinToken, read_token};
 use netd_util::Backoff;
 
-use crate::Daemon;
+use crate::{Daemon, discover::redact_url};
 
 /// First and longest pause between two rounds over all addresses.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
@@ -79,7 +79,7 @@ async fn try_each_address(daemon: &Arc<Daemon>) -> Result<(), ApiError> {
 
         match daemon.join(request, false).await.map(|joined| joined.member) {
             Ok(joined) => {
-                tracing::info!(node = %joined.node, cluster = %joined.cluster, at = %target, "joined");
+                tracing::info!(node = %joined.node, cluster = %joined.cluster, at = %redact_url(target), "joined");
                 return Ok(());
             }
             Err(e) => last_error = Some(e),

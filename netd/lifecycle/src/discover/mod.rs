@@ -100,7 +100,7 @@ pub struct DiscoverContext {
 
 /// Creates the registry client for a URL, without connecting.
 pub fn open(url: &str, context: &DiscoverContext) -> Result<Box<dyn Registry>, DiscoverError> {
-    let url: Url = url.parse()?;
+    let url: Url = url.parse().map_err(redact_bad_url)?;
     Ok(match url.scheme {
         Scheme::Nodes => Box::new(file::FileRegistry::from_url(url)),
         Scheme::File => Box::new(file::FileRegistry::from_file(url)),
@@ -114,8 +114,12 @@ pub fn open(url: &str, context: &DiscoverContext) -> Result<Box<dyn Registry>, D
 
 /// Lists the managers at a URL. An empty list is an error.
 pub async fn find(url: &str, context: &DiscoverContext) -> Result<Vec<String>, DiscoverError> {
-    let mut registry = open(url, context)?;
-    let shown = url.to_owned();
+    list_managers(open(url, context)?, url).await
+}
+
+/// Asks `registry` within [`OPERATION_TIMEOUT`]. `url` names it in errors.
+async fn list_managers(mut registry: Box<dyn Registry>, url: &str) -> Result<Vec<String>, DiscoverError> {
+    let shown = redact_url(url);
     let found = tokio::time::timeout(OPERATION_TIMEOUT, registry.list())
         .await
         .unwrap_or_else(|_| {
@@ -129,6 +133,22 @@ pub async fn find(url: &str, context: &DiscoverContext) -> Result<Vec<String>, D
     } else {
         Ok(found)
     }
+}
+
+/// Returns a valid URL or address for errors and logs: as it was typed, but without the secret of `token://`.
+pub(crate) fn redact_url(text: &str) -> String {
+    match text.parse::<Url>() {
+        Ok(url) if url.scheme == Scheme::Token => url.to_string(),
+        _ => text.to_owned(),
+    }
+}
+
+/// Cuts the text that a parse error quotes where a join token begins.
+fn redact_bad_url(mut error: BadUrl) -> BadUrl {
+    if let Some(start) = error.text.to_ascii_uppercase().find("NETD1-") {
+        error.text.replace_range(start.., "...");
+    }
+    error
 }
 
 /// Keeps only entries that parse as addresses, since anyone may write to a registry.

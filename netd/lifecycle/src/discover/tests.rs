@@ -88,6 +88,32 @@ fn a_token_is_not_shown() {
     assert!(!format!("{u} {u:?}").contains("secret"));
 }
 
+#[tokio::test]
+async fn errors_of_discovery_hide_the_token() {
+    for (url, shown) in [
+        ("token://h/NETD1-pin-secret", "token://h:2377/..."),
+        (" TOKEN://h:9/NETD1-pin-secret", "token://h:9/..."),
+        ("etcd://h/path?ttl=3s", "etcd://h/path?ttl=3s"),
+    ] {
+        let (announced, _) = tokio::sync::mpsc::unbounded_channel();
+        let empty = Box::new(FlakyRegistry {
+            announced,
+            cut: Arc::default(),
+        });
+        let error = list_managers(empty, url).await.unwrap_err();
+        assert_eq!(error.to_string(), format!("{shown} knows no managers"));
+    }
+
+    for malformed in [
+        "token://h/ NETD1-pin-secret",
+        "token://h/netd1-pin-secret!",
+        "token://NETD1-pin-secret@h",
+    ] {
+        let error = open(malformed, &context()).err().unwrap();
+        assert!(!error.to_string().contains("secret"), "{error}");
+    }
+}
+
 #[test]
 fn a_file_may_have_comments_and_ranges() {
     let text = "# managers\n10.0.0.[1:2]\n\nhost.example.net:99 # the third, 10.0.0.9\na, b\n";
