@@ -52,7 +52,7 @@ pub type Hijacked = TokioIo<Upgraded>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DockerError {
-    /// No complete answer came. The call may or may not have taken effect.
+    /// No complete, readable answer came. The call may or may not have taken effect.
     Unreachable(String),
     /// Docker answered with this HTTP error.
     Refused { status: u16, message: String },

@@ -15,6 +15,7 @@ use crate::{CommandResult, wait::Poller};
 /// Swarm's default for the time between the stop signal and `SIGKILL`.
 const DEFAULT_STOP_GRACE: Duration = Duration::from_secs(10);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const SOCKET_HINT: &str = "run this as root on a manager of the swarm, or give such a manager's socket with --from";
 
 /// A client of the Docker socket of a manager.
 pub(super) struct Manager(Docker);
@@ -104,7 +105,12 @@ impl Manager {
     }
 
     async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ApiError> {
-        self.0.get(path).await.map_err(|error| self.explain("GET", path, error))
+        let answer = self.0.get_bytes(path, &[]).await;
+        let body = answer.map_err(|error| self.explain("GET", path, error))?;
+        serde_json::from_slice(&body).map_err(|e| {
+            let message = format!("cannot parse the answer to GET {path} (Docker may be a different version): {e}");
+            ApiError::new(Code::Unavailable, message, SOCKET_HINT)
+        })
     }
 
     /// Words the failure of a request for the user.
@@ -118,7 +124,6 @@ impl Manager {
             DockerError::Unreachable(why) => format!("cannot reach Docker: {why}"),
             DockerError::Refused { status, message } => format!("{method} {path}: Docker answered {status} {message}"),
         };
-        let hint = "run this as root on a manager of the swarm, or give such a manager's socket with --from";
-        ApiError::new(Code::Unavailable, message, hint)
+        ApiError::new(Code::Unavailable, message, SOCKET_HINT)
     }
 }
