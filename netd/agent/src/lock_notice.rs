@@ -1,7 +1,7 @@
 //! Tells the other nodes that this manager is locked, and not stopped.
 //!
-//! A manager is *locked* after a restart, until a user supplies the key that decrypts its state. It cannot gossip
-//! meanwhile, so a [`LockNotice`] answers one unencrypted question on gossip's port.
+//! With `autolock`, a restarted manager is *locked* until a user supplies the key that decrypts its state. It
+//! cannot gossip meanwhile, so a [`LockNotice`] answers one unencrypted question on gossip's port.
 
 use model::{Intent, NodeId};
 use netd_config::Config;

@@ -1,8 +1,8 @@
 //! Checks that the ports a node needs are free before anything is created. Errors name the holder, and the flag that
 //! selects another port.
 //!
-//! [`check_ports_free`] covers netd's own ports. The other checks answer a manager that is about to publish
-//! a service's port.
+//! [`check_ports_free`] covers netd's own ports. The other checks cover the ports that a service is about
+//! to publish, or a container to map.
 
 use std::{
     collections::BTreeSet,

@@ -1,7 +1,7 @@
 //! Gives up a locked manager's floating addresses once other nodes have taken them.
 //!
-//! A *floating address* is held by one node at a time, with other nodes as *standbys*. A manager is *locked*
-//! after a restart, until a user supplies the key that decrypts its state.
+//! A *floating address* is held by one node at a time, with other nodes as *standbys*. With `autolock`, a
+//! restarted manager is *locked* until a user supplies the key that decrypts its state.
 //!
 //! Without its keys, a manager hears no gossip, and cannot tell whether its tables still lead to the backends. The
 //! standbys judge that. So it keeps each address until another machine announces it on the link.

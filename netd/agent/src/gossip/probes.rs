@@ -60,7 +60,7 @@ pub struct Probe {
     pub nonce: Nonce,
     /// Asks for a small datagram to the sender's tunnel port, and for one as large as a packet of this MTU.
     pub mtu: Option<u16>,
-    /// The sender's own conditions have changed, so the receiver should probe it in return.
+    /// Asks for a probe in return, because the sender's [`Reply::vitals`] or [`Reply::hears`] has changed.
     pub has_news: bool,
 }
 
