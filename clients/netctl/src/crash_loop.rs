@@ -9,6 +9,7 @@ use std::{collections::BTreeMap, time::Duration};
 use model::{
     EndpointId, NodeId,
     api::{ServiceView, TaskState, TaskView},
+    reasons::TaskReason,
     spec::Condition,
 };
 use tokio::time::Instant;
@@ -39,8 +40,12 @@ pub(crate) enum Stability {
     Stable,
     /// The remaining monitoring time.
     Watching(Duration),
-    /// The reason for the failure.
-    Crashing(String),
+    /// More tasks have exited than the service tolerates.
+    Crashing {
+        why: String,
+        /// One of the tasks that `why` lists exited with status 0.
+        exited_successfully: bool,
+    },
 }
 
 impl WatchedTasks {
@@ -49,6 +54,7 @@ impl WatchedTasks {
         let spec = &service.service.spec;
         let monitor_period = spec.update.monitor(false).whole;
         let mut failed = Vec::new();
+        let mut exited_successfully = false;
         let mut remaining = Duration::ZERO;
         let mut wanted = 0u64;
 
@@ -69,12 +75,12 @@ impl WatchedTasks {
             let was_up = history.ready_since.is_some() || history.was_stable;
             let has_failed_for_good = task.state.is_failure() && spec.restart.condition == Condition::None;
             if has_failed_for_good || (has_exited && was_up) {
-                failed.push(format!(
-                    "{} on {}: {}",
-                    task.id,
-                    task.hostname,
-                    exit_reason(task, tasks)
-                ));
+                let exit = last_exit(task, tasks);
+                if failed.len() < MAX_LISTED_FAILURES {
+                    exited_successfully |= exit.is_some_and(|exit| exit.has_reason(TaskReason::ExitedSuccessfully));
+                }
+                let message = exit.map_or("it exited and was restarted", |exit| &exit.message);
+                failed.push(format!("{} on {}: {message}", task.id, task.hostname));
                 continue;
             }
 
@@ -100,7 +106,10 @@ impl WatchedTasks {
                 0 => String::new(),
                 n => format!("; and {n} more"),
             };
-            return Stability::Crashing(format!("{}{more}", failed.join("; ")));
+            return Stability::Crashing {
+                why: format!("{}{more}", failed.join("; ")),
+                exited_successfully,
+            };
         }
 
         if remaining.is_zero() {
@@ -121,20 +130,16 @@ fn takes_connections(service: &ServiceView, task: &TaskView) -> bool {
     backends.peek().is_some() && backends.all(|backend| backend.in_use)
 }
 
-/// Describes how a task exited. For a restarted task, uses the last exit in its slot's history.
-fn exit_reason(task: &TaskView, tasks: &[TaskView]) -> String {
+/// Finds the entry that says how a task exited. For a restarted task, that is the last exit in its slot's history.
+fn last_exit<'a>(task: &'a TaskView, tasks: &'a [TaskView]) -> Option<&'a TaskView> {
     let explains_failure = |task: &TaskView| task.state.is_failure() && !task.message.is_empty();
     if explains_failure(task) {
-        return task.message.clone();
+        return Some(task);
     }
 
-    match tasks
+    tasks
         .iter()
         .find(|former| !former.desired && former.id == task.id && explains_failure(former))
-    {
-        Some(former) => former.message.clone(),
-        None => "it exited and was restarted".to_owned(),
-    }
 }
 
 #[cfg(test)]
@@ -191,7 +196,7 @@ mod tests {
             } else {
                 tasks[0] = end;
             }
-            let Stability::Crashing(why) = w.record(after(2, now), &service, &tasks) else {
+            let Stability::Crashing { why, .. } = w.record(after(2, now), &service, &tasks) else {
                 panic!("{runs_again}");
             };
             assert!(why.contains("web.1 on alpha: exit status 1"), "{why}");
@@ -211,7 +216,7 @@ mod tests {
         tasks[0].state = TaskState::Failed;
         assert!(matches!(
             WatchedTasks::default().record(now, &service, &tasks),
-            Stability::Crashing(_)
+            Stability::Crashing { .. }
         ));
     }
 }

@@ -146,6 +146,7 @@ pub(crate) fn networks() -> Vec<NetworkView> {
 
 fn backend(slot: u64, state: EndpointState, why: Option<&str>) -> BackendView {
     BackendView {
+        reason: None,
         endpoint: format!("web.{slot}").parse().unwrap(),
         node: NodeId(slot),
         hostname: host(slot),
@@ -210,6 +211,7 @@ pub(crate) fn service() -> ServiceView {
         complete: 0,
         failed: 0,
         failing: None,
+        failing_reason: None,
     }
 }
 
@@ -225,6 +227,7 @@ pub(crate) fn services() -> Vec<ServiceView> {
 
 pub(crate) fn tasks() -> Vec<TaskView> {
     let task = |slot: u32, node: u64, desired, state, since_s, message: &str| TaskView {
+        reason: None,
         id: format!("web.{slot}").parse().unwrap(),
         service: name("web"),
         slot,

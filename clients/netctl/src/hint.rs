@@ -4,7 +4,11 @@
 //! advice. Only lines that parse as a command appear after `try:`.
 
 use clap::Parser;
-use model::{PortSpec, hint::is_command};
+use model::{
+    PortSpec,
+    hint::is_command,
+    reasons::{HintLine, v0_4},
+};
 
 use crate::{
     commands::Cli,
@@ -16,14 +20,18 @@ pub(crate) fn render(hint: &str, typed: &[String]) -> String {
     let mut text = String::new();
     let mut suggestion = SuggestedCommand::new(typed);
     for line in hint.lines().map(str::trim).filter(|line| !line.is_empty()) {
-        if line.starts_with("--") && suggestion.try_add_flag(line, &mut text) {
+        let decoded = v0_4::decode_hint_line(line);
+        if let HintLine::Flag { name, value } = decoded
+            && suggestion.try_add_flag(name, value, &mut text)
+        {
             continue;
         }
         suggestion.flush(&mut text);
 
-        let instead = line
-            .split_once(" instead of ")
-            .and_then(|(new, old)| with_substitution(new, old, typed));
+        let instead = match decoded {
+            HintLine::Substitution { new, old } => with_substitution(new, old, typed),
+            _ => None,
+        };
         match instead.filter(|words| parses(words)) {
             Some(words) => text.push_str(&format!("try: netctl {}\n", quoted(&words))),
             None if is_command(line) => text.push_str(&format!("try: {line}\n")),
@@ -52,17 +60,17 @@ impl<'a> SuggestedCommand<'a> {
         }
     }
 
-    /// Adds the flag in `line`. Returns `false` if the command would not parse with it.
-    fn try_add_flag(&mut self, line: &str, text: &mut String) -> bool {
-        let flag = line.split(' ').next().unwrap_or(line).to_owned();
+    /// Adds a flag. Returns `false` if the command would not parse with it.
+    fn try_add_flag(&mut self, name: &str, value: Option<&str>, text: &mut String) -> bool {
+        let flag = name.to_owned();
         if self.flags.contains(&flag) {
             self.flush(text);
         }
 
-        let words = with_flag(line, &self.words).filter(|words| parses(words));
-        let Some(words) = words else {
+        let words = with_flag(name, value, &self.words);
+        if !parses(&words) {
             return false;
-        };
+        }
         self.words = words;
         self.flags.push(flag);
         true
@@ -115,15 +123,7 @@ fn is_same_value(typed: &str, hinted: &str) -> bool {
 }
 
 /// The typed command with a flag added, or with its value replaced.
-fn with_flag(line: &str, typed: &[String]) -> Option<Vec<String>> {
-    let (flag, value) = match line.split_once(' ') {
-        Some((flag, value)) => (flag, Some(value.trim())),
-        None => (line, None),
-    };
-    if !flag.starts_with("--") || value.is_some_and(|v| v.contains(' ')) {
-        return None;
-    }
-
+fn with_flag(flag: &str, value: Option<&str>, typed: &[String]) -> Vec<String> {
     let end = end_of_options(typed);
     let prefix = format!("{flag}=");
     let existing = typed[..end]
@@ -137,8 +137,8 @@ fn with_flag(line: &str, typed: &[String]) -> Option<Vec<String>> {
     };
 
     let mut words = typed.to_vec();
-    words.splice(replaced, line.split(' ').map(str::to_owned));
-    Some(words)
+    words.splice(replaced, std::iter::once(flag).chain(value).map(str::to_owned));
+    words
 }
 
 #[cfg(test)]

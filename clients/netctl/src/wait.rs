@@ -15,7 +15,6 @@ use model::{
     ApiError, Code, EndpointId, Name, NodeId,
     api::{BackendView, Convergence, NodeProgress, ServiceView, TaskState, TaskView},
     intent::RolloutState,
-    reasons::v0_4,
     spec::Mode,
 };
 use netd_util::Backoff;
@@ -410,9 +409,15 @@ async fn poll_service(
         });
         let timeout_error = match polled {
             Ok((readiness, _)) if readiness.job => return job::until_completed(cx, args, name, progress).await,
-            Ok((_, Stability::Crashing(why))) => {
+            Ok((
+                _,
+                Stability::Crashing {
+                    why,
+                    exited_successfully,
+                },
+            )) => {
                 // A task that exits with 0 restarts too, unless its restart condition says otherwise.
-                let hint = if v0_4::mentions_successful_exit(&why) {
+                let hint = if exited_successfully {
                     format!("netctl service update {name} --restart-condition on-failure")
                 } else {
                     format!("netctl service logs {name}")

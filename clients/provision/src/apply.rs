@@ -6,6 +6,7 @@ use model::{
     ApiError, Code, NodeId,
     api::{RoleAnswer, RoleChange},
     intent::Role,
+    reasons::v0_4,
 };
 use netd_client::Client;
 
@@ -116,7 +117,7 @@ fn extract_flag_hints(error: ApiError) -> ApiError {
     let mut message = Vec::new();
     let mut hints = Vec::new();
     for line in error.message.lines() {
-        let suggestion = line.split_once(" cluster join - ").map_or("", |(_, rest)| rest);
+        let suggestion = v0_4::suggested_join_arguments(line).unwrap_or_default();
         let words = Vec::from_iter(suggestion.split(' '));
         let flags = words.windows(2).filter(|pair| known.contains(&pair[0]));
         let flags = Vec::from_iter(flags.map(|pair| pair.join(" ")));

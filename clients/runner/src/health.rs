@@ -16,6 +16,7 @@ use std::{
 use kernel::netns::{self, Netns, Process};
 use model::{
     api::ProbeRun,
+    reasons::v0_4,
     spec::{Health, Probe},
 };
 use netd_util::clock::unix_ms;
@@ -242,7 +243,7 @@ fn probe_command(words: &[String], task: &CheckedTask, limit: Duration) -> Resul
     match (end.succeeded(), captured.last_line()) {
         (true, _) => Ok(()),
         (false, captured) if captured.is_empty() => Err(end.description),
-        (false, captured) => Err(format!("{}: {captured}", end.description)),
+        (false, captured) => Err(v0_4::append_check_output(&end.description, &captured)),
     }
 }
 

@@ -14,7 +14,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use model::{EndpointId, api::TaskStatus};
+use model::{EndpointId, api::TaskStatus, reasons::TaskReason};
 use netd_util::IgnorePoison;
 use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
@@ -73,6 +73,9 @@ pub(crate) struct TaskRecord {
     /// The final status, if the task will not restart here.
     #[serde(default)]
     pub(crate) done: Option<TaskStatus>,
+    /// The reason of `done`, which is no part of a status's JSON.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) done_reason: Option<TaskReason>,
 }
 
 /// How long the node's problems name a record that was unreadable. Its task is replaced within seconds.
@@ -337,5 +340,10 @@ fn read_record(path: &Path) -> io::Result<TaskRecord> {
     if size > MAX_RECORD_BYTES {
         return Err(io::Error::other(format!("it has {size} bytes")));
     }
-    Ok(serde_json::from_slice(&fs::read(path)?)?)
+
+    let mut record: TaskRecord = serde_json::from_slice(&fs::read(path)?)?;
+    if let Some(done) = &mut record.done {
+        done.reason = record.done_reason;
+    }
+    Ok(record)
 }

@@ -21,6 +21,7 @@ use model::{
     EndpointId, Intent, NodeId,
     api::{TaskState, TaskStatus},
     intent::{JobProgress, Service},
+    reasons::TaskReason,
 };
 use netd_util::IgnorePoison;
 use serde::{Deserialize, Serialize};
@@ -42,6 +43,22 @@ struct Stored {
     /// and such a slot must run again.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     stays: BTreeMap<EndpointId, Stay>,
+}
+
+/// The content of the file. A reason is no part of a status's JSON, so it has a key that release 0.4 ignores.
+#[derive(Serialize)]
+struct StoredFile<'a> {
+    #[serde(flatten)]
+    stored: &'a Stored,
+    #[serde(flatten)]
+    reasons: StoredReasons,
+}
+
+#[derive(Serialize, Deserialize)]
+struct StoredReasons {
+    /// The reasons of [`Stored::tasks`].
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    reasons: BTreeMap<EndpointId, TaskReason>,
 }
 
 /// The revisions of the cluster state between which a slot was on this node. After a reboot, the node's copy
@@ -188,7 +205,7 @@ impl EndedJobs {
         match self.damage {
             // A new file would hide the loss from the next netd.
             Some(_) => Ok(()),
-            None => netd_config::write_atomic(&self.file, &serde_json::to_vec(stored)?, 0o600),
+            None => netd_config::write_atomic(&self.file, &stored.encode()?, 0o600),
         }
     }
 
@@ -200,6 +217,29 @@ impl EndedJobs {
 }
 
 impl Stored {
+    fn encode(&self) -> serde_json::Result<Vec<u8>> {
+        let mut reasons = BTreeMap::new();
+        for (id, status) in &self.tasks {
+            if let Some(reason) = status.reason {
+                reasons.insert(id.clone(), reason);
+            }
+        }
+        serde_json::to_vec(&StoredFile {
+            stored: self,
+            reasons: StoredReasons { reasons },
+        })
+    }
+
+    fn decode(json: &[u8]) -> serde_json::Result<Stored> {
+        // Two passes, because the error of a flattened field would not point to the damaged place.
+        let mut stored: Stored = serde_json::from_slice(json)?;
+        let StoredReasons { reasons } = serde_json::from_slice(json)?;
+        for (id, status) in &mut stored.tasks {
+            status.reason = reasons.get(id).copied();
+        }
+        Ok(stored)
+    }
+
     fn has_recorded_start(&self, id: &EndpointId, status: &TaskStatus) -> bool {
         self.begun
             .get(id)
@@ -227,7 +267,7 @@ impl Stored {
 
 fn read_file(file: &Path) -> io::Result<Stored> {
     match std::fs::read(file) {
-        Ok(bytes) => Ok(serde_json::from_slice(&bytes)?),
+        Ok(bytes) => Ok(Stored::decode(&bytes)?),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(Stored::default()),
         Err(e) => Err(e),
     }

@@ -9,6 +9,7 @@ use std::{
 use model::{
     EndpointId,
     api::{TaskState, TaskStatus},
+    reasons::TaskReason,
 };
 use netd_util::clock::unix_secs;
 use serde::{Deserialize, Serialize};
@@ -22,6 +23,16 @@ pub(crate) struct History {
     pub(crate) past: BTreeMap<EndpointId, VecDeque<TaskStatus>>,
     /// The running tasks. They are saved because a reboot ends them without a report.
     pub(crate) running: BTreeMap<EndpointId, TaskStatus>,
+}
+
+/// The content of the file. A reason is no part of a status's JSON, so it has a key that release 0.4 ignores.
+#[derive(Serialize, Deserialize)]
+struct HistoryFile<H> {
+    #[serde(flatten)]
+    history: H,
+    /// The reasons of [`History::past`], in the same order.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    reasons: BTreeMap<EndpointId, Vec<Option<TaskReason>>>,
 }
 
 impl History {
@@ -49,12 +60,33 @@ impl History {
     }
 
     pub(crate) fn save(&self, state_dir: &Path) -> io::Result<()> {
-        netd_config::write_atomic(&state_dir.join(FILE), &serde_json::to_vec(self)?, 0o600)
+        netd_config::write_atomic(&state_dir.join(FILE), &self.encode()?, 0o600)
+    }
+
+    fn encode(&self) -> serde_json::Result<Vec<u8>> {
+        let mut reasons = BTreeMap::new();
+        for (id, ends) in &self.past {
+            if ends.iter().any(|end| end.reason.is_some()) {
+                reasons.insert(id.clone(), ends.iter().map(|end| end.reason).collect());
+            }
+        }
+        serde_json::to_vec(&HistoryFile { history: self, reasons })
+    }
+
+    fn decode(json: &[u8]) -> serde_json::Result<History> {
+        let mut file: HistoryFile<History> = serde_json::from_slice(json)?;
+        for (id, ends) in &mut file.history.past {
+            let reasons = file.reasons.remove(id).unwrap_or_default();
+            for (end, reason) in ends.iter_mut().zip(reasons) {
+                end.reason = reason;
+            }
+        }
+        Ok(file.history)
     }
 }
 
 fn read_history(file: &Path) -> io::Result<History> {
-    Ok(serde_json::from_slice(&std::fs::read(file)?)?)
+    Ok(History::decode(&std::fs::read(file)?)?)
 }
 
 /// Returns the final status of a task that was running when its host went down.
@@ -67,5 +99,32 @@ pub(crate) fn interrupted(status: TaskStatus) -> TaskStatus {
         health: None,
         at: unix_secs(),
         ..status
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn history(reasons: [Option<TaskReason>; 2]) -> History {
+        let ends = reasons.map(|reason| TaskStatus {
+            reason,
+            ..TaskStatus::of(TaskState::Failed)
+        });
+        History {
+            past: BTreeMap::from([("web.1".parse().unwrap(), ends.into())]),
+            running: BTreeMap::new(),
+        }
+    }
+
+    #[test]
+    fn reasons_are_stored_where_0_4_ignores_them() {
+        for reasons in [[None, None], [None, Some(TaskReason::Unhealthy)]] {
+            let json = history(reasons).encode().unwrap();
+            assert_eq!(History::decode(&json).unwrap(), history(reasons));
+
+            let read_by_0_4: History = serde_json::from_slice(&json).unwrap();
+            assert_eq!(read_by_0_4, history([None, None]));
+        }
     }
 }

@@ -431,6 +431,7 @@ fn task_view(name: &Name, slot: u32, node: NodeId, hostname: &str, status: &Task
             at => unix_secs().saturating_sub(at),
         },
         message: status.message.clone(),
+        reason: status.reason,
         addresses: Vec::new(),
         restarts: status.restarts,
         generation: status.generation,

@@ -188,7 +188,7 @@ fn taken(own_node: &OwnNode, node: NodeId, port: PortSpec, owner: &str) -> ApiEr
             port.key(),
             hostname
         ),
-        format!("{suggestion} instead of {port}"),
+        v0_4::encode_substitution(&suggestion, &port),
     )
     .because("port_held")
     .about("port", port.key())

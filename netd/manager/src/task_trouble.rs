@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use model::{
     EndpointId, Intent, Name,
     api::{TaskState, TaskStatus},
-    reasons::TaskReason,
+    reasons::{FailingReason, TaskReason},
 };
 use netd_util::text::and_more_in_parens;
 use serde::{Deserialize, Serialize};
@@ -19,6 +19,9 @@ pub struct TaskTrouble {
     pub complete: u32,
     /// Describes the first task that is failing or held up, if there is one.
     pub failing: Option<String>,
+    /// What `failing` means. A leader of release 0.4 leaves it out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failing_reason: Option<FailingReason>,
     /// The number of further failing tasks.
     pub more: u32,
 }
@@ -40,6 +43,14 @@ fn fails(s: &TaskStatus) -> bool {
     // Ignore the message of a healthy task (one failed probe) and of a draining one.
     let held_up = || s.state <= TaskState::Running && s.health != Some(true) && !s.has_reason(TaskReason::Draining);
     s.state.is_failure() || ((!s.message.is_empty() || s.health == Some(false)) && held_up())
+}
+
+fn failing_reason(status: &TaskStatus) -> FailingReason {
+    if status.has_reason(TaskReason::Pulling) {
+        FailingReason::Pulling
+    } else {
+        FailingReason::TaskFails
+    }
 }
 
 /// Summarises reports by service. Counts only tasks that are placed on the reporting node.
@@ -65,6 +76,9 @@ pub(crate) fn task_trouble(intent: &Intent, reported: &ReportedTasks) -> BTreeMa
                     summary.failing = Some(format!("{id} on {hostname} has failed"))
                 }
                 (_, None) => summary.failing = Some(format!("{id} on {hostname}: {}", status.message)),
+            }
+            if summary.failing.is_some() {
+                summary.failing_reason.get_or_insert_with(|| failing_reason(status));
             }
         }
     }

@@ -18,6 +18,7 @@ pub(crate) fn passed(kind: HopKind, node: &str, detail: impl Into<String>) -> Ho
         vni: None,
         reason: None,
         hint: None,
+        policy: false,
     }
 }
 

@@ -109,6 +109,7 @@ fn blame_frozen_guard(view: View<'_>, observations: &Observations, hops: &mut [H
     let detail = format!("the probe gets no answer; {}", guard.describe());
     *last = Hop {
         evidence: vec![POLICY_EVIDENCE.to_owned()],
+        policy: true,
         ..failed(
             HopKind::Device,
             &guard.host,
@@ -120,7 +121,7 @@ fn blame_frozen_guard(view: View<'_>, observations: &Observations, hops: &mut [H
 }
 
 /// Inserts the verdict after the passed hop of this kind. `HopKind` is frozen, so a policy hop is marked by
-/// [`POLICY_EVIDENCE`] instead of a new variant.
+/// [`Hop::policy`] instead of a new variant, and by [`POLICY_EVIDENCE`] for netctl 0.4.
 fn insert_verdict(hops: &mut Vec<Hop>, kind: HopKind, verdict: &Verdict, has_failed: bool) {
     let (reason, mode) = if kind == HopKind::Source {
         ("policy_out", verdict.outward)
@@ -155,6 +156,7 @@ fn insert_verdict(hops: &mut Vec<Hop>, kind: HopKind, verdict: &Verdict, has_fai
         position + 1,
         Hop {
             evidence: vec![POLICY_EVIDENCE.to_owned()],
+            policy: true,
             ..hop
         },
     );

@@ -6,7 +6,7 @@ use cluster::{
     rows::Facts,
     view::{self, EndpointFact},
 };
-use model::{ApiError, Code, EndpointId, Intent, NodeId, Vni};
+use model::{ApiError, Code, EndpointId, Intent, NodeId, Vni, reasons::v0_4};
 
 use crate::step::Nodes;
 
@@ -118,7 +118,7 @@ impl<'a> View<'a> {
         if found.len() > 1 {
             let hints: Vec<_> = found
                 .iter()
-                .map(|(_, name)| format!("{name} instead of {text}"))
+                .map(|(_, name)| v0_4::encode_substitution(&name, &text))
                 .collect();
             let message = format!("{text} means {} tasks or nodes", found.len());
             return Err(ApiError::new(Code::Ambiguous, message, hints.join("\n")));

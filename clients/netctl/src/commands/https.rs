@@ -12,7 +12,7 @@ use model::{
     api::{ChangeAnswer, Done, HttpsView, ServiceView},
     hint,
     https::PROXY,
-    reasons::v0_4,
+    reasons::FailingReason,
 };
 use netd_util::clock::unix_secs;
 
@@ -226,9 +226,9 @@ struct Pending {
 async fn pending_step(cx: &Context, view: &HttpsView) -> Pending {
     match cx.client.get::<ServiceView>(&format!("/v1/services/{PROXY}")).await {
         // A task that keeps failing changes its message, but makes no progress.
-        Ok(ServiceView { failing: Some(why), .. }) => Pending {
-            is_progress: !v0_4::is_about_task_of(&why, PROXY) || v0_4::mentions_pull(&why),
-            message: why,
+        Ok(proxy) if proxy.failing.is_some() => Pending {
+            is_progress: !proxy.is_failing_for(FailingReason::TaskFails),
+            message: proxy.failing.unwrap_or_default(),
         },
         Ok(proxy) if proxy.ready > 0 && view.expires_at.is_none() => Pending {
             message: "ordering its certificate".into(),

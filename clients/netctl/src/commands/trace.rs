@@ -9,7 +9,6 @@ use clap::Args;
 use model::{
     ApiError, Code, Proto,
     api::{Hop, HopState, Trace, TraceRequest},
-    reasons::v0_4,
 };
 
 use crate::{
@@ -118,8 +117,7 @@ pub(crate) async fn run(cx: &Context, args: TraceArgs) -> CommandResult {
 }
 
 fn hop_label(hop: &Hop) -> String {
-    // The released API has no kind for a policy hop, so a line of its evidence marks it.
-    if v0_4::is_policy_hop(hop) {
+    if hop.is_policy_verdict() {
         return "policy".to_owned();
     }
     format!("{:?}", hop.kind).to_lowercase()
@@ -158,8 +156,10 @@ fn table(trace: &Trace) -> Table {
 }
 
 fn hop_error(hop: &Hop) -> ApiError {
-    let mut lines = [std::slice::from_ref(&hop.detail), &hop.evidence].concat();
-    lines.retain(|line| line != v0_4::POLICY_EVIDENCE);
+    let mut lines = vec![hop.detail.clone()];
+    if !hop.is_policy_verdict() {
+        lines.extend_from_slice(&hop.evidence);
+    }
     ApiError::new(Code::Degraded, lines.join("\n  "), hop.hint.clone().unwrap_or_default())
 }
 

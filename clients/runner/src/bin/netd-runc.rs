@@ -291,7 +291,10 @@ mod tests {
 
     #[test]
     fn no_container_starts_without_its_namespace() {
-        for (variable, why) in [("B=2", "only for netd's tasks"), ("NETD_NETNS=/gone", "at /gone")] {
+        // netd-run recognizes the refusal by these words, since dockerd passes on nothing else.
+        const ONLY_FOR_TASKS: &str = "only for netd's tasks";
+
+        for (variable, why) in [("B=2", ONLY_FOR_TASKS), ("NETD_NETNS=/gone", "at /gone")] {
             let error = join_namespace(&mut config(variable)).unwrap_err();
             assert!(error.to_string().contains(why), "{error}");
         }

@@ -126,7 +126,7 @@ impl Engine {
             return Ok(ProcessEnd {
                 description,
                 code: Some(0),
-                reason: Some(TaskReason::ContainerExited),
+                reason: Some(TaskReason::ExitedSuccessfully),
             });
         }
 

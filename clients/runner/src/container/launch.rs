@@ -287,7 +287,10 @@ impl Engine {
         check_engine(&info, start)?;
 
         let reference = start.order.task.run.image.as_deref().unwrap_or_default();
-        let reason = pushed_image::digest(reference).map(|_| TaskReason::AwaitsPushedImage);
+        let reason = match pushed_image::digest(reference) {
+            Some(_) => Some(TaskReason::AwaitsPushedImage),
+            None => Some(TaskReason::Pulling),
+        };
         let progress = |why| {
             drop(delay.send_replace(Delay {
                 why,

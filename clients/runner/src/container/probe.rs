@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use kernel::netns::Process;
+use model::reasons::v0_4::{EXIT_STATUS, append_check_output};
 use nix::sys::signal::Signal;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -45,8 +46,8 @@ impl ProbeEnd {
         match (self.exit_code, &line[..line.floor_char_boundary(MAX_REASON_BYTES)]) {
             (0, _) => Ok(()),
             (-1, why) => Err(why.to_owned()),
-            (code, "") => Err(format!("exit status {code}")),
-            (code, line) => Err(format!("exit status {code}: {line}")),
+            (code, "") => Err(format!("{EXIT_STATUS} {code}")),
+            (code, line) => Err(append_check_output(&format!("{EXIT_STATUS} {code}"), line)),
         }
     }
 }

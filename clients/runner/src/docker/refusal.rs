@@ -2,6 +2,7 @@
 //!
 //! Callers decide by the results of these functions, so a reworded message of Docker needs a change only here.
 
+use model::reasons::v0_4;
 use serde_json::Value;
 
 use super::DockerError;
@@ -30,7 +31,7 @@ impl Refusal {
         let (DockerError::Unreachable(message) | DockerError::Refused { message, .. }) = error;
         match self {
             Refusal::AlreadyConnected => message.contains("already"),
-            Refusal::NotATask => message.contains("only for netd's tasks"),
+            Refusal::NotATask => v0_4::is_not_a_task(message),
             Refusal::NoWrapper => lacks_wrapper(message),
             Refusal::NoGpuDriver => lacks_gpu_driver(message),
             Refusal::NoContainerd => lacks_containerd(message),

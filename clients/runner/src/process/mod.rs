@@ -16,7 +16,13 @@ use std::{
 };
 
 use kernel::netns::{Netns, NetnsId, Process, boot_id};
-use model::{EndpointId, reasons::v0_4::EXIT_STATUS};
+use model::{
+    EndpointId,
+    reasons::{
+        TaskReason,
+        v0_4::{EXIT_STATUS, KILLED_BY},
+    },
+};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -186,13 +192,13 @@ pub(crate) fn describe_exit(status: Option<ExitStatus>) -> ProcessEnd {
     let number = status.signal().unwrap_or_default();
     let description = match (status.code(), Signal::try_from(number)) {
         (Some(code), _) => format!("{EXIT_STATUS} {code}"),
-        (None, Ok(signal)) => format!("killed by {signal}"),
-        (None, Err(_)) => format!("killed by signal {number}"),
+        (None, Ok(signal)) => format!("{KILLED_BY} {signal}"),
+        (None, Err(_)) => format!("{KILLED_BY} signal {number}"),
     };
     ProcessEnd {
         description,
         code: status.code(),
-        reason: None,
+        reason: status.success().then_some(TaskReason::ExitedSuccessfully),
     }
 }
 

@@ -170,6 +170,7 @@ impl Supervisor {
             },
             draining: slot.draining,
             done: slot.final_status.clone(),
+            done_reason: slot.final_status.as_ref().and_then(|status| status.reason),
         };
         self.store.save(&record)
     }

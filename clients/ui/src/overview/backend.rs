@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 use model::{
     EndpointId, EndpointState, NodeId,
     api::{BackendView, ServiceView, TaskState, TaskView},
-    reasons::v0_4,
+    reasons::BackendReason,
 };
 use serde::Serialize;
 
@@ -24,6 +24,9 @@ pub struct Backend {
     /// Reason why it gets no new connections.
     pub why: Option<String>,
     pub rates: Rates,
+    /// Whether `why` says no more than that an endpoint is starting.
+    #[serde(skip)]
+    is_starting: bool,
 }
 
 /// Ordered from good to bad.
@@ -45,6 +48,7 @@ impl Backend {
             state: BackendState::Ready,
             why: None,
             rates: Rates::default(),
+            is_starting: false,
         }
     }
 
@@ -57,12 +61,13 @@ impl Backend {
             // netd's reason names the node by its id, which the page does not show.
             _ if is_on_dead_node(endpoint) => (BackendState::Failed, format!("node {} is down", endpoint.hostname)),
             (EndpointState::Ready, Some(why)) => (BackendState::Failed, why.to_owned()),
-            (_, Some(why)) if v0_4::is_unhealthy_backend(why) => (BackendState::Failed, why.to_owned()),
-            (_, why) => (BackendState::Waiting, why.unwrap_or(v0_4::STARTING).to_owned()),
+            (_, Some(why)) if endpoint.has_reason(BackendReason::Unhealthy) => (BackendState::Failed, why.to_owned()),
+            (_, why) => (BackendState::Waiting, why.unwrap_or("starting").to_owned()),
         };
         if state > self.state {
             self.state = state;
             self.why = Some(why);
+            self.is_starting = endpoint.why.is_none() || endpoint.has_reason(BackendReason::Starting);
         }
     }
 
@@ -76,7 +81,7 @@ impl Backend {
         let (state, word) = match task.state {
             state if state.is_failure() => (BackendState::Failed, "failed"),
             _ if task.health == Some(false) => (BackendState::Failed, "unhealthy"),
-            _ if attached && !self.why.as_deref().is_some_and(v0_4::is_starting_backend) => return,
+            _ if attached && !self.is_starting => return,
             TaskState::Assigned => (BackendState::Waiting, "its node has not started it yet"),
             TaskState::Shutdown => (BackendState::Waiting, "stopped"),
             _ => (BackendState::Waiting, "starting"),
@@ -84,17 +89,22 @@ impl Backend {
         self.state = state;
         self.why = Some(match task.message.as_str() {
             "" => word.to_owned(),
-            message if task.state.is_failure() || message.starts_with(word) => message.to_owned(),
-            message => format!("{word}: {message}"),
+            message if task.state.is_failure() => message.to_owned(),
+            message => with_label(word, message),
         });
     }
 }
 
+/// Puts `label` before `message`, unless that would repeat it.
+fn with_label(label: &str, message: &str) -> String {
+    if message.starts_with(label) {
+        return message.to_owned();
+    }
+    format!("{label}: {message}")
+}
+
 pub(super) fn is_on_dead_node(endpoint: &BackendView) -> bool {
-    endpoint
-        .why
-        .as_ref()
-        .is_some_and(|why| *why == format!("node {} is down", endpoint.node))
+    endpoint.has_reason(BackendReason::NodeDown)
 }
 
 /// Lists the backends by slot, with the tasks that have no endpoint.

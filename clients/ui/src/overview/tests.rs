@@ -34,6 +34,7 @@ fn web(backends: Vec<BackendView>) -> ServiceView {
         complete: 0,
         failed: 0,
         failing: None,
+        failing_reason: None,
         meta: Default::default(),
     }
 }
@@ -61,6 +62,23 @@ fn a_backend_that_is_out_has_the_most_precise_reason() {
         );
         let found: Vec<_> = service.backends.iter().map(|b| (b.state, b.why.as_deref())).collect();
         assert_eq!(found, [(state, Some(why))]);
+    }
+}
+
+#[test]
+fn a_backend_is_judged_by_its_reason_whatever_the_words() {
+    use model::reasons::BackendReason;
+    for (reason, state, why) in [
+        (BackendReason::NodeDown, BackendState::Failed, "node beta is down"),
+        (BackendReason::Unhealthy, BackendState::Failed, "reworded"),
+        (BackendReason::Starting, BackendState::Waiting, "starting: slow"),
+        (BackendReason::Other, BackendState::Waiting, "reworded"),
+    ] {
+        let mut view = endpoint("web.1", Starting, Some("reworded"));
+        view.reason = Some(reason);
+        let service = Service::new(&web(vec![view]), &[task("running", "slow")], &Traffic::default());
+        let backend = &service.backends[0];
+        assert_eq!((backend.state, backend.why.as_deref()), (state, Some(why)));
     }
 }
 

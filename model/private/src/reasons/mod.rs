@@ -33,8 +33,12 @@ pub enum TaskReason {
     Unhealthy,
     /// The task finishes its connections before it stops.
     Draining,
-    /// The container exited, and its exit status is the only known cause.
+    /// The container failed, and its exit status is the only known cause.
     ContainerExited,
+    /// The process or container exited with status 0, but its restart policy wants it to run.
+    ExitedSuccessfully,
+    /// The node pulls the task's image from a registry.
+    Pulling,
     /// A reason that this release does not know.
     #[serde(other)]
     Other,
@@ -55,6 +59,47 @@ impl TaskReason {
             None
         }
     }
+}
+
+/// Why a backend gets no new flows. Later releases may add words.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum BackendReason {
+    /// Its node is down.
+    NodeDown,
+    /// It fails its health check.
+    Unhealthy,
+    /// It is not ready yet, without a known cause.
+    Starting,
+    /// Any other reason.
+    #[serde(other)]
+    Other,
+}
+
+/// Why a service lacks tasks. Later releases may add words.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum FailingReason {
+    /// The first missing task waits for the pull of its image.
+    Pulling,
+    /// The first missing task has failed, is unhealthy, or waits for something else.
+    TaskFails,
+    /// Any other reason, such as failed tasks of which no report is left.
+    #[serde(other)]
+    Other,
+}
+
+/// One line of [`ApiError::hint`], as [`v0_4::decode_hint_line`] classifies it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HintLine<'a> {
+    /// A flag to add to the user's command.
+    Flag { name: &'a str, value: Option<&'a str> },
+    /// An argument to replace in the user's command.
+    Substitution { new: &'a str, old: &'a str },
+    /// A complete command, or advice.
+    Text,
 }
 
 /// The values of [`ApiError::reason`] that stand for a sentence of release 0.4.

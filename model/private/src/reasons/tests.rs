@@ -20,6 +20,11 @@ fn messages_keep_the_words_that_0_4_searches_for() {
         (v0_4::STARTING, "starting"),
         (v0_4::EXIT_STATUS, "exit status"),
         (v0_4::WAITS, "waits"),
+        (v0_4::KILLED_BY, "killed by"),
+        (v0_4::ONLY_FOR_TASKS, "only for netd's tasks"),
+        (&v0_4::describe_dead_node(NodeId(2)), "node @2 is down"),
+        (&v0_4::encode_substitution(&"@2", &"n2"), "@2 instead of n2"),
+        (&v0_4::append_check_output("exit status 1", "x"), "exit status 1: x"),
         (v0_4::PULLING, "pulling"),
         (v0_4::NO_LOG_FILE, "has not reported a log file"),
         (v0_4::SEEN_BY_LEADER, "the leader sees"),
@@ -67,6 +72,7 @@ fn a_task_is_judged_by_its_reason_or_else_by_the_sentence_of_0_4() {
         (NewCheckFails, "the new health check fails: refused"),
         (Unhealthy, "unhealthy: exit status 1, next try in 2 s"),
         (Draining, "draining"),
+        (Pulling, "pulling nginx: 3 MB"),
         (ContainerExited, "exit status 3, not restarted"),
     ];
     for (reason, sentence) in table {
@@ -181,5 +187,74 @@ fn a_port_holder_of_0_4_names_its_program() {
         ("pid 812 on 0.0.0.0:80", None),
     ] {
         assert_eq!(v0_4::program_of_port_holder(owner), program);
+    }
+}
+
+#[test]
+fn a_successful_exit_is_told_from_a_failure() {
+    for (message, reason, expected) in [
+        ("exit status 0, next try in 2 s", None, true),
+        ("exit status 1, next try in 2 s", None, false),
+        (REWORDED, Some(TaskReason::ExitedSuccessfully), true),
+    ] {
+        assert_eq!(
+            status(message, reason).has_reason(TaskReason::ExitedSuccessfully),
+            expected
+        );
+    }
+}
+
+#[test]
+fn the_views_of_0_4_yield_their_reasons() {
+    for (why, reason) in [
+        ("node @2 is down", BackendReason::NodeDown),
+        ("unhealthy", BackendReason::Unhealthy),
+        ("starting", BackendReason::Starting),
+        ("draining", BackendReason::Other),
+    ] {
+        assert_eq!(v0_4::backend_reason(why, NodeId(2)), reason);
+    }
+    for (failing, reason) in [
+        ("web.1 on a: pulling nginx", FailingReason::Pulling),
+        ("web.1 on a has failed", FailingReason::TaskFails),
+        ("1 of 2 tasks have failed", FailingReason::Other),
+    ] {
+        assert_eq!(v0_4::failing_reason(failing, "web"), reason);
+    }
+}
+
+#[test]
+fn hints_keep_the_encoding_of_0_4() {
+    let flag = |name, value| HintLine::Flag { name, value };
+    for (line, expected) in [
+        ("--force", flag("--force", None)),
+        ("--subnet 10.1.0.0/16", flag("--subnet", Some("10.1.0.0/16"))),
+        ("@2 instead of n2", HintLine::Substitution { new: "@2", old: "n2" }),
+        ("--force removes it anyway", HintLine::Text),
+        ("netctl status", HintLine::Text),
+    ] {
+        assert_eq!(v0_4::decode_hint_line(line), expected);
+    }
+
+    let suggestion = "try: netctl cluster join - a --name b";
+    assert_eq!(v0_4::suggested_join_arguments(suggestion), Some("a --name b"));
+}
+
+#[test]
+fn the_first_clause_of_a_problem_ends_at_a_semicolon() {
+    for (problem, expected) in [("a", "a"), ("a; b; try: c", "a"), ("", "")] {
+        assert_eq!(v0_4::first_clause(problem), expected);
+    }
+}
+
+#[test]
+fn the_output_of_a_check_is_found_in_a_journal() {
+    for (line, expected) in [
+        ("unhealthy: exit status 1: pin: 7", Some("unhealthy: exit status 1")),
+        ("killed by SIGKILL: exit status 1: x", Some("killed by SIGKILL")),
+        ("web.1: exit status 1", None),
+        ("web.1: refused", None),
+    ] {
+        assert_eq!(v0_4::strip_check_output(line), expected);
     }
 }

@@ -3,12 +3,14 @@
 //! Nodes, runners and clients of 0.4 search messages for these words, and send no reason beside them. The words
 //! are therefore a wire format, and must not change while 0.4 can be a peer. Code that writes such a message
 //! takes the words from here, and no other module searches for them.
+//!
+//! This module also owns the encodings of texts that have no room for a reason beside them, such as gossip rows.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, fmt::Display};
 
-use released_model::api::{Hop, TaskStatus};
+use released_model::{NodeId, api::TaskStatus};
 
-use super::{AddressPenalty, ErrorReason, TaskReason};
+use super::{AddressPenalty, BackendReason, ErrorReason, FailingReason, HintLine, TaskReason};
 use crate::pushed_image;
 
 /// Part of the refusal of a host port, which a runner repeats in its task's status.
@@ -23,6 +25,10 @@ pub const UNHEALTHY: &str = "unhealthy";
 pub const STARTING: &str = "starting";
 /// Begins the message of a task that exited. The number follows.
 pub const EXIT_STATUS: &str = "exit status";
+/// Begins the message of a process that a signal ended. The signal follows.
+pub const KILLED_BY: &str = "killed by";
+/// Part of netd-runc's refusal of a container that is no task.
+pub const ONLY_FOR_TASKS: &str = "only for netd's tasks";
 /// Begins the message of a task that may not use its data yet.
 pub const WAITS: &str = "waits";
 /// Begins the message of a task whose image is being pulled.
@@ -46,6 +52,8 @@ pub const ON_ANOTHER_LINK: &str = "it is on another link with the same subnet: t
 
 /// The TLS alert of a peer, as rustls prints it.
 const EXPIRED_ALERT: &str = "CertificateExpired";
+const INSTEAD_OF: &str = " instead of ";
+const CHECK_OUTPUT_SEPARATOR: &str = ": ";
 const PENALTIES_PREFIX: &str = "it would serve only in part: ";
 const PENALTIES_SEPARATOR: &str = "; ";
 const NO_READY_TASK: &str = "no ready task of ";
@@ -75,6 +83,8 @@ pub(crate) fn task_message_means(message: &str, reason: TaskReason) -> bool {
         TaskReason::Unhealthy => message.starts_with(UNHEALTHY),
         TaskReason::Draining => message == DRAINING,
         TaskReason::ContainerExited => message.starts_with(EXIT_STATUS),
+        TaskReason::ExitedSuccessfully => message.contains(&format!("{EXIT_STATUS} 0,")),
+        TaskReason::Pulling => message.contains(PULLING),
         TaskReason::Other => false,
     }
 }
@@ -112,34 +122,100 @@ pub(crate) fn is_seen_by_leader(problem: &str) -> bool {
     problem.starts_with(SEEN_BY_LEADER)
 }
 
-/// Whether a text that quotes the messages of `TaskView`s names a task that exited with status 0.
-pub fn mentions_successful_exit(text: &str) -> bool {
-    text.contains(&format!("{EXIT_STATUS} 0,"))
+/// Derives the reason from `ServiceView::failing`. A task's report begins with its id, `SERVICE.SLOT`.
+pub(crate) fn failing_reason(failing: &str, service: &str) -> FailingReason {
+    if failing.contains(PULLING) {
+        FailingReason::Pulling
+    } else if failing.starts_with(service) {
+        FailingReason::TaskFails
+    } else {
+        FailingReason::Other
+    }
 }
 
-/// Whether `ServiceView::failing` begins with the id of one of the service's tasks.
-pub fn is_about_task_of(failing: &str, service: &str) -> bool {
-    failing.starts_with(service)
+/// Writes the message for [`BackendReason::NodeDown`].
+pub fn describe_dead_node(node: NodeId) -> String {
+    format!("node {node} is down")
 }
 
-/// Whether `ServiceView::failing` tells of a task that pulls its image.
-pub fn mentions_pull(failing: &str) -> bool {
-    failing.contains(PULLING)
+/// Derives the reason from `BackendView::why` of a backend on `node`.
+pub(crate) fn backend_reason(why: &str, node: NodeId) -> BackendReason {
+    match why {
+        UNHEALTHY => BackendReason::Unhealthy,
+        STARTING => BackendReason::Starting,
+        _ if why == describe_dead_node(node) => BackendReason::NodeDown,
+        _ => BackendReason::Other,
+    }
 }
 
-/// Whether `BackendView::why` says that the backend fails its health check.
-pub fn is_unhealthy_backend(why: &str) -> bool {
-    why == UNHEALTHY
+/// Whether `Hop::evidence` marks a verdict of policy.
+pub(crate) fn is_policy_evidence(evidence: &[String]) -> bool {
+    evidence == [POLICY_EVIDENCE]
 }
 
-/// Whether `BackendView::why` says no more than that the backend is starting.
-pub fn is_starting_backend(why: &str) -> bool {
-    why == STARTING
+/// Returns the first clause of `Service::problem`, without further problems and hints.
+///
+/// The replicated state machine calls this, so all managers must get the same result.
+pub fn first_clause(problem: &str) -> &str {
+    problem.split_once(';').map_or(problem, |(first, _)| first)
 }
 
-/// Whether a trace's hop gives a verdict of policy.
-pub fn is_policy_hop(hop: &Hop) -> bool {
-    hop.evidence == [POLICY_EVIDENCE]
+/// Whether the problems of a service name this volume.
+pub fn mentions_volume(problems: &str, volume: &str) -> bool {
+    problems.contains(volume)
+}
+
+/// Encodes a [`HintLine::Substitution`].
+pub fn encode_substitution(new: &dyn Display, old: &dyn Display) -> String {
+    format!("{new}{INSTEAD_OF}{old}")
+}
+
+/// Classifies a line of a hint. Advice can look like a flag or a substitution, so the caller must check that the
+/// result fits the user's command.
+pub fn decode_hint_line(line: &str) -> HintLine<'_> {
+    if let Some((new, old)) = line.split_once(INSTEAD_OF) {
+        return HintLine::Substitution { new, old };
+    }
+    if !line.starts_with("--") {
+        return HintLine::Text;
+    }
+
+    match line.split_once(' ') {
+        None => HintLine::Flag {
+            name: line,
+            value: None,
+        },
+        Some((_, rest)) if rest.trim().contains(' ') => HintLine::Text,
+        Some((name, value)) => HintLine::Flag {
+            name,
+            value: Some(value),
+        },
+    }
+}
+
+/// Returns the further arguments, if this line of netctl's standard error suggests a `cluster join -`.
+pub fn suggested_join_arguments(line: &str) -> Option<&str> {
+    line.split_once(" cluster join - ").map(|(_, arguments)| arguments)
+}
+
+/// Appends the last line of a health check's output to `end`, which begins with [`EXIT_STATUS`] or [`KILLED_BY`].
+pub fn append_check_output(end: &str, output: &str) -> String {
+    format!("{end}{CHECK_OUTPUT_SEPARATOR}{output}")
+}
+
+/// Returns the text before a health check's output, if this line of a message or journal quotes one.
+pub fn strip_check_output(line: &str) -> Option<&str> {
+    let status_start = [EXIT_STATUS, KILLED_BY]
+        .iter()
+        .filter_map(|words| line.find(&format!("{words} ")))
+        .min()?;
+    let status_len = line[status_start..].find(CHECK_OUTPUT_SEPARATOR)?;
+    Some(&line[..status_start + status_len])
+}
+
+/// Whether an error of dockerd quotes netd-runc's refusal of a container that is no task.
+pub fn is_not_a_task(message: &str) -> bool {
+    message.contains(ONLY_FOR_TASKS)
 }
 
 /// Whether `AddressRow::obstacle` says that the node is at another site.

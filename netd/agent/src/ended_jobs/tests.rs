@@ -102,3 +102,16 @@ fn an_unreadable_file_is_a_problem_until_somebody_deletes_it() {
     std::fs::remove_file(folder.0.join(FILE)).unwrap();
     assert_eq!(folder.open(true).problem(), None);
 }
+
+#[test]
+fn the_reason_of_an_end_is_stored() {
+    for reason in [None, Some(TaskReason::Unhealthy)] {
+        let end = TaskStatus {
+            reason,
+            ..TaskStatus::of(TaskState::Failed)
+        };
+        let mut stored = Stored::default();
+        stored.tasks.insert("web.1".parse().unwrap(), end);
+        assert_eq!(Stored::decode(&stored.encode().unwrap()).unwrap().tasks, stored.tasks);
+    }
+}

@@ -351,6 +351,7 @@ mod tests {
     fn task(service: &str, state: TaskState, since_s: u64) -> TaskView {
         let service: Name = service.parse().unwrap();
         TaskView {
+            reason: None,
             id: EndpointId::task(&service, 1),
             service,
             slot: 1,

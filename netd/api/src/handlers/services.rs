@@ -21,6 +21,7 @@ use model::{
     Code, EndpointId, Intent, Name, NodeId, ServiceSpec,
     api::{BackendView, ChangeAnswer, EndingTask, Logs, LogsRequest, NodeHealth, Scale, ServiceView, TaskView},
     intent::{ObjectKey, Service, SlotSet},
+    reasons::FailingReason,
     spec::Mode,
 };
 use netd_leader::{
@@ -79,7 +80,10 @@ async fn add_task_failures(member: &ClusterMember, intent: &Intent, views: &mut 
         .unwrap_or_default();
     for view in views {
         if let Some(report) = trouble.remove(&view.name) {
-            view.failing = report.reason().or(view.failing.take());
+            if let Some(failing) = report.reason() {
+                view.failing = Some(failing);
+                view.failing_reason = report.failing_reason;
+            }
             if view.service.spec.job.is_none() {
                 view.complete = view.complete.max(report.complete);
             }
@@ -157,6 +161,7 @@ pub(crate) fn service_view(
         stuck,
         complete,
         failing: (failed > 0).then(|| format!("{failed} of {wanted} tasks have failed; try: netctl service ps {name}")),
+        failing_reason: (failed > 0).then_some(FailingReason::Other),
     })
 }
 

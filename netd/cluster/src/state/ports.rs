@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use model::{
     Name, PortRange, PortSpec, Proto, PublishMode, ServiceSpec,
     intent::{PortKey, PublishedPort, Service},
+    reasons::v0_4,
     spec::{EndpointMode, Order, PortList},
 };
 
@@ -207,7 +208,10 @@ impl State {
         Err(CommandRefusal::conflict(
             Cause::new("port_held", "port", port.key()),
             format!("the port {} is published by the service {other}{also}", port.key()),
-            format!("{instead} instead of {port}\nnetctl service unpublish {other} {held}"),
+            format!(
+                "{}\nnetctl service unpublish {other} {held}",
+                v0_4::encode_substitution(&instead, &port)
+            ),
         ))
     }
 

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
     Name, NodeId, ServiceSpec,
+    reasons::v0_4,
     register::{CopyState, Register, Users, VolumeCopy, VolumeRecord},
 };
 
@@ -109,7 +110,7 @@ impl State {
             .any(|slot| elsewhere.contains(*slot) && !ended.contains(*slot));
 
         let why = match &service.problem {
-            Some(problem) if !all_arrived => problem.split(';').next().unwrap_or(problem),
+            Some(problem) if !all_arrived => v0_4::first_clause(problem),
             _ if runs_elsewhere => "the node is not active, or fails a rule of placement",
             _ => return Ok(()),
         };

@@ -17,7 +17,7 @@ use model::{
     EndpointId, EndpointRow, EndpointState, Intent, Name, NodeId, NodeRow, Proto, RowBody, RowKey,
     api::{BackendView, NodeHealth},
     intent::{PortKey, PublishedPort, Service},
-    reasons::v0_4,
+    reasons::{BackendReason, v0_4},
     row::{describe_silence, listens},
     verdict::Verdict,
 };
@@ -147,25 +147,35 @@ pub fn is_stuck(facts: &Facts, node: NodeId) -> bool {
 
 /// Why an endpoint does not count as ready, or `None` if it does. See also [`is_usable`].
 pub fn out_because(intent: &Intent, facts: &Facts, endpoint: EndpointFact<'_>) -> Option<String> {
+    explain_unready(intent, facts, endpoint).map(|(_, why)| why)
+}
+
+/// Returns the message of [`out_because`] with its typed reason.
+fn explain_unready(intent: &Intent, facts: &Facts, endpoint: EndpointFact<'_>) -> Option<(BackendReason, String)> {
     if !forwards(facts, endpoint.node) {
-        return Some(format!("node {} is down", endpoint.node));
+        return Some((BackendReason::NodeDown, v0_4::describe_dead_node(endpoint.node)));
     }
     if facts
         .verdicts
         .get(&endpoint.node)
         .is_some_and(|verdict| verdict.ended.contains(endpoint.id))
     {
-        return Some("ended while its netd is down".to_owned());
+        return Some((BackendReason::Other, "ended while its netd is down".to_owned()));
     }
 
     match endpoint.row.state {
         EndpointState::Ready => None,
-        EndpointState::Draining => Some("draining".to_owned()),
-        EndpointState::Starting if endpoint.row.extras.healthy == Some(false) => Some(v0_4::UNHEALTHY.to_owned()),
+        EndpointState::Draining => Some((BackendReason::Other, "draining".to_owned())),
+        EndpointState::Starting if endpoint.row.extras.healthy == Some(false) => {
+            Some((BackendReason::Unhealthy, v0_4::UNHEALTHY.to_owned()))
+        }
         EndpointState::Starting => {
             let service = endpoint.row.service.as_ref().and_then(|name| intent.services.get(name));
             let silence = service.and_then(|service| describe_total_silence(service, endpoint.row));
-            Some(silence.unwrap_or_else(|| v0_4::STARTING.to_owned()))
+            Some(match silence {
+                Some(silence) => (BackendReason::Other, silence),
+                None => (BackendReason::Starting, v0_4::STARTING.to_owned()),
+            })
         }
     }
 }
@@ -248,7 +258,7 @@ pub fn backends(intent: &Intent, facts: &Facts, wanted: impl Fn(&Name) -> bool) 
         };
 
         let service = intent.services.get(name).into_iter();
-        let why = out_because(intent, facts, endpoint);
+        let (reason, why) = explain_unready(intent, facts, endpoint).unzip();
         let backend = BackendView {
             endpoint: endpoint.id.clone(),
             node: endpoint.node,
@@ -264,6 +274,7 @@ pub fn backends(intent: &Intent, facts: &Facts, wanted: impl Fn(&Name) -> bool) 
             state: endpoint.row.state,
             in_use: why.is_none(),
             why,
+            reason,
             listening: endpoint.row.listening.clone(),
             silent: service
                 .flat_map(|service| ports_without_listener(service, endpoint.row))

@@ -67,7 +67,7 @@ impl Project {
     /// Returns standard input as UTF-8.
     pub fn read_stdin() -> Result<String> {
         let bytes = paths::read_from(std::io::stdin(), Path::new("standard input"))?;
-        yaml::decode(&bytes).map_err(|e| Error::new(e.message.replacen("yaml", "standard input", 1)))
+        yaml::decode(&bytes, "standard input")
     }
 
     /// Parses and checks the output of `docker compose config --format json`.

@@ -23,7 +23,7 @@ const MAX_REPARSED_BYTES: usize = 32 << 20;
 
 /// Parses YAML without treating it as a stack file.
 pub fn parse(bytes: &[u8]) -> Result<Value> {
-    let mut source = encoding::decode(bytes)?;
+    let mut source = encoding::decode(bytes, "yaml")?;
     let mut reparsed = 0;
     loop {
         let mut reader = Reader {

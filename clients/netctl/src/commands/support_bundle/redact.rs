@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use model::reasons::v0_4;
 use serde_json::Value;
 
 const HIDDEN: &str = "[hidden]";
@@ -103,16 +104,10 @@ fn redact_text(text: &str, secrets: &BTreeSet<String>) -> String {
 }
 
 /// Hides the last line of a health check's output, which netd-run puts after its exit status.
-///
-/// The input includes journals, which carry no typed reasons. So this depends on netd-run's wording.
 fn without_check_output(line: &str) -> String {
-    let status_start = ["exit status ", "killed by "]
-        .iter()
-        .filter_map(|words| line.find(words))
-        .min();
-    let output = status_start.and_then(|start| Some(start + line[start..].find(": ")?));
-    match output {
-        Some(at) => format!("{}: {HIDDEN}{}", &line[..at], &line[line.trim_end().len()..]),
+    let line_ending = &line[line.trim_end().len()..];
+    match v0_4::strip_check_output(line) {
+        Some(status) => v0_4::append_check_output(status, HIDDEN) + line_ending,
         None => line.to_owned(),
     }
 }

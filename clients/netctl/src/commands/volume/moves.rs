@@ -14,6 +14,7 @@ use indicatif::HumanBytes;
 use model::{
     ApiError, Code, Name,
     api::{ChangeAnswer, Done, MoveView, MoveVolume, NodeView, PrepareDrain, RecordedCopy, ServiceInfo, ServiceView},
+    reasons::v0_4,
     register::CopyState,
     spec::Mode,
     task_data,
@@ -264,7 +265,7 @@ pub(crate) async fn warn_of_kept_volumes(cx: &Context, node: &str) {
             let trouble = view
                 .ok()
                 .and_then(|view| view.trouble())
-                .filter(|text| text.contains(&copy.name));
+                .filter(|text| v0_4::mentions_volume(text, &copy.name));
             let plain = || format!("the volume {} of {name} stays on {}", copy.name, copy.hostname);
             stderr(&format!("warning: {}\n", trouble.unwrap_or_else(plain)));
             warned.insert(name.clone());

@@ -1,0 +1,245 @@
+//! Copies of the released views of services, backends and tasks, extended by typed reasons.
+//!
+//! The released types are frozen. Their readers ignore the added keys.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{Ipv4Addr, Ipv6Addr},
+};
+
+use netd_util::text::list_at_most;
+use released_model::{
+    EndpointId, EndpointState, Meta, Name, NodeId, Proto, Vni, api::TaskState, intent::Service, row::describe_silence,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::reasons::{BackendReason, FailingReason, TaskReason, v0_4};
+
+/// The most tasks that [`ServiceView::silence`] names for one set of ports.
+const MAX_NAMED_TASKS: usize = 3;
+
+/// A service with its current state. `GET /v1/services` returns a list of these, `GET /v1/services/NAME` one.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct ServiceView {
+    /// Name of the service.
+    pub name: Name,
+    /// Configuration of the service, with its virtual addresses and its last change.
+    #[serde(flatten)]
+    pub service: Service,
+    /// Number of tasks that should run: the replicas, or for a global service the eligible nodes. 0 for a service
+    /// without a command.
+    #[serde(default)]
+    pub wanted: u32,
+    /// Number of tasks and manually attached endpoints that get new flows on all their networks.
+    pub ready: u32,
+    /// Its endpoints on all nodes.
+    pub backends: Vec<BackendView>,
+    /// Reason why an update or a move of tasks makes no progress: the managers refused the next step, which is retried.
+    /// Also names the volumes that its tasks have left behind, unless the service itself says `move`. Null if there is
+    /// none, or if no leader can be reached.
+    #[serde(default)]
+    pub stuck: Option<String>,
+    /// Number of tasks that ended successfully and are not restarted.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub complete: u32,
+    /// Number of a job's tasks that the restart policy has given up. A job is over when these and `complete` add up
+    /// to `wanted`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub failed: u32,
+    /// Reason of the first task that does not run or is unhealthy, and the number of other such tasks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failing: Option<String>,
+    /// Id, version and times.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub meta: Meta,
+    /// What `failing` means.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.5")))]
+    pub failing_reason: Option<FailingReason>,
+}
+
+impl ServiceView {
+    /// Whether the service fails for `reason`. The text of `failing` counts only if no reason came with it.
+    pub fn is_failing_for(&self, reason: FailingReason) -> bool {
+        match (self.failing_reason, &self.failing) {
+            (Some(reported), _) => reported == reason,
+            (None, Some(failing)) => v0_4::failing_reason(failing, self.name.as_str()) == reason,
+            (None, None) => false,
+        }
+    }
+
+    /// Describes all problems of the service and its tasks.
+    pub fn why(&self) -> Option<String> {
+        join_problems(
+            [self.trouble(), self.failing.clone(), self.silence()]
+                .into_iter()
+                .flatten(),
+        )
+    }
+
+    /// Describes the problems of the service itself, without those of its tasks.
+    pub fn trouble(&self) -> Option<String> {
+        join_problems(self.service.problem.iter().chain(&self.stuck).cloned())
+    }
+
+    /// Describes the target ports of published ports that nothing listens on. Names the tasks if others do listen.
+    pub fn silence(&self) -> Option<String> {
+        let mut all_tasks = BTreeSet::new();
+        let mut tasks_by_port = BTreeMap::<_, BTreeSet<_>>::new();
+        for backend in &self.backends {
+            // A failing task does not listen either, and `failing` gives the better reason.
+            let is_starting = backend.state == EndpointState::Starting && self.failing.is_none();
+            if !backend.in_use && !is_starting {
+                continue;
+            }
+
+            let (_, task) = backend.unit(&self.name);
+            for port in &backend.silent {
+                let on_loopback = backend.loopback.contains(port);
+                tasks_by_port
+                    .entry((on_loopback, *port))
+                    .or_default()
+                    .insert(task.clone());
+            }
+            all_tasks.insert(task);
+        }
+
+        let mut ports_by_tasks = BTreeMap::<_, Vec<_>>::new();
+        for ((on_loopback, port), tasks) in tasks_by_port {
+            ports_by_tasks.entry((tasks, on_loopback)).or_default().push(port);
+        }
+
+        join_problems(ports_by_tasks.into_iter().map(|((tasks, on_loopback), ports)| {
+            let text = describe_silence(ports, on_loopback);
+            if tasks.len() == all_tasks.len() {
+                return text;
+            }
+            format!("{text} in {}", list_at_most(&tasks, MAX_NAMED_TASKS))
+        }))
+    }
+}
+
+/// A backend of a service, as the node that answers sees it.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct BackendView {
+    /// Id of the endpoint.
+    pub endpoint: EndpointId,
+    /// Id of its node.
+    pub node: NodeId,
+    /// Host name of its node.
+    pub hostname: String,
+    /// Slot of its task; null: attached manually. A task on several networks has a backend on each.
+    #[serde(default)]
+    pub slot: Option<u32>,
+    /// VXLAN network identifier of its network.
+    pub vni: Vni,
+    /// IPv4 address.
+    pub v4: Option<Ipv4Addr>,
+    /// IPv6 address.
+    pub v6: Option<Ipv6Addr>,
+    /// State that its node reports.
+    pub state: EndpointState,
+    /// Whether it gets new flows from this node.
+    pub in_use: bool,
+    /// Reason why it gets no new flows.
+    pub why: Option<String>,
+    /// Ports that its task listens on.
+    pub listening: Vec<(Proto, u16)>,
+    /// Target ports of published ports that nothing listens on. They get new flows only while no other backend listens
+    /// there.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub silent: BTreeSet<(Proto, u16)>,
+    /// Those of `silent` that its task has bound to a loopback address.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub loopback: BTreeSet<(Proto, u16)>,
+    /// What `why` means.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.5")))]
+    pub reason: Option<BackendReason>,
+}
+
+impl BackendView {
+    /// Returns the identity for counting: a task has one backend on each of its networks, but counts once.
+    pub fn unit(&self, service: &Name) -> (NodeId, EndpointId) {
+        let task = self.slot.map(|slot| EndpointId::task(service, slot));
+        (self.node, task.unwrap_or_else(|| self.endpoint.clone()))
+    }
+
+    /// Whether the backend is out of use for `reason`. The text of `why` counts only if no reason came with it.
+    pub fn has_reason(&self, reason: BackendReason) -> bool {
+        match (self.reason, &self.why) {
+            (Some(reported), _) => reported == reason,
+            (None, Some(why)) => v0_4::backend_reason(why, self.node) == reason,
+            (None, None) => false,
+        }
+    }
+}
+
+/// A task. `GET /v1/services/NAME/tasks`, `GET /v1/nodes/NODE/tasks` and `GET /v1/tasks` (at most 10,000 tasks) return
+/// a list of these, `GET /v1/tasks/ID` one slot's. Within a slot the wanted task comes first, then former ones, the
+/// newest first.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct TaskView {
+    /// Id of the task, `SERVICE.SLOT`, for example `web.1`.
+    pub id: EndpointId,
+    /// Name of its service.
+    pub service: Name,
+    /// Slot of the service that it fills.
+    pub slot: u32,
+    /// Id of its node.
+    pub node: NodeId,
+    /// Host name of its node.
+    pub hostname: String,
+    /// Whether the task should run on that node now. If not, the entry is history.
+    pub desired: bool,
+    /// Current stage.
+    pub state: TaskState,
+    /// Seconds since it entered that stage.
+    pub since_s: u64,
+    /// Details for the user, for example `exit status 1, next try in 2 s`.
+    pub message: String,
+    /// Its addresses on its networks.
+    pub addresses: Vec<String>,
+    /// Number of restarts on that node.
+    pub restarts: u32,
+    /// Generation of the service that it was started from; 0: not reported.
+    #[serde(default)]
+    pub generation: u64,
+    /// Result of its health check; null: no health check, or no success yet.
+    #[serde(default)]
+    pub health: Option<bool>,
+    /// Process id on its node.
+    #[serde(default)]
+    pub pid: Option<u32>,
+    /// Whether it has used up its restarts on that node.
+    #[serde(default)]
+    pub exhausted: bool,
+    /// Image of its container. Left out for a process, and for a former task whose specification is gone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image: Option<String>,
+    /// What `message` means.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.5")))]
+    pub reason: Option<TaskReason>,
+}
+
+impl TaskView {
+    /// Whether the task is in its state for `reason`. The message counts only if no reason came with it.
+    pub fn has_reason(&self, reason: TaskReason) -> bool {
+        match self.reason {
+            Some(reported) => reported == reason,
+            None => v0_4::task_message_means(&self.message, reason),
+        }
+    }
+}
+
+fn join_problems(problems: impl Iterator<Item = String>) -> Option<String> {
+    problems.reduce(|joined, next| joined + "; " + &next)
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
