@@ -12,7 +12,7 @@ use hyper::{
     body::Bytes,
     header::{CONTENT_TYPE, HOST},
 };
-use model::settings::ExternalCa;
+use model::{reasons::Problem, settings::ExternalCa};
 use rustls::pki_types::{CertificateDer, ServerName, pem::PemObject};
 use serde::{Deserialize, Serialize};
 use tokio::{net::TcpStream, time::timeout};
@@ -96,7 +96,10 @@ pub(crate) async fn sign_externally(
 ) -> Result<Option<Issued>, IdentityError> {
     let mut last_error = IdentityError::ExternalSigner {
         url: "(none)".into(),
-        why: "none is set, and the CA's key is not here; try: netctl cluster update external-ca=url=https://...".into(),
+        why: Problem::new(
+            "none is set, and the CA's key is not here",
+            "netctl cluster update external-ca=url=https://...",
+        ),
     };
 
     for signer in signers {
@@ -104,9 +107,11 @@ pub(crate) async fn sign_externally(
         let why = match outcome {
             Ok(Ok(SignOutcome::CurrentRoot(pem))) => return Ok(Some(ca.issued(&pem, subject.role))),
             Ok(Ok(SignOutcome::OtherRoot)) if ca.root().signs() => return Ok(None),
-            Ok(Ok(SignOutcome::OtherRoot)) => format!("it signs for another root than {}", ca.root().fingerprint()),
+            Ok(Ok(SignOutcome::OtherRoot)) => {
+                format!("it signs for another root than {}", ca.root().fingerprint()).into()
+            }
             Ok(Err(why)) => why,
-            Err(_) => format!("no answer within {} s", SIGNER_TIMEOUT.as_secs()),
+            Err(_) => format!("no answer within {} s", SIGNER_TIMEOUT.as_secs()).into(),
         };
 
         last_error = IdentityError::ExternalSigner {
@@ -125,16 +130,16 @@ async fn request_certificate(
     ca: &Ca,
     csr: &Csr,
     subject: &Subject,
-) -> Result<SignOutcome, String> {
+) -> Result<SignOutcome, Problem> {
     let uri: Uri = signer.url.parse().map_err(|e| format!("its URL cannot be read: {e}"))?;
-    let host = uri.host().ok_or("its URL has no host")?;
+    let host = uri.host().ok_or(Problem::new("its URL has no host", ""))?;
     if uri.scheme_str() != Some("https") {
-        return Err("its URL is not https".into());
+        return Err(Problem::new("its URL is not https", ""));
     }
 
     let unbracketed_host = host.trim_start_matches('[').trim_end_matches(']');
     let name = ServerName::try_from(unbracketed_host.to_owned()).map_err(|e| format!("its host: {e}"))?;
-    let config = tls.client_of_signer(signer.ca.as_deref()).map_err(|e| e.to_string())?;
+    let config = tls.client_of_signer(signer.ca.as_deref()).map_err(|e| e.describe())?;
     let tcp = TcpStream::connect((unbracketed_host, uri.port_u16().unwrap_or(443)))
         .await
         .map_err(|e| format!("it cannot be reached: {e}"))?;
@@ -162,8 +167,12 @@ async fn request_certificate(
     Err(match differing_issuer(&pem, trusted) {
         Some((issuer, root)) => format!(
             "its certificate was issued by {issuer:?}, not by the cluster's root {root:?}: name the issuing CA itself, netctl cluster ca rotate --ca-cert ISSUING.pem"
-        ),
-        None => format!("the signed certificate is not what was asked for: {error}"),
+        ).into(),
+        None => {
+            let Problem { message, hint } = error.describe();
+            let message = format!("the signed certificate is not what was asked for: {message}");
+            Problem { message, hint }
+        }
     })
 }
 
@@ -271,5 +280,29 @@ impl CertificateSigner<'_> {
             tracing::warn!("the external signer signs for another root; try: netctl cluster ca rotate --ca-cert FILE");
         }
         self.ca.sign(csr, subject, self.life)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_hint_of_a_cause_reaches_the_hint_of_the_answer() {
+        const GENERAL: &str = "the signer's log may tell more: netctl cluster inspect";
+        for (nested, expected) in [
+            ("", GENERAL.to_owned()),
+            ("netctl status", format!("netctl status; hint: {GENERAL}")),
+            ("join again", format!("join again; hint: {GENERAL}")),
+        ] {
+            let why = Problem::new("x", nested);
+            let logged = format!("the external signer u did not sign: {why}; hint: {GENERAL}");
+            let error = IdentityError::ExternalSigner { url: "u".into(), why };
+            assert_eq!(error.to_string(), logged);
+
+            let answer = model::ApiError::from(error);
+            assert_eq!(answer.message, "the external signer u did not sign: x");
+            assert_eq!(answer.hint, expected);
+        }
     }
 }

@@ -77,7 +77,11 @@ pub enum IdentityError {
     /// A CA rotation is already running, or the new root is the current one.
     RotationUnderWay,
     /// An external signer did not sign.
-    ExternalSigner { url: String, why: String },
+    ExternalSigner {
+        url: String,
+        /// The cause, which may have a hint of its own.
+        why: Problem,
+    },
     /// The certificate expired this many days ago, which is too long for a renewal.
     TooOld(u64),
     /// This manager's secrets are sealed.
@@ -139,10 +143,15 @@ impl IdentityError {
                 "the CA is being changed already, or the new CA equals the current one",
                 "netctl cluster ca show",
             ),
-            Self::ExternalSigner { url, why } => Problem::new(
-                format!("the external signer {url} did not sign: {why}"),
-                "the signer's log may tell more: netctl cluster inspect",
-            ),
+            Self::ExternalSigner { url, why } => {
+                let general_hint = "the signer's log may tell more: netctl cluster inspect";
+                let hint = if why.hint.is_empty() {
+                    general_hint.to_owned()
+                } else {
+                    model::hint::inline(&why.hint, general_hint)
+                };
+                Problem::new(format!("the external signer {url} did not sign: {}", why.message), hint)
+            }
             Self::TooOld(days) => Problem::new(
                 format!("its certificate expired {days} days ago"),
                 "on that node: netctl cluster renew TOKEN ADDR",

@@ -187,6 +187,13 @@ impl Problem {
     }
 }
 
+impl From<String> for Problem {
+    /// Creates a problem without a hint.
+    fn from(message: String) -> Problem {
+        Problem::new(message, "")
+    }
+}
+
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&hint::inline(&self.message, &self.hint))
