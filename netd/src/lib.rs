@@ -142,31 +142,31 @@ async fn serve(config: Config) -> anyhow::Result<()> {
     };
     let (daemon, mut fatal) = Daemon::start(config, plugins).await?;
 
-    let api = tokio::spawn(watch_task(
+    let api = netd_sync::spawn(watch_task(
         "the API's socket",
         netd_api::serve(listener, netd_api::router(daemon.clone()), roles),
     ));
-    let feeds = tokio::spawn(watch_task("the feeds of watches", netd_api::run_feeds(daemon.clone())));
-    let metrics = tokio::spawn(watch_task("the metrics", netd_api::run_metrics(daemon.clone())));
-    let streams = tokio::spawn(watch_task(
+    let feeds = netd_sync::spawn(watch_task("the feeds of watches", netd_api::run_feeds(daemon.clone())));
+    let metrics = netd_sync::spawn(watch_task("the metrics", netd_api::run_metrics(daemon.clone())));
+    let streams = netd_sync::spawn(watch_task(
         "the streams between nodes",
         netd_api::serve_streams(daemon.clone()),
     ));
-    let volumes = tokio::spawn(watch_task(
+    let volumes = netd_sync::spawn(watch_task(
         "the register of volumes",
         netd_leader::volumes::controller::run(daemon.clone()),
     ));
-    let https = tokio::spawn(watch_task(
+    let https = netd_sync::spawn(watch_task(
         "the HTTPS controller",
         netd_leader::https::controller::run(daemon.clone()),
     ));
-    let images = tokio::spawn(watch_task(
+    let images = netd_sync::spawn(watch_task(
         "the image controller",
         netd_leader::images::controller::run(daemon.clone()),
     ));
     let ready = {
         let daemon = daemon.clone();
-        tokio::spawn(async move {
+        netd_sync::spawn(async move {
             daemon.wait_ready().await;
             tracing::info!("ready: the first plan is applied");
             notify::ready();

@@ -185,13 +185,13 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
     let mut stop_request = signal(SignalKind::user_defined1()).context("cannot listen for SIGUSR1")?;
 
     let vitals = vitals::Vitals::start(&cli.socket, store.clone(), checker.engine.docker().clone());
-    tokio::spawn(images::remove_unused(
+    netd_sync::spawn(images::remove_unused(
         checker.engine.docker().clone(),
         Client::new(&cli.socket),
         cli.keep_images,
     ));
     let secrets = secret_files::SecretFiles::new(&cli.state_dir, Client::new(&cli.socket));
-    tokio::spawn(socket::serve(cli.socket, checker, store, secrets));
+    netd_sync::spawn(socket::serve(cli.socket, checker, store, secrets));
 
     let stops_tasks = tokio::select! {
         _ = terminate.recv() => cli.stop_tasks,

@@ -45,12 +45,12 @@ impl Vitals {
 
         let is_engine_silent = watch::Sender::new(false);
         let mut tasks = JoinSet::new();
-        tasks.spawn(write_heartbeats(
+        tasks.spawn(netd_sync::boxed(write_heartbeats(
             folder.clone(),
             witness.is_some(),
             is_engine_silent.subscribe(),
-        ));
-        tasks.spawn(ping_docker(docker, is_engine_silent));
+        )));
+        tasks.spawn(netd_sync::boxed(ping_docker(docker, is_engine_silent)));
         Vitals { folder, witness, tasks }
     }
 

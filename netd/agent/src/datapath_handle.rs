@@ -46,7 +46,7 @@ impl DatapathHandle {
     /// Reads [`Self::counters`] on a thread that may block.
     pub async fn read_counters(&self) -> BTreeMap<String, u64> {
         let reconciler = self.reconciler.clone();
-        tokio::task::spawn_blocking(move || reconciler.counters())
+        netd_sync::spawn_blocking(move || reconciler.counters())
             .await
             .unwrap_or_default()
     }

@@ -51,7 +51,7 @@ fn served_ports(endpoint: &Endpoint, spec: Option<&ServiceSpec>) -> BTreeSet<(Pr
 
 /// Counts inbound connections to these ports. Returns 0 if the namespace cannot be read.
 async fn count_connections(netns: PathBuf, ports: BTreeSet<(Proto, u16)>) -> usize {
-    let counted = tokio::task::spawn_blocking(move || {
+    let counted = netd_sync::spawn_blocking(move || {
         let netns = Netns::open(&netns).ok()?;
         netns::run_in(&netns, || sockdiag::connections(&ports)).ok()?.ok()
     });

@@ -20,7 +20,7 @@ const ATTACH_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Fails if this host's kernel lacks WireGuard.
 pub async fn check_host(hostname: &str) -> Result<(), ApiError> {
-    let checked = tokio::task::spawn_blocking(kernel::wireguard::check_available).await;
+    let checked = netd_sync::spawn_blocking(kernel::wireguard::check_available).await;
     checked
         .map_err(|e| ApiError::internal("looking for WireGuard", e))?
         .map_err(|e| {

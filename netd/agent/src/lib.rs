@@ -501,7 +501,7 @@ impl Agent {
             .map(|endpoint| endpoint.netns.clone())
             .collect();
         let reconciler = self.datapath.reconciler();
-        let cleared = tokio::task::spawn_blocking(move || {
+        let cleared = netd_sync::spawn_blocking(move || {
             let unloaded = reconciler.unload();
             for path in owned_namespaces {
                 if let Err(e) = kernel::netns::remove(&path) {

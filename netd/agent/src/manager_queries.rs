@@ -60,10 +60,10 @@ pub(crate) async fn answer<F: Future<Output = Result<SocketAddr, String>>>(
                     follow,
                 };
                 // Reading logs may be slow and must not block the next request.
-                tokio::spawn(read_logs(tasks.log_paths(from), limits, reply));
+                netd_sync::spawn(read_logs(tasks.log_paths(from), limits, reply));
             }
             NodeQuery::CanRun(task) => {
-                tokio::spawn(task_check::answer(config.clone(), task, reply));
+                netd_sync::spawn(task_check::answer(config.clone(), task, reply));
             }
             query => {
                 let ports = PortRegister::for_cluster(&view.intent(), &endpoints.table());
@@ -75,7 +75,7 @@ pub(crate) async fn answer<F: Future<Output = Result<SocketAddr, String>>>(
 
 /// Computes an answer on a thread that may block, and sends it.
 async fn reply_from_blocking(reply: oneshot::Sender<NodeAnswer>, work: impl FnOnce() -> NodeAnswer + Send + 'static) {
-    let answer = tokio::task::spawn_blocking(work).await;
+    let answer = netd_sync::spawn_blocking(work).await;
     let _ = reply.send(answer.unwrap_or_else(|e| NodeAnswer::Failed { why: e.to_string() }));
 }
 

@@ -39,7 +39,7 @@ pub(crate) async fn watch_processes(agent: Arc<Agent>) {
         for key in wanted {
             watched
                 .entry(key)
-                .or_insert_with_key(|key| tasks.spawn(watch_process(agent.clone(), key.clone())));
+                .or_insert_with_key(|key| tasks.spawn(netd_sync::boxed(watch_process(agent.clone(), key.clone()))));
         }
 
         while tasks.try_join_next().is_some() {}

@@ -16,7 +16,7 @@ impl Daemon {
     pub(crate) fn watch_for_original(self: &Arc<Self>, member: &Arc<ClusterMember>) {
         let daemon = Arc::downgrade(self);
         let mut refusal = member.to_manager.duplicate();
-        tokio::spawn(async move {
+        netd_sync::spawn(async move {
             if refusal.wait_for(Option::is_some).await.is_err() {
                 return;
             }

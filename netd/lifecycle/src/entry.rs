@@ -14,7 +14,7 @@ impl Daemon {
     /// Fails if the kernel lacks a feature of the data path, or refuses it to netd.
     pub(crate) async fn ensure_host_usable(&self) -> Result<(), ApiError> {
         let mode = self.config.datapath.mode;
-        tokio::task::spawn_blocking(move || netd_doctor::host::ensure_usable(mode))
+        netd_sync::spawn_blocking(move || netd_doctor::host::ensure_usable(mode))
             .await
             .map_err(|e| ApiError::internal("probing the kernel", e))?
     }
@@ -44,7 +44,7 @@ impl Daemon {
             vxlan: vxlan.into(),
             sandboxes: config.netns_dir(),
         };
-        tokio::task::spawn_blocking(move || address::check_ports_free(&ports))
+        netd_sync::spawn_blocking(move || address::check_ports_free(&ports))
             .await
             .map_err(|e| ApiError::internal("listing the ports in use", e))?
     }

@@ -121,7 +121,7 @@ pub(crate) async fn keep_intent_saved(
         if current.revision != saved_revision {
             saved_revision = current.revision;
             let disk = disk.clone();
-            let done = tokio::task::spawn_blocking(move || {
+            let done = netd_sync::spawn_blocking(move || {
                 // After a panic, the next write is a full one.
                 disk.lock().ignore_poison().write(&current)
             });

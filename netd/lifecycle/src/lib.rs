@@ -174,7 +174,7 @@ impl Daemon {
         }
 
         if !daemon.config.cluster.join.is_empty() {
-            tokio::spawn(autojoin::run(Arc::downgrade(&daemon)));
+            netd_sync::spawn(autojoin::run(Arc::downgrade(&daemon)));
         }
         Ok((daemon, fatal_errors))
     }

@@ -226,7 +226,7 @@ impl ClusterMember {
         }
         self.stop_subsystems().await;
         let member = self.clone();
-        let _ = tokio::task::spawn_blocking(move || member.datapath().stop()).await;
+        let _ = netd_sync::spawn_blocking(move || member.datapath().stop()).await;
     }
 
     /// Stops all subsystems and removes netd's kernel objects.

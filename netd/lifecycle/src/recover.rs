@@ -62,7 +62,7 @@ impl Daemon {
 
         let dir = self.config.log_dir();
         let key = log_dir::log_key(&self.vault)?;
-        let rebuilt = tokio::task::spawn_blocking(move || Store::recover(&dir, key, &me));
+        let rebuilt = netd_sync::spawn_blocking(move || Store::recover(&dir, key, &me));
         let rebuilt = rebuilt.await.map_err(|e| ApiError::internal("the log", e))?;
 
         // Resume even after a failure: the old log is unchanged.

@@ -46,7 +46,7 @@ pub(crate) async fn save_on_change(
 
         let path = state_dir.join(FILE);
         let write = move || netd_config::write_atomic(&path, &serde_json::to_vec(&slots)?, 0o600).map(|()| slots);
-        match tokio::task::spawn_blocking(write).await {
+        match netd_sync::spawn_blocking(write).await {
             Ok(Ok(slots)) => {
                 saved = slots;
                 problem.send_replace(None);

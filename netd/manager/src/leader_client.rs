@@ -176,7 +176,7 @@ impl LeaderClient {
         let (sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await
             .map_err(Error::other)?;
-        tokio::spawn(async move {
+        netd_sync::spawn(async move {
             // The caller waiting for the response gets the error too.
             let _ = connection.await;
         });

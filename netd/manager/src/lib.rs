@@ -224,30 +224,39 @@ impl Manager {
         dispatcher.restore_held_slots(held_slots_file::load(&node.state_dir));
 
         let mut running = manager.running();
-        running.spawn(held_slots_file::save_on_change(
+        running.spawn(netd_sync::boxed(held_slots_file::save_on_change(
             node.state_dir.clone(),
             dispatcher.clone(),
             known.watch(),
             manager.held_slots_problem.clone(),
-        ));
-        running.spawn(watch_task("the managers' port", async move {
+        )));
+        running.spawn(netd_sync::boxed(watch_task("the managers' port", async move {
             dispatcher.serve(listener, tls).await
-        }));
-        running.spawn(watch_task(
+        })));
+        running.spawn(netd_sync::boxed(watch_task(
             "the tracking of the leader",
             leadership::follow(weak.clone(), reach),
-        ));
-        running.spawn(watch_controller("the node monitor", node_monitor::run(weak.clone())));
-        running.spawn(watch_controller("the rollouts", rollouts::run(weak.clone())));
-        running.spawn(watch_controller(
+        )));
+        running.spawn(netd_sync::boxed(watch_controller(
+            "the node monitor",
+            node_monitor::run(weak.clone()),
+        )));
+        running.spawn(netd_sync::boxed(watch_controller(
+            "the rollouts",
+            rollouts::run(weak.clone()),
+        )));
+        running.spawn(netd_sync::boxed(watch_controller(
             "Raft's membership",
             raft_members::run(weak.clone(), known.clone()),
-        ));
-        running.spawn(watch_controller("the rotation of keys", key_rotation::run(weak)));
-        running.spawn(watch_task(
+        )));
+        running.spawn(netd_sync::boxed(watch_controller(
+            "the rotation of keys",
+            key_rotation::run(weak),
+        )));
+        running.spawn(netd_sync::boxed(watch_task(
             "the notices of the intent",
             intent_notices::run(manager.store.intent(), known),
-        ));
+        )));
         drop(running);
         manager
     }

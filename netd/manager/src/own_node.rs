@@ -52,7 +52,7 @@ impl OwnNode {
             node: self.me,
         };
         let vault = self.vault.clone();
-        let result = tokio::task::spawn_blocking(move || vault.keep_sealed(key.as_ref(), &about)).await;
+        let result = netd_sync::spawn_blocking(move || vault.keep_sealed(key.as_ref(), &about)).await;
         Ok(result.map_err(|e| ApiError::internal("sealing", e))??)
     }
 }

@@ -114,7 +114,7 @@ impl Manager {
                 let query = query.clone();
                 let hostname = node.hostname.clone();
                 // A question must run to its end, where the dispatcher forgets it.
-                in_flight.push(tokio::spawn(async move {
+                in_flight.push(netd_sync::spawn(async move {
                     (hostname, dispatcher.ask(id, query, CHECK_TIMEOUT).await)
                 }));
             }

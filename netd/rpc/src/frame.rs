@@ -93,7 +93,7 @@ where
     T: serde::de::DeserializeOwned + Send + 'static,
 {
     let (tx, rx) = mpsc::channel(16);
-    tokio::spawn(async move {
+    netd_sync::spawn(async move {
         loop {
             let frame = tokio::select! {
                 frame = read_unless_silent(&mut reader, max, &intent) => frame,

@@ -6,8 +6,12 @@
 //! - [`watch`] hands out snapshots, so a reader holds no lock at all.
 //! - [`without_reentry`] is for a lock that must stay held during a callback. It turns a second entry into a panic that
 //!   happens every time.
+//!
+//! It also has [`spawn`] and [`spawn_blocking`], which compile to less code than tokio's.
 
 mod reentry;
+mod task;
 pub mod watch;
 
 pub use reentry::without_reentry;
+pub use task::{boxed, spawn, spawn_blocking};

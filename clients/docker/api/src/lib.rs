@@ -116,8 +116,8 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         HealthFiles::beside(&cli.socket),
     );
     task_containers::record_health_events(api.clone());
-    tokio::spawn(events::record_task_networks(api.clone()));
-    tokio::spawn(overlay_twins::keep_swept(api.dockerd.clone(), api.mirror.clone()));
+    netd_sync::spawn(events::record_task_networks(api.clone()));
+    netd_sync::spawn(overlay_twins::keep_swept(api.dockerd.clone(), api.mirror.clone()));
     tracing::info!("ready on {}", cli.listen.display());
 
     let local = Server {

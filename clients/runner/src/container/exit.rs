@@ -73,7 +73,7 @@ impl Engine {
         if is_paused {
             let docker = self.docker.clone();
             let path = format!("/containers/{name}/unpause");
-            tokio::spawn(async move {
+            netd_sync::spawn(async move {
                 if let Err(e) = docker.post::<()>(&path, &()).await {
                     tracing::warn!("{path} failed, and is tried again with SIGKILL: {e}");
                 }
@@ -88,7 +88,7 @@ impl Engine {
 
         let docker = self.docker.clone();
         let path = format!("/containers/{name}/kill?signal={}", escape(signal));
-        tokio::spawn(async move {
+        netd_sync::spawn(async move {
             if let Err(e) = docker.post::<()>(&path, &()).await {
                 tracing::warn!("{path} failed, so SIGKILL follows after the grace period: {e}");
             }

@@ -33,7 +33,7 @@ pub(crate) async fn keep_unnamed_volumes(
     let contents = engine::read_contents(engine).await;
     let contents = contents.map_err(|e| ApiError::new(Code::Unavailable, e.to_string(), "systemctl status docker"))?;
 
-    let kept = tokio::task::spawn_blocking(move || keep_on_disk(&contents, &processes, &records, tasks));
+    let kept = netd_sync::spawn_blocking(move || keep_on_disk(&contents, &processes, &records, tasks));
     let kept = kept
         .await
         .map_err(|e| ApiError::internal("keeping unnamed volumes", e))?;

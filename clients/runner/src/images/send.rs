@@ -39,7 +39,7 @@ pub(super) async fn export_image(docker: &Docker, image: &str) -> anyhow::Result
     file.flush().await.context(SPOOL_ERROR)?;
 
     let file = file.into_inner().into_std().await;
-    Ok(tokio::task::spawn_blocking(|| Archive::open(file)).await??)
+    Ok(netd_sync::spawn_blocking(|| Archive::open(file)).await??)
 }
 
 /// Serves one transfer of the image `name`.

@@ -86,7 +86,7 @@ impl Supervisor {
             .filter(|run| run.image.is_some() && !run.host_network)
             .cloned();
         let awaits_container = run.is_some() && slot.container.is_none();
-        tokio::spawn(async move {
+        netd_sync::spawn(async move {
             if awaits_container && let Err(e) = engine.prepare_namespaces(&netd, endpoint_lock.clone(), &id).await {
                 let failure = AttachFailure::local(format!("{e:#}"));
                 return send(&sender, SupervisorMessage::Attached(id, Err(failure))).await;
@@ -113,7 +113,7 @@ impl Supervisor {
         let netd = self.netd.clone();
         let endpoint_lock = slot.endpoint_lock.clone();
         let task = id.clone();
-        slot.drain = Some(tokio::spawn(async move {
+        slot.drain = Some(netd_sync::spawn(async move {
             netd.drain(endpoint_lock, &task, timeout_ms).await;
             send(&sender, SupervisorMessage::Task(task, TaskEvent::Drained)).await;
         }));
@@ -139,7 +139,7 @@ impl Supervisor {
         let engine = self.engine.clone();
         let client = self.client.clone();
         let has_unreadable_record = slot.has_unreadable_record;
-        tokio::spawn(async move {
+        netd_sync::spawn(async move {
             if has_unreadable_record && let Err(e) = kill_unrecorded_processes(&client, &id).await {
                 return send(&sender, SupervisorMessage::Task(id, TaskEvent::NotDetached(e.message))).await;
             }
@@ -207,7 +207,7 @@ impl Supervisor {
 
         let checker = self.checker.clone();
         let sender = self.sender.clone();
-        slot.probe = Some(tokio::spawn(async move {
+        slot.probe = Some(netd_sync::spawn(async move {
             let (answer, run) = checker.run_probe(&health, target).await;
             let event = TaskEvent::Probed { number, answer };
             send(&sender, SupervisorMessage::Probed(id, event, run)).await;
@@ -246,7 +246,7 @@ impl Supervisor {
 
     fn reject_start(&self, id: EndpointId, why: String) {
         let sender = self.sender.clone();
-        tokio::spawn(async move { send(&sender, SupervisorMessage::Task(id, TaskEvent::NotStarted(why))).await });
+        netd_sync::spawn(async move { send(&sender, SupervisorMessage::Task(id, TaskEvent::NotStarted(why))).await });
     }
 
     fn fetch_files(&self, id: EndpointId, order: TaskOrder) {
@@ -254,7 +254,7 @@ impl Supervisor {
         let sender = self.sender.clone();
         let run = self.slots.get(&id).and_then(|slot| slot.run.as_ref());
         let run = run.map(|run| run.details.id.clone());
-        tokio::spawn(async move {
+        netd_sync::spawn(async move {
             let message = match secrets.prepare(&order.task, run).await {
                 Ok(files) => SupervisorMessage::Prepared(id, Box::new(files)),
                 Err(error) => SupervisorMessage::NotPrepared(id, error),
@@ -267,7 +267,7 @@ impl Supervisor {
     pub(super) fn delay_start(&self, id: &EndpointId, why: String) {
         let id = id.clone();
         let sender = self.sender.clone();
-        tokio::spawn(async move {
+        netd_sync::spawn(async move {
             tokio::time::sleep(START_RETRY_DELAY).await;
             let error = PrepareError { why, retryable: true };
             send(&sender, SupervisorMessage::NotPrepared(id, error)).await;

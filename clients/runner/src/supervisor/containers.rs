@@ -103,8 +103,8 @@ impl Supervisor {
         let task = id.clone();
         let engine = self.engine.clone();
         let sender = self.sender.clone();
-        tokio::spawn(async move {
-            let _ = tokio::task::spawn_blocking(move || logs.track_for_service(&task, &identity)).await;
+        netd_sync::spawn(async move {
+            let _ = netd_sync::spawn_blocking(move || logs.track_for_service(&task, &identity)).await;
             engine.use_host_gateway(&mut start.order.task).await;
             let (delay, delays) = watch::channel(Delay::default());
             let launched = tokio::select! {
@@ -181,7 +181,7 @@ impl Supervisor {
         let engine = self.engine.clone();
         let sender = self.sender.clone();
 
-        tokio::spawn(async move {
+        netd_sync::spawn(async move {
             let ended = async {
                 if let Some(exit) = exit
                     && let Err(e) = exit.await

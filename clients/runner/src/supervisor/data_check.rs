@@ -83,7 +83,7 @@ impl Supervisor {
             let netd = self.client.clone();
             let process_volumes = self.processes.volume_folder();
             let sender = self.sender.clone();
-            tokio::spawn(async move {
+            netd_sync::spawn(async move {
                 let inspection = data_guard::inspect(questions, &engine, &netd, &process_volumes).await;
                 send(&sender, SupervisorMessage::DataInspected(id, Box::new(inspection))).await;
             });

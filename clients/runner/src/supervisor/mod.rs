@@ -138,14 +138,14 @@ impl Supervisor {
 
     /// Spawns the background tasks, and runs the event loop for ever.
     pub(crate) async fn run(&mut self) {
-        tokio::spawn(watch_assignments(self.client.clone(), self.sender.clone()));
-        tokio::spawn(self.reports.clone().run(self.client.clone()));
+        netd_sync::spawn(watch_assignments(self.client.clone(), self.sender.clone()));
+        netd_sync::spawn(self.reports.clone().run(self.client.clone()));
         let problems = netd_sync::watch::Sender::default();
-        tokio::spawn(report_problems(self.client.clone(), problems.subscribe()));
+        netd_sync::spawn(report_problems(self.client.clone(), problems.subscribe()));
         let store = self.store.clone();
-        tokio::spawn(self.engine.clone().run_maintenance(problems, move || store.problems()));
-        tokio::spawn(self.engine.clone().report_description(self.client.clone()));
-        tokio::spawn(self.engine.clone().follow_events());
+        netd_sync::spawn(self.engine.clone().run_maintenance(problems, move || store.problems()));
+        netd_sync::spawn(self.engine.clone().report_description(self.client.clone()));
+        netd_sync::spawn(self.engine.clone().follow_events());
 
         let mut maintenance = tokio::time::interval(MAINTENANCE_INTERVAL);
         loop {
@@ -231,7 +231,7 @@ impl Supervisor {
     fn maintain_logs(&self) {
         let logs = self.logs.clone();
         let living: BTreeSet<EndpointId> = self.slots.keys().cloned().collect();
-        tokio::task::spawn_blocking(move || logs.maintain(&living));
+        netd_sync::spawn_blocking(move || logs.maintain(&living));
     }
 
     /// Updates the tasks' copies of host files, and removes leftover secrets and namespaces.
@@ -247,7 +247,7 @@ impl Supervisor {
         let hosts_files: Vec<_> = running
             .map(|(id, slot)| (self.store.files(id), slot.file_settings()))
             .collect();
-        tokio::task::spawn_blocking(move || hosts_files.iter().for_each(|(files, own)| files.refresh_hosts(own)));
+        netd_sync::spawn_blocking(move || hosts_files.iter().for_each(|(files, own)| files.refresh_hosts(own)));
     }
 
     fn handle_message(&mut self, message: SupervisorMessage) {

@@ -60,10 +60,10 @@ impl Supervisor {
         let sender = self.sender.clone();
         let processes = self.processes.clone();
 
-        tokio::spawn(async move {
+        netd_sync::spawn(async move {
             let task = id.clone();
             let log = logs.path(&id);
-            let started = tokio::task::spawn_blocking(move || {
+            let started = netd_sync::spawn_blocking(move || {
                 logs.track_for_service(&task, &order.task.identity);
                 logs.rotate_if_large(&task);
                 let files = store.files(&task).write(&resolv_conf, &settings)?;
@@ -112,7 +112,7 @@ impl Supervisor {
             let id = id.clone();
             let session = slot.session;
             let sender = self.sender.clone();
-            slot.leftover_watch = Some(tokio::spawn(async move {
+            slot.leftover_watch = Some(netd_sync::spawn(async move {
                 while !list_members(netns, &id, session).await.is_empty() {
                     sleep(LEFTOVER_POLL_INTERVAL).await;
                 }
@@ -143,7 +143,7 @@ impl Supervisor {
 
 async fn list_members(netns: NetnsId, id: &EndpointId, session: Option<u32>) -> Vec<process::TaskProcess> {
     let id = id.clone();
-    tokio::task::spawn_blocking(move || process::list_task_processes(netns, &id, session))
+    netd_sync::spawn_blocking(move || process::list_task_processes(netns, &id, session))
         .await
         .unwrap_or_default()
 }

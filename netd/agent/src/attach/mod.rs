@@ -314,7 +314,7 @@ impl Agent {
 
         let opened = {
             let path = path.clone();
-            tokio::task::spawn_blocking(move || {
+            netd_sync::spawn_blocking(move || {
                 if owns_netns {
                     netns::open_or_create(&path)
                 } else {
@@ -366,7 +366,7 @@ impl Agent {
         }
 
         let netns_path = path.to_owned();
-        let mut taken = tokio::task::spawn_blocking(move || list_interfaces(&netns_path))
+        let mut taken = netd_sync::spawn_blocking(move || list_interfaces(&netns_path))
             .await
             .map_err(|e| ApiError::internal("the namespace", e))?
             .map_err(|e| ApiError::internal("the namespace's devices", e))?;
@@ -512,7 +512,7 @@ impl Agent {
     async fn remove_namespace(&self, path: PathBuf) {
         // Close the DNS sockets first: they would keep the namespace alive.
         self.names.sync_namespaces(&self.endpoints, &self.datapath).await;
-        let done = tokio::task::spawn_blocking(move || netns::remove(&path)).await;
+        let done = netd_sync::spawn_blocking(move || netns::remove(&path)).await;
         if let Ok(removed) = done {
             netd_config::failures::note("remove the namespace of an endpoint", "", &removed);
         }

@@ -199,7 +199,7 @@ impl ClientDriver {
             ClientAction::DialLeader { addr, trust_roles } => {
                 let tls = self.config.tls.clone();
                 let intent = self.config.intent.now();
-                let task = tokio::spawn(async move { dial::dial_one(&tls, &intent, addr, trust_roles).await });
+                let task = netd_sync::spawn(async move { dial::dial_one(&tls, &intent, addr, trust_roles).await });
                 if let Some(earlier) = self.stream()?.leader_dial.replace(task) {
                     earlier.abort();
                 }
@@ -293,7 +293,7 @@ impl ClientDriver {
         let (sender, answer) = oneshot::channel();
         let queued = self.outputs.queries.try_send((query, sender)).is_ok();
 
-        tokio::spawn(async move {
+        netd_sync::spawn(async move {
             let failed = |why: &str| NodeAnswer::Failed { why: why.into() };
             let answer = match queued {
                 true => answer

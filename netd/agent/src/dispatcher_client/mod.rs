@@ -122,7 +122,7 @@ impl DispatcherClient {
             duplicate,
         };
 
-        tokio::spawn(driver::run(config, inputs, outputs));
+        netd_sync::spawn(driver::run(config, inputs, outputs));
         (handle, queries)
     }
 

@@ -97,6 +97,6 @@ impl DockerResolver {
 
     async fn open_in_namespace<T: Send + 'static>(&self, open: fn() -> io::Result<T>) -> io::Result<T> {
         let netns = self.netns.clone();
-        tokio::task::spawn_blocking(move || run_in(&netns, open).map_err(io::Error::other)?).await?
+        netd_sync::spawn_blocking(move || run_in(&netns, open).map_err(io::Error::other)?).await?
     }
 }

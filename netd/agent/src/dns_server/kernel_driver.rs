@@ -71,7 +71,7 @@ impl KernelNamesDriver {
             });
             result
         };
-        tokio::task::spawn_blocking(run).await.ok()
+        netd_sync::spawn_blocking(run).await.ok()
     }
 
     pub(super) fn report(&self) -> KernelReport {

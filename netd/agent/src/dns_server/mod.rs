@@ -148,7 +148,10 @@ impl DnsServer {
         };
         let mut server = DnsServer::new(table.clone(), forward);
         let kernel = server.kernel.insert(KernelNamesDriver::new(config, table.clone()));
-        server.tasks.get_mut().spawn(kernel.clone().run(table));
+        server
+            .tasks
+            .get_mut()
+            .spawn(netd_sync::boxed(kernel.clone().run(table)));
         server
     }
 
@@ -156,7 +159,7 @@ impl DnsServer {
     pub async fn serve_host(&self, config: &Config) {
         if let Some(address) = config.dns.host_listen {
             let listener = host_listener::run(self.context.clone(), address, self.host_listener.clone());
-            self.tasks.lock().await.spawn(listener);
+            self.tasks.lock().await.spawn(netd_sync::boxed(listener));
         }
     }
 
@@ -164,7 +167,7 @@ impl DnsServer {
     fn new(table: watch::Receiver<Arc<NameTable>>, forward: ForwardConfig) -> DnsServer {
         let context = Context::new(table.clone(), DnsForwarder::new(forward));
         let mut tasks = JoinSet::new();
-        tasks.spawn(context.prepared.clone().run(table));
+        tasks.spawn(netd_sync::boxed(context.prepared.clone().run(table)));
         DnsServer {
             context: Arc::new(context),
             listeners: Mutex::default(),
@@ -451,7 +454,7 @@ fn open_sockets(netns: Arc<Netns>, wanted: EndpointNs) -> Result<(Sockets, Upstr
 
 /// Runs `f` on a thread that may block, and passes its panic on. Returns `None` if the runtime is stopping.
 async fn blocking<T: Send + 'static>(f: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-    match tokio::task::spawn_blocking(f).await {
+    match netd_sync::spawn_blocking(f).await {
         Ok(value) => Some(value),
         Err(e) if e.is_panic() => std::panic::resume_unwind(e.into_panic()),
         Err(_) => None,

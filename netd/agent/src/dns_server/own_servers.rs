@@ -116,6 +116,6 @@ impl Resolver {
         let Some(netns) = self.netns.clone() else {
             return open();
         };
-        tokio::task::spawn_blocking(move || run_in(&netns, open).map_err(io::Error::other)?).await?
+        netd_sync::spawn_blocking(move || run_in(&netns, open).map_err(io::Error::other)?).await?
     }
 }

@@ -192,7 +192,7 @@ impl Listener {
         };
         let handler = Box::new(move |socket: &UdpSocket, buffers: &mut DatagramBatch| udp.serve_batch(socket, buffers));
         let udp = context.udp_thread.serve(socket, handler)?;
-        let tcp = tokio::spawn(accept_connections(context, view.clone(), upstreams.clone(), tcp));
+        let tcp = netd_sync::spawn(accept_connections(context, view.clone(), upstreams.clone(), tcp));
 
         Ok(Listener {
             view,
@@ -309,12 +309,12 @@ async fn accept_connections(context: Arc<Context>, view: SharedView, upstreams: 
 
         while connections.try_join_next().is_some() {}
         if connections.len() < CONNECTIONS_MAX {
-            connections.spawn(serve_connection(
+            connections.spawn(netd_sync::boxed(serve_connection(
                 context.clone(),
                 view.clone(),
                 upstreams.clone(),
                 stream,
-            ));
+            )));
         }
     }
 }

@@ -143,7 +143,7 @@ impl GossipDisk {
             let path = self.dir.join(VIEW_FILE);
             let queue = self.queue.clone();
             let is_deleted = self.is_deleted.clone();
-            tokio::task::spawn_blocking(move || write_views(&path, &queue, &is_deleted));
+            netd_sync::spawn_blocking(move || write_views(&path, &queue, &is_deleted));
         }
     }
 

@@ -269,9 +269,9 @@ impl Gossip {
 
         let serving = shared.clone();
         let tasks = vec![
-            tokio::spawn(driver::run(shared.clone(), udp)),
-            tokio::spawn(async move { tcp::serve(&serving, &tcp).await }),
-            tokio::spawn(tunnel::run(shared.clone(), config.tunnel)),
+            netd_sync::spawn(driver::run(shared.clone(), udp)),
+            netd_sync::spawn(async move { tcp::serve(&serving, &tcp).await }),
+            netd_sync::spawn(tunnel::run(shared.clone(), config.tunnel)),
         ];
         Ok(Gossip {
             shared,

@@ -160,12 +160,12 @@ pub(super) async fn serve(shared: &Arc<GossipShared>, tcp: &TcpListener) {
         while connections.try_join_next().is_some() {}
         let shared = shared.clone();
         let idle_permits = idle_permits.clone();
-        connections.spawn(async move {
+        connections.spawn(netd_sync::boxed(async move {
             let _permit = permit;
             if let Err(e) = serve_connection(&shared, stream, &idle_permits).await {
                 tracing::debug!(%from, error = %e, "gossip: a connection ended");
             }
-        });
+        }));
     }
 }
 

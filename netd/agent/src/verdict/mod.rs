@@ -66,15 +66,19 @@ async fn run_judge(agent: &Arc<Agent>, own: &watch::Sender<OwnState>) {
                         Some(end) if tests_tunnel => open_arrivals(agent, end),
                         _ => None,
                     });
-                    in_flight.spawn(agent.gossip.clone().probe(node, has_news, arrivals.clone()));
+                    in_flight.spawn(netd_sync::boxed(agent.gossip.clone().probe(
+                        node,
+                        has_news,
+                        arrivals.clone(),
+                    )));
                 }
                 Question::Inquire { node, knocks } => {
                     let agent = agent.clone();
-                    in_flight.spawn(async move {
+                    in_flight.spawn(netd_sync::boxed(async move {
                         let limit = agent.gossip.answer_timeout(node);
                         let knocking = knock::knock_at_all(agent.clone(), knocks, limit);
                         agent.gossip.inquire(node, knocking).await;
-                    });
+                    }));
                 }
             }
         }

@@ -148,7 +148,7 @@ async fn run_blocking(
     mut writer: WriterGuard,
     step: impl FnOnce(&mut Writer) + Send + 'static,
 ) -> Result<WriterGuard, ApiError> {
-    let done = tokio::task::spawn_blocking(move || {
+    let done = netd_sync::spawn_blocking(move || {
         step(&mut writer);
         writer
     });

@@ -66,7 +66,7 @@ pub(crate) async fn preview(
     let manager = daemon.cluster()?.manager()?;
     let store = manager.store.clone();
     // Placing up to a million tasks must not block an async thread.
-    let preview = tokio::task::spawn_blocking(move || {
+    let preview = netd_sync::spawn_blocking(move || {
         let state = store.with(cluster::state::State::clone);
         let intent = state.intent();
         (state.preview(&name, &proposal), intent)

@@ -46,7 +46,7 @@ pub(super) async fn accept(listener: TcpListener, address: SocketAddr, router: R
         let served = http1::Builder::new()
             .keep_alive(false)
             .serve_connection(stream, service);
-        tokio::spawn(async move {
+        netd_sync::spawn(async move {
             let _ = timeout(CONNECTION_TIMEOUT, served).await;
             drop(slot);
         });

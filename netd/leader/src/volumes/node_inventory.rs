@@ -59,7 +59,7 @@ pub async fn find_new_volumes(
             is_strict,
         };
         // The client's request id is task-local. Spawning keeps these commands from using it.
-        tokio::spawn(search.run())
+        netd_sync::spawn(search.run())
             .await
             .map_err(|e| ApiError::internal("looking for volumes", e))??;
     }

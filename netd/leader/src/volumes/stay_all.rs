@@ -116,7 +116,7 @@ async fn record_all(leader: Leader, queries: QueriesByNode) -> Result<(), ApiErr
         .collect::<Vec<_>>();
 
     // The client's request id is task-local. Spawning keeps these commands from using it.
-    let results = tokio::spawn(all_results)
+    let results = netd_sync::spawn(all_results)
         .await
         .map_err(|e| ApiError::internal("recording the data of tasks", e))?;
     results.into_iter().collect::<Result<(), _>>().map_err(|e| {

@@ -30,7 +30,7 @@ impl Announcer {
         let addr = watch::Sender::new(None);
         let problem = watch::Sender::new(None);
         let problem_receiver = problem.subscribe();
-        let task = tokio::spawn(keep_announced(registry, ttl, addr.subscribe(), problem));
+        let task = netd_sync::spawn(keep_announced(registry, ttl, addr.subscribe(), problem));
         Ok(Announcer {
             addr,
             problem: problem_receiver,

@@ -104,7 +104,7 @@ pub(super) fn start(
     let first = IntentBroadcast::new(intent.borrow_and_update().clone());
     let (tx, rx) = watch::channel(Arc::new(first));
 
-    tokio::spawn(async move {
+    netd_sync::spawn(async move {
         loop {
             tokio::select! {
                 r = intent.changed() => if r.is_err() { return },

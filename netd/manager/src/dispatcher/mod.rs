@@ -394,7 +394,7 @@ impl LocalDispatcher for Dispatcher {
     fn open(&self, node: NodeId, revision: u64, version: String) -> DuplexStream {
         let (ours, theirs) = tokio::io::duplex(256 << 10);
         let dispatcher = self.clone();
-        tokio::spawn(async move {
+        netd_sync::spawn(async move {
             if let Err(e) = session::serve(&dispatcher, ours, node, None, None, revision, version).await {
                 tracing::debug!(%node, error = %e, "local stream ended");
             }

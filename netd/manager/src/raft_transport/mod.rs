@@ -175,7 +175,7 @@ impl RaftTransport {
         });
 
         shared.sync_links();
-        let follow = thread::handle().spawn({
+        let follow = thread::handle().spawn(netd_sync::boxed({
             let shared = shared.clone();
             let mut intent = shared.intent.clone();
             async move {
@@ -183,7 +183,7 @@ impl RaftTransport {
                     shared.sync_links();
                 }
             }
-        });
+        }));
         RaftTransport(Arc::new(Inner { shared, follow }))
     }
 
@@ -274,7 +274,7 @@ impl TransportShared {
                     wake: Notify::new(),
                     view: Mutex::default(),
                 });
-                let task = thread::handle().spawn(link::run(self.clone(), peer.clone()));
+                let task = thread::handle().spawn(netd_sync::boxed(link::run(self.clone(), peer.clone())));
                 (peer, task)
             });
         }

@@ -370,7 +370,7 @@ impl Store {
         let _ = self.requests.send(StoreRequest::Stop);
         let thread = self.thread.lock().ignore_poison().take();
         if let Some(thread) = thread {
-            let _ = tokio::task::spawn_blocking(move || thread.join()).await;
+            let _ = netd_sync::spawn_blocking(move || thread.join()).await;
         }
     }
 }

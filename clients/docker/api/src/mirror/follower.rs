@@ -120,7 +120,7 @@ impl<T: Clone + DeserializeOwned + Send + Sync + 'static> Follower<T> {
             objects: Map::new(),
             position: None,
         };
-        tokio::spawn(follower.run());
+        netd_sync::spawn(follower.run());
     }
 
     async fn run(mut self) {

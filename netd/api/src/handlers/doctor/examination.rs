@@ -243,7 +243,7 @@ impl Drop for Examination {
     fn drop(&mut self) {
         let call = self.call(&Step::Stop { run: self.run });
         let nodes = self.listening();
-        tokio::spawn(async move { call.on_each::<Done>(nodes).await });
+        netd_sync::spawn(async move { call.on_each::<Done>(nodes).await });
     }
 }
 

@@ -28,7 +28,7 @@ use crate::{
 const MAX_EDGES: usize = 2_000;
 
 async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, ApiError> {
-    tokio::task::spawn_blocking(work)
+    netd_sync::spawn_blocking(work)
         .await
         .map_err(|e| ApiError::internal("policy", e))
 }
