@@ -12,7 +12,7 @@ pub const AAAA: u16 = 28;
 pub const SRV: u16 = 33;
 
 /// Encodes a recursive query for the records of type `kind` (RFC 1035 4.1). Returns `None` for an invalid name.
-pub fn query(id: u16, name: &str, kind: u16) -> Option<Vec<u8>> {
+pub fn encode_query(id: u16, name: &str, kind: u16) -> Option<Vec<u8>> {
     let mut message = vec![0; HEADER_LEN];
     wire::set_header(&mut message, id, flag::RD, 0, wire::ONE_QUESTION);
 
@@ -37,7 +37,7 @@ pub fn query(id: u16, name: &str, kind: u16) -> Option<Vec<u8>> {
 ///
 /// An A record becomes `192.0.2.1`, an AAAA record `[2001:db8::1]`, and an SRV record `host:port`. Returns `None`
 /// if the response is malformed, or has another question.
-pub fn records(query: &[u8], response: &[u8], kind: u16) -> Option<(u8, Vec<String>)> {
+pub fn parse_response(query: &[u8], response: &[u8], kind: u16) -> Option<(u8, Vec<String>)> {
     let mut reader = Reader::new(response, 0);
     let header = reader.header()?;
     let [question_count, answer_count, ..] = header.counts;

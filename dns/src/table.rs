@@ -374,7 +374,7 @@ impl NameTable {
 
     /// Updates the names of some services. The networks must be unchanged since the table was built. `endpoints` must
     /// include all endpoints of these services on live nodes; others are skipped.
-    pub fn follow<'a>(
+    pub fn update_services<'a>(
         &mut self,
         intent: &Intent,
         services: &BTreeSet<Name>,

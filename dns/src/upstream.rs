@@ -138,7 +138,7 @@ impl UpstreamQuery {
 
     /// Encodes the upstream query; `id` must be unpredictable. Always sets AD (RFC 6840 5.7), because clients that want
     /// it may share the answer.
-    pub fn ask(&self, id: u16) -> Vec<u8> {
+    pub fn encode(&self, id: u16) -> Vec<u8> {
         let mut out = vec![0; HEADER_LEN];
         let flags = flag::RD | flag::AD | (self.flags & flag::CD);
         // One question, and the OPT record in the additional section.
@@ -149,7 +149,7 @@ impl UpstreamQuery {
     }
 
     /// Encodes the query without EDNS, for servers that support only RFC 1035.
-    pub fn ask_plain(&self, id: u16) -> Vec<u8> {
+    pub fn encode_without_edns(&self, id: u16) -> Vec<u8> {
         let mut out = vec![0; HEADER_LEN];
         wire::set_header(&mut out, id, flag::RD, 0, wire::ONE_QUESTION);
         out.extend(&self.question);
@@ -166,7 +166,7 @@ impl UpstreamQuery {
     }
 
     /// Classifies a message from the server that was queried under `id`.
-    pub fn judge(&self, id: u16, message: &[u8]) -> UpstreamReply {
+    pub fn classify_response(&self, id: u16, message: &[u8]) -> UpstreamReply {
         let mut reader = Reader::new(message, 0);
         let Some(header) = reader.header() else {
             return UpstreamReply::Ignore;
@@ -237,7 +237,7 @@ impl UpstreamQuery {
     }
 
     /// Writes a reply that says `code` alone, e.g. SERVFAIL when nobody answered.
-    pub fn fail(&self, code: u8, out: &mut Vec<u8>) {
+    pub fn reply_with_error(&self, code: u8, out: &mut Vec<u8>) {
         out.clear();
         out.resize(HEADER_LEN, 0);
         out.extend(&self.question);

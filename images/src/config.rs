@@ -56,7 +56,7 @@ impl Config {
     /// Counts the bottom layers that this image has in common with `layers`.
     ///
     /// Only a common prefix counts, because Docker can reuse a layer only together with all below it.
-    pub fn shared_with(&self, layers: &[String]) -> usize {
+    pub fn count_shared_layers(&self, layers: &[String]) -> usize {
         self.layers.iter().zip(layers).take_while(|(a, b)| a == b).count()
     }
 }

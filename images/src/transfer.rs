@@ -29,7 +29,7 @@ const BUFFER_BYTES: usize = 128 << 10;
 const MAX_LAYER_BYTES: u64 = 64 << 30;
 
 /// Converts an error of the stream into one for the user.
-pub fn broken(e: io::Error) -> ApiError {
+pub fn stream_error(e: io::Error) -> ApiError {
     ApiError::new(
         Code::Unavailable,
         format!("the transfer broke off: {e}"),
@@ -62,7 +62,7 @@ pub(crate) async fn copy_exactly(
 }
 
 /// Awaits `work` and sends keepalives meanwhile. Fails if the peer has gone.
-pub async fn at_work<T>(to: &mut (impl AsyncWrite + Unpin), work: impl Future<Output = T>) -> io::Result<T> {
+pub async fn with_keepalive<T>(to: &mut (impl AsyncWrite + Unpin), work: impl Future<Output = T>) -> io::Result<T> {
     let mut work = Box::pin(work);
     loop {
         if let Ok(result) = timeout(KEEPALIVE_INTERVAL, &mut work).await {
@@ -136,11 +136,11 @@ pub async fn send(
     mut progress: impl FnMut(u64, u64),
 ) -> Result<u64, ApiError> {
     let json = &archive.config.json[..];
-    to.write_u64(json.len() as u64).await.map_err(broken)?;
+    to.write_u64(json.len() as u64).await.map_err(stream_error)?;
     copy_exactly(json, &mut to, json.len() as u64, drop)
         .await
-        .map_err(broken)?;
-    let shared_layers: usize = read_answer(&mut answers).await.map_err(broken)??;
+        .map_err(stream_error)?;
+    let shared_layers: usize = read_answer(&mut answers).await.map_err(stream_error)??;
 
     let total = archive.bytes_from(shared_layers);
     let mut sent = 0;
@@ -164,7 +164,7 @@ pub async fn send(
         // After a failed write, the receiver knows the better reason.
         _ = send_layers => outcome.await,
     };
-    outcome.map_err(broken)?.map(|_| total)
+    outcome.map_err(stream_error)?.map(|_| total)
 }
 
 /// Connects a sender to a receiver, and returns the receiver's result. Calls `progress` with each chunk's length.
@@ -188,18 +188,18 @@ pub async fn relay(
 
     let mut forward_answers = std::pin::pin!(async {
         let mut answers = tokio::io::BufReader::new(answers);
-        let shared_layers: usize = at_work(&mut to_sender, read_answer(&mut answers))
+        let shared_layers: usize = with_keepalive(&mut to_sender, read_answer(&mut answers))
             .await
             .flatten()
-            .map_err(broken)??;
+            .map_err(stream_error)??;
         write_line(&mut to_sender, &RunnerAnswer::Ok(shared_layers))
             .await
-            .map_err(broken)?;
+            .map_err(stream_error)?;
 
-        let Done {} = at_work(&mut to_sender, read_answer(&mut answers))
+        let Done {} = with_keepalive(&mut to_sender, read_answer(&mut answers))
             .await
             .flatten()
-            .map_err(broken)??;
+            .map_err(stream_error)??;
         // The copy is whole, whatever has become of the sender.
         let _ = write_line(&mut to_sender, &RunnerAnswer::Ok(Done {})).await;
         Ok(())

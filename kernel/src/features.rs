@@ -1,6 +1,6 @@
 //! Finds the features that a data path needs and the kernel lacks, by trying them in a temporary namespace.
 //!
-//! `netctl doctor` prints the results. A [`Lack`] names one missing feature with its configuration option
+//! `netctl doctor` prints the results. A [`MissingFeature`] names one missing feature with its configuration option
 //! and module.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -14,7 +14,7 @@ use crate::{
     fabric,
     firewall::{Firewall, NatBypass, dns_port, ebpf_table},
     ipvs::Ipvs,
-    modules::Lack,
+    modules::MissingFeature,
     netns::{self, Netns, NetnsError},
     rtnl::{
         LOOPBACK_IFINDEX, Rtnl, RtnlError,
@@ -23,29 +23,30 @@ use crate::{
     },
 };
 
-const VETH: Lack = Lack::new("veth", "CONFIG_VETH", "veth");
-const VXLAN: Lack = Lack::new("VXLAN", "CONFIG_VXLAN", "vxlan");
-const IPVS: Lack = Lack::new("IPVS", "CONFIG_IP_VS", "ip_vs");
-const IPV6: Lack = Lack::new("IPv6", "CONFIG_IPV6, and no ipv6.disable=1", "");
-const BPF: Lack = Lack::new("eBPF", "CONFIG_BPF_SYSCALL", "");
-const REDIRECT_PEER: Lack = Lack::new("the eBPF helper redirect_peer", "the features of Linux 5.10", "");
-const CLSACT: Lack = Lack::new("the qdisc clsact", "CONFIG_NET_SCH_INGRESS", "sch_ingress");
-const NFT: Lack = Lack::new(
+const VETH: MissingFeature = MissingFeature::new("veth", "CONFIG_VETH", "veth");
+const VXLAN: MissingFeature = MissingFeature::new("VXLAN", "CONFIG_VXLAN", "vxlan");
+const IPVS: MissingFeature = MissingFeature::new("IPVS", "CONFIG_IP_VS", "ip_vs");
+const IPV6: MissingFeature = MissingFeature::new("IPv6", "CONFIG_IPV6, and no ipv6.disable=1", "");
+const BPF: MissingFeature = MissingFeature::new("eBPF", "CONFIG_BPF_SYSCALL", "");
+const REDIRECT_PEER: MissingFeature =
+    MissingFeature::new("the eBPF helper redirect_peer", "the features of Linux 5.10", "");
+const CLSACT: MissingFeature = MissingFeature::new("the qdisc clsact", "CONFIG_NET_SCH_INGRESS", "sch_ingress");
+const NFT: MissingFeature = MissingFeature::new(
     "nf_tables with NAT",
     "CONFIG_NF_TABLES_INET, CONFIG_NFT_CT, CONFIG_NFT_MASQ",
     "nf_tables, nft_ct, nft_chain_nat, nft_masq",
 );
-const NFT_OWNER: Lack = Lack::new(
+const NFT_OWNER: MissingFeature = MissingFeature::new(
     "tables of nf_tables with an owner, for names in containers of `docker run`",
     "the features of Linux 5.12",
     "",
 );
-const NFT_SOCKET: Lack = Lack::new(
+const NFT_SOCKET: MissingFeature = MissingFeature::new(
     "nft_socket, for tasks that listen on 0.0.0.0:53",
     "CONFIG_NFT_SOCKET",
     "nft_socket",
 );
-const MOUNT_SETATTR: Lack = Lack::new(
+const MOUNT_SETATTR: MissingFeature = MissingFeature::new(
     "mount_setattr, for the mounts of processes",
     "the features of Linux 5.12",
     "",
@@ -53,16 +54,16 @@ const MOUNT_SETATTR: Lack = Lack::new(
 
 /// Returns the features that the kernel lacks for `datapath`. The only side effect is that it loads
 /// modules.
-pub fn lacks(datapath: Datapath) -> Result<Vec<Lack>, NetnsError> {
+pub fn lacks(datapath: Datapath) -> Result<Vec<MissingFeature>, NetnsError> {
     let mut lacks = netns::run_in_new(|| probe_datapath(datapath))?.map_err(NetnsError::Rtnl)?;
     if datapath == Datapath::Ipvs && lacks.is_empty() {
-        lacks = fabric::routed_lacks()?;
+        lacks = fabric::missing_for_routed_overlay()?;
     }
     Ok(lacks)
 }
 
 /// Returns the missing features that only some tasks need. Each description says which tasks.
-pub fn lacks_for_tasks() -> Result<Vec<Lack>, NetnsError> {
+pub fn missing_for_tasks() -> Result<Vec<MissingFeature>, NetnsError> {
     let sample_address = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 53);
     let owns_tables = netns::run_in_new(|| NatBypass::open(sample_address, Ipv4Addr::UNSPECIFIED).is_ok())?;
     let diverts = netns::run_in_new(|| dns_port::divert(Ipv4Addr::LOCALHOST).is_ok())?;
@@ -84,7 +85,7 @@ pub fn lacks_for_tasks() -> Result<Vec<Lack>, NetnsError> {
     Ok(missing)
 }
 
-fn probe_datapath(datapath: Datapath) -> Result<Vec<Lack>, RtnlError> {
+fn probe_datapath(datapath: Datapath) -> Result<Vec<MissingFeature>, RtnlError> {
     let mut rtnl = Rtnl::open()?;
     let mut works = |request| rtnl.execute_all(&[request]).is_ok();
     let veth_end = |name| VethEnd {
@@ -125,5 +126,5 @@ fn probe_datapath(datapath: Datapath) -> Result<Vec<Lack>, RtnlError> {
 /// Whether nf_tables or iptables-legacy works. IPVS can use either.
 fn has_packet_filter() -> bool {
     let firewall = Netns::current().ok().and_then(|netns| Firewall::open(&netns).ok());
-    firewall.is_some_and(|mut firewall| firewall.is_there().is_ok())
+    firewall.is_some_and(|mut firewall| firewall.has_rules().is_ok())
 }

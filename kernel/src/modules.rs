@@ -7,7 +7,7 @@ use std::{fmt, fs, path::Path};
 
 /// A feature that the kernel lacks.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Lack {
+pub struct MissingFeature {
     /// The feature's name, as it appears in messages.
     pub what: &'static str,
     /// Kernel configuration options, separated by commas.
@@ -16,9 +16,9 @@ pub struct Lack {
     pub module: &'static str,
 }
 
-impl Lack {
-    pub(crate) const fn new(what: &'static str, option: &'static str, module: &'static str) -> Lack {
-        Lack { what, option, module }
+impl MissingFeature {
+    pub(crate) const fn new(what: &'static str, option: &'static str, module: &'static str) -> MissingFeature {
+        MissingFeature { what, option, module }
     }
 
     pub fn advice(&self) -> String {
@@ -26,7 +26,7 @@ impl Lack {
     }
 }
 
-impl fmt::Display for Lack {
+impl fmt::Display for MissingFeature {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&model::hint::inline(
             &format!("this kernel lacks {}", self.what),

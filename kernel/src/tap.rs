@@ -33,7 +33,7 @@ pub enum Match {
 
 /// The start of a packet, from its IP header on.
 #[derive(Debug)]
-pub struct Copied {
+pub struct CapturedPacket {
     pub ifindex: u32,
     pub outgoing: bool,
     pub bytes: Vec<u8>,
@@ -82,7 +82,7 @@ impl Tap {
     }
 
     /// Takes the queued packets, without waiting.
-    pub fn read(&self) -> Vec<Copied> {
+    pub fn read(&self) -> Vec<CapturedPacket> {
         let mut packets = Vec::new();
         for _ in 0..MAX_PACKETS_PER_READ {
             let mut bytes = vec![0; SNAP_LEN];
@@ -94,7 +94,7 @@ impl Tap {
 
             let ethertype = i32::from(u16::from_be(link.protocol()));
             if matches!(ethertype, libc::ETH_P_IP | libc::ETH_P_IPV6) {
-                packets.push(Copied {
+                packets.push(CapturedPacket {
                     ifindex: link.ifindex() as u32,
                     outgoing: link.pkttype() == libc::PACKET_OUTGOING,
                     bytes,

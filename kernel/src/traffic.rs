@@ -57,7 +57,7 @@ pub fn clock_ms() -> u64 {
 }
 
 /// Bytes, retransmissions and drops in a task's own network stack.
-pub fn of_task(netns: &Path) -> Result<FlowCounts<u64>, TrafficError> {
+pub fn read_task_counters(netns: &Path) -> Result<FlowCounts<u64>, TrafficError> {
     let mut counts = FlowCounts::default();
     read_in_namespace(netns, || {
         let mib = Mib::read()?;
@@ -88,7 +88,7 @@ fn interface_bytes(table: &str) -> (u64, u64) {
 }
 
 /// The IPVS data path's equivalent of [`FlowCounters::read`].
-pub fn of_sandboxes(sandboxes: &[PathBuf]) -> Result<FlowCounters, TrafficError> {
+pub fn read_sandbox_counters(sandboxes: &[PathBuf]) -> Result<FlowCounters, TrafficError> {
     let mut totals = FlowCounters::default();
     for sandbox in sandboxes {
         read_in_namespace(sandbox, || add_sandbox(&mut totals))?;
@@ -98,7 +98,7 @@ pub fn of_sandboxes(sandboxes: &[PathBuf]) -> Result<FlowCounters, TrafficError>
 
 /// Adds the counters of the calling thread's namespace.
 fn add_sandbox(totals: &mut FlowCounters) -> Result<(), TrafficError> {
-    for (address, counted) in Ipvs::open()?.counted_by_backend()? {
+    for (address, counted) in Ipvs::open()?.counters_by_backend()? {
         let counts = totals.backends.entry(address).or_default();
         counts.connections += counted.flows;
         counts.bytes_in += counted.octets_in;

@@ -39,7 +39,7 @@ impl DesiredMesh {
 
     /// Removes the published SCTP ports and returns them as problems. Call it if the packet filter cannot match SCTP,
     /// because one such rule would fail the whole ruleset.
-    pub fn without_sctp(&mut self) -> Vec<MeshProblem> {
+    pub fn remove_sctp_ports(&mut self) -> Vec<MeshProblem> {
         let mut left_out = Vec::new();
         for (index, service) in &mut self.services {
             let ports = service.ports.extract_if(.., |port| port.proto == Proto::Sctp);
@@ -52,7 +52,7 @@ impl DesiredMesh {
 }
 
 /// Whether published ports can answer on a local address (see [`DesiredMesh::local`]).
-pub fn publishable(ip: &IpAddr) -> bool {
+pub fn is_publishable(ip: &IpAddr) -> bool {
     match ip {
         IpAddr::V4(address) => !address.is_unspecified() && !address.is_multicast() && !address.is_broadcast(),
         IpAddr::V6(address) => {
@@ -111,7 +111,7 @@ impl MeshService {
     }
 
     /// Whether a backend takes new flows by a published port.
-    pub fn takes(&self, id: &BackendId, backend: &Backend, port: &MeshPort) -> bool {
+    pub fn takes_new_flows(&self, id: &BackendId, backend: &Backend, port: &MeshPort) -> bool {
         backend.state == BackendState::Active && !self.silent.get(id).is_some_and(|ports| ports.contains(port))
     }
 }

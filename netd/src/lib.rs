@@ -40,7 +40,7 @@ struct Args {
 /// Runs the program with the arguments and the environment of this process.
 pub fn main() -> ExitCode {
     kernel::nss::avoid_modules_if_static();
-    netd_startup::man::answer::<Args>("8");
+    netd_startup::man::write_if_requested::<Args>("8");
     // A task's query must not be able to end the daemon. netd reopens the socket whose handler has panicked.
     netd_startup::panic::exit_on_panic(&["dns"]);
     let args = Args::parse();
@@ -59,7 +59,7 @@ fn run(args: Args) -> anyhow::Result<()> {
     if args.check {
         let messages: Vec<String> = faults
             .iter()
-            .chain(&config.bad_token(netd_identity::read_token))
+            .chain(&config.token_file_error(netd_identity::read_token))
             .map(ToString::to_string)
             .collect();
         anyhow::ensure!(messages.is_empty(), "{}", messages.join("\n"));

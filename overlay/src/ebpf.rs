@@ -12,7 +12,7 @@ use crate::{
     common::{self, Abilities, CLOSED_VETH_MAC, IPV6_MIN_MTU, enable_forwarding, set_device_sysctl},
     desired::{DesiredOverlay, OverlayEndpoint, OverlayNetwork, OverlayNode},
     names,
-    objects::{Filter, Link, LinkKind, RouteKey, Sysctl, WantedNamespace, WantedObjects, ranges},
+    objects::{Filter, Link, LinkKind, RouteKey, Sysctl, WantedNamespace, WantedObjects, merge_into_ranges},
     protection::TunnelKind,
     vpn_routes,
 };
@@ -22,7 +22,7 @@ use crate::{
 const VXLAN_MTU: u32 = 65_000;
 
 /// Returns the kernel objects that implement `desired` on the eBPF data path.
-pub fn want(desired: &DesiredOverlay, abilities: Abilities) -> WantedObjects {
+pub fn wanted_objects(desired: &DesiredOverlay, abilities: Abilities) -> WantedObjects {
     let mut objects = WantedObjects::default();
     let without_ipv6;
     let desired = if abilities.ipv6 {
@@ -62,8 +62,8 @@ pub fn want(desired: &DesiredOverlay, abilities: Abilities) -> WantedObjects {
 fn packet_filter(desired: &DesiredOverlay, node: &OverlayNode) -> Filter {
     let with_outside_access = desired.networks.values().filter(|network| !network.internal);
     Filter {
-        pools: ranges(desired.networks.values().flat_map(OverlayNetwork::subnets)),
-        outside: ranges(with_outside_access.flat_map(OverlayNetwork::subnets)),
+        pools: merge_into_ranges(desired.networks.values().flat_map(OverlayNetwork::subnets)),
+        outside: merge_into_ranges(with_outside_access.flat_map(OverlayNetwork::subnets)),
         tunnel: Some((node.vtep, node.vxlan_port)),
         tunnel_device: desired.protection.device.clone(),
     }

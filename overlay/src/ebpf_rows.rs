@@ -115,7 +115,7 @@ pub fn vip_route(vni: Vni, vip: IpAddr) -> (RouteKey, RouteVal) {
 }
 
 /// The rows for `desired`, using the ifindexes of existing devices.
-pub fn rows(desired: &DesiredOverlay, observed: &ObservedObjects) -> OverlayRows {
+pub fn wanted_rows(desired: &DesiredOverlay, observed: &ObservedObjects) -> OverlayRows {
     let mut rows = OverlayRows::default();
     let Some(node) = &desired.node else { return rows };
 

@@ -31,16 +31,16 @@ pub mod wireguard;
 
 pub use common::Abilities;
 pub use desired::{DesiredOverlay, OverlayEndpoint, OverlayNetwork, OverlayNode, RemoteNode};
-pub use ebpf::want;
-pub use ebpf_rows::{OverlayRows, rows, vip_route, vtep_in_maps};
+pub use ebpf::wanted_objects;
+pub use ebpf_rows::{OverlayRows, vip_route, vtep_in_maps, wanted_rows};
 pub use objects::{
     Filter, FilterPosition, Link, LinkKind, Ns, ObservedLink, ObservedNamespace, ObservedObjects, ObservedSandbox,
     PeerIn, Range, Route, RouteKey, RouteKind, Rule, Sandbox, Stray, Sysctl, Tunnel, WantedNamespace, WantedObjects,
-    ranges,
+    merge_into_ranges,
 };
 pub use plan::{ChangedEndpoints, Conflict, EndpointPart, OverlayPlan, plan, plan_growth};
 pub use protection::{Protection, TunnelKind, VpnState, inner_address};
-pub use step::{LinkUpdate, OverlayStep, device_of};
+pub use step::{LinkUpdate, OverlayStep, device_of_sysctl};
 pub use tc_filter::{
     Classifier, FIRST_PRIORITY, FilterAction, FilterHook, LAST_PRIORITY, MaskedMark, Match, PROGRAM_HANDLE,
 };

@@ -138,7 +138,7 @@ impl Route {
     }
 
     /// A route that ends in the namespace itself.
-    pub fn ends(kind: RouteKind) -> Self {
+    pub fn on_loopback(kind: RouteKind) -> Self {
         Route {
             kind,
             link: "lo".to_owned(),
@@ -232,7 +232,7 @@ pub struct Filter {
 }
 
 /// Merges overlapping and adjacent subnets into ranges, as an nftables interval set needs them.
-pub fn ranges(nets: impl IntoIterator<Item = IpNet>) -> BTreeSet<Range> {
+pub fn merge_into_ranges(nets: impl IntoIterator<Item = IpNet>) -> BTreeSet<Range> {
     let sorted: BTreeSet<Range> = nets.into_iter().map(|net| (net.network(), net.broadcast())).collect();
     let mut merged: Vec<Range> = Vec::new();
     for (start, end) in sorted {

@@ -227,7 +227,7 @@ impl OverlayStep {
             | OverlayStep::AddClassifier { link, .. } => Some(link),
             OverlayStep::DeleteClassifier { position, .. } => Some(&position.link),
             OverlayStep::AddRoute { route, .. } | OverlayStep::DeleteRoute { route, .. } => Some(&route.link),
-            OverlayStep::SetSysctl { key, .. } => device_of(key),
+            OverlayStep::SetSysctl { key, .. } => device_of_sysctl(key),
             OverlayStep::CreateSandbox { .. }
             | OverlayStep::RemoveSandbox { .. }
             | OverlayStep::CreateTunnel { .. }
@@ -241,7 +241,7 @@ impl OverlayStep {
 }
 
 /// The device that a setting belongs to: `net/ipv4/conf/<device>/forwarding`.
-pub fn device_of(key: &str) -> Option<&str> {
+pub fn device_of_sysctl(key: &str) -> Option<&str> {
     let mut parts = key.split('/').skip(2);
     if parts.next()? != "conf" {
         return None;

@@ -34,7 +34,8 @@ pub(crate) fn add_routes(host: &mut WantedNamespace, node: &OverlayNode, protect
     // Two /1 routes through the VPN override an unreachable default route. If the device disappears, the kernel
     // removes them, and the default route keeps the packets from leaving by another table.
     let key = |to| RouteKey { table: TABLE, to };
-    host.routes.insert(key(everything), Route::ends(RouteKind::Unreachable));
+    host.routes
+        .insert(key(everything), Route::on_loopback(RouteKind::Unreachable));
     if state == VpnState::Up {
         for half in everything.subnets(1).into_iter().flatten() {
             host.routes.insert(key(half), Route::unicast(device, None, None));

@@ -41,7 +41,7 @@ fn check_count(count: usize) -> Result<(), ApiError> {
 }
 
 /// Parses rules. A text with a list of ports yields one rule for each.
-pub fn parse(texts: &[String]) -> Result<BTreeSet<Rule>, ApiError> {
+pub fn parse_rules(texts: &[String]) -> Result<BTreeSet<Rule>, ApiError> {
     let mut rules = BTreeSet::new();
     for text in texts {
         // Check before parsing, which would expand a long list of ports.
@@ -59,12 +59,12 @@ pub fn change_rules(intent: &Intent, change: &PolicyChange) -> Result<BTreeSet<S
     let before = &intent.fields.cluster.policy_rules;
 
     let mut typed = before.clone();
-    for rule in parse(&change.remove)? {
+    for rule in parse_rules(&change.remove)? {
         if !typed.remove(&rule.to_string()) {
             return Err(removal_error(&set, &rule));
         }
     }
-    typed.extend(parse(&change.add)?.iter().map(Rule::to_string));
+    typed.extend(parse_rules(&change.add)?.iter().map(Rule::to_string));
 
     if !change.add.is_empty() {
         check_count((set.rules.len() + typed.len()).saturating_sub(before.len()))?;
@@ -112,7 +112,7 @@ fn count_label_rules(name: &Name, spec: &ServiceSpec) -> Result<usize, LabelFaul
 /// Validates the policy of a new or changed service.
 ///
 /// Also updates `spec`: a changed label replaces the mode that a flag has set earlier.
-pub fn admit(intent: &Intent, name: &Name, spec: &mut ServiceSpec) -> Result<(), ApiError> {
+pub fn admit_service(intent: &Intent, name: &Name, spec: &mut ServiceSpec) -> Result<(), ApiError> {
     // Release 0.3 stored labels unchecked, and such a service must stay changeable. So an update may keep a fault
     // or a policy that the service already has. `RuleSet::warnings` reports faulty labels instead.
     let old = intent.services.get(name).map(|service| &service.spec);
@@ -131,7 +131,7 @@ pub fn admit(intent: &Intent, name: &Name, spec: &mut ServiceSpec) -> Result<(),
     }
 
     if format::of(intent) < RELEASE {
-        return Err(format::unfinished("policy", RELEASE, format::of(intent)));
+        return Err(format::upgrade_unfinished_error("policy", RELEASE, format::of(intent)));
     }
     if shares_namespace(spec) {
         let message = format!(

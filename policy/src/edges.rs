@@ -26,7 +26,7 @@ const PUBLISHED_RULE: &str = "published";
 const REMOVED_SERVICE: &str = "a-removed-service";
 
 /// Converts the policy program's ticks, which last 2^30 nanoseconds each, to seconds.
-pub fn seconds(ticks: u64) -> u64 {
+pub fn ticks_to_seconds(ticks: u64) -> u64 {
     (ticks << 30) / 1_000_000_000
 }
 
@@ -39,7 +39,7 @@ struct Resolver<'a> {
 }
 
 /// Converts a node's counters to edges, leaving out those of removed networks and rules. `now` is in ticks.
-pub fn name(intent: &Intent, counters: &[(EdgeKey, EdgeCounts)], now: u64) -> Vec<PolicyEdge> {
+pub fn from_counters(intent: &Intent, counters: &[(EdgeKey, EdgeCounts)], now: u64) -> Vec<PolicyEdge> {
     let set = &RuleSet::new(intent);
     let resolver = Resolver {
         set,
@@ -67,7 +67,7 @@ pub fn name(intent: &Intent, counters: &[(EdgeKey, EdgeCounts)], now: u64) -> Ve
             edge.passed_out = passed;
             edge.denied_out = counts.denied;
         }
-        edge.idle_s = seconds(now.saturating_sub(counts.last_seen));
+        edge.idle_s = ticks_to_seconds(now.saturating_sub(counts.last_seen));
         Some(edge)
     }))
 }

@@ -22,7 +22,7 @@ pub struct FrozenGuard {
 }
 
 /// Finds the guards that may deny a connection, among the endpoints of nodes without netd.
-pub fn guards<'a>(
+pub fn find_guards<'a>(
     intent: &Intent,
     endpoints: impl Iterator<Item = (NodeId, Outage, &'a EndpointRow)>,
 ) -> Vec<FrozenGuard> {
@@ -41,7 +41,7 @@ pub fn guards<'a>(
         // turned off after that netd had stopped.
         let modes = party.modes(intent);
         let misses_change = modes.inward == PolicyMode::Off && row.probe_key.is_some();
-        if modes.enforce() || misses_change {
+        if modes.any_enforced() || misses_change {
             guards.insert(FrozenGuard {
                 node,
                 host: entry.hostname.clone(),

@@ -46,7 +46,7 @@ pub(crate) fn address_in(identity: u64) -> Option<Ipv4Addr> {
 }
 
 /// Converts an address to the layout of the maps.
-pub fn words(address: IpAddr) -> Addr {
+pub fn encode_address(address: IpAddr) -> Addr {
     match address {
         IpAddr::V4(address) => Addr::v4(address.octets()),
         IpAddr::V6(address) => Addr::v6(address.octets()),

@@ -176,7 +176,7 @@ pub(crate) fn parse_rules(
 }
 
 /// The whole value of the label `key`, with these entries added.
-pub fn extended(spec: &ServiceSpec, key: &str, added: impl IntoIterator<Item = String>) -> String {
+pub fn value_with_entries(spec: &ServiceSpec, key: &str, added: impl IntoIterator<Item = String>) -> String {
     let mut all = split_entries(label_value(spec, key).unwrap_or_default());
     all.extend(added);
     all.join(", ")

@@ -48,8 +48,12 @@ pub struct Local {
 
 impl Local {
     /// Its addresses, as the maps have them.
-    pub fn words(&self) -> Vec<ebpf_abi::Addr> {
-        self.party().addresses.into_iter().map(identity::words).collect()
+    pub fn encoded_addresses(&self) -> Vec<ebpf_abi::Addr> {
+        self.party()
+            .addresses
+            .into_iter()
+            .map(identity::encode_address)
+            .collect()
     }
 
     pub fn party(&self) -> Party {
@@ -98,7 +102,7 @@ struct Lowering<'a> {
 }
 
 /// Builds the maps for the local endpoints that have a mode. `locals` is keyed by [`Guard::endpoint`].
-pub fn tables(intent: &Intent, locals: &BTreeMap<u64, Local>) -> Tables {
+pub fn build_tables(intent: &Intent, locals: &BTreeMap<u64, Local>) -> Tables {
     // A node that has lost its last guard must equal one that never had any.
     if locals.is_empty() {
         return Tables::default();
@@ -163,7 +167,7 @@ impl Lowering<'_> {
         // A published port hides its client's identity, so its target is open to all peers outside the network.
         let service = local.service.as_ref().and_then(|name| set.intent.services.get(name));
         let published = service.into_iter().flat_map(published_targets);
-        let mapped = local.mapped.iter().filter_map(|port| port.alone());
+        let mapped = local.mapped.iter().filter_map(|port| port.narrowest_ports());
         for ports in published.chain(mapped) {
             self.add_entries(side, FOREIGN, Some(ports), PUBLISHED);
         }
@@ -219,7 +223,7 @@ impl Lowering<'_> {
                 .set
                 .find_rule(ends, &server_ends, target)
                 .map_or(NO_RULE, identity::of);
-            self.add_entries(side, identity::of(name) | VIP, published.alone(), rule);
+            self.add_entries(side, identity::of(name) | VIP, published.narrowest_ports(), rule);
         }
     }
 
@@ -321,7 +325,7 @@ impl Lowering<'_> {
             self.tables.ranges.insert(
                 RangeKey {
                     prefix_len,
-                    address: identity::words(range.network()).w,
+                    address: identity::encode_address(range.network()).w,
                 },
                 value,
             );

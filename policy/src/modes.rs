@@ -30,7 +30,7 @@ impl Modes {
     };
 
     /// Whether either direction is enforced.
-    pub fn enforce(self) -> bool {
+    pub fn any_enforced(self) -> bool {
         self.inward == Enforce || self.outward == Enforce
     }
 }

@@ -102,7 +102,7 @@ impl Port {
     /// The narrowest ports of a rule that covers this port. Port 0, as in ICMP, needs the whole protocol.
     ///
     /// Returns `None`, which in a rule means all traffic, for a protocol that rules cannot name.
-    pub fn alone(self) -> Option<Ports> {
+    pub fn narrowest_ports(self) -> Option<Ports> {
         protocol_name(self.protocol)?;
         Some(match self.number {
             0 => Ports::whole_protocol(self.protocol),
@@ -124,7 +124,7 @@ impl Ports {
         }
     }
 
-    pub fn contain(self, port: Port) -> bool {
+    pub fn contains(self, port: Port) -> bool {
         self.protocol == port.protocol && (self.first..=self.last).contains(&port.number)
     }
 
@@ -337,7 +337,7 @@ impl Rule {
     }
 
     pub(crate) fn covers(&self, port: Port) -> bool {
-        self.ports.is_none_or(|ports| ports.contain(port))
+        self.ports.is_none_or(|ports| ports.contains(port))
     }
 }
 

@@ -180,7 +180,7 @@ fn add_service_rules(rules: &mut Vec<(Rule, Origin)>, intent: &Intent, name: &Na
         let rule = Rule {
             from: proxy,
             to: End::Service(name.clone()),
-            ports: Port::new(Proto::Tcp, route.port).alone(),
+            ports: Port::new(Proto::Tcp, route.port).narrowest_ports(),
         };
         rules.push((rule, Origin::Https(name.clone())));
     }

@@ -141,7 +141,7 @@ fn a_label_names_the_stacks_own_service_first() {
 #[test]
 fn bad_labels_and_too_many_rules_are_refused() {
     let mut intent = cluster();
-    let admit = |intent: &Intent, label| admission::admit(intent, &name("new"), &mut labelled(&[label]));
+    let admit = |intent: &Intent, label| admission::admit_service(intent, &name("new"), &mut labelled(&[label]));
     for label in [
         (labels::IN, ""),
         (labels::IN, "on"),
@@ -190,7 +190,7 @@ fn an_update_may_keep_a_stored_fault_but_add_no_other() {
     ] {
         let mut intent = cluster();
         add(&mut intent, "old", &[stored]);
-        let admit = |label| admission::admit(&intent, &name("old"), &mut labelled(&[label]));
+        let admit = |label| admission::admit_service(&intent, &name("old"), &mut labelled(&[label]));
         assert!(admit(same_fault).is_ok(), "{same_fault:?}");
         assert!(admit(other_fault).is_err(), "{other_fault:?}");
     }
@@ -228,7 +228,7 @@ fn allows(
     let (_, range) = tables
         .ranges
         .iter()
-        .rfind(|(key, _)| has_prefix(&identity::words(address).w, &key.address, key.prefix_len))
+        .rfind(|(key, _)| has_prefix(&identity::encode_address(address).w, &key.address, key.prefix_len))
         .unwrap();
     let peers = [
         identity,
@@ -325,7 +325,7 @@ fn compare(add: Vec<String>) {
             is_node.then_some(NODES),
         ));
     }
-    let (set, tables) = (RuleSet::new(&intent), lower::tables(&intent, &locals));
+    let (set, tables) = (RuleSet::new(&intent), lower::build_tables(&intent, &locals));
     for (local, guard) in locals.values().map(Local::party).zip(tables.guards.values()) {
         for (peer, identity) in &peers {
             for port in [(6, 80), (6, 82), (17, 81), (1, 0)].map(|(protocol, number)| Port { protocol, number }) {
@@ -343,7 +343,7 @@ fn compare(add: Vec<String>) {
 
 #[test]
 fn a_node_without_guards_needs_no_entries() {
-    let tables = lower::tables(&Intent::default(), &BTreeMap::new());
+    let tables = lower::build_tables(&Intent::default(), &BTreeMap::new());
     assert_eq!((tables.ranges.len(), tables.rules.len()), (0, 0));
 }
 

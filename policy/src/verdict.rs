@@ -63,7 +63,7 @@ impl RuleSet<'_> {
             needed: Rule {
                 from: from.end(),
                 to: to.end(),
-                ports: port.alone(),
+                ports: port.narrowest_ports(),
             },
         }
     }
@@ -71,7 +71,7 @@ impl RuleSet<'_> {
     fn find_permit(&self, from: &Party, to: &Party, port: Port) -> Option<Permit> {
         if from.network != to.network
             && let Some(server) = self.service_of(to)
-            && published_targets(server).any(|ports| ports.contain(port))
+            && published_targets(server).any(|ports| ports.contains(port))
         {
             return Some(Permit::Published);
         }
@@ -101,7 +101,7 @@ pub(crate) fn published_targets(service: &Service) -> impl Iterator<Item = Ports
     let is_updating = service.rollout.as_ref().is_some_and(|rollout| rollout.is_open());
     let mut targets = Vec::new();
     for port in service.ports.values() {
-        let to_ports = |target| Port::new(port.spec.proto, target).alone();
+        let to_ports = |target| Port::new(port.spec.proto, target).narrowest_ports();
         // During an update, the old tasks keep the old targets.
         if is_updating {
             targets.extend(service.targets_before(port).filter_map(to_ports));

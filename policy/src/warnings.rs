@@ -59,8 +59,8 @@ impl RuleSet<'_> {
         }
 
         let End::Service(name) = &rule.to else { return None };
-        let (published, target) =
-            translated_ports(self.intent.services.get(name)?).find(|(published, _)| published.alone() == rule.ports)?;
+        let (published, target) = translated_ports(self.intent.services.get(name)?)
+            .find(|(published, _)| published.narrowest_ports() == rule.ports)?;
         Some(format!(
             "{} is a published port; rules name its target, {}",
             published.number, target.number
@@ -164,7 +164,7 @@ impl RuleSet<'_> {
                 .networks
                 .iter()
                 .any(|network| self.intent.fields.network(network).docker_network.is_some());
-        if is_on_docker_network && network_modes.iter().any(|modes| modes.enforce()) {
+        if is_on_docker_network && network_modes.iter().any(|modes| modes.any_enforced()) {
             warnings.push(format!(
                 "{name} is also on one of Docker's own networks, where policy does not apply"
             ));

@@ -46,7 +46,7 @@ type CommandResult = Result<(), ApiError>;
 /// Parses the process's arguments, runs the command, and returns its exit code.
 pub fn main() -> ExitCode {
     kernel::nss::avoid_modules_if_static();
-    netd_startup::man::answer::<Cli>("1");
+    netd_startup::man::write_if_requested::<Cli>("1");
     tab_candidates::complete_if_requested();
 
     let cli = match Cli::try_parse() {

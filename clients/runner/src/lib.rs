@@ -126,7 +126,7 @@ pub fn main() -> ExitCode {
     }
 
     kernel::nss::avoid_modules_if_static();
-    netd_startup::man::answer::<Cli>("8");
+    netd_startup::man::write_if_requested::<Cli>("8");
     let cli = Cli::parse();
     netd_startup::log::init();
     netd_startup::panic::exit_on_panic(&[]);
@@ -154,7 +154,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         stop_request::send(&cli.socket).await?;
     }
 
-    if let Err(e) = kernel::netns::open_many() {
+    if let Err(e) = kernel::netns::raise_open_file_limit() {
         tracing::warn!("cannot raise the limit of open files, which bounds the number of tasks: {e}");
     }
     let store = record::RecordStore::open(&cli.state_dir)?;

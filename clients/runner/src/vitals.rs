@@ -58,7 +58,7 @@ impl Vitals {
     pub(crate) async fn stop(mut self) {
         self.tasks.shutdown().await;
         pulse::end::<RunnerPulse>(&self.folder);
-        sleep(self.witness.as_ref().map_or(Duration::ZERO, Witness::take_leave)).await;
+        sleep(self.witness.as_ref().map_or(Duration::ZERO, Witness::announce_shutdown)).await;
     }
 }
 

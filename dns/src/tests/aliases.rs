@@ -84,7 +84,7 @@ fn a_tasks_own_names_follow_its_service() {
         assert_eq!(pointer.as_deref(), Some(reverse));
 
         names.remove_aliases(&row);
-        names.follow(&intent, &[web.clone()].into(), []);
+        names.update_services(&intent, &[web.clone()].into(), []);
         assert_eq!(names, NameTable::new(&intent, []));
     }
 }

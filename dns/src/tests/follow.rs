@@ -64,7 +64,7 @@ proptest! {
             let [before, now] = pair else { unreachable!() };
             let differ = (0..4).filter(|of| before[*of] != now[*of]);
             let differ: BTreeSet<Name> = differ.map(name).collect();
-            table.follow(&intent_of(now), &differ, &rows(now));
+            table.update_services(&intent_of(now), &differ, &rows(now));
             prop_assert_eq!(&table, &NameTable::new(&intent_of(now), &rows(now)));
         }
     }

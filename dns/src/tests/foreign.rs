@@ -51,7 +51,7 @@ fn asked(size: Option<u16>) -> UpstreamQuery {
 }
 
 fn judged(m: &Message) -> UpstreamAnswer {
-    match asked(None).judge(7, &m.to_vec().unwrap()) {
+    match asked(None).classify_response(7, &m.to_vec().unwrap()) {
         UpstreamReply::Answer(a) => a,
         other => panic!("{other:?}"),
     }
@@ -59,7 +59,7 @@ fn judged(m: &Message) -> UpstreamAnswer {
 
 #[test]
 fn the_query_upstream_is_our_own() {
-    let m = parse(&asked(None).ask(7));
+    let m = parse(&asked(None).encode(7));
     assert_eq!((m.metadata.id, m.queries.len()), (7, 1));
     assert!(m.metadata.recursion_desired);
     assert_eq!(m.edns.unwrap().max_payload(), 1232);
@@ -70,7 +70,7 @@ fn the_query_upstream_is_our_own() {
 
 #[test]
 fn servers_that_do_not_know_edns_are_asked_without() {
-    let m = parse(&asked(Some(4096)).ask_plain(9));
+    let m = parse(&asked(Some(4096)).encode_without_edns(9));
     assert_eq!((m.metadata.id, m.queries.len()), (9, 1));
     assert!(m.edns.is_none() && m.metadata.recursion_desired && !m.metadata.authentic_data);
 }
@@ -91,7 +91,7 @@ fn authentic_data_is_told_to_those_who_ask() {
     let answer = judged(&signed);
     for (ad, dnssec) in [(false, false), (true, false), (false, true), (true, true)] {
         let f = client(ad, dnssec);
-        assert!(parse(&f.ask(7)).metadata.authentic_data);
+        assert!(parse(&f.encode(7)).metadata.authentic_data);
         assert_eq!(f.key(), client(false, dnssec).key(), "shared");
         let mut out = Vec::new();
         f.reply(&answer, 0, &mut out);
@@ -151,7 +151,7 @@ fn forgeries_are_ignored_and_failures_passed_over() {
     let good = upstream(ResponseCode::NoError, vec![a("www.example.com.", 60, 1)], vec![]);
     let f = asked(None);
     let bytes = good.to_vec().unwrap();
-    assert!(matches!(f.judge(7, &bytes), UpstreamReply::Answer(_)));
+    assert!(matches!(f.classify_response(7, &bytes), UpstreamReply::Answer(_)));
     let mut question = good.clone();
     question.queries[0].set_name(name("www.example.org."));
     let mut qtype = good.clone();
@@ -163,7 +163,7 @@ fn forgeries_are_ignored_and_failures_passed_over() {
     let cut = bytes[..bytes.len() - 20].to_vec();
     let table: Vec<(&str, u16, Vec<u8>, UpstreamReply)> = vec![
         ("wrong id", 8, bytes.clone(), UpstreamReply::Ignore),
-        ("a query", 7, f.ask(7), UpstreamReply::Ignore),
+        ("a query", 7, f.encode(7), UpstreamReply::Ignore),
         ("other name", 7, question.to_vec().unwrap(), UpstreamReply::Ignore),
         ("other type", 7, qtype.to_vec().unwrap(), UpstreamReply::Ignore),
         ("short", 7, bytes[..9].to_vec(), UpstreamReply::Ignore),
@@ -177,7 +177,7 @@ fn forgeries_are_ignored_and_failures_passed_over() {
         ("broken", 7, cut, UpstreamReply::NextServer),
     ];
     for (what, id, message, expected) in table {
-        assert_eq!(f.judge(id, &message), expected, "{what}");
+        assert_eq!(f.classify_response(id, &message), expected, "{what}");
     }
 }
 
@@ -239,7 +239,7 @@ fn what_is_too_long_for_udp_keeps_what_was_asked_for() {
         assert_eq!(sections(&out), all, "all of it fits 1232 octets");
     }
     let mut out = Vec::new();
-    asked(None).fail(crate::rcode::SERVFAIL, &mut out);
+    asked(None).reply_with_error(crate::rcode::SERVFAIL, &mut out);
     assert_eq!(parse(&out).metadata.response_code, ResponseCode::ServFail);
 }
 

@@ -140,7 +140,7 @@ proptest! {
     #[test]
     fn upstream_noise_never_panics(q in wellformed(), id: u16, mut noise in prop::collection::vec(any::<u8>(), 0..300), like_an_answer: bool) {
         let Some(f) = UpstreamQuery::parse(&q, Transport::Udp) else { return Ok(()) };
-        let ask = f.ask(id);
+        let ask = f.encode(id);
         prop_assert!(parse(&ask).edns.is_some());
         if like_an_answer {
             // Our own question, marked as an answer, with noise behind it.
@@ -150,7 +150,7 @@ proptest! {
             m.append(&mut noise);
             noise = m;
         }
-        if let UpstreamReply::Answer(a) = f.judge(id, &noise) {
+        if let UpstreamReply::Answer(a) = f.classify_response(id, &noise) {
             let mut out = Vec::new();
             f.reply(&a, 3, &mut out);
             prop_assert_eq!(&out[..2], &q[..2]);

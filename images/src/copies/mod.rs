@@ -18,7 +18,7 @@ use model::{
     NodeId,
     api::{ImageCopies, NodeImages},
     hint,
-    pushed_image::short,
+    pushed_image::short_name,
     spec::image::runs_on,
 };
 use netd_util::exponential_delay;
@@ -126,7 +126,7 @@ pub struct Copies {
 impl Copies {
     /// Takes in the current nodes and demands, and returns the steps to start now.
     ///
-    /// Report the end of each step with [`Copies::answered`] or [`Copies::copied`].
+    /// Report the end of each step with [`Copies::record_answer`] or [`Copies::record_copy`].
     pub fn plan(
         &mut self,
         now: Duration,
@@ -159,7 +159,7 @@ impl Copies {
     }
 
     /// Records the result of a [`Step::Ask`].
-    pub fn answered(&mut self, node: NodeId, images: Result<NodeImages, String>) {
+    pub fn record_answer(&mut self, node: NodeId, images: Result<NodeImages, String>) {
         if let Some(asked_at) = self.pending_queries.remove(&node) {
             self.answers.insert(node, Answer { asked_at, images });
         }
@@ -173,7 +173,7 @@ impl Copies {
     /// Records the result of a [`Step::Copy`].
     ///
     /// A success counts as a failure until the node lists the image, so a node that lies causes no endless copying.
-    pub fn copied(&mut self, now: Duration, to: NodeId, result: Result<(), String>) {
+    pub fn record_copy(&mut self, now: Duration, to: NodeId, result: Result<(), String>) {
         let Some(Transfer { image, .. }) = self.transfers.remove(&to) else {
             return;
         };
@@ -382,7 +382,7 @@ impl Copies {
     fn describe_failed_copy(&self, image: &str, node: NodeId) -> Option<String> {
         Some(format!(
             "cannot copy the image {} to {}: {}",
-            short(image),
+            short_name(image),
             self.members.get(&node)?.hostname,
             self.obstacle(image, node)?
         ))
@@ -393,7 +393,7 @@ impl Copies {
         let line = |(to, Transfer { image, bytes, .. }): (&NodeId, &Transfer)| {
             Some(format!(
                 "copying {} to {}: {} MB",
-                short(image),
+                short_name(image),
                 self.members.get(to)?.hostname,
                 bytes / 1_000_000
             ))
@@ -402,7 +402,7 @@ impl Copies {
     }
 
     /// Reports where the image is, and whether a push of it has made enough copies.
-    pub fn of_image(&self, image: &str) -> ImageCopies {
+    pub fn image_status(&self, image: &str) -> ImageCopies {
         let holders = self.holders(image);
         let others = Vec::from_iter(
             self.candidates(image, &holders)
@@ -412,7 +412,7 @@ impl Copies {
 
         let complete = holders.len() >= MIN_COPIES || (holders.len() == 1 && others.is_empty());
         let problem = if self.is_lost(image) {
-            Some(format!("no living node lists the image {}", short(image)))
+            Some(format!("no living node lists the image {}", short_name(image)))
         } else if complete {
             None
         } else {
@@ -439,7 +439,7 @@ impl Copies {
         for (image, (demand, _)) in &self.demands {
             let Some(service) = &demand.service else { continue };
             if self.is_lost(image) {
-                let message = format!("{service}: no living node lists its image {}", short(image));
+                let message = format!("{service}: no living node lists its image {}", short_name(image));
                 problems.push(hint::inline(
                     &message,
                     "push it again with netctl image push, or deploy with --build",

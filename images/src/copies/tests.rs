@@ -51,7 +51,7 @@ impl World {
                     .map(|_| (IMAGE.into(), facts))
                     .into_iter()
                     .collect();
-                self.copies.answered(
+                self.copies.record_answer(
                     node,
                     Ok(NodeImages {
                         has_docker: true,
@@ -64,7 +64,7 @@ impl World {
                 self.transfers += 1;
                 let works = self.holders.contains(&from.0) && self.broken.is_disjoint(&[from.0, to.0].into());
                 self.holders.extend(works.then_some(to.0));
-                self.copies.copied(
+                self.copies.record_copy(
                     self.now + Duration::from_millis(1),
                     to,
                     works.then_some(()).ok_or("disk full".into()),
@@ -90,7 +90,7 @@ fn copies_go_to_managers_tasks_and_a_second_node_once() {
         world.run(100);
         assert!(world.holders.iter().eq(&wanted), "{:?}", world.holders);
         assert_eq!(world.transfers, wanted.len() - 1);
-        assert!(world.copies.of_image(IMAGE).complete && world.copies.problems().is_empty());
+        assert!(world.copies.image_status(IMAGE).complete && world.copies.problems().is_empty());
     }
 }
 

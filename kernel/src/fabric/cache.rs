@@ -177,7 +177,7 @@ impl NamespaceCache {
         let shared = observed
             .sysctls
             .iter()
-            .filter(|(key, _)| !overlay::device_of(key).is_some_and(leads_to_task));
+            .filter(|(key, _)| !overlay::device_of_sysctl(key).is_some_and(leads_to_task));
         self.host_sysctls = shared.map(|(key, value)| (key.clone(), value.clone())).collect();
     }
 

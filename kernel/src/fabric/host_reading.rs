@@ -36,7 +36,7 @@ impl HostReading {
         self.sysctls.retain(|key, _| wanted.sysctls.contains_key(key));
         let mut sysctls = Sysctls::default();
         for key in wanted.sysctls.keys() {
-            if !self.sysctls.contains_key(key) && !overlay::device_of(key).is_some_and(&skip_device) {
+            if !self.sysctls.contains_key(key) && !overlay::device_of_sysctl(key).is_some_and(&skip_device) {
                 self.sysctls
                     .extend(sysctls.read(key)?.map(|value| (key.clone(), value)));
             }

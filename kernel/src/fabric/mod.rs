@@ -35,7 +35,7 @@ pub use self::{
     endpoints::{EndpointRound, reconcile_endpoints},
     observe::observe,
 };
-use crate::modules::Lack;
+use crate::modules::MissingFeature;
 use crate::{
     firewall::FirewallError,
     netlink::{NetlinkError, Refusal},
@@ -109,7 +109,7 @@ pub struct Report {
 
 /// The observed kernel state, and the namespaces that could not be read.
 #[derive(Debug)]
-pub struct Survey {
+pub struct Observation {
     pub observed: ObservedObjects,
     /// Namespaces that are there but could not be read: nothing about them changes until they can.
     pub unreadable: Vec<(PathBuf, StepError)>,
@@ -122,7 +122,7 @@ pub struct Round {
     pub plan: OverlayPlan,
     pub report: Report,
     /// The state after the round. `overlay` takes the ifindexes for its map rows from here.
-    pub survey: Survey,
+    pub survey: Observation,
 }
 
 impl Round {
@@ -157,11 +157,11 @@ pub fn abilities() -> Abilities {
 }
 
 /// The features that this kernel lacks for the routed overlay. Probing loads modules if the host allows that.
-pub fn routed_lacks() -> Result<Vec<Lack>, NetnsError> {
+pub fn missing_for_routed_overlay() -> Result<Vec<MissingFeature>, NetnsError> {
     let mut lacks = tc_probe::lacks()?;
     if !abilities().ipv6 {
         // A gateway is an IPv6 address, also for IPv4.
-        lacks.push(Lack {
+        lacks.push(MissingFeature {
             what: "IPv6",
             option: "CONFIG_IPV6, and no ipv6.disable=1",
             module: "",
@@ -195,7 +195,7 @@ impl OverlayKind<'_> {
         match *self {
             OverlayKind::Programs { folder } => WantedObjects {
                 sandbox_folder: Some(folder.to_owned()),
-                ..overlay::want(desired, abilities())
+                ..overlay::wanted_objects(desired, abilities())
             },
             OverlayKind::Routed {
                 folder,
@@ -210,7 +210,7 @@ impl OverlayKind<'_> {
                     classifiers,
                     program,
                 };
-                overlay::ipvs::want(desired, &options)
+                overlay::ipvs::wanted_objects(desired, &options)
             }
         }
     }
@@ -219,12 +219,12 @@ impl OverlayKind<'_> {
 /// Makes the host's (the calling thread's) and the tasks' namespaces match `desired`. If they already do, reads once
 /// and writes nothing.
 pub fn reconcile(desired: &DesiredOverlay) -> Result<Round, ObserveError> {
-    run_round(overlay::want(desired, abilities()), None, Extent::All)
+    run_round(overlay::wanted_objects(desired, abilities()), None, Extent::All)
 }
 
 /// As [`reconcile`], but only what is missing is added: for a view that may be older than what the kernel holds.
 pub fn complete(desired: &DesiredOverlay) -> Result<Round, ObserveError> {
-    run_round(overlay::want(desired, abilities()), None, Extent::Additions)
+    run_round(overlay::wanted_objects(desired, abilities()), None, Extent::Additions)
 }
 
 /// The general form of [`reconcile`] and [`complete`], for the result of [`OverlayKind::want`].
@@ -243,7 +243,7 @@ pub fn reconcile_cached(
 
 /// Applies a plan that was derived from the last round with this cache, without reading the kernel. Returns
 /// `false` if a step failed, so that another round is needed.
-pub fn apply_unread(plan: &OverlayPlan, cache: &mut NamespaceCache) -> bool {
+pub fn apply_without_reading(plan: &OverlayPlan, cache: &mut NamespaceCache) -> bool {
     cache.drop_changed_sandboxes();
     let is_applied = apply(plan).failed.is_empty();
     if is_applied {

@@ -8,7 +8,7 @@ use std::path::Path;
 use overlay::{LinkKind, Ns, ObservedNamespace, ObservedObjects, WantedNamespace, WantedObjects};
 
 use super::{
-    ObserveError, StepError, Survey,
+    Observation, ObserveError, StepError,
     cache::{CachedTask, NamespaceCache, Subscription},
     host_reading::HostReading,
     read_namespace::{read_objects, read_sysctls},
@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// Reads the host's (the calling thread's) namespace, the sandboxes, and the task namespaces in `wanted`.
-pub fn observe(wanted: &WantedObjects) -> Result<Survey, ObserveError> {
+pub fn observe(wanted: &WantedObjects) -> Result<Observation, ObserveError> {
     observe_with(wanted, None)
 }
 
@@ -29,7 +29,7 @@ pub fn observe(wanted: &WantedObjects) -> Result<Survey, ObserveError> {
 pub(super) fn observe_with(
     wanted: &WantedObjects,
     mut cache: Option<&mut NamespaceCache>,
-) -> Result<Survey, ObserveError> {
+) -> Result<Observation, ObserveError> {
     if let Some(cache) = &mut cache {
         cache.begin_reading(wanted);
     }
@@ -89,7 +89,7 @@ pub(super) fn observe_with(
             Err(e) => unreadable.push((path.clone(), e)),
         }
     }
-    Ok(Survey { observed, unreadable })
+    Ok(Observation { observed, unreadable })
 }
 
 /// Reads the namespace of a task, unless `cache` has it.

@@ -24,7 +24,7 @@ pub(super) fn read_sysctls(
     let mut values = BTreeMap::new();
     let mut sysctls = Sysctls::default();
     for key in wanted.sysctls.keys() {
-        if overlay::device_of(key).is_some_and(&skip_device) {
+        if overlay::device_of_sysctl(key).is_some_and(&skip_device) {
             continue;
         }
         if let Some(value) = sysctls.read(key)? {

@@ -12,7 +12,7 @@ use overlay::{Classifier, FIRST_PRIORITY, FilterAction, FilterHook, MaskedMark, 
 
 use crate::{
     bpf::ipvs_flows,
-    modules::Lack,
+    modules::MissingFeature,
     netns::{self, NetnsError},
     rtnl::{
         LOOPBACK_IFINDEX, Rtnl, RtnlError,
@@ -71,10 +71,10 @@ const SET_MAC: Probe = Probe::egress(ANY_FRAME, FilterAction::SetDestination(SAM
 const RESTORE_CONNMARK: Probe = Probe::ingress(ANY_FRAME, FilterAction::Recall);
 
 /// The required features, each with what to report if its probe fails.
-const REQUIRED: [(Probe, Lack); 7] = [
+const REQUIRED: [(Probe, MissingFeature); 7] = [
     (
         DROP_ALL,
-        Lack::new(
+        MissingFeature::new(
             "the classifier flower, or the action gact",
             "CONFIG_NET_CLS_FLOWER, CONFIG_NET_ACT_GACT",
             "cls_flower, act_gact",
@@ -82,19 +82,19 @@ const REQUIRED: [(Probe, Lack); 7] = [
     ),
     (
         Probe::ingress(ANY_FRAME, FilterAction::SetMark(1)),
-        Lack::new("the action skbedit", "CONFIG_NET_ACT_SKBEDIT", "act_skbedit"),
+        MissingFeature::new("the action skbedit", "CONFIG_NET_ACT_SKBEDIT", "act_skbedit"),
     ),
     (
         Probe::egress(Match::Mark(SAMPLE_MARK), FilterAction::Drop),
-        Lack::new("the classifier fw", "CONFIG_NET_CLS_FW", "cls_fw"),
+        MissingFeature::new("the classifier fw", "CONFIG_NET_CLS_FW", "cls_fw"),
     ),
     (
         SET_MAC,
-        Lack::new("the action pedit", "CONFIG_NET_ACT_PEDIT", "act_pedit"),
+        MissingFeature::new("the action pedit", "CONFIG_NET_ACT_PEDIT", "act_pedit"),
     ),
     (
         Probe::egress(Match::Program { id: 0, role: 1 }, FilterAction::OfProgram),
-        Lack::new(
+        MissingFeature::new(
             "the classifier bpf, or the right to load its program",
             "CONFIG_BPF_SYSCALL, CONFIG_NET_CLS_BPF",
             "cls_bpf",
@@ -102,11 +102,11 @@ const REQUIRED: [(Probe, Lack); 7] = [
     ),
     (
         Probe::ingress(Match::Fragment, FilterAction::Reassemble),
-        Lack::new("the action ct", "CONFIG_NET_ACT_CT", "act_ct"),
+        MissingFeature::new("the action ct", "CONFIG_NET_ACT_CT", "act_ct"),
     ),
     (
         Probe::ingress(ANY_FRAME, FilterAction::ToHost(SAMPLE_MAC)),
-        Lack::new("the action mirred", "CONFIG_NET_ACT_MIRRED", "act_mirred"),
+        MissingFeature::new("the action mirred", "CONFIG_NET_ACT_MIRRED", "act_mirred"),
     ),
 ];
 
@@ -119,15 +119,15 @@ pub(super) fn has_connmark() -> bool {
 }
 
 /// Finds missing tc features by trying them in a temporary namespace. Notes which of the optional ones work.
-pub(crate) fn lacks() -> Result<Vec<Lack>, NetnsError> {
+pub(crate) fn lacks() -> Result<Vec<MissingFeature>, NetnsError> {
     let empty_program = ipvs_flows::empty_program().ok();
     netns::run_in_new(|| run_probes(empty_program.as_ref()))?.map_err(NetnsError::Rtnl)
 }
 
-fn run_probes(empty_program: Option<&OwnedFd>) -> Result<Vec<Lack>, RtnlError> {
+fn run_probes(empty_program: Option<&OwnedFd>) -> Result<Vec<MissingFeature>, RtnlError> {
     let mut rtnl = Rtnl::open()?;
     if !matches!(rtnl.execute(&[add_clsact(LOOPBACK_IFINDEX)])?.as_slice(), [Ok(())]) {
-        return Ok(vec![Lack::new(
+        return Ok(vec![MissingFeature::new(
             "the qdisc clsact",
             "CONFIG_NET_SCH_INGRESS",
             "sch_ingress",

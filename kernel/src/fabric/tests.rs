@@ -249,7 +249,7 @@ fn a_task_gets_its_network_and_a_second_look_finds_nothing_to_do() {
     assert_eq!(neighbours, ["169.254.1.1", "fe80::1"]);
     assert!(task.addresses().unwrap().iter().all(|a| !a.tentative));
 
-    let rows = overlay::rows(&d, &round.survey.observed);
+    let rows = overlay::wanted_rows(&d, &round.survey.observed);
     let index = w.node.rtnl().unwrap().link(&veth("web.1")).unwrap().unwrap().index;
     assert_eq!(rows.ep_config[&index].vni, 4096);
     assert_eq!(rows.ep_config.len(), 2);
@@ -267,7 +267,7 @@ fn killed_after_any_step_the_next_round_completes_it() {
         ("c", 4096, 7, "two", "eth0"),
     ]);
     let steps = {
-        let wanted = overlay::want(&d, abilities());
+        let wanted = overlay::wanted_objects(&d, abilities());
         let survey = netns::run_in(&w.node, || observe(&wanted).unwrap()).unwrap();
         overlay::plan(&wanted, &survey.observed).steps
     };
@@ -320,8 +320,8 @@ fn a_task_on_two_networks_answers_where_it_was_asked() {
     let one = w.task("one");
     w.settle(&w.with(&[("a", 4096, 5, "one", "eth0"), ("b", 4097, 6, "one", "eth1")]));
     let mut task = one.rtnl().unwrap();
-    assert_eq!(task.way_to("192.0.2.1".parse().unwrap()).unwrap().link.name, "eth0");
-    let way = task.way_to("10.79.99.9".parse().unwrap()).unwrap();
+    assert_eq!(task.route_to("192.0.2.1".parse().unwrap()).unwrap().link.name, "eth0");
+    let way = task.route_to("10.79.99.9".parse().unwrap()).unwrap();
     assert_eq!(
         (way.link.name.as_str(), way.source),
         ("eth1", Some("10.79.16.6".parse().unwrap()))
@@ -343,7 +343,7 @@ fn a_task_on_two_networks_answers_where_it_was_asked() {
     }
     // The first network goes: the second one has the default route now.
     w.settle(&w.with(&[("b", 4097, 6, "one", "eth1")]));
-    assert_eq!(task.way_to("192.0.2.1".parse().unwrap()).unwrap().link.name, "eth1");
+    assert_eq!(task.route_to("192.0.2.1".parse().unwrap()).unwrap().link.name, "eth1");
     assert!(
         task.rules()
             .unwrap()
@@ -365,7 +365,7 @@ fn tasks_that_vanish_or_are_replaced_are_followed() {
     let round = w.settle(&d);
     assert_eq!(round.plan.gone, [w.path("one")].into());
     assert!(w.node.rtnl().unwrap().link(&veth("a")).unwrap().is_none());
-    assert!(overlay::rows(&d, &round.survey.observed).ep_config.is_empty());
+    assert!(overlay::wanted_rows(&d, &round.survey.observed).ep_config.is_empty());
     // Another namespace takes the path.
     w.task("one");
     w.settle(&d);
@@ -543,7 +543,7 @@ fn attaching_stays_quick() {
     let batch = start.elapsed();
     let start = Instant::now();
     let round = change_endpoints(&w.node, &w.with(&ids[..39]), &w.with(&ids), |d| {
-        overlay::want(d, abilities())
+        overlay::wanted_objects(d, abilities())
     });
     let single = start.elapsed();
     assert!(round.report.done > 10, "{:?}", round.report);
@@ -552,7 +552,12 @@ fn attaching_stays_quick() {
         "{:#?}",
         texts(&round.plan)
     );
-    assert_eq!(overlay::rows(&w.with(&ids), &round.veths.unwrap()).ep_config.len(), 1);
+    assert_eq!(
+        overlay::wanted_rows(&w.with(&ids), &round.veths.unwrap())
+            .ep_config
+            .len(),
+        1
+    );
     let start = Instant::now();
     assert_eq!(w.settle(&w.with(&ids)).plan.steps, []);
     let idle = start.elapsed();

@@ -25,7 +25,7 @@ mod watch;
 
 use std::os::fd::BorrowedFd;
 
-use mesh::lower::ipvs::rules::{Rules, nft::table};
+use mesh::lower::ipvs::rules::{Rules, nft::build_table};
 
 pub use self::{
     error::FirewallError,
@@ -122,7 +122,7 @@ impl Firewall {
     /// Makes netd's rules equal to `rules`. Returns whether it wrote anything.
     pub fn apply(&mut self, rules: &Rules) -> Result<bool, FirewallError> {
         match &mut self.backend {
-            FirewallBackend::Nft(nft, _) => nft.apply(table(rules)),
+            FirewallBackend::Nft(nft, _) => nft.apply(build_table(rules)),
             FirewallBackend::Iptables(iptables) => netns::run_in(&self.netns, || iptables.apply(rules))?,
         }
     }
@@ -157,7 +157,7 @@ impl Firewall {
     }
 
     /// Whether any of netd's rules exist, correct or not.
-    pub fn is_there(&mut self) -> Result<bool, FirewallError> {
+    pub fn has_rules(&mut self) -> Result<bool, FirewallError> {
         match &mut self.backend {
             FirewallBackend::Nft(nft, _) => Ok(nft.observe()?.is_some()),
             FirewallBackend::Iptables(iptables) => netns::run_in(&self.netns, || iptables.has_rules())?,

@@ -94,7 +94,7 @@ pub enum StepError {
 
 /// Counters since the services were created.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Counted {
+pub struct IpvsCounters {
     pub flows: u64,
     /// Packets to backends.
     pub packets_in: u64,
@@ -106,8 +106,8 @@ pub struct Counted {
     pub octets_out: u64,
 }
 
-impl std::ops::AddAssign for Counted {
-    fn add_assign(&mut self, other: Counted) {
+impl std::ops::AddAssign for IpvsCounters {
+    fn add_assign(&mut self, other: IpvsCounters) {
         self.flows += other.flows;
         self.packets_in += other.packets_in;
         self.packets_out += other.packets_out;
@@ -163,12 +163,12 @@ impl Ipvs {
 
     /// Sums the counters of netd's current services. The kernel updates them every 2 s
     /// (net/netfilter/ipvs/ip_vs_est.c).
-    pub fn counted(&mut self) -> Result<Counted, IpvsError> {
+    pub fn counted(&mut self) -> Result<IpvsCounters, IpvsError> {
         read::counted(&mut self.0)
     }
 
     /// The counters of each backend of each service that has seen a packet.
-    pub fn counted_by_backend(&mut self) -> Result<Vec<(std::net::IpAddr, Counted)>, IpvsError> {
+    pub fn counters_by_backend(&mut self) -> Result<Vec<(std::net::IpAddr, IpvsCounters)>, IpvsError> {
         read::counted_by_backend(&mut self.0)
     }
 

@@ -16,7 +16,7 @@ use mesh::ipvs::{
 use model::Proto;
 
 use super::{
-    Counted, IpvsError,
+    IpvsCounters, IpvsError,
     genl::{Genl, attrs, netlink_error},
     message::{self, AF_INET, AF_INET6, command, dst, flag, forward, info, stats, svc, top},
 };
@@ -68,10 +68,10 @@ pub(super) fn backends(genl: &mut Genl, key: &ServiceKey) -> Result<BTreeMap<Des
 }
 
 /// Sums the counters of all services.
-pub(super) fn counted(genl: &mut Genl) -> Result<Counted, IpvsError> {
+pub(super) fn counted(genl: &mut Genl) -> Result<IpvsCounters, IpvsError> {
     let list = genl.family().request(command::GET_SERVICE, |_| {});
     let services = genl.dump(&list).map_err(netlink_error("list the services"))?;
-    let mut sum = Counted::default();
+    let mut sum = IpvsCounters::default();
     for answer in services.iter().filter(|answer| parse_service(attrs(answer)).is_some()) {
         sum += parse_service_counters(attrs(answer)).unwrap_or_default();
     }
@@ -80,7 +80,7 @@ pub(super) fn counted(genl: &mut Genl) -> Result<Counted, IpvsError> {
 
 /// Reads the counters of each backend. Skips the services without traffic, since each takes a dump of its
 /// own.
-pub(super) fn counted_by_backend(genl: &mut Genl) -> Result<Vec<(IpAddr, Counted)>, IpvsError> {
+pub(super) fn counted_by_backend(genl: &mut Genl) -> Result<Vec<(IpAddr, IpvsCounters)>, IpvsError> {
     let family = genl.family();
     let services = genl.dump(&family.request(command::GET_SERVICE, |_| {}));
     let services = services.map_err(netlink_error("list the services"))?;
@@ -107,19 +107,19 @@ pub(super) fn counted_by_backend(genl: &mut Genl) -> Result<Vec<(IpAddr, Counted
 }
 
 /// One service's counters. Linux before 4.0 does not report them.
-pub(super) fn parse_service_counters(attrs: Attrs<'_>) -> Option<Counted> {
+pub(super) fn parse_service_counters(attrs: Attrs<'_>) -> Option<IpvsCounters> {
     let service = attrs.get(top::SERVICE).map(Attrs)?;
     parse_counters(service.get(svc::STATS64).map(Attrs)?)
 }
 
-fn parse_counters(counters: Attrs<'_>) -> Option<Counted> {
+fn parse_counters(counters: Attrs<'_>) -> Option<IpvsCounters> {
     let number = |attr| {
         counters
             .get(attr)?
             .first_chunk()
             .map(|bytes| u64::from_ne_bytes(*bytes))
     };
-    Some(Counted {
+    Some(IpvsCounters {
         flows: number(stats::CONNS)?,
         packets_in: number(stats::INPKTS)?,
         packets_out: number(stats::OUTPKTS)?,

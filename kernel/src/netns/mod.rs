@@ -19,7 +19,7 @@ use nix::{
     sys::{stat::fstat, statfs::fstatfs},
 };
 
-pub use process::{Process, ProcessError, Spawn, boot_id, inhabited, open_many};
+pub use process::{Process, ProcessError, Spawn, boot_id, namespaces_in_use, raise_open_file_limit};
 pub use user_owned::create_user_owned;
 
 use crate::rtnl::{

@@ -88,7 +88,7 @@ static ORIGINAL_FILE_LIMITS: OnceLock<(u64, u64)> = OnceLock::new();
 
 /// Raises the limit of open files to the maximum, because each watched process takes descriptors. Children of [`Spawn`]
 /// get the original limits, since higher ones break select(2).
-pub fn open_many() -> io::Result<()> {
+pub fn raise_open_file_limit() -> io::Result<()> {
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     ORIGINAL_FILE_LIMITS.get_or_init(|| (soft, hard));
     Ok(setrlimit(Resource::RLIMIT_NOFILE, hard, hard)?)
@@ -374,7 +374,7 @@ impl AsFd for Process {
 }
 
 /// The inode numbers of the network namespaces that have a process.
-pub fn inhabited() -> io::Result<BTreeSet<u64>> {
+pub fn namespaces_in_use() -> io::Result<BTreeSet<u64>> {
     let mut inodes = BTreeSet::new();
     for entry in fs::read_dir("/proc")? {
         match fs::metadata(entry?.path().join("ns/net")) {

@@ -212,13 +212,13 @@ impl Rtnl {
     }
 
     /// Looks up the route and MTU to an address.
-    pub fn way_to(&mut self, to: IpAddr) -> Result<RouteLookup, RtnlError> {
-        self.way_from(None, to)
+    pub fn route_to(&mut self, to: IpAddr) -> Result<RouteLookup, RtnlError> {
+        self.route_from(None, to)
     }
 
     /// Looks up the route and MTU to an address, with a source for policy rules to match. That must be a local
     /// address.
-    pub fn way_from(&mut self, from: Option<IpAddr>, to: IpAddr) -> Result<RouteLookup, RtnlError> {
+    pub fn route_from(&mut self, from: Option<IpAddr>, to: IpAddr) -> Result<RouteLookup, RtnlError> {
         let mut message = RouteMessage::default();
         let (family, prefix_len) = if to.is_ipv4() {
             (AddressFamily::Inet, 32)

@@ -289,13 +289,13 @@ fn addresses_routes_neighbours_and_rules_come_back_as_they_were_given() {
     rules.sort();
     assert_eq!(seen, rules);
 
-    let way = host.way_to(ip("192.0.2.1")).unwrap();
+    let way = host.route_to(ip("192.0.2.1")).unwrap();
     assert_eq!(
         (way.link.name.as_str(), way.via, way.source, way.mtu, way.local),
         ("nv1", Some(ip("169.254.1.1")), Some(v4.addr()), 1500, false)
     );
     // Use ::1, because the local route of a new IPv6 address appears only later (addrconf_dad_work).
-    assert!(host.way_to(v4.addr()).unwrap().local && host.way_to(ip("::1")).unwrap().local);
+    assert!(host.route_to(v4.addr()).unwrap().local && host.route_to(ip("::1")).unwrap().local);
     assert_eq!(defaults(&mut host), ["nv1"]);
 
     let mut removals: Vec<Request> = rules.iter().map(delete_rule).collect();
@@ -311,7 +311,7 @@ fn addresses_routes_neighbours_and_rules_come_back_as_they_were_given() {
         "{:?}",
         host.execute(&removals)
     );
-    let error = host.way_to(ip("192.0.2.1")).unwrap_err();
+    let error = host.route_to(ip("192.0.2.1")).unwrap_err();
     assert!(error.to_string().contains("192.0.2.1"), "{error}");
 }
 

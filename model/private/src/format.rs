@@ -1,7 +1,7 @@
 //! The format of a cluster: the oldest release that can read all that its nodes store and send.
 //!
 //! During an upgrade, nodes of two releases run side by side, and the cluster keeps its old format. Features that
-//! need the new one are refused until the operator runs [`FINISH`].
+//! need the new one are refused until the operator runs [`FINISH_COMMAND`].
 
 use released_model::{ApiError, Code, Intent, Release};
 
@@ -16,7 +16,7 @@ pub const PREVIOUS: Release = Release(0, 4);
 pub const UNNAMED: Release = Release(0, 3);
 
 /// The command that raises the format to [`CURRENT`].
-pub const FINISH: &str = "netctl cluster upgrade --finish";
+pub const FINISH_COMMAND: &str = "netctl cluster upgrade --finish";
 
 /// Returns the format that the cluster's state records.
 pub fn of(intent: &Intent) -> Release {
@@ -24,11 +24,11 @@ pub fn of(intent: &Intent) -> Release {
 }
 
 /// Returns the error for a feature, `what`, that requires the format `needed` while the cluster has `format`.
-pub fn unfinished(what: &str, needed: Release, format: Release) -> ApiError {
+pub fn upgrade_unfinished_error(what: &str, needed: Release, format: Release) -> ApiError {
     let message = format!(
         "{what} needs the format of netd {needed}, and the cluster keeps that of {format} until its upgrade is finished"
     );
-    ApiError::new(Code::Unsupported, message, FINISH)
+    ApiError::new(Code::Unsupported, message, FINISH_COMMAND)
         .because("upgrade_unfinished")
         .about("cluster", "self")
 }

@@ -102,7 +102,7 @@ fn find_label<'a>(spec: &'a ServiceSpec, key: &str) -> Option<&'a str> {
 }
 
 /// The routes that a service's labels name.
-pub fn labelled(spec: &ServiceSpec) -> Result<BTreeMap<String, HttpsRoute>, ApiError> {
+pub fn routes_from_labels(spec: &ServiceSpec) -> Result<BTreeMap<String, HttpsRoute>, ApiError> {
     let label_error = |why: String, hint: String| ApiError::new(Code::Invalid, format!("label {LABEL}: {why}"), hint);
     let mut routes = BTreeMap::new();
     let entries = find_label(spec, LABEL).unwrap_or_default().split([',', '\n']);
@@ -136,7 +136,7 @@ pub fn follow_labels(spec: &mut ServiceSpec, previous: &ServiceSpec) -> Result<(
         routes => routes?,
     };
 
-    for name in labelled(previous).unwrap_or_default().keys() {
+    for name in routes_from_labels(previous).unwrap_or_default().keys() {
         spec.fields.https.remove(name);
     }
     spec.fields.https.extend(routes);
@@ -157,9 +157,9 @@ fn labels_of_https(spec: &ServiceSpec) -> impl Iterator<Item = (&String, &String
     labels.filter(|(key, _)| key.to_ascii_lowercase().starts_with(LABEL))
 }
 
-/// Like [`labelled`], but also refuses a label of a certificate that applies to none of the routes.
+/// Like [`routes_from_labels`], but also refuses a label of a certificate that applies to none of the routes.
 pub fn check_labels(spec: &ServiceSpec) -> Result<BTreeMap<String, HttpsRoute>, ApiError> {
-    let routes = labelled(spec)?;
+    let routes = routes_from_labels(spec)?;
 
     // If a misspelt label were ignored, netd would order a certificate, and reveal a private name to a public CA.
     let is_known = |key: &str| match key.strip_prefix(CERTIFICATE_LABEL) {
@@ -204,7 +204,7 @@ mod tests {
             "\"https://a.test/=80\"",
             "a.test=80\r\na.test:443=80\r\n",
         ] {
-            assert_eq!(labelled(&with(&[(LABEL, text)])).unwrap(), wanted, "{text}");
+            assert_eq!(routes_from_labels(&with(&[(LABEL, text)])).unwrap(), wanted, "{text}");
         }
     }
 
@@ -224,7 +224,7 @@ mod tests {
             ("=80", "not a DNS name"),
             ("a.test=80,a.test=81", "two ports"),
         ] {
-            let message = labelled(&with(&[(LABEL, text)])).unwrap_err().message;
+            let message = routes_from_labels(&with(&[(LABEL, text)])).unwrap_err().message;
             assert!(message.contains(cause), "{text}: {message}");
         }
     }

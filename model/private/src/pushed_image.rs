@@ -45,7 +45,7 @@ pub fn name(local: &str, digest: &str) -> String {
 }
 
 /// Abbreviates the digest in a pushed image's name, for display. Other names are returned unchanged.
-pub fn short(image: &str) -> &str {
+pub fn short_name(image: &str) -> &str {
     digest(image).map_or(image, |digest| {
         &image[..image.len() - digest.len() + SHORT_DIGEST_DIGITS]
     })
@@ -77,7 +77,7 @@ mod tests {
     fn a_name_has_the_repository_and_the_whole_digest() {
         let sum = "0a".repeat(32);
         for local in ["shop", "shop:1", "example.org:5000/team/shop:1", "shop@sha256:00"] {
-            assert_eq!(short(&name(local, &sum)), "netd.invalid/shop:0a0a0a0a0a0a");
+            assert_eq!(short_name(&name(local, &sum)), "netd.invalid/shop:0a0a0a0a0a0a");
         }
         for other in [
             format!("shop:{sum}"),

@@ -133,19 +133,19 @@ pub fn has_local_files(data: &NodeData, source: &str) -> bool {
 }
 
 /// Refuses to stop a task whose unnamed volume the cluster's format cannot record.
-pub fn unrecordable(service: &Name, target: &str, host: &str) -> ApiError {
+pub fn unrecordable_volume_error(service: &Name, target: &str, host: &str) -> ApiError {
     let message = format!(
         "{service} has files in an unnamed volume at {target} on {host}, which netd can keep only once the upgrade to {RELEASE} is finished"
     );
     let hint = format!(
         "{}\nor copy the files to a named volume, and mount that",
-        format::FINISH
+        format::FINISH_COMMAND
     );
     ApiError::new(Code::Conflict, message, hint)
 }
 
 /// Refuses to drain a node on which a task has files in a bind.
-pub fn uncopied_bind(service: &Name, source: &str, host: &str) -> ApiError {
+pub fn uncopied_bind_error(service: &Name, source: &str, host: &str) -> ApiError {
     let message = format!("{service} may write to {source} on {host}, which netd does not copy");
     let hint = format!(
         "share that path, or scale the service to 0 and copy it; then: netctl node drain {host} --move-volumes --ignore-binds\n\

@@ -28,17 +28,17 @@ pub enum Fault {
 
 impl Fault {
     /// Whether the node counts as down. The other faults concern one pair of nodes.
-    pub fn is_death(self) -> bool {
+    pub fn means_node_down(self) -> bool {
         matches!(self, Fault::Hung | Fault::Silent | Fault::TasksGone)
     }
 
     /// Whether the fault is only inferred from missing responses, so that the node's tasks may still work.
-    pub fn is_doubt(self) -> bool {
+    pub fn is_inferred(self) -> bool {
         self != Fault::TasksGone
     }
 
     /// Returns the fault's name in the API and in metrics.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Fault::Hung => "hung",
             Fault::Silent => "silent",
@@ -75,7 +75,7 @@ impl Condition {
     ];
 
     /// Returns the condition's name in the API and in metrics.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Condition::RunnerSilent => "runner_silent",
             Condition::EngineSilent => "engine_silent",
@@ -117,8 +117,8 @@ impl Verdict {
 
     /// Returns the API's names for this verdict: the fault, then `locked`, then the conditions.
     pub fn words(&self) -> impl Iterator<Item = &'static str> {
-        let conditions = self.conditions.iter().map(|condition| condition.word());
+        let conditions = self.conditions.iter().map(|condition| condition.as_str());
         let lock = self.is_locked.then_some("locked");
-        self.fault.map(Fault::word).into_iter().chain(lock).chain(conditions)
+        self.fault.map(Fault::as_str).into_iter().chain(lock).chain(conditions)
     }
 }

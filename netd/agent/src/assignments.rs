@@ -50,7 +50,7 @@ impl AssignmentWatch {
         let file = run_dir.join(FILE);
         let newest = read_latest(&file);
         let hint = "netd replaces the file; check that this node's tasks run, with netctl task ls";
-        netd_config::failures::note(&format!("read {}", file.display()), hint, &newest);
+        netd_config::failures::record_result(&format!("read {}", file.display()), hint, &newest);
         AssignmentWatch {
             file,
             newest: Mutex::new(newest.unwrap_or_default()),
@@ -77,7 +77,7 @@ impl AssignmentWatch {
         let written = serde_json::to_vec(&sent)
             .map_err(std::io::Error::other)
             .and_then(|bytes| netd_config::write_atomic(&self.file, &bytes, 0o600));
-        netd_config::failures::note(&format!("write {}", self.file.display()), "df -h", &written);
+        netd_config::failures::record_result(&format!("write {}", self.file.display()), "df -h", &written);
         *newest = sent;
     }
 }

@@ -30,7 +30,7 @@ pub(crate) async fn sync_with_peers(gossip: &Gossip, facts: &Facts, me: NodeId, 
         .into_iter()
         .filter_map(|id| {
             let row = view::node_row(facts, *id)?;
-            Some(gossip.way_to(*id, row.gossip))
+            Some(gossip.dial_address(*id, row.gossip))
         })
         .take(PEERS_ASKED);
     let addresses: BTreeSet<SocketAddr> = seeds.iter().copied().chain(known).collect();

@@ -181,7 +181,7 @@ fn probe_ipvs() -> Result<Abilities, String> {
         ipvs::IpvsError::Missing(_) => e.to_string(),
         _ => chain(&e),
     })?;
-    let lacks = fabric::routed_lacks().map_err(|e| chain(&e))?;
+    let lacks = fabric::missing_for_routed_overlay().map_err(|e| chain(&e))?;
     match lacks.first() {
         None => Ok(support),
         Some(lack) => Err(lack.to_string()),

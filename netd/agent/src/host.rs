@@ -64,7 +64,7 @@ pub(crate) fn holds_floating(address: IpAddr) -> bool {
 
 /// Returns the source address that the kernel would use for packets to `to`. Nothing is sent.
 pub fn source_towards(to: IpAddr) -> Option<IpAddr> {
-    let route = Rtnl::open().and_then(|mut rtnl| rtnl.way_to(to)).ok()?;
+    let route = Rtnl::open().and_then(|mut rtnl| rtnl.route_to(to)).ok()?;
     route.source.filter(|source| !source.is_loopback())
 }
 
@@ -296,7 +296,7 @@ pub fn source_route_tables(rtnl: &mut Rtnl, addresses: &BTreeSet<IpAddr>) -> Res
             PROBE_ADDRESS6.into()
         };
         // A failed lookup is skipped: without a route from that address, no reply leaves anyway.
-        if let Ok(route) = rtnl.way_from(Some(source), to)
+        if let Ok(route) = rtnl.route_from(Some(source), to)
             && route.table != kernel::rtnl::TABLE_MAIN
         {
             tables.insert(source, route.table);

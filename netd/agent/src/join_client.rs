@@ -16,8 +16,8 @@ use model::{
 };
 use netd_identity::{Credentials, IdentityError, JoinToken, NodeKey, PeerId, Tls, connect_pinned};
 use netd_rpc::{
-    HANDSHAKE, IntentWatch, MAX_DOWN, MAX_JOIN, frame,
-    message::{JoinAnswer, JoinRequest, ListAnswer, Opening, ToManager, ToNode, with},
+    HANDSHAKE_TIMEOUT, IntentWatch, MAX_JOIN, MAX_MESSAGE_TO_NODE, frame,
+    message::{JoinAnswer, JoinRequest, ListAnswer, Opening, ToManager, ToNode, prefer_address},
 };
 use netd_sync::watch;
 use rustls::pki_types::pem::PemObject;
@@ -142,7 +142,7 @@ pub async fn list_managers(token: &JoinToken, addr: SocketAddr) -> Result<Vec<St
     if answer.cluster != manager.cluster {
         return Err(JoinError::Answer("it is for another cluster".into()));
     }
-    Ok(with(answer.managers, addr))
+    Ok(prefer_address(answer.managers, addr))
 }
 
 /// Undoes a join, when a later check shows that this node cannot stay.
@@ -164,11 +164,11 @@ pub async fn leave(credentials: &Credentials, key: &NodeKey) -> Result<(), ApiEr
 
 /// Connects to a manager whose CA matches the token's pin.
 async fn connect_with_token(token: &JoinToken, addr: SocketAddr) -> Result<(TlsStream<TcpStream>, PeerId), JoinError> {
-    match timeout(HANDSHAKE, connect_pinned(addr, token.pin)).await {
+    match timeout(HANDSHAKE_TIMEOUT, connect_pinned(addr, token.pin)).await {
         Ok(connected) => connected.map_err(|e| connect_error(addr, e)),
         Err(_) => Err(JoinError::Connect {
             addr,
-            why: format!("no answer within {} s", HANDSHAKE.as_secs()),
+            why: format!("no answer within {} s", HANDSHAKE_TIMEOUT.as_secs()),
         }),
     }
 }
@@ -225,7 +225,7 @@ async fn fetch_keys_and_intent(
 
     let mut keys = None;
     loop {
-        match frame::read(&mut stream, MAX_DOWN).await? {
+        match frame::read(&mut stream, MAX_MESSAGE_TO_NODE).await? {
             ToNode::Welcome { keys: received } => keys = Some(received),
             ToNode::Delta(delta) => {
                 let mut intent = Intent::default();

@@ -30,7 +30,7 @@ const MANAGER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the leased tasks that `intent` lets this node run, each with the duration of its lease.
 fn lease_durations(agent: &Agent, intent: &Intent) -> BTreeMap<EndpointId, Duration> {
-    let leased = fences::leased(intent, agent.me);
+    let leased = fences::leased_slots(intent, agent.me);
     leased
         .filter_map(|(name, spec, slot)| {
             let duration = Duration::from_millis(spec.fields.stop_when_cut_off_ms?);
@@ -78,7 +78,7 @@ pub(crate) async fn renew_leases(agent: Arc<Agent>) {
         if leases != written {
             let result = write_leases(&path, &leases);
             let work = format!("write {}, so tasks with --stop-when-cut-off stop", path.display());
-            netd_config::failures::note(&work, "df -h", &result);
+            netd_config::failures::record_result(&work, "df -h", &result);
             if result.is_ok() {
                 written = leases;
             }
@@ -134,7 +134,7 @@ fn write_leases(path: &Path, leases: &Leases) -> io::Result<()> {
 ///
 /// A failure is harmless: the next round repeats it, and the fence expires by itself.
 async fn lift_fences(agent: &Agent, intent: &Intent, leases: &Leases) {
-    let stopped = fences::stopped(intent, agent.me, |name, slot| {
+    let stopped = fences::liftable_fences(intent, agent.me, |name, slot| {
         let id = EndpointId::task(name, slot);
         leases.0.contains_key(&id) || may_be_running(agent, &id)
     });

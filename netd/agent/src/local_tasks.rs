@@ -10,7 +10,7 @@ use model::{
     api::{TaskState, TaskStatus},
     intent::JobProgress,
 };
-use netd_rpc::task_reports::{PastTasks, follows};
+use netd_rpc::task_reports::{PastTasks, is_valid_transition};
 use netd_util::clock::unix_secs;
 
 use crate::task_history_file::History;
@@ -124,7 +124,7 @@ impl LocalTasks {
 
         let before = self.current.get(id);
         if let Some(before) = before {
-            if !follows(before, &status) {
+            if !is_valid_transition(before, &status) {
                 return Err(ApiError::new(
                     Code::Conflict,
                     format!("{id} was {:?}: it cannot be {:?} now", before.state, status.state),

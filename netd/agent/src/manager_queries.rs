@@ -188,7 +188,7 @@ mod tests {
             });
             read_logs(wanted.collect(), limits, reply).await;
             let answer = answer.await.unwrap();
-            assert!(serde_json::to_vec(&answer).unwrap().len() < netd_rpc::MAX_UP);
+            assert!(serde_json::to_vec(&answer).unwrap().len() < netd_rpc::MAX_MESSAGE_TO_MANAGER);
             let NodeAnswer::Logs { parts, .. } = answer else {
                 panic!("{answer:?}");
             };

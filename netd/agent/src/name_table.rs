@@ -60,7 +60,7 @@ impl NameTableUpdater {
         let old = (&*self.intent, &*self.facts);
         let new = (&*intent, &*facts);
         let changes = view::changed_endpoints(&self.facts, &facts, &view::changed_nodes(old, new));
-        self.index.follow(&changes);
+        self.index.apply_changes(&changes);
         let mut gone = Vec::new();
         let mut added = Vec::new();
         for change in changes {
@@ -78,7 +78,11 @@ impl NameTableUpdater {
         let changed = self.index.select(view::changed_services(&self.intent, &intent));
         if !changed.services.is_empty() {
             let alive = endpoints_at(&intent, &facts, &changed.rows).filter(|endpoint| is_usable(&facts, *endpoint));
-            Arc::make_mut(&mut self.table).follow(&intent, &changed.services, alive.map(|endpoint| endpoint.row));
+            Arc::make_mut(&mut self.table).update_services(
+                &intent,
+                &changed.services,
+                alive.map(|endpoint| endpoint.row),
+            );
         }
 
         self.intent = intent;

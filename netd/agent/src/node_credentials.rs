@@ -10,12 +10,12 @@ use netd_rpc::LocalManager;
 use netd_sync::watch;
 
 use crate::{
-    cert_renewal::{self, CredentialKeeper},
+    cert_renewal::{self, CredentialRenewer},
     dispatcher_client::DispatcherClient,
     local_view::LocalView,
 };
 
-/// The readers' side of [`CredentialKeeper`], which alone changes the credentials.
+/// The readers' side of [`CredentialRenewer`], which alone changes the credentials.
 pub struct NodeCredentials {
     tls: Arc<Tls>,
     key: Arc<NodeKey>,
@@ -80,8 +80,8 @@ impl NodeCredentials {
         view: &LocalView,
         to_manager: DispatcherClient,
         local_manager: watch::Receiver<Option<LocalManager>>,
-    ) -> CredentialKeeper {
-        CredentialKeeper {
+    ) -> CredentialRenewer {
+        CredentialRenewer {
             credentials,
             me: view.me(),
             to_manager,

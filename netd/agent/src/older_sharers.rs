@@ -64,7 +64,7 @@ impl OlderSharers {
 
         if let List::Unsaved(services) = &*list {
             let written = write_list(&self.file, services);
-            failures::note(&format!("write {}", self.file.display()), "df -h", &written);
+            failures::record_result(&format!("write {}", self.file.display()), "df -h", &written);
             if written.is_ok() {
                 *list = List::Saved(services.clone());
             }

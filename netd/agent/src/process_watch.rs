@@ -60,7 +60,7 @@ fn endpoint_processes(endpoints: &LocalEndpoints) -> BTreeSet<Watched> {
 async fn watch_process(agent: Arc<Agent>, (id, process): Watched) {
     loop {
         let ended = process.wait().await;
-        netd_config::failures::note(&format!("watch the process of the endpoint {id}"), "", &ended);
+        netd_config::failures::record_result(&format!("watch the process of the endpoint {id}"), "", &ended);
         if ended.is_ok() {
             break;
         }
@@ -73,7 +73,7 @@ async fn watch_process(agent: Arc<Agent>, (id, process): Watched) {
     agent.clone().spawn(async move {
         loop {
             let removed = remove_ephemeral(&agent, &id).await.map_err(|e| e.message);
-            netd_config::failures::note(&format!("remove the ended endpoint {id}"), "df -h", &removed);
+            netd_config::failures::record_result(&format!("remove the ended endpoint {id}"), "df -h", &removed);
             if removed.is_ok() {
                 break;
             }

@@ -58,7 +58,7 @@ impl RowPublisher<'_> {
             version: env!("CARGO_PKG_VERSION").to_owned(),
         };
         let published = self.gossip.put(RowKey::Node, RowBody::Node(row));
-        netd_config::failures::note("publish this node's row", "", &published);
+        netd_config::failures::record_result("publish this node's row", "", &published);
     }
 
     /// Republishes this node's row when the cluster settings change.
@@ -99,7 +99,7 @@ impl RowPublisher<'_> {
             return 0;
         };
         let version = self.gossip.put(RowKey::Endpoint(id.clone()), RowBody::Endpoint(row));
-        netd_config::failures::note(&format!("publish the endpoint {id}"), "", &version);
+        netd_config::failures::record_result(&format!("publish the endpoint {id}"), "", &version);
         version.unwrap_or(0)
     }
 

@@ -34,7 +34,7 @@ pub fn to_store(spec: &ServiceSpec, previous: Option<&ServiceSpec>, format: Rele
 ///
 /// Release 0.3 took `ports_optional` with `monitor_overlaps` for Swarm's behaviour, even without an image. Each
 /// manager must compute the same state from the same commands, so that rule stays.
-pub(crate) fn as_in_the_log(spec: &ServiceSpec) -> ServiceSpec {
+pub(crate) fn with_legacy_behaviour(spec: &ServiceSpec) -> ServiceSpec {
     let mut spec = spec.clone();
     if spec.ports_optional && spec.monitor_overlaps {
         spec.fields.behaviour.get_or_insert(Behaviour::Swarm);
@@ -55,7 +55,7 @@ mod tests {
         let older = &*format!(r#"{flags},"run":{{"image":"web"}}"#);
         let named = &*format!(r#"{older},"behaviour":"swarm""#);
         let opted_out = &*format!(r#"{older},"behaviour":"netd""#);
-        assert!(!spec(flags).follows_swarm() && as_in_the_log(&spec(flags)).follows_swarm());
+        assert!(!spec(flags).follows_swarm() && with_legacy_behaviour(&spec(flags)).follows_swarm());
         assert!(spec(older).replaces(&spec(opted_out)) && !spec(older).replaces(&spec(named)));
         for (sent, had, minor, stored) in [
             ("", None, 4, None),

@@ -19,7 +19,7 @@ const MARGIN: Duration = Duration::from_secs(1);
 
 /// Recomputes which nodes hold a service's slots after the log entry `revision`, and fences the slots that a node
 /// has lost. Returns `None` if there is nothing to record for the service.
-pub(crate) fn follow(intent: &Intent, name: &Name, revision: u64) -> Option<Writers> {
+pub(crate) fn update_writers(intent: &Intent, name: &Name, revision: u64) -> Option<Writers> {
     let mut writers = intent.register().writers.get(name).cloned().unwrap_or_default();
     let service = intent.services.get(name);
     let outlives_ms = service.map_or(0, |service| max_survival_ms(service, writers.outlives_ms));
@@ -68,7 +68,7 @@ fn max_survival_ms(service: &Service, previous_ms: u64) -> u64 {
 }
 
 /// Returns a node other than `me` that may still run this slot. `has_begun` says whether the local task runs already.
-pub fn rival(intent: &Intent, name: &Name, slot: u32, me: NodeId, has_begun: bool) -> Option<NodeId> {
+pub fn conflicting_writer(intent: &Intent, name: &Name, slot: u32, me: NodeId, has_begun: bool) -> Option<NodeId> {
     let writers = intent.register().writers.get(name)?;
 
     // A new task also waits for the slots that scaling or a removal has taken away, since it may be their successor
@@ -89,10 +89,10 @@ pub fn rival(intent: &Intent, name: &Name, slot: u32, me: NodeId, has_begun: boo
 }
 
 /// Returns the service, specification and slot of each lease that `me` renews once a leader has confirmed `intent`.
-pub fn leased(intent: &Intent, me: NodeId) -> impl Iterator<Item = (&Name, &ServiceSpec, u32)> {
+pub fn leased_slots(intent: &Intent, me: NodeId) -> impl Iterator<Item = (&Name, &ServiceSpec, u32)> {
     intent.tasks_on(me).filter_map(move |(name, service, slot)| {
         let (spec, _) = service.template(slot);
-        if spec.fields.stop_when_cut_off_ms.is_none() || rival(intent, name, slot, me, true).is_some() {
+        if spec.fields.stop_when_cut_off_ms.is_none() || conflicting_writer(intent, name, slot, me, true).is_some() {
             return None;
         }
         Some((name, spec, slot))
@@ -108,7 +108,7 @@ pub struct FenceId {
 }
 
 /// Returns the fences on `me` that it may lift, because each of their slots is back or no longer `is_running`.
-pub fn stopped(intent: &Intent, me: NodeId, is_running: impl Fn(&Name, u32) -> bool) -> Vec<FenceId> {
+pub fn liftable_fences(intent: &Intent, me: NodeId, is_running: impl Fn(&Name, u32) -> bool) -> Vec<FenceId> {
     let mut liftable = Vec::new();
     for (name, writers) in &intent.register().writers {
         let Some(fence) = writers.fences.get(&me) else { continue };

@@ -110,7 +110,8 @@ impl<'a> Moves<'a> {
 
         // A successor on a node of 0.3 waits for this task's end if that release's rule says so.
         let may_have_nodes_of_0_3 = self.intent.fields.cluster.format.is_none();
-        may_have_nodes_of_0_3 && behaviour::as_in_the_log(&service.spec).policies().move_order == Order::StopFirst
+        may_have_nodes_of_0_3
+            && behaviour::with_legacy_behaviour(&service.spec).policies().move_order == Order::StopFirst
     }
 
     /// The task that a new one in this slot on `node` must wait for.

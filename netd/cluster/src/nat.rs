@@ -13,23 +13,23 @@ use model::{
 };
 
 /// Whether either node is behind NAT, so that their gossip and their streams must run inside the tunnel.
-pub fn is_between(intent: &Intent, a: NodeId, b: NodeId) -> bool {
+pub fn is_either_behind_nat(intent: &Intent, a: NodeId, b: NodeId) -> bool {
     intent.fields.is_behind_nat(a) || intent.fields.is_behind_nat(b)
 }
 
 /// Whether both nodes are behind NAT. They then reach each other only if they share a private network.
-pub fn hides_both(intent: &Intent, a: NodeId, b: NodeId) -> bool {
+pub fn are_both_behind_nat(intent: &Intent, a: NodeId, b: NodeId) -> bool {
     intent.fields.is_behind_nat(a) && intent.fields.is_behind_nat(b)
 }
 
 /// Returns the placeholder address of a node: its id in 0.0.0.0/8, to which no packet is ever sent.
-pub fn handle(node: NodeId) -> IpAddr {
+pub fn placeholder_address(node: NodeId) -> IpAddr {
     Ipv4Addr::from(node.0 as u32 & 0x00ff_ffff).into()
 }
 
 /// Returns the placeholder that tells the sender to reach the gossip port of `node` through the tunnel.
 pub fn tunnel_address(node: NodeId) -> SocketAddr {
-    SocketAddr::new(handle(node), 0)
+    SocketAddr::new(placeholder_address(node), 0)
 }
 
 /// The inverse of [`tunnel_address`].
@@ -41,7 +41,7 @@ pub fn tunnel_peer(address: SocketAddr) -> Option<NodeId> {
 
 /// Where `me` reaches the gossip of `node`.
 pub fn gossip_address(intent: &Intent, me: NodeId, node: NodeId, advertised: SocketAddr) -> SocketAddr {
-    if is_between(intent, me, node) {
+    if is_either_behind_nat(intent, me, node) {
         tunnel_address(node)
     } else {
         advertised
@@ -49,7 +49,7 @@ pub fn gossip_address(intent: &Intent, me: NodeId, node: NodeId, advertised: Soc
 }
 
 /// The patch that records a node as behind NAT.
-pub fn mark(node: NodeId) -> ObjectPatch {
+pub fn mark_behind_nat(node: NodeId) -> ObjectPatch {
     let mut marked = NodeFields::default();
     marked.behind_nat = true;
     ObjectPatch::Node(node, Patch::between(&NodeFields::default(), &marked))
@@ -119,7 +119,7 @@ pub(crate) fn check_fields(intent: &Intent, fields: &Fields) -> Result<(), ApiEr
 }
 
 /// The message for two nodes behind NAT whose probes are lost.
-pub fn apart(from: &str, to: &str) -> String {
+pub fn describe_unreachable_pair(from: &str, to: &str) -> String {
     format!(
         "{from} does not reach {to}, and uses none of its tasks: both are behind NAT; hint: run the tasks that both need on a node with open ports"
     )
@@ -144,7 +144,7 @@ mod tests {
             intent.fields.cluster.encryption = wanted;
             intent.fields.cluster.encryption_phase = phase;
             let mut fields = intent.fields.clone();
-            fields.apply(&mark(NodeId(node)));
+            fields.apply(&mark_behind_nat(NodeId(node)));
             match (check_fields(&intent, &fields), refusal) {
                 (Ok(()), None) => {}
                 (Err(e), Some(text)) if e.message.contains(text) => {}

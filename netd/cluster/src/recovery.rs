@@ -77,13 +77,13 @@ pub fn must_report(local: &Intent, offered: &Intent, me: NodeId) -> bool {
 }
 
 /// Whether the node must keep its `local` intent for now, instead of applying the `offered` one.
-pub fn holds_back(local: &Intent, offered: &Intent, me: NodeId) -> bool {
+pub fn must_keep_local_intent(local: &Intent, offered: &Intent, me: NodeId) -> bool {
     is_later_epoch(local, offered) && (offered.fields.cluster.awaits_survivors || must_report(local, offered, me))
 }
 
 /// Whether the log accepts the report of an unnamed volume from `node`. A confined (untrusted) worker must not
 /// choose the mounts of other nodes' tasks.
-pub(crate) fn is_believed(restored: &Intent, node: NodeId, reported: &UnnamedUse) -> bool {
+pub(crate) fn is_report_trusted(restored: &Intent, node: NodeId, reported: &UnnamedUse) -> bool {
     !restored.is_confined(node) || restored.holds(&reported.service, node, reported.slot)
 }
 
@@ -169,7 +169,10 @@ impl Survivor {
                     };
                     // The log keeps the first volume at a target, and records none for a service that it lacks.
                     let has_place = can_record && in_backup.is_none() && restored.services.contains_key(service);
-                    if has_place && self.volumes.contains_key(&volume.name) && is_believed(restored, me, &reported) {
+                    if has_place
+                        && self.volumes.contains_key(&volume.name)
+                        && is_report_trusted(restored, me, &reported)
+                    {
                         self.unnamed.push(reported);
                     } else {
                         let name = &volume.name;
@@ -193,7 +196,7 @@ impl Survivor {
             registration: tunnel.registration,
             ..Default::default()
         };
-        let mut patches = Vec::from_iter(crate::encryption::register(intent, node, &report));
+        let mut patches = Vec::from_iter(crate::encryption::register_key(intent, node, &report));
 
         if !encrypts(intent) {
             let before = &*intent.fields.cluster;

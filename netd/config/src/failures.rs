@@ -1,6 +1,6 @@
 //! A process-wide record of failed background work and of running disk writes.
 //!
-//! Background work has no caller to return an error to. It passes each result to [`note`], and `netctl status`
+//! Background work has no caller to return an error to. It passes each result to [`record_result`], and `netctl status`
 //! shows the [`current`] failures. Writes run inside [`watch_write`], so that a stalled disk can be detected.
 
 use std::{
@@ -42,7 +42,7 @@ fn register() -> MutexGuard<'static, Register> {
 /// Records the result of some work. A success clears its failure, and a failure is logged unless it repeats.
 ///
 /// `work` identifies the work, and completes the words "cannot ...".
-pub fn note<T, E: Display>(work: &str, hint: &str, result: &Result<T, E>) {
+pub fn record_result<T, E: Display>(work: &str, hint: &str, result: &Result<T, E>) {
     let mut register = register();
     let previous = register.failures.remove(work);
     let Err(e) = result else { return };
@@ -107,10 +107,10 @@ mod tests {
     #[test]
     fn a_failure_is_shown_until_its_own_work_succeeds() {
         let is_shown = || current().iter().any(|line| line.starts_with("cannot sweep: busy"));
-        note("sweep", "df -h", &Err::<(), _>("busy"));
-        note("other work", "df -h", &Ok::<_, &str>(()));
+        record_result("sweep", "df -h", &Err::<(), _>("busy"));
+        record_result("other work", "df -h", &Ok::<_, &str>(()));
         assert!(is_shown());
-        note("sweep", "df -h", &Ok::<_, &str>(()));
+        record_result("sweep", "df -h", &Ok::<_, &str>(()));
         assert!(!is_shown());
     }
 }

@@ -31,7 +31,7 @@ pub struct BadUrl {
     pub hint: &'static str,
 }
 
-pub fn bad(text: &str, why: &'static str, hint: &'static str) -> BadUrl {
+pub fn bad_url(text: &str, why: &'static str, hint: &'static str) -> BadUrl {
     BadUrl {
         text: text.chars().take(80).collect(),
         why,
@@ -115,24 +115,24 @@ impl FromStr for Url {
         const HINT: &str = "nodes://, file://, dns://, token://, etcd://, consul:// or zk://";
         let s = s.trim();
         if s.len() > MAX_URL_BYTES || s.chars().any(char::is_control) {
-            return Err(bad(s, "is not a URL: it is too long, or has line breaks", HINT));
+            return Err(bad_url(s, "is not a URL: it is too long, or has line breaks", HINT));
         }
 
         let default_scheme = if s.starts_with('/') { "file" } else { "nodes" };
         let (name, rest) = s.split_once("://").unwrap_or((default_scheme, s));
         let Some(&(_, scheme)) = SCHEMES.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)) else {
-            return Err(bad(name, "is no way to discover managers", HINT));
+            return Err(bad_url(name, "is no way to discover managers", HINT));
         };
         // File paths may contain spaces, and lists may have them after commas.
         if !matches!(scheme, Scheme::File | Scheme::Nodes) && rest.contains(char::is_whitespace) {
-            return Err(bad(s, "has blanks", HINT));
+            return Err(bad_url(s, "has blanks", HINT));
         }
 
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
         let ttl = parse_ttl_query(query)?;
         if scheme == Scheme::File {
             if !rest.starts_with('/') {
-                return Err(bad(rest, "is no absolute path", "file:///etc/netd/managers"));
+                return Err(bad_url(rest, "is no absolute path", "file:///etc/netd/managers"));
             }
             return Ok(Url {
                 scheme,
@@ -146,7 +146,7 @@ impl FromStr for Url {
         let (hosts, path) = rest.split_once('/').unwrap_or((rest, ""));
         let path = path.trim_matches('/');
         if scheme == Scheme::Nodes {
-            let hosts = ranges(hosts)?;
+            let hosts = expand_list(hosts)?;
             return Ok(Url {
                 scheme,
                 hosts,
@@ -158,7 +158,7 @@ impl FromStr for Url {
 
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-._~/".contains(c);
         if !path.chars().all(is_allowed) || path.split('/').any(|p| p == "." || p == "..") {
-            return Err(bad(
+            return Err(bad_url(
                 path,
                 "is no path of letters, digits and -._~/",
                 "zk://127.0.0.1/production",
@@ -186,8 +186,8 @@ fn parse_ttl_query(query: &str) -> Result<Duration, BadUrl> {
         Some(("ttl", value)) => parse_time(value)
             .map(Duration::from_millis)
             .filter(|ttl| (MIN_TTL..=MAX_TTL).contains(ttl))
-            .ok_or_else(|| bad(value, "is no time to live", "ttl=3s to ttl=24h")),
-        _ => Err(bad(query, "is not known behind the question mark", "?ttl=30s")),
+            .ok_or_else(|| bad_url(value, "is no time to live", "ttl=3s to ttl=24h")),
+        _ => Err(bad_url(query, "is not known behind the question mark", "?ttl=30s")),
     }
 }
 
@@ -205,7 +205,7 @@ fn is_host_label(label: &str) -> bool {
 /// Adds the default port to `host[:port]`, and returns whether the port was explicit. The host is a name or an IP
 /// address; IPv6 needs brackets before a port.
 fn with_port(s: &str, default: u16) -> Result<(String, bool), BadUrl> {
-    let invalid = |why| bad(s, why, "198.51.100.1:2377, [2001:db8::1]:2377 or host.example.net");
+    let invalid = |why| bad_url(s, why, "198.51.100.1:2377, [2001:db8::1]:2377 or host.example.net");
     if let Ok(ip) = s.parse::<Ipv6Addr>() {
         return Ok((format!("[{ip}]:{default}"), false));
     }
@@ -247,12 +247,12 @@ fn with_port(s: &str, default: u16) -> Result<(String, bool), BadUrl> {
 }
 
 /// Validates a manager's address, and adds the default port if it has none.
-pub fn address(s: &str) -> Result<String, BadUrl> {
+pub fn parse_address(s: &str) -> Result<String, BadUrl> {
     with_port(s, MANAGER_PORT).map(|(a, _)| a)
 }
 
 /// Expands each `[a:b]` in an entry to the numbers from `a` to `b`.
-pub fn addresses(entry: &str) -> Result<Vec<String>, BadUrl> {
+pub fn expand_entry(entry: &str) -> Result<Vec<String>, BadUrl> {
     let hint = "10.0.0.[1:9]:2377";
     let Some(RangePattern {
         before,
@@ -261,17 +261,17 @@ pub fn addresses(entry: &str) -> Result<Vec<String>, BadUrl> {
         after,
     }) = find_range(entry)
     else {
-        return Ok(vec![address(entry)?]);
+        return Ok(vec![parse_address(entry)?]);
     };
     if from > to || to - from >= MAX_ADDRESSES {
-        return Err(bad(entry, "has a range that is empty or too wide", hint));
+        return Err(bad_url(entry, "has a range that is empty or too wide", hint));
     }
 
     let mut expanded = Vec::new();
     for n in from..=to {
-        expanded.extend(addresses(&format!("{before}{n}{after}"))?);
+        expanded.extend(expand_entry(&format!("{before}{n}{after}"))?);
         if expanded.len() > MAX_ADDRESSES {
-            return Err(bad(entry, "expands to more than 4096 addresses", hint));
+            return Err(bad_url(entry, "expands to more than 4096 addresses", hint));
         }
     }
     Ok(expanded)
@@ -315,12 +315,12 @@ fn parse_range_bound(text: &str) -> Option<usize> {
 }
 
 /// Expands a comma-separated list of entries.
-pub fn ranges(text: &str) -> Result<Vec<String>, BadUrl> {
+pub fn expand_list(text: &str) -> Result<Vec<String>, BadUrl> {
     let mut expanded = Vec::new();
     for entry in text.split(',').map(str::trim).filter(|e| !e.is_empty()) {
-        expanded.extend(addresses(entry)?);
+        expanded.extend(expand_entry(entry)?);
         if expanded.len() > MAX_ADDRESSES {
-            return Err(bad(text, "expands to more than 4096 addresses", "fewer of them"));
+            return Err(bad_url(text, "expands to more than 4096 addresses", "fewer of them"));
         }
     }
     Ok(expanded)

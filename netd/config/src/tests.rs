@@ -103,7 +103,7 @@ fn pasted_blanks_and_quotes_read_like_plain_ones() {
 fn what_netd_starts_with_may_be_wrong_all_the_same() {
     let faults = |text: &str| -> Vec<String> {
         let config = load(&format!("{text}\n[node]\nstate_dir = \"/nowhere\"\n"), &[]).unwrap();
-        let token = config.bad_token(netd_identity::read_token);
+        let token = config.token_file_error(netd_identity::read_token);
         config.faults().iter().chain(&token).map(ToString::to_string).collect()
     };
     for good in [

@@ -114,7 +114,7 @@ impl Check {
 }
 
 /// Names the node that these findings are about.
-pub fn assign(mut findings: Vec<Finding>, node: &str, id: Option<NodeId>) -> Vec<Finding> {
+pub fn assign_to_node(mut findings: Vec<Finding>, node: &str, id: Option<NodeId>) -> Vec<Finding> {
     for finding in &mut findings {
         finding.node = node.to_owned();
         finding.node_id = id;

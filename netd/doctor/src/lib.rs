@@ -16,4 +16,4 @@ pub mod members;
 pub mod prefer;
 pub mod size;
 
-pub use check::{Check, assign, report};
+pub use check::{Check, assign_to_node, report};

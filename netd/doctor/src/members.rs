@@ -69,7 +69,7 @@ impl Member {
     /// Reports whether the node's netd responded, and the likely cause if not.
     ///
     /// `contested` says that another node has its address, which explains any silence.
-    pub fn presence(&self, contested: bool) -> Finding {
+    pub fn check_presence(&self, contested: bool) -> Finding {
         let name = &self.name;
         let Err(error) = &self.answer else {
             return self.assign(Check::NETD.ok("netd answers"));
@@ -193,7 +193,7 @@ pub(crate) mod tests {
         ] {
             let mut member = members(2)[&NodeId(2)].clone();
             (member.health, member.answer) = (health, Err(ApiError::new(code, why, "")));
-            let found = member.presence(false);
+            let found = member.check_presence(false);
             assert_eq!((&*found.check, found.verdict), (check, verdict), "{why}");
         }
     }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use model::{Intent, Name, NodeId, api::Finding, spec::Locality};
 
-use crate::check::{Check, assign};
+use crate::check::{Check, assign_to_node};
 
 /// Returns a finding for each of `nodes` and each label by which some service prefers tasks.
 pub fn judge(intent: &Intent, nodes: &[NodeId]) -> Vec<Finding> {
@@ -31,7 +31,7 @@ pub fn judge(intent: &Intent, nodes: &[NodeId]) -> Vec<Finding> {
                 format!("netctl node label {host} {label}=VALUE"),
             ),
         });
-        findings.extend(assign(verdicts.collect(), host, Some(*id)));
+        findings.extend(assign_to_node(verdicts.collect(), host, Some(*id)));
     }
     findings
 }

@@ -11,7 +11,7 @@ use model::{
 
 use crate::{
     Secrets,
-    proxy::{self, MARK, MAX_NETWORKS},
+    proxy::{self, MAX_NETWORKS, OWNER_ANNOTATION},
     routes::{format_time, read_user_certificate},
 };
 
@@ -34,7 +34,7 @@ fn new_routes<'a>(intent: &Intent, service: &Name, spec: &'a ServiceSpec) -> Vec
 }
 
 /// Checks a new or changed service against the others and the settings.
-pub fn service(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
+pub fn validate_service(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
     if name.as_str() == PROXY {
         return check_proxy_change(intent, spec);
     }
@@ -96,7 +96,7 @@ fn check_host_is_free(services: &[(&Name, &ServiceSpec)], claimant: &Name, host:
         return Ok(());
     };
 
-    let hint = match model::https::labelled(spec) {
+    let hint = match model::https::routes_from_labels(spec) {
         Ok(labelled) if labelled.contains_key(host) => format!("first take it out of the label netd.https of {owner}"),
         _ => format!("netctl service unpublish {owner} https://{host}"),
     };
@@ -133,7 +133,7 @@ fn check_route(intent: &Intent, name: &str, route: &HttpsRoute) -> Result<(), Ap
 
 /// Checks that the proxy can be created: no service may have its name or publish one of its ports.
 fn check_room_for_proxy(services: &[(&Name, &ServiceSpec)]) -> Result<(), ApiError> {
-    let ports = proxy::first_spec()?.publish;
+    let ports = proxy::initial_spec()?.publish;
     for (name, spec) in services {
         if name.as_str() == PROXY {
             return Err(ApiError::new(
@@ -166,7 +166,7 @@ fn check_room_for_proxy(services: &[(&Name, &ServiceSpec)]) -> Result<(), ApiErr
 fn same_managed_fields(old: &ServiceSpec, new: &ServiceSpec) -> bool {
     old.networks == new.networks
         && old.placement.constraints == new.placement.constraints
-        && old.annotations.get(MARK) == new.annotations.get(MARK)
+        && old.annotations.get(OWNER_ANNOTATION) == new.annotations.get(OWNER_ANNOTATION)
         && old.run().secrets == new.run().secrets
 }
 
@@ -182,7 +182,7 @@ fn check_proxy_change(intent: &Intent, spec: &ServiceSpec) -> Result<(), ApiErro
 }
 
 /// Checks the user's own certificates. `now` is in seconds since 1970.
-pub fn certificates(
+pub fn validate_certificates(
     intent: &Intent,
     secrets: &dyn Secrets,
     service: &Name,

@@ -104,7 +104,7 @@ pub struct OrderRecord {
 
 impl OrderRecord {
     /// The prefix of the secret's name. The host name follows it.
-    pub const SECRET: &str = "https.name.";
+    pub const SECRET_PREFIX: &str = "https.name.";
 
     /// Parses a stored record. An unreadable one counts as empty.
     pub fn decode(json: &[u8]) -> OrderRecord {
@@ -198,7 +198,7 @@ impl OrderRecord {
     }
 
     /// Shortens the backoff as far as the CA's rate limits allow, at the user's request.
-    pub fn hurry(&mut self) {
+    pub fn shorten_backoff(&mut self) {
         let delay = match self.attempts {
             0 => return,
             1..=3 => FIRST_RETRY_DELAY,

@@ -1,6 +1,6 @@
 //! Defines `netd-proxy`, the service that runs Caddy for all HTTPS routes.
 //!
-//! The leader creates it, and keeps its specification equal to [`wanted`]. The proxy must share a network with
+//! The leader creates it, and keeps its specification equal to [`desired_spec`]. The proxy must share a network with
 //! each *routed* service, which is one that has a public host name.
 
 use std::collections::BTreeMap;
@@ -15,9 +15,9 @@ use serde_json::json;
 
 /// The annotation that marks the proxy's service, network and secret as netd's own. On the service, its value
 /// is the configured image, so that a change of that setting can be detected.
-pub const MARK: &str = "netd.proxy";
+pub const OWNER_ANNOTATION: &str = "netd.proxy";
 /// The path of each task's secret. A manager delivers a [`crate::Bundle`] as its content.
-pub const BUNDLE: &str = "/run/secrets/netd-proxy";
+pub const BUNDLE_PATH: &str = "/run/secrets/netd-proxy";
 /// A tmpfs with the unpacked bundle.
 pub(crate) const RUN_DIR: &str = "/run/proxy";
 /// The file name of Caddy's configuration. No DNS name has an underscore, so no certificate's file collides.
@@ -37,7 +37,7 @@ pub fn find(intent: &Intent) -> Option<&Service> {
     intent
         .services
         .get(&name())
-        .filter(|service| service.spec.annotations.contains_key(MARK))
+        .filter(|service| service.spec.annotations.contains_key(OWNER_ANNOTATION))
 }
 
 /// Returns the command that unpacks the bundle, deletes stale files, and runs `caddy VERB`.
@@ -45,7 +45,7 @@ pub fn find(intent: &Intent) -> Option<&Service> {
 /// It unpacks into a temporary directory (`.$$`) and renames, so that a handshake never reads half a file.
 pub fn command(verb: &str) -> Vec<String> {
     let script = format!(
-        "cd {RUN_DIR}; mkdir .$$; tar -xf {BUNDLE} -C .$$; for old in *; do [ -e \".$$/$old\" ] || rm -f $old; done; \
+        "cd {RUN_DIR}; mkdir .$$; tar -xf {BUNDLE_PATH} -C .$$; for old in *; do [ -e \".$$/$old\" ] || rm -f $old; done; \
          mv -f .$$/* .; rmdir .$$; exec caddy {verb} --config {CONFIG_FILE}"
     );
     vec!["sh".into(), "-ec".into(), script]
@@ -92,12 +92,12 @@ pub(crate) fn networks<'a>(intent: &Intent, specs: impl Iterator<Item = &'a Serv
 }
 
 /// Returns the specification that the routes and settings call for. A user's changes, such as limits, are kept.
-pub fn wanted(intent: &Intent) -> Result<ServiceSpec, ApiError> {
-    let mut spec = find(intent).map_or_else(first_spec, |proxy| Ok(proxy.spec.clone()))?;
+pub fn desired_spec(intent: &Intent) -> Result<ServiceSpec, ApiError> {
+    let mut spec = find(intent).map_or_else(initial_spec, |proxy| Ok(proxy.spec.clone()))?;
     let settings = &intent.fields.cluster;
 
     let image = settings.https_image.as_deref().unwrap_or(DEFAULT_IMAGE);
-    let previous_image = spec.annotations.insert(MARK.into(), image.into());
+    let previous_image = spec.annotations.insert(OWNER_ANNOTATION.into(), image.into());
     if previous_image.as_deref() != Some(image) {
         spec.run_mut().image = Some(image.into());
     }
@@ -142,7 +142,7 @@ pub(crate) fn running_specs(service: &Service) -> impl Iterator<Item = &ServiceS
 }
 
 /// Returns the specification of a new proxy, without its image, networks and constraints.
-pub fn first_spec() -> Result<ServiceSpec, ApiError> {
+pub fn initial_spec() -> Result<ServiceSpec, ApiError> {
     // A failed update pauses beside the old tasks. After a rollback the leader would only try again.
     let update = json!({"order": "start-first", "parallelism": 0, "monitor_ms": 1500});
     let spec = json!({

@@ -53,7 +53,7 @@ pub(crate) fn read_user_certificate(secrets: &dyn Secrets, secret: &str, name: &
 
 impl Route {
     fn read(secrets: &dyn Secrets, name: &str, service: &Name, spec: &HttpsRoute) -> Route {
-        let record = secrets.of_managers(&format!("{}{name}", OrderRecord::SECRET));
+        let record = secrets.of_managers(&format!("{}{name}", OrderRecord::SECRET_PREFIX));
         let record = record.map(OrderRecord::decode).unwrap_or_default();
 
         let (certificate, config_error) = match spec

@@ -123,7 +123,7 @@ fn neither_failures_nor_elections_nor_users_make_a_storm() {
     for (demanded, pause) in [(0, 60), (7200, 7200)] {
         let hurried = attempts(|record, now| {
             fail(record, now, demanded);
-            record.hurry();
+            record.shorten_backoff();
         });
         assert_eq!(hurried[..3], [0, pause, 2 * pause]);
         assert!(hurried.len() <= 100);
@@ -173,10 +173,10 @@ fn the_proxy_keeps_its_networks_until_it_can_join_no_more() {
             &format!("s{i}"),
             routed(&format!("{i}.test"), &[&format!("net{i}")], Some("pem")),
         );
-        let proxy = proxy::wanted(&intent).unwrap();
+        let proxy = proxy::desired_spec(&intent).unwrap();
         add(&mut intent, "netd-proxy", proxy.clone());
         assert_eq!(proxy.networks.len(), i + 2);
-        assert_eq!(proxy::wanted(&intent).unwrap(), proxy);
+        assert_eq!(proxy::desired_spec(&intent).unwrap(), proxy);
     }
     for (spec, cause) in [
         (routed("new.test", &["new", "netd-proxy"], Some("pem")), None),
@@ -186,7 +186,7 @@ fn the_proxy_keeps_its_networks_until_it_can_join_no_more() {
         (routed("*.new.test", &["net1"], None), Some("wildcard")),
         (routed("New.test", &["net1"], Some("pem")), Some("not a route")),
     ] {
-        match (check::service(&intent, &"new".parse().unwrap(), &spec), cause) {
+        match (check::validate_service(&intent, &"new".parse().unwrap(), &spec), cause) {
             (Ok(()), None) => {}
             (Err(e), Some(cause)) if e.message.contains(cause) => {}
             other => panic!("{other:?}"),
@@ -209,7 +209,7 @@ fn the_proxy_avoids_a_manager_without_docker() {
         .or_default(model::intent::ObjectKey::Node(model::NodeId(1)).to_string());
     record.annotations.insert("netd.engine".into(), "{}".into());
     assert_eq!(
-        proxy::wanted(&intent).unwrap().placement.constraints,
+        proxy::desired_spec(&intent).unwrap().placement.constraints,
         ["node.role==manager", "node.id!=@2"]
     );
 }

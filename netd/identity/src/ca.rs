@@ -29,7 +29,7 @@ use crate::{IdentityError, certificate_error, random};
 pub(crate) const SERVER_NAME: &str = "node.netd.internal";
 
 /// Default validity of a node certificate.
-pub const CERTIFICATE_LIFE: Duration = Duration::from_secs(90 * 24 * 3600);
+pub const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(90 * 24 * 3600);
 /// Validity of a root certificate.
 const ROOT_LIFETIME: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
 /// Certificates are backdated by this much, at most by their lifetime, for hosts whose clocks lag.
@@ -165,7 +165,7 @@ impl Root {
     }
 
     /// Parses a root that the user supplies, without its key. `pem` must hold exactly one valid CA certificate.
-    pub fn given(pem: &str) -> Result<Root, IdentityError> {
+    pub fn from_pem(pem: &str) -> Result<Root, IdentityError> {
         const WHAT: &str = "the CA's certificate";
         let certs: Vec<CertificateDer<'_>> = CertificateDer::pem_slice_iter(pem.as_bytes())
             .collect::<Result<_, _>>()
@@ -225,7 +225,7 @@ impl Root {
     }
 
     /// Whether the private key is available.
-    pub fn signs(&self) -> bool {
+    pub fn has_key(&self) -> bool {
         self.key.is_some()
     }
 
@@ -279,7 +279,7 @@ impl Root {
     }
 
     /// Cross-signs `new` (PEM), so that nodes that know only this root can verify the new root's certificates.
-    pub fn vouch(&self, new: &Root) -> Result<String, IdentityError> {
+    pub fn cross_sign(&self, new: &Root) -> Result<String, IdentityError> {
         const WHAT: &str = "the new CA's certificate";
         let err = certificate_error(WHAT);
         let der = CertificateDer::from_pem_slice(new.cert.as_bytes())

@@ -57,15 +57,15 @@ impl Ca {
     }
 
     /// Starts a rotation to the `given` root, or to a generated one. Fails if a rotation is already running.
-    pub fn begin(&mut self, cluster: &str, given: Option<Root>, now_ms: u64) -> Result<(), IdentityError> {
+    pub fn begin_rotation(&mut self, cluster: &str, given: Option<Root>, now_ms: u64) -> Result<(), IdentityError> {
         let new = match given {
             Some(root) => root,
             None => Root::create(cluster, self.next_number())?,
         };
 
         // Cross-signing needs the old key. Without it, nodes that miss the rotation need a token to return.
-        let cross_certificate = if self.root().signs() {
-            Some(self.root().vouch(&new)?)
+        let cross_certificate = if self.root().has_key() {
+            Some(self.root().cross_sign(&new)?)
         } else {
             None
         };
@@ -81,7 +81,7 @@ impl Ca {
     }
 
     /// Bundles a node's certificate (PEM) with the CA's certificates.
-    pub fn issued(&self, certificate: &str, role: Role) -> Issued {
+    pub fn attach_chain(&self, certificate: &str, role: Role) -> Issued {
         let chain = std::iter::once(certificate).chain(self.crosses().iter().map(String::as_str));
         Issued {
             certificate: chain.collect(),
@@ -93,7 +93,7 @@ impl Ca {
 
     /// Signs a node's certificate. Fails where an external signer keeps the key.
     pub fn sign(&self, csr: &Csr, subject: &Subject, lifetime: Duration) -> Result<Issued, IdentityError> {
-        Ok(self.issued(&self.root().sign(csr, subject, lifetime)?, subject.role))
+        Ok(self.attach_chain(&self.root().sign(csr, subject, lifetime)?, subject.role))
     }
 }
 

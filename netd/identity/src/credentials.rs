@@ -135,7 +135,7 @@ pub struct Issued {
 
 impl Credentials {
     /// Installs a new certificate.
-    pub fn take(&mut self, issued: Issued) {
+    pub fn install(&mut self, issued: Issued) {
         self.certificate = issued.certificate;
         self.ca = issued.ca;
         self.issuer = issued.issuer;

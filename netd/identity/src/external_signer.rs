@@ -105,8 +105,8 @@ pub(crate) async fn sign_externally(
     for signer in signers {
         let outcome = timeout(SIGNER_TIMEOUT, request_certificate(signer, tls, ca, csr, subject)).await;
         let why = match outcome {
-            Ok(Ok(SignOutcome::CurrentRoot(pem))) => return Ok(Some(ca.issued(&pem, subject.role))),
-            Ok(Ok(SignOutcome::OtherRoot)) if ca.root().signs() => return Ok(None),
+            Ok(Ok(SignOutcome::CurrentRoot(pem))) => return Ok(Some(ca.attach_chain(&pem, subject.role))),
+            Ok(Ok(SignOutcome::OtherRoot)) if ca.root().has_key() => return Ok(None),
             Ok(Ok(SignOutcome::OtherRoot)) => {
                 format!("it signs for another root than {}", ca.root().fingerprint()).into()
             }
@@ -273,7 +273,7 @@ pub struct CertificateSigner<'a> {
 impl CertificateSigner<'_> {
     /// Issues a node's certificate. External signers take precedence over the managers' own key.
     pub async fn certify(&self, csr: &Csr, subject: &Subject) -> Result<Issued, IdentityError> {
-        if !self.outside.is_empty() || !self.ca.root().signs() {
+        if !self.outside.is_empty() || !self.ca.root().has_key() {
             if let Some(issued) = sign_externally(self.outside, self.tls, self.ca, csr, subject).await? {
                 return Ok(issued);
             }

@@ -214,7 +214,7 @@ impl TokenLimiter {
     pub const WINDOW: Duration = Duration::from_secs(60);
 
     /// Whether this address may make an attempt now.
-    pub fn open(&mut self, now: Instant, from: IpAddr) -> bool {
+    pub fn allows_attempt(&mut self, now: Instant, from: IpAddr) -> bool {
         self.by_address.retain(|_, failures| !failures.has_expired(now));
         self.total.take_if(|failures| failures.has_expired(now));
 
@@ -224,7 +224,7 @@ impl TokenLimiter {
     }
 
     /// Counts a failure. The map stays small, because `TOTAL` failures block everyone.
-    pub fn failed(&mut self, now: Instant, from: IpAddr) {
+    pub fn record_failure(&mut self, now: Instant, from: IpAddr) {
         // Each failure restarts its address's window. The global window runs from its first failure.
         let of_address = self
             .by_address

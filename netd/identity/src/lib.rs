@@ -30,14 +30,17 @@ use model::{
     },
 };
 
-pub use ca::{CERTIFICATE_LIFE, Csr, Root, Subject, fingerprint};
+pub use ca::{CERTIFICATE_LIFETIME, Csr, Root, Subject, fingerprint};
 pub use clock_skew::is_clock_skew;
 pub use cluster::key_rotation::{Holding, RotationStep};
 pub use cluster_secrets::ClusterSecrets;
 pub use credentials::{Credentials, Issued, NodeKey};
 pub use external_signer::CertificateSigner;
 pub use join_token::{JoinToken, TokenLimiter, read_token};
-pub use tls::{PeerId, Tls, admit_manager, admit_node, admit_node_at, binding, connect_pinned, former, manages};
+pub use tls::{
+    PeerId, Tls, admit_manager, admit_node, admit_node_at, channel_binding, check_manager_role, connect_pinned,
+    verify_ignoring_expiry,
+};
 pub use vault::{LOG_KEY, LockedNode, UnlockKey, Vault};
 pub use wireguard_keys::WireguardKeys;
 

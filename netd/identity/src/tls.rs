@@ -70,7 +70,7 @@ pub fn admit_node_at(intent: &Intent, peer: &PeerId, now: SystemTime) -> Result<
 /// while, but has only a worker's rights.
 pub fn admit_manager(intent: &Intent, peer: &PeerId) -> Result<(), IdentityError> {
     admit_node(intent, peer)?;
-    manages(intent, peer)
+    check_manager_role(intent, peer)
 }
 
 /// Checks that the log lists the node with this key, ignoring expiry. For a server that was verified at the handshake.
@@ -89,7 +89,7 @@ pub(crate) fn check_membership(intent: &Intent, peer: &PeerId) -> Result<(), Ide
 }
 
 /// Like [`admit_manager`], but ignores the certificate's expiry.
-pub fn manages(intent: &Intent, peer: &PeerId) -> Result<(), IdentityError> {
+pub fn check_manager_role(intent: &Intent, peer: &PeerId) -> Result<(), IdentityError> {
     check_membership(intent, peer)?;
     let role = intent.nodes.get(&peer.node).map(|node| node.role);
     if peer.role != Role::Manager || role != Some(Role::Manager) {
@@ -238,12 +238,12 @@ impl Tls {
     }
 
     /// Increments with each [`Tls::replace`], after which refused connections may succeed.
-    pub fn replaced(&self) -> watch::Receiver<u64> {
+    pub fn watch_replacements(&self) -> watch::Receiver<u64> {
         self.replaced.subscribe()
     }
 
     /// Issue and expiry times of this node's certificate.
-    pub fn life(&self) -> (SystemTime, SystemTime) {
+    pub fn validity(&self) -> (SystemTime, SystemTime) {
         let configs = self.configs.load();
         (issue_time(configs.not_before, configs.not_after), configs.not_after)
     }
@@ -286,19 +286,19 @@ impl Tls {
     pub async fn connect(&self, tcp: TcpStream) -> std::io::Result<(client::TlsStream<TcpStream>, PeerId)> {
         let result = handshake(self.client(), tcp).await;
         if let Err(e) = &result {
-            self.note(e);
+            self.record_error(e);
         }
         result
     }
 
     /// Like `connect`, without a client certificate.
-    pub async fn connect_bare(&self, tcp: TcpStream) -> std::io::Result<(client::TlsStream<TcpStream>, PeerId)> {
+    pub async fn connect_anonymously(&self, tcp: TcpStream) -> std::io::Result<(client::TlsStream<TcpStream>, PeerId)> {
         handshake(self.configs.load().anonymous_client.clone(), tcp).await
     }
 
     /// Records whether an error means that either side rejected the other's certificate. A TLS 1.3 client learns that
     /// only on its first read, so readers must call this.
-    pub fn note(&self, e: &std::io::Error) {
+    pub fn record_error(&self, e: &std::io::Error) {
         use rustls::{AlertDescription as Alert, Error::*};
         let inner = e.get_ref().and_then(|e| e.downcast_ref::<rustls::Error>());
         let refused = match inner {
@@ -322,12 +322,12 @@ impl Tls {
     }
 
     /// Records that a peer rejected the identity or role in this node's certificate.
-    pub fn disowned(&self) {
+    pub fn record_rejection(&self) {
         self.refused.notify_one();
     }
 
-    /// Waits until [`Tls::note`] or [`Tls::disowned`] records a rejection.
-    pub async fn refused(&self) {
+    /// Waits until [`Tls::record_error`] or [`Tls::record_rejection`] records a rejection.
+    pub async fn wait_for_rejection(&self) {
         self.refused.notified().await;
     }
 }
@@ -354,13 +354,13 @@ fn strip_rustls_prefix(e: std::io::Error) -> std::io::Error {
 }
 
 /// Exported keying material (RFC 8446 7.5). Signing it proves possession of a key on this very connection.
-pub fn binding<D>(connection: &rustls::ConnectionCommon<D>) -> Result<[u8; 32], IdentityError> {
+pub fn channel_binding<D>(connection: &rustls::ConnectionCommon<D>) -> Result<[u8; 32], IdentityError> {
     // RFC 5705 4: labels for experiments need no registration.
     Ok(connection.export_keying_material([0; 32], b"EXPERIMENTAL netd return", None)?)
 }
 
 /// Returns the identity in a certificate chain (PEM), even if it has expired. It must chain to one of `roots` (PEM).
-pub fn former<'a>(pem: &str, roots: impl Iterator<Item = &'a str>) -> Result<PeerId, IdentityError> {
+pub fn verify_ignoring_expiry<'a>(pem: &str, roots: impl Iterator<Item = &'a str>) -> Result<PeerId, IdentityError> {
     let chain = parse_certificates(pem)?;
     let (leaf, intermediates) = chain
         .split_first()

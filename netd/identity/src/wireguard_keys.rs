@@ -53,7 +53,7 @@ impl WireguardKeys {
     /// Loads the keys, advances the rotation according to this node's `fields`, and saves any change.
     ///
     /// A missing or damaged file is replaced with a new key.
-    pub fn follow(state_dir: &Path, fields: &NodeFields) -> io::Result<WireguardKeys> {
+    pub fn load_and_rotate(state_dir: &Path, fields: &NodeFields) -> io::Result<WireguardKeys> {
         let path = state_dir.join(IDENTITY_DIR).join(FILE);
         let stored: Option<WireguardKeys> = match std::fs::read(&path) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => None,

@@ -19,7 +19,7 @@ use hyper::{
 use hyper_util::rt::TokioIo;
 use model::{ids::NodeId, intent::Role, settings::ExternalCa};
 use netd_identity::{
-    CERTIFICATE_LIFE, CertificateSigner, ClusterSecrets, Credentials, Csr, IdentityError, NodeKey, PeerId, Root,
+    CERTIFICATE_LIFETIME, CertificateSigner, ClusterSecrets, Credentials, Csr, IdentityError, NodeKey, PeerId, Root,
     RotationStep, Subject, Tls,
 };
 use rcgen::{
@@ -251,7 +251,7 @@ fn manager() -> TestManager {
     let key = NodeKey::generate().unwrap();
     let csr = Csr::parse(&key.csr("m").unwrap()).unwrap();
     let who = subject(1, Role::Manager);
-    let issued = secrets.ca.sign(&csr, &who, CERTIFICATE_LIFE).unwrap();
+    let issued = secrets.ca.sign(&csr, &who, CERTIFICATE_LIFETIME).unwrap();
     let credentials = Credentials {
         cluster: CLUSTER.into(),
         node: NodeId(1),
@@ -274,7 +274,7 @@ impl TestManager {
     fn moved_to(&mut self, outside: &Outside) {
         self.secrets
             .ca
-            .begin(CLUSTER, Some(Root::given(&outside.cert).unwrap()), 0)
+            .begin_rotation(CLUSTER, Some(Root::from_pem(&outside.cert).unwrap()), 0)
             .unwrap();
         self.secrets.step(RotationStep::CaRenew, 0, 0).unwrap();
     }
@@ -285,7 +285,7 @@ impl TestManager {
             ca: &self.secrets.ca,
             tls: &self.tls,
             outside,
-            life: CERTIFICATE_LIFE,
+            life: CERTIFICATE_LIFETIME,
         };
         let issued = signer.certify(&csr, &subject(7, Role::Worker)).await?;
         assert_eq!(issued.issuer, self.secrets.ca.root().fingerprint());
@@ -302,7 +302,7 @@ impl TestManager {
             managers: Vec::new(),
         };
         Tls::new(&credentials, key).unwrap();
-        netd_identity::former(&issued.certificate, self.secrets.ca.known())
+        netd_identity::verify_ignoring_expiry(&issued.certificate, self.secrets.ca.known())
     }
 }
 

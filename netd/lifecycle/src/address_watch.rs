@@ -112,7 +112,7 @@ impl ClusterMember {
                     }
                 }
                 addressing.record(&new);
-                netd_config::failures::note(
+                netd_config::failures::record_result(
                     "save this node's new address",
                     "df -h",
                     &addressing.save(&self.config).map_err(|e| e.message),

@@ -96,7 +96,7 @@ impl ClusterMember {
         let facts = self.facts();
         let mut silent = (*intent.nodes).clone();
         silent.remove(&self.me);
-        let gossip_address = |id: &NodeId| Some((*id, self.gossip.way_to(*id, node_row(&facts, *id)?.gossip)));
+        let gossip_address = |id: &NodeId| Some((*id, self.gossip.dial_address(*id, node_row(&facts, *id)?.gossip)));
         let peers: Vec<(NodeId, SocketAddr)> = silent.keys().filter_map(gossip_address).collect();
 
         let mut answers = stream::iter(peers)

@@ -201,7 +201,7 @@ impl Daemon {
             at_ms: unix_ms(),
             from_backup: true,
         };
-        let (node, raft) = state.alone(&me, restart)?;
+        let (node, raft) = state.recover_as_only_manager(&me, restart)?;
         let credentials = issue_manager_credentials(&state, &csr, node, &managers)?;
 
         self.wipe_log()?;

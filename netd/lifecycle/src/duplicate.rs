@@ -47,7 +47,7 @@ impl Daemon {
         }));
 
         self.cluster.send_replace(None);
-        netd_config::failures::note(
+        netd_config::failures::record_result(
             "remove this copy's objects from the kernel",
             "",
             &member.stop_and_unload().await,

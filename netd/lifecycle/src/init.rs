@@ -76,7 +76,7 @@ impl Daemon {
         let key = NodeKey::load_or_create(&self.vault)?;
         let rpc = addresses.rpc;
         let routed = host::routed_subnets().map_err(|e| ApiError::internal("routes of this host", e))?;
-        let (credentials, first_command) = netd_manager::found(&self.hostname, &key, rpc, settings, routed)?;
+        let (credentials, first_command) = netd_manager::prepare_cluster(&self.hostname, &key, rpc, settings, routed)?;
         let unlock = first_command.unlock.clone();
 
         self.wipe_log()?;

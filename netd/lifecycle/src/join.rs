@@ -37,7 +37,7 @@ pub(crate) fn ensure_outside_networks(intent: &Intent, addresses: &NodeAddresses
     let all = [addresses.advertise, addresses.data_path, addresses.source];
     let Some((address, (name, subnet))) = all
         .into_iter()
-        .find_map(|address| Some((address, view::inside(intent, address)?)))
+        .find_map(|address| Some((address, view::overlay_containing(intent, address)?)))
     else {
         return Ok(());
     };

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use model::{ApiError, Intent};
 use netd_agent::{
     Agent, AgentParts,
-    address::{NodeAddress, bind_rpc, bind_rpc_ahead, rpc_listen, startup_addresses},
+    address::{NodeAddress, bind_rpc, bind_rpc_with_freebind, rpc_listen, startup_addresses},
     cert_renewal,
     datapath::{OpenDatapath, open_kernel},
     runner_presence::Runners,
@@ -107,7 +107,7 @@ impl ClusterMember {
                 known.offer(&log.store.intent().borrow());
                 let listen = rpc_listen(config, &addresses);
                 Some(if addressing.held.contains(&listen.ip()) {
-                    bind_rpc_ahead(listen)?
+                    bind_rpc_with_freebind(listen)?
                 } else {
                     bind_rpc(listen).await?
                 })

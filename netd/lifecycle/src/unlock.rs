@@ -74,7 +74,7 @@ impl Daemon {
     /// Tries a key, with a rate limit on wrong ones. On success the daemon counts as restarting.
     async fn unlock_vault(&self, key: &str) -> Result<(), ApiError> {
         let limiter = || self.unlock_limiter.lock().ignore_poison();
-        if !limiter().open(Instant::now(), LOCAL_CLIENT) {
+        if !limiter().allows_attempt(Instant::now(), LOCAL_CLIENT) {
             return Err(ApiError::new(
                 Code::Unavailable,
                 "too many wrong unlock keys were tried",
@@ -93,7 +93,7 @@ impl Daemon {
 
         let opened = opened.map_err(|e| ApiError::internal("unlocking", e))?;
         if matches!(opened, Err(IdentityError::WrongKey { .. })) {
-            limiter().failed(Instant::now(), LOCAL_CLIENT);
+            limiter().record_failure(Instant::now(), LOCAL_CLIENT);
             tracing::warn!("a wrong unlock key was tried");
         }
         Ok(opened?)

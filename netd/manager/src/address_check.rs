@@ -15,7 +15,11 @@ impl Manager {
         let on_link = match intent.fields.cluster.addresses.get(&address) {
             Some(existing) if existing == spec => return Ok(()),
             // The cluster holds the address already, so a probe would find it taken. Gossip says who is on its link.
-            Some(_) => Vec::from_iter(floating::rows(&self.node.facts(), address).iter().map(|(id, _)| *id)),
+            Some(_) => Vec::from_iter(
+                floating::address_rows(&self.node.facts(), address)
+                    .iter()
+                    .map(|(id, _)| *id),
+            ),
             None => self.nodes_on_free_link(intent, address).await?,
         };
 

@@ -94,7 +94,7 @@ impl Manager {
         let unix_ms = unix_secs() * 1000;
         self.store.with(|state| {
             state
-                .vip_in_the_way(command, unix_ms)
+                .vip_relocation_step(command, unix_ms)
                 .or_else(|| state.address_step(command, &observed))
         })
     }

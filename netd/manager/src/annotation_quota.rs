@@ -17,7 +17,7 @@ use netd_util::IgnorePoison;
 
 /// The total size allowed, in bytes of JSON. A node gets the whole intent (the cluster's desired state) in one
 /// message, and a service that is being updated appears in it three times.
-const LIMIT: usize = netd_rpc::MAX_DOWN / 4;
+const LIMIT: usize = netd_rpc::MAX_MESSAGE_TO_NODE / 4;
 
 #[derive(Default)]
 pub(crate) struct AnnotationQuota {

@@ -18,7 +18,7 @@ pub struct FirstCommand {
 }
 
 /// Prepares a new cluster without writing anything. `avoid` lists the subnets that its networks must not overlap.
-pub fn found(
+pub fn prepare_cluster(
     hostname: &str,
     key: &NodeKey,
     rpc: SocketAddr,

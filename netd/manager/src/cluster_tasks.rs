@@ -353,7 +353,7 @@ impl ClusterTasks {
             status.message = "keeps running until it is ready elsewhere".to_owned();
         }
         if status.state == TaskState::Running && status.message.is_empty() {
-            status.message = view::silence(intent, facts, node, id).unwrap_or_default();
+            status.message = view::describe_silent_ports(intent, facts, node, id).unwrap_or_default();
         }
     }
 

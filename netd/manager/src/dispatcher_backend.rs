@@ -66,7 +66,7 @@ impl ManagerBackend {
     /// Records that a node which has just joined is behind NAT. That needs encryption, which may have been turned off
     /// since the intent `before`. If it fails, a new node is removed again.
     async fn mark_behind_nat(&self, node: NodeId, before: &Intent) -> Result<(), ApiError> {
-        let patch = nat::mark(node);
+        let patch = nat::mark_behind_nat(node);
         let marked = self.propose(Command::SetFields { patch, command: None }).await;
         if marked.is_err() && !before.nodes.contains_key(&node) {
             self.propose(Command::RemoveNode { node }).await?;

@@ -27,7 +27,7 @@ pub(crate) async fn advance(manager: &Manager, intent: &Intent) -> Result<(), Ap
 
     let reports = manager.encryption_reports();
     for (node, report) in &reports {
-        let patch = encryption::register(&manager.store.with(State::intent), *node, report);
+        let patch = encryption::register_key(&manager.store.with(State::intent), *node, report);
         if let Some(patch) = patch {
             manager.propose(Command::SetFields { patch, command: None }).await?;
         }
@@ -36,7 +36,7 @@ pub(crate) async fn advance(manager: &Manager, intent: &Intent) -> Result<(), Ap
     let (intent, tag) = manager
         .store
         .with(|state| (state.intent(), state.tag(&ObjectKey::Cluster)));
-    if let Some(patch) = encryption::advance(&intent, &reports) {
+    if let Some(patch) = encryption::advance_phase(&intent, &reports) {
         // The tag stops a step that arrives after a user or another leader has decided otherwise.
         let command = Box::new(Command::SetFields { patch, command: None });
         manager

@@ -157,8 +157,8 @@ impl Manager {
 
         let given = match (&request.ca_cert, &request.ca_key) {
             (None, None) => None,
-            (Some(cert), None) => Some(Root::given(cert)?),
-            (Some(cert), Some(key)) => Some(Root::given(cert)?.with_key(key)?),
+            (Some(cert), None) => Some(Root::from_pem(cert)?),
+            (Some(cert), Some(key)) => Some(Root::from_pem(cert)?.with_key(key)?),
             (None, Some(_)) => {
                 return Err(ApiError::new(
                     Code::Invalid,
@@ -167,7 +167,7 @@ impl Manager {
                 ));
             }
         };
-        if given.as_ref().is_some_and(|root| !root.signs()) && intent.settings.external_ca.is_empty() {
+        if given.as_ref().is_some_and(|root| !root.has_key()) && intent.settings.external_ca.is_empty() {
             return Err(ApiError::new(
                 Code::Conflict,
                 "a CA certificate without its key needs an external signer, and none is set",
@@ -179,7 +179,10 @@ impl Manager {
 
         let now_ms = self.clock.now_ms(&self.store);
         self.change_secrets(|snapshot| {
-            snapshot.secrets.ca.begin(&intent.cluster, given.clone(), now_ms)?;
+            snapshot
+                .secrets
+                .ca
+                .begin_rotation(&intent.cluster, given.clone(), now_ms)?;
             Ok(Some(()))
         })
         .await?;
@@ -219,7 +222,7 @@ impl Manager {
     }
 
     /// The status of the CA, gossip keys and certificates.
-    pub fn custody(&self) -> Result<CustodyView, ApiError> {
+    pub fn key_status(&self) -> Result<CustodyView, ApiError> {
         let intent = self.node.intent();
         let snapshot = read_secrets(&self.store)?;
         let nodes = self.key_holders(&intent);
@@ -228,7 +231,7 @@ impl Manager {
         let seconds_since = |since_ms: u64| now.saturating_sub(since_ms) / 1000;
         let root = |r: &Root| RootView {
             fingerprint: r.fingerprint(),
-            key_here: r.signs(),
+            key_here: r.has_key(),
         };
 
         Ok(CustodyView {
@@ -419,7 +422,7 @@ mod tests {
             avoid: vec![],
             secrets: given.filter_map(|(k, v)| Some((k, Secret(v?)))).collect(),
         };
-        let store = Store::create(&dir.join("raft"), [5; 32], init, crate::store::nobody()).unwrap();
+        let store = Store::create(&dir.join("raft"), [5; 32], init, crate::store::discarding_sender()).unwrap();
         let read = SecretsCache::default();
         let old = read.now(&store).unwrap();
         // Other log entries do not invalidate the cache.

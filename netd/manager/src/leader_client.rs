@@ -22,7 +22,7 @@ use hyper_util::{
 };
 use model::{ApiError, Code, Intent, NodeId};
 use netd_identity::{IdentityError, PeerId, Tls, admit_manager};
-use netd_rpc::{CHANGE_TIMEOUT, HANDSHAKE, MAX_DOWN, frame, message::ToManager};
+use netd_rpc::{CHANGE_TIMEOUT, HANDSHAKE_TIMEOUT, MAX_MESSAGE_TO_NODE, frame, message::ToManager};
 use netd_sync::watch;
 use netd_util::IgnorePoison;
 use netd_watchdog::with_keepalive;
@@ -102,7 +102,10 @@ impl LeaderClient {
             };
             let answer = sender.send_request(request).await.map_err(Error::other)?;
             let (head, body) = answer.into_parts();
-            let body = Limited::new(body, MAX_DOWN).collect().await.map_err(Error::other)?;
+            let body = Limited::new(body, MAX_MESSAGE_TO_NODE)
+                .collect()
+                .await
+                .map_err(Error::other)?;
             self.return_to_pool(addr, sender);
             Ok(Response::from_parts(head, body.to_bytes()))
         };
@@ -129,7 +132,7 @@ impl LeaderClient {
 
     fn take_idle(&self, addr: SocketAddr) -> Option<Sender> {
         let mut idle = self.idle();
-        let generation = *self.tls.replaced().borrow();
+        let generation = *self.tls.watch_replacements().borrow();
         if self.cert_generation.swap(generation, Ordering::Relaxed) != generation {
             idle.clear();
         }
@@ -169,7 +172,7 @@ impl LeaderClient {
             frame::write(&mut stream, &ToManager::Http).await?;
             Ok(stream)
         };
-        let stream = timeout(HANDSHAKE, open)
+        let stream = timeout(HANDSHAKE_TIMEOUT, open)
             .await
             .unwrap_or_else(|_| Err(Error::new(ErrorKind::TimedOut, "it does not answer")))?;
 

@@ -92,7 +92,7 @@ use store::{ProposeError, Store};
 use task_trouble::{TaskTrouble, is_complete_or_failing};
 use tokio::{net::TcpListener, task::JoinSet};
 
-pub use bootstrap::{FirstCommand, found};
+pub use bootstrap::{FirstCommand, prepare_cluster};
 pub use change::{Changed, Condition};
 pub use dispatcher::{Leader, ReceivedReport};
 pub use image_gate::{ImageGate, ImageGates};
@@ -370,7 +370,7 @@ impl Manager {
     /// Makes the log's newest intent visible on this node. [`intent_notices`] tells the subscribers later.
     fn catch_up(&self) {
         let newest = self.store.intent().borrow().clone();
-        self.known.show(&newest);
+        self.known.store_without_notice(&newest);
     }
 
     /// Address that new nodes join at.

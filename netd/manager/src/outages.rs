@@ -25,7 +25,7 @@ impl Manager {
                 .is_some_and(|received| received.connected && (received.report.lacks_netd_run || received.report.idle));
             if let Some(outage) = outage::observed(facts, node) {
                 outages.insert(node, outage);
-            } else if lacks_runner && view::forwards(facts, node) {
+            } else if lacks_runner && view::is_forwarding(facts, node) {
                 outages.insert(node, Outage::NoRunner);
             }
         }
@@ -50,7 +50,7 @@ pub(crate) fn policy_obstacle(intent: &Intent, facts: &Facts, name: &Name, servi
             .get(id)
             .is_some_and(|node| !node.down && node.availability != Availability::Drain)
     });
-    let guards = frozen::guards(intent, staying);
+    let guards = frozen::find_guards(intent, staying);
     if guards.is_empty() {
         return None;
     }

@@ -14,11 +14,11 @@ use crate::{Manager, own_node::OwnNode};
 impl Manager {
     /// Refuses a port that is in use on any live node, or an address that no node has. For an automatic port, records
     /// the hosts' used ports in the log instead.
-    pub async fn port_free(&self, port: PortSpec) -> Result<(), ApiError> {
+    pub async fn check_port_free(&self, port: PortSpec) -> Result<(), ApiError> {
         self.port_free_or_held_by(port, &[]).await
     }
 
-    /// Like [`Manager::port_free`], but accepts a port that a process with one of these names holds.
+    /// Like [`Manager::check_port_free`], but accepts a port that a process with one of these names holds.
     pub async fn port_free_or_held_by(&self, port: PortSpec, programs: &[&str]) -> Result<(), ApiError> {
         if port.is_auto() {
             self.see_ports().await?;
@@ -43,7 +43,7 @@ impl Manager {
     }
 
     /// Like [`Manager::port_free_or_held_by`], for the parts of a service's ranges that are not published yet.
-    pub async fn ranges_free(&self, name: &Name, spec: &ServiceSpec, programs: &[&str]) -> Result<(), ApiError> {
+    pub async fn check_ranges_free(&self, name: &Name, spec: &ServiceSpec, programs: &[&str]) -> Result<(), ApiError> {
         let ranges = &spec.fields.port_ranges;
         if ranges.is_empty() {
             return Ok(());
@@ -63,16 +63,16 @@ impl Manager {
     }
 
     /// Refuses the ports of `spec` that `old_spec` lacks, if any is in use.
-    pub async fn new_ports_free(
+    pub async fn check_new_ports_free(
         &self,
         name: &Name,
         spec: &ServiceSpec,
         old_spec: &ServiceSpec,
     ) -> Result<(), ApiError> {
         for port in spec.publish.iter().filter(|port| !old_spec.publish.contains(port)) {
-            self.port_free(*port).await?;
+            self.check_port_free(*port).await?;
         }
-        self.ranges_free(name, spec, &[]).await
+        self.check_ranges_free(name, spec, &[]).await
     }
 
     /// Refuses a command that would move a tunnel to a port in use. A node that cannot say reports the conflict later.

@@ -199,7 +199,7 @@ impl Manager {
             .nodes
             .get(&node)
             .and_then(|member| member.raft);
-        let unused = self.store.with(|state| state.raft_is_unused(old));
+        let unused = self.store.with(|state| state.is_raft_id_unused(old));
         if assigned == Some(old) && unused && !self.store.status().conf.contains(old) {
             return Ok(old);
         }

@@ -192,7 +192,7 @@ impl OpenRollouts {
         let mut closed = Vec::new();
         for name in services.chain(moves) {
             let service = intent.services.get(name);
-            if service.is_some_and(|s| Rollouts::concerns(s, intent.leaving.contains_key(name))) {
+            if service.is_some_and(|s| Rollouts::needs_step(s, intent.leaving.contains_key(name))) {
                 self.names.insert(name.clone());
             } else if self.names.remove(name) {
                 closed.push(name.clone());
@@ -316,7 +316,7 @@ fn ready_slots(intent: &Intent, facts: &Facts, node: NodeId, name: &Name) -> BTr
             && endpoint.service.as_ref() == Some(name)
             && let Some(slot) = endpoint.slot
         {
-            let ports = view::served(intent, endpoint);
+            let ports = view::served_ports(intent, endpoint);
             if ports.is_some() {
                 // All endpoints of a slot are in one namespace, so the ports of the first stand for all.
                 out.entry(slot).or_insert(ports);

@@ -64,8 +64,8 @@ pub(crate) async fn end_wait(manager: &Manager, intent: &Intent, waited: Duratio
         return Ok(());
     }
 
-    let knows_all =
-        recovery::view(intent).unmet.is_empty() && (waited >= OWN_VOLUMES_WAIT || volumes::orphans(intent).is_empty());
+    let knows_all = recovery::view(intent).unmet.is_empty()
+        && (waited >= OWN_VOLUMES_WAIT || volumes::orphaned_copies(intent).is_empty());
     if knows_all || waited >= SURVIVOR_WAIT {
         manager
             .propose(Command::SetFields {

@@ -81,7 +81,7 @@ impl ForeignChains {
 
         // After a failure below, the next call tries again.
         self.last_sync = None;
-        let (writes, obstacles) = foreign_chains::keep(&required)?;
+        let (writes, obstacles) = foreign_chains::ensure_accept_rules(&required)?;
         self.obstacles = obstacles.iter().map(ToString::to_string).collect();
         if !self.bypassing.is_empty() {
             self.bypassed = foreign_chains::port_guards(&self.bypassing)?;
@@ -110,6 +110,6 @@ impl ForeignChains {
     /// Removes our rules from other programs' chains.
     pub(crate) fn remove_rules(&mut self) -> Result<(), FirewallError> {
         self.last_sync = None;
-        foreign_chains::keep(&RequiredTraffic::default()).map(drop)
+        foreign_chains::ensure_accept_rules(&RequiredTraffic::default()).map(drop)
     }
 }

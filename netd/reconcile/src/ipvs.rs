@@ -176,7 +176,7 @@ impl Ipvs {
 
     /// The non-zero IPVS counters of the current services.
     pub(crate) fn counters(&mut self) -> Result<BTreeMap<String, u64>, KernelError> {
-        let mut sum = ipvs::Counted::default();
+        let mut sum = ipvs::IpvsCounters::default();
         for network in self.networks.values_mut() {
             sum += network.ipvs.counted()?;
         }
@@ -359,7 +359,7 @@ impl Ipvs {
     ) -> Result<Lowered, KernelError> {
         self.omitted_sctp_ports.clear();
         if wanted.has_sctp() && !self.host.firewall.matches_sctp()? {
-            self.omitted_sctp_ports = wanted.without_sctp();
+            self.omitted_sctp_ports = wanted.remove_sctp_ports();
         }
         outcome
             .warnings
@@ -435,7 +435,7 @@ impl Ipvs {
         if !self.abilities.ipv6 {
             table.services.retain(|key, _| key.family == Family::V4);
         }
-        for (_, scheduler) in table.settle_for(&self.abilities.schedulers) {
+        for (_, scheduler) in table.replace_missing_schedulers(&self.abilities.schedulers) {
             // No user has asked for the default scheduler, so only `netctl doctor` warns of its absence.
             if scheduler != Scheduler::Mh {
                 *self.missing_schedulers.entry(scheduler).or_default() += 1;
@@ -520,7 +520,7 @@ impl<T: PartialEq> NamespaceFirewall<T> {
             return Ok(0);
         }
         // A possibly stale view must not replace existing rules.
-        if extent == Extent::Additions && self.firewall.is_there()? {
+        if extent == Extent::Additions && self.firewall.has_rules()? {
             return Ok(0);
         }
 

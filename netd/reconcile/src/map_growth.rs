@@ -90,7 +90,7 @@ impl MapGrowth {
         wanted: &DesiredMesh,
         outcome: &mut PassOutcome,
     ) -> Option<u32> {
-        let demand = mesh::ebpf::demand(wanted, self.sizing.most_cells(datapath.sizes()));
+        let demand = mesh::ebpf::compute_demand(wanted, self.sizing.most_cells(datapath.sizes()));
         if let Some(sizes) = self.sizing.for_demand(datapath.sizes(), demand) {
             self.grow_to(datapath, sizes, outcome);
         }

@@ -551,7 +551,7 @@ fn warn_of_addresses(intent: &Intent, facts: &Facts, host: &HostFacts, outcome: 
     outcome.warnings.extend(desired::unreachable_nodes(intent, facts, host));
 
     let vtep = host.vtep;
-    if let Some((name, subnet)) = view::inside(intent, vtep) {
+    if let Some((name, subnet)) = view::overlay_containing(intent, vtep) {
         outcome.warnings.push(format!(
             "this host's address {vtep} lies inside the network {name} ({subnet}), whose addresses are reserved for tasks: members may not reach this host; hint: give this host another address, or move the services of {name} to a new network"
         ));

@@ -390,7 +390,7 @@ impl PassLoop {
                 total: self.total_writes,
                 runs: self.runs,
             };
-            view::follow_held(&mut status.held, &self.facts, &facts);
+            view::update_pending_acks(&mut status.held, &self.facts, &facts);
         });
         self.applied_intent = Some(intent);
         self.facts = facts;
@@ -515,7 +515,7 @@ impl PassLoop {
         self.mark_endpoints(before, &outcome);
 
         let mut held = before.held.clone();
-        view::follow_held(&mut held, &self.facts, &facts);
+        view::update_pending_acks(&mut held, &self.facts, &facts);
         self.facts = facts;
         let status = Reconciled {
             // A single endpoint's problem, such as a vanished namespace, does not hold the revision back.

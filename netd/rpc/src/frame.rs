@@ -14,7 +14,7 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 
-use crate::{IDLE, MISSED, heartbeat_interval};
+use crate::{IDLE_TIMEOUT, MISSED, heartbeat_interval};
 
 /// Maximum allocation ahead of received data, in bytes.
 const MAX_PREALLOCATION: usize = 64 << 10;
@@ -73,9 +73,9 @@ pub async fn write<T: Serialize>(writer: &mut (impl AsyncWrite + Unpin), message
     writer.flush().await
 }
 
-/// Writes an encoded frame. Fails after [`IDLE`], which cuts off a peer that has stopped reading.
+/// Writes an encoded frame. Fails after [`IDLE_TIMEOUT`], which cuts off a peer that has stopped reading.
 pub async fn send(writer: &mut (impl AsyncWrite + Unpin), frame: &[u8]) -> Result<()> {
-    timeout(IDLE, async {
+    timeout(IDLE_TIMEOUT, async {
         writer.write_all(frame).await?;
         writer.flush().await
     })

@@ -43,7 +43,7 @@ impl IntentWatch {
     }
 
     /// Stores an intent if it is newer, without notifying subscribers. The caller must call `offer` soon.
-    pub fn show(&self, intent: &Arc<Intent>) {
+    pub fn store_without_notice(&self, intent: &Arc<Intent>) {
         self.0.intent.send_if_modified(|old| {
             if intent.revision > old.revision {
                 *old = intent.clone();
@@ -90,9 +90,9 @@ mod tests {
     fn what_was_shown_is_told_with_the_next_offer_once() {
         let known = IntentWatch::new(at(5));
         let mut changes = known.watch();
-        known.show(&at(4));
+        known.store_without_notice(&at(4));
         assert_eq!(known.now().revision, 5);
-        known.show(&at(7));
+        known.store_without_notice(&at(7));
         assert_eq!(known.now().revision, 7);
         assert!(!changes.has_changed().unwrap());
         assert!(

@@ -34,13 +34,13 @@ pub use intent_watch::IntentWatch;
 pub use local_manager::{LocalDispatcher, LocalManager};
 
 /// TCP connect, TLS handshake and first message together may take this long.
-pub const HANDSHAKE: Duration = Duration::from_secs(5);
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest wait for the leader's answer to a change. That may wait 25 s for stopping tasks; clients give up after 30 s.
 pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(28);
 /// A stream is closed after this many heartbeat intervals without a message.
 pub const MISSED: u32 = 4;
 /// Longest time that writing one message may take.
-pub const IDLE: Duration = Duration::from_secs(20);
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Handshakes and joins under way at once; more wait in the kernel's queue.
 pub const MAX_HANDSHAKES: usize = 256;
 /// Streams open at once; more are refused.
@@ -50,9 +50,9 @@ pub const MAX_REQUESTS: usize = 64;
 /// Maximum size of a join request or response, in bytes.
 pub const MAX_JOIN: usize = 64 << 10;
 /// Maximum size of a message from a node, in bytes.
-pub const MAX_UP: usize = 4 << 20;
+pub const MAX_MESSAGE_TO_MANAGER: usize = 4 << 20;
 /// Maximum size of a message to a node, in bytes. The full intent is the largest.
-pub const MAX_DOWN: usize = 64 << 20;
+pub const MAX_MESSAGE_TO_NODE: usize = 64 << 20;
 
 /// The heartbeat interval of both sides: the setting `dispatcher-heartbeat`.
 fn heartbeat_interval(intent: &Intent) -> Duration {

@@ -350,13 +350,13 @@ impl JoinAnswer {
             ca: self.issued.ca,
             issuer: self.issued.issuer,
             gossip: Vec::new(),
-            managers: with(self.managers, addr),
+            managers: prefer_address(self.managers, addr),
         }
     }
 }
 
 /// Moves or adds `addr` to the front of `managers`, so that the address that worked is tried first.
-pub fn with(mut managers: Vec<String>, addr: SocketAddr) -> Vec<String> {
+pub fn prefer_address(mut managers: Vec<String>, addr: SocketAddr) -> Vec<String> {
     let addr = addr.to_string();
     managers.retain(|m| *m != addr);
     managers.insert(0, addr);

@@ -92,7 +92,7 @@ impl TaskReasons {
 }
 
 /// Whether a report may follow the slot's previous one: a valid transition, or a new task.
-pub fn follows(before: &TaskStatus, next: &TaskStatus) -> bool {
+pub fn is_valid_transition(before: &TaskStatus, next: &TaskStatus) -> bool {
     let same_task = before.restarts == next.restarts && [0, before.generation].contains(&next.generation);
     if !same_task {
         return true;

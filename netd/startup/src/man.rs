@@ -9,7 +9,7 @@ use clap_mangen::{
 };
 
 /// Writes the pages into `DIR/man<section>` and exits if the command line requests them. Otherwise returns.
-pub fn answer<Cli: CommandFactory>(section: &str) {
+pub fn write_if_requested<Cli: CommandFactory>(section: &str) {
     let mut args = std::env::args_os().skip(1);
     if args.next().is_none_or(|flag| flag != "--write-man") {
         return;

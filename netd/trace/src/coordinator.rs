@@ -348,7 +348,7 @@ impl<'a, N: Nodes> Coordinator<'a, N> {
         let far = self.view.hostname(to);
         let report_of = |node| observations.reports.get(&node).and_then(|report| report.as_ref().ok());
 
-        if cluster::nat::is_between(self.view.intent, from, to) {
+        if cluster::nat::is_either_behind_nat(self.view.intent, from, to) {
             let peer = report_of(from).and_then(|report| report.encryption.as_ref()?.peer(to));
             return mtu::hop_across_nat(&near, &far, peer.is_some_and(|peer| peer.reached));
         }

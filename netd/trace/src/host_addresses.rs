@@ -42,9 +42,9 @@ pub(crate) async fn find_owner(
         // Nodes behind different NATs may have the same address. Prefer a live one, and then the client's own.
         .max_by_key(|node| {
             let is_client_behind_nat = intent.fields.is_behind_nat(*node) && Some(*node) == source.node();
-            (view::forwards(facts, *node), is_client_behind_nat)
+            (view::is_forwarding(facts, *node), is_client_behind_nat)
         });
-    if known.is_some() || view::inside(intent, address).is_some() {
+    if known.is_some() || view::overlay_containing(intent, address).is_some() {
         return known;
     }
 

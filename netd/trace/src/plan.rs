@@ -121,7 +121,7 @@ impl Plan {
             vnis: server_networks.chain(client_networks).collect(),
             service: service.map(|(name, service)| TargetService::new(view, name, service, entry, is_host_port)),
             kept_for: network.and_then(|(_, network)| {
-                cluster::addresses::holder_in_words(view.intent, network.vni, network.offset_of(to.ip())?)
+                cluster::addresses::describe_holder(view.intent, network.vni, network.offset_of(to.ip())?)
             }),
             source,
             entry,
@@ -170,14 +170,14 @@ impl Candidate {
         mut address: SocketAddr,
         port: Option<(&Service, &PublishedPort)>,
     ) -> (Candidate, Option<String>) {
-        let mut exclusion = view::out_because(view.intent, view.facts, endpoint);
+        let mut exclusion = view::unready_reason(view.intent, view.facts, endpoint);
         let mut missing_listener = None;
         if let Some((service, port)) = port {
             let proto = port.spec.proto;
-            let target = view::target_there(service, endpoint.row, port).unwrap_or(port.spec.target);
+            let target = view::remote_target_port(service, endpoint.row, port).unwrap_or(port.spec.target);
             address.set_port(target);
             if !listens(&endpoint.row.listening, (proto, target)) {
-                missing_listener = view::nothing_listens(endpoint.row, [(proto, target)]);
+                missing_listener = view::describe_unreachable_ports(endpoint.row, [(proto, target)]);
             }
         }
 

@@ -96,7 +96,7 @@ fn blame_frozen_guard(view: View<'_>, observations: &Observations, hops: &mut [H
 
     let candidates = observations.plan.candidates.iter();
     let servers = Vec::from_iter(candidates.map(|backend| (backend.node, party_at(view, backend.address.ip()))));
-    let guards = frozen::guards(view.intent, outage::frozen_endpoints(view.facts));
+    let guards = frozen::find_guards(view.intent, outage::frozen_endpoints(view.facts));
     let Some(guard) = guards.iter().find(|guard| {
         guard.host == last.node
             && servers

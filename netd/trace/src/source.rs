@@ -102,7 +102,7 @@ impl<'a> View<'a> {
         for endpoint in self.endpoints().filter(|endpoint| endpoint.id.as_str() == id) {
             let node_matches = match named_node {
                 Some(node) => node == endpoint.node,
-                None => view::forwards(self.facts, endpoint.node),
+                None => view::is_forwarding(self.facts, endpoint.node),
             };
             if node_matches {
                 let full_name = format!("{}/{id}", self.hostname(endpoint.node));
@@ -147,7 +147,7 @@ impl<'a> View<'a> {
         let first_of_service = self
             .endpoints()
             .filter(|endpoint| endpoint.row.service.as_ref().is_some_and(|name| name.as_str() == text))
-            .filter(|endpoint| view::forwards(self.facts, endpoint.node))
+            .filter(|endpoint| view::is_forwarding(self.facts, endpoint.node))
             .min_by_key(|endpoint| endpoint.id);
         first_of_service.map(task).ok_or_else(|| {
             let message = format!("{text:?} is no running task, no node and no address, nor the word outside");

@@ -250,7 +250,7 @@ fn process_state() -> ProcessState {
 /// Shows the cause of a stall in the log and in `netctl status`, or clears it.
 fn report_stall(result: Result<(), String>) {
     spawn_reporter(move || {
-        failures::note("serve as a manager", "journalctl -u netd", &result);
+        failures::record_result("serve as a manager", "journalctl -u netd", &result);
         if result.is_ok() {
             tracing::info!("this manager makes progress again, and may lead");
         }

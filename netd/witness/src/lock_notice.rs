@@ -22,7 +22,7 @@ impl LockNotice {
         let alive = Arc::new(());
         let owner = Arc::downgrade(&alive);
         thread::Builder::new().name("lock-notice".to_owned()).spawn(move || {
-            let listeners = listen(&node, &wire::lock_mark(&node.cluster, node.node));
+            let listeners = listen(&node, &wire::lock_question_prefix(&node.cluster, node.node));
             while owner.strong_count() > 0 {
                 serve_one_interval(&listeners, wire::encode_lock_answer);
             }

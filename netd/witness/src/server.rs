@@ -52,7 +52,7 @@ impl Witness {
 
     /// Marks all further answers as final, so that other nodes do not take the coming silence for a crash. Returns how
     /// long the program must keep running for them to learn that.
-    pub fn take_leave(&self) -> Duration {
+    pub fn announce_shutdown(&self) -> Duration {
         self.0.is_stopping.store(true, Ordering::Relaxed);
         if self.0.was_asked.load(Ordering::Relaxed) {
             SHUTDOWN_LINGER
@@ -69,7 +69,7 @@ fn run(mut heartbeat: PulseReader<DaemonPulse>, flags: &Flags, observe: impl Fn(
         match heartbeat.read() {
             Some((pulse, missed)) if missed > 0 => {
                 if listeners.is_empty() {
-                    listeners = listen(pulse, &wire::mark(&pulse.cluster, pulse.node));
+                    listeners = listen(pulse, &wire::question_prefix(&pulse.cluster, pulse.node));
                 }
             }
             _ => {

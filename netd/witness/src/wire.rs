@@ -25,12 +25,12 @@ const MAX_ENDED: usize = 256;
 pub type Nonce = [u8; 8];
 
 /// The start of every question about a node. The nonce follows.
-pub fn mark(cluster: &str, node: NodeId) -> Vec<u8> {
+pub fn question_prefix(cluster: &str, node: NodeId) -> Vec<u8> {
     question_about(QUESTION, cluster, node)
 }
 
 /// The start of the question whether a node is locked. The nonce follows. Only a locked netd answers.
-pub fn lock_mark(cluster: &str, node: NodeId) -> Vec<u8> {
+pub fn lock_question_prefix(cluster: &str, node: NodeId) -> Vec<u8> {
     question_about(LOCK_QUESTION, cluster, node)
 }
 

@@ -102,11 +102,11 @@ pub(super) fn tunnel_filters(desired: &DesiredOverlay, vni: Vni, network: &Overl
         filters.push(Classifier::ingress(
             MARK_EXTERNAL,
             match_source(Some(remote.mac), None),
-            FilterAction::SetMark(marks::outside(*id)),
+            FilterAction::SetMark(marks::entered_via_node(*id)),
         ));
         filters.push(Classifier::egress(
             TO_MEMBER,
-            Match::Mark(marks::exactly(marks::lead_back(*id))),
+            Match::Mark(marks::exactly(marks::reply_via_node(*id))),
             FilterAction::SetDestination(remote.mac),
         ));
     }

@@ -18,7 +18,7 @@ pub const SERVICE: u32 = 0x6e00_0000;
 pub const ANSWER: u32 = 0x6c00_0000;
 
 /// The mark of replies that the host must route by `table`.
-pub fn answer(table: u32) -> u32 {
+pub fn reply_by_table(table: u32) -> u32 {
     ANSWER | (table & !KIND)
 }
 
@@ -36,11 +36,11 @@ pub const fn exactly(value: u32) -> MaskedMark {
 }
 
 /// The mark of packets that `node` has brought in from outside.
-pub fn outside(node: NodeId) -> u32 {
+pub fn entered_via_node(node: NodeId) -> u32 {
     OUTSIDE | (node.0 as u32 & !KIND)
 }
 
 /// The mark of replies that return through `node`. Node ids are never reused, so marks wrap after 16 million ids.
-pub fn lead_back(node: NodeId) -> u32 {
+pub fn reply_via_node(node: NodeId) -> u32 {
     LEAD_BACK | (node.0 as u32 & !KIND)
 }

@@ -69,7 +69,7 @@ pub struct RoutedOptions<'a> {
 
 /// The kernel objects of the routed overlay. Every known network gets a sandbox, because published ports pass through
 /// it even without local tasks.
-pub fn want(desired: &DesiredOverlay, options: &RoutedOptions<'_>) -> WantedObjects {
+pub fn wanted_objects(desired: &DesiredOverlay, options: &RoutedOptions<'_>) -> WantedObjects {
     let mut objects = WantedObjects {
         sandbox_folder: Some(options.folder.to_owned()),
         filter_elsewhere: true,
@@ -130,7 +130,7 @@ fn add_host_routing(host: &mut WantedNamespace, desired: &DesiredOverlay, node: 
 
     for (address, table) in &node.answers {
         host.rules.insert(Rule {
-            mark: Some(marks::exactly(marks::answer(*table))),
+            mark: Some(marks::exactly(marks::reply_by_table(*table))),
             ..Rule::new(names::RULE_PRIORITY, default_prefix(*address), *table)
         });
     }
@@ -296,7 +296,10 @@ fn add_sandbox_routes(space: &mut WantedNamespace, desired: &DesiredOverlay, vni
         let via_host = Route::unicast(names::SANDBOX_END, Some(HOST_END.into()), None);
         routes.insert(RouteKey::main(default_prefix(subnet.addr())), via_host);
         // Without this, packets to unassigned addresses would loop between the sandbox and the host.
-        routes.insert(RouteKey::main(subnet.trunc()), Route::ends(RouteKind::Unreachable));
+        routes.insert(
+            RouteKey::main(subnet.trunc()),
+            Route::on_loopback(RouteKind::Unreachable),
+        );
     }
 
     for vip in &network.vips {
@@ -304,7 +307,7 @@ fn add_sandbox_routes(space: &mut WantedNamespace, desired: &DesiredOverlay, vni
             table: LOCAL_TABLE,
             to: IpNet::from(*vip),
         };
-        routes.insert(key, Route::ends(RouteKind::Local));
+        routes.insert(key, Route::on_loopback(RouteKind::Local));
     }
 
     let tunnel = desired.protection.sending().network_device(vni);

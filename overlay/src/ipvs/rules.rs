@@ -39,7 +39,7 @@ pub(super) fn route_service_marks(space: &mut WantedNamespace, network: &Overlay
             table: IPVS_TABLE,
             to: everything,
         };
-        space.routes.insert(key, Route::ends(RouteKind::Local));
+        space.routes.insert(key, Route::on_loopback(RouteKind::Local));
     }
 }
 

@@ -29,7 +29,7 @@ fn texts(p: &OverlayPlan) -> Vec<String> {
 }
 
 fn planned(d: &DesiredOverlay, k: &mut Kernel) -> OverlayPlan {
-    let wanted = want(d, &setting());
+    let wanted = wanted_objects(d, &setting());
     k.observe_sandboxes(&wanted);
     plan(&wanted, &k.seen)
 }
@@ -62,7 +62,7 @@ fn an_upgrade_leaves_no_device_without_filters() {
         program: Some(6),
         ..setting()
     };
-    let wanted = want(&d, &older);
+    let wanted = wanted_objects(&d, &older);
     k.observe_sandboxes(&wanted);
     k.run(&plan(&wanted, &k.seen)).unwrap();
     // Filters of release 0.1, which this release cannot express.
@@ -121,7 +121,7 @@ fn a_task_has_a_shortcut_only_where_the_program_can_check_its_packets() {
 fn marked_packets_have_a_way_of_their_own_where_tasks_are() {
     let mut d = cluster();
     let rules = |d: &DesiredOverlay| {
-        let wanted = want(d, &setting());
+        let wanted = wanted_objects(d, &setting());
         let of = |n| {
             wanted.sandboxes[&names::sandbox(Path::new("/n"), vni(n))]
                 .space
@@ -215,7 +215,7 @@ fn an_endpoint_in_a_sandbox_of_ours_is_refused_and_a_small_mtu_keeps_the_gateway
     d.endpoints.insert(id("x"), endpoint(4096, 5, "/n/net-4097", "eth0"));
     d.node.as_mut().unwrap().mtu = 1000;
     d.endpoints.insert(id("y"), endpoint(4097, 6, "/t", "eth0"));
-    let w = want(&d, &setting());
+    let w = wanted_objects(&d, &setting());
     assert!(w.refused[&id("x")].contains("namespace"), "{:?}", w.refused);
     assert_eq!(w.tasks.keys().collect::<Vec<_>>(), [&PathBuf::from("/t")]);
     let space = &w.sandboxes[&PathBuf::from("/n/net-4097")].space;

@@ -13,7 +13,7 @@ use crate::{
     desired::{DesiredOverlay, OverlayEndpoint, OverlayNetwork},
     names,
     objects::{Ns, ObservedObjects, WantedNamespace, WantedObjects},
-    step::{OverlayStep, device_of},
+    step::{OverlayStep, device_of_sysctl},
 };
 
 /// The new state of each changed endpoint. `None` means that it is removed.
@@ -233,7 +233,7 @@ fn keep_veths(space: &mut WantedNamespace, new_veths: &BTreeSet<String>) {
     neighbours.retain(|(link, _), _| new_veths.contains(link));
     routes.retain(|_, route| new_veths.contains(&route.link));
     classifiers.retain(|(link, _)| new_veths.contains(link));
-    sysctls.retain(|key, _| device_of(key).is_some_and(|link| new_veths.contains(link)));
+    sysctls.retain(|key, _| device_of_sysctl(key).is_some_and(|link| new_veths.contains(link)));
     rules.clear();
     fdb.clear();
 }

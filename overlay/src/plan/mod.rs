@@ -17,7 +17,7 @@ use std::{
 
 use crate::{
     objects::{Ns, ObservedNamespace, ObservedObjects, ObservedSandbox, WantedObjects},
-    step::{OverlayStep, device_of},
+    step::{OverlayStep, device_of_sysctl},
 };
 
 pub use endpoints::{ChangedEndpoints, EndpointPart};
@@ -176,7 +176,7 @@ fn order_within_stage(step: &OverlayStep) -> u8 {
             ns: Ns::Sandbox(_),
             key,
             ..
-        } if device_of(key).is_none() => 0,
+        } if device_of_sysctl(key).is_none() => 0,
         OverlayStep::CreateVxlan { .. } | OverlayStep::CreateTunnel { .. } => 1,
         OverlayStep::CreateVeth { .. } => 2,
         // Configure the uplinks before the host becomes a router.

@@ -13,7 +13,7 @@ use ipnet::IpNet;
 use super::{Planner, Stage};
 use crate::{
     objects::{FilterPosition, Ns, ObservedNamespace, WantedNamespace},
-    step::{OverlayStep, device_of},
+    step::{OverlayStep, device_of_sysctl},
     tc_filter::{Classifier, FilterAction, Match, PROGRAM_HANDLE},
 };
 
@@ -85,7 +85,7 @@ impl NamespaceDiff<'_> {
     fn plan_sysctls(&self, steps: &mut StagedSteps) {
         for (key, sysctl) in &self.wanted.sysctls {
             let mut current = self.observed.sysctls.get(key);
-            if let Some(device) = device_of(key) {
+            if let Some(device) = device_of_sysctl(key) {
                 // An uplink that was unplugged has no settings to write.
                 let exists = self.created.contains(device) || self.observed.links.contains_key(device);
                 if !exists || !self.is_usable(device) {

@@ -122,7 +122,7 @@ impl Kernel {
                 *c = None;
             }
         }
-        space.sysctls.retain(|k, _| device_of(k) != Some(name));
+        space.sysctls.retain(|k, _| device_of_sysctl(k) != Some(name));
     }
 
     fn remove(&mut self, ns: &Ns, name: &str) -> Outcome {

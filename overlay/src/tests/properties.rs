@@ -114,9 +114,9 @@ fn wish(d: &DesiredOverlay, routed: bool, abilities: Abilities) -> WantedObjects
     match routed {
         false => WantedObjects {
             sandbox_folder: Some(folder.to_owned()),
-            ..want(d, abilities)
+            ..wanted_objects(d, abilities)
         },
-        true => ipvs::want(
+        true => ipvs::wanted_objects(
             d,
             &ipvs::RoutedOptions {
                 connmark: true,
@@ -330,7 +330,7 @@ proptest! {
     #[test]
     fn ranges_are_the_subnets(nets in prop::collection::vec((any::<u16>(), 8u8..=32), 0..12), probes in prop::collection::vec(any::<u32>(), 32)) {
         let nets: Vec<ipnet::IpNet> = nets.into_iter().map(|(a, l)| ipnet::Ipv4Net::new((u32::from(a) << 16).into(), l).unwrap().trunc().into()).collect();
-        let got = ranges(nets.iter().copied());
+        let got = merge_into_ranges(nets.iter().copied());
         for probe in probes.into_iter().map(std::net::Ipv4Addr::from).map(IpAddr::V4).chain(nets.iter().flat_map(|n| [n.network(), n.broadcast()])) {
             let inside = got.iter().any(|(a, b)| (a..=b).contains(&&probe));
             prop_assert_eq!(inside, nets.iter().any(|n| n.contains(&probe)));
@@ -421,7 +421,7 @@ fn part_equals_whole(
     // Each entry of the maps, as text.
     let entries = |part: &DesiredOverlay, k: &Kernel| -> BTreeSet<String> {
         let (maps, shortcuts) = (
-            rows(part, &k.seen),
+            wanted_rows(part, &k.seen),
             ipvs::shortcuts_of_part(&now, part, &k.seen, Path::new(FOLDER)),
         );
         [

@@ -59,7 +59,7 @@ fn an_endpoint_from_nothing() {
         "[host] add route fd00:77::1005/128 dev NV table 254",
         "[host] set table inet netd: 3 pools, 2 of them reach outside",
     ];
-    let mut got = texts(&plan(&want(&d, FULL), &k.seen));
+    let mut got = texts(&plan(&wanted_objects(&d, FULL), &k.seen));
     let mut expected: Vec<String> = expected.iter().map(|e| e.replace("NV", &nv)).collect();
     // 10.77.0.0/16 and 10.78.0.0/16 touch: one range.
     expected
@@ -74,7 +74,7 @@ fn an_endpoint_from_nothing() {
 fn a_kernel_that_forwards_by_device_leaves_the_host_a_host() {
     let mut d = cluster();
     d.endpoints.insert(id("web.1"), endpoint(4096, 5, "/t", "eth0"));
-    let w = want(
+    let w = wanted_objects(
         &d,
         Abilities {
             ipv6: true,
@@ -88,7 +88,7 @@ fn a_kernel_that_forwards_by_device_leaves_the_host_a_host() {
             .keys()
             .any(|k| k.contains("/all/") || k.ends_with("up0/accept_ra"))
     );
-    let none = want(&d, Abilities::default());
+    let none = wanted_objects(&d, Abilities::default());
     assert!(!none.host.sysctls.keys().any(|k| k.contains("ipv6")));
     let task = &none.tasks[&PathBuf::from("/t")];
     assert!(
@@ -106,7 +106,7 @@ fn a_second_network_answers_where_it_was_asked() {
     let mut d = cluster();
     d.endpoints.insert(id("b"), endpoint(4096, 5, "/t", "eth0"));
     d.endpoints.insert(id("a"), endpoint(4097, 6, "/t", "eth1"));
-    let w = want(&d, FULL);
+    let w = wanted_objects(&d, FULL);
     let routes: Vec<String> = w.tasks[&PathBuf::from("/t")]
         .routes
         .iter()
@@ -143,7 +143,7 @@ fn a_family_leaves_by_the_first_network_that_has_it() {
     d.endpoints.insert(id("b"), endpoint(4097, 6, "/t", "eth1"));
     d.endpoints.get_mut(&id("a")).unwrap().v6 = None;
     d.endpoints.get_mut(&id("b")).unwrap().v6 = Some("fd00:78::1006".parse().unwrap());
-    let w = want(&d, FULL);
+    let w = wanted_objects(&d, FULL);
     let default = |to: &str| {
         let to = to.parse().unwrap();
         &w.tasks[&PathBuf::from("/t")].routes[&crate::objects::RouteKey { table: 254, to }].link
@@ -163,7 +163,7 @@ fn what_cannot_be_is_refused_with_its_name() {
     d.endpoints.insert(id("e"), endpoint(4096, 5, "/v", "eth0"));
     d.endpoints.insert(id("f"), endpoint(4099, 8, "/w", "eth0"));
     d.endpoints.insert(id("g"), endpoint(4096, 9, "/t", "eth1"));
-    let w = want(&d, FULL);
+    let w = wanted_objects(&d, FULL);
     let refused: Vec<&str> = w.refused.keys().map(EndpointId::as_str).collect();
     assert_eq!(refused, ["b", "c", "e", "f", "g"]);
     assert_eq!(w.host.links.len(), 2);
@@ -176,7 +176,7 @@ fn a_foreign_device_is_named_and_left() {
     let mut k = Kernel::new(&["/t"]);
     k.link(&Ns::Host, "nx0", None);
     k.link(&Ns::Task("/t".into()), "eth0", None);
-    let p = plan(&want(&d, FULL), &k.seen);
+    let p = plan(&wanted_objects(&d, FULL), &k.seen);
     let text: Vec<String> = p.conflicts.iter().map(ToString::to_string).collect();
     assert_eq!(text.len(), 2);
     assert!(
@@ -197,8 +197,8 @@ fn out_of_the_cluster_everything_goes() {
     let mut d = cluster();
     d.endpoints.insert(id("web.1"), endpoint(4096, 5, "/t", "eth0"));
     let mut k = Kernel::new(&["/t"]);
-    k.run(&plan(&want(&d, FULL), &k.seen)).unwrap();
-    let p = plan(&want(&DesiredOverlay::default(), FULL), &k.seen);
+    k.run(&plan(&wanted_objects(&d, FULL), &k.seen)).unwrap();
+    let p = plan(&wanted_objects(&DesiredOverlay::default(), FULL), &k.seen);
     k.run(&p).unwrap();
     assert_eq!(k.seen.host.links.keys().collect::<Vec<_>>(), ["lo", "up0"]);
     assert!(!k.seen.filter_present && k.seen.host.routes.is_empty());
@@ -212,10 +212,10 @@ fn rows_of_a_node_with_one_endpoint() {
     ep.extra.insert(ip("10.77.200.1"));
     d.endpoints.insert(id("web.1"), ep);
     let mut k = Kernel::new(&["/t"]);
-    assert_eq!(rows(&d, &k.seen).ep_config.len(), 0, "no device, no row");
-    assert_eq!(rows(&d, &k.seen).config, None);
-    k.run(&plan(&want(&d, FULL), &k.seen)).unwrap();
-    let r = rows(&d, &k.seen);
+    assert_eq!(wanted_rows(&d, &k.seen).ep_config.len(), 0, "no device, no row");
+    assert_eq!(wanted_rows(&d, &k.seen).config, None);
+    k.run(&plan(&wanted_objects(&d, FULL), &k.seen)).unwrap();
+    let r = wanted_rows(&d, &k.seen);
     let ifindex = k.seen.host_index(&names::veth(&id("web.1"))).unwrap();
 
     let config = r.config.unwrap();
@@ -231,7 +231,7 @@ fn rows_of_a_node_with_one_endpoint() {
     let mut six = d.clone();
     six.remotes.values_mut().for_each(|r| r.vtep = ip("fd18::2"));
     six.node.as_mut().unwrap().vtep = ip("fd18::1");
-    let six = rows(&six, &k.seen);
+    let six = wanted_rows(&six, &k.seen);
     let far = crate::ebpf_rows::encode_address(ip("fd18::2"));
     let handle = six.vtep_handles[&far];
     assert_eq!((handle.to_ne_bytes()[0], six.vtep_addrs[&handle]), (0, far));
@@ -299,7 +299,7 @@ fn a_networks_mtu_is_never_more_than_the_nodes() {
             .entry(vni(4096))
             .and_modify(|n: &mut OverlayNetwork| n.mtu = asked);
         d.endpoints.insert(id("web.1"), endpoint(4096, 5, "/t", "eth0"));
-        let w = want(&d, FULL);
+        let w = wanted_objects(&d, FULL);
         assert_eq!(w.host.links[&names::veth(&id("web.1"))].mtu, got);
         assert_eq!(w.tasks[&PathBuf::from("/t")].links["eth0"].mtu, got);
     }
@@ -310,12 +310,12 @@ fn a_namespace_that_cannot_be_read_is_not_taken_for_gone() {
     let mut d = cluster();
     d.endpoints.insert(id("web.1"), endpoint(4096, 5, "/t", "eth0"));
     let mut k = Kernel::new(&["/t"]);
-    k.run(&plan(&want(&d, FULL), &k.seen)).unwrap();
+    k.run(&plan(&wanted_objects(&d, FULL), &k.seen)).unwrap();
     k.seen.tasks.clear();
-    let p = plan(&want(&d, FULL), &k.seen);
+    let p = plan(&wanted_objects(&d, FULL), &k.seen);
     assert_eq!((p.steps, p.gone.len()), (vec![], 0));
     k.seen.tasks.insert("/t".into(), None);
-    let p = plan(&want(&d, FULL), &k.seen);
+    let p = plan(&wanted_objects(&d, FULL), &k.seen);
     assert_eq!(texts(&p), [format!("[host] delete link {}", names::veth(&id("web.1")))]);
     assert_eq!(p.gone.len(), 1);
 }
@@ -325,7 +325,7 @@ fn an_old_view_adds_and_takes_nothing_away() {
     let mut now = cluster();
     now.endpoints.insert(id("web.1"), endpoint(4096, 5, "/t", "eth0"));
     let mut k = Kernel::new(&["/t", "/u"]);
-    let made = plan(&want(&now, FULL), &k.seen);
+    let made = plan(&wanted_objects(&now, FULL), &k.seen);
     assert_eq!(
         made.clone().additions(&k.seen),
         made,
@@ -338,7 +338,7 @@ fn an_old_view_adds_and_takes_nothing_away() {
     old.remotes.clear();
     old.networks.remove(&vni(4097));
     old.endpoints.insert(id("web.2"), endpoint(4096, 6, "/u", "eth0"));
-    let all = plan(&want(&old, FULL), &k.seen);
+    let all = plan(&wanted_objects(&old, FULL), &k.seen);
     assert!(
         texts(&all).iter().any(|s| s.contains("delete link")),
         "{:?}",
@@ -356,9 +356,12 @@ fn an_old_view_adds_and_takes_nothing_away() {
     added.steps.iter().for_each(|s| k.apply(s).unwrap());
     let mut both = now.clone();
     both.endpoints.extend(old.endpoints.clone());
-    assert!(plan(&want(&both, FULL), &k.seen).is_empty(), "both are there, whole");
     assert!(
-        plan(&want(&old, FULL), &k.seen).additions(&k.seen).is_empty(),
+        plan(&wanted_objects(&both, FULL), &k.seen).is_empty(),
+        "both are there, whole"
+    );
+    assert!(
+        plan(&wanted_objects(&old, FULL), &k.seen).additions(&k.seen).is_empty(),
         "and a second time is no change"
     );
 }

@@ -9,7 +9,7 @@ use cluster::gossip::{GossipLimits, TcpMessage};
 use cluster::membership::digest;
 use model::NodeId;
 use netd_identity::PeerId;
-use netd_rpc::{MAX_UP, frame};
+use netd_rpc::{MAX_MESSAGE_TO_MANAGER, frame};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -130,7 +130,9 @@ fn proceed(state: &mut State, reply: TcpMessage) -> anyhow::Result<Option<TcpMes
 }
 
 async fn read(stream: &mut (impl AsyncRead + Unpin)) -> anyhow::Result<TcpMessage> {
-    Ok(postcard::from_bytes(&frame::read_bytes(stream, MAX_UP).await?)?)
+    Ok(postcard::from_bytes(
+        &frame::read_bytes(stream, MAX_MESSAGE_TO_MANAGER).await?,
+    )?)
 }
 
 async fn write(stream: &mut (impl AsyncWrite + Unpin), message: &TcpMessage) -> anyhow::Result<()> {

@@ -11,7 +11,7 @@ use model::{NodeId, Vni};
 use netd_agent::join_client::{self, JoinOffer, Joined};
 use netd_identity::{JoinToken, NodeKey, Tls};
 use netd_rpc::message::{ManagerRequest, NodeReport, ToManager, ToNode};
-use netd_rpc::{MAX_DOWN, frame};
+use netd_rpc::{MAX_MESSAGE_TO_NODE, frame};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
@@ -106,7 +106,7 @@ impl Node {
         }
         let mut granted = 0;
         while granted < entry.blocks {
-            if let ToNode::Reply { reply, .. } = frame::read(&mut stream, MAX_DOWN).await? {
+            if let ToNode::Reply { reply, .. } = frame::read(&mut stream, MAX_MESSAGE_TO_NODE).await? {
                 reply.context("asking for a block")?;
                 granted += 1;
             }

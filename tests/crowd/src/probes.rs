@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use cluster::gossip::PROBE_TAG;
-use cluster::verdict::{Carriage, Vitals};
+use cluster::verdict::{TunnelDelivery, Vitals};
 use model::NodeId;
 use netd_agent::gossip::{Probe, ProbeMessage, Reply};
 
@@ -19,7 +19,7 @@ pub(crate) async fn answer(world: &World, bytes: &[u8]) -> anyhow::Result<()> {
     };
     let reply = Reply {
         has_sent: false,
-        hears: Carriage::All,
+        hears: TunnelDelivery::All,
         vitals: Vitals::default(),
     };
     send(world, probe.from, &ProbeMessage::Reply(probe.nonce, reply)).await

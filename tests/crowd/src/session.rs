@@ -6,7 +6,7 @@ use anyhow::{Context, bail, ensure};
 use model::RowKey;
 use model::api::{TaskState, TaskStatus};
 use netd_rpc::message::{NodeAnswer, NodeQuery, NodeReport, ToManager, ToNode};
-use netd_rpc::{MAX_DOWN, frame};
+use netd_rpc::{MAX_MESSAGE_TO_NODE, frame};
 use tokio::sync::Semaphore;
 
 use crate::node::{Node, RETRY};
@@ -39,7 +39,7 @@ async fn serve(world: &World, node: &Node, manager: SocketAddr) -> anyhow::Resul
         if let Some(message) = reply.take() {
             frame::write(&mut stream, &message).await?;
         }
-        let bytes = frame::read_bytes(&mut stream, MAX_DOWN).await?;
+        let bytes = frame::read_bytes(&mut stream, MAX_MESSAGE_TO_NODE).await?;
         if let Some(revision) = revision_of_delta(&bytes) {
             reply = Some(report(world, node, revision));
             if !reads_intent {

@@ -6,7 +6,7 @@ use std::{
 };
 
 use cluster::{
-    ipam::{BLOCK_REST_MS, REST_MS},
+    ipam::{BLOCK_QUARANTINE_MS, QUARANTINE_MS},
     state::{Applied, Command, Envelope, RequestOutcome, State, TOKEN_WORKER},
 };
 use model::{
@@ -165,7 +165,7 @@ impl Oracle {
                 }
                 self.requests.entry(envelope.request).or_insert((e.index, outcome));
             }
-            EntryBody::Empty => self.state.pass(e.index),
+            EntryBody::Empty => self.state.skip_entry(e.index),
             EntryBody::Conf(change) => self.state.conf_changed(e.index, change),
         }
         self.digests.push(digest(&self.state));
@@ -365,7 +365,7 @@ impl Oracle {
                     continue;
                 }
                 if let Some(free) = self.vips_free.remove(&(net, *vip))
-                    && now < free + REST_MS
+                    && now < free + QUARANTINE_MS
                     && !new.fields.ledgers.contains_key(&net)
                 {
                     return broken(7, format!("VIP {vip:?} of {name} rested {} ms", now - free));
@@ -389,7 +389,7 @@ impl Oracle {
                     return broken(8, format!("block {number} of {net} went from {was:?} to {owner}"));
                 }
                 if let Some(free) = self.blocks_free.remove(&(*net, *number))
-                    && now < free + BLOCK_REST_MS
+                    && now < free + BLOCK_QUARANTINE_MS
                     && !new.fields.ledgers.contains_key(net)
                 {
                     return broken(8, format!("block {number} of {net} rested {} ms", now - free));

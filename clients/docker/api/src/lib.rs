@@ -85,7 +85,7 @@ struct Cli {
 /// Runs the program with the arguments and the environment of this process.
 pub fn main() -> anyhow::Result<()> {
     kernel::nss::avoid_modules_if_static();
-    netd_startup::man::answer::<Cli>("8");
+    netd_startup::man::write_if_requested::<Cli>("8");
     netd_startup::log::init();
     netd_startup::panic::exit_on_panic(&[]);
     run(Cli::parse())

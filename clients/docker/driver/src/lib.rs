@@ -54,7 +54,7 @@ struct Cli {
 /// Runs the program with the arguments and the environment of this process.
 #[tokio::main(flavor = "current_thread")]
 pub async fn main() -> anyhow::Result<()> {
-    netd_startup::man::answer::<Cli>("8");
+    netd_startup::man::write_if_requested::<Cli>("8");
     let cli = Cli::parse();
     netd_startup::log::init();
     netd_startup::panic::exit_on_panic(&[]);

@@ -12,7 +12,7 @@ use model::{
 };
 use netd_client::{Client, Target};
 use netd_config::Config;
-use netd_doctor::{Check, assign, host};
+use netd_doctor::{Check, assign_to_node, host};
 
 use crate::{
     CommandResult,
@@ -151,7 +151,7 @@ fn examine_locally(connection_error: &ApiError, args: &DoctorArgs) -> Vec<Findin
             .to_string_lossy()
             .into_owned()
     };
-    assign(findings, &config.node.name.unwrap_or_else(hostname), None)
+    assign_to_node(findings, &config.node.name.unwrap_or_else(hostname), None)
 }
 
 /// Selects the findings of one check that get a row, each with its text for the column NODE.

@@ -116,7 +116,7 @@ pub(super) async fn wait_for_labelled_names<'a>(
     let mut states = Vec::new();
     for spec in specs {
         // netd leaves a label without effect if release 0.3 has stored it, and it is wrong or cannot be served.
-        for name in model::https::labelled(spec).unwrap_or_default().keys() {
+        for name in model::https::routes_from_labels(spec).unwrap_or_default().keys() {
             if spec.fields.https.contains_key(name) {
                 states.push(retry_order(cx, name).await?);
             } else {

@@ -6,7 +6,7 @@ use clap::Subcommand;
 use model::{
     Name,
     api::{ImageList, ImageView},
-    pushed_image::short,
+    pushed_image::short_name,
 };
 
 use crate::{
@@ -65,7 +65,7 @@ fn table(images: &[ImageView]) -> Table {
     for view in images {
         let facts = view.facts.as_ref();
         let cells = vec![
-            cell(short(&view.name)),
+            cell(short_name(&view.name)),
             // The first 16 characters of the timestamp end with the minute.
             optional_cell(facts.map(|facts| format!("{:.16}", facts.created))),
             optional_cell(facts.map(|facts| push::format_size(facts.bytes))),

@@ -7,7 +7,7 @@ use clap::Args;
 use model::{
     ApiError, Code,
     api::{ChangeAnswer, Done, UpgradeView},
-    format::FINISH,
+    format::FINISH_COMMAND,
 };
 
 use crate::{CommandResult, context::Context};
@@ -58,7 +58,7 @@ fn describe_unfinished(view: &UpgradeView) -> String {
     } else {
         format!("when all nodes run {release}")
     };
-    format!("to {release} is not finished, so nodes can still return to {format}; {when}: {FINISH}")
+    format!("to {release} is not finished, so nodes can still return to {format}; {when}: {FINISH_COMMAND}")
 }
 
 /// Turns "not found" from a route that release 0.4 has added into an error that names the cause.

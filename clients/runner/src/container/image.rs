@@ -289,7 +289,7 @@ impl Engine {
         if let Some(image) = self.local_image(reference).await? {
             return Ok(image);
         }
-        progress(format!("waiting for a copy of {}", pushed_image::short(reference)));
+        progress(format!("waiting for a copy of {}", pushed_image::short_name(reference)));
         loop {
             tokio::time::sleep(super::engine::RETRY_DELAY).await;
             if let Some(image) = self.local_image(reference).await? {

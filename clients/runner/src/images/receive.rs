@@ -14,7 +14,7 @@ use model::{api::Done, pushed_image};
 use netd_images::{
     Archive, Config,
     load::LoadWriter,
-    transfer::{self, at_work},
+    transfer::{self, with_keepalive},
 };
 use serde_json::Value;
 use tokio::{
@@ -52,18 +52,18 @@ pub(crate) async fn receive(engine: &Engine, name: &str, stream: BufReader<UnixS
     let steps = async {
         let digest = pushed_image::require_digest(name)?;
         // A node without Docker refuses at once, so that an upload can take another.
-        let info: Value = at_work(&mut answers, engine.docker().get("/info")).await??;
+        let info: Value = with_keepalive(&mut answers, engine.docker().get("/info")).await??;
         let is_classic = !info["DriverStatus"].to_string().contains("io.containerd.snapshotter");
         reply(&mut answers, Ok(Done {})).await?;
 
         let config = transfer::read_config(&mut from, digest).await?;
-        let base = at_work(&mut answers, find_base(engine.docker(), name, &config, is_classic)).await??;
+        let base = with_keepalive(&mut answers, find_base(engine.docker(), name, &config, is_classic)).await??;
         reply(&mut answers, Ok(base.layers)).await?;
 
         if !base.is_whole {
             // containerd's store keeps the tag of an image whose layers it has refused.
             let temporary_tag = format!("{}incoming:{}", pushed_image::PREFIX, RandomState::new().hash_one(name));
-            let loaded = at_work(&mut answers, async {
+            let loaded = with_keepalive(&mut answers, async {
                 let bytes = load(engine.docker(), &config, base, &temporary_tag, &mut from).await?;
                 verify_and_tag(engine, &temporary_tag, name).await.map(|()| bytes)
             })
@@ -101,7 +101,7 @@ async fn find_base(docker: &Docker, name: &str, config: &Config, is_classic: boo
             .flatten()
             .any(|tag| tag.starts_with(pushed_image::PREFIX) && pushed_image::digest(tag).is_none());
         let shared = match inspect(docker, &id).await {
-            Ok(Some(image)) if !is_temporary => config.shared_with(&image.root.layers),
+            Ok(Some(image)) if !is_temporary => config.count_shared_layers(&image.root.layers),
             _ => 0,
         };
         if shared > layers {
@@ -121,7 +121,7 @@ async fn find_base(docker: &Docker, name: &str, config: &Config, is_classic: boo
     };
     Ok(match export_image(docker, &id).await {
         Ok(archive) => Base {
-            layers: config.shared_with(&archive.config.layers),
+            layers: config.count_shared_layers(&archive.config.layers),
             content: Some(archive),
             is_whole: false,
         },

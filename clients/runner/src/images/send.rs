@@ -48,7 +48,7 @@ pub(crate) async fn send(docker: &Docker, name: &str, mut stream: BufReader<Unix
         pushed_image::require_digest(name)?;
         export_image(docker, name).await.map_err(to_api_error)
     };
-    let mut archive = match transfer::at_work(&mut stream, saved).await? {
+    let mut archive = match transfer::with_keepalive(&mut stream, saved).await? {
         Ok(archive) => archive,
         Err(e) => return reply::<Done>(&mut stream, Err(e)).await,
     };

@@ -168,7 +168,7 @@ impl NameProgram {
 
 /// Binds the DNS server's socket, with a mark that tells the program that its owner keeps the table
 /// current. If a socket without this mark listens, the program leaves the queries to it.
-pub fn bind_as_keeper(address: SocketAddrV4) -> io::Result<UdpSocket> {
+pub fn bind_marked_socket(address: SocketAddrV4) -> io::Result<UdpSocket> {
     let socket = socket(AddressFamily::Inet, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)?;
     setsockopt(&socket, sockopt::Mark, &KEEPER_MARK)?;
     bind(socket.as_raw_fd(), &SockaddrIn::from(address))?;

@@ -17,7 +17,7 @@ use ebpf_abi::{
     policy::{AUDIT, EdgeCounts, EdgeKey, Flow, Guard, HERE, IN, OUT, OUTSIDE, VIP, probe},
 };
 use model::Proto;
-use policy::identity::words;
+use policy::identity::encode_address;
 
 use super::{error::GuardError, pins::PINNED};
 use crate::{
@@ -40,8 +40,8 @@ fn flow_key(connection: &Connection, tag: u32) -> FlowKey {
         proto, local, remote, ..
     } = connection;
     FlowKey {
-        task: words(local.ip()).w,
-        client: words(remote.ip()).w,
+        task: encode_address(local.ip()).w,
+        client: encode_address(remote.ip()).w,
         task_port: local.port().to_be(),
         client_port: remote.port().to_be(),
         protocol: tag | u32::from(proto.number()),

@@ -187,7 +187,7 @@ impl PolicyProgram {
     }
 
     /// Makes the program check each flow against the rules again at its next packet.
-    pub fn judge_again(&self) -> Result<(), BpfError> {
+    pub fn recheck_flows(&self) -> Result<(), BpfError> {
         raise_generation(&self.dir).map(drop)
     }
 

@@ -15,7 +15,7 @@ use ebpf_abi::{
     probe_cookie::cookie,
 };
 use model::{Proto, row::ProbeKey};
-use policy::identity::words;
+use policy::identity::encode_address;
 
 use super::pins::PINNED;
 use crate::bpf::{
@@ -63,8 +63,8 @@ impl Probe {
         };
 
         let key = FlowKey {
-            task: words((*self.from.ip()).into()).w,
-            client: words((*self.to.ip()).into()).w,
+            task: encode_address((*self.from.ip()).into()).w,
+            client: encode_address((*self.to.ip()).into()).w,
             task_port: self.from.port().to_be(),
             client_port: self.to.port().to_be(),
             protocol: tag | u32::from(Proto::Tcp.number()),

@@ -93,7 +93,7 @@ fn mark_of(comment: &str) -> Option<String> {
 
 /// Adds needed accept rules and removes obsolete ones in the calling thread's namespace. Returns the number of writes
 /// and the chains that still block traffic. Idempotent. Fails if the chains cannot be listed.
-pub fn keep(required: &RequiredTraffic) -> Result<(u64, Vec<Obstacle>), FirewallError> {
+pub fn ensure_accept_rules(required: &RequiredTraffic) -> Result<(u64, Vec<Obstacle>), FirewallError> {
     let mut obstacles = Vec::new();
     let writes =
         nft::ensure_accept_rules(required, &mut obstacles)? + legacy::ensure_accept_rules(required, &mut obstacles);
@@ -109,7 +109,7 @@ pub struct RefusingChain {
 }
 
 /// Lists the foreign chains that refuse by default. Changes nothing.
-pub fn refusing() -> Result<Vec<RefusingChain>, FirewallError> {
+pub fn refusing_chains() -> Result<Vec<RefusingChain>, FirewallError> {
     let mut chains = Vec::new();
     for chain in nft::refusing()? {
         chains.push(RefusingChain {

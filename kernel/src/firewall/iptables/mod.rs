@@ -43,12 +43,12 @@ type Tables = BTreeMap<(TableName, Family), Chains>;
 impl Iptables {
     /// Makes netd's chains equal to `rules`. Returns whether it wrote anything.
     pub(super) fn apply(&mut self, rules: &Rules) -> Result<bool, FirewallError> {
-        self.converge(planner::tables(rules))
+        self.converge(planner::build_tables(rules))
     }
 
     /// Like `apply`, but starts no `iptables-save` if the tables' sizes show no foreign change.
     pub(super) fn update(&mut self, rules: &Rules) -> Result<bool, FirewallError> {
-        let wanted = planner::tables(rules);
+        let wanted = planner::build_tables(rules);
         let Some(applied) = self.applied.take().filter(|applied| applied.keys().eq(wanted.keys())) else {
             return self.converge(wanted);
         };
@@ -155,7 +155,7 @@ impl Iptables {
                 continue;
             }
             let saved = self.programs.save(family)?;
-            let runs = planner::removal(family, &saved);
+            let runs = planner::plan_removal(family, &saved);
             self.programs.restore(&runs)?;
             written |= !runs.is_empty();
         }

@@ -54,7 +54,7 @@ impl Nft {
         let wrote = transact::<FirewallError>(&mut self.socket, |socket, generation| {
             compared_at = generation;
             let observed = match &self.cached {
-                Some((cached_at, cached)) if *cached_at == generation => Some(cached.seen()),
+                Some((cached_at, cached)) if *cached_at == generation => Some(cached.to_observed()),
                 _ => {
                     batch::wait_for_commit(socket, generation);
                     read::table(socket, self.unmarked)?

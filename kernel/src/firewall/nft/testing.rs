@@ -143,7 +143,7 @@ impl Nft {
     /// Sends a full rebuild whose last message fails.
     pub(in crate::firewall) fn cut_short(&mut self, rules: &Rules) -> Result<bool, FirewallError> {
         transact(&mut self.socket, |_, _| {
-            let mut parts = encode::rebuild(&mesh::lower::ipvs::rules::nft::table(rules));
+            let mut parts = encode::rebuild(&mesh::lower::ipvs::rules::nft::build_table(rules));
             parts.push(probe::abort());
             Ok(parts)
         })

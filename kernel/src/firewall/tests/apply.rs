@@ -48,9 +48,9 @@ fn it_is_written_once_and_read_back() {
                 let mut again = firewall(&ns, kind, &folder);
                 assert!(!again.apply(rules).unwrap(), "{kind}: after a restart");
             }
-            assert!(fw.is_there().unwrap());
+            assert!(fw.has_rules().unwrap());
             assert!(fw.remove().unwrap());
-            assert!(!fw.is_there().unwrap());
+            assert!(!fw.has_rules().unwrap());
             assert!(!fw.remove().unwrap());
         }
         if kind == FirewallKind::Iptables {

@@ -79,7 +79,9 @@ fn listed(w: &World, others: &Others) -> String {
 }
 
 fn keep(w: &World, ways: &RequiredTraffic) -> u64 {
-    let (writes, obstacles) = netns::run_in(&w.node, || foreign_chains::keep(ways)).unwrap().unwrap();
+    let (writes, obstacles) = netns::run_in(&w.node, || foreign_chains::ensure_accept_rules(ways))
+        .unwrap()
+        .unwrap();
     assert!(obstacles.is_empty(), "{}", obstacles[0]);
     writes
 }
@@ -362,10 +364,14 @@ fn a_firewalld_that_owns_its_table_is_no_obstacle_once_it_admits_the_traffic() {
         writeln!(owner.stdin.as_mut().unwrap(), "include {file:?}").unwrap();
         let loaded = (0..2000).any(|_| {
             std::thread::sleep(Duration::from_millis(10));
-            netns::run_in(&w.node, foreign_chains::refusing).unwrap().unwrap().len() == 2
+            netns::run_in(&w.node, foreign_chains::refusing_chains)
+                .unwrap()
+                .unwrap()
+                .len()
+                == 2
         });
         assert!(loaded, "nft has not loaded the table");
-        let (writes, obstacles) = netns::run_in(&w.node, || foreign_chains::keep(&ways()))
+        let (writes, obstacles) = netns::run_in(&w.node, || foreign_chains::ensure_accept_rules(&ways()))
             .unwrap()
             .unwrap();
         let said: Vec<String> = obstacles.iter().map(ToString::to_string).collect();

@@ -2,7 +2,7 @@
 
 mod ebpf_table;
 
-use mesh::lower::ipvs::rules::nft::table;
+use mesh::lower::ipvs::rules::nft::build_table;
 
 use super::{
     super::{
@@ -45,11 +45,11 @@ fn a_change_that_is_cut_leaves_the_old_and_none_is_ever_mixed() {
     let (one, two) = (sandbox(300).rules(), everything());
     netns::run_in(&ns, || {
         let mut nft = Nft::open(Unmarked::Refuse).unwrap();
-        nft.apply(table(&one)).unwrap();
+        nft.apply(build_table(&one)).unwrap();
         // All of the other rules, refused at the last message.
         assert!(nft.cut_short(&two).is_err());
         assert!(
-            !Nft::open(Unmarked::Refuse).unwrap().apply(table(&one)).unwrap(),
+            !Nft::open(Unmarked::Refuse).unwrap().apply(build_table(&one)).unwrap(),
             "the old ones, all of them"
         );
     })
@@ -60,8 +60,8 @@ fn a_change_that_is_cut_leaves_the_old_and_none_is_ever_mixed() {
             netns::run_in(&ns, || {
                 let mut nft = Nft::open(Unmarked::Refuse).unwrap();
                 for _ in 0..25 {
-                    assert!(nft.apply(table(&two)).unwrap());
-                    assert!(nft.apply(table(&one)).unwrap());
+                    assert!(nft.apply(build_table(&two)).unwrap());
+                    assert!(nft.apply(build_table(&one)).unwrap());
                 }
             })
             .unwrap();
@@ -70,7 +70,7 @@ fn a_change_that_is_cut_leaves_the_old_and_none_is_ever_mixed() {
             let mut looks = 0;
             while !writer.is_finished() || looks == 0 {
                 if let Some(seen) = nft::read_stable_table() {
-                    let of = |r: &Rules| table(r).seen();
+                    let of = |r: &Rules| build_table(r).to_observed();
                     assert!(seen == of(&one) || seen == of(&two));
                     looks += 1;
                 }
@@ -87,7 +87,11 @@ fn a_chain_that_takes_no_rule_is_named_with_its_cure() {
         devices: Some("nv".into()),
         ..RequiredTraffic::default()
     };
-    let keep = || netns::run_in(&ns, || foreign_chains::keep(&ways)).unwrap().unwrap();
+    let keep = || {
+        netns::run_in(&ns, || foreign_chains::ensure_accept_rules(&ways))
+            .unwrap()
+            .unwrap()
+    };
     assert_eq!(keep().0, 0);
     let owner = nft::owned(&ns);
     let (writes, obstacles) = keep();

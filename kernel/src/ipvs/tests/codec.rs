@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::{
     super::{
-        Counted,
+        IpvsCounters,
         genl::{self, attrs},
         message::{self, Forced, dst, flag, svc, top},
         read,
@@ -72,7 +72,7 @@ fn what_the_kernel_answered_is_what_it_was_told() {
         .iter()
         .map(|a| read::parse_service_counters(attrs(a)))
         .collect::<Vec<_>>();
-    assert_eq!(counted, [Some(Counted::default()); 2], "nothing had been sent");
+    assert_eq!(counted, [Some(IpvsCounters::default()); 2], "nothing had been sent");
     let wanted = BTreeMap::from(FAMILIES.map(recorded));
     let settings = |(key, service): (&ServiceKey, &IpvsService)| (*key, service.settings());
     assert_eq!(seen, wanted.iter().map(settings).collect());

@@ -332,7 +332,7 @@ impl ServiceBuilder<'_> {
             let listening: Vec<_> = candidates
                 .iter()
                 .copied()
-                .filter(|(id, backend)| service.takes(id, backend, port))
+                .filter(|(id, backend)| service.takes_new_flows(id, backend, port))
                 .collect();
             self.intern_set(&listening)
         };

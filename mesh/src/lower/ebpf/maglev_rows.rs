@@ -214,7 +214,7 @@ impl<'a> RowRequest<'a> {
 /// Computes the room that `wanted` needs in `backends` and `lut`.
 ///
 /// If the rows would take more than `most_cells`, Maglev rows are limited to the longest length that fits.
-pub fn demand(wanted: &DesiredMesh, most_cells: u32) -> Demand {
+pub fn compute_demand(wanted: &DesiredMesh, most_cells: u32) -> Demand {
     let desired = DesiredMaps::new(wanted);
     let mut longest_row = None;
     let mut cells = total_row_cells(&desired, u32::MAX);

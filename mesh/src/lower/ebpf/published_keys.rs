@@ -13,7 +13,7 @@ use ebpf_abi::{
 
 use super::options::PRESENT;
 use crate::{
-    desired::{DesiredMesh, MeshRange, publishable},
+    desired::{DesiredMesh, MeshRange, is_publishable},
     family::Family,
 };
 
@@ -41,7 +41,7 @@ pub(super) fn listen_addresses(
     for ip in bound_to.unwrap_or(&wanted.local) {
         // A client on a network is a task, which cannot reach the node's loopback.
         let is_reachable = vni == ANY_NETWORK || !ip.is_loopback();
-        if Family::of(*ip) == family && is_reachable && publishable(ip) && is_local_address(wanted, ip) {
+        if Family::of(*ip) == family && is_reachable && is_publishable(ip) && is_local_address(wanted, ip) {
             addresses.push(encode_address(*ip));
         }
     }

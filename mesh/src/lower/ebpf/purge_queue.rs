@@ -39,7 +39,7 @@ impl PurgeQueue {
 
     /// Whether a backend of `wanted` has the network and MAC of a queued one. It would inherit that one's flows, so
     /// the purge must run before `wanted` is planned.
-    pub fn blocks(&self, wanted: &DesiredMesh) -> bool {
+    pub fn conflicts_with(&self, wanted: &DesiredMesh) -> bool {
         let mut backends = wanted.services.values().flat_map(|service| service.backends.values());
         backends.any(|backend| self.0.contains_key(&CellKey::of(backend)))
     }

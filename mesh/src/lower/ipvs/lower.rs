@@ -430,7 +430,7 @@ impl Lowering {
             on: port
                 .on
                 .as_ref()
-                .map(|on| on.iter().copied().filter(desired::publishable).collect()),
+                .map(|on| on.iter().copied().filter(desired::is_publishable).collect()),
         };
 
         // Only a port with a destination is claimed: two services may have the same port in host mode, since
@@ -480,7 +480,7 @@ impl Lowering {
     /// then reach a backend on their own network. Other tasks go through the host.
     fn mark_node_addresses(&mut self, wanted: &DesiredMesh, key: &PublishedKey, family: Family, marks: &[(Vni, Mark)]) {
         for ip in wanted.local.iter().filter(|ip| Family::of(**ip) == family) {
-            let port_answers = desired::publishable(ip) && key.on.as_ref().is_none_or(|on| on.contains(ip));
+            let port_answers = desired::is_publishable(ip) && key.on.as_ref().is_none_or(|on| on.contains(ip));
             // A task has its own loopback, and cannot reach the node's.
             if !port_answers || ip.is_loopback() {
                 continue;
@@ -556,7 +556,7 @@ impl<'w> PortTargets<'w> {
     fn best_local(&self, service: &MeshService, port: &MeshPort) -> Option<&Candidate<'w>> {
         self.local
             .iter()
-            .min_by_key(|Candidate { id, backend, .. }| (!service.takes(id, backend, port), backend.state))
+            .min_by_key(|Candidate { id, backend, .. }| (!service.takes_new_flows(id, backend, port), backend.state))
     }
 }
 
@@ -644,7 +644,7 @@ fn build_service(
 fn base_weight(service: &MeshService, candidate: &Candidate<'_>, port: Option<&MeshPort>) -> u32 {
     let Candidate { id, backend, .. } = candidate;
     let takes_new_flows = match port {
-        Some(port) => service.takes(id, backend, port),
+        Some(port) => service.takes_new_flows(id, backend, port),
         None => backend.state == BackendState::Active,
     };
     if takes_new_flows {

@@ -198,7 +198,7 @@ impl IpvsTable {
     ///
     /// A hash of the client's address alone falls back to `sh`, which also keeps each client with one backend. All
     /// other services fall back to `wrr` or `rr`, and are returned with the scheduler that they wanted.
-    pub fn settle_for(&mut self, available: &BTreeSet<Scheduler>) -> BTreeMap<ServiceKey, Scheduler> {
+    pub fn replace_missing_schedulers(&mut self, available: &BTreeSet<Scheduler>) -> BTreeMap<ServiceKey, Scheduler> {
         let mut replaced = BTreeMap::new();
         for (key, service) in &mut self.services {
             let hashes_address = service.scheduler == Scheduler::Mh && !service.flags.port;

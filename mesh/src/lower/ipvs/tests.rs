@@ -154,21 +154,24 @@ fn what_the_kernel_does_not_offer_is_replaced_and_told() {
     let service = wanted.services.get_mut(&key(1, Family::V4)).unwrap();
     service.flags = SchedFlags::MAGLEV;
     let mut other = wanted.clone();
-    assert_eq!(wanted.settle_for(&BTreeSet::from([Scheduler::Mh])), BTreeMap::new());
+    assert_eq!(
+        wanted.replace_missing_schedulers(&BTreeSet::from([Scheduler::Mh])),
+        BTreeMap::new()
+    );
     assert_eq!(wanted, other);
-    wanted.settle_for(&BTreeSet::from([Scheduler::Wrr, Scheduler::Sh]));
+    wanted.replace_missing_schedulers(&BTreeSet::from([Scheduler::Wrr, Scheduler::Sh]));
     assert_eq!(wanted, table(Scheduler::Wrr, &[(1, 1)]));
     let mut by_address = table(Scheduler::Mh, &[(1, 32), (2, 96), (3, 0)]);
-    by_address.settle_for(&BTreeSet::from([Scheduler::Sh]));
+    by_address.replace_missing_schedulers(&BTreeSet::from([Scheduler::Sh]));
     assert_eq!(by_address, table(Scheduler::Sh, &[(1, 1), (2, 3), (3, 0)]));
-    let told = other.settle_for(&BTreeSet::from([Scheduler::Lc]));
+    let told = other.replace_missing_schedulers(&BTreeSet::from([Scheduler::Lc]));
     assert_eq!(told, BTreeMap::from([(key(1, Family::V4), Scheduler::Mh)]));
     assert_eq!(
         other,
         table(Scheduler::Rr, &[(1, 1)]),
         "rr is the last resort, and has no switches"
     );
-    assert_eq!(other.settle_for(&BTreeSet::new()), BTreeMap::new());
+    assert_eq!(other.replace_missing_schedulers(&BTreeSet::new()), BTreeMap::new());
 }
 
 #[test]

@@ -44,7 +44,7 @@ pub async fn bind_rpc(address: SocketAddr) -> Result<TcpListener, ApiError> {
 /// Binds the managers' port even if the host does not have `address`.
 ///
 /// The address may appear later. If it never does, netd must still start so that the user can set another.
-pub fn bind_rpc_ahead(address: SocketAddr) -> Result<TcpListener, ApiError> {
+pub fn bind_rpc_with_freebind(address: SocketAddr) -> Result<TcpListener, ApiError> {
     listen_with_freebind(address).map_err(|e| cannot_listen(address, &e))
 }
 

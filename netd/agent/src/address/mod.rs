@@ -31,7 +31,7 @@ use crate::{
 pub(crate) use bind::wildcard;
 pub(crate) use port_conflicts::auto_ports_in_use;
 
-pub use bind::{bind_rpc, bind_rpc_ahead, rpc_listen};
+pub use bind::{bind_rpc, bind_rpc_with_freebind, rpc_listen};
 pub use port_conflicts::{RequiredPorts, check_ports_free, check_publishable, check_range};
 
 /// An address or interface with an optional port: `198.51.100.1`, `198.51.100.1:2377`, `[2001:db8::1]:2377`,

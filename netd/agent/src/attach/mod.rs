@@ -514,7 +514,7 @@ impl Agent {
         self.names.sync_namespaces(&self.endpoints, &self.datapath).await;
         let done = netd_sync::spawn_blocking(move || netns::remove(&path)).await;
         if let Ok(removed) = done {
-            netd_config::failures::note("remove the namespace of an endpoint", "", &removed);
+            netd_config::failures::record_result("remove the namespace of an endpoint", "", &removed);
         }
     }
 }

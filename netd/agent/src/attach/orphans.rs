@@ -54,7 +54,7 @@ fn without_processes(mut paths: Vec<PathBuf>) -> Vec<PathBuf> {
     if paths.is_empty() {
         return paths;
     }
-    let Ok(inhabited) = netns::inhabited() else {
+    let Ok(inhabited) = netns::namespaces_in_use() else {
         return Vec::new();
     };
     paths.retain(|path| Netns::open(path).is_ok_and(|namespace| !inhabited.contains(&namespace.id().inode)));

@@ -31,7 +31,7 @@ use crate::dispatcher_client::DispatcherClient;
 pub use trade_in::{replace_expired, trade_in};
 
 /// The state and the channels that [`keep_credentials`] works with.
-pub struct CredentialKeeper {
+pub struct CredentialRenewer {
     /// The credentials in use.
     pub credentials: Credentials,
     pub me: NodeId,
@@ -70,7 +70,7 @@ fn split_pem(all: &str) -> impl Iterator<Item = String> + '_ {
 
 /// Runs until it is dropped or one of its inputs closes. `use_keys` hands new keys to gossip.
 pub async fn keep_credentials(
-    mut keeper: CredentialKeeper,
+    mut keeper: CredentialRenewer,
     use_keys: impl Fn(&[GossipKey]) -> Result<(), String> + Send,
 ) {
     let mut keys = keeper.to_manager.keys();
@@ -113,7 +113,7 @@ pub async fn keep_credentials(
     }
 }
 
-impl CredentialKeeper {
+impl CredentialRenewer {
     /// Waits for a refusal, a changed input or the timeout. Only a refusal is an event. Fails if an input closes.
     async fn wait_for_input(
         &mut self,
@@ -123,7 +123,7 @@ impl CredentialKeeper {
     ) -> Result<Option<RenewalEvent>, watch::error::RecvError> {
         tokio::select! {
             () = tokio::time::sleep(timeout) => {}
-            () = self.tls.refused() => return Ok(Some(RenewalEvent::Refused)),
+            () = self.tls.wait_for_rejection() => return Ok(Some(RenewalEvent::Refused)),
             changed = self.intent.changed() => changed?,
             changed = keys.changed() => changed?,
             changed = connected.changed() => changed?,
@@ -144,7 +144,7 @@ impl CredentialKeeper {
     }
 
     fn now(&self) -> RenewalNow {
-        let (from, until) = self.tls.life();
+        let (from, until) = self.tls.validity();
         RenewalNow {
             time: Instant::now(),
             wall: SystemTime::now(),
@@ -211,7 +211,7 @@ impl CredentialKeeper {
     /// Saves a new certificate, and starts to use it.
     fn install(&mut self, issued: Issued, reason: &str) -> anyhow::Result<()> {
         let mut new = self.credentials.clone();
-        new.take(issued);
+        new.install(issued);
         let in_use = new.save(&self.vault).and_then(|()| self.tls.replace(&new, &self.key));
         in_use.map_err(|e| anyhow::anyhow!("the new certificate cannot be used: {e}"))?;
 
@@ -237,7 +237,7 @@ impl CredentialKeeper {
     async fn renew(&mut self, intent: &Intent, reason: &str) -> RenewalEvent {
         let result = tokio::select! {
             result = self.request_certificate(intent) => result,
-            () = self.tls.refused() => return RenewalEvent::RenewalRefused,
+            () = self.tls.wait_for_rejection() => return RenewalEvent::RenewalRefused,
         };
         match result.and_then(|issued| self.install(issued, reason)) {
             Ok(()) => RenewalEvent::Renewed,

@@ -13,9 +13,9 @@ use model::{
     ApiError,
     intent::{Intent, Role},
 };
-use netd_identity::{Credentials, IdentityError, Issued, NodeKey, Tls, Vault, binding};
+use netd_identity::{Credentials, IdentityError, Issued, NodeKey, Tls, Vault, channel_binding};
 use netd_rpc::{
-    HANDSHAKE, MAX_JOIN, frame,
+    HANDSHAKE_TIMEOUT, MAX_JOIN, frame,
     message::{JoinAnswer, Opening, ReturnRequest},
 };
 use rand::seq::SliceRandom;
@@ -34,7 +34,7 @@ pub async fn replace_expired(credentials: &mut Credentials, intent: &Intent, key
 
     match timeout(STARTUP_TIMEOUT, at_any_manager(tls, key, credentials, intent)).await {
         Ok(Ok(issued)) => {
-            credentials.take(issued);
+            credentials.install(issued);
             match credentials.save(vault).and_then(|()| tls.replace(credentials, key)) {
                 Ok(()) => tracing::info!("the certificate had expired and was traded in for a new one"),
                 Err(e) => tracing::warn!("the new certificate cannot be used: {e}"),
@@ -77,9 +77,9 @@ pub async fn trade_in(tls: &Tls, addr: SocketAddr, key: &NodeKey, old: &Credenti
     let connect = async {
         let tcp = TcpStream::connect(addr).await?;
         tcp.set_nodelay(true)?;
-        tls.connect_bare(tcp).await
+        tls.connect_anonymously(tcp).await
     };
-    let (mut stream, manager) = timeout(HANDSHAKE, connect).await??;
+    let (mut stream, manager) = timeout(HANDSHAKE_TIMEOUT, connect).await??;
     if manager.role != Role::Manager || manager.cluster != old.cluster {
         anyhow::bail!(IdentityError::NotOurs("it is not a manager of this cluster"));
     }
@@ -87,7 +87,7 @@ pub async fn trade_in(tls: &Tls, addr: SocketAddr, key: &NodeKey, old: &Credenti
     let request = Opening::Return(ReturnRequest {
         certificate: old.certificate.clone(),
         csr: key.csr("netd")?,
-        proof: key.sign(&binding(stream.get_ref().1)?)?,
+        proof: key.sign(&channel_binding(stream.get_ref().1)?)?,
     });
     let exchange = async {
         frame::write(&mut stream, &request).await?;

@@ -12,7 +12,7 @@ use std::{
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use model::intent::{Intent, Role};
 use netd_identity::{PeerId, Tls, admit_manager, admit_node};
-use netd_rpc::HANDSHAKE;
+use netd_rpc::HANDSHAKE_TIMEOUT;
 use nix::sys::socket::{setsockopt, sockopt::TcpUserTimeout};
 use tokio::{
     net::TcpStream,
@@ -78,7 +78,7 @@ pub(super) async fn dial_one(tls: &Tls, intent: &Intent, addr: SocketAddr, trust
         Ok(ManagerStream { stream, addr, peer })
     };
 
-    timeout(HANDSHAKE, attempt)
+    timeout(HANDSHAKE_TIMEOUT, attempt)
         .await
         .unwrap_or_else(|_| Err(Error::new(ErrorKind::TimedOut, "no answer")))
 }

@@ -18,7 +18,7 @@ use model::{
     ids::NodeId,
 };
 use netd_rpc::{
-    LocalManager, MAX_DOWN, frame,
+    LocalManager, MAX_MESSAGE_TO_NODE, frame,
     message::{DUPLICATE, NodeAnswer, NodeQuery, NodeReport, ToManager, ToNode},
 };
 use netd_sync::watch;
@@ -89,7 +89,7 @@ pub(super) async fn run(config: DispatcherClientConfig, inputs: ClientInputs, ou
 
     let mut driver = ClientDriver {
         machine,
-        credentials: config.tls.replaced(),
+        credentials: config.tls.watch_replacements(),
         config,
         inputs,
         outputs,
@@ -259,7 +259,7 @@ impl ClientDriver {
         self.inputs.preferred.mark_unchanged();
         self.stream = Some(StreamIo {
             writer: Box::new(writer),
-            messages: frame::read_all(reader, MAX_DOWN, self.config.intent.watch()),
+            messages: frame::read_all(reader, MAX_MESSAGE_TO_NODE, self.config.intent.watch()),
             answer_sender,
             answers,
             leader_dial: None,
@@ -275,14 +275,14 @@ impl ClientDriver {
 
         let Some(error) = error else { return };
         tracing::debug!(%error, "no stream to a manager");
-        self.config.tls.note(&error);
+        self.config.tls.record_error(&error);
         if let Some(refusal) = error.get_ref().and_then(|e| e.downcast_ref::<ApiError>()) {
             tracing::warn!(error = %refusal, "the manager refuses this node");
             if refusal.reason == DUPLICATE {
                 self.outputs.duplicate.send_replace(Some(refusal.clone()));
             }
             if refusal.code == Code::Forbidden {
-                self.config.tls.disowned();
+                self.config.tls.record_rejection();
             }
         }
     }

@@ -30,7 +30,7 @@ use model::{
     ids::NodeId,
     intent::{Intent, IntentDelta, Node, Role},
 };
-use netd_identity::{PeerId, manages};
+use netd_identity::{PeerId, check_manager_role};
 use netd_rpc::{
     Heartbeat,
     message::{ManagerReply, ManagerRequest, NodeQuery, ToManager, ToNode},
@@ -366,7 +366,7 @@ impl ClientMachine {
         if !stream.has_reported_survival {
             self.actions.extend(stream.report_survival(&now.intent, self.me));
         }
-        if !recovery::holds_back(&now.intent, &stream.base, self.me) {
+        if !recovery::must_keep_local_intent(&now.intent, &stream.base, self.me) {
             self.actions.push(ClientAction::PublishIntent {
                 intent: stream.base.clone(),
                 snapshot: from == 0,
@@ -376,7 +376,11 @@ impl ClientMachine {
         let newest = std::cmp::max_by_key(&stream.base, &now.intent, |intent| intent.revision);
         stream.heartbeat.configure(now.time, newest);
         // The delta may demote or remove the manager that sent it.
-        if let Some(Err(e)) = stream.manager.as_ref().map(|manager| manages(newest, &manager.peer)) {
+        if let Some(Err(e)) = stream
+            .manager
+            .as_ref()
+            .map(|manager| check_manager_role(newest, &manager.peer))
+        {
             self.fail(now, Error::other(e));
         }
     }

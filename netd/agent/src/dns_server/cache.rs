@@ -92,7 +92,7 @@ mod tests {
         let record = [0xc0, 12, 0, 1, 0, 1, 0, 0, 0, ttl, 0, 4, 192, 0, 2, 1];
         let message = [&[0, 7, 0x81, 0x80, 0, 1, 0, 1, 0, 0, 0, 0][..], &question, &record].concat();
         let f = UpstreamQuery::parse(&query, Transport::Udp).unwrap();
-        match f.judge(7, &message) {
+        match f.classify_response(7, &message) {
             UpstreamReply::Answer(a) => (f.key().clone(), Arc::new(a)),
             other => panic!("{other:?}"),
         }

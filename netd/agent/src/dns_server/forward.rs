@@ -190,7 +190,7 @@ impl DnsForwarder {
             Some(answer) => query.reply(&answer, 0, out),
             None => {
                 Counters::increment(&stats.failed);
-                query.fail(rcode::SERVFAIL, out);
+                query.reply_with_error(rcode::SERVFAIL, out);
             }
         }
     }
@@ -307,7 +307,7 @@ impl DnsForwarder {
         let mut message = vec![0; MESSAGE_MAX];
         loop {
             let len = socket.recv(&mut message).await?;
-            match query.judge(id, message.get(..len).unwrap_or_default()) {
+            match query.classify_response(id, message.get(..len).unwrap_or_default()) {
                 UpstreamReply::Answer(answer) => return Ok(Some(answer)),
                 UpstreamReply::AskPlain if !without_edns => {
                     id = self.random_id()?;
@@ -331,7 +331,7 @@ impl DnsForwarder {
             let mut stream = server.connect_tcp().await?;
             let id = self.random_id()?;
             write(&mut stream, &encode_query(query, id, without_edns)).await?;
-            match query.judge(id, &read(&mut stream).await?) {
+            match query.classify_response(id, &read(&mut stream).await?) {
                 UpstreamReply::Answer(answer) => return Ok(Some(answer)),
                 UpstreamReply::AskPlain if !without_edns => without_edns = true,
                 UpstreamReply::AskPlain | UpstreamReply::NextServer | UpstreamReply::Ignore => return Ok(None),
@@ -342,8 +342,8 @@ impl DnsForwarder {
 
 fn encode_query(query: &UpstreamQuery, id: u16, without_edns: bool) -> Vec<u8> {
     if without_edns {
-        query.ask_plain(id)
+        query.encode_without_edns(id)
     } else {
-        query.ask(id)
+        query.encode(id)
     }
 }

@@ -289,7 +289,7 @@ impl UdpServer {
             self.forwarded.spawn_on(lookup, &self.runtime);
         } else if let Some(foreign) = UpstreamQuery::parse(query, Transport::Udp) {
             Counters::increment(&self.context.stats.failed);
-            foreign.fail(rcode::SERVFAIL, reply);
+            foreign.reply_with_error(rcode::SERVFAIL, reply);
             self.context.stats.count_reply(reply);
         }
     }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use kernel::{
-    bpf::names::bind_as_keeper,
+    bpf::names::bind_marked_socket,
     firewall::{
         NatBypass,
         dns_port::{self, LISTENER_PORT},
@@ -35,7 +35,7 @@ impl Sockets {
     /// program stops answering if it finds any other listener.
     pub(super) fn open(address: SocketAddrV4, marked: bool) -> io::Result<Self> {
         let udp = if marked {
-            bind_as_keeper(address)
+            bind_marked_socket(address)
         } else {
             UdpSocket::bind(address)
         }?;

@@ -114,7 +114,7 @@ impl Endpoints {
         let Some(space) = AddressSpace::of(intent, vni) else {
             return Ok(None);
         };
-        let granted = self.returned(vni).suitable(intent, &space, me, want);
+        let granted = self.returned(vni).usable_addresses(intent, &space, me, want);
         let mut unused = granted
             .iter()
             .copied()
@@ -153,7 +153,7 @@ impl Endpoints {
 
     fn check_unused(&self, space: &AddressSpace<'_>, offset: u32) -> Result<(), ApiError> {
         match self.endpoint_at(space.network.vni, offset) {
-            Some(id) => Err(addresses::held(
+            Some(id) => Err(addresses::address_in_use(
                 space,
                 offset,
                 &format!("the endpoint {id} on this node"),

@@ -54,13 +54,13 @@ pub(crate) async fn release_unused_blocks(endpoints: &LocalEndpoints, view: &Loc
                 .table()
                 .release(&mut unused, &intent, view.me(), Instant::now())
         };
-        netd_config::failures::note("set unused address blocks aside", "df -h", &due);
+        netd_config::failures::record_result("set unused address blocks aside", "df -h", &due);
 
         let mut returned = Ok(());
         for (vni, blocks) in due.unwrap_or_default() {
             returned = returned.and(to_manager.release_blocks(vni, blocks).await);
         }
-        netd_config::failures::note(
+        netd_config::failures::record_result(
             "return unused address blocks",
             "netctl cluster members",
             &returned.map_err(|e| e.message),

@@ -17,8 +17,8 @@ use std::{
 use cluster::{
     DECISIONS,
     floating::{
-        self, Election, ElectionAction, HandicapWatch, Handicaps, Heard, LocalLink, OutdatedHolder, Peers, StandbyView,
-        StoppedHolderWatch,
+        self, Election, ElectionAction, LinkPacket, LocalLink, OutdatedHolder, Peers, Penalties, PenaltyWatch,
+        StandbyView, StoppedHolderWatch,
     },
     rows::Facts,
 };
@@ -65,7 +65,7 @@ pub(super) struct Candidate {
     pub(super) has_taken: bool,
     socket: NeighbourSocket,
     election: Election,
-    handicaps: HandicapWatch,
+    handicaps: PenaltyWatch,
     stopped_holder: StoppedHolderWatch,
     probe: Option<PortProbe>,
     /// The last row, to log its changes.
@@ -83,7 +83,7 @@ impl Candidate {
             device,
             socket: NeighbourSocket::open(device, address)?,
             election: Election::default(),
-            handicaps: HandicapWatch::default(),
+            handicaps: PenaltyWatch::default(),
             stopped_holder: StoppedHolderWatch::default(),
             probe: None,
             row: None,
@@ -99,7 +99,7 @@ impl Candidate {
             .take_if(|(refused_at, _)| round.now >= *refused_at + REFUSAL_PAUSE);
         let handicaps = self
             .handicaps
-            .follow(round.now, round.me, self.address, round.intent, round.facts);
+            .update(round.now, round.me, self.address, round.intent, round.facts);
         let outdated_holder = self.watch_stopped_holder(round, &handicaps);
         let local = LocalLink {
             mac: round.link.mac,
@@ -140,7 +140,7 @@ impl Candidate {
     }
 
     /// Probes a holder whose netd is stopped. Returns it if its kernel no longer serves the address properly.
-    fn watch_stopped_holder(&mut self, round: &Round<'_>, handicaps: &Handicaps) -> Option<OutdatedHolder> {
+    fn watch_stopped_holder(&mut self, round: &Round<'_>, handicaps: &Penalties) -> Option<OutdatedHolder> {
         if let Some(probe) = &mut self.probe
             && let Some(is_answered) = probe.poll()
         {
@@ -160,7 +160,7 @@ impl Candidate {
             answering: round.answering,
             handicaps,
         };
-        self.stopped_holder.follow(round.now, self.address, &view)
+        self.stopped_holder.update(round.now, self.address, &view)
     }
 
     /// Returns why this node cannot hold the address, if it cannot.
@@ -175,19 +175,19 @@ impl Candidate {
     }
 
     /// Reads and classifies the packets that other machines have sent since the last tick.
-    fn receive(&mut self, host: &HostLinks) -> Vec<Heard> {
+    fn receive(&mut self, host: &HostLinks) -> Vec<LinkPacket> {
         let from_others = self.socket.receive().filter(|(from, _)| !host.is_own(*from));
         let heard = from_others.map(|(from, message)| match message {
-            _ if message.senders_address() == Some(self.address) => Heard::Holder(from),
-            NeighbourMessage::Probes(address) if address == self.address => Heard::Claim(from),
-            NeighbourMessage::Probes(_) => Heard::Other,
+            _ if message.senders_address() == Some(self.address) => LinkPacket::Holder(from),
+            NeighbourMessage::Probes(address) if address == self.address => LinkPacket::Claim(from),
+            NeighbourMessage::Probes(_) => LinkPacket::Other,
             NeighbourMessage::Asks { own, target } if target == self.address => {
                 self.last_neighbour = Some(own);
-                Heard::Query
+                LinkPacket::Query
             }
             NeighbourMessage::Has(own) | NeighbourMessage::Asks { own, .. } => {
                 self.last_neighbour = Some(own);
-                Heard::Other
+                LinkPacket::Other
             }
         });
         heard.collect()
@@ -244,7 +244,7 @@ impl Candidate {
 
         let is_eligible =
             |ip: &IpAddr| ip.is_ipv4() == self.address.is_ipv4() && !ip.is_multicast() && *ip != round.link.own;
-        let nodes = floating::rows(round.facts, self.address)
+        let nodes = floating::address_rows(round.facts, self.address)
             .into_iter()
             .map(|(_, row)| row.own);
         let neighbours = rtnl

@@ -190,7 +190,7 @@ fn write_views(path: &Path, queue: &watch::Sender<ViewQueue>, is_deleted: &Mutex
             let written = encode_view(&view)
                 .map_err(std::io::Error::other)
                 .and_then(|bytes| write_atomic(path, &bytes, 0o600));
-            failures::note(&format!("write {}", path.display()), "df -h", &written);
+            failures::record_result(&format!("write {}", path.display()), "df -h", &written);
             queue.send_modify(|queue| queue.failure = written.err().map(|e| e.kind()));
         }
     }

@@ -29,7 +29,7 @@ const READ_BURST: usize = 256;
 /// Runs gossip's event loop until it is aborted.
 pub(super) async fn run(shared: Arc<GossipShared>, udp: Arc<UdpSocket>) {
     let mut intent = shared.intent.clone();
-    let mut cert_replaced = shared.tls.replaced();
+    let mut cert_replaced = shared.tls.watch_replacements();
     // One extra byte, to detect oversized datagrams.
     let mut buf = vec![0; MAX_PACKET + 1];
     let mut driver = Driver {
@@ -168,7 +168,7 @@ impl GossipShared {
             match action {
                 GossipAction::SaveCounters(counters) => {
                     // After a failure, peers hold the higher versions and give them back after a restart.
-                    failures::note("save gossip's counters", "", &self.disk.save_counters(*counters));
+                    failures::record_result("save gossip's counters", "", &self.disk.save_counters(*counters));
                 }
                 GossipAction::DeleteView => self.disk.delete_view(),
                 GossipAction::Publish(facts) => drop(self.facts.send_replace(facts.clone())),

@@ -19,7 +19,7 @@ use std::{
 use cluster::{
     gossip::{GossipEvent, TcpMessage},
     membership::PingOutcome,
-    verdict::{Carriage, Knock, Observed, OwnState, ProbeOutcome, Question, Testimony},
+    verdict::{KnockResult, Observed, OwnState, ProbeOutcome, Question, RunnerReport, TunnelDelivery},
     view::{endpoints_of, is_reached},
 };
 use kernel::underlay::MarkedDatagrams;
@@ -60,22 +60,22 @@ impl Arrivals {
         })
     }
 
-    fn received_so_far(&self, nonce: Nonce) -> Carriage {
+    fn received_so_far(&self, nonce: Nonce) -> TunnelDelivery {
         let mut received = locked(&self.received);
         received.extend(self.socket.read(self.port).into_iter().map(|(_, bytes)| bytes));
         match received.iter().filter_map(|bytes| bytes.strip_prefix(&nonce)).max() {
-            None => Carriage::Nothing,
-            Some([0]) => Carriage::Small,
-            Some(_) => Carriage::All,
+            None => TunnelDelivery::Nothing,
+            Some([0]) => TunnelDelivery::Small,
+            Some(_) => TunnelDelivery::All,
         }
     }
 
     /// Waits briefly for both datagrams of a probe, and returns which have arrived. `allowance` is the extra
     /// time that a distant or slow peer gets.
-    async fn wait(&self, nonce: Nonce, allowance: Duration) -> Carriage {
+    async fn wait(&self, nonce: Nonce, allowance: Duration) -> TunnelDelivery {
         for pause in LATE_ARRIVAL_WAITS {
-            if self.received_so_far(nonce) == Carriage::All {
-                return Carriage::All;
+            if self.received_so_far(nonce) == TunnelDelivery::All {
+                return TunnelDelivery::All;
             }
             sleep(pause + allowance / 8).await;
         }
@@ -93,7 +93,7 @@ impl Gossip {
         let core = shared.lock();
         let facts = core.facts().clone();
         let silent = core.silent();
-        let patience = core.ping_limits(shared.me).patience();
+        let patience = core.ping_limits(shared.me).extra_wait();
         drop(core);
 
         let mut judge = locked(&shared.probes.judge);
@@ -130,7 +130,7 @@ impl Gossip {
 
         let outcome = match self.fetch_reply(probe).await {
             Ok(reply) => {
-                let patience = shared.lock().ping_limits(node).patience();
+                let patience = shared.lock().ping_limits(node).extra_wait();
                 let inbound = match arrivals {
                     Some(arrivals) if reply.has_sent => Some(arrivals.wait(probe.nonce, patience).await),
                     _ => None,
@@ -178,7 +178,11 @@ impl Gossip {
     }
 
     /// Answers [`Question::Inquire`].
-    pub(crate) async fn inquire(&self, node: NodeId, knocking: impl Future<Output = BTreeMap<EndpointId, Knock>>) {
+    pub(crate) async fn inquire(
+        &self,
+        node: NodeId,
+        knocking: impl Future<Output = BTreeMap<EndpointId, KnockResult>>,
+    ) {
         self.shared.ask_if_locked(node);
         let (testimony, knocks) = tokio::join!(self.ask_witness(node), knocking);
         locked(&self.shared.probes.judge).handle_inquired(node, testimony, knocks);
@@ -190,12 +194,12 @@ impl Gossip {
     }
 
     /// Asks the netd-run of `node` which of its tasks have ended. Returns `None` without an answer.
-    async fn ask_witness(&self, node: NodeId) -> Option<Testimony> {
+    async fn ask_witness(&self, node: NodeId) -> Option<RunnerReport> {
         let shared = &self.shared;
         let nonce: Nonce = rand::random();
         let to = shared.address_of(node)?;
         let pause = shared.lock().ping_limits(node).connect;
-        let question = [&wire::mark(&shared.cluster, node)[..], &nonce].concat();
+        let question = [&wire::question_prefix(&shared.cluster, node)[..], &nonce].concat();
         let answer = shared
             .probes
             .testimonies
@@ -206,7 +210,7 @@ impl Gossip {
         let ended = endpoints_of(&facts, node)
             .map(|endpoint| endpoint.id)
             .filter(|id| answer.ended.contains(&wire::digest(id)));
-        Some(Testimony {
+        Some(RunnerReport {
             has_tasks: answer.has_tasks,
             ended: ended.cloned().collect(),
             is_last: answer.is_last,
@@ -239,7 +243,7 @@ impl Gossip {
         let changed_at = locked(&shared.probes.changed_at).get(&node).copied();
         let age_s = (shared.now() - changed_at.unwrap_or_default()).as_secs();
         if facts.unreached.contains(&node) {
-            findings.push(model::verdict::Fault::Cut.word());
+            findings.push(model::verdict::Fault::Cut.as_str());
             evidence.push(Evidence {
                 subject: "tunnel".to_owned(),
                 observed: "no answer through WireGuard".to_owned(),

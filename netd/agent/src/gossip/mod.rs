@@ -346,7 +346,7 @@ impl Gossip {
     }
 
     /// The address to give [`Gossip::join`] or [`Gossip::dial_stream`] for a node.
-    pub fn way_to(&self, node: NodeId, advertised: SocketAddr) -> SocketAddr {
+    pub fn dial_address(&self, node: NodeId, advertised: SocketAddr) -> SocketAddr {
         nat::gossip_address(&self.shared.intent.borrow(), self.shared.me, node, advertised)
     }
 

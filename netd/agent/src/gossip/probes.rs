@@ -24,7 +24,7 @@ use cluster::{
     gossip::PROBE_TAG,
     nat,
     seal::NONCE,
-    verdict::{Carriage, Judge, Vitals},
+    verdict::{Judge, TunnelDelivery, Vitals},
     view::node_row,
 };
 use kernel::underlay::allow_fragments;
@@ -69,7 +69,7 @@ pub struct Reply {
     /// Whether the prober should expect the test datagrams, and count their absence as a loss.
     pub has_sent: bool,
     /// Which of the prober's own test datagrams reach the replying node.
-    pub hears: Carriage,
+    pub hears: TunnelDelivery,
     pub vitals: Vitals,
 }
 
@@ -146,7 +146,7 @@ impl Probes {
             testimonies: PendingAnswers(Mutex::default()),
             lock_questions: Mutex::default(),
             changed_at: Mutex::default(),
-            witness_mark: wire::mark(cluster, me),
+            witness_mark: wire::question_prefix(cluster, me),
             is_stopping: AtomicBool::new(false),
         }
     }
@@ -217,7 +217,10 @@ impl GossipShared {
         let Some(to) = self.address_of(node) else { return };
         let nonce: Nonce = rand::random();
         locked(&self.probes.lock_questions).insert(node, nonce);
-        self.send_unsealed(to, &[&wire::lock_mark(&self.cluster, node)[..], &nonce].concat());
+        self.send_unsealed(
+            to,
+            &[&wire::lock_question_prefix(&self.cluster, node)[..], &nonce].concat(),
+        );
     }
 
     fn receive_lock_answer(&self, nonce: Nonce) {

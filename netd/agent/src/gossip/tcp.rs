@@ -205,7 +205,7 @@ async fn serve_connection(shared: &GossipShared, tcp: TcpStream, idle_permits: &
     };
 
     // Subscribe now, to notice a certificate change during the handshake.
-    let mut cert_replaced = shared.tls.replaced();
+    let mut cert_replaced = shared.tls.watch_replacements();
     let mut intent = shared.intent.clone();
     let acceptor = shared.tls.acceptor();
     let mut stream = timeout(STEP_TIMEOUT, acceptor.accept(tcp))
@@ -274,7 +274,7 @@ async fn serve_connection(shared: &GossipShared, tcp: TcpStream, idle_permits: &
 pub(super) async fn sync(shared: &GossipShared, addr: SocketAddr, node: Option<NodeId>) -> Result<()> {
     let result = compare(shared, addr, node).await;
     if let Err(e) = &result {
-        shared.tls.note(e);
+        shared.tls.record_error(e);
     }
     shared.handle(GossipEvent::Compared { ok: result.is_ok() });
     result
@@ -310,7 +310,7 @@ async fn compare_on(shared: &GossipShared, mut conn: Conn<TlsStream<TcpStream>>)
 }
 
 async fn dial(shared: &GossipShared, addr: SocketAddr, node: Option<NodeId>) -> Result<Conn<TlsStream<TcpStream>>> {
-    let cert_generation = *shared.tls.replaced().borrow();
+    let cert_generation = *shared.tls.watch_replacements().borrow();
     let connect = async {
         let tcp = shared.connect(addr).await?;
         tcp.set_nodelay(true)?;
@@ -344,7 +344,7 @@ impl GossipShared {
         let context = PoolContext {
             time: self.now(),
             intent: &intent,
-            cert_generation: *self.tls.replaced().borrow(),
+            cert_generation: *self.tls.watch_replacements().borrow(),
         };
         // A panic under the lock would leave the map consistent.
         netd_sync::without_reentry("gossip's connections", || {

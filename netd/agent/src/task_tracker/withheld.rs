@@ -123,13 +123,13 @@ impl TaskTracker {
                 "{WAITS} for the nodes that have survived the restore"
             )));
         }
-        if let Some(rival) = fences::rival(intent, &name, slot, me, begun) {
+        if let Some(rival) = fences::conflicting_writer(intent, &name, slot, me, begun) {
             let host = intent.nodes.get(&rival).map_or("another node", |node| &node.hostname);
             return Some(volumes::Hold::Waiting(format!(
                 "{WAITS} until its task on {host} has certainly stopped"
             )));
         }
-        volumes::hold(intent, &name, intent.services.get(&name)?, slot, me)
+        volumes::hold_reason(intent, &name, intent.services.get(&name)?, slot, me)
     }
 
     fn has_wrong_address(&self, intent: &Intent, id: &EndpointId, service: &Service) -> bool {

@@ -17,7 +17,7 @@ use std::{
     time::Duration,
 };
 
-use cluster::verdict::{Knock, KnockTarget};
+use cluster::verdict::{KnockResult, KnockTarget};
 use futures_util::future::join_all;
 use kernel::{
     bpf::policy::{GuardedProbe, Probe},
@@ -58,7 +58,7 @@ pub(super) async fn knock_at_all(
     agent: Arc<Agent>,
     targets: Vec<KnockTarget>,
     limit: Duration,
-) -> BTreeMap<EndpointId, Knock> {
+) -> BTreeMap<EndpointId, KnockResult> {
     if targets.is_empty() {
         return BTreeMap::new();
     }
@@ -140,32 +140,32 @@ fn mark_as_probe(
     Ok(guarded)
 }
 
-async fn send_attempt(attempt: Attempt, address: SocketAddrV4, limit: Duration) -> Knock {
+async fn send_attempt(attempt: Attempt, address: SocketAddrV4, limit: Duration) -> KnockResult {
     let Attempt::Ready { socket, guarded } = attempt else {
-        return Knock::Blocked;
+        return KnockResult::Blocked;
     };
 
     let outcome = timeout(limit, knock(socket, address.into()))
         .await
-        .unwrap_or(Knock::Unanswered);
+        .unwrap_or(KnockResult::Unanswered);
 
     // A guard refuses with a reset, just as a task's kernel does after the task has ended.
-    if outcome == Knock::Refused && guarded.is_some_and(|probe| !probe.has_passed()) {
-        return Knock::Blocked;
+    if outcome == KnockResult::Refused && guarded.is_some_and(|probe| !probe.has_passed()) {
+        return KnockResult::Blocked;
     }
     outcome
 }
 
-async fn knock(socket: TcpSocket, address: SocketAddr) -> Knock {
+async fn knock(socket: TcpSocket, address: SocketAddr) -> KnockResult {
     match socket.connect(address).await {
         Ok(mut stream) => {
             // An error is a reset, which also needs a process that closes its socket.
             let _ = stream.shutdown().await;
             let _ = stream.read(&mut [0; 1024]).await;
-            Knock::Answered
+            KnockResult::Answered
         }
-        Err(e) if e.kind() == ErrorKind::ConnectionRefused => Knock::Refused,
-        Err(_) => Knock::Unanswered,
+        Err(e) if e.kind() == ErrorKind::ConnectionRefused => KnockResult::Refused,
+        Err(_) => KnockResult::Unanswered,
     }
 }
 
@@ -179,6 +179,6 @@ mod tests {
         let mut knocking = Box::pin(knock(TcpSocket::new_v4().unwrap(), listener.local_addr().unwrap()));
         assert!(timeout(Duration::from_millis(100), &mut knocking).await.is_err());
         drop(listener.accept().await.unwrap());
-        assert_eq!(knocking.await, Knock::Answered);
+        assert_eq!(knocking.await, KnockResult::Answered);
     }
 }

@@ -105,7 +105,7 @@ fn tunnel_end(agent: &Agent) -> Option<TunnelEnd> {
 /// Opens the socket that receives the peers' test datagrams. A failure shows in the node's status.
 fn open_arrivals(agent: &Agent, end: TunnelEnd) -> Option<Arc<Arrivals>> {
     let opened = Arrivals::open(end, agent.intent().settings.data_path_port);
-    failures::note(
+    failures::record_result(
         "open a raw socket to probe the tunnel",
         "netd needs CAP_NET_RAW",
         &opened,

@@ -99,7 +99,7 @@ pub(super) async fn watch(agent: &Arc<Agent>, own: &watch::Sender<OwnState>) {
         let intent = agent.intent();
         let own_pulse = daemon_pulse(&agent.config, &intent, agent.me, agent.gossip.listen().port());
         let written = pulse::beat(&directory, count, &own_pulse);
-        failures::note("write netd's pulse for netd-run", "df -h", &written);
+        failures::record_result("write netd's pulse for netd-run", "df -h", &written);
 
         let runner = RunnerHealth::read(&mut runner_pulse);
         let mut conditions = runner.conditions(agent, &intent);
@@ -172,7 +172,7 @@ fn have_all_tasks_ended(agent: &Agent) -> bool {
         .filter(|endpoint| endpoint.slot.is_some())
         .map(|endpoint| endpoint.netns.clone())
         .collect();
-    let Ok(inhabited) = netns::inhabited() else {
+    let Ok(inhabited) = netns::namespaces_in_use() else {
         return false;
     };
     paths.iter().all(|path| match Netns::open(path) {

@@ -4,7 +4,7 @@
 
 use std::fmt::Display;
 
-use cluster::view::{each_difference, each_row};
+use cluster::view::{each_difference, for_each_changed_row};
 use model::{
     Intent,
     api::{Event, EventAction, FileKind, NodeHealth, TaskInfo},
@@ -185,7 +185,7 @@ fn service_events(before: &Sources, now: &Sources) -> Vec<Change> {
 
 fn endpoint_events(before: &Sources, now: &Sources) -> Vec<Change> {
     let mut events = Vec::new();
-    each_row(&before.facts, &now.facts, |node, key, old, new| {
+    for_each_changed_row(&before.facts, &now.facts, |node, key, old, new| {
         let old = old.and_then(|row| describe_endpoint(node, key, row));
         let new = new.and_then(|row| describe_endpoint(node, key, row));
         if old.as_ref().map(|e| e.state) != new.as_ref().map(|e| e.state)

@@ -12,7 +12,7 @@ use std::{
 
 use cluster::{
     rows::Facts,
-    view::{changed_node_rows, each_difference, each_row, node_row, service_of},
+    view::{changed_node_rows, each_difference, for_each_changed_row, node_row, service_of},
 };
 use model::{
     EndpointId, Intent, Name, NodeId, Row, RowKey,
@@ -227,7 +227,7 @@ pub(super) fn endpoints(before: &Sources, now: &Sources) -> Vec<Change> {
             ));
         }
     };
-    each_row(&before.facts, &now.facts, |node, key, _, row| add(node, key, row));
+    for_each_changed_row(&before.facts, &now.facts, |node, key, _, row| add(node, key, row));
 
     // Endpoints have the labels of their service, so they change with it.
     let relabelled = relabelled_services(&before.intent, &now.intent);

@@ -111,7 +111,7 @@ pub(crate) async fn renew(State(daemon): State<ApiState>, Body(req): Body<Cluste
 /// Returns the state of the cluster's CA and keys.
 pub(crate) async fn custody(State(daemon): State<ApiState>) -> Result<Answer<CustodyView>, Fail> {
     let member = daemon.cluster()?;
-    Ok(Answer(member.manager()?.custody()?))
+    Ok(Answer(member.manager()?.key_status()?))
 }
 
 pub(crate) async fn rotate_ca(
@@ -121,7 +121,7 @@ pub(crate) async fn rotate_ca(
     let member = daemon.cluster()?;
     let manager = member.manager()?;
     manager.rotate_ca(&member.intent(), &req).await?;
-    Ok(Answer(manager.custody()?))
+    Ok(Answer(manager.key_status()?))
 }
 
 pub(crate) async fn unlock(

@@ -42,7 +42,7 @@ pub(crate) async fn retry(State(daemon): State<ApiState>, Path(name): Path<Strin
     let member = daemon.cluster()?;
     let name = parse_name(&name)?;
     let manager = member.manager()?;
-    orders::update_record(&manager, &name, OrderRecord::hurry).await?;
+    orders::update_record(&manager, &name, OrderRecord::shorten_backoff).await?;
 
     let view = controller::route_views(&member, &manager)
         .into_iter()
@@ -103,16 +103,16 @@ pub(crate) async fn preview(manager: &Manager, name: &Name, spec: &mut ServiceSp
 async fn check_routes(manager: &Manager, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
     let intent = manager.store.intent().borrow().clone();
     if spec.fields.https.is_empty() {
-        return check::service(&intent, name, spec);
+        return check::validate_service(&intent, name, spec);
     }
 
     cluster::upgrade::require(&intent, Release(0, 4), "HTTPS")?;
-    check::service(&intent, name, spec)?;
+    check::validate_service(&intent, name, spec)?;
 
     // The cluster's first route creates the proxy, whose ports must be free.
     if !netd_https::has_routes(&intent) && proxy::find(&intent).is_none() {
-        for port in proxy::first_spec()?.publish {
-            manager.port_free(port).await.map_err(|e| ApiError {
+        for port in proxy::initial_spec()?.publish {
+            manager.check_port_free(port).await.map_err(|e| ApiError {
                 message: format!("{PROXY} cannot serve HTTPS: {}", e.message),
                 ..e
             })?;
@@ -138,7 +138,7 @@ fn check_certificates(manager: &Manager, name: &Name, spec: &ServiceSpec) -> Res
         return Ok(());
     }
     let stored = Stored::read(manager);
-    check::certificates(&stored.intent, &stored, name, spec, unix_secs())
+    check::validate_certificates(&stored.intent, &stored, name, spec, unix_secs())
 }
 
 /// Refuses a value of `https-constraints` that would stop every task of the proxy.

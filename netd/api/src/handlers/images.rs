@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use axum::{Extension, extract::State};
-use cluster::view::forwards;
+use cluster::view::is_forwarding;
 use hyper_util::rt::TokioIo;
 use model::{
     ApiError, Code, NodeId,
@@ -151,7 +151,7 @@ fn rank_receivers(member: &ClusterMember, platform: &str) -> Vec<(NodeId, String
     let fitting = intent
         .nodes
         .iter()
-        .filter(|(id, node)| forwards(&facts, **id) && runs_on(&platforms, &node.machine.os, &node.machine.arch));
+        .filter(|(id, node)| is_forwarding(&facts, **id) && runs_on(&platforms, &node.machine.os, &node.machine.arch));
 
     let mut nodes = Vec::from_iter(fitting);
     nodes.sort_by_key(|(id, node)| (**id != member.me, node.role != Role::Manager, intent.is_confined(**id)));

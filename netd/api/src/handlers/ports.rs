@@ -206,7 +206,7 @@ async fn add_range(member: &ClusterMember, name: &Name, range: PortRange, take_f
         spec.fields.port_ranges.push(range);
     }
 
-    member.manager()?.ranges_free(name, &spec, take_from).await?;
+    member.manager()?.check_ranges_free(name, &spec, take_from).await?;
     Ok(Command::ReplaceService {
         name: name.clone(),
         spec,

@@ -160,7 +160,7 @@ async fn prepare_replacement(
 ) -> Result<Command, Fail> {
     let member = &daemon.cluster()?;
     stay_all::complete_policy(&mut spec, Some(&stored.spec));
-    policy::admission::admit(&member.intent(), name, &mut spec)?;
+    policy::admission::admit_service(&member.intent(), name, &mut spec)?;
     crate::handlers::https::admit(&*member.manager()?, name, &mut spec).await?;
     task_check::before_update(member, name, &mut spec, &stored.spec, query).await?;
 
@@ -168,7 +168,10 @@ async fn prepare_replacement(
         cluster::behaviour::to_store(&spec, Some(&stored.spec), model::format::of(&member.intent()));
     spec.mark(&stored.spec, stored.changed);
 
-    member.manager()?.new_ports_free(name, &spec, &stored.spec).await?;
+    member
+        .manager()?
+        .check_new_ports_free(name, &spec, &stored.spec)
+        .await?;
     stay_all::prepare_service(daemon, name, stored, &spec).await?;
     find_new_volumes(daemon, name, &spec, Some(&stored.spec)).await?;
 

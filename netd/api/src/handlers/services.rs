@@ -57,7 +57,7 @@ async fn fetch_stall_reasons<'n>(
 ) -> BTreeMap<Name, String> {
     let is_changing = names
         .filter_map(|name| intent.services.get_key_value(name))
-        .any(|(name, service)| Rollouts::concerns(service, intent.leaving.contains_key(name)));
+        .any(|(name, service)| Rollouts::needs_step(service, intent.leaving.contains_key(name)));
     if !is_changing {
         return BTreeMap::new();
     }
@@ -110,7 +110,7 @@ fn count_wanted_tasks(intent: &Intent, name: &Name, service: &Service, ended: u3
     // Unless the service is a job, ended slots stay placed while their nodes can keep them. Do not count them twice.
     let ran_on = intent.jobs.get(name).into_iter().flat_map(|ends| &ends.ran_on);
     let still_placed: u32 = ran_on
-        .filter_map(|(node, ended)| Some(slots::common(ended, intent.slots(name, *node)?).len()))
+        .filter_map(|(node, ended)| Some(slots::intersection(ended, intent.slots(name, *node)?).len()))
         .sum();
     placed.saturating_sub(surge + still_placed) + ended
 }
@@ -252,16 +252,16 @@ pub(crate) async fn create(
             .map(|stored| stored.spec.clone());
 
         stay_all::complete_policy(&mut spec, None);
-        policy::admission::admit(&member.intent(), &name, &mut spec)?;
+        policy::admission::admit_service(&member.intent(), &name, &mut spec)?;
         https::admit(&manager, &name, &mut spec).await?;
         task_check::before_create(&member, &name, &mut spec, stored.as_ref(), query).await?;
         spec.fields.behaviour =
             cluster::behaviour::to_store(&spec, stored.as_ref(), model::format::of(&member.intent()));
 
         for port in &spec.publish {
-            manager.port_free(*port).await?;
+            manager.check_port_free(*port).await?;
         }
-        manager.ranges_free(&name, &spec, &[]).await?;
+        manager.check_ranges_free(&name, &spec, &[]).await?;
         find_new_volumes(&daemon, &name, &spec, stored.as_ref()).await?;
 
         Ok(Command::CreateService {
@@ -296,7 +296,10 @@ pub(crate) async fn rollback(
         {
             task_check::check_new_host_access(&member, &name, previous)?;
             https::admit_rollback(&*member.manager()?, &name, previous).await?;
-            member.manager()?.new_ports_free(&name, previous, &service.spec).await?;
+            member
+                .manager()?
+                .check_new_ports_free(&name, previous, &service.spec)
+                .await?;
             stay_all::prepare_service(&daemon, &name, service, previous).await?;
         }
         Ok(Command::Rollback { name: name.clone() })

@@ -125,7 +125,7 @@ async fn cluster_problems(member: &ClusterMember, intent: &Intent, progress: Opt
         problems.extend(of_leader.images);
     }
     if let Some(leader) = member.leading()
-        && let Ok(custody) = leader.custody()
+        && let Ok(custody) = leader.key_status()
     {
         problems.extend(overdue_ca_rotation(&custody));
     }
@@ -141,7 +141,7 @@ async fn cluster_problems(member: &ClusterMember, intent: &Intent, progress: Opt
 
 /// One problem for each node without netd whose kernel enforces policy.
 fn frozen_policy(intent: &model::Intent, facts: &cluster::rows::Facts) -> Vec<String> {
-    let mut guards = policy::frozen::guards(intent, cluster::outage::frozen_endpoints(facts));
+    let mut guards = policy::frozen::find_guards(intent, cluster::outage::frozen_endpoints(facts));
     guards.dedup_by_key(|guard| guard.node);
     guards.iter().map(|guard| guard.problem()).collect()
 }

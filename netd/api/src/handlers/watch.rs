@@ -112,7 +112,7 @@ fn endpoints_since(last: Option<&Facts>, now: &Facts) -> EndpointsUpdate {
         snapshot: last.is_none(),
         ..EndpointsUpdate::default()
     };
-    cluster::view::each_row(last.unwrap_or(&Facts::default()), now, |node, key, _, row| {
+    cluster::view::for_each_changed_row(last.unwrap_or(&Facts::default()), now, |node, key, _, row| {
         match (key, row) {
             (_, Some(row)) => update.changed.extend(describe_endpoint(node, key, row)),
             (RowKey::Endpoint(id), None) => update.removed.push(EndpointKey { node, id: id.clone() }),

@@ -53,7 +53,7 @@ fn write_node(out: &mut Exposition, member: &ClusterMember) {
     out.gauge("netd_manager_connected", "Whether this node has a stream to a manager.")
         .flag(*member.to_manager.connected().borrow());
 
-    let (issued, expiry) = member.credentials().tls().life();
+    let (issued, expiry) = member.credentials().tls().validity();
     let [issued, expiry] = [issued, expiry].map(|time| since_epoch(time).as_secs());
     out.gauge(
         "netd_certificate_issue_timestamp_seconds",
@@ -77,12 +77,12 @@ fn write_peer_health(out: &mut Exposition, member: &ClusterMember) {
     let unreached = facts
         .unreached
         .iter()
-        .filter(|id| view::forwards(&facts, **id) && !cluster::nat::hides_both(&intent, member.me, **id));
+        .filter(|id| view::is_forwarding(&facts, **id) && !cluster::nat::are_both_behind_nat(&intent, member.me, **id));
     let findings = facts
         .verdicts
         .iter()
         .flat_map(|(id, verdict)| verdict.words().map(move |word| (id, word)));
-    for (id, finding) in findings.chain(unreached.map(|id| (id, model::verdict::Fault::Cut.word()))) {
+    for (id, finding) in findings.chain(unreached.map(|id| (id, model::verdict::Fault::Cut.as_str()))) {
         let peer = intent.nodes.get(id).map_or("", |node| &node.hostname);
         out.sample(&[("peer", peer), ("peer_id", &id.to_string()), ("finding", finding)], 1);
     }

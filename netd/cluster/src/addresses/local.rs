@@ -45,7 +45,13 @@ impl Returned {
     }
 
     /// The node's single addresses that suit a new endpoint. Older endpoints may still use them.
-    pub fn suitable(&self, intent: &Intent, space: &AddressSpace<'_>, local_node: NodeId, want: &Want) -> Vec<u32> {
+    pub fn usable_addresses(
+        &self,
+        intent: &Intent,
+        space: &AddressSpace<'_>,
+        local_node: NodeId,
+        want: &Want,
+    ) -> Vec<u32> {
         let Some(ledger) = self.current_ledger(intent, space.network.vni) else {
             return Vec::new();
         };

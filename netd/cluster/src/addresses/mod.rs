@@ -25,6 +25,6 @@ pub use demand::{Need, SlotRule};
 pub use local::{Returned, is_lost};
 pub(crate) use pressure::next_step;
 pub use pressure::{Observed, Step};
-pub use refusals::{grow_hint, held, holder_in_words};
+pub use refusals::{address_in_use, describe_holder, grow_hint};
 pub use space::{AddressSpace, LONGEST_PREFIX, LONGEST_WITH_POOLS};
 pub use usage::usage;

@@ -188,7 +188,7 @@ impl Pressure<'_> {
                 endpoint.id,
                 refusals::hostname(intent, endpoint.node)
             );
-            return Step::Held(refusals::held(space, offset, &holder));
+            return Step::Held(refusals::address_in_use(space, offset, &holder));
         }
 
         if let Some(node) = blocks.get(&(offset / BLOCK)) {
@@ -247,7 +247,7 @@ impl Pressure<'_> {
     /// Whether a node is down and forwards no traffic. The log alone cannot tell: it also marks a node as down that
     /// only lacks its runner or its daemon. A node can be neither alive nor dead.
     fn is_dead(&self, node: NodeId) -> bool {
-        self.allocator.is_down(node) && !view::forwards(self.observed.facts, node)
+        self.allocator.is_down(node) && !view::is_forwarding(self.observed.facts, node)
     }
 }
 

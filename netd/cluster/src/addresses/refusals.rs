@@ -21,7 +21,7 @@ pub(super) fn hostname(intent: &Intent, node: NodeId) -> String {
 
 /// Describes who holds an address, such as `the task db.1 on n2`. Returns `None` if the network's ledger of single
 /// addresses names no holder.
-pub fn holder_in_words(intent: &Intent, vni: Vni, offset: u32) -> Option<String> {
+pub fn describe_holder(intent: &Intent, vni: Vni, offset: u32) -> Option<String> {
     let grant = intent.grant(vni, offset)?;
     let owner = describe_owner(&grant.owner)?;
     Some(match grant.node {
@@ -42,7 +42,7 @@ pub(super) fn describe_owner(owner: &Owner) -> Option<String> {
 }
 
 /// The error for an address that belongs to `holder`.
-pub fn held(space: &AddressSpace<'_>, offset: u32, holder: &str) -> ApiError {
+pub fn address_in_use(space: &AddressSpace<'_>, offset: u32, holder: &str) -> ApiError {
     let address = space.network.v4(offset);
     let message = format!("{address} in the network {} belongs to {holder}", space.name);
     let error = ApiError::new(Code::Conflict, message, "choose another address, or remove its holder");
@@ -52,7 +52,7 @@ pub fn held(space: &AddressSpace<'_>, offset: u32, holder: &str) -> ApiError {
 /// The error for an address in a block that `node` still holds.
 pub(super) fn address_in_block(intent: &Intent, space: &AddressSpace<'_>, offset: u32, node: NodeId) -> ApiError {
     let holder = format!("a block of {}, which has not given it up", hostname(intent, node));
-    let mut error = held(space, offset, &holder);
+    let mut error = address_in_use(space, offset, &holder);
     error.hint = "try again when that node is ready, or choose another address\nnetctl node ls".to_owned();
     error
 }

@@ -10,7 +10,7 @@ use std::{
 
 use model::{Intent, Name, Vni, api::AddressUsage, intent::Network, ledger::Owner};
 
-use super::{refusals::holder_in_words, space::AddressSpace};
+use super::{refusals::describe_holder, space::AddressSpace};
 use crate::{rows::Facts, view};
 
 /// The usage of the `wanted` networks. Idle parts of blocks and quarantined addresses count as free, since the leader
@@ -56,7 +56,7 @@ fn network_usage(intent: &Intent, name: &Name, network: &Network, addresses: &[I
         for (offset, grant) in ledger.grants.iter().filter(|(_, grant)| !grant.is_quarantined()) {
             used.insert(*offset);
             if matches!(grant.owner, Owner::Fixed(..)) {
-                let holder = holder_in_words(intent, network.vni, *offset);
+                let holder = describe_holder(intent, network.vni, *offset);
                 usage.fixed.insert(network.v4(*offset), holder.unwrap_or_default());
             }
         }

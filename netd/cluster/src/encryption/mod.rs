@@ -122,11 +122,11 @@ fn reason_to_wait(
     }
 
     let peer = intent.nodes.get(&report.unreached?)?;
-    Some(unreached(name, &peer.hostname, port))
+    Some(describe_unreached(name, &peer.hostname, port))
 }
 
 /// The message for a pair whose probes are lost.
-pub fn unreached(from: &str, to: &str, port: u16) -> String {
+pub fn describe_unreached(from: &str, to: &str, port: u16) -> String {
     format!("{from} gets no answer from {to} through WireGuard on {port}/udp; try: netctl doctor")
 }
 
@@ -138,7 +138,7 @@ fn is_key_taken(intent: &Intent, claimant: NodeId, offered: &Registration) -> bo
 }
 
 /// The patch that records a node's key and MTU, if one is due.
-pub fn register(intent: &Intent, node: NodeId, report: &EncryptionReport) -> Option<ObjectPatch> {
+pub fn register_key(intent: &Intent, node: NodeId, report: &EncryptionReport) -> Option<ObjectPatch> {
     let before = intent.fields.node(node);
     let offered = report
         .registration
@@ -153,7 +153,7 @@ pub fn register(intent: &Intent, node: NodeId, report: &EncryptionReport) -> Opt
 }
 
 /// The patch that begins the next phase, if that is due.
-pub fn advance(intent: &Intent, reports: &Reports) -> Option<ObjectPatch> {
+pub fn advance_phase(intent: &Intent, reports: &Reports) -> Option<ObjectPatch> {
     let next = intent.fields.next_encryption_phase()?;
     if !progress(intent, reports).waits_for.is_empty() {
         return None;

@@ -22,7 +22,7 @@ fn cluster(phase: EncryptionPhase, wanted: bool) -> (Intent, Reports) {
             }),
             ..EncryptionReport::default()
         };
-        let patch = register(&intent, NodeId(n.into()), &report).unwrap();
+        let patch = register_key(&intent, NodeId(n.into()), &report).unwrap();
         intent.fields.apply(&patch);
         reports.insert(NodeId(n.into()), report);
     }
@@ -31,7 +31,7 @@ fn cluster(phase: EncryptionPhase, wanted: bool) -> (Intent, Reports) {
 
 fn next(intent: &Intent, reports: &Reports) -> Option<EncryptionPhase> {
     let mut fields = intent.fields.clone();
-    fields.apply(&advance(intent, reports)?);
+    fields.apply(&advance_phase(intent, reports)?);
     Some(fields.cluster.encryption_phase)
 }
 
@@ -84,7 +84,7 @@ fn a_dead_node_stops_only_the_way_to_on() {
 fn no_node_registers_the_key_of_another() {
     let (intent, mut reports) = cluster(Prepare, true);
     reports.insert(SECOND, reports[&NodeId(1)].clone());
-    assert_eq!(register(&intent, SECOND, &reports[&SECOND]), None);
+    assert_eq!(register_key(&intent, SECOND, &reports[&SECOND]), None);
     assert!(
         progress(&intent, &reports).waits_for[0]
             .reason
@@ -98,7 +98,7 @@ fn a_network_turns_encryption_on_for_good() {
     let name: model::Name = "secure".parse().unwrap();
     intent.fields.networks.or_default(name.clone()).encrypted = true;
     assert!(intent.fields.awaits_encryption(&name));
-    let patch = advance(&intent, &reports).unwrap();
+    let patch = advance_phase(&intent, &reports).unwrap();
     intent.fields.apply(&patch);
     assert!(intent.fields.cluster.encryption && !intent.fields.awaits_encryption(&name));
 }

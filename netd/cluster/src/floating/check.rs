@@ -10,7 +10,7 @@ use model::{
     floating::AddressSpec,
 };
 
-use crate::{placement::constraint::Constraint, state::Command, view::inside};
+use crate::{placement::constraint::Constraint, state::Command, view::overlay_containing};
 
 /// Each address costs its link two or three broadcasts a second.
 const MAX_ADDRESSES: usize = 16;
@@ -30,7 +30,7 @@ pub fn add_command(intent: &Intent, address: IpAddr, spec: &AddressSpec) -> Resu
             .because(reason)
             .about("address", address)
     };
-    if let Some((name, subnet)) = inside(intent, address) {
+    if let Some((name, subnet)) = overlay_containing(intent, address) {
         let message = format!("{address} lies in the overlay network {name} ({subnet})");
         return Err(conflict("in_use", message, FREE_ADDRESS_HINT));
     }

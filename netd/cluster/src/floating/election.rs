@@ -14,7 +14,7 @@ use model::{
     intent::Availability,
 };
 
-use super::{link_watch::LinkWatch, peers::Peers, penalties::Handicaps, site::SiteCheck};
+use super::{link_watch::LinkWatch, peers::Peers, penalties::Penalties, site::SiteCheck};
 use crate::{
     fault_injection::{self, Mutant},
     sightings::Sightings,
@@ -59,7 +59,7 @@ const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A packet of ARP or neighbour discovery from another machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Heard {
+pub enum LinkPacket {
     /// The machine has the address.
     Holder(Mac),
     /// The machine is about to take it.
@@ -84,7 +84,7 @@ pub struct LocalLink {
     pub hands_over: bool,
     /// Why the node cannot have the address, such as a missing carrier.
     pub fault: Option<String>,
-    pub handicaps: Handicaps,
+    pub handicaps: Penalties,
     /// A holder without a netd that no longer serves the address. See [`super::StoppedHolderWatch`].
     pub outdated_holder: Option<Mac>,
 }
@@ -94,7 +94,7 @@ pub struct LocalLink {
 pub enum ElectionAction {
     /// Ask who has the address.
     Query,
-    /// The same, in the form that other nodes hear as [`Heard::Claim`].
+    /// The same, in the form that other nodes hear as [`LinkPacket::Claim`].
     Claim,
     /// Ask other machines for their own addresses. `unanswered` rounds went before.
     AskNeighbours { unanswered: u32 },
@@ -118,18 +118,18 @@ struct Search {
 
 impl Search {
     /// Restarts the search if a packet shows that another machine has the address, or a better claim to it.
-    fn on_packet(&mut self, packet: Heard, own_mac: Mac, peers: &Peers) {
+    fn on_packet(&mut self, packet: LinkPacket, own_mac: Mac, peers: &Peers) {
         match packet {
-            Heard::Holder(_) if fault_injection::on(Mutant::TakeAnsweredAddress) => {}
-            Heard::Holder(mac) if !peers.leaving.contains(&mac) => {
+            LinkPacket::Holder(_) if fault_injection::on(Mutant::TakeAnsweredAddress) => {}
+            LinkPacket::Holder(mac) if !peers.leaving.contains(&mac) => {
                 self.foreign_holder = if peers.living.contains(&mac) { None } else { Some(mac) };
                 self.restart();
             }
             // Of two simultaneous claims, the lower MAC wins.
-            Heard::Claim(mac) if self.claims == 0 || mac < own_mac => self.restart(),
+            LinkPacket::Claim(mac) if self.claims == 0 || mac < own_mac => self.restart(),
             // Send at least one more claim. The other node then gives way, or answers it.
-            Heard::Claim(_) => self.claims = self.claims.min(CLAIMS_BEFORE_TAKING - 1),
-            Heard::Holder(_) | Heard::Query | Heard::Other => {}
+            LinkPacket::Claim(_) => self.claims = self.claims.min(CLAIMS_BEFORE_TAKING - 1),
+            LinkPacket::Holder(_) | LinkPacket::Query | LinkPacket::Other => {}
         }
     }
 
@@ -189,21 +189,21 @@ impl HolderState {
     fn on_packet(
         &mut self,
         now: Duration,
-        packet: Heard,
+        packet: LinkPacket,
         own_mac: Mac,
         peers: &Peers,
         actions: &mut Vec<ElectionAction>,
     ) -> Result<(), String> {
         match packet {
-            Heard::Holder(_) if self.leaving_since.is_some() => return Err("a successor has it".to_owned()),
-            Heard::Holder(mac) if self.successors.contains(&mac) && self.announcements == 0 => {
+            LinkPacket::Holder(_) if self.leaving_since.is_some() => return Err("a successor has it".to_owned()),
+            LinkPacket::Holder(mac) if self.successors.contains(&mac) && self.announcements == 0 => {
                 actions.push(ElectionAction::Announce(mac));
                 return Err("another node has taken it while netd was down".to_owned());
             }
-            Heard::Holder(mac) if self.displaced.contains(&mac) && now < self.displaced_until => {}
+            LinkPacket::Holder(mac) if self.displaced.contains(&mac) && now < self.displaced_until => {}
             // The predecessor serves until this node's data path is ready.
-            Heard::Holder(mac) if peers.leaving.contains(&mac) => {}
-            Heard::Holder(mac) => {
+            LinkPacket::Holder(mac) if peers.leaving.contains(&mac) => {}
+            LinkPacket::Holder(mac) => {
                 let rival = Sightings::record(&mut self.rival, now);
                 self.next_query = self.next_query.min(now + ANSWER_TIMEOUT);
 
@@ -218,10 +218,10 @@ impl HolderState {
                     return Err(describe_conflict(mac));
                 }
             }
-            Heard::Claim(mac) if !peers.has_majority && peers.unheard.contains(&mac) => {
+            LinkPacket::Claim(mac) if !peers.has_majority && peers.unheard.contains(&mac) => {
                 return Err("most nodes cannot reach this one".to_owned());
             }
-            Heard::Claim(_) | Heard::Query | Heard::Other => {}
+            LinkPacket::Claim(_) | LinkPacket::Query | LinkPacket::Other => {}
         }
         Ok(())
     }
@@ -309,7 +309,13 @@ pub struct Election {
 
 impl Election {
     /// Advances the election, and returns what to do. `heard` has the packets since the last tick.
-    pub fn tick(&mut self, now: Duration, local: &LocalLink, peers: &Peers, heard: &[Heard]) -> Vec<ElectionAction> {
+    pub fn tick(
+        &mut self,
+        now: Duration,
+        local: &LocalLink,
+        peers: &Peers,
+        heard: &[LinkPacket],
+    ) -> Vec<ElectionAction> {
         if now.saturating_sub(self.last_tick) > STALL_THRESHOLD {
             self.search = None;
         }
@@ -321,7 +327,7 @@ impl Election {
 
         let hears_holder = heard
             .iter()
-            .any(|packet| matches!(packet, Heard::Holder(mac) if peers.holders.contains(mac)));
+            .any(|packet| matches!(packet, LinkPacket::Holder(mac) if peers.holders.contains(mac)));
         self.term = self.term.max(peers.own_term);
         if hears_holder && self.term == 0 {
             self.term = 1;
@@ -353,11 +359,11 @@ impl Election {
 
     /// Brings the next announcement forward after a client's query, or a packet of a former holder without a netd.
     /// That node's kernel answers every query too, and may be the faster one.
-    fn announce_over_stopped_holder(&mut self, peers: &Peers, heard: &[Heard]) {
-        let may_mislead_clients = |packet: &Heard| match packet {
-            Heard::Holder(mac) => peers.stopped_holders.contains(mac),
-            Heard::Query => !peers.stopped_holders.is_empty(),
-            Heard::Claim(_) | Heard::Other => false,
+    fn announce_over_stopped_holder(&mut self, peers: &Peers, heard: &[LinkPacket]) {
+        let may_mislead_clients = |packet: &LinkPacket| match packet {
+            LinkPacket::Holder(mac) => peers.stopped_holders.contains(mac),
+            LinkPacket::Query => !peers.stopped_holders.is_empty(),
+            LinkPacket::Claim(_) | LinkPacket::Other => false,
         };
         if let Some(holding) = &mut self.holding
             && heard.iter().any(may_mislead_clients)
@@ -372,7 +378,13 @@ impl Election {
     ///
     /// A frozen host's kernel still answers, as may a bridge for it. Its other cards answer too, with MACs that no row
     /// names.
-    fn without_predecessors(&mut self, now: Duration, local: &LocalLink, peers: &Peers, heard: &[Heard]) -> Vec<Heard> {
+    fn without_predecessors(
+        &mut self,
+        now: Duration,
+        local: &LocalLink,
+        peers: &Peers,
+        heard: &[LinkPacket],
+    ) -> Vec<LinkPacket> {
         let must_go =
             |mac: &Mac| is_displaced(mac, local, peers) || (peers.has_majority && peers.dead_holders.contains(mac));
 
@@ -380,7 +392,7 @@ impl Election {
             .take_if(|answers| now > answers.last + DEAD_HOLDER_TIMEOUT);
         if heard
             .iter()
-            .any(|packet| matches!(packet, Heard::Holder(mac) if must_go(mac)))
+            .any(|packet| matches!(packet, LinkPacket::Holder(mac) if must_go(mac)))
         {
             Sightings::record(&mut self.dead_holder, now);
         }
@@ -397,7 +409,7 @@ impl Election {
         };
         heard
             .iter()
-            .filter(|packet| !matches!(packet, Heard::Holder(mac) if is_predecessor(mac)))
+            .filter(|packet| !matches!(packet, LinkPacket::Holder(mac) if is_predecessor(mac)))
             .copied()
             .collect()
     }
@@ -433,8 +445,8 @@ impl Election {
     }
 
     /// Whether another node has the address, by its row and, for a confined worker, by its answers.
-    fn believes_holder(&mut self, now: Duration, peers: &Peers, heard: &[Heard]) -> bool {
-        if peers.trusts_holder || heard.iter().any(|packet| matches!(packet, Heard::Holder(_))) {
+    fn believes_holder(&mut self, now: Duration, peers: &Peers, heard: &[LinkPacket]) -> bool {
+        if peers.trusts_holder || heard.iter().any(|packet| matches!(packet, LinkPacket::Holder(_))) {
             self.audit.unanswered = 0;
         }
         // The count outlasts the row, or a row that comes and goes would end each search.
@@ -457,7 +469,7 @@ impl Election {
     }
 
     /// Runs a standby's tick: while no holder is known, it queries, claims and finally takes the address.
-    fn stand_by(&mut self, now: Duration, local: &LocalLink, peers: &Peers, heard: &[Heard]) {
+    fn stand_by(&mut self, now: Duration, local: &LocalLink, peers: &Peers, heard: &[LinkPacket]) {
         let may_take = peers.is_next_in_line() && self.fault(local).is_none();
         let may_be_elsewhere = self.term == 0 && peers.is_link_known && !peers.holders.is_empty();
         if !may_take || may_be_elsewhere || self.believes_holder(now, peers, heard) {
@@ -501,7 +513,7 @@ impl Election {
     }
 
     /// Runs the holder's tick. Fails with the reason to release the address.
-    fn hold(&mut self, now: Duration, local: &LocalLink, peers: &Peers, heard: &[Heard]) -> Result<(), String> {
+    fn hold(&mut self, now: Duration, local: &LocalLink, peers: &Peers, heard: &[LinkPacket]) -> Result<(), String> {
         if let Some(fault) = self.fault(local) {
             return Err(fault);
         }

@@ -5,7 +5,7 @@
 //! on the address's link, so a takeover needs no manager.
 //!
 //! [`Election`] is one node's state machine for one address. At each tick the agent feeds it the packets from the
-//! link, and three inputs: [`Peers`] summarizes the other nodes, [`HandicapWatch`] finds this node's own defects, and
+//! link, and three inputs: [`Peers`] summarizes the other nodes, [`PenaltyWatch`] finds this node's own defects, and
 //! [`StoppedHolderWatch`] judges a holder whose netd is down. `check` and `view` serve the API.
 
 mod check;
@@ -23,10 +23,10 @@ mod turn;
 mod view;
 
 pub use check::{add_command, remove_command};
-pub use election::{Election, ElectionAction, Heard, LocalLink, TICK};
+pub use election::{Election, ElectionAction, LinkPacket, LocalLink, TICK};
 pub use eligibility::Eligibility;
 pub use frozen_tables::Outdated;
-pub use peers::{Peers, rows};
-pub use penalties::{HandicapWatch, Handicaps};
+pub use peers::{Peers, address_rows};
+pub use penalties::{Penalties, PenaltyWatch};
 pub use stopped_holder::{OutdatedHolder, StandbyView, StoppedHolderWatch};
 pub use view::{describe_vacancy, holder, view, views};

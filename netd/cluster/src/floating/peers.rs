@@ -23,7 +23,7 @@ const MAX_SEARCHING_STANDBYS: u32 = 3;
 const FIRST_RELEASE_WITH_PENALTIES: Release = Release(0, 4);
 
 /// The nodes on an address's link, dead ones too, in their order of succession.
-pub fn rows(facts: &Facts, address: IpAddr) -> Vec<(NodeId, &AddressRow)> {
+pub fn address_rows(facts: &Facts, address: IpAddr) -> Vec<(NodeId, &AddressRow)> {
     let key = RowKey::Address(address);
     let found = facts.rows.iter().filter_map(|(id, rows)| match &rows.get(&key)?.body {
         RowBody::Address(row) => Some((*id, row)),
@@ -115,7 +115,7 @@ impl Peers {
             ..Peers::default()
         };
 
-        let all = rows(facts, address);
+        let all = address_rows(facts, address);
         let own = all.iter().find(|(id, _)| *id == me).map(|(_, row)| *row);
         let own_obstacle = own.and_then(|row| row.obstacle.as_deref());
         peers.own_term = own.map_or(0, |row| row.term);

@@ -32,13 +32,13 @@ const FIRST_START_GRACE: Duration = Duration::from_secs(10);
 
 /// A node's current penalties for one address.
 #[derive(Debug, Clone, Default)]
-pub struct Handicaps {
+pub struct Penalties {
     pub(super) all: BTreeSet<AddressPenalty>,
     /// Those that have lasted long enough to justify a move.
     pub(super) pressing: BTreeSet<AddressPenalty>,
 }
 
-impl Handicaps {
+impl Penalties {
     /// Whether a node with the penalties `other` has none that this one lacks, and lacks a pressing one of this node.
     pub(super) fn should_yield_to(&self, other: &BTreeSet<AddressPenalty>) -> bool {
         other.is_subset(&self.all) && !self.pressing.is_subset(other)
@@ -52,7 +52,7 @@ impl Handicaps {
 
 /// Derives this node's penalties from the cluster's state, and remembers how long each has lasted.
 #[derive(Debug, Default)]
-pub struct HandicapWatch {
+pub struct PenaltyWatch {
     /// The revision of the intent that the other fields reflect.
     intent_revision: u64,
     /// The same for the facts.
@@ -65,9 +65,9 @@ pub struct HandicapWatch {
     pressing_at: BTreeMap<AddressPenalty, Duration>,
 }
 
-impl HandicapWatch {
+impl PenaltyWatch {
     /// Returns the current penalties. They are recomputed only if `intent` or `facts` has changed.
-    pub fn follow(&mut self, now: Duration, me: NodeId, address: IpAddr, intent: &Intent, facts: &Facts) -> Handicaps {
+    pub fn update(&mut self, now: Duration, me: NodeId, address: IpAddr, intent: &Intent, facts: &Facts) -> Penalties {
         if self.intent_revision != intent.revision {
             self.needed = needed_services(intent, address);
             self.served.retain(|name| self.needed.contains(name));
@@ -84,7 +84,7 @@ impl HandicapWatch {
         }
 
         let pressing = self.pressing_at.iter().filter(|(_, at)| **at <= now);
-        Handicaps {
+        Penalties {
             all: self.pressing_at.keys().cloned().collect(),
             pressing: pressing.map(|(penalty, _)| penalty.clone()).collect(),
         }

@@ -10,8 +10,8 @@ use model::{Intent, Mac, NodeId, api::NodeHealth, reasons::v0_4};
 
 use super::{
     frozen_tables::{self, Outdated, View},
-    peers::rows,
-    penalties::Handicaps,
+    peers::address_rows,
+    penalties::Penalties,
     view::holder,
 };
 use crate::rows::Facts;
@@ -31,7 +31,7 @@ pub struct StandbyView<'a> {
     /// The members that SWIM does not suspect, with this node.
     pub answering: &'a BTreeSet<NodeId>,
     /// The ways in which this node itself would serve the address only in part.
-    pub handicaps: &'a Handicaps,
+    pub handicaps: &'a Penalties,
 }
 
 /// A stopped holder from which this node should take the address.
@@ -64,7 +64,7 @@ struct Stop {
 
 impl StoppedHolderWatch {
     /// Returns the holder if this node should displace it. Call this at every tick of the election.
-    pub fn follow(&mut self, now: Duration, address: IpAddr, view: &StandbyView<'_>) -> Option<OutdatedHolder> {
+    pub fn update(&mut self, now: Duration, address: IpAddr, view: &StandbyView<'_>) -> Option<OutdatedHolder> {
         let Some(holder) = holder(view.facts, address).filter(|id| !view.answering.contains(id)) else {
             self.frozen = Some((view.intent.clone(), view.facts.clone()));
             self.stop = None;
@@ -95,7 +95,9 @@ impl StoppedHolderWatch {
         }
 
         // A node with a fault of its own may misjudge the holder, and would not serve better.
-        let (_, row) = rows(view.facts, address).into_iter().find(|(id, _)| *id == holder)?;
+        let (_, row) = address_rows(view.facts, address)
+            .into_iter()
+            .find(|(id, _)| *id == holder)?;
         let holder_penalties = v0_4::decode_penalties(row.obstacle.as_deref());
         if !view.handicaps.all.is_subset(&holder_penalties) {
             return None;

@@ -14,7 +14,7 @@ const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(198, 18, 0, 81));
 #[derive(Default)]
 struct Host {
     election: Election,
-    inbox: Vec<Heard>,
+    inbox: Vec<LinkPacket>,
     holds: bool,
     /// When its data path is ready.
     serves_from: Duration,
@@ -80,7 +80,7 @@ impl Link {
         seen.join(" ")
     }
 
-    fn tick(&mut self, me: usize, heard: &[Heard]) {
+    fn tick(&mut self, me: usize, heard: &[LinkPacket]) {
         let mut answering = BTreeSet::from([id(me)]);
         self.facts.health.clear();
         for (at, host) in self.hosts.iter().enumerate() {
@@ -99,9 +99,9 @@ impl Link {
             intent: &Arc::new(self.intent.clone()),
             facts: &Arc::new(self.facts.clone()),
             answering: &answering,
-            handicaps: &Handicaps::default(),
+            handicaps: &Penalties::default(),
         };
-        let outdated_holder = self.hosts[me].watch.follow(self.now, ADDRESS, &view);
+        let outdated_holder = self.hosts[me].watch.update(self.now, ADDRESS, &view);
         let local = LocalLink {
             mac: mac(me),
             own: ADDRESS,
@@ -109,7 +109,7 @@ impl Link {
             serves: holds && self.now >= self.hosts[me].serves_from,
             hands_over: false,
             fault: None,
-            handicaps: Handicaps::default(),
+            handicaps: Penalties::default(),
             outdated_holder: outdated_holder.map(|holder| holder.mac),
         };
         for action in self.hosts[me].election.tick(self.now, &local, &peers, heard) {
@@ -117,12 +117,12 @@ impl Link {
                 ElectionAction::Take => self.hosts[me].holds = true,
                 ElectionAction::Release { .. } => self.hosts[me].holds = false,
                 _ if self.hosts[me].no_link => {}
-                ElectionAction::AskNeighbours { .. } => self.hosts[me].inbox.push(Heard::Other),
-                ElectionAction::Query => self.broadcast(me, Heard::Query),
-                ElectionAction::Claim => self.broadcast(me, Heard::Claim(mac(me))),
+                ElectionAction::AskNeighbours { .. } => self.hosts[me].inbox.push(LinkPacket::Other),
+                ElectionAction::Query => self.broadcast(me, LinkPacket::Query),
+                ElectionAction::Claim => self.broadcast(me, LinkPacket::Claim(mac(me))),
                 ElectionAction::Announce(holder) => {
                     self.hosts[me].announcements += u32::from(holder == mac(me));
-                    self.broadcast(me, Heard::Holder(holder));
+                    self.broadcast(me, LinkPacket::Holder(holder));
                 }
             }
         }
@@ -135,12 +135,12 @@ impl Link {
         Arc::make_mut(self.facts.rows.get_mut(&id(me)).unwrap()).insert(row.key.clone(), row.into());
     }
 
-    fn broadcast(&mut self, from: usize, packet: Heard) {
+    fn broadcast(&mut self, from: usize, packet: LinkPacket) {
         for to in 0..3 {
             if to != from && !self.hosts[to].no_link {
                 self.hosts[to].inbox.push(packet);
-                if self.hosts[to].holds && !matches!(packet, Heard::Holder(_)) {
-                    self.hosts[from].inbox.push(Heard::Holder(mac(to)));
+                if self.hosts[to].holds && !matches!(packet, LinkPacket::Holder(_)) {
+                    self.hosts[from].inbox.push(LinkPacket::Holder(mac(to)));
                 }
             }
         }
@@ -288,7 +288,7 @@ fn only_a_handover_delays_the_announcement_until_the_ports_are_served() {
         serves: false,
         hands_over: false,
         fault: None,
-        handicaps: Handicaps::default(),
+        handicaps: Penalties::default(),
         outdated_holder: None,
     };
     for (leaving, announces) in [(BTreeSet::new(), true), ([mac(0)].into(), false)] {

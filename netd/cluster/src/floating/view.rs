@@ -13,17 +13,17 @@ use model::{
 
 use super::{
     eligibility::Eligibility,
-    peers::{has_address, rows},
+    peers::{address_rows, has_address},
 };
-use crate::{rows::Facts, view::forwards};
+use crate::{rows::Facts, view::is_forwarding};
 
 /// Maximum nodes named in the message about an address without a holder.
 const MAX_NAMED: usize = 3;
 
 /// Returns the holder of an address: of the living nodes that claim it, the one that took it last.
 pub fn holder(facts: &Facts, address: IpAddr) -> Option<NodeId> {
-    let mut all = rows(facts, address);
-    all.retain(|(id, row)| forwards(facts, *id) && has_address(row));
+    let mut all = address_rows(facts, address);
+    all.retain(|(id, row)| is_forwarding(facts, *id) && has_address(row));
     all.iter().max_by_key(|(_, row)| row.term).map(|(id, _)| *id)
 }
 
@@ -39,7 +39,7 @@ pub fn view(intent: &Intent, facts: &Facts, address: IpAddr) -> Option<AddressVi
     let eligibility = Eligibility::new(intent, spec);
     let holder = holder(facts, address);
 
-    let nodes = rows(facts, address).into_iter().filter_map(|(id, row)| {
+    let nodes = address_rows(facts, address).into_iter().filter_map(|(id, row)| {
         let excluded =
             describe_bad_health(facts.health.get(&id), row, holder == Some(id)).or_else(|| eligibility.obstacle(id));
         let state = match excluded {

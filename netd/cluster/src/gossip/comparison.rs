@@ -148,7 +148,7 @@ impl GossipNode {
     /// Asks the caller to run a comparison with a random peer, unless too many are still `busy`.
     pub(super) fn start_comparison(&mut self, idle: &[NodeId], busy: usize) {
         if busy < MAX_CONCURRENT_COMPARISONS
-            && let Some((node, addr)) = self.partner(self.schedule.prefers_missing_peer(), idle)
+            && let Some((node, addr)) = self.pick_partner(self.schedule.prefers_missing_peer(), idle)
         {
             let addr = node.map_or(addr, |node| self.route_to(node, addr));
             self.actions.push(GossipAction::Compare { node, addr });
@@ -159,7 +159,7 @@ impl GossipNode {
     ///
     /// That is normally a living member. With `prefer_missing`, or if none lives, it is a seed or a node that
     /// seems dead. `idle` lists the peers to which an unused connection is open.
-    pub fn partner(&mut self, prefer_missing: bool, idle: &[NodeId]) -> Option<Partner> {
+    pub fn pick_partner(&mut self, prefer_missing: bool, idle: &[NodeId]) -> Option<Partner> {
         let living: BTreeMap<NodeId, SocketAddr> = self
             .membership
             .living()

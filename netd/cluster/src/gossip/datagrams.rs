@@ -11,7 +11,7 @@ use super::{GossipAction, GossipLog, GossipNode};
 use crate::{
     membership::{Output, truncate_updates},
     nat,
-    rows::{MAX_ROW, SIGNATURE},
+    rows::{MAX_ROW, SIGNATURE_LEN},
     seal::MAX_PLAIN,
 };
 
@@ -25,7 +25,7 @@ const RELAY_TAG: u8 = 3;
 pub const PROBE_TAG: u8 = 4;
 /// Maximum bytes after the tag, inside the tunnel and through a relay. The longest row just fits, with its
 /// two-byte length and its signature.
-const MAX_TUNNELLED_PAYLOAD: usize = 2 + MAX_ROW + SIGNATURE;
+const MAX_TUNNELLED_PAYLOAD: usize = 2 + MAX_ROW + SIGNATURE_LEN;
 
 /// Another node's datagram, which this node forwards at its next tick.
 pub(super) struct RelayedDatagram {
@@ -64,13 +64,13 @@ impl GossipNode {
                 Output::Up(member) => {
                     self.log(GossipLog::MemberUp(member));
                     self.addrs.insert(member.node, member.addr);
-                    self.health.up(member.node);
+                    self.health.on_member_up(member.node);
                     self.health_dirty = true;
                     self.unsaved = true;
                 }
                 Output::Down(member) => {
                     self.log(GossipLog::MemberSilent(member.node));
-                    self.health.down(now, member.node);
+                    self.health.on_member_down(now, member.node);
                     self.unsaved = true;
                 }
                 Output::Rejoined(me) => {
@@ -112,7 +112,7 @@ impl GossipNode {
     }
 
     fn max_payload(&self, node: NodeId) -> usize {
-        if nat::is_between(&self.intent, self.me, node) || self.reach.unreached.contains(&node) {
+        if nat::is_either_behind_nat(&self.intent, self.me, node) || self.reach.unreached.contains(&node) {
             MAX_TUNNELLED_PAYLOAD
         } else {
             MAX_PLAIN - 1

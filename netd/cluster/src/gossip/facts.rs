@@ -146,13 +146,15 @@ impl GossipNode {
 
     /// Returns the verdicts that still agree with SWIM and the pings, which may have newer information.
     fn current_verdicts(&self) -> impl Iterator<Item = (&NodeId, &Verdict)> {
-        self.verdicts.iter().filter(|(id, verdict)| match self.health.of(**id) {
-            NodeHealth::Ready => {
-                !verdict.fault.is_some_and(Fault::is_death) && verdict.ended.is_empty() && !verdict.is_locked
-            }
-            NodeHealth::DaemonDown => true,
-            NodeHealth::Down | NodeHealth::Unknown => false,
-        })
+        self.verdicts
+            .iter()
+            .filter(|(id, verdict)| match self.health.health_of(**id) {
+                NodeHealth::Ready => {
+                    !verdict.fault.is_some_and(Fault::means_node_down) && verdict.ended.is_empty() && !verdict.is_locked
+                }
+                NodeHealth::DaemonDown => true,
+                NodeHealth::Down | NodeHealth::Unknown => false,
+            })
     }
 
     /// Returns the health of each member. A node that a verdict finds dead is down, even if its host answers.
@@ -160,7 +162,7 @@ impl GossipNode {
         let mut health = self.health.health();
         let judged_dead = self
             .current_verdicts()
-            .filter(|(_, verdict)| verdict.fault.is_some_and(Fault::is_death));
+            .filter(|(_, verdict)| verdict.fault.is_some_and(Fault::means_node_down));
         health.extend(judged_dead.map(|(id, _)| (*id, NodeHealth::Down)));
         health.retain(|id, _| *id == self.me || self.intent.nodes.contains_key(id));
         health

@@ -44,7 +44,7 @@ impl GossipNode {
     fn on_members_changed(&mut self, now: Duration, before: &Intent) {
         let ids: BTreeSet<NodeId> = self.intent.nodes.keys().copied().collect();
         self.dirty.extend(self.table.retain(&self.intent));
-        self.health.nodes(|id| ids.contains(&id), ids.iter().copied());
+        self.health.set_nodes(|id| ids.contains(&id), ids.iter().copied());
         self.health_dirty = true;
 
         // Nodes that SWIM met before the intent listed them.
@@ -54,7 +54,7 @@ impl GossipNode {
             .iter()
             .filter(|id| !before.nodes.contains_key(id))
         {
-            self.health.up(*node);
+            self.health.on_member_up(*node);
         }
 
         self.deltas.retain(|id| ids.contains(&id));
@@ -63,7 +63,7 @@ impl GossipNode {
         // Ids are assigned in ascending order. A higher one may be a new node that the intent will soon list.
         let highest = self.highest_node_id;
         self.membership
-            .refuse(now, move |id| id <= highest && !ids.contains(&id));
+            .refuse_removed(now, move |id| id <= highest && !ids.contains(&id));
     }
 
     /// The owners whose rows the new intent may accept or reject differently ([`crate::rows::grant`]).

@@ -128,12 +128,12 @@ fn a_new_intent_rechecks_only_the_owners_that_it_concerns() {
 fn many_dead_nodes_are_pinged_less_often() {
     let mut health = HealthTracker::new(NodeId(0), &BTreeMap::new());
     let ids = (1..=640).map(NodeId);
-    health.nodes(|_| true, ids.clone());
-    ids.for_each(|id| health.down(T0, id));
-    for id in health.due(T0) {
-        health.pinged(T0, id, crate::membership::PingOutcome::Refused);
+    health.set_nodes(|_| true, ids.clone());
+    ids.for_each(|id| health.on_member_down(T0, id));
+    for id in health.take_due_pings(T0) {
+        health.on_ping_result(T0, id, crate::membership::PingOutcome::Refused);
     }
-    assert_eq!(health.next(), Some(Duration::from_secs(10)));
+    assert_eq!(health.next_ping_at(), Some(Duration::from_secs(10)));
 }
 
 #[test]

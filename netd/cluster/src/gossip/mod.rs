@@ -254,7 +254,7 @@ impl GossipNode {
             GossipEvent::Compared { ok: true } => self.stats.syncs += 1,
             GossipEvent::Compared { ok: false } => self.stats.syncs_failed += 1,
             GossipEvent::Moved(addr) => {
-                let me = self.membership.moved(now, addr);
+                let me = self.membership.change_address(now, addr);
                 self.save_generation(me);
                 self.unsaved = true;
             }
@@ -272,7 +272,7 @@ impl GossipNode {
 
     /// When the next [`GossipEvent::Tick`] is due if nothing else happens. At most a second after the last one.
     pub fn next_timer(&self) -> Duration {
-        let timers = [self.membership.next_timer(), self.health.next()];
+        let timers = [self.membership.next_timer(), self.health.next_ping_at()];
         timers.into_iter().flatten().fold(self.schedule.next(), Duration::min)
     }
 
@@ -327,7 +327,7 @@ impl GossipNode {
         if self.leaving {
             self.actions.push(GossipAction::Left);
         }
-        for node in self.health.due(now) {
+        for node in self.health.take_due_pings(now) {
             self.start_ping(now, node);
         }
 
@@ -351,8 +351,8 @@ impl GossipNode {
         self.stats.news_dropped = self.deltas.dropped();
         if now >= self.started + START_GRACE {
             let living = self.membership.living_ids();
-            for node in self.health.unmet(|id| living.binary_search(&id).is_ok()) {
-                self.health.down(now, node);
+            for node in self.health.missing_nodes(|id| living.binary_search(&id).is_ok()) {
+                self.health.on_member_down(now, node);
             }
         }
     }

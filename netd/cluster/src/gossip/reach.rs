@@ -51,7 +51,7 @@ impl Reachability {
         self.probe_results.retain(|id, _| intent.nodes.contains_key(id));
         self.grace_until.retain(|_, until| now < *until);
         for &id in intent.nodes.keys() {
-            if nat::is_between(intent, me, id) && needs_new_session(before, intent, [me, id]) {
+            if nat::is_either_behind_nat(intent, me, id) && needs_new_session(before, intent, [me, id]) {
                 self.grace_until.insert(id, now + SESSION_SETUP_GRACE);
             }
         }
@@ -70,7 +70,7 @@ impl Reachability {
             .filter(|id| match self.probe_results.get(id) {
                 Some(answered) => !answered,
                 // Without a result, only a peer across NAT is assumed to be unreachable.
-                None => nat::is_between(intent, me, *id),
+                None => nat::is_either_behind_nat(intent, me, *id),
             })
             .collect();
     }
@@ -96,7 +96,7 @@ impl GossipNode {
 
     /// Whether this node and `node` are behind different NATs, as far as probes tell.
     pub(super) fn is_behind_other_nat(&self, node: NodeId) -> bool {
-        self.reach.unreached.contains(&node) && nat::hides_both(&self.intent, self.me, node)
+        self.reach.unreached.contains(&node) && nat::are_both_behind_nat(&self.intent, self.me, node)
     }
 
     /// Picks a reachable member with open ports to relay a datagram to `node`. Returns `None` if `node` needs no
@@ -120,23 +120,23 @@ impl GossipNode {
     pub(super) fn start_ping(&mut self, now: Duration, node: NodeId) {
         if self.is_behind_other_nat(node) {
             let down_in_log = self.intent.nodes.get(&node).is_some_and(|entry| entry.down);
-            self.health.out_of_reach(now, node, down_in_log);
+            self.health.on_unreachable(now, node, down_in_log);
             self.health_dirty = true;
         } else if let Some(advertised) = self.signed_addr(node).or_else(|| self.addr(node)) {
             let addr = self.route_to(node, advertised);
             let limits = self.membership.ping_limits(node);
             self.actions.push(GossipAction::Ping { node, addr, limits });
         } else {
-            self.health.skipped(now, node);
+            self.health.postpone_ping(now, node);
         }
     }
 
     pub(super) fn on_pinged(&mut self, now: Duration, node: NodeId, outcome: PingOutcome) {
         let is_in_grace = self.reach.grace_until.get(&node).is_some_and(|until| now < *until);
         if is_in_grace && outcome == PingOutcome::Silent {
-            self.health.skipped(now, node);
+            self.health.postpone_ping(now, node);
         } else {
-            self.health.pinged(now, node, outcome);
+            self.health.on_ping_result(now, node, outcome);
             self.health_dirty = true;
         }
     }

@@ -103,7 +103,9 @@ impl Net {
         }
         let host = |id| {
             let mut view = view.clone();
-            view.tunnels = ids().map(|peer| (peer, !nat::hides_both(&intent, id, peer))).collect();
+            view.tunnels = ids()
+                .map(|peer| (peer, !nat::are_both_behind_nat(&intent, id, peer)))
+                .collect();
             let node = start(id, seed, view, &intent);
             (
                 id,
@@ -155,7 +157,8 @@ impl Net {
     fn receiver(&self, from: NodeId, to: SocketAddr) -> Option<NodeId> {
         let mut living = self.hosts.keys().copied();
         living.find(|id| {
-            nat::gossip_address(&self.intent, from, *id, addr(*id)) == to && !nat::hides_both(&self.intent, from, *id)
+            nat::gossip_address(&self.intent, from, *id, addr(*id)) == to
+                && !nat::are_both_behind_nat(&self.intent, from, *id)
         })
     }
 

@@ -21,7 +21,7 @@ pub(crate) const LONGEST_V6_PREFIX: u8 = 104;
 
 /// Quarantine of VNIs, VIPs and indices, in ms of log time. Longer than a lagging node may keep forwarding with old
 /// state (docs/design/contracts.md, "Addresses").
-pub const REST_MS: u64 = 10 * 60 * 1000;
+pub const QUARANTINE_MS: u64 = 10 * 60 * 1000;
 
 /// Quarantine of a removed node's blocks, in ms of log time.
-pub const BLOCK_REST_MS: u64 = 60 * 1000;
+pub const BLOCK_QUARANTINE_MS: u64 = 60 * 1000;

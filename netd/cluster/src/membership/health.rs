@@ -94,7 +94,7 @@ impl HealthTracker {
     /// Sets the list of nodes. New ones are unknown until seen.
     ///
     /// The caller must report the nodes that SWIM has not met as down, so that they get pinged.
-    pub fn nodes(&mut self, is_member: impl Fn(NodeId) -> bool, members: impl Iterator<Item = NodeId>) {
+    pub fn set_nodes(&mut self, is_member: impl Fn(NodeId) -> bool, members: impl Iterator<Item = NodeId>) {
         self.peers.retain(|id, _| is_member(*id));
         self.next_pings.retain(|id, _| is_member(*id));
         for id in members.filter(|id| *id != self.me) {
@@ -103,7 +103,7 @@ impl HealthTracker {
     }
 
     /// Marks a node as ready, because SWIM has heard from it, and stops pinging it.
-    pub fn up(&mut self, node: NodeId) {
+    pub fn on_member_up(&mut self, node: NodeId) {
         self.next_pings.remove(&node);
         if let Some(peer) = self.peers.get_mut(&node) {
             *peer = PeerHealth::new(NodeHealth::Ready);
@@ -111,14 +111,14 @@ impl HealthTracker {
     }
 
     /// Schedules a direct ping of a node that SWIM considers dead.
-    pub fn down(&mut self, now: Duration, node: NodeId) {
+    pub fn on_member_down(&mut self, now: Duration, node: NodeId) {
         if self.peers.contains_key(&node) {
             self.next_pings.entry(node).or_insert(Some(now));
         }
     }
 
     /// Returns the nodes to ping now. A node is not returned again until the caller has reported its result.
-    pub fn due(&mut self, now: Duration) -> Vec<NodeId> {
+    pub fn take_due_pings(&mut self, now: Duration) -> Vec<NodeId> {
         let mut due = Vec::new();
         for (id, next_ping) in &mut self.next_pings {
             if next_ping.take_if(|at| *at <= now).is_some() {
@@ -129,7 +129,7 @@ impl HealthTracker {
     }
 
     /// Postpones a ping that could prove nothing, because the node's address or its tunnel is still missing.
-    pub fn skipped(&mut self, now: Duration, node: NodeId) {
+    pub fn postpone_ping(&mut self, now: Duration, node: NodeId) {
         self.ping_later(now, node);
     }
 
@@ -141,8 +141,8 @@ impl HealthTracker {
     }
 
     /// Takes the health of a node that no ping from here can reach from the Raft log.
-    pub fn out_of_reach(&mut self, now: Duration, node: NodeId, down_in_log: bool) {
-        self.skipped(now, node);
+    pub fn on_unreachable(&mut self, now: Duration, node: NodeId, down_in_log: bool) {
+        self.postpone_ping(now, node);
         if let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.health != NodeHealth::Down) {
             peer.silent_since = None;
             peer.health = if down_in_log {
@@ -154,12 +154,12 @@ impl HealthTracker {
     }
 
     /// Returns when the next ping is due.
-    pub fn next(&self) -> Option<Duration> {
+    pub fn next_ping_at(&self) -> Option<Duration> {
         self.next_pings.values().flatten().min().copied()
     }
 
     /// Records the result of a direct ping.
-    pub fn pinged(&mut self, now: Duration, node: NodeId, outcome: PingOutcome) {
+    pub fn on_ping_result(&mut self, now: Duration, node: NodeId, outcome: PingOutcome) {
         self.ping_later(now, node);
         let Some(peer) = self.peers.get_mut(&node) else {
             return;
@@ -185,7 +185,7 @@ impl HealthTracker {
     /// Marks silent nodes as down. Waits if most peers fell silent at once, since this node is then more likely the one
     /// cut off.
     fn mark_silent_peers_down(&mut self, now: Duration) {
-        let may_be_cut_off = self.distrusts(now);
+        let may_be_cut_off = self.suspects_own_link(now);
         for peer in self.peers.values_mut() {
             if let Some(since) = peer.silent_since
                 && (!may_be_cut_off || now.saturating_sub(since) >= MASS_LOSS_GRACE)
@@ -196,7 +196,7 @@ impl HealthTracker {
     }
 
     /// Whether most of the other nodes, and at least two, fell silent at once.
-    pub fn distrusts(&self, now: Duration) -> bool {
+    pub fn suspects_own_link(&self, now: Duration) -> bool {
         let mut recently_lost = 0;
         let mut answering = 0;
         for peer in self.peers.values() {
@@ -225,12 +225,12 @@ impl HealthTracker {
     }
 
     /// Returns the health of one node. An untracked node, such as this one, counts as ready.
-    pub fn of(&self, node: NodeId) -> NodeHealth {
+    pub fn health_of(&self, node: NodeId) -> NodeHealth {
         self.peers.get(&node).map_or(NodeHealth::Ready, |peer| peer.health)
     }
 
     /// Returns the tracked nodes that SWIM does not consider alive.
-    pub fn unmet(&self, is_alive: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
+    pub fn missing_nodes(&self, is_alive: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
         let ids = self.peers.keys().copied();
         ids.filter(|id| !is_alive(*id)).collect()
     }

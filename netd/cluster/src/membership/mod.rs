@@ -38,9 +38,9 @@ pub const PROBE_PERIOD: Duration = Duration::from_millis(300);
 /// How long a direct answer may take before others are asked to probe.
 pub const PROBE_RTT: Duration = Duration::from_millis(100);
 /// How long a suspected member has to refute the suspicion.
-pub const SUSPICION: Duration = Duration::from_millis(1500);
+pub const SUSPICION_TIMEOUT: Duration = Duration::from_millis(1500);
 /// A tick this late means that this node stalled. That time does not count against its peers.
-pub const LAG: Duration = Duration::from_millis(200);
+pub const STALL_THRESHOLD: Duration = Duration::from_millis(200);
 /// Maximum size of a SWIM message, in bytes: a packet's plaintext, minus the byte for its kind.
 pub const MAX_MESSAGE: usize = MAX_PLAIN - 1;
 /// Members notified directly of an address change. The others learn of it through gossip.
@@ -213,7 +213,7 @@ fn swim_config() -> foca::Config {
         probe_rtt: PROBE_RTT,
         num_indirect_probes: non_zero(3),
         max_transmissions: NonZeroU8::new(10).unwrap_or(NonZeroU8::MIN),
-        suspect_to_down_after: SUSPICION,
+        suspect_to_down_after: SUSPICION_TIMEOUT,
         // Only bounds the memory for long-gone members. Generations distinguish live from dead.
         remove_down_after: Some(Duration::from_secs(3600)),
         max_packet_size: non_zero(MAX_MESSAGE),
@@ -252,7 +252,7 @@ impl Membership {
     ///
     /// Nodes not yet in the log stay accepted: they hold the cluster's key, and their rows and votes count only once
     /// the log lists them.
-    pub fn refuse(&mut self, now: Duration, is_removed: impl Fn(NodeId) -> bool + Send + Sync + 'static) {
+    pub fn refuse_removed(&mut self, now: Duration, is_removed: impl Fn(NodeId) -> bool + Send + Sync + 'static) {
         self.advance_clock(now);
         self.runtime.delays.forget(&is_removed);
         self.is_removed = Box::new(is_removed);
@@ -267,11 +267,11 @@ impl Membership {
         let _ = self.foca.apply_many(gone.into_iter(), true, &mut self.runtime);
     }
 
-    /// Advances the clock. Discounts a stall longer than [`LAG`], so that it uses up no timer. The first event after a
+    /// Advances the clock. Discounts a stall longer than [`STALL_THRESHOLD`], so that it uses up no timer. The first event after a
     /// stall is usually a datagram, not a tick.
     fn advance_clock(&mut self, now: Duration) {
         let late = self.overdue(now);
-        if late > LAG {
+        if late > STALL_THRESHOLD {
             self.total_stall += late;
             self.runtime.delays.record_lateness(late);
         }
@@ -389,7 +389,7 @@ impl Membership {
     }
 
     /// Announces a new address under a new generation, which the caller must persist.
-    pub fn moved(&mut self, now: Duration, addr: SocketAddr) -> Member {
+    pub fn change_address(&mut self, now: Duration, addr: SocketAddr) -> Member {
         self.advance_clock(now);
         let me = self.me();
         let new = Member {

@@ -129,7 +129,7 @@ fn a_death_is_seen_by_all_within_four_seconds() {
         net.run(Duration::from_secs(4));
         let seen: BTreeSet<u64> = net.downs().iter().map(|d| d.1).collect();
         assert_eq!(seen.len(), 11, "seed {seed}: {:?}", net.downs());
-        assert!(net.downs().iter().all(|d| d.2 == 7 && d.0 - died >= SUSPICION));
+        assert!(net.downs().iter().all(|d| d.2 == 7 && d.0 - died >= SUSPICION_TIMEOUT));
     }
 }
 
@@ -216,7 +216,7 @@ fn a_removed_node_is_refused() {
     net.run(Duration::from_secs(2));
     let now = net.now;
     for i in [1, 2] {
-        net.nodes.get_mut(&i).unwrap().refuse(now, |id| id == NodeId(3));
+        net.nodes.get_mut(&i).unwrap().refuse_removed(now, |id| id == NodeId(3));
         net.drain(i);
     }
     net.run(Duration::from_secs(30));
@@ -262,9 +262,9 @@ fn watch(others: u64) -> HealthTracker {
 
 /// SWIM reports a node dead, and the direct ping ends with `outcome`.
 fn accuse(w: &mut HealthTracker, at: Duration, n: u64, outcome: PingOutcome) -> NodeHealth {
-    w.down(at, NodeId(n));
-    assert!(w.due(at).contains(&NodeId(n)));
-    w.pinged(at, NodeId(n), outcome);
+    w.on_member_down(at, NodeId(n));
+    assert!(w.take_due_pings(at).contains(&NodeId(n)));
+    w.on_ping_result(at, NodeId(n), outcome);
     w.health()[&NodeId(n)]
 }
 
@@ -275,27 +275,27 @@ fn a_death_has_three_kinds() {
     assert_eq!(accuse(&mut w, S, 3, PingOutcome::Refused), NodeHealth::DaemonDown);
     assert_eq!(accuse(&mut w, S, 4, PingOutcome::Silent), NodeHealth::Down);
     // All are pinged again, one ping per node at a time.
-    assert_eq!(w.next(), Some(S * 2));
-    assert_eq!(w.due(S * 2).len(), 3);
-    assert_eq!(w.due(S * 2).len(), 0);
+    assert_eq!(w.next_ping_at(), Some(S * 2));
+    assert_eq!(w.take_due_pings(S * 2).len(), 3);
+    assert_eq!(w.take_due_pings(S * 2).len(), 0);
     // The host of a dead daemon dies too; a dead host boots.
-    w.pinged(S * 3, NodeId(3), PingOutcome::Silent);
-    w.pinged(S * 3, NodeId(4), PingOutcome::Refused);
+    w.on_ping_result(S * 3, NodeId(3), PingOutcome::Silent);
+    w.on_ping_result(S * 3, NodeId(4), PingOutcome::Refused);
     assert_eq!(w.health()[&NodeId(3)], NodeHealth::Down);
     assert_eq!(w.health()[&NodeId(4)], NodeHealth::DaemonDown);
-    w.up(NodeId(3));
+    w.on_member_up(NodeId(3));
     assert_eq!(w.health()[&NodeId(3)], NodeHealth::Ready);
 }
 
 #[test]
 fn an_answer_that_comes_after_a_sign_of_life_does_not_count() {
     let mut w = watch(2);
-    w.down(S, NodeId(2));
-    w.due(S);
-    w.up(NodeId(2));
-    w.pinged(S, NodeId(2), PingOutcome::Silent);
+    w.on_member_down(S, NodeId(2));
+    w.take_due_pings(S);
+    w.on_member_up(NodeId(2));
+    w.on_ping_result(S, NodeId(2), PingOutcome::Silent);
     assert_eq!(w.health()[&NodeId(2)], NodeHealth::Ready);
-    assert_eq!(w.next(), None);
+    assert_eq!(w.next_ping_at(), None);
 }
 
 #[test]
@@ -303,11 +303,11 @@ fn a_node_that_loses_most_others_at_once_distrusts_itself() {
     let mut w = watch(3);
     assert_eq!(accuse(&mut w, S, 2, PingOutcome::Silent), NodeHealth::Down);
     assert_eq!(accuse(&mut w, S, 3, PingOutcome::Silent), NodeHealth::Ready);
-    assert!(w.distrusts(S));
+    assert!(w.suspects_own_link(S));
     // They are gone indeed.
     let later = S * 20;
-    for n in w.due(later) {
-        w.pinged(later, n, PingOutcome::Silent);
+    for n in w.take_due_pings(later) {
+        w.on_ping_result(later, n, PingOutcome::Silent);
     }
     assert_eq!(w.health()[&NodeId(3)], NodeHealth::Down);
     // The only other node of two is not "most of them".
@@ -319,11 +319,11 @@ fn a_node_that_loses_most_others_at_once_distrusts_itself() {
 fn nodes_come_and_go_with_the_intent() {
     let mut w = watch(2);
     let all = [NodeId(1), NodeId(3), NodeId(4)];
-    w.nodes(|id| all.contains(&id), all.into_iter());
+    w.set_nodes(|id| all.contains(&id), all.into_iter());
     let h = w.health();
     assert_eq!(h.keys().copied().collect::<Vec<_>>(), all);
     assert_eq!(h[&NodeId(4)], NodeHealth::Unknown);
-    assert_eq!(w.unmet(|id| id == NodeId(3)), [NodeId(4)]);
+    assert_eq!(w.missing_nodes(|id| id == NodeId(3)), [NodeId(4)]);
 }
 
 #[test]
@@ -335,7 +335,7 @@ fn a_node_that_moves_is_known_at_its_new_address_and_missed_by_nobody() {
         net.log.clear();
         let now = net.now;
         let addr = "198.18.9.3:7946".parse().unwrap();
-        let me = net.nodes.get_mut(&3).unwrap().moved(now, addr);
+        let me = net.nodes.get_mut(&3).unwrap().change_address(now, addr);
         assert_eq!((me.node, me.generation, me.addr), (NodeId(3), 2, addr));
         net.drain(3);
         net.run(1000 * MS);

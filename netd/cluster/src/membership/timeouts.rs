@@ -35,7 +35,7 @@ pub struct PingLimits {
 
 impl PingLimits {
     /// The time that distance and lateness add to the wait for a daemon.
-    pub fn patience(self) -> Duration {
+    pub fn extra_wait(self) -> Duration {
         self.pong.saturating_sub(PONG_TIMEOUT)
     }
 }

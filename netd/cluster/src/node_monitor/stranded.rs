@@ -134,9 +134,9 @@ fn may_leave(intent: &Intent, name: &Name, spec: &ServiceSpec, slot: u32, node: 
 
     // If the log does not record where this service's volumes are, any of them may have data here.
     let is_recorded = volumes::is_tracked(intent, name, spec) && model::format::of(intent) >= model::Release(0, 4);
-    volumes::of_slot(intent, name, spec, slot)
+    volumes::slot_mounts(intent, name, spec, slot)
         .iter()
-        .all(|mount| is_recorded && volumes::copy(intent, &mount.source, node).is_none())
+        .all(|mount| is_recorded && volumes::find_copy(intent, &mount.source, node).is_none())
 }
 
 fn writes_to_bind(spec: &ServiceSpec) -> bool {

@@ -393,7 +393,7 @@ fn scale_up(retained: Retained<'_>, request: &PlacementRequest<'_>, missing: u32
 
     let new_count = missing - pending.len();
     if new_count > 0 {
-        let used = slots::all(placed.values().chain([&pending, &request.ended]));
+        let used = slots::union_all(placed.values().chain([&pending, &request.ended]));
         pending = slots::union(&pending, &slots::lowest_free(&used, new_count));
     }
 

@@ -45,12 +45,12 @@ pub fn minus(a: &SlotSet, b: &SlotSet) -> SlotSet {
 }
 
 /// All slots that are in both.
-pub fn common(a: &SlotSet, b: &SlotSet) -> SlotSet {
+pub fn intersection(a: &SlotSet, b: &SlotSet) -> SlotSet {
     minus(a, &minus(a, b))
 }
 
 /// The union of any number of sets, such as those of a placement.
-pub fn all<'a>(placed: impl IntoIterator<Item = &'a SlotSet>) -> SlotSet {
+pub fn union_all<'a>(placed: impl IntoIterator<Item = &'a SlotSet>) -> SlotSet {
     let mut ranges: Vec<(u32, u32)> = placed.into_iter().flat_map(|s| s.0.iter().copied()).collect();
     ranges.sort_unstable();
     merge_sorted(ranges)

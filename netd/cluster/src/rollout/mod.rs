@@ -151,7 +151,7 @@ impl Rollouts {
     }
 
     /// Whether a service needs steps: it has a running rollout, or slots that are `leaving` a node.
-    pub fn concerns(service: &Service, leaving: bool) -> bool {
+    pub fn needs_step(service: &Service, leaving: bool) -> bool {
         leaving || service.rollout.as_ref().is_some_and(|rollout| rollout.is_moving())
     }
 

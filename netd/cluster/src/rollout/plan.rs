@@ -15,7 +15,7 @@ use super::{RolloutMemory, RolloutStep, SlotStatus, slot_watch::readiness_timeou
 use crate::{
     fault_injection::{self, Mutant},
     placement::slots::union,
-    state::{Command, RolloutEnd, SURGE_OF_NODE},
+    state::{Command, GLOBAL_SURGE_BASE, RolloutEnd},
 };
 
 /// With `monitor_overlaps`, a batch is watched this long before the next. That still stops a task that fails at once.
@@ -256,7 +256,7 @@ fn plan_surge(
     let added: Vec<u32> = match service.spec.mode {
         Mode::Global => to_replace
             .iter()
-            .filter_map(|slot| SURGE_OF_NODE.checked_add(*slot))
+            .filter_map(|slot| GLOBAL_SURGE_BASE.checked_add(*slot))
             .filter(|slot| !kept.contains(*slot))
             .take(missing)
             .collect(),

@@ -10,7 +10,7 @@ use model::{ids::NodeId, row::RowKey};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    signed::{MAX_ROW, SIGNATURE},
+    signed::{MAX_ROW, SIGNATURE_LEN},
     table::{OwnerRows, RowTable},
 };
 use crate::fault_injection::{self, Mutant};
@@ -122,7 +122,7 @@ impl RowTable {
         for page in pages.chunks(1) {
             // A new node lacks every row. Listing them all for each batch would take quadratic time.
             // Each row is longer than its signature, so this many certainly fill the batch.
-            if all.send.len() * SIGNATURE > MAX_BATCH_BYTES {
+            if all.send.len() * SIGNATURE_LEN > MAX_BATCH_BYTES {
                 break;
             }
             let diff = self.compare(page);

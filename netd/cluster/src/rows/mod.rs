@@ -24,5 +24,5 @@ pub(crate) use digest::is_full_batch;
 pub use digest::{Diff, Page, PageRow, Summary};
 pub use facts::Facts;
 pub use macs::{endpoint_mac, node_mac};
-pub use signed::{MAX_ROW, RowError, RowSigner, SIGNATURE, SignedRow, decode_all};
-pub use table::{MAX_ROWS_PER_OWNER, RowRejected, RowTable, TOMBSTONE_KEEP};
+pub use signed::{MAX_ROW, RowError, RowSigner, SIGNATURE_LEN, SignedRow, decode_all};
+pub use table::{MAX_ROWS_PER_OWNER, RowRejected, RowTable, TOMBSTONE_TTL};

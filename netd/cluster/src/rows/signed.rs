@@ -10,7 +10,7 @@ use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 pub const MAX_ROW: usize = 1200;
 
 /// Size of an Ed25519 signature, in bytes (RFC 8032 5.1.6).
-pub const SIGNATURE: usize = 64;
+pub const SIGNATURE_LEN: usize = 64;
 
 /// Longest host name in a row (RFC 1035 2.3.4).
 const MAX_HOSTNAME: usize = 253;
@@ -38,7 +38,7 @@ pub enum RowError {
 pub struct SignedRow {
     row: Shared<Row>,
     bytes: Box<[u8]>,
-    signature: [u8; SIGNATURE],
+    signature: [u8; SIGNATURE_LEN],
 }
 
 impl SignedRow {
@@ -52,7 +52,7 @@ impl SignedRow {
 
     /// Size on the wire, in bytes.
     pub fn size(&self) -> usize {
-        2 + self.bytes.len() + SIGNATURE
+        2 + self.bytes.len() + SIGNATURE_LEN
     }
 
     /// Orders rows of one key by version, then by bytes. So all nodes agree even if an owner signed two rows with one
@@ -83,7 +83,7 @@ impl SignedRow {
             return Err(RowError::Long(len));
         }
         let (bytes, rest) = rest.split_at_checked(len).ok_or(RowError::Short)?;
-        let (signature, rest) = rest.split_first_chunk::<SIGNATURE>().ok_or(RowError::Short)?;
+        let (signature, rest) = rest.split_first_chunk::<SIGNATURE_LEN>().ok_or(RowError::Short)?;
 
         let (row, trailing) =
             postcard::take_from_bytes::<Row>(bytes).map_err(|_| RowError::Malformed("it does not decode"))?;

@@ -23,7 +23,7 @@ pub const MAX_ROWS_PER_OWNER: usize = 65_536;
 
 /// How long a received tombstone is kept. A node cut off for longer may revive the row, until the owner repeats the
 /// tombstone. Owners keep theirs forever.
-pub const TOMBSTONE_KEEP: Duration = Duration::from_secs(24 * 3600);
+pub const TOMBSTONE_TTL: Duration = Duration::from_secs(24 * 3600);
 /// Interval between searches for expired tombstones. It is long because a search reads all rows.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -86,7 +86,7 @@ impl RowTable {
             me,
             owners: BTreeMap::new(),
             services: ServiceIndex::default(),
-            next_expiry: TOMBSTONE_KEEP,
+            next_expiry: TOMBSTONE_TTL,
         }
     }
 
@@ -218,7 +218,7 @@ impl RowTable {
         removed
     }
 
-    /// Forgets other nodes' tombstones that came [`TOMBSTONE_KEEP`] ago or earlier.
+    /// Forgets other nodes' tombstones that came [`TOMBSTONE_TTL`] ago or earlier.
     pub fn expire(&mut self, now: Duration) {
         if now < self.next_expiry {
             return;
@@ -230,7 +230,7 @@ impl RowTable {
             let OwnerRows { rows, sum, .. } = owner;
             rows.retain(|_, entry| {
                 let is_expired = entry.signed.row().body == RowBody::Tombstone
-                    && now.saturating_sub(entry.received_at) >= TOMBSTONE_KEEP;
+                    && now.saturating_sub(entry.received_at) >= TOMBSTONE_TTL;
                 if is_expired {
                     *sum = sum.wrapping_sub(entry.hash);
                 }

@@ -215,9 +215,9 @@ fn a_tombstone_does_not_resurrect() {
     let gone = row(1, "web.1", 6, RowBody::Tombstone);
     assert_eq!(t.merge(T0, &i, gone, None), Ok(true));
     assert_eq!(t.merge(T0, &i, up(1, "web.1", 5), None), Ok(false));
-    t.expire(TOMBSTONE_KEEP - Duration::from_secs(1));
+    t.expire(TOMBSTONE_TTL - Duration::from_secs(1));
     assert_eq!(t.merge(T0, &i, up(1, "web.1", 5), None), Ok(false));
-    t.expire(TOMBSTONE_KEEP);
+    t.expire(TOMBSTONE_TTL);
     assert_eq!(t.iter().count(), 0);
     assert_eq!(t.root(), RowTable::new(NodeId(3)).root());
 }
@@ -239,7 +239,7 @@ fn own_versions_rise_above_all_that_was_seen() {
     let never = t.put(T0, &s, key("web.9"), RowBody::Tombstone, || 12);
     assert_eq!(never, Ok((0, false)));
     // Own tombstones are kept.
-    t.expire(TOMBSTONE_KEEP * 2);
+    t.expire(TOMBSTONE_TTL * 2);
     assert!(t.get(NodeId(1), &key("web.1")).is_some());
 }
 

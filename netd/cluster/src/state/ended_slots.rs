@@ -59,7 +59,10 @@ impl State {
             (&ends.failed, &mut progress.failed),
         ] {
             for (node, reported) in reported {
-                let candidates = slots::minus(&slots::common(reported, &self.held_slots_on(name, *node)), &ignored);
+                let candidates = slots::minus(
+                    &slots::intersection(reported, &self.held_slots_on(name, *node)),
+                    &ignored,
+                );
                 let ended = slots_of_generation(service, generation, &candidates);
                 if !ended.is_empty() {
                     ignored = slots::union(&ignored, &ended);
@@ -79,12 +82,12 @@ impl State {
 
     fn held_slots_on(&self, name: &Name, node: NodeId) -> SlotSet {
         let maps = [&self.intent.placements, &self.intent.leaving];
-        slots::all(maps.into_iter().filter_map(|map| map.get(name)?.get(&node)))
+        slots::union_all(maps.into_iter().filter_map(|map| map.get(name)?.get(&node)))
     }
 
     /// Lets these slots run again.
     pub(super) fn revive_slots(&mut self, index: u64, name: &Name, selected: &SlotSet) {
-        if slots::common(&self.ended_slots(name), selected).is_empty() {
+        if slots::intersection(&self.ended_slots(name), selected).is_empty() {
             return;
         }
 
@@ -121,13 +124,13 @@ impl State {
                 && let Some(ran_here) = ends.ran_on.get(&host.id)
                 && let Some(placed_here) = self.intent.slots(name, host.id)
             {
-                kept.push(slots::common(ran_here, placed_here));
+                kept.push(slots::intersection(ran_here, placed_here));
             }
         }
 
-        let evicted = slots::minus(&self.ended_slots(name), &slots::all(&kept));
-        let newly_evicted = slots::common(&evicted, &self.held_slots(name));
-        let awaiting_update = slots::common(&newly_evicted, &pending_slots(service));
+        let evicted = slots::minus(&self.ended_slots(name), &slots::union_all(&kept));
+        let newly_evicted = slots::intersection(&evicted, &self.held_slots(name));
+        let awaiting_update = slots::intersection(&newly_evicted, &pending_slots(service));
         self.unplace_ended(index, name, &evicted);
         if awaiting_update.is_empty() {
             return;
@@ -178,7 +181,7 @@ impl State {
         if !job::can_complete(spec) {
             self.revive_slots(index, name, &ends.completed);
         }
-        if !job::can_fail(&behaviour::as_in_the_log(spec)) {
+        if !job::can_fail(&behaviour::with_legacy_behaviour(spec)) {
             self.revive_slots(index, name, &ends.failed);
         }
         true
@@ -197,7 +200,7 @@ fn asks_for_new_tasks(old: &ServiceSpec, new: &ServiceSpec) -> bool {
 
 /// The slots that an update has not reached.
 fn pending_slots(service: &Service) -> SlotSet {
-    slots::all(
+    slots::union_all(
         service
             .rollout
             .iter()
@@ -213,5 +216,5 @@ fn slots_of_generation(service: &Service, generation: u64, among: &SlotSet) -> S
     }
     let mut groups = service.rollout.iter().flat_map(|rollout| &rollout.pending);
     let group = groups.find(|group| group.generation == generation);
-    group.map_or_else(SlotSet::default, |group| slots::common(among, &group.slots))
+    group.map_or_else(SlotSet::default, |group| slots::intersection(among, &group.slots))
 }

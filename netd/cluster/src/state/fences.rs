@@ -23,7 +23,7 @@ impl State {
         }
 
         for name in names {
-            let updated = fences::follow(&self.intent, &name, index);
+            let updated = fences::update_writers(&self.intent, &name, index);
             if updated.as_ref() == self.intent.register().writers.get(&name) {
                 continue;
             }

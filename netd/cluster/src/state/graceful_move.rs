@@ -11,7 +11,7 @@ use model::{
 };
 
 use super::State;
-use crate::placement::slots::{all, common, drop_highest, minus, take_lowest, union};
+use crate::placement::slots::{drop_highest, intersection, minus, take_lowest, union, union_all};
 
 /// Places leaving slots back on their old node if they have no live new one, so that they keep their numbers.
 pub(super) fn restore_unplaced(placed: &Placed, leaving: &Placed, is_alive: impl Fn(&NodeId) -> bool) -> Placed {
@@ -21,10 +21,12 @@ pub(super) fn restore_unplaced(placed: &Placed, leaving: &Placed, is_alive: impl
     }
 
     // Cancel the moves from a live node to a dead one.
-    let running = all(leaving
-        .iter()
-        .filter(|(node, _)| is_alive(node))
-        .map(|(_, slots)| slots));
+    let running = union_all(
+        leaving
+            .iter()
+            .filter(|(node, _)| is_alive(node))
+            .map(|(_, slots)| slots),
+    );
     if !running.is_empty() {
         for (_, slots) in result.iter_mut().filter(|(node, _)| !is_alive(node)) {
             *slots = minus(slots, &running);
@@ -32,7 +34,7 @@ pub(super) fn restore_unplaced(placed: &Placed, leaving: &Placed, is_alive: impl
     }
     result.retain(|_, slots| !slots.is_empty());
 
-    let mut covered = all(result.values());
+    let mut covered = union_all(result.values());
     for (node, slots) in leaving {
         let unplaced = minus(slots, &covered);
         if !unplaced.is_empty() {
@@ -62,7 +64,7 @@ pub(super) fn extract_slots(placed: &mut Placed, selected: &SlotSet) -> Placed {
     }
 
     for (node, slots) in placed.iter_mut() {
-        let taken = common(slots, selected);
+        let taken = intersection(slots, selected);
         if !taken.is_empty() {
             *slots = minus(slots, &taken);
             result.insert(*node, taken);
@@ -79,7 +81,7 @@ pub(super) fn promote_surge(placed: &mut Placed, surge: &mut Placed, replicas: u
         return;
     }
 
-    let mut spare = promotable(&all(surge.values()));
+    let mut spare = promotable(&union_all(surge.values()));
     let promoted = take_lowest(&mut spare, replicas - count);
     merge_into(placed, extract_slots(surge, &promoted));
 }
@@ -110,8 +112,8 @@ pub(super) fn leaving_slots(
     missing: u32,
     is_alive: impl Fn(&NodeId) -> bool,
 ) -> Placed {
-    let placed = all(after.values());
-    let previous = all(before.values().chain(was_leaving.values()));
+    let placed = union_all(after.values());
+    let previous = union_all(before.values().chain(was_leaving.values()));
     let mut unplaced = minus(&minus(&previous, &placed), surge);
     let surplus = unplaced.len().saturating_sub(missing);
     drop_highest(&mut unplaced, surplus);
@@ -125,7 +127,7 @@ pub(super) fn leaving_slots(
     let mut result = Placed::new();
     for (node, slots) in changed {
         let placed_here = after.get(node).cloned().unwrap_or_default();
-        let still_running = minus(&common(slots, &wanted), &placed_here);
+        let still_running = minus(&intersection(slots, &wanted), &placed_here);
         if !still_running.is_empty() {
             let on_node = result.entry(*node).or_default();
             *on_node = union(on_node, &still_running);
@@ -137,18 +139,19 @@ pub(super) fn leaving_slots(
 impl State {
     /// A service's slots that are placed on some node.
     pub(super) fn placed_slots(&self, name: &Name) -> SlotSet {
-        all(self
-            .intent
-            .placements
-            .get(name)
-            .into_iter()
-            .flat_map(|placed| placed.values()))
+        union_all(
+            self.intent
+                .placements
+                .get(name)
+                .into_iter()
+                .flat_map(|placed| placed.values()),
+        )
     }
 
     /// A service's slots that are placed on some node, or still leaving one.
     pub(super) fn held_slots(&self, name: &Name) -> SlotSet {
         let maps = [self.intent.placements.get(name), self.intent.leaving.get(name)];
-        all(maps.into_iter().flatten().flat_map(|placed| placed.values()))
+        union_all(maps.into_iter().flatten().flat_map(|placed| placed.values()))
     }
 
     /// Stores a service's placement, if that changes anything. The caller updates the nodes' loads.

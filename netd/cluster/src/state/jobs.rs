@@ -88,9 +88,9 @@ impl State {
             // A node's report counts only for the slots that are placed on it.
             let by_node: Vec<_> = reported
                 .iter()
-                .filter_map(|(node, ended)| Some(slots::common(placed.get(node)?, ended)))
+                .filter_map(|(node, ended)| Some(slots::intersection(placed.get(node)?, ended)))
                 .collect();
-            let ended = slots::all(&by_node);
+            let ended = slots::union_all(&by_node);
             graceful_move::merge_into(&mut progress.ran_on, graceful_move::extract_slots(&mut placed, &ended));
             *recorded = slots::union(recorded, &ended);
         }
@@ -99,7 +99,7 @@ impl State {
         }
 
         // Every node receives the progress, so it remembers the nodes of the highest slots only.
-        let (unlisted, _) = slots::split_highest(&slots::all(progress.ran_on.values()), JobProgress::LISTED);
+        let (unlisted, _) = slots::split_highest(&slots::union_all(progress.ran_on.values()), JobProgress::LISTED);
         graceful_move::extract_slots(&mut progress.ran_on, &unlisted);
         self.intent_mut(index).jobs.insert(name.clone(), progress);
         self.update_loads(&before, &placed, self.task_reservation(name));

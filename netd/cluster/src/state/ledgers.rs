@@ -16,7 +16,7 @@ use model::{
 use super::{Applied, CommandRefusal, State};
 use crate::{
     addresses::{AddressChange, AddressSpace, Allocator, Demand},
-    ipam::BLOCK_REST_MS,
+    ipam::BLOCK_QUARANTINE_MS,
 };
 
 /// How many addresses, and blocks, a recovery quarantines because the lost log would have given them out next.
@@ -220,7 +220,7 @@ impl State {
                 .map(|block| block * BLOCK + 1);
             let next: Vec<u32> = allocator.free().take(SKIPPED_ON_RECOVERY).chain(blocks).collect();
             for offset in next {
-                allocator.quarantine(offset, BLOCK_REST_MS);
+                allocator.quarantine(offset, BLOCK_QUARANTINE_MS);
             }
         });
     }

@@ -109,7 +109,7 @@ pub use settings::{check as check_settings, check_pools};
 pub use snapshot::SnapshotError;
 pub use stamps::wall_clock;
 pub use survivors::Restart;
-pub use update_placements::SURGE_OF_NODE;
+pub use update_placements::GLOBAL_SURGE_BASE;
 
 /// Highest index of a published port's mark, `0x6e000000 + index` (docs/design/contracts.md, "IPVS numbers"). Higher
 /// marks below 0x6f000000 belong to VIPs, by their offset in the network (`VIP_MARKS` in `mesh`).
@@ -282,7 +282,7 @@ impl State {
     }
 
     /// Advances past an entry without a command: a leader's first entry, or a membership change.
-    pub fn pass(&mut self, index: u64) {
+    pub fn skip_entry(&mut self, index: u64) {
         self.applied = index;
         if fault_injection::on(Mutant::FreeVip) {
             self.nets.values_mut().for_each(|pools| pools.vips.forget_first());

@@ -9,7 +9,10 @@ use model::{Name, NetworkSpec, NodeId, ServiceSpec, Vni, intent::Network, ledger
 use super::{Applied, Cause, CommandRefusal, NetPools, State, listed};
 use crate::{
     addresses::{AddressSpace, LONGEST_PREFIX, LONGEST_WITH_POOLS},
-    ipam::{self, BLOCK_REST_MS, LONGEST_V6_PREFIX, NumberError, REST_MS, SHORTEST_V4_PREFIX, SHORTEST_V6_PREFIX},
+    ipam::{
+        self, BLOCK_QUARANTINE_MS, LONGEST_V6_PREFIX, NumberError, QUARANTINE_MS, SHORTEST_V4_PREFIX,
+        SHORTEST_V6_PREFIX,
+    },
 };
 
 /// Minimum MTU of IPv6 (RFC 8200 5) and of IPv4 (RFC 791).
@@ -274,7 +277,7 @@ impl State {
         intent.blocks.remove(&vni);
         intent.fields.ledgers.remove(&vni);
         self.nets.remove(&vni);
-        self.vnis.release(vni.get(), now, REST_MS);
+        self.vnis.release(vni.get(), now, QUARANTINE_MS);
         Ok(Applied::Done)
     }
 
@@ -380,7 +383,7 @@ impl State {
         intent.blocks.retain(|_, blocks| !blocks.is_empty());
         if let Some(pools) = self.nets.get_mut(&vni) {
             for block in released {
-                pools.blocks.release(block, now, BLOCK_REST_MS);
+                pools.blocks.release(block, now, BLOCK_QUARANTINE_MS);
             }
         }
         Ok(Applied::Done)

@@ -13,7 +13,7 @@ use model::{
 use super::{Applied, Cause, CommandRefusal, InitCluster, NewNode, Pools, State, listed, settings};
 use crate::{
     fault_injection::{self, Mutant},
-    ipam::BLOCK_REST_MS,
+    ipam::BLOCK_QUARANTINE_MS,
 };
 
 /// The maximum length of a host name, in bytes (RFC 1035 2.3.4).
@@ -165,7 +165,7 @@ impl State {
 
         for (vni, number) in freed {
             if let Some(pools) = self.nets.get_mut(&vni) {
-                pools.blocks.release(number, self.now_ms, BLOCK_REST_MS);
+                pools.blocks.release(number, self.now_ms, BLOCK_QUARANTINE_MS);
             }
         }
     }

@@ -14,7 +14,7 @@ use model::{
 };
 
 use super::{Applied, Cause, CommandRefusal, State, listed};
-use crate::ipam::REST_MS;
+use crate::ipam::QUARANTINE_MS;
 
 /// The maximum number of single ports that one service publishes.
 const MAX_PORTS: usize = PortList::MAX_PORTS;
@@ -147,10 +147,10 @@ impl State {
         }
 
         if others.all(|other| other.mark != port.mark) {
-            self.marks.release(port.mark, now, REST_MS);
+            self.marks.release(port.mark, now, QUARANTINE_MS);
         }
         if port.auto {
-            self.autos.release(u32::from(spec.published), now, REST_MS);
+            self.autos.release(u32::from(spec.published), now, QUARANTINE_MS);
         }
     }
 
@@ -313,7 +313,7 @@ fn suggest_port(taken: u16) -> u16 {
 
 fn auto_ports_exhausted(asked: &PortSpec) -> CommandRefusal {
     let (first, last) = PortSpec::AUTO.into_inner();
-    let minutes = REST_MS / 60_000;
+    let minutes = QUARANTINE_MS / 60_000;
     CommandRefusal::conflict(
         Cause::new("exhausted", "port", asked),
         format!(

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     fault_injection::{self, Mutant},
-    ipam::{BLOCK_REST_MS, REST_MS},
+    ipam::{BLOCK_QUARANTINE_MS, QUARANTINE_MS},
     recovery::EPOCH,
 };
 
@@ -40,7 +40,7 @@ impl State {
     }
 
     /// Whether a Raft id is retired: allocated once, and held by no manager now. Ids are never reused.
-    pub fn raft_is_gone(&self, raft: u64) -> bool {
+    pub fn is_raft_id_retired(&self, raft: u64) -> bool {
         raft < self.next_raft && !self.is_raft_id_assigned(raft)
     }
 
@@ -51,7 +51,7 @@ impl State {
 
     /// Whether a manager's Raft id was never a member. It then cannot have voted, and may start with an empty log. A
     /// former member must not return without its log, even if an unfinished demotion removed it.
-    pub fn raft_is_unused(&self, raft: u64) -> bool {
+    pub fn is_raft_id_unused(&self, raft: u64) -> bool {
         let took_part = raft == FOUNDER || self.is_raft_member(raft) || self.raft_spent.contains(&raft);
         self.is_raft_id_assigned(raft) && (!took_part || fault_injection::on(Mutant::BeginUsedId))
     }
@@ -62,7 +62,7 @@ impl State {
 
     /// Records the Raft membership change at `index`.
     pub fn conf_changed(&mut self, index: u64, change: &ConfChange) {
-        self.pass(index);
+        self.skip_entry(index);
 
         // A single step applies at once. With several, departing voters vote until the joint configuration ends.
         self.raft_leaving.clear();
@@ -192,7 +192,11 @@ impl State {
     /// The lost log may have made further allocations, so ids jump ahead. Addresses, blocks and other numbers continue
     /// in the far half of their range. The free part of the near half is quarantined, so that its holders learn in time
     /// that they lost it.
-    pub fn alone(&mut self, survivor: &NewNode, restart: Restart) -> Result<(NodeId, u64), CommandRefusal> {
+    pub fn recover_as_only_manager(
+        &mut self,
+        survivor: &NewNode,
+        restart: Restart,
+    ) -> Result<(NodeId, u64), CommandRefusal> {
         if !self.is_initialised() {
             return Err(super::no_cluster());
         }
@@ -236,11 +240,11 @@ impl State {
 
         let now = self.now_ms;
         for pool in [&mut self.vnis, &mut self.indices, &mut self.marks] {
-            pool.skip_after_recovery(now, REST_MS);
+            pool.skip_after_recovery(now, QUARANTINE_MS);
         }
         for pools in self.nets.values_mut() {
-            pools.vips.skip_after_recovery(now, REST_MS);
-            pools.blocks.skip_after_recovery(now, BLOCK_REST_MS);
+            pools.vips.skip_after_recovery(now, QUARANTINE_MS);
+            pools.blocks.skip_after_recovery(now, BLOCK_QUARANTINE_MS);
         }
         self.skip_next_addresses(index);
     }
@@ -403,23 +407,26 @@ mod tests {
     #[test]
     fn an_empty_log_begins_under_an_id_that_never_took_part() {
         let mut log = Log::new(2);
-        assert!(!log.state.raft_is_unused(1), "the founder's took part from the start");
-        assert!(!log.state.raft_is_unused(2), "nobody's");
+        assert!(
+            !log.state.is_raft_id_unused(1),
+            "the founder's took part from the start"
+        );
+        assert!(!log.state.is_raft_id_unused(2), "nobody's");
         log.ok(promote(2));
-        assert!(log.state.raft_is_unused(2));
+        assert!(log.state.is_raft_id_unused(2));
         let change = |step| ConfChange { steps: vec![(step, 2)] };
         log.state.conf_changed(90, &change(ConfStep::Learner));
         log.state.conf_changed(91, &change(ConfStep::Voter));
-        assert!(!log.state.raft_is_unused(2));
+        assert!(!log.state.is_raft_id_unused(2));
         // An unfinished demotion: still a manager in the log, but out of Raft. It may have voted.
         log.state.conf_changed(92, &change(ConfStep::Remove));
-        assert!(!log.state.raft_is_unused(2));
+        assert!(!log.state.is_raft_id_unused(2));
         let kept = State::decode(&log.state.encode().unwrap()).unwrap();
-        assert!(!kept.raft_is_unused(2), "also in a snapshot");
+        assert!(!kept.is_raft_id_unused(2), "also in a snapshot");
         // Its log was lost meanwhile.
         let (node, old) = (NodeId(2), 2);
         assert_eq!(log.ok(Command::RenewRaft { node, old }), Applied::Raft(3));
-        assert!(log.state.raft_is_unused(3) && !log.state.raft_is_unused(2));
+        assert!(log.state.is_raft_id_unused(3) && !log.state.is_raft_id_unused(2));
         let other = ConfChange {
             steps: vec![(ConfStep::Learner, 3)],
         };
@@ -466,7 +473,7 @@ mod tests {
             key: vec![99; 32],
             rpc: Some("198.18.0.9:2377".into()),
         };
-        log.state.alone(&me, Restart::default()).unwrap();
+        log.state.recover_as_only_manager(&me, Restart::default()).unwrap();
         let now = log.state.now_ms();
         log.go_on(log.state.applied(), now);
         let after: Vec<Applied> = (0..40).map(|i| block(&mut log, i % 2 + 2)).collect();
@@ -478,7 +485,7 @@ mod tests {
             got.push(b);
         }
         assert!(got.iter().all(|b| !since.contains(b)));
-        log.go_on(log.state.applied(), now + BLOCK_REST_MS);
+        log.go_on(log.state.applied(), now + BLOCK_QUARANTINE_MS);
         assert!(since.contains(&log.ok(vni)), "and at last these");
     }
 
@@ -495,7 +502,10 @@ mod tests {
             rpc: Some("198.18.0.9:2377".into()),
         };
         let mut state = before.clone();
-        assert_eq!(state.alone(&me, Restart::default()), Ok((NodeId(2), 1_000)));
+        assert_eq!(
+            state.recover_as_only_manager(&me, Restart::default()),
+            Ok((NodeId(2), 1_000))
+        );
         let managers: Vec<_> = state.intent.nodes.iter().filter(|(_, n)| n.raft.is_some()).collect();
         assert_eq!(managers.len(), 1);
         assert_eq!(managers[0].1.rpc.as_deref(), Some("198.18.0.9:2377"));
@@ -508,14 +518,20 @@ mod tests {
             hostname: "new".into(),
             ..me
         };
-        assert_eq!(state.alone(&stranger, Restart::default()), Ok((NodeId(2_000), 2_000)));
+        assert_eq!(
+            state.recover_as_only_manager(&stranger, Restart::default()),
+            Ok((NodeId(2_000), 2_000))
+        );
         assert!(
             !state.intent.nodes.contains_key(&NodeId(2)),
             "who had this address before is gone with its disk"
         );
         assert_eq!(state.intent.revision, 2 * EPOCH);
         assert_eq!(
-            State::default().alone(&stranger, Restart::default()).unwrap_err().code,
+            State::default()
+                .recover_as_only_manager(&stranger, Restart::default())
+                .unwrap_err()
+                .code,
             Code::NoCluster
         );
     }

@@ -12,7 +12,7 @@ use model::{
 };
 
 use super::{Applied, Cause, CommandRefusal, RolloutEnd, State};
-use crate::placement::slots::{all, common, minus};
+use crate::placement::slots::{intersection, minus, union_all};
 
 /// Maximum number of old templates in one rollout. This limits how many updates can interrupt each other.
 const MAX_PENDING: usize = 8;
@@ -88,7 +88,7 @@ impl State {
         let existing = self.held_slots(name);
         let open = old.rollout.as_ref().filter(|rollout| rollout.is_open());
         let mut pending: Vec<Pending> = open.map(|rollout| rollout.pending.clone()).unwrap_or_default();
-        let on_old_spec = minus(&existing, &all(pending.iter().map(|group| &group.slots)));
+        let on_old_spec = minus(&existing, &union_all(pending.iter().map(|group| &group.slots)));
         if !on_old_spec.is_empty() {
             pending.insert(
                 0,
@@ -202,7 +202,7 @@ impl State {
         }
 
         let dropped = minus(&before.surge, &rollout.surge);
-        let reached = common(slots, &all(before.pending.iter().map(|group| &group.slots)));
+        let reached = intersection(slots, &union_all(before.pending.iter().map(|group| &group.slots)));
         self.revive_slots(index, name, &reached);
         if let Some(service) = self.intent_mut(index).services.get_mut(name) {
             service.rollout = Some(rollout);
@@ -291,7 +291,7 @@ impl State {
         };
 
         // A slot placed nowhere else keeps running. It may have lost its new node since the leader saw it ready.
-        let kept = minus(on_node, &common(slots, &self.placed_slots(name)));
+        let kept = minus(on_node, &intersection(slots, &self.placed_slots(name)));
         if kept == *on_node {
             return Ok(Applied::Unchanged);
         }

@@ -54,7 +54,7 @@ impl State {
     ///
     /// A stack's services arrive one by one, so an earlier one may have got as its VIP what a later one names.
     /// `unix_ms` is the time of the wall clock.
-    pub fn vip_in_the_way(&self, command: &Command, unix_ms: u64) -> Option<(Vni, Step)> {
+    pub fn vip_relocation_step(&self, command: &Command, unix_ms: u64) -> Option<(Vni, Step)> {
         if model::format::of(&self.intent) < Release(0, 4) {
             return None;
         }

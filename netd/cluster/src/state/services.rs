@@ -14,7 +14,7 @@ use model::{
 };
 
 use super::{Applied, Cause, CommandRefusal, State, listed, ports::AllocatedPorts, rollouts};
-use crate::ipam::REST_MS;
+use crate::ipam::QUARANTINE_MS;
 
 /// The maximum number of networks that one service joins.
 const MAX_NETWORKS: usize = 16;
@@ -57,7 +57,7 @@ impl State {
 
         self.release_addresses(index, name);
         let now = self.now_ms;
-        self.indices.release(old.index, now, REST_MS);
+        self.indices.release(old.index, now, QUARANTINE_MS);
         for (network, vip) in &old.vips {
             self.release_vip(network, *vip);
         }
@@ -421,7 +421,7 @@ impl State {
         };
         let offset = network.offset(vip.v4);
         if let (Some(offset), Some(pools)) = (offset, self.nets.get_mut(&network.vni)) {
-            pools.vips.release(offset, now, REST_MS);
+            pools.vips.release(offset, now, QUARANTINE_MS);
         }
     }
 }

@@ -74,7 +74,7 @@ pub fn check_pools(settings: &ClusterSettings, fields: &ClusterFields) -> Result
     // A manager of 0.3 refuses such a pool, and all managers must apply the log alike.
     if longest > LONGEST_WITH_POOLS && fields.format < Some(Release(0, 4)) {
         let what = format!("a default pool with subnets of /{longest}");
-        return Err(format::unfinished(&what, Release(0, 4), format::UNNAMED).into());
+        return Err(format::upgrade_unfinished_error(&what, Release(0, 4), format::UNNAMED).into());
     }
     Ok(())
 }

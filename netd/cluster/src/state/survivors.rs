@@ -15,7 +15,7 @@ use model::{
 
 use super::{Applied, CommandRefusal, State};
 use crate::{
-    recovery::{EPOCH, MAX_LOST, Survivor, is_believed},
+    recovery::{EPOCH, MAX_LOST, Survivor, is_report_trusted},
     volumes::{self, Group},
 };
 
@@ -94,7 +94,7 @@ impl State {
             self.restore_volume(index, node, volume, record);
         }
         for found in &survivor.unnamed {
-            if is_believed(&self.intent, node, found) {
+            if is_report_trusted(&self.intent, node, found) {
                 self.restore_unnamed(index, found);
             }
         }

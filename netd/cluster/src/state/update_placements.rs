@@ -26,7 +26,7 @@ use crate::placement::{self, CandidateNode, NodeBoard, OtherService, PlacementPl
 use crate::volumes::{self, Seeded};
 
 /// A global service's surge slot on node `n` is `SURGE_OF_NODE + n`: its slots are the nodes' numbers.
-pub const SURGE_OF_NODE: u32 = 1_000_000_000;
+pub const GLOBAL_SURGE_BASE: u32 = 1_000_000_000;
 
 #[derive(Default)]
 struct PlacementOutcome {
@@ -73,12 +73,13 @@ impl PlacementRun<'_> {
         if request.mode == Mode::Replicated {
             graceful_move::promote_surge(&mut regular, &mut existing_surge, request.replicas);
         }
-        let surge = slots::minus(&surge, &slots::all(regular.values()));
+        let surge = slots::minus(&surge, &slots::union_all(regular.values()));
 
         let mut fixed = graceful_move::moving_elsewhere(self.was_leaving, &regular);
         graceful_move::merge_into(&mut fixed, existing_surge.clone());
         let hosts = self.candidates(&fixed);
-        let (plan, problem) = match volumes::seed(&self.state.intent, self.service, &regular, &hosts, request) {
+        let (plan, problem) = match volumes::place_by_data(&self.state.intent, self.service, &regular, &hosts, request)
+        {
             Some(seeded) => place_beside_data(seeded, &hosts, request),
             None => {
                 let plan = planner(&regular, &hosts, request);
@@ -123,10 +124,10 @@ impl PlacementRun<'_> {
 
     /// The requested surge slots whose numbers fit the mode. After a switch between replicated and global, some do not.
     fn surge_for_mode(&self) -> SlotSet {
-        let global_range = SlotSet(vec![(SURGE_OF_NODE, u32::MAX)]);
+        let global_range = SlotSet(vec![(GLOBAL_SURGE_BASE, u32::MAX)]);
         match self.request.mode {
             Mode::Replicated => slots::minus(&self.requested_surge, &global_range),
-            Mode::Global => slots::common(&self.requested_surge, &global_range),
+            Mode::Global => slots::intersection(&self.requested_surge, &global_range),
         }
     }
 
@@ -166,7 +167,7 @@ impl PlacementRun<'_> {
             return Placed::new();
         }
 
-        let unplaced_surge = slots::minus(&self.requested_surge, &slots::all(placed.values()));
+        let unplaced_surge = slots::minus(&self.requested_surge, &slots::union_all(placed.values()));
         graceful_move::leaving_slots(self.before, self.was_leaving, placed, &unplaced_surge, missing, |id| {
             self.is_alive(id)
         })
@@ -386,8 +387,8 @@ impl State {
 
     /// Stores a placement in the intent. The rollout stops waiting for unplaced slots.
     fn store_placement(&mut self, index: u64, name: &Name, placed: Placed, leaving: Placed, surge: &SlotSet) {
-        let surge = slots::common(surge, &slots::all(placed.values()));
-        let held = slots::all(placed.values().chain(leaving.values()));
+        let surge = slots::intersection(surge, &slots::union_all(placed.values()));
+        let held = slots::union_all(placed.values().chain(leaving.values()));
         self.set_placed(index, name, placed);
         self.set_leaving(index, name, leaving);
 
@@ -404,7 +405,7 @@ impl State {
             ..rollout.clone()
         };
         for group in &mut updated.pending {
-            group.slots = slots::common(&group.slots, &held);
+            group.slots = slots::intersection(&group.slots, &held);
         }
         updated.pending.retain(|group| !group.slots.is_empty());
         if updated != *rollout
@@ -635,10 +636,10 @@ fn place_surge(
     hosts: &[CandidateNode<'_>],
     request: &PlacementRequest<'_>,
 ) {
-    let regular = slots::all(placed.values());
+    let regular = slots::union_all(placed.values());
     let mut before = placed.clone();
     graceful_move::merge_into(&mut before, existing);
-    let old_slots = slots::all(before.values());
+    let old_slots = slots::union_all(before.values());
     let new = slots::minus(surge, &old_slots);
 
     let mut request = request.clone();
@@ -646,10 +647,10 @@ fn place_surge(
     let mut plan = placement::place(&before, hosts, &request).placed;
 
     // `place` gave the new slots the lowest free numbers. Renumber them to the requested ones.
-    let added = slots::minus(&slots::all(plan.values()), &old_slots);
+    let added = slots::minus(&slots::union_all(plan.values()), &old_slots);
     let renumbering: BTreeMap<u32, u32> = added.iter().zip(new.iter()).collect();
     for on_node in plan.values_mut() {
-        let old_surge = slots::minus(&slots::common(on_node, &old_slots), &regular);
+        let old_surge = slots::minus(&slots::intersection(on_node, &old_slots), &regular);
         let new_surge: SlotSet = slots::minus(on_node, &old_slots)
             .iter()
             .filter_map(|slot| renumbering.get(&slot).copied())
@@ -671,7 +672,7 @@ fn place_global_surge(
     request: &PlacementRequest<'_>,
 ) {
     for slot in surge.iter() {
-        let node = NodeId(u64::from(slot.saturating_sub(SURGE_OF_NODE)));
+        let node = NodeId(u64::from(slot.saturating_sub(GLOBAL_SURGE_BASE)));
         let Ok(position) = hosts.binary_search_by_key(&node, |host| host.id) else {
             continue;
         };

@@ -60,7 +60,7 @@ impl State {
 
         for volume in group_volumes {
             self.refuse_while_moving(volume)?;
-            let source = volumes::copy(&self.intent, volume, from);
+            let source = volumes::find_copy(&self.intent, volume, from);
             let is_stale = source.is_some_and(|copy| matches!(copy.state, CopyState::Incoming | CopyState::Outdated));
             if from == to || is_stale {
                 let message = format!("that copy of {volume} is not the current one");
@@ -157,7 +157,7 @@ impl State {
         let has_grown = group
             .volumes
             .difference(&volume_move.volumes)
-            .any(|other| volumes::copy(&self.intent, other, from).is_some());
+            .any(|other| volumes::find_copy(&self.intent, other, from).is_some());
         let failure = match failure {
             None if self.node(to).is_err() => Some("the target has left the cluster"),
             None if has_grown => Some("its tasks have got another volume meanwhile"),
@@ -194,8 +194,8 @@ impl State {
     fn assign_group(&mut self, index: u64, group: &Group, node: NodeId) {
         for (name, slots) in &group.slots {
             for used in Vec::from_iter(slots.iter().flat_map(|slot| self.uses_of(name, *slot))) {
-                let is_known =
-                    group.volumes.contains(&used.volume) && volumes::copy(&self.intent, &used.volume, node).is_some();
+                let is_known = group.volumes.contains(&used.volume)
+                    && volumes::find_copy(&self.intent, &used.volume, node).is_some();
                 if is_known || volumes::is_bind(&used.volume) {
                     self.edit_volume(index, &used.volume, |record| assign(record, &used, node));
                 }

@@ -103,7 +103,8 @@ impl State {
             !slots.is_empty() && on_node.is_some_and(|on_node| slots.iter().all(|slot| on_node.contains(*slot)));
 
         let placed = self.intent.placements.get(name).into_iter().flatten();
-        let elsewhere = crate::placement::slots::all(placed.filter(|(id, _)| **id != node).map(|(_, slots)| slots));
+        let elsewhere =
+            crate::placement::slots::union_all(placed.filter(|(id, _)| **id != node).map(|(_, slots)| slots));
         let ended = self.ended_slots(name);
         let runs_elsewhere = slots
             .iter()
@@ -196,7 +197,7 @@ impl State {
     ) -> Result<(), CommandRefusal> {
         self.node(node)?;
         for used in uses {
-            if used.is_news(&self.intent, node) {
+            if used.changes_register(&self.intent, node) {
                 self.edit_volume(index, &used.volume, |record| {
                     assign(record, used, node);
                     if unbound.contains(&used.volume)
@@ -430,9 +431,9 @@ impl State {
         let placed = self.placed_slots(name);
         for (used, node) in uses {
             // An earlier service of this name may have left other homes.
-            let is_usable =
-                volumes::copy(&self.intent, &used.volume, node).is_none_or(|copy| copy.state == CopyState::Current);
-            if used.is_news(&self.intent, node) || (is_usable && !placed.contains(used.slot)) {
+            let is_usable = volumes::find_copy(&self.intent, &used.volume, node)
+                .is_none_or(|copy| copy.state == CopyState::Current);
+            if used.changes_register(&self.intent, node) || (is_usable && !placed.contains(used.slot)) {
                 self.edit_volume(index, &used.volume, |record| assign(record, &used, node));
             }
         }
@@ -447,7 +448,7 @@ impl State {
 
         let records = &self.intent.register().volumes;
         let is_unbound = |record: &VolumeRecord| record.copies.values().all(|copy| copy.state == CopyState::Unbound);
-        let mounts = volumes::of_slot(&self.intent, name, &service.spec, slot).into_iter();
+        let mounts = volumes::slot_mounts(&self.intent, name, &service.spec, slot).into_iter();
         mounts
             .filter(|mount| !records.get(&mount.source).is_some_and(is_unbound))
             .map(|mount| Use {

@@ -13,7 +13,7 @@ use model::{
     ApiError, Code, Intent, Name, NodeId, Release,
     api::{NodeHealth, UpgradeView},
     fields::{ClusterFields, ObjectPatch, Patch},
-    format::{self, CURRENT, FINISH, PREVIOUS},
+    format::{self, CURRENT, FINISH_COMMAND, PREVIOUS},
 };
 
 use crate::{
@@ -29,7 +29,7 @@ const MAX_OLDER_SHARERS: usize = 2000;
 /// Refuses `what`, which came with the release `needed`, while the cluster has an older format.
 pub fn require(intent: &Intent, needed: Release, what: &str) -> Result<(), ApiError> {
     match format::of(intent) {
-        format if format < needed => Err(format::unfinished(what, needed, format)),
+        format if format < needed => Err(format::upgrade_unfinished_error(what, needed, format)),
         _ => Ok(()),
     }
 }
@@ -55,7 +55,7 @@ pub fn check_command(state: &State, facts: &Facts, command: &Command) -> Result<
     let format = format_set_by(command).unwrap_or(format::of(&intent));
     if format < needed.release {
         let what = format!("the field {}", needed.field);
-        return Err(format::unfinished(&what, needed.release, format));
+        return Err(format::upgrade_unfinished_error(&what, needed.release, format));
     }
     Ok(())
 }
@@ -155,7 +155,7 @@ pub fn finish(
 pub fn refuse_obstacles(waits_for: Vec<String>) -> Result<(), ApiError> {
     if !waits_for.is_empty() {
         let message = format!("the upgrade to {CURRENT} cannot be finished: {}", listed(waits_for));
-        let hint = format!("start netd {CURRENT} on each of these nodes, or remove the node\n{FINISH}");
+        let hint = format!("start netd {CURRENT} on each of these nodes, or remove the node\n{FINISH_COMMAND}");
         let refusal = ApiError::new(Code::Conflict, message, hint);
         return Err(refusal.because("wrong_state").about("cluster", "self"));
     }

@@ -34,7 +34,7 @@ impl Vitals {
 
 /// The packets that one direction of a tunnel delivers, from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
-pub enum Carriage {
+pub enum TunnelDelivery {
     #[default]
     All,
     /// Small packets arrive, and those of full size do not.
@@ -48,9 +48,9 @@ pub enum ProbeOutcome {
     Answered {
         vitals: Vitals,
         /// Of the packets that the peer has just sent to this node's tunnel port. `None` if it sent none.
-        inbound: Option<Carriage>,
+        inbound: Option<TunnelDelivery>,
         /// What the peer has concluded from its own probes about the other direction.
-        outbound: Carriage,
+        outbound: TunnelDelivery,
     },
     /// Not even its kernel answered.
     Lost,
@@ -62,7 +62,7 @@ pub enum ProbeOutcome {
 
 /// netd-run's answer for a silent netd.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Testimony {
+pub struct RunnerReport {
     /// Some task of netd-run has a process, or a result that waits for netd.
     pub has_tasks: bool,
     /// The tasks without a process.
@@ -84,7 +84,7 @@ pub struct KnockTarget {
 
 /// The result of opening a connection to a task and closing it at once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Knock {
+pub enum KnockResult {
     /// The task wrote or closed its side. A kernel does neither by itself.
     Answered,
     Unanswered,

@@ -17,7 +17,7 @@ use model::{
     verdict::{Fault, Verdict},
 };
 
-use super::evidence::{Knock, KnockTarget, Testimony, evidence_line};
+use super::evidence::{KnockResult, KnockTarget, RunnerReport, evidence_line};
 use crate::{job::can_complete, view::EndpointFact};
 
 /// A node counts as failed after this many rounds without a sign of life, over at least [`MIN_SILENCE`].
@@ -53,8 +53,8 @@ pub(super) struct Inquiry {
     failing: Option<FailedRounds>,
     unanswered_questions: u32,
     /// netd-run's last answer.
-    report: Option<Testimony>,
-    knocks: BTreeMap<EndpointId, Knock>,
+    report: Option<RunnerReport>,
+    knocks: BTreeMap<EndpointId, KnockResult>,
     /// The tasks that have answered a knock. Some programs never do.
     responsive_tasks: BTreeSet<EndpointId>,
     /// The tasks that policy has kept from a knock. That holds even if policy is turned off later, because nothing
@@ -108,7 +108,7 @@ impl Inquiry {
 
     /// Returns when the next round is due.
     pub(super) fn due_at(&self) -> Duration {
-        let interval = if self.has_knock(Knock::Answered) {
+        let interval = if self.has_knock(KnockResult::Answered) {
             KNOCK_INTERVAL
         } else {
             ROUND_INTERVAL
@@ -140,23 +140,23 @@ impl Inquiry {
     }
 
     /// Records the results of a round. `report` is `None` if netd-run did not answer.
-    pub(super) fn end_round(&mut self, report: Option<Testimony>, knocks: BTreeMap<EndpointId, Knock>) {
+    pub(super) fn end_round(&mut self, report: Option<RunnerReport>, knocks: BTreeMap<EndpointId, KnockResult>) {
         self.locked_rounds_left = self.locked_rounds_left.saturating_sub(1);
         self.knocks = knocks;
         for (task, knock) in &mut self.knocks {
             match *knock {
-                Knock::Blocked => {
+                KnockResult::Blocked => {
                     self.blocked_by_policy.insert(task.clone());
                 }
-                Knock::Unanswered if self.blocked_by_policy.contains(task) => *knock = Knock::Blocked,
-                Knock::Answered => {
+                KnockResult::Unanswered if self.blocked_by_policy.contains(task) => *knock = KnockResult::Blocked,
+                KnockResult::Answered => {
                     self.blocked_by_policy.remove(task);
                 }
-                Knock::Unanswered | Knock::Refused => {}
+                KnockResult::Unanswered | KnockResult::Refused => {}
             }
         }
 
-        let answered = self.knocks.iter().filter(|(_, knock)| **knock == Knock::Answered);
+        let answered = self.knocks.iter().filter(|(_, knock)| **knock == KnockResult::Answered);
         self.responsive_tasks.extend(answered.map(|(task, _)| task.clone()));
 
         let has_tasks = report.as_ref().is_some_and(|report| report.has_tasks);
@@ -170,7 +170,7 @@ impl Inquiry {
             None => self.unanswered_questions = self.unanswered_questions.saturating_add(1),
         }
 
-        if has_tasks || self.has_knock(Knock::Answered) {
+        if has_tasks || self.has_knock(KnockResult::Answered) {
             self.record_sign_of_life();
         } else {
             let since = self.asked_at.unwrap_or_default();
@@ -192,10 +192,10 @@ impl Inquiry {
 
     /// Whether this node knows nothing but that the daemons are silent.
     pub(super) fn lacks_own_evidence(&self) -> bool {
-        !self.was_down && self.knocks.values().all(|knock| *knock == Knock::Blocked)
+        !self.was_down && self.knocks.values().all(|knock| *knock == KnockResult::Blocked)
     }
 
-    pub(super) fn has_knock(&self, knock: Knock) -> bool {
+    pub(super) fn has_knock(&self, knock: KnockResult) -> bool {
         self.knocks.values().any(|result| *result == knock)
     }
 
@@ -203,8 +203,8 @@ impl Inquiry {
         let task = task_of(endpoint);
 
         match (self.knocks.get(&task), &self.report) {
-            (Some(Knock::Answered), _) => false,
-            (Some(Knock::Refused), _) => true,
+            (Some(KnockResult::Answered), _) => false,
+            (Some(KnockResult::Refused), _) => true,
             (_, Some(report)) => is_witnessed(intent, endpoint) && (!report.has_tasks || report.ended.contains(&task)),
             (_, None) => false,
         }
@@ -218,11 +218,11 @@ impl Inquiry {
 
         // If both daemons have ended, their tasks may well run, and only policy keeps them from showing it. If both
         // daemons hang, the whole host does.
-        let misses_witness = self.is_witness_promised == Some(true) && (hangs || !self.has_knock(Knock::Blocked));
+        let misses_witness = self.is_witness_promised == Some(true) && (hangs || !self.has_knock(KnockResult::Blocked));
         let misses_task = self
             .knocks
             .iter()
-            .any(|(task, knock)| *knock == Knock::Unanswered && (hangs || self.responsive_tasks.contains(task)));
+            .any(|(task, knock)| *knock == KnockResult::Unanswered && (hangs || self.responsive_tasks.contains(task)));
         misses_witness || misses_task
     }
 
@@ -284,10 +284,10 @@ impl Inquiry {
         }
         for (task, knock) in &self.knocks {
             let result = match knock {
-                Knock::Answered => "answers",
-                Knock::Unanswered => "does not react to a connection",
-                Knock::Refused => "refuses connections",
-                Knock::Blocked => "cannot be probed through policy, which proves nothing",
+                KnockResult::Answered => "answers",
+                KnockResult::Unanswered => "does not react to a connection",
+                KnockResult::Refused => "refuses connections",
+                KnockResult::Blocked => "cannot be probed through policy, which proves nothing",
             };
             lines.push(evidence_line("tasks", format!("{task} {result}"), age));
         }

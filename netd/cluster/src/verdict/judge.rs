@@ -20,7 +20,9 @@ use model::{
 };
 
 use super::{
-    evidence::{Carriage, Knock, KnockTarget, ProbeOutcome, Testimony, Vitals, describe_vitals, evidence_line},
+    evidence::{
+        KnockResult, KnockTarget, ProbeOutcome, RunnerReport, TunnelDelivery, Vitals, describe_vitals, evidence_line,
+    },
     flaps::Flaps,
     inquiry::{Inquiry, is_witnessed},
     own_view::OwnView,
@@ -160,10 +162,10 @@ impl Judge {
     }
 
     /// The answer to a probe from `peer`: this node's vitals, and what arrives here from there.
-    pub fn answer(&self, peer: NodeId) -> (Vitals, Carriage) {
+    pub fn answer(&self, peer: NodeId) -> (Vitals, TunnelDelivery) {
         (
             self.vitals.clone(),
-            self.pairs.get(&peer).map_or(Carriage::All, |pair| pair.inbound),
+            self.pairs.get(&peer).map_or(TunnelDelivery::All, |pair| pair.inbound),
         )
     }
 
@@ -220,12 +222,17 @@ impl Judge {
     }
 
     /// Records the outcome of a [`Question::Inquire`]. `report` is `None` if netd-run did not answer.
-    pub fn handle_inquired(&mut self, node: NodeId, report: Option<Testimony>, knocks: BTreeMap<EndpointId, Knock>) {
+    pub fn handle_inquired(
+        &mut self,
+        node: NodeId,
+        report: Option<RunnerReport>,
+        knocks: BTreeMap<EndpointId, KnockResult>,
+    ) {
         self.in_flight.remove(&node);
         // With more inquiries than fit a tick, each runs so rarely that this node may miss netd-run's notice that it
         // stops. Its later silence must then prove nothing.
         let is_crowded = self.inquiries.len() > BATCH_SIZE;
-        let report = report.map(|report| Testimony {
+        let report = report.map(|report| RunnerReport {
             is_last: report.is_last || is_crowded,
             ..report
         });
@@ -327,7 +334,7 @@ impl Judge {
         let answering = self
             .inquiries
             .iter()
-            .filter(|(_, inquiry)| inquiry.has_knock(Knock::Answered));
+            .filter(|(_, inquiry)| inquiry.has_knock(KnockResult::Answered));
         let vitals = Vitals {
             has_witness: observed.own.has_witness,
             has_manager: observed.own.has_manager,

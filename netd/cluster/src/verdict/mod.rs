@@ -21,7 +21,7 @@ mod sparing;
 #[cfg(test)]
 mod tests;
 
-pub use evidence::{Carriage, Knock, KnockTarget, ProbeOutcome, Testimony, Vitals};
+pub use evidence::{KnockResult, KnockTarget, ProbeOutcome, RunnerReport, TunnelDelivery, Vitals};
 pub(crate) use inquiry::MYSQL_PORT;
 pub use judge::{Judge, Observed, OwnState, Question, TICK};
 pub use problems::{own_problems, problems_of, undeclared_nat};

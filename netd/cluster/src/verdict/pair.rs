@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use model::{api::Evidence, verdict::Fault};
 
-use super::evidence::{Carriage, ProbeOutcome, Vitals, describe_vitals, evidence_line};
+use super::evidence::{ProbeOutcome, TunnelDelivery, Vitals, describe_vitals, evidence_line};
 
 /// A tunnel is broken once it has lost so many probes in a row, over at least [`MIN_LOSS_TIME`].
 const MIN_LOSSES: u32 = 4;
@@ -23,7 +23,7 @@ struct Streak {
     since: Duration,
     count: u32,
     /// The result nearest to the established state, which is all that the streak proves.
-    delivery: Carriage,
+    delivery: TunnelDelivery,
 }
 
 /// What the probes of one peer have shown.
@@ -32,9 +32,9 @@ pub(super) struct Pair {
     /// The last answer, and its time.
     pub(super) vitals: Option<(Duration, Vitals)>,
     /// The established state of the direction from the peer to this node.
-    pub(super) inbound: Carriage,
+    pub(super) inbound: TunnelDelivery,
     /// The state of the other direction, as the peer reports it.
-    outbound: Carriage,
+    outbound: TunnelDelivery,
     streak: Option<Streak>,
     tested_at: Option<Duration>,
 }
@@ -55,14 +55,14 @@ impl Pair {
                     None => self.forget_tunnel(),
                 }
             }
-            ProbeOutcome::Lost => self.record_result(now, MIN_LOSS_TIME + extra_wait, Carriage::Nothing),
-            ProbeOutcome::Refused => self.record_result(now, MIN_REFUSAL_TIME + extra_wait, Carriage::Nothing),
+            ProbeOutcome::Lost => self.record_result(now, MIN_LOSS_TIME + extra_wait, TunnelDelivery::Nothing),
+            ProbeOutcome::Refused => self.record_result(now, MIN_REFUSAL_TIME + extra_wait, TunnelDelivery::Nothing),
             ProbeOutcome::Inconclusive => self.reset_streak(),
         }
     }
 
     /// Adds a result to the streak. A change for the worse must also have lasted for `min_time`.
-    fn record_result(&mut self, now: Duration, min_time: Duration, result: Carriage) {
+    fn record_result(&mut self, now: Duration, min_time: Duration, result: TunnelDelivery) {
         self.tested_at = Some(now);
         // Greater means worse.
         let direction = result.cmp(&self.inbound);
@@ -107,9 +107,9 @@ impl Pair {
     /// Returns the fault of the tunnel's worse direction, if any.
     pub(super) fn fault(&self) -> Option<Fault> {
         match self.inbound.max(self.outbound) {
-            Carriage::All => None,
-            Carriage::Small => Some(Fault::Narrow),
-            Carriage::Nothing => Some(Fault::Cut),
+            TunnelDelivery::All => None,
+            TunnelDelivery::Small => Some(Fault::Narrow),
+            TunnelDelivery::Nothing => Some(Fault::Cut),
         }
     }
 
@@ -132,10 +132,10 @@ impl Pair {
                 .flat_map(|(at, vitals)| describe_vitals(vitals, now - *at)),
         );
         let observed = match (self.inbound, self.outbound, &self.streak) {
-            (Carriage::Nothing, ..) => "no packet arrives from there".to_owned(),
-            (_, Carriage::Nothing, _) => "no packet arrives there".to_owned(),
-            (Carriage::Small, ..) => "only small packets arrive from there".to_owned(),
-            (_, Carriage::Small, _) => "only small packets arrive there".to_owned(),
+            (TunnelDelivery::Nothing, ..) => "no packet arrives from there".to_owned(),
+            (_, TunnelDelivery::Nothing, _) => "no packet arrives there".to_owned(),
+            (TunnelDelivery::Small, ..) => "only small packets arrive from there".to_owned(),
+            (_, TunnelDelivery::Small, _) => "only small packets arrive there".to_owned(),
             (.., Some(streak)) => format!("probes lost in a row: {}", streak.count),
             _ => "carries small and full packets".to_owned(),
         };

@@ -21,7 +21,7 @@ pub(crate) fn spare_last_backends(facts: &mut Facts, owners: impl Fn(&Name) -> V
     let suspected = facts
         .verdicts
         .iter()
-        .filter(|(_, verdict)| verdict.fault.is_some_and(|fault| fault.is_doubt()));
+        .filter(|(_, verdict)| verdict.fault.is_some_and(|fault| fault.is_inferred()));
     for endpoint in suspected.flat_map(|(node, _)| endpoints_of(facts, *node)) {
         let Some(service) = &endpoint.row.service else { continue };
         let has_backend = *has_backend_by_service

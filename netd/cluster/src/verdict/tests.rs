@@ -28,13 +28,13 @@ struct World {
     own: OwnState,
     /// The other nodes answer well.
     probes: BTreeMap<NodeId, ProbeOutcome>,
-    testimony: Option<Testimony>,
+    testimony: Option<RunnerReport>,
     /// `None`: this node cannot knock.
-    knock: Option<Knock>,
+    knock: Option<KnockResult>,
     asked: usize,
 }
 
-fn answer(inbound: Carriage, outbound: Carriage, edit: impl Fn(&mut Vitals)) -> ProbeOutcome {
+fn answer(inbound: TunnelDelivery, outbound: TunnelDelivery, edit: impl Fn(&mut Vitals)) -> ProbeOutcome {
     let mut vitals = Vitals {
         has_witness: true,
         has_manager: true,
@@ -125,7 +125,7 @@ impl World {
                             .probes
                             .get(&node)
                             .cloned()
-                            .unwrap_or_else(|| answer(Carriage::All, Carriage::All, |_| {}));
+                            .unwrap_or_else(|| answer(TunnelDelivery::All, TunnelDelivery::All, |_| {}));
                         self.judge.handle_probed(self.now, &self.intent, node, outcome);
                     }
                     Question::Inquire { node, knocks } => {
@@ -150,10 +150,10 @@ impl World {
     }
 
     fn witness(&mut self, has_tasks: bool, is_last: bool) -> &mut World {
-        self.testimony = Some(Testimony {
+        self.testimony = Some(RunnerReport {
             has_tasks,
             is_last,
-            ..Testimony::default()
+            ..RunnerReport::default()
         });
         self
     }
@@ -181,27 +181,27 @@ type Event = fn(&mut World);
 
 #[test]
 fn each_event_leads_to_this_fault_within_seven_seconds_and_to_no_other() {
-    use {Carriage::*, Fault::*, Silence::*};
+    use {Fault::*, Silence::*, TunnelDelivery::*};
     #[rustfmt::skip]
     let table: &[(&str, Event, Option<Fault>)] = &[
         ("the host freezes", |w| _ = w.netd(Hangs), Some(Hung)),
         ("while this node restarts", |w| w.netd(Hangs).judge = Judge::new(ME, []), Some(Hung)),
         ("netd alone hangs", |w| _ = w.netd(Hangs).witness(true, false), None),
         ("netd is killed", |w| _ = w.netd(Refuses).witness(true, false), None),
-        ("with netd-run", |w| w.netd(Refuses).knock = Some(Knock::Answered), None),
+        ("with netd-run", |w| w.netd(Refuses).knock = Some(KnockResult::Answered), None),
         ("and only a third node can knock", |w| _ = w.netd(Refuses).probe(THIRD, answer(All, All, |v| v.vouches_for.push(PEER))), None),
         ("all processes are killed", |w| _ = w.netd(Refuses), Some(Silent)),
-        ("both daemons are killed behind a guard of 0.4", |w| w.netd(Refuses).knock = Some(Knock::Blocked), None),
-        ("whose mode is then turned off", |w| { w.netd(Refuses).knock = Some(Knock::Blocked); w.run(4).knock = Some(Knock::Unanswered) }, None),
-        ("a host with such a guard freezes", |w| w.netd(Hangs).knock = Some(Knock::Blocked), Some(Hung)),
+        ("both daemons are killed behind a guard of 0.4", |w| w.netd(Refuses).knock = Some(KnockResult::Blocked), None),
+        ("whose mode is then turned off", |w| { w.netd(Refuses).knock = Some(KnockResult::Blocked); w.run(4).knock = Some(KnockResult::Unanswered) }, None),
+        ("a host with such a guard freezes", |w| w.netd(Hangs).knock = Some(KnockResult::Blocked), Some(Hung)),
         ("both daemons are stopped", |w| _ = w.stops(), None),
-        ("beside a task that ignores knocks", |w| w.stops().knock = Some(Knock::Unanswered), None),
+        ("beside a task that ignores knocks", |w| w.stops().knock = Some(KnockResult::Unanswered), None),
         ("one after the other", |w| w.stops().witness(true, false).run(3).witness(true, true).run(2).testimony = None, None),
-        ("then the tasks end", |w| w.stops().run(60).knock = Some(Knock::Refused), Some(TasksGone)),
+        ("then the tasks end", |w| w.stops().run(60).knock = Some(KnockResult::Refused), Some(TasksGone)),
         ("netd-run has no task left", |w| _ = w.stops().witness(false, false), Some(TasksGone)),
         ("a dead host boots without netd", |w| _ = w.netd(HostDown).run(1).netd(Refuses), Some(Silent)),
-        ("and refuses knocks", |w| w.netd(HostDown).run(1).netd(Refuses).knock = Some(Knock::Refused), Some(TasksGone)),
-        ("this node can no longer knock", |w| { w.stops().knock = Some(Knock::Answered); w.run(9).knock = None }, None),
+        ("and refuses knocks", |w| w.netd(HostDown).run(1).netd(Refuses).knock = Some(KnockResult::Refused), Some(TasksGone)),
+        ("this node can no longer knock", |w| { w.stops().knock = Some(KnockResult::Answered); w.run(9).knock = None }, None),
         ("a cut-off host returns without it", |w| _ = w.netd(HostDown).run(1).netd(Refuses).witness(true, false), None),
         ("the pair is cut", |w| _ = w.probe(PEER, ProbeOutcome::Lost), Some(Cut)),
         ("on the way there", |w| _ = w.probe(PEER, answer(All, Nothing, |_| {})), Some(Cut)),
@@ -221,8 +221,8 @@ fn each_event_leads_to_this_fault_within_seven_seconds_and_to_no_other() {
 
 #[test]
 fn only_trusted_peers_make_a_node_doubt_itself() {
-    let deaf = || answer(Carriage::All, Carriage::Nothing, |_| {});
-    let ahead = answer(Carriage::All, Carriage::All, |vitals| vitals.revision = 9);
+    let deaf = || answer(TunnelDelivery::All, TunnelDelivery::Nothing, |_| {});
+    let ahead = answer(TunnelDelivery::All, TunnelDelivery::All, |vitals| vitals.revision = 9);
     for (outcomes, condition) in [
         (vec![deaf()], None),
         (vec![ProbeOutcome::Lost; 2], None),
@@ -249,7 +249,9 @@ fn a_cluster_without_managers_has_no_stale_node() {
     world
         .probe(
             PEER,
-            answer(Carriage::All, Carriage::All, |vitals| vitals.has_manager = false),
+            answer(TunnelDelivery::All, TunnelDelivery::All, |vitals| {
+                vitals.has_manager = false
+            }),
         )
         .own
         .has_manager = false;

@@ -11,7 +11,7 @@ use std::{
 
 use model::{EndpointId, EndpointRow, Intent, Name, NodeId, Row, RowBody, RowKey, Shared};
 
-use super::{forwards, node_row};
+use super::{is_forwarding, node_row};
 use crate::rows::Facts;
 
 /// Some services, with the owner and id of each of their endpoints.
@@ -59,7 +59,7 @@ impl EndpointIndex {
     }
 
     /// Updates the index with the result of [`changed_endpoints`].
-    pub fn follow(&mut self, changes: &[EndpointChange<'_>]) {
+    pub fn apply_changes(&mut self, changes: &[EndpointChange<'_>]) {
         for change in changes {
             let old_service = change.before.and_then(|row| row.service.as_ref());
             let new_service = change.now.and_then(|row| row.service.as_ref());
@@ -99,7 +99,7 @@ fn endpoint_of(row: &Row) -> Option<&EndpointRow> {
 }
 
 /// Calls `visit` with the owner, key, old and new version of every row that was added, changed or removed.
-pub fn each_row<'a>(
+pub fn for_each_changed_row<'a>(
     before: &'a Facts,
     now: &'a Facts,
     mut visit: impl FnMut(NodeId, &'a RowKey, Option<&'a Row>, Option<&'a Row>),
@@ -134,7 +134,7 @@ pub fn changed_endpoints<'a>(before: &'a Facts, now: &'a Facts, nodes: &BTreeSet
             versions.insert((*node, key), (endpoint, endpoint));
         }
     }
-    each_row(before, now, |node, key, old, new| {
+    for_each_changed_row(before, now, |node, key, old, new| {
         versions.insert((node, key), (old.and_then(endpoint_of), new.and_then(endpoint_of)));
     });
 
@@ -178,7 +178,7 @@ pub fn changed_nodes(
     }
     if !old_facts.health.same(&new_facts.health) {
         each_difference(&old_facts.health, &new_facts.health, |node, _, _| {
-            if forwards(old_facts, *node) != forwards(new_facts, *node) {
+            if is_forwarding(old_facts, *node) != is_forwarding(new_facts, *node) {
                 nodes.insert(*node);
             }
         });

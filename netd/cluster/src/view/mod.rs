@@ -26,7 +26,7 @@ use crate::rows::Facts;
 
 pub use changes::{
     EndpointChange, EndpointIndex, ServiceSelection, changed_endpoints, changed_node_rows, changed_nodes,
-    changed_services, differ_in_remote_endpoints_alone, each_difference, each_row, service_of,
+    changed_services, differ_in_remote_endpoints_alone, each_difference, for_each_changed_row, service_of,
 };
 pub use locality::distance;
 
@@ -75,7 +75,7 @@ pub fn endpoints_at<'a>(
 
 /// The service of the endpoint that has an address.
 pub fn service_at<'a>(intent: &'a Intent, facts: &'a Facts, address: IpAddr) -> Option<&'a Name> {
-    let (network_name, _) = inside(intent, address)?;
+    let (network_name, _) = overlay_containing(intent, address)?;
     let network = intent.networks.get(network_name)?;
     let offset = network.offset_of(address)?;
     let owner = intent.address_holder(network.vni, offset)?;
@@ -100,14 +100,14 @@ pub fn some_translate_early(intent: &Intent, facts: &Facts) -> bool {
 
 /// Whether a node's endpoints may get new connections. A live host keeps forwarding while its daemon is down
 /// (docs/design/contracts.md, "Death").
-pub fn forwards(facts: &Facts, node: NodeId) -> bool {
+pub fn is_forwarding(facts: &Facts, node: NodeId) -> bool {
     !matches!(facts.health.get(&node), Some(NodeHealth::Down))
 }
 
 /// Whether a node is up, and this node has found no fault in it or in the tunnel to it.
 pub fn is_reached(facts: &Facts, node: NodeId) -> bool {
     let has_fault = facts.verdicts.get(&node).is_some_and(|verdict| verdict.fault.is_some());
-    forwards(facts, node) && !facts.unreached.contains(&node) && !has_fault
+    is_forwarding(facts, node) && !facts.unreached.contains(&node) && !has_fault
 }
 
 /// Whether this node's balancing and names may lead to an endpoint, whatever its state.
@@ -122,7 +122,7 @@ pub fn is_usable(facts: &Facts, endpoint: EndpointFact<'_>) -> bool {
 /// Whether an endpoint stays in use although its node is suspected, because no other could replace it. That always
 /// holds for an endpoint without a service.
 fn is_spared(verdict: &Verdict, endpoint: EndpointFact<'_>) -> bool {
-    verdict.fault.is_some_and(|fault| fault.is_doubt())
+    verdict.fault.is_some_and(|fault| fault.is_inferred())
         && endpoint
             .row
             .service
@@ -146,13 +146,13 @@ pub fn is_stuck(facts: &Facts, node: NodeId) -> bool {
 }
 
 /// Why an endpoint does not count as ready, or `None` if it does. See also [`is_usable`].
-pub fn out_because(intent: &Intent, facts: &Facts, endpoint: EndpointFact<'_>) -> Option<String> {
+pub fn unready_reason(intent: &Intent, facts: &Facts, endpoint: EndpointFact<'_>) -> Option<String> {
     explain_unready(intent, facts, endpoint).map(|(_, why)| why)
 }
 
-/// Returns the message of [`out_because`] with its typed reason.
+/// Returns the message of [`unready_reason`] with its typed reason.
 fn explain_unready(intent: &Intent, facts: &Facts, endpoint: EndpointFact<'_>) -> Option<(BackendReason, String)> {
-    if !forwards(facts, endpoint.node) {
+    if !is_forwarding(facts, endpoint.node) {
         return Some((BackendReason::NodeDown, v0_4::describe_dead_node(endpoint.node)));
     }
     if facts
@@ -186,11 +186,11 @@ fn describe_total_silence(service: &Service, row: &EndpointRow) -> Option<String
     if target_ports(service, row).any(|target| listens(&row.listening, target)) {
         return None;
     }
-    nothing_listens(row, target_ports(service, row))
+    describe_unreachable_ports(row, target_ports(service, row))
 }
 
 /// The published ports on which an endpoint accepts new connections. `None` if it accepts none at all.
-pub fn served(intent: &Intent, row: &EndpointRow) -> Option<BTreeSet<PortKey>> {
+pub fn served_ports(intent: &Intent, row: &EndpointRow) -> Option<BTreeSet<PortKey>> {
     if row.state != EndpointState::Ready {
         return None;
     }
@@ -206,13 +206,13 @@ pub fn served(intent: &Intent, row: &EndpointRow) -> Option<BTreeSet<PortKey>> {
 }
 
 /// Describes a task's target ports that have no listener.
-pub fn silence(intent: &Intent, facts: &Facts, node: NodeId, task: &EndpointId) -> Option<String> {
+pub fn describe_silent_ports(intent: &Intent, facts: &Facts, node: NodeId, task: &EndpointId) -> Option<String> {
     let row = facts.rows.get(&node)?.get(&RowKey::Endpoint(task.clone()))?;
     let RowBody::Endpoint(row) = &row.body else {
         return None;
     };
     let service = intent.services.get(row.service.as_ref()?)?;
-    nothing_listens(row, ports_without_listener(service, row))
+    describe_unreachable_ports(row, ports_without_listener(service, row))
 }
 
 /// The ports of a service's tasks to which the cluster's proxy connects.
@@ -235,7 +235,7 @@ fn ports_without_listener(service: &Service, row: &EndpointRow) -> impl Iterator
 
 /// Describes `ports` on which an endpoint cannot be reached, and says which of them it binds only on loopback.
 /// Returns `None` if `ports` is empty.
-pub fn nothing_listens(row: &EndpointRow, ports: impl IntoIterator<Item = (Proto, u16)>) -> Option<String> {
+pub fn describe_unreachable_ports(row: &EndpointRow, ports: impl IntoIterator<Item = (Proto, u16)>) -> Option<String> {
     let (loopback, closed): (BTreeSet<_>, BTreeSet<_>) =
         ports.into_iter().partition(|port| row.extras.loopback.contains(port));
 
@@ -295,7 +295,7 @@ pub fn backends(intent: &Intent, facts: &Facts, wanted: impl Fn(&Name) -> bool) 
 /// Updates `acks`, the row versions that this node acknowledges once it has applied `now`.
 ///
 /// An owner has an entry, with its highest version, while one of its endpoints drains or asks for an acknowledgement.
-pub fn follow_held(acks: &mut BTreeMap<NodeId, u64>, before: &Facts, now: &Facts) {
+pub fn update_pending_acks(acks: &mut BTreeMap<NodeId, u64>, before: &Facts, now: &Facts) {
     for (owner, _, rows) in before.rows.diff(&now.rows) {
         let needs_ack = rows
             .into_iter()
@@ -314,13 +314,13 @@ pub fn follow_held(acks: &mut BTreeMap<NodeId, u64>, before: &Facts, now: &Facts
 
 /// The protocol and port of an endpoint to which a published port leads.
 fn published_target(service: &Service, row: &EndpointRow, port: &PublishedPort) -> (Proto, u16) {
-    let target = target_there(service, row, port).unwrap_or(port.spec.target);
+    let target = remote_target_port(service, row, port).unwrap_or(port.spec.target);
     (port.spec.proto, target)
 }
 
 /// The target of a published port on a remote endpoint. A task that awaits replacement keeps the port that it listens
 /// on, even if the log already names a new one.
-pub fn target_there(service: &Service, row: &EndpointRow, port: &PublishedPort) -> Option<u16> {
+pub fn remote_target_port(service: &Service, row: &EndpointRow, port: &PublishedPort) -> Option<u16> {
     let target = service.target(row.slot, port)?;
     let has_listener = |number: &u16| listens(&row.listening, (port.spec.proto, *number));
     if row.slot.is_none() || has_listener(&target) {
@@ -331,7 +331,7 @@ pub fn target_there(service: &Service, row: &EndpointRow, port: &PublishedPort) 
 
 /// The overlay network that contains a host's address, if any. Members would treat it as a task's address and never
 /// reach the host.
-pub fn inside(intent: &Intent, address: IpAddr) -> Option<(&Name, IpNet)> {
+pub fn overlay_containing(intent: &Intent, address: IpAddr) -> Option<(&Name, IpNet)> {
     intent
         .networks
         .iter()

@@ -18,7 +18,7 @@ use model::{
 };
 
 use super::{
-    mounts::{copies, hostname, is_bind, is_moving, is_tracked, lists, of_slot, old_and_new_mounts},
+    mounts::{contains_slot, copies, hostname, is_bind, is_moving, is_tracked, old_and_new_mounts, slot_mounts},
     notices,
     scope::{DataMount, stays, stays_with_all},
     unnamed::{has_unnamed, unnamed_of_slot},
@@ -78,7 +78,7 @@ struct Seeder<'a> {
 /// Places the service's slots by their data. `before` is its present placement, and `hosts` is sorted by id.
 ///
 /// Returns `None` if the register knows none of the service's data.
-pub(crate) fn seed(
+pub(crate) fn place_by_data(
     intent: &Intent,
     service: &Service,
     before: &Placed,
@@ -170,7 +170,7 @@ impl<'a> Seeder<'a> {
     fn own_copy(&self, slot: &'a Slot) -> Option<DataLocation<'a>> {
         let own = self
             .copies_of(slot)
-            .filter(|location| lists(&location.copy.users, self.name, slot.number));
+            .filter(|location| contains_slot(&location.copy.users, self.name, slot.number));
         own.min_by_key(|location| Some(location.node) != slot.current_node)
     }
 
@@ -255,7 +255,7 @@ impl<'a> Seeder<'a> {
     fn adopt_copy(&self, slot: &'a Slot) -> Result<NodeId, String> {
         let present = self.usable_current_node(slot);
         // A task that runs on its volumes may have data there which the register lacks.
-        let current_mounts = of_slot(
+        let current_mounts = slot_mounts(
             self.intent,
             self.name,
             self.service.template(slot.number).0,
@@ -393,7 +393,7 @@ impl<'a> Seeder<'a> {
 
     /// Returns how many slots mount `volume`: one if its name contains the slot's number, otherwise all.
     fn slots_sharing(&self, slot: &Slot, volume: &str) -> usize {
-        let next_slot_mounts = of_slot(self.intent, self.name, &self.service.spec, slot.number + 1);
+        let next_slot_mounts = slot_mounts(self.intent, self.name, &self.service.spec, slot.number + 1);
         if next_slot_mounts.iter().any(|mount| mount.source == volume) {
             self.service.spec.replicas as usize
         } else {
@@ -533,10 +533,13 @@ pub(crate) fn has_data_for_surge(intent: &Intent, name: &Name, service: &Service
     let regular = regular.unwrap_or(slot);
     let kept = unnamed_of_slot(intent, name, regular).into_iter().flatten();
     let kept = Vec::from_iter(kept.map(|(_, volume)| &volume.name));
-    let mut regular_mounts = of_slot(intent, name, &service.spec, regular);
+    let mut regular_mounts = slot_mounts(intent, name, &service.spec, regular);
     regular_mounts.retain(|mount| !kept.contains(&&mount.source));
 
-    for (mount, regular_mount) in of_slot(intent, name, &service.spec, slot).iter().zip(regular_mounts) {
+    for (mount, regular_mount) in slot_mounts(intent, name, &service.spec, slot)
+        .iter()
+        .zip(regular_mounts)
+    {
         let has_data = copies(intent, &regular_mount.source).any(|(_, copy)| is_used(copy));
         if !has_data {
             continue;

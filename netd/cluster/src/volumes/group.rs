@@ -10,7 +10,7 @@ use model::{
     register::{CopyState, Users},
 };
 
-use super::mounts::{copy, has_data_mounts, is_bind, lists, old_and_new_mounts};
+use super::mounts::{contains_slot, find_copy, has_data_mounts, is_bind, old_and_new_mounts};
 use crate::STACK_LABEL;
 
 /// Everything that one move of a volume takes along.
@@ -116,9 +116,9 @@ fn uses_volume_on(intent: &Intent, service: &Name, slot: u32, source: &str, node
     }
 
     let runs_here = intent.holds(service, node, slot);
-    match copy(intent, source, node) {
+    match find_copy(intent, source, node) {
         Some(copy) if runs_here => matches!(copy.state, CopyState::Current | CopyState::Unconfirmed),
-        Some(copy) => lists(&copy.users, service, slot),
+        Some(copy) => contains_slot(&copy.users, service, slot),
         None => runs_here,
     }
 }

@@ -9,7 +9,7 @@ use model::{Intent, Name, NodeId, register::CopyState};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    mounts::{copies, copy, is_moving, is_tracked, lists, of_slot},
+    mounts::{contains_slot, copies, find_copy, is_moving, is_tracked, slot_mounts},
     scope::is_surge,
 };
 use crate::job;
@@ -26,12 +26,12 @@ pub struct Use {
 impl Use {
     /// Whether this use on `node` would change the register. The state machine checks this again, so that a late
     /// answer cannot undo a move.
-    pub(crate) fn is_news(&self, intent: &Intent, node: NodeId) -> bool {
+    pub(crate) fn changes_register(&self, intent: &Intent, node: NodeId) -> bool {
         let Use {
             service, slot, volume, ..
         } = self;
         let recorded_node = copies(intent, volume)
-            .find(|(_, copy)| lists(&copy.users, service, *slot))
+            .find(|(_, copy)| contains_slot(&copy.users, service, *slot))
             .map(|(node, _)| node);
         let is_placed = intent.slots(service, node).is_some_and(|slots| slots.contains(*slot));
         let runs_there = is_placed && job::logged_end(intent, service, *slot).is_none();
@@ -40,12 +40,13 @@ impl Use {
             return false;
         }
 
-        copy(intent, volume, node).is_none_or(|copy| matches!(copy.state, CopyState::Current | CopyState::Unconfirmed))
+        find_copy(intent, volume, node)
+            .is_none_or(|copy| matches!(copy.state, CopyState::Current | CopyState::Unconfirmed))
     }
 }
 
 /// Returns the uses that the register lacks. The leader records each once its task has begun.
-pub fn unrecorded(intent: &Intent) -> BTreeMap<NodeId, Vec<Use>> {
+pub fn unrecorded_uses(intent: &Intent) -> BTreeMap<NodeId, Vec<Use>> {
     let mut found = BTreeMap::<_, Vec<_>>::new();
     for (name, service) in &intent.services {
         if !is_tracked(intent, name, &service.spec) {
@@ -58,14 +59,14 @@ pub fn unrecorded(intent: &Intent) -> BTreeMap<NodeId, Vec<Use>> {
             .chain(ended)
             .flat_map(|(node, slots)| slots.iter().map(|slot| (*node, slot)));
         for (node, slot) in slots.filter(|(node, slot)| !is_surge(service, *slot) && intent.nodes.contains_key(node)) {
-            for mount in of_slot(intent, name, service.template(slot).0, slot) {
+            for mount in slot_mounts(intent, name, service.template(slot).0, slot) {
                 let used = Use {
                     service: name.clone(),
                     slot,
                     volume: mount.source,
                     writes: mount.writes,
                 };
-                if used.is_news(intent, node) {
+                if used.changes_register(intent, node) {
                     found.entry(node).or_default().push(used);
                 }
             }
@@ -90,7 +91,7 @@ pub fn idle_copies(intent: &Intent) -> BTreeMap<NodeId, BTreeSet<String>> {
 
 /// Returns the copies of removed nodes, each under a trusted node with the same host name. That may be the same host,
 /// which has joined again and still has the files.
-pub fn orphans(intent: &Intent) -> BTreeMap<NodeId, BTreeSet<String>> {
+pub fn orphaned_copies(intent: &Intent) -> BTreeMap<NodeId, BTreeSet<String>> {
     let mut found = BTreeMap::<_, BTreeSet<_>>::new();
     for (volume, record) in &intent.register().volumes {
         for (owner, copy) in &record.copies {

@@ -21,11 +21,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use model::{Name, NodeId};
 use serde::{Deserialize, Serialize};
 
-pub(crate) use data_locations::{NOWHERE, Seeded, has_data_for_surge, seed};
+pub(crate) use data_locations::{NOWHERE, Seeded, has_data_for_surge, place_by_data};
 pub use group::Group;
-pub use inventory::{Use, idle_copies, orphans, unrecorded};
-pub use mounts::{copy, has_data_mounts, hostname, is_bind, is_tracked, lists, of_slot};
-pub use notices::{Hold, all_left_behind, hold, left_behind, recorded};
+pub use inventory::{Use, idle_copies, orphaned_copies, unrecorded_uses};
+pub use mounts::{contains_slot, find_copy, has_data_mounts, hostname, is_bind, is_tracked, slot_mounts};
+pub use notices::{Hold, all_left_behind, hold_reason, left_behind, recorded_copies};
 pub use scope::{DataMount, MAX_SLOTS, is_surge, stays, stays_with_all};
 pub use unnamed::{UnnamedUse, can_keep_unnamed, has_unnamed, keeps_unnamed, unnamed_of_slot};
 

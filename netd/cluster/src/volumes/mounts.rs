@@ -44,7 +44,7 @@ pub fn is_tracked(intent: &Intent, service: &Name, spec: &ServiceSpec) -> bool {
 }
 
 /// Returns the data mounts of a slot, the writable ones first.
-pub fn of_slot(intent: &Intent, service: &Name, spec: &ServiceSpec, slot: u32) -> Vec<DataMount> {
+pub fn slot_mounts(intent: &Intent, service: &Name, spec: &ServiceSpec, slot: u32) -> Vec<DataMount> {
     let mut mounts = Vec::new();
     for mount in spec.run().mounts.iter().filter(|mount| holds_data(intent, spec, mount)) {
         let Some(source) = resolve_source(intent, service, spec, slot, &mount.source) else {
@@ -97,8 +97,8 @@ pub(super) fn old_and_new_mounts(
     service: &model::intent::Service,
     slot: u32,
 ) -> Vec<DataMount> {
-    let mut mounts = of_slot(intent, name, &service.spec, slot);
-    for old in of_slot(intent, name, service.template(slot).0, slot) {
+    let mut mounts = slot_mounts(intent, name, &service.spec, slot);
+    for old in slot_mounts(intent, name, service.template(slot).0, slot) {
         if mounts.iter().all(|new| new.source != old.source) {
             mounts.push(old);
         }
@@ -107,7 +107,7 @@ pub(super) fn old_and_new_mounts(
 }
 
 /// Looks up the copy of `volume` on `node`.
-pub fn copy<'a>(intent: &'a Intent, volume: &str, node: NodeId) -> Option<&'a VolumeCopy> {
+pub fn find_copy<'a>(intent: &'a Intent, volume: &str, node: NodeId) -> Option<&'a VolumeCopy> {
     intent.register().volumes.get(volume)?.copies.get(&node)
 }
 
@@ -121,7 +121,7 @@ pub(super) fn copies<'a>(intent: &'a Intent, volume: &str) -> impl Iterator<Item
 }
 
 /// Whether `users` contains this slot of `service`.
-pub fn lists(users: &Users, service: &Name, slot: u32) -> bool {
+pub fn contains_slot(users: &Users, service: &Name, slot: u32) -> bool {
     users.get(service).is_some_and(|slots| slots.contains(&slot))
 }
 

@@ -16,7 +16,7 @@ use model::{
 use netd_util::text::and_more_in_parens;
 
 use super::{
-    mounts::{copies, copy, hostname, is_bind, is_moving, is_tracked, lists, of_slot},
+    mounts::{contains_slot, copies, find_copy, hostname, is_bind, is_moving, is_tracked, slot_mounts},
     scope::DataMount,
 };
 
@@ -30,17 +30,17 @@ pub enum Hold {
 }
 
 /// Returns why no task of this slot may run on `node`, or `None` if its volumes allow it.
-pub fn hold(intent: &Intent, name: &Name, service: &Service, slot: u32, node: NodeId) -> Option<Hold> {
+pub fn hold_reason(intent: &Intent, name: &Name, service: &Service, slot: u32, node: NodeId) -> Option<Hold> {
     if intent.register().volumes.is_empty() {
         return None;
     }
 
-    let mounts = of_slot(intent, name, service.template(slot).0, slot);
+    let mounts = slot_mounts(intent, name, service.template(slot).0, slot);
     for DataMount { source, .. } in &mounts {
         if is_moving(intent, source, node) {
             return Some(Hold::Waiting(format!("{WAITS} while its volume {source} is moved")));
         }
-        let local_copy = copy(intent, source, node);
+        let local_copy = find_copy(intent, source, node);
         if let Some(copy) = local_copy.filter(|copy| matches!(copy.state, CopyState::Incoming | CopyState::Outdated)) {
             let host = hostname(intent, node, copy);
             let keep = match copy.state {
@@ -55,7 +55,7 @@ pub fn hold(intent: &Intent, name: &Name, service: &Service, slot: u32, node: No
 
     let all = mounts.iter().flat_map(|mount| copies(intent, &mount.source));
     let data_nodes = Vec::from_iter(
-        all.filter(|(_, copy)| lists(&copy.users, name, slot))
+        all.filter(|(_, copy)| contains_slot(&copy.users, name, slot))
             .map(|(node, _)| node),
     );
     let is_placed_here = intent.slots(name, node).is_some_and(|slots| slots.contains(slot));
@@ -70,7 +70,7 @@ pub fn hold(intent: &Intent, name: &Name, service: &Service, slot: u32, node: No
 pub(super) fn describe_dispute(intent: &Intent, name: &Name, slot: u32, mounts: &[DataMount]) -> Option<String> {
     for DataMount { source, .. } in mounts {
         for (node, copy) in copies(intent, source) {
-            if copy.state == CopyState::Unconfirmed && lists(&copy.left_by, name, slot) {
+            if copy.state == CopyState::Unconfirmed && contains_slot(&copy.left_by, name, slot) {
                 let host = hostname(intent, node, copy);
                 return Some(format!(
                     "waits, since {host} says that its volume {source} came there after the backup; if so: netctl volume use {source} {host}; \
@@ -162,10 +162,10 @@ fn find_abandoned<'a>(intent: &'a Intent, name: &Name, service: &Service) -> Vec
 
     let mut abandoned = Vec::new();
     for (current_node, slot) in slots {
-        for DataMount { source, writes } in of_slot(intent, name, &service.spec, slot) {
+        for DataMount { source, writes } in slot_mounts(intent, name, &service.spec, slot) {
             let left = copies(intent, &source).filter(|(node, copy)| {
                 let has_left = match copy.users.get(name) {
-                    None => lists(&copy.left_by, name, slot),
+                    None => contains_slot(&copy.left_by, name, slot),
                     // The slot stays a user until its next task begins. The copy is abandoned only if no other replica
                     // uses it.
                     Some(users) => writes && !is_bind(&source) && users.iter().eq([&slot]),
@@ -213,7 +213,7 @@ fn describe_abandoned(intent: &Intent, name: &Name, abandoned: &Abandoned<'_>, o
 }
 
 /// The register's volumes, with those of their users that still mount them.
-pub fn recorded(intent: &Intent) -> Vec<RecordedCopy> {
+pub fn recorded_copies(intent: &Intent) -> Vec<RecordedCopy> {
     let unnamed = intent.fields.cluster.unnamed_volumes.values();
     let unnamed = unnamed.flat_map(|slots| slots.values()).flatten();
     let targets = BTreeMap::from_iter(unnamed.map(|(target, volume)| (&volume.name, target)));
@@ -245,7 +245,7 @@ fn services_mounting(intent: &Intent, users: &Users, volume: &str) -> impl Itera
         };
         slots
             .iter()
-            .flat_map(|slot| of_slot(intent, name, &service.spec, *slot))
+            .flat_map(|slot| slot_mounts(intent, name, &service.spec, *slot))
             .any(|mount| mount.source == volume)
     });
     mounting.map(|(name, _)| name.clone())

@@ -3,7 +3,7 @@
 //! Another program's chain that drops by default may block netd's traffic. Conversely, the eBPF data path
 //! bypasses forwarding rules, so a rule that is meant to guard a published port has no effect.
 
-use kernel::firewall::foreign_chains::{RefusingChain, refusing};
+use kernel::firewall::foreign_chains::{RefusingChain, refusing_chains};
 use model::{
     Intent,
     api::{BypassedRules, Finding, PortGuard},
@@ -18,7 +18,7 @@ use crate::check::Check;
 /// `obstacles` describes the chains to which netd could not add its accept rules. It is `None` unless netd runs
 /// in a cluster. No probes test the ports then, so a dropping input chain earns a warning.
 pub fn examine(config: &Config, obstacles: Option<&[String]>) -> Vec<Finding> {
-    let default_policies = match refusing() {
+    let default_policies = match refusing_chains() {
         Ok(chains) => judge(config, &chains, obstacles.is_some()),
         Err(e) => Check::FIREWALL.unobserved(&e),
     };

@@ -2,7 +2,7 @@
 //!
 //! It probes each feature, because the version proves nothing: RHEL 9 calls a much newer kernel 5.14.
 
-use kernel::{features, ipvs, modules::Lack, rights, sysctl};
+use kernel::{features, ipvs, modules::MissingFeature, rights, sysctl};
 use model::{
     ApiError, Code,
     api::{DoctorVerdict, Finding},
@@ -51,7 +51,7 @@ fn kernel_name() -> String {
     )
 }
 
-fn missing_feature(linux: &str, datapath: Datapath, lack: &Lack) -> Finding {
+fn missing_feature(linux: &str, datapath: Datapath, lack: &MissingFeature) -> Finding {
     let title = datapath.title();
     let reason = format!(
         "{linux} lacks {} ({}), which the {title} data path needs",
@@ -84,7 +84,7 @@ fn check_required_features(datapath: Datapath) -> Vec<Finding> {
 fn check_optional_features(datapath: Datapath) -> Vec<Finding> {
     let linux = kernel_name();
     let mut findings = Vec::new();
-    for lack in features::lacks_for_tasks().unwrap_or_default() {
+    for lack in features::missing_for_tasks().unwrap_or_default() {
         findings.push(Check::KERNEL.warning(format!("{linux} lacks {}", lack.what), lack.advice()));
     }
 

@@ -18,20 +18,20 @@ pub fn examine(config: &Config) -> Vec<Finding> {
     ];
     ports
         .into_iter()
-        .filter_map(|(proto, port, setting)| held(proto, port, setting))
-        .chain([free()])
+        .filter_map(|(proto, port, setting)| find_conflict(proto, port, setting))
+        .chain([no_conflict()])
         .collect()
 }
 
 /// Returns the finding for a host without conflicts.
-pub fn free() -> Finding {
+pub fn no_conflict() -> Finding {
     Check::LISTENERS.ok("no other program holds a port that netd needs")
 }
 
 /// Returns a failure if another program listens on `port`. `setting` names the option that changes the port.
 ///
 /// Ignores sockets without a process, since netd's own tunnel is one.
-pub fn held(proto: Proto, port: u16, setting: &str) -> Option<Finding> {
+pub fn find_conflict(proto: Proto, port: u16, setting: &str) -> Option<Finding> {
     let holders = match sockdiag::listening(proto, port) {
         Ok(holders) => holders,
         Err(e) => return Some(Check::LISTENERS.unobserved(&e)),

@@ -24,7 +24,7 @@ fn compare_routes(local: IpAddr, peers: &[IpAddr]) -> Option<Finding> {
     let mut rtnl = Rtnl::open().ok()?;
     let mut peers = peers.iter().filter(|peer| peer.is_ipv4() == local.is_ipv4());
     peers.find_map(|peer| {
-        let route = rtnl.way_to(*peer).ok()?;
+        let route = rtnl.route_to(*peer).ok()?;
         let source = route.source.filter(|source| *source != local)?;
 
         let via = route.via.map(|via| format!(" via {via}")).unwrap_or_default();

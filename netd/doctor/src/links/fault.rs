@@ -48,7 +48,7 @@ pub(super) enum DropPoint {
 
 impl Link {
     /// Whether the link has no fault.
-    pub fn is_sound(&self, from: &Member, to: &Member) -> bool {
+    pub fn is_healthy(&self, from: &Member, to: &Member) -> bool {
         self.faults(from, to).is_empty()
     }
 

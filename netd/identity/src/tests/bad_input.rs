@@ -6,7 +6,7 @@ use rustls::pki_types::CertificateDer;
 use super::*;
 use crate::{
     ca::{Root, fingerprint},
-    tls::former,
+    tls::verify_ignoring_expiry,
 };
 
 /// Mutates valid input by changing, cutting or duplicating bytes.
@@ -89,10 +89,10 @@ proptest! {
     fn certificates(bytes in spoil(good_certificate())) {
         let _ = PeerId::read(&CertificateDer::from(bytes.clone()));
         let text = pem("CERTIFICATE", &bytes);
-        let _ = Root::given(&text);
+        let _ = Root::from_pem(&text);
         let s = ClusterSecrets::create("c1").unwrap();
         // Whatever it says, this CA has not signed it.
-        prop_assert!(former(&text, s.ca.known()).is_err());
+        prop_assert!(verify_ignoring_expiry(&text, s.ca.known()).is_err());
         let _ = fingerprint(&text);
     }
 

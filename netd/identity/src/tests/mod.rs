@@ -11,7 +11,7 @@ use model::intent::{Availability, Intent, Node, Role};
 
 use super::*;
 use crate::{
-    ca::{CERTIFICATE_LIFE, Csr, Subject},
+    ca::{CERTIFICATE_LIFETIME, Csr, Subject},
     cluster_secrets::ClusterSecrets,
     credentials::{Credentials, NodeKey},
     join_token::{JoinToken, SECRET_BYTES, TokenLimiter},
@@ -23,7 +23,7 @@ use crate::{
 fn member(s: &ClusterSecrets, node: u64, role: Role) -> (NodeKey, Credentials) {
     let key = NodeKey::generate().unwrap();
     let csr = Csr::parse(&key.csr("host").unwrap()).unwrap();
-    let issued = s.ca.sign(&csr, &subject(node, role), CERTIFICATE_LIFE).unwrap();
+    let issued = s.ca.sign(&csr, &subject(node, role), CERTIFICATE_LIFETIME).unwrap();
     let c = Credentials {
         cluster: "c1".into(),
         node: NodeId(node),
@@ -137,31 +137,31 @@ fn guesses_are_bounded() {
     let (a, b): (IpAddr, IpAddr) = ("198.18.0.1".parse().unwrap(), "fd00::1".parse().unwrap());
     let t0 = Instant::now();
     for _ in 0..TokenLimiter::PER_ADDRESS {
-        assert!(g.open(t0, a));
-        g.failed(t0, a);
+        assert!(g.allows_attempt(t0, a));
+        g.record_failure(t0, a);
     }
-    assert!(!g.open(t0, a));
-    assert!(g.open(t0, b));
-    assert!(g.open(t0 + TokenLimiter::WINDOW, a));
+    assert!(!g.allows_attempt(t0, a));
+    assert!(g.allows_attempt(t0, b));
+    assert!(g.allows_attempt(t0 + TokenLimiter::WINDOW, a));
     // One host may own a whole /64, so the limit applies per /64.
     for i in 0..TokenLimiter::PER_ADDRESS {
-        g.failed(t0, format!("fd00:1::{i}").parse().unwrap());
+        g.record_failure(t0, format!("fd00:1::{i}").parse().unwrap());
     }
-    assert!(!g.open(t0, "fd00:1::ffff".parse().unwrap()));
-    assert!(g.open(t0, "fd00:1:0:1::1".parse().unwrap()));
+    assert!(!g.allows_attempt(t0, "fd00:1::ffff".parse().unwrap()));
+    assert!(g.allows_attempt(t0, "fd00:1:0:1::1".parse().unwrap()));
     for i in 0..TokenLimiter::TOTAL {
         let [.., a, b] = i.to_be_bytes();
-        g.failed(t0, IpAddr::from([198, 18, a, b]));
+        g.record_failure(t0, IpAddr::from([198, 18, a, b]));
     }
-    assert!(!g.open(t0 + Duration::from_secs(1), b));
-    assert!(g.open(t0 + TokenLimiter::WINDOW, b));
+    assert!(!g.allows_attempt(t0 + Duration::from_secs(1), b));
+    assert!(g.allows_attempt(t0 + TokenLimiter::WINDOW, b));
 }
 
 #[test]
 fn secrets_survive_the_log() {
     let mut s = ClusterSecrets::create("c1").unwrap();
     s.unlock = Some(UnlockKey::create().unwrap());
-    s.ca.begin("c1", None, 7).unwrap();
+    s.ca.begin_rotation("c1", None, 7).unwrap();
     s.step(RotationStep::GossipReceive, 3, 8).unwrap();
     let map = s.to_map().unwrap();
     let get = |n: &str| map.get(n)?.as_deref();
@@ -277,9 +277,12 @@ async fn members_know_each_other() {
         (NodeId(1), Role::Manager, "c1")
     );
     assert!(reads(stream).await);
-    let (from, until) = tls.life();
+    let (from, until) = tls.validity();
     let life = until.duration_since(from).unwrap();
-    assert!(life.abs_diff(CERTIFICATE_LIFE) <= Duration::from_secs(2), "{life:?}");
+    assert!(
+        life.abs_diff(CERTIFICATE_LIFETIME) <= Duration::from_secs(2),
+        "{life:?}"
+    );
     assert!(from.elapsed().unwrap() < Duration::from_secs(5));
 }
 

@@ -4,14 +4,14 @@ use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair, PKCS_ECD
 use tokio::net::TcpStream;
 
 use super::*;
-use crate::{RotationStep, ca::Root, tls::former};
+use crate::{RotationStep, ca::Root, tls::verify_ignoring_expiry};
 
 /// A certificate for somebody who is a member already.
 fn certify(s: &ClusterSecrets, key: &NodeKey, old: &Credentials) -> Credentials {
     let csr = Csr::parse(&key.csr("h").unwrap()).unwrap();
     let mut new = old.clone();
     let who = subject(old.node.0, old.role);
-    new.take(s.ca.sign(&csr, &who, CERTIFICATE_LIFE).unwrap());
+    new.install(s.ca.sign(&csr, &who, CERTIFICATE_LIFETIME).unwrap());
     new
 }
 
@@ -30,7 +30,7 @@ async fn nodes_of_two_roots_understand_each_other_while_the_ca_changes() {
     let (wk, w1) = member(&s, 2, Role::Worker);
     let old = s.token(Role::Worker).unwrap();
 
-    s.ca.begin("c1", None, 0).unwrap();
+    s.ca.begin_rotation("c1", None, 0).unwrap();
     // Both trust both; certificates are the old root's.
     let trust = |c: &Credentials| Credentials {
         ca: s.ca.bundle(),
@@ -80,27 +80,30 @@ async fn nodes_of_two_roots_understand_each_other_while_the_ca_changes() {
     let away = Tls::new(&w1, &wk).unwrap();
     assert!(!talk(&away, server).await);
     let tcp = TcpStream::connect(server).await.unwrap();
-    let (_, manager) = away.connect_bare(tcp).await.unwrap();
+    let (_, manager) = away.connect_anonymously(tcp).await.unwrap();
     assert_eq!((manager.node, manager.role), (NodeId(1), Role::Manager));
-    assert_eq!(former(&w1.certificate, s.ca.known()).unwrap().node, NodeId(2));
+    assert_eq!(
+        verify_ignoring_expiry(&w1.certificate, s.ca.known()).unwrap().node,
+        NodeId(2)
+    );
     // This still works after a second rotation.
-    s.ca.begin("c1", None, 0).unwrap();
+    s.ca.begin_rotation("c1", None, 0).unwrap();
     s.step(RotationStep::CaRenew, 0, 0).unwrap();
     s.step(RotationStep::CaFinish, 0, 0).unwrap();
     let m5 = certify(&s, &mk, &m4);
     let server = listen(Tls::new(&m5, &mk).unwrap(), true).await;
     let tcp = TcpStream::connect(server).await.unwrap();
-    assert!(away.connect_bare(tcp).await.is_ok());
+    assert!(away.connect_anonymously(tcp).await.is_ok());
 }
 
 #[tokio::test]
 async fn an_impostor_with_the_old_roots_certificate_is_nobody() {
     let mut s = ClusterSecrets::create("c1").unwrap();
     let (wk, w1) = member(&s, 2, Role::Worker);
-    s.ca.begin("c1", None, 0).unwrap();
+    s.ca.begin_rotation("c1", None, 0).unwrap();
     s.step(RotationStep::CaRenew, 0, 0).unwrap();
     s.step(RotationStep::CaFinish, 0, 0).unwrap();
-    assert!(s.ca.trusted().iter().all(|r| r.signs()));
+    assert!(s.ca.trusted().iter().all(|r| r.has_key()));
     let text = serde_json::to_string(&s.ca).unwrap();
     assert_eq!(
         text.matches("PRIVATE KEY-----").count(),
@@ -112,8 +115,8 @@ async fn an_impostor_with_the_old_roots_certificate_is_nobody() {
     let (ok, oc) = member(&other, 1, Role::Manager);
     let server = listen(Tls::new(&oc, &ok).unwrap(), true).await;
     let tcp = TcpStream::connect(server).await.unwrap();
-    assert!(Tls::new(&w1, &wk).unwrap().connect_bare(tcp).await.is_err());
-    assert!(former(&oc.certificate, s.ca.known()).is_err());
+    assert!(Tls::new(&w1, &wk).unwrap().connect_anonymously(tcp).await.is_err());
+    assert!(verify_ignoring_expiry(&oc.certificate, s.ca.known()).is_err());
 }
 
 /// A third-party CA with a different algorithm and names.
@@ -131,31 +134,34 @@ fn foreign() -> (String, KeyPair) {
 fn a_given_root_is_vouched_for() {
     let mut s = ClusterSecrets::create("c1").unwrap();
     let (cert, _) = foreign();
-    let root = Root::given(&cert).unwrap();
-    assert!(!root.signs());
-    s.ca.begin("c1", Some(root), 0).unwrap();
+    let root = Root::from_pem(&cert).unwrap();
+    assert!(!root.has_key());
+    s.ca.begin_rotation("c1", Some(root), 0).unwrap();
     s.step(RotationStep::CaRenew, 0, 0).unwrap();
-    assert!(!s.ca.root().signs());
+    assert!(!s.ca.root().has_key());
     let csr = Csr::parse(&NodeKey::generate().unwrap().csr("h").unwrap()).unwrap();
-    assert!(s.ca.sign(&csr, &subject(3, Role::Worker), CERTIFICATE_LIFE).is_err());
+    assert!(
+        s.ca.sign(&csr, &subject(3, Role::Worker), CERTIFICATE_LIFETIME)
+            .is_err()
+    );
     assert!(!serde_json::to_string(&s.ca).unwrap().contains("PRIVATE KEY"));
     // Rotate away from it. Its key is not available for cross-signing.
     s.step(RotationStep::CaFinish, 0, 0).unwrap();
-    s.ca.begin("c1", None, 0).unwrap();
+    s.ca.begin_rotation("c1", None, 0).unwrap();
     s.step(RotationStep::CaRenew, 0, 0).unwrap();
-    assert!(s.ca.root().signs());
+    assert!(s.ca.root().has_key());
 }
 
 #[test]
 fn a_given_root_signs_with_its_own_key_only() {
     let (cert, pair) = foreign();
-    let with = |key: &str| Root::given(&cert).unwrap().with_key(key);
+    let with = |key: &str| Root::from_pem(&cert).unwrap().with_key(key);
     for bad in ["", &cert, &foreign().1.serialize_pem()] {
         assert!(with(bad).is_err(), "{bad}");
     }
     let csr = Csr::parse(&NodeKey::generate().unwrap().csr("h").unwrap()).unwrap();
     let root = with(&pair.serialize_pem()).unwrap();
-    assert!(root.sign(&csr, &subject(3, Role::Worker), CERTIFICATE_LIFE).is_ok());
+    assert!(root.sign(&csr, &subject(3, Role::Worker), CERTIFICATE_LIFETIME).is_ok());
 }
 
 #[test]
@@ -164,7 +170,7 @@ fn what_is_no_root_is_refused() {
     let (_, node) = member(&s, 3, Role::Worker);
     let two = [foreign().0, foreign().0].concat();
     for bad in ["", "nonsense", node.certificate.as_str(), two.as_str()] {
-        assert!(Root::given(bad).is_err(), "{bad}");
+        assert!(Root::from_pem(bad).is_err(), "{bad}");
     }
 }
 
@@ -175,8 +181,8 @@ fn the_time_that_a_certificate_was_made_is_read_from_it() {
         let key = NodeKey::generate().unwrap();
         let csr = Csr::parse(&key.csr("h").unwrap()).unwrap();
         let (_, mut c) = member(&s, 3, Role::Worker);
-        c.take(s.ca.sign(&csr, &subject(3, Role::Worker), life).unwrap());
-        let (from, until) = Tls::new(&c, &key).unwrap().life();
+        c.install(s.ca.sign(&csr, &subject(3, Role::Worker), life).unwrap());
+        let (from, until) = Tls::new(&c, &key).unwrap().validity();
         let off = until.duration_since(from).unwrap().abs_diff(life);
         assert!(off <= Duration::from_secs(2), "{life:?}: {off:?}");
     }

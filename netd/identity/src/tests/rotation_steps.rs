@@ -280,7 +280,7 @@ proptest! {
                 Op::Remove(i) => w.remove(i),
                 Op::Join => w.join(),
                 Op::NewCa => {
-                    let _ = w.secrets.ca.begin("c1", None, w.now_ms);
+                    let _ = w.secrets.ca.begin_rotation("c1", None, w.now_ms);
                 }
                 // Time jumps only between rotations, so that no deadline expires.
                 Op::Hour => {
@@ -304,8 +304,8 @@ fn a_change_waits_for_the_living_and_not_for_the_dead() {
     let mut w = World::new(3);
     w.settle().unwrap();
     let old = w.secrets.ca.root().fingerprint();
-    w.secrets.ca.begin("c1", None, 0).unwrap();
-    assert!(w.secrets.ca.begin("c1", None, 0).is_err(), "one at a time");
+    w.secrets.ca.begin_rotation("c1", None, 0).unwrap();
+    assert!(w.secrets.ca.begin_rotation("c1", None, 0).is_err(), "one at a time");
     // All nodes have it, but none has reported to the new leader.
     w.elect();
     for i in 0..3 {
@@ -340,7 +340,7 @@ fn a_change_waits_for_the_living_and_not_for_the_dead() {
 fn the_old_root_ends_at_the_deadline_at_the_latest() {
     let mut w = World::new(2);
     w.settle().unwrap();
-    w.secrets.ca.begin("c1", None, w.now_ms).unwrap();
+    w.secrets.ca.begin_rotation("c1", None, w.now_ms).unwrap();
     let deadline = u64::try_from(CA_DEADLINE.as_millis()).unwrap();
     for want in [RotationStep::CaRenew, RotationStep::CaFinish] {
         w.now_ms += deadline - 1;

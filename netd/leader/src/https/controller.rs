@@ -115,7 +115,7 @@ async fn maintain_service(member: &ClusterMember, manager: &Manager) {
 
 /// Returns whether the proxy is needed, and the specification that it should have.
 fn service_inputs(intent: &Intent) -> (bool, Option<ServiceSpec>) {
-    (has_routes(intent), proxy::wanted(intent).ok())
+    (has_routes(intent), proxy::desired_spec(intent).ok())
 }
 
 /// Keeps the bundle of each task current, and orders the certificates that are due.
@@ -238,7 +238,7 @@ impl BundleController {
             && *obsolete_at <= unix_secs()
         {
             // After a failure, the next round tries again.
-            let _ = write_secret(manager, format!("{}{name}", OrderRecord::SECRET), None).await;
+            let _ = write_secret(manager, format!("{}{name}", OrderRecord::SECRET_PREFIX), None).await;
         }
     }
 }

@@ -23,7 +23,7 @@ pub async fn update_record(
     static UPDATE_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     let _guard = UPDATE_LOCK.lock().await;
 
-    let key = format!("{}{name}", OrderRecord::SECRET);
+    let key = format!("{}{name}", OrderRecord::SECRET_PREFIX);
     let before = manager
         .store
         .with(|state| state.secret(&key).map(OrderRecord::decode))

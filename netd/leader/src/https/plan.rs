@@ -117,7 +117,7 @@ fn service_problem(intent: &Intent) -> Option<String> {
     }
 
     // A changed setting is about to resume a paused update.
-    if proxy::wanted(intent).is_ok_and(|wanted| wanted != service.spec) {
+    if proxy::desired_spec(intent).is_ok_and(|wanted| wanted != service.spec) {
         return None;
     }
 
@@ -207,7 +207,7 @@ mod tests {
     #[test]
     fn the_most_basic_problem_is_reported() {
         let mut service = Service {
-            spec: proxy::wanted(&Intent::default()).unwrap(),
+            spec: proxy::desired_spec(&Intent::default()).unwrap(),
             ..Service::default()
         };
         let healthy = intent_with(PROXY, &service, &[1]);

@@ -1,7 +1,7 @@
 //! Creates, updates and removes the service `netd-proxy`, with the network and the secret of the same name.
 //!
 //! The proxy exists while any service has an HTTPS route. The HTTPS controller calls [`reconcile`] after each
-//! change of the log. The label [`MARK`] tells netd's objects from a user's, which are never removed.
+//! change of the log. The label [`OWNER_ANNOTATION`] tells netd's objects from a user's, which are never removed.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use netd_https::{
     Secrets,
     acme::AccountKey,
     has_routes,
-    proxy::{self, MARK},
+    proxy::{self, OWNER_ANNOTATION},
 };
 use netd_lifecycle::ClusterMember;
 use netd_manager::{Condition, Manager};
@@ -38,7 +38,7 @@ pub(super) async fn reconcile(member: &ClusterMember, manager: &Manager) -> Resu
         return remove_proxy(member, manager, &stored).await;
     }
 
-    let wanted = proxy::wanted(&stored.intent)?;
+    let wanted = proxy::desired_spec(&stored.intent)?;
     match proxy::find(&stored.intent) {
         Some(current) if current.spec == wanted => Ok(()),
         Some(current) => update_proxy(member, manager, current, wanted).await,
@@ -93,7 +93,7 @@ async fn create_proxy(
         .await
         .map_err(with_settings_hint)?;
     for port in &spec.publish {
-        manager.port_free(*port).await?;
+        manager.check_port_free(*port).await?;
     }
 
     if stored.of_managers(AccountKey::SECRET).is_none() {
@@ -149,11 +149,14 @@ async fn remove_proxy(member: &ClusterMember, manager: &Manager, stored: &Stored
 
     // The secret is removed last, so without it there is nothing left to clean up.
     let secret = stored.files.of(FileKind::Secret).get(PROXY);
-    if !secret.is_some_and(|file| file.spec.labels.contains_key(MARK)) {
+    if !secret.is_some_and(|file| file.spec.labels.contains_key(OWNER_ANNOTATION)) {
         return Ok(());
     }
 
-    let owns_network = intent.record(&ObjectKey::Network(name)).labels.contains_key(MARK);
+    let owns_network = intent
+        .record(&ObjectKey::Network(name))
+        .labels
+        .contains_key(OWNER_ANNOTATION);
     if owns_network && !is_network_used_by_others(member, intent) {
         set_network_removed(manager, true).await?;
     }
@@ -187,7 +190,7 @@ async fn commit(manager: &Manager, command: Command) -> Result<(), ApiError> {
 }
 
 fn owner_labels() -> BTreeMap<String, String> {
-    BTreeMap::from([(MARK.to_owned(), "true".to_owned())])
+    BTreeMap::from([(OWNER_ANNOTATION.to_owned(), "true".to_owned())])
 }
 
 fn with_settings_hint(error: ApiError) -> ApiError {

@@ -10,7 +10,7 @@ use model::{
     api::{Done, Exec, ExecFrame, RunnerRequest, TaskState},
 };
 use netd_https::{Bundle, proxy};
-use netd_images::transfer::{broken, read_answer};
+use netd_images::transfer::{read_answer, stream_error};
 use netd_lifecycle::ClusterMember;
 use netd_manager::Manager;
 use netd_peer::{Caller, NodeStream};
@@ -91,19 +91,19 @@ pub(super) async fn load_bundle(member: &ClusterMember, task: &ProxyTask, bundle
     };
     timeout(LOAD_TIMEOUT, load)
         .await
-        .map_err(|elapsed| broken(elapsed.into()))?
+        .map_err(|elapsed| stream_error(elapsed.into()))?
 }
 
 async fn write_bundle(member: &ClusterMember, task: &ProxyTask, bundle: &Bundle) -> Result<(), ApiError> {
     let request = RunnerRequest::RewriteSecret {
         task: task.id.clone(),
-        path: proxy::BUNDLE.into(),
+        path: proxy::BUNDLE_PATH.into(),
         bytes: bundle.tar.len(),
     };
     let mut stream = NodeStream::to_runner(member, task.node, Caller::leader(), AUDIT_PATH, &request).await?;
-    stream.io.write_all(&bundle.tar).await.map_err(broken)?;
-    stream.io.flush().await.map_err(broken)?;
-    let Done {} = read_answer(&mut stream.io).await.map_err(broken)??;
+    stream.io.write_all(&bundle.tar).await.map_err(stream_error)?;
+    stream.io.flush().await.map_err(stream_error)?;
+    let Done {} = read_answer(&mut stream.io).await.map_err(stream_error)??;
     Ok(())
 }
 
@@ -116,7 +116,7 @@ async fn reload_caddy(member: &ClusterMember, task: &ProxyTask) -> Result<(), Ap
         },
     };
     let mut stream = NodeStream::to_runner(member, task.node, Caller::leader(), AUDIT_PATH, &request).await?;
-    match wait_for_exit(&mut stream.io).await.map_err(broken)? {
+    match wait_for_exit(&mut stream.io).await.map_err(stream_error)? {
         Some(why) => Err(ApiError::new(Code::Unavailable, why, "netctl service logs netd-proxy")),
         None => Ok(()),
     }

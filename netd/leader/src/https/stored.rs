@@ -57,9 +57,12 @@ impl Stored {
 
     /// Returns the order record of each name, including names that no longer have a route.
     pub(super) fn records(&self) -> impl Iterator<Item = (&str, OrderRecord)> {
-        self.secrets
-            .iter()
-            .filter_map(|(key, json)| Some((key.strip_prefix(OrderRecord::SECRET)?, OrderRecord::decode(&json.0))))
+        self.secrets.iter().filter_map(|(key, json)| {
+            Some((
+                key.strip_prefix(OrderRecord::SECRET_PREFIX)?,
+                OrderRecord::decode(&json.0),
+            ))
+        })
     }
 
     /// Replaces the placeholder secret in the `files` of a proxy task with the current configuration and
@@ -70,7 +73,7 @@ impl Stored {
         };
 
         let stored = Stored::read(manager);
-        let file = files.files.iter_mut().find(|file| file.path == proxy::BUNDLE);
+        let file = files.files.iter_mut().find(|file| file.path == proxy::BUNDLE_PATH);
         if let Some((service, file)) = proxy::find(&stored.intent).zip(file) {
             let (spec, _) = service.template(slot);
             file.data.0 = Bundle::new(&stored.intent, &stored.routes(), &spec.networks)?.tar;

@@ -112,7 +112,7 @@ pub fn request_copies(member: &ClusterMember, image: &str, uploaded: bool) -> Re
         if !push.is_planned {
             return Ok(ImageCopies::default());
         }
-        return Ok(state.copies.of_image(image));
+        return Ok(state.copies.image_status(image));
     }
 
     if state.pushes.len() >= MAX_PUSHES {
@@ -218,7 +218,7 @@ async fn run_step(daemon: Arc<Daemon>, member: Arc<ClusterMember>, step: Step, s
     match step {
         Step::Ask(node) => {
             let images = list_images_call(&daemon, &Caller::leader()).on(node).await;
-            state.lock().copies.answered(node, images.map_err(sanitize_error));
+            state.lock().copies.record_answer(node, images.map_err(sanitize_error));
         }
         Step::Copy { image, from, to } => {
             let copy = copy_image(&member, &image, from, to, |bytes| {
@@ -226,10 +226,10 @@ async fn run_step(daemon: Arc<Daemon>, member: Arc<ClusterMember>, step: Step, s
             });
             let result = timeout(COPY_TIMEOUT, copy)
                 .await
-                .unwrap_or_else(|elapsed| Err(transfer::broken(elapsed.into())))
+                .unwrap_or_else(|elapsed| Err(transfer::stream_error(elapsed.into())))
                 .map_err(sanitize_error);
             tracing::info!(image, %from, %to, ?result, "the copy of an image has ended");
-            state.lock().copies.copied(started.elapsed(), to, result);
+            state.lock().copies.record_copy(started.elapsed(), to, result);
         }
     }
 }

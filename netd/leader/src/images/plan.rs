@@ -168,7 +168,7 @@ mod tests {
             pushed: [(pushed(name), Default::default())].into(),
             ..NodeImages::default()
         });
-        copies.answered(NODE, images.ok_or_else(|| "timeout".to_owned()));
+        copies.record_answer(NODE, images.ok_or_else(|| "timeout".to_owned()));
         copies
     }
 

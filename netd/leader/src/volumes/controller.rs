@@ -10,7 +10,7 @@ use std::{
 };
 
 use cluster::{
-    view::forwards,
+    view::is_forwarding,
     volumes::{self, Use},
 };
 use model::{Intent, api::TaskState, intent::Role};
@@ -134,7 +134,7 @@ impl Controller {
                     started.push((used.clone(), state));
                 }
             }
-            if started.is_empty() || !forwards(&facts, node) {
+            if started.is_empty() || !is_forwarding(&facts, node) {
                 continue;
             }
 
@@ -148,7 +148,12 @@ impl Controller {
     /// Asks each live node about the copies that may have disappeared or reappeared there.
     fn poll_copies(&mut self, leader: &Leader, intent: &Arc<Intent>) {
         let facts = leader.member.facts();
-        for (&node, copies) in self.pending.copies.iter().filter(|(node, _)| forwards(&facts, **node)) {
+        for (&node, copies) in self
+            .pending
+            .copies
+            .iter()
+            .filter(|(node, _)| is_forwarding(&facts, **node))
+        {
             let leader = leader.clone();
             let intent = intent.clone();
             self.copy_poller.poll(node, copies.clone(), COPY_POLL_DELAY, |copies| {

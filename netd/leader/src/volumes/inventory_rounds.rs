@@ -9,7 +9,7 @@ use std::{
     sync::Arc,
 };
 
-use cluster::{view::forwards, volumes};
+use cluster::{view::is_forwarding, volumes};
 use model::{Intent, Name, NodeId, api::TaskState, intent::Service};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
@@ -138,7 +138,7 @@ impl InventoryRounds {
                     node: task.node,
                     generation: task.generation,
                 };
-                if has_started(task.state) && pending.contains(&run) && forwards(&facts, run.node) {
+                if has_started(task.state) && pending.contains(&run) && is_forwarding(&facts, run.node) {
                     started.entry(run.node).or_default().push(StartedTask {
                         service: name.clone(),
                         run,

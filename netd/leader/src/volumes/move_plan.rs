@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cluster::{
-    view::forwards,
+    view::is_forwarding,
     volumes::{self, Group, VolumeChange},
 };
 use model::{
@@ -31,7 +31,7 @@ const MIB: u64 = 1 << 20;
 /// Returns the node from which to move the volume `name`. Fails unless exactly one node has a current copy.
 pub async fn find_source(leader: &Leader, name: &str) -> Result<NodeId, ApiError> {
     let intent = leader.intent();
-    let has_users = |node: &NodeId| volumes::copy(&intent, name, *node).is_some_and(|copy| !copy.users.is_empty());
+    let has_users = |node: &NodeId| volumes::find_copy(&intent, name, *node).is_some_and(|copy| !copy.users.is_empty());
     let mut sources = Vec::from_iter(intent.nodes.keys().copied().filter(has_users));
     if sources.is_empty() {
         sources = search_for_sources(leader, &intent, name).await?;
@@ -93,7 +93,7 @@ fn possible_sources(intent: &Intent, name: &str, reports: Vec<(NodeId, NodeData)
     let mut with_files = Vec::new();
     let mut empty = Vec::new();
     for (node, data) in reports {
-        let state = volumes::copy(intent, name, node).map(|copy| copy.state);
+        let state = volumes::find_copy(intent, name, node).map(|copy| copy.state);
         if matches!(state, Some(CopyState::Incoming | CopyState::Outdated)) {
             continue;
         }
@@ -109,7 +109,7 @@ fn possible_sources(intent: &Intent, name: &str, reports: Vec<(NodeId, NodeData)
 /// Whether the only evidence of a copy is the report of a confined worker, that is, one with read-only access.
 fn is_untrusted_claim(intent: &Intent, name: &str, node: NodeId) -> bool {
     intent.is_confined(node)
-        && volumes::copy(intent, name, node).is_none_or(|copy| copy.state == CopyState::Unconfirmed)
+        && volumes::find_copy(intent, name, node).is_none_or(|copy| copy.state == CopyState::Unconfirmed)
 }
 
 /// Everything that a move takes from its source node.
@@ -167,7 +167,7 @@ impl<'a> Source<'a> {
         let mut to_copy = BTreeMap::new();
         for volume in &group.volumes {
             // Any other volume of the group is skipped if it is absent, or not on the node's disk.
-            let is_required = volume == name || volumes::copy(&intent, volume, from).is_some();
+            let is_required = volume == name || volumes::find_copy(&intent, volume, from).is_some();
             match data.volume(volume).zip(is_docker_volume(&data, volume)?) {
                 Some((store, of_docker)) if is_required || !is_unbound(store) => {
                     let (facts, _) = leader
@@ -201,7 +201,7 @@ impl<'a> Source<'a> {
     pub async fn plan_move_to_any_node(&self) -> Result<VolumeMove, ApiError> {
         let intent = self.leader.intent();
         let facts = self.leader.member.facts();
-        let targets = rank_targets(&intent, self.from, |node| forwards(&facts, node));
+        let targets = rank_targets(&intent, self.from, |node| is_forwarding(&facts, node));
 
         let mut refusals = Vec::new();
         for node in targets {
@@ -249,7 +249,7 @@ impl<'a> Source<'a> {
             let target = TargetCopy {
                 name,
                 host: &host,
-                state: volumes::copy(&intent, name, to).map(|copy| copy.state),
+                state: volumes::find_copy(&intent, name, to).map(|copy| copy.state),
             };
             target.check_name_is_free(&data)?;
             let (facts, _) = leader

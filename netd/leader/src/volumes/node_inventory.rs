@@ -48,7 +48,7 @@ pub async fn find_new_volumes(
     let added = Vec::from_iter(&volume_names(&intent, name, spec) - &known);
     // netctl has already searched for the data of a service that it binds to a node with this label.
     let is_strict = volumes::stays(&intent, spec) && !spec.labels.contains_key(ServiceSpec::HOME_LABEL);
-    let mounts = (1..=spec.replicas).flat_map(|slot| volumes::of_slot(&intent, name, spec, slot));
+    let mounts = (1..=spec.replicas).flat_map(|slot| volumes::slot_mounts(&intent, name, spec, slot));
     let written = BTreeSet::from_iter(mounts.filter(|mount| mount.writes).map(|mount| mount.source));
 
     for names in added.chunks(MAX_SOURCES) {
@@ -69,7 +69,7 @@ pub async fn find_new_volumes(
 /// Returns the volumes that the slots of a service mount, without binds.
 fn volume_names(intent: &Intent, service: &Name, spec: &ServiceSpec) -> BTreeSet<String> {
     let slots = 1..=spec.replicas.min(volumes::MAX_SLOTS);
-    let mounts = slots.flat_map(|slot| volumes::of_slot(intent, service, spec, slot));
+    let mounts = slots.flat_map(|slot| volumes::slot_mounts(intent, service, spec, slot));
     BTreeSet::from_iter(mounts.map(|mount| mount.source).filter(|source| !is_bind(source)))
 }
 
@@ -181,7 +181,7 @@ fn is_location_known(intent: &Intent, volume: &str) -> bool {
 /// start with an empty one.
 fn refuse_deleted(intent: &Intent, node: NodeId, data: &NodeData, names: &BTreeSet<String>) -> Result<(), ApiError> {
     for name in names.iter().filter(|name| data.volume(name).is_none()) {
-        if let Some(copy) = volumes::copy(intent, name, node).filter(|copy| !copy.users.is_empty()) {
+        if let Some(copy) = volumes::find_copy(intent, name, node).filter(|copy| !copy.users.is_empty()) {
             let host = volumes::hostname(intent, node, copy);
             let hint =
                 format!("put its files back, or go on without it: netctl volume rm {name} --node {host} --forget");
@@ -256,7 +256,7 @@ async fn record_differences(
     let mut found = BTreeSet::new();
     let mut missing = BTreeSet::new();
     for name in names {
-        let recorded = volumes::copy(intent, name, node).map(|copy| copy.state);
+        let recorded = volumes::find_copy(intent, name, node).map(|copy| copy.state);
         match plan::compare_copy(name, recorded, idle.contains(name), data) {
             Some(Finding::Found) => found.insert(name.clone()),
             Some(Finding::Missing) => missing.insert(name.clone()),

@@ -37,12 +37,12 @@ pub(super) fn pending_checks(intent: &Intent) -> PendingChecks {
     // After a restore from a backup, the surviving nodes may know of newer copies than the log. Until they have
     // reported, no record may become newer than theirs.
     if !intent.fields.cluster.awaits_survivors {
-        pending.uses = volumes::unrecorded(intent);
+        pending.uses = volumes::unrecorded_uses(intent);
         for (node, names) in volumes::idle_copies(intent) {
             pending.copies.entry(node).or_default().idle = names;
         }
     }
-    for (node, names) in volumes::orphans(intent) {
+    for (node, names) in volumes::orphaned_copies(intent) {
         pending.copies.entry(node).or_default().orphaned = names;
     }
     pending

@@ -59,7 +59,7 @@ impl TaskQuery {
 
         let mut binds = Vec::new();
         if volumes::is_tracked(intent, name, &spec) {
-            let sources = volumes::of_slot(intent, name, &spec, slot)
+            let sources = volumes::slot_mounts(intent, name, &spec, slot)
                 .into_iter()
                 .map(|mount| mount.source);
             binds.extend(sources.filter(|source| is_bind(source)));
@@ -212,7 +212,7 @@ async fn find_endangered_volumes(
                 );
                 ApiError::new(Code::Conflict, message, "if they may be lost, mount a tmpfs there")
             } else {
-                task_data::unrecordable(name, &target, &host)
+                task_data::unrecordable_volume_error(name, &target, &host)
             });
         }
     }

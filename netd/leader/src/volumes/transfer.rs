@@ -11,7 +11,7 @@ use std::{
 };
 
 use cluster::{
-    view::forwards,
+    view::is_forwarding,
     volumes::{Group, VolumeChange},
 };
 use model::{
@@ -268,5 +268,5 @@ impl Transfer {
 
 /// Whether `node` is dead, or has been removed from the cluster.
 fn is_lost(leader: &Leader, node: NodeId) -> bool {
-    !forwards(&leader.member.facts(), node) || !leader.intent().nodes.contains_key(&node)
+    !is_forwarding(&leader.member.facts(), node) || !leader.intent().nodes.contains_key(&node)
 }

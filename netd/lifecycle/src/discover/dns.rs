@@ -6,10 +6,10 @@ use std::{
     time::Duration,
 };
 
-use dns::stub::{A, AAAA, SRV, query, records};
+use dns::stub::{A, AAAA, SRV, encode_query, parse_response};
 use futures_util::future::BoxFuture;
 use netd_agent::dns_server::{self, ResolvConf};
-use netd_config::registry_url::{Url, bad};
+use netd_config::registry_url::{Url, bad_url};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpStream, UdpSocket},
@@ -42,7 +42,7 @@ impl Dns {
         for host in &self.url.hosts {
             let (name, port) = host.rsplit_once(':').unwrap_or((host, ""));
             if name.starts_with('[') {
-                return Err(bad(host, "is an address, not a name", "dns://managers.example.net").into());
+                return Err(bad_url(host, "is an address, not a name", "dns://managers.example.net").into());
             }
             addresses.extend(self.search(&conf, name, port).await?);
         }
@@ -102,8 +102,8 @@ impl Dns {
     /// Asks the host's resolvers in turn for records of the type `kind`. An unknown name gives an empty list.
     async fn query_servers(&self, conf: &ResolvConf, name: &str, kind: u16) -> Result<Vec<String>, DiscoverError> {
         let id: [u8; 2] = netd_identity::random().map_err(|e| self.unexpected_answer(e.to_string()))?;
-        let query = query(u16::from_be_bytes(id), name, kind)
-            .ok_or_else(|| DiscoverError::Url(bad(name, "is too long for a name", "a shorter one")))?;
+        let query = encode_query(u16::from_be_bytes(id), name, kind)
+            .ok_or_else(|| DiscoverError::Url(bad_url(name, "is too long for a name", "a shorter one")))?;
 
         let mut failures = Vec::new();
         for server in &conf.servers {
@@ -118,7 +118,7 @@ impl Dns {
                     continue;
                 }
             };
-            match records(&query, &answer, kind) {
+            match parse_response(&query, &answer, kind) {
                 Some((NOERROR | NXDOMAIN, found)) => return Ok(found),
                 Some((code, _)) => failures.push(format!("{server}: response code {code}")),
                 None => return Err(self.unexpected_answer(format!("cannot parse the answer of {server}"))),

@@ -4,7 +4,7 @@ use std::{path::PathBuf, time::Duration};
 
 use futures_util::future::BoxFuture;
 use model::text::unquoted;
-use netd_config::registry_url::{self, MAX_ADDRESSES, Url, ranges};
+use netd_config::registry_url::{self, MAX_ADDRESSES, Url, expand_list};
 use tokio::io::AsyncReadExt;
 
 use super::{DiscoverError, Registry, valid_addresses};
@@ -37,10 +37,10 @@ pub(super) fn parse_lines(text: &str) -> Result<Vec<String>, DiscoverError> {
     for line in text.lines() {
         let line = line.split('#').next().unwrap_or_default();
         for entry in line.split([',', ';']) {
-            addresses.extend(ranges(unquoted(entry))?);
+            addresses.extend(expand_list(unquoted(entry))?);
         }
         if addresses.len() > MAX_ADDRESSES {
-            return Err(registry_url::bad(line, "is one of more than 4096 addresses", "a shorter file").into());
+            return Err(registry_url::bad_url(line, "is one of more than 4096 addresses", "a shorter file").into());
         }
     }
     Ok(addresses)

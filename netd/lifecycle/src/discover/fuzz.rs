@@ -3,7 +3,7 @@
 //! Results are discarded: a target fails only by panicking.
 
 use ::dns::stub::{self, A, AAAA, SRV};
-use netd_config::registry_url::{Url, addresses, ranges};
+use netd_config::registry_url::{Url, expand_entry, expand_list};
 
 use super::{DiscoverContext, consul, etcd, file, http::HttpAnswer, open, zk};
 
@@ -28,8 +28,8 @@ pub fn url(bytes: &[u8]) {
         let _ = url.to_string();
     }
     let _ = open(&text, &context);
-    let _ = addresses(&text);
-    let _ = ranges(&text);
+    let _ = expand_entry(&text);
+    let _ = expand_list(&text);
     let _ = file::parse_lines(&text);
 }
 
@@ -74,10 +74,10 @@ pub fn answer(bytes: &[u8]) {
 
 fn parse_dns_response(response: &[u8]) {
     for kind in [A, AAAA, SRV] {
-        if let Some(query) = stub::query(QUERY_ID, QUERY_NAME, kind) {
-            let _ = stub::records(&query, response, kind);
+        if let Some(query) = stub::encode_query(QUERY_ID, QUERY_NAME, kind) {
+            let _ = stub::parse_response(&query, response, kind);
             // Prefix the matching question, as a resolver would.
-            let _ = stub::records(&query, &[query.as_slice(), response].concat(), kind);
+            let _ = stub::parse_response(&query, &[query.as_slice(), response].concat(), kind);
         }
     }
 }
@@ -109,7 +109,7 @@ fn zookeeper_children() -> Vec<u8> {
 
 /// A response with two SRV records, whose targets use name compression.
 fn srv_response() -> Vec<u8> {
-    let mut message = stub::query(QUERY_ID, QUERY_NAME, SRV).unwrap_or_default();
+    let mut message = stub::encode_query(QUERY_ID, QUERY_NAME, SRV).unwrap_or_default();
     if let Some(header) = message.get_mut(2..8) {
         // The flags of a response, one question, two answers.
         header.copy_from_slice(&[0x81, 0x80, 0, 1, 0, 2]);

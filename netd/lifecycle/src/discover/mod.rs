@@ -155,7 +155,7 @@ fn redact_bad_url(mut error: BadUrl) -> BadUrl {
 fn valid_addresses(entries: impl IntoIterator<Item = String>) -> Vec<String> {
     let mut addresses: Vec<String> = entries
         .into_iter()
-        .filter_map(|entry| registry_url::address(&entry).ok())
+        .filter_map(|entry| registry_url::parse_address(&entry).ok())
         .take(MAX_ADDRESSES)
         .collect();
     addresses.sort();

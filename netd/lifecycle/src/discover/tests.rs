@@ -11,7 +11,7 @@ use axum::{
     routing::{get, put},
 };
 use base64::{Engine, engine::general_purpose::STANDARD};
-use netd_config::registry_url::addresses;
+use netd_config::registry_url::expand_entry;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
@@ -140,23 +140,23 @@ proptest! {
     #[test]
     fn a_range_has_as_many_as_it_says(from in 0usize..250, more in 0usize..6, port in 1u16..) {
         let to = (from + more).min(255);
-        let all = addresses(&format!("10.0.0.[{from}:{to}]:{port}")).unwrap();
+        let all = expand_entry(&format!("10.0.0.[{from}:{to}]:{port}")).unwrap();
         prop_assert_eq!(all.len(), to - from + 1);
         // Each result parses to itself.
         for a in &all {
-            prop_assert_eq!(addresses(a).unwrap(), vec![a.clone()]);
+            prop_assert_eq!(expand_entry(a).unwrap(), vec![a.clone()]);
         }
     }
 
     #[test]
     fn dns_garbage_is_no_panic(bytes in proptest::collection::vec(any::<u8>(), 0..120), kind in 0u16..40) {
-        let q = ::dns::stub::query(7, "managers.example.net", kind).unwrap();
-        let _ = ::dns::stub::records(&q, &bytes, kind);
-        let _ = ::dns::stub::records(&q, &[q.as_slice(), &bytes].concat(), kind);
+        let q = ::dns::stub::encode_query(7, "managers.example.net", kind).unwrap();
+        let _ = ::dns::stub::parse_response(&q, &bytes, kind);
+        let _ = ::dns::stub::parse_response(&q, &[q.as_slice(), &bytes].concat(), kind);
         let mut many = q.clone();
         many[7] = 9;
         many.extend(bytes);
-        let _ = ::dns::stub::records(&q, &many, kind);
+        let _ = ::dns::stub::parse_response(&q, &many, kind);
     }
 }
 
@@ -166,7 +166,7 @@ fn srv_records_are_read_through_pointers() {
         op::Message,
         rr::{Name, RData, Record, rdata},
     };
-    let q = ::dns::stub::query(7, "_netd._tcp.example.net", 33).unwrap();
+    let q = ::dns::stub::encode_query(7, "_netd._tcp.example.net", 33).unwrap();
     let mut m = Message::from_vec(&q).unwrap();
     m.metadata.message_type = hickory_proto::op::MessageType::Response;
     let name = Name::from_ascii("_netd._tcp.example.net.").unwrap();
@@ -175,20 +175,20 @@ fn srv_records_are_read_through_pointers() {
         m.add_answer(Record::from_rdata(name.clone(), 60, RData::SRV(srv)));
     }
     let bytes = m.to_vec().unwrap();
-    let found = ::dns::stub::records(&q, &bytes, 33).unwrap();
+    let found = ::dns::stub::parse_response(&q, &bytes, 33).unwrap();
     assert_eq!(
         found,
         (0, vec!["m1.example.net:2377".into(), "m2.example.net:12377".into()])
     );
     for cut in 0..bytes.len() {
-        let _ = ::dns::stub::records(&q, &bytes[..cut], 33);
+        let _ = ::dns::stub::parse_response(&q, &bytes[..cut], 33);
     }
     // A pointer to itself must not loop.
     let mut round = q.clone();
     round[7] = 1;
     let at = round.len() as u8;
     round.extend([0xc0, at]);
-    assert_eq!(::dns::stub::records(&q, &round, 33), None);
+    assert_eq!(::dns::stub::parse_response(&q, &round, 33), None);
 }
 
 /// A mock of Consul's documented HTTP API: sessions with `Behavior: delete`, key acquisition and `recurse`.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use netd_agent::join_client;
-use netd_config::registry_url::{Url, bad};
+use netd_config::registry_url::{Url, bad_url};
 use netd_identity::JoinToken;
 use tokio::net::lookup_host;
 
@@ -25,7 +25,7 @@ impl TokenRegistry {
         let token = url
             .path
             .parse()
-            .map_err(|_| bad("the path of token://", "is not a valid token", hint))?;
+            .map_err(|_| bad_url("the path of token://", "is not a valid token", hint))?;
         Ok(TokenRegistry { url, token })
     }
 

@@ -14,7 +14,7 @@ use model::{
     error::{ApiError, Code},
     intent::Role,
 };
-use netd_identity::{Csr, IdentityError, TokenLimiter, former};
+use netd_identity::{Csr, IdentityError, TokenLimiter, verify_ignoring_expiry};
 use netd_rpc::message::{JoinAnswer, ReturnRequest};
 use netd_util::IgnorePoison;
 use ring::signature::{ED25519, UnparsedPublicKey};
@@ -34,7 +34,7 @@ impl Dispatcher {
         limiter: &Mutex<TokenLimiter>,
     ) -> Result<JoinAnswer, ApiError> {
         let limiter = || limiter.lock().ignore_poison();
-        if !limiter().open(Instant::now(), from) {
+        if !limiter().allows_attempt(Instant::now(), from) {
             return Err(ApiError::new(
                 Code::Unavailable,
                 "too many wrong tokens or certificates came from that address",
@@ -46,7 +46,7 @@ impl Dispatcher {
         let (csr, node, role) = match admitted {
             Ok(verified) => verified,
             Err(e) => {
-                limiter().failed(Instant::now(), from);
+                limiter().record_failure(Instant::now(), from);
                 let mut refusal = ApiError::from(e);
                 refusal.code = Code::Forbidden;
                 return Err(refusal);
@@ -80,7 +80,7 @@ impl Dispatcher {
             .map_err(|_| IdentityError::NotOurs("it does not prove that it has its key"))?;
 
         let secrets = self.backend.secrets().map_err(|_| IdentityError::Locked)?;
-        let old = former(&request.certificate, secrets.ca.known())?;
+        let old = verify_ignoring_expiry(&request.certificate, secrets.ca.known())?;
         if old.key != csr.key() {
             return Err(IdentityError::NotOurs("its certificate is for another key"));
         }

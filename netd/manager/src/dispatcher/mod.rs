@@ -39,7 +39,7 @@ use netd_identity::{Csr, Issued};
 use netd_rpc::{
     LocalDispatcher,
     message::{NodeAnswer, NodeQuery, NodeReport, ToNode},
-    task_reports::follows,
+    task_reports::is_valid_transition,
 };
 use netd_sync::watch;
 use netd_util::IgnorePoison;
@@ -320,7 +320,7 @@ impl Dispatcher {
         for (id, next) in &mut report.tasks {
             // Ignore impossible state changes. After a final state, the report is of a new task whose start was missed.
             if let Some(before) = entry.report.tasks.get(id)
-                && (!next.state.is_told_by_nodes() || (!before.state.is_end() && !follows(before, next)))
+                && (!next.state.is_told_by_nodes() || (!before.state.is_end() && !is_valid_transition(before, next)))
             {
                 next.clone_from(before);
             }

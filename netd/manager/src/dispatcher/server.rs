@@ -16,9 +16,9 @@ use model::{
     ids::NodeId,
     intent::Role,
 };
-use netd_identity::{Csr, PeerId, Tls, TokenLimiter, admit_manager, binding};
+use netd_identity::{Csr, PeerId, Tls, TokenLimiter, admit_manager, channel_binding};
 use netd_rpc::{
-    HANDSHAKE, MAX_HANDSHAKES, MAX_JOIN, MAX_STREAMS, frame,
+    HANDSHAKE_TIMEOUT, MAX_HANDSHAKES, MAX_JOIN, MAX_STREAMS, frame,
     message::{JoinAnswer, JoinRequest, ListAnswer, Opening, ToManager},
 };
 use netd_util::IgnorePoison;
@@ -79,7 +79,7 @@ impl Dispatcher {
             let limiter = limiter.clone();
             netd_sync::spawn(async move {
                 let _permit = conn_permit;
-                let handshake = timeout(HANDSHAKE, dispatcher.handshake(tcp, &tls)).await;
+                let handshake = timeout(HANDSHAKE_TIMEOUT, dispatcher.handshake(tcp, &tls)).await;
                 drop(handshake_permit);
 
                 let ended = match handshake {
@@ -109,7 +109,7 @@ impl Dispatcher {
             return Ok(AcceptedConnection::Node(Box::new(stream), peer));
         }
 
-        let tls_binding = binding(stream.get_ref().1).map_err(Error::other)?;
+        let tls_binding = channel_binding(stream.get_ref().1).map_err(Error::other)?;
         let opening = frame::read(&mut stream, MAX_JOIN).await?;
         Ok(AcceptedConnection::Anonymous(Box::new(stream), opening, tls_binding))
     }
@@ -147,7 +147,7 @@ impl Dispatcher {
         limiter: &Mutex<TokenLimiter>,
     ) -> std::result::Result<Role, ApiError> {
         let limiter = || limiter.lock().ignore_poison();
-        if !limiter().open(Instant::now(), from) {
+        if !limiter().allows_attempt(Instant::now(), from) {
             return Err(ApiError::new(
                 Code::Unavailable,
                 "too many wrong tokens were tried",
@@ -155,7 +155,7 @@ impl Dispatcher {
             ));
         }
         self.backend.secrets()?.role_of(secret).ok_or_else(|| {
-            limiter().failed(Instant::now(), from);
+            limiter().record_failure(Instant::now(), from);
             ApiError::new(
                 Code::Forbidden,
                 "the token's secret is not valid, or not any more",
@@ -229,7 +229,7 @@ impl Dispatcher {
 
     /// Serves a client with a certificate, in the protocol that its first message selects.
     async fn serve_member(&self, mut stream: TlsStream<TcpStream>, peer: PeerId, from: SocketAddr) -> Result<()> {
-        match timeout(HANDSHAKE, frame::read(&mut stream, MAX_HELLO_LEN)).await?? {
+        match timeout(HANDSHAKE_TIMEOUT, frame::read(&mut stream, MAX_HELLO_LEN)).await?? {
             ToManager::Hello {
                 revision,
                 version,
@@ -243,7 +243,7 @@ impl Dispatcher {
                         // Closing with an unread report would reset the connection, and could lose the refusal.
                         tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.map(drop)
                     };
-                    return timeout(HANDSHAKE, refuse).await?;
+                    return timeout(HANDSHAKE_TIMEOUT, refuse).await?;
                 }
                 session::serve(self, stream, peer.node, Some(peer), Some(from), revision, version).await
             }

@@ -11,7 +11,7 @@ use std::{
 use cluster::recovery::EPOCH;
 use netd_identity::IdentityError;
 use netd_raft::peer::Message;
-use netd_rpc::{IDLE, frame, message::ToManager};
+use netd_rpc::{IDLE_TIMEOUT, frame, message::ToManager};
 use netd_sync::watch;
 use netd_util::Backoff;
 use tokio::{
@@ -74,7 +74,7 @@ pub(super) async fn run(shared: Arc<TransportShared>, peer: Arc<OtherManager>) {
 
 /// Runs one stream. Returns `Ok` if it ended because this node's certificate was renewed.
 async fn connect_and_serve(shared: &TransportShared, peer: &OtherManager, backoff: &mut Backoff) -> Result<()> {
-    let replaced = shared.tls.replaced();
+    let replaced = shared.tls.watch_replacements();
     let connected = timeout(CONNECT_TIMEOUT, async {
         let tcp = TcpStream::connect(peer.addr).await?;
         tcp.set_nodelay(true)?;
@@ -153,7 +153,7 @@ impl Link<'_> {
         loop {
             if self.fill()? {
                 // A peer that does not read is cut off.
-                timeout(IDLE, poll_fn(|cx| self.peer.out().poll(cx))).await??;
+                timeout(IDLE_TIMEOUT, poll_fn(|cx| self.peer.out().poll(cx))).await??;
                 continue;
             }
             if self.sending.is_none() && replaced.has_changed().unwrap_or(false) {

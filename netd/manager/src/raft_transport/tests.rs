@@ -3,7 +3,7 @@
 use std::sync::mpsc;
 
 use model::intent::{Availability, Node};
-use netd_identity::{CERTIFICATE_LIFE, ClusterSecrets, Credentials, Csr, NodeKey, Subject};
+use netd_identity::{CERTIFICATE_LIFETIME, ClusterSecrets, Credentials, Csr, NodeKey, Subject};
 use netd_raft::peer::{Conf, MessageKind, Snapshot};
 use netd_rpc::{frame, message::ToManager};
 use tokio::{net::TcpListener, time::timeout};
@@ -102,7 +102,7 @@ fn tls(test_host: &TestHost, node: u64, role: Role) -> Arc<Tls> {
         node: NodeId(node),
         role,
     };
-    let issued = test_host.secrets.ca.sign(&csr, &who, CERTIFICATE_LIFE).unwrap();
+    let issued = test_host.secrets.ca.sign(&csr, &who, CERTIFICATE_LIFETIME).unwrap();
     let credentials = Credentials {
         cluster: "c1".into(),
         node: NodeId(node),

@@ -4,7 +4,7 @@ use std::io::{Error, ErrorKind, Result};
 
 use model::ApiError;
 use netd_raft::peer::Message;
-use netd_rpc::{IDLE, frame};
+use netd_rpc::{IDLE_TIMEOUT, frame};
 use serde::{Deserialize, Serialize};
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt},
@@ -72,7 +72,7 @@ impl Frame {
 
 /// Writes what is in a buffer, and empties it. A peer that does not read is cut off.
 pub(super) async fn flush(writer: &mut (impl AsyncWrite + Unpin), buffer: &mut Vec<u8>) -> Result<()> {
-    timeout(IDLE, async {
+    timeout(IDLE_TIMEOUT, async {
         writer.write_all(buffer).await?;
         writer.flush().await
     })
@@ -81,9 +81,9 @@ pub(super) async fn flush(writer: &mut (impl AsyncWrite + Unpin), buffer: &mut V
     Ok(())
 }
 
-/// Reads a frame. Not cancel-safe. Fails after [`IDLE`] of silence.
+/// Reads a frame. Not cancel-safe. Fails after [`IDLE_TIMEOUT`] of silence.
 pub(super) async fn read(reader: &mut (impl AsyncRead + Unpin)) -> Result<Frame> {
-    let bytes = timeout(IDLE, frame::read_bytes(reader, MAX_FRAME)).await??;
+    let bytes = timeout(IDLE_TIMEOUT, frame::read_bytes(reader, MAX_FRAME)).await??;
     postcard::from_bytes(&bytes).map_err(|e| Error::new(ErrorKind::InvalidData, e))
 }
 

@@ -121,7 +121,7 @@ impl Store {
         init: InitCluster,
         transport: RaftSender,
     ) -> Result<Store, StoreError> {
-        if Store::open_initialised(dir, &log_key, nobody())?.is_some() {
+        if Store::open_initialised(dir, &log_key, discarding_sender())?.is_some() {
             return Err(StoreError::Exists(dir.display().to_string()));
         }
 
@@ -170,7 +170,7 @@ impl Store {
         StoreThread::restore(Store::files(dir)?, &log_key, id, state)
     }
 
-    /// Atomically replaces the log with one that has the same state and only this manager; see [`State::alone`]. Blocks
+    /// Atomically replaces the log with one that has the same state and only this manager; see [`State::recover_as_only_manager`]. Blocks
     /// on the disk.
     pub fn recover(dir: &Path, log_key: [u8; 32], me: &NewNode) -> Result<(), StoreError> {
         let found = salvage(Store::files(dir)?, &log_key, driver::random()?)?;
@@ -179,7 +179,9 @@ impl Store {
             at_ms: unix_ms(),
             ..Default::default()
         };
-        let (_, id) = state.alone(me, restart).map_err(StoreError::Refused)?;
+        let (_, id) = state
+            .recover_as_only_manager(me, restart)
+            .map_err(StoreError::Refused)?;
 
         let mut staging = dir.as_os_str().to_owned();
         staging.push(".anew");
@@ -383,7 +385,7 @@ fn directory_error(dir: &Path, source: io::Error) -> StoreError {
 }
 
 /// A sender that discards messages, for a single manager.
-pub fn nobody() -> RaftSender {
+pub fn discarding_sender() -> RaftSender {
     Box::new(|_| {})
 }
 

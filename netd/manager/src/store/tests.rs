@@ -78,8 +78,8 @@ fn scale(s: &str, replicas: u32) -> Command {
 #[tokio::test]
 async fn a_cluster_begins_goes_on_and_is_found_again() {
     let dir = Dir::new("life");
-    assert!(Store::open(&dir.raft(), KEY, nobody()).unwrap().is_none());
-    let store = Store::create(&dir.raft(), KEY, init(), nobody()).unwrap();
+    assert!(Store::open(&dir.raft(), KEY, discarding_sender()).unwrap().is_none());
+    let store = Store::create(&dir.raft(), KEY, init(), discarding_sender()).unwrap();
     let mut intents = store.intent();
     assert_eq!(intents.borrow().nodes.len(), 1);
     assert_eq!(store.status().leader, Some(1));
@@ -109,7 +109,7 @@ async fn a_cluster_begins_goes_on_and_is_found_again() {
         Some(b"secret".to_vec())
     );
     assert!(matches!(
-        Store::open(&dir.raft(), KEY, nobody()),
+        Store::open(&dir.raft(), KEY, discarding_sender()),
         Err(StoreError::Locked(_))
     ));
     let before = store.intent().borrow().clone();
@@ -120,14 +120,14 @@ async fn a_cluster_begins_goes_on_and_is_found_again() {
     ));
 
     assert!(matches!(
-        Store::create(&dir.raft(), KEY, init(), nobody()),
+        Store::create(&dir.raft(), KEY, init(), discarding_sender()),
         Err(StoreError::Exists(_))
     ));
     assert!(matches!(
-        Store::open(&dir.raft(), [6; 32], nobody()),
+        Store::open(&dir.raft(), [6; 32], discarding_sender()),
         Err(StoreError::Manager(RaftNodeError::Log(LogError::WrongKey { .. })))
     ));
-    let store = Store::open(&dir.raft(), KEY, nobody()).unwrap().unwrap();
+    let store = Store::open(&dir.raft(), KEY, discarding_sender()).unwrap().unwrap();
     assert_eq!(*store.intent().borrow(), before);
     assert_eq!(
         store.propose_as(42, scale("web", 9)).await.unwrap(),
@@ -142,7 +142,9 @@ async fn what_had_not_begun_is_swept() {
     let dir = Dir::new("half");
     let mut bad = init();
     bad.settings.default_addr_pool = "127.0.0.0/9".parse().unwrap();
-    let refused = Store::create(&dir.raft(), KEY, bad, nobody()).map(|_| ()).unwrap_err();
+    let refused = Store::create(&dir.raft(), KEY, bad, discarding_sender())
+        .map(|_| ())
+        .unwrap_err();
     assert!(
         matches!(&refused, StoreError::Refused(r) if r.code == Code::Invalid),
         "{refused}"
@@ -152,17 +154,17 @@ async fn what_had_not_begun_is_swept() {
         Vec::<String>::new()
     );
     // Simulate a crash between creating the directory and the first command.
-    drop(StoreThread::create(LogFiles::open(&dir.raft()).unwrap(), &KEY, nobody()).unwrap());
+    drop(StoreThread::create(LogFiles::open(&dir.raft()).unwrap(), &KEY, discarding_sender()).unwrap());
     std::fs::write(dir.raft().join("log-0000000000000002.new"), b"half").unwrap();
-    assert!(Store::open(&dir.raft(), KEY, nobody()).unwrap().is_none());
-    let store = Store::create(&dir.raft(), KEY, init(), nobody()).unwrap();
+    assert!(Store::open(&dir.raft(), KEY, discarding_sender()).unwrap().is_none());
+    let store = Store::create(&dir.raft(), KEY, init(), discarding_sender()).unwrap();
     store.shutdown().await;
 }
 
 #[tokio::test]
 async fn many_at_once_and_snapshots_between() {
     let dir = Dir::new("many");
-    let store = Store::create(&dir.raft(), KEY, init(), nobody()).unwrap();
+    let store = Store::create(&dir.raft(), KEY, init(), discarding_sender()).unwrap();
     let mut tasks = tokio::task::JoinSet::new();
     for t in 0..32u32 {
         let store = store.clone();
@@ -184,7 +186,7 @@ async fn many_at_once_and_snapshots_between() {
     store.shutdown().await;
     let names = LogFiles::open(&dir.raft()).unwrap().list().unwrap();
     assert!(names.iter().any(|n| n.starts_with("snap-")), "{names:?}");
-    let store = Store::open(&dir.raft(), KEY, nobody()).unwrap().unwrap();
+    let store = Store::open(&dir.raft(), KEY, discarding_sender()).unwrap().unwrap();
     assert_eq!(*store.intent().borrow(), before);
     let time = store.with(State::now_ms);
     store.propose(scale("s1", 9)).await.unwrap();
@@ -199,9 +201,9 @@ async fn child_that_is_killed() {
         return;
     };
     let dir = PathBuf::from(dir);
-    let store = match Store::open(&dir, KEY, nobody()).unwrap() {
+    let store = match Store::open(&dir, KEY, discarding_sender()).unwrap() {
         Some(s) => s,
-        None => Store::create(&dir, KEY, init(), nobody()).unwrap(),
+        None => Store::create(&dir, KEY, init(), discarding_sender()).unwrap(),
     };
     let _ = store.propose(service("web")).await;
     let mut clients = tokio::task::JoinSet::new();
@@ -262,7 +264,7 @@ async fn what_was_acknowledged_survives_kill_9() {
         }
         child.wait().unwrap();
         assert!(seen >= 30, "the child worked: {seen}");
-        let store = Store::open(&dir.raft(), KEY, nobody()).unwrap().unwrap();
+        let store = Store::open(&dir.raft(), KEY, discarding_sender()).unwrap().unwrap();
         let intent = store.intent().borrow().clone();
         for (id, key) in &acknowledged {
             let node = intent.nodes.get(&NodeId(*id));
@@ -302,13 +304,13 @@ impl Disk for Failing {
 #[tokio::test]
 async fn a_failed_fsync_acknowledges_nothing_more() {
     let dir = Dir::new("eio");
-    Store::create(&dir.raft(), KEY, init(), nobody())
+    Store::create(&dir.raft(), KEY, init(), discarding_sender())
         .unwrap()
         .shutdown()
         .await;
     let fails = Arc::new(AtomicBool::new(false));
     let disk = Failing(LogFiles::open(&dir.raft()).unwrap(), fails.clone());
-    let store = Store::spawn(StoreThread::open(disk, &KEY, nobody()).unwrap().unwrap()).unwrap();
+    let store = Store::spawn(StoreThread::open(disk, &KEY, discarding_sender()).unwrap().unwrap()).unwrap();
     store.propose(service("web")).await.unwrap();
     let mut fatal = store.fatal();
     assert_eq!(*fatal.borrow(), None);
@@ -326,7 +328,7 @@ async fn a_failed_fsync_acknowledges_nothing_more() {
     assert_eq!(seen, 1, "nobody saw it");
     store.shutdown().await;
     // The failed write may or may not survive a restart. Acknowledged ones must.
-    let store = Store::open(&dir.raft(), KEY, nobody()).unwrap().unwrap();
+    let store = Store::open(&dir.raft(), KEY, discarding_sender()).unwrap().unwrap();
     assert!(store.intent().borrow().services.contains_key(&name("web")));
     store.shutdown().await;
 }
@@ -334,14 +336,14 @@ async fn a_failed_fsync_acknowledges_nothing_more() {
 #[tokio::test]
 async fn a_flipped_bit_is_an_error_that_says_where() {
     let dir = Dir::new("flip");
-    let store = Store::create(&dir.raft(), KEY, init(), nobody()).unwrap();
+    let store = Store::create(&dir.raft(), KEY, init(), discarding_sender()).unwrap();
     store.propose(service("web")).await.unwrap();
     store.shutdown().await;
     let path = dir.raft().join("log-0000000000000001");
     let mut bytes = std::fs::read(&path).unwrap();
     bytes[200] ^= 4;
     std::fs::write(&path, &bytes).unwrap();
-    let e = Store::open(&dir.raft(), KEY, nobody())
+    let e = Store::open(&dir.raft(), KEY, discarding_sender())
         .map(|_| ())
         .unwrap_err()
         .to_string();
@@ -354,11 +356,13 @@ async fn a_flipped_bit_is_an_error_that_says_where() {
 #[tokio::test]
 async fn no_request_is_lost_between_two_batches() {
     let dir = Dir::new("batches");
-    Store::create(&dir.raft(), KEY, init(), nobody())
+    Store::create(&dir.raft(), KEY, init(), discarding_sender())
         .unwrap()
         .shutdown()
         .await;
-    let thread = Store::open_initialised(&dir.raft(), &KEY, nobody()).unwrap().unwrap();
+    let thread = Store::open_initialised(&dir.raft(), &KEY, discarding_sender())
+        .unwrap()
+        .unwrap();
     let (asks, queue) = mpsc::channel();
     let reads = Vec::from_iter((0..=driver::MAX_BATCH).map(|_| {
         let (answer, answered) = oneshot::channel();

@@ -7,7 +7,7 @@ use std::{fmt::Display, io, time::Duration};
 
 use cluster::{
     nat,
-    view::{forwards, node_row},
+    view::{is_forwarding, node_row},
 };
 use model::{
     ApiError, Code, NodeId,
@@ -21,7 +21,7 @@ use model::{
 use netd_identity::{PeerId, admit_manager, admit_node, is_clock_skew};
 use netd_lifecycle::ClusterMember;
 use netd_rpc::{
-    HANDSHAKE, frame,
+    HANDSHAKE_TIMEOUT, frame,
     node_stream::{LocalSocket, MAX_OPENING, StreamAnswer},
 };
 use tokio::time::timeout;
@@ -74,7 +74,7 @@ fn next_hops(member: &ClusterMember, to: NodeId) -> Vec<NodeId> {
 async fn connect(member: &ClusterMember, node: NodeId, request: &StreamRequest) -> Result<Hop, ApiError> {
     let facts = member.facts();
     let addr = match node_row(&facts, node) {
-        Some(row) if forwards(&facts, node) => member.gossip.way_to(node, row.gossip),
+        Some(row) if is_forwarding(&facts, node) => member.gossip.dial_address(node, row.gossip),
         _ => return Err(unreachable_error(member, node, "it is down")),
     };
     let shown_addr = match nat::tunnel_peer(addr) {
@@ -83,7 +83,7 @@ async fn connect(member: &ClusterMember, node: NodeId, request: &StreamRequest) 
     };
 
     let mss = matches!(request.socket, LocalSocket::Api(_)).then_some(CALL_MSS);
-    let dialled = timeout(HANDSHAKE, member.gossip.dial_stream(addr, mss)).await;
+    let dialled = timeout(HANDSHAKE_TIMEOUT, member.gossip.dial_stream(addr, mss)).await;
     let (io, peer) = dialled.unwrap_or_else(|e| Err(e.into())).map_err(|e| {
         unreachable_error(member, node, format!("{shown_addr}: {e}")).because(classify_failure(&e).as_str())
     })?;

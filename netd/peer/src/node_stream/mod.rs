@@ -13,7 +13,7 @@ mod quota;
 
 use std::{io, time::Duration};
 
-use cluster::view::forwards;
+use cluster::view::is_forwarding;
 use futures_util::FutureExt;
 use model::{
     ApiError, Code, Intent, NodeId,
@@ -96,10 +96,10 @@ impl NodeStream {
 
         transfer::write_line(&mut stream.io, request)
             .await
-            .map_err(transfer::broken)?;
+            .map_err(transfer::stream_error)?;
         let Done {} = transfer::read_answer(&mut stream.io)
             .await
-            .map_err(transfer::broken)??;
+            .map_err(transfer::stream_error)??;
         Ok(stream)
     }
 
@@ -129,7 +129,7 @@ pub fn check_role(intent: &Intent, request: &StreamRequest) -> Result<(), ApiErr
 
 /// Whether `peer` is still a member of the cluster, and its host is alive.
 pub fn is_live_member(member: &ClusterMember, peer: &PeerId) -> bool {
-    admit_node(&member.intent(), peer).is_ok() && forwards(&member.facts(), peer.node)
+    admit_node(&member.intent(), peer).is_ok() && is_forwarding(&member.facts(), peer.node)
 }
 
 /// Waits for some bytes, and then fills `buffer` as far as it can without waiting. Returns 0 at the end.

@@ -368,7 +368,7 @@ impl<D: Disk> RaftNode<D> {
         if message.from != from {
             return refused("it names another manager as its sender");
         }
-        if self.read().raft_is_gone(from) && !fault_injection::on(Mutant::HearRemoved) {
+        if self.read().is_raft_id_retired(from) && !fault_injection::on(Mutant::HearRemoved) {
             return refused("its sender was removed");
         }
         if self.is_stalled() {

@@ -113,7 +113,7 @@ impl<D: Disk> RaftNode<D> {
             self.log.install(snapshot, ready.hard)?;
             let mut shared = self.state.write().ignore_poison();
             if fault_injection::on(Mutant::KeepOldState) {
-                shared.pass(snapshot.index)
+                shared.skip_entry(snapshot.index)
             } else {
                 *shared = state
             }
@@ -145,13 +145,13 @@ impl<D: Disk> RaftNode<D> {
                     self.pending.answer_applied(envelope.request, &outcome);
                     self.bytes_since_snapshot += bytes.len();
                 }
-                EntryBody::Empty => state.pass(entry.index),
+                EntryBody::Empty => state.skip_entry(entry.index),
                 EntryBody::Conf(change) => {
                     membership_changed = true;
                     let conf = self.peer.apply_conf(change);
                     match &conf {
                         Ok(_) => state.conf_changed(entry.index, change),
-                        Err(_) => state.pass(entry.index),
+                        Err(_) => state.skip_entry(entry.index),
                     }
                     self.pending.record_conf_result(entry.index, &conf);
                 }
@@ -218,7 +218,11 @@ impl<D: Disk> RaftNode<D> {
     /// raft 0.7).
     fn leave_joint(&mut self) -> Result<(), RaftNodeError> {
         let joint = !self.peer.conf().outgoing.is_empty();
-        if joint && self.peer.is_leader() && !self.peer.changing() && self.peer.handing_to().is_none() {
+        if joint
+            && self.peer.is_leader()
+            && !self.peer.has_pending_conf_change()
+            && self.peer.transfer_target().is_none()
+        {
             self.peer.propose_conf(&ConfChange::default())?;
         }
         Ok(())

@@ -29,7 +29,7 @@ pub fn salvage<D: Disk>(disk: D, key: &[u8; 32], seed: [u8; 32]) -> Result<Optio
                 // No caller is waiting for a refusal.
                 let _ = state.apply(entry.index, &Envelope::decode(bytes)?);
             }
-            EntryBody::Empty => state.pass(entry.index),
+            EntryBody::Empty => state.skip_entry(entry.index),
             EntryBody::Conf(change) => state.conf_changed(entry.index, change),
         }
     }

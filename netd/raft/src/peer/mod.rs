@@ -269,7 +269,7 @@ impl RaftPeer {
         self.ensure_not_transferring()?;
 
         // The library would silently replace it with an empty entry.
-        if self.changing() || (self.conf().outgoing.is_empty() == change.steps.is_empty()) {
+        if self.has_pending_conf_change() || (self.conf().outgoing.is_empty() == change.steps.is_empty()) {
             return Err(RaftError::Refused("another change of the managers is under way".into()));
         }
 

@@ -98,12 +98,12 @@ impl RaftPeer {
 
     /// Whether a membership change may be waiting in the log. A new leader assumes so until it has applied the
     /// entries that it inherited.
-    pub fn changing(&self) -> bool {
+    pub fn has_pending_conf_change(&self) -> bool {
         self.node.raft.has_pending_conf()
     }
 
     /// The target of a leadership transfer in progress.
-    pub fn handing_to(&self) -> Option<u64> {
+    pub fn transfer_target(&self) -> Option<u64> {
         self.node.raft.lead_transferee
     }
 

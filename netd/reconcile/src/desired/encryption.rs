@@ -10,7 +10,7 @@ use std::{
 
 use cluster::{
     rows::Facts,
-    view::{forwards, node_row},
+    view::{is_forwarding, node_row},
 };
 use model::{Intent, NodeId, encryption::WireguardKey};
 
@@ -69,7 +69,7 @@ fn public_address(intent: &Intent, facts: &Facts, node: NodeId) -> Option<IpAddr
     let in_row = node_row(facts, node).map(|row| row.gossip.ip());
     let rpc = intent.nodes.get(&node)?.rpc.as_ref();
     let in_log = rpc.and_then(|rpc| rpc.parse().ok()).map(|at: SocketAddr| at.ip());
-    if forwards(facts, node) {
+    if is_forwarding(facts, node) {
         in_row.or(in_log)
     } else {
         in_log.or(in_row)

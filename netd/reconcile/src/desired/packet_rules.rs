@@ -10,7 +10,7 @@ use std::{
 
 use mesh::ipvs::{Lowered, Sandbox, rules};
 use model::{NodeId, Proto, Vni};
-use overlay::{ipvs::marks::answer, names};
+use overlay::{ipvs::marks::reply_by_table, names};
 
 use super::{HostFacts, underlay};
 
@@ -50,7 +50,7 @@ pub(crate) fn host_rules(desired: &overlay::DesiredOverlay, lowered: &Lowered, h
         answers: host
             .reply_tables
             .iter()
-            .map(|(address, table)| (*address, answer(*table)))
+            .map(|(address, table)| (*address, reply_by_table(*table)))
             .collect(),
         published: published.collect(),
         ranges: lowered.ranges.clone(),
@@ -68,7 +68,7 @@ fn masquerading_addresses(lowered: &Lowered, host: &HostFacts) -> BTreeSet<IpAdd
     }
     host.addresses
         .iter()
-        .filter(|address| mesh::desired::publishable(address) && !address.is_loopback())
+        .filter(|address| mesh::desired::is_publishable(address) && !address.is_loopback())
         .copied()
         .collect()
 }

@@ -15,7 +15,7 @@ use ebpf_abi::{
 };
 use model::{Intent, Name, NodeId, RowBody};
 use overlay::names::{GATEWAY4, GATEWAY6};
-use policy::identity::{self, words};
+use policy::identity::{self, encode_address};
 
 use super::network::{HAIRPIN4, HAIRPIN6};
 
@@ -34,19 +34,19 @@ pub(crate) fn all_identities(
     let nodes = rows
         .flat_map(|row| [row.datapath_addr, row.gossip.ip()])
         .chain(identity::node_addresses(intent));
-    let mut peers = BTreeMap::from_iter(nodes.map(|address| (words(address), NODES)));
+    let mut peers = BTreeMap::from_iter(nodes.map(|address| (encode_address(address), NODES)));
 
     let local_addresses =
         host_addresses
             .iter()
             .copied()
             .chain([HAIRPIN4.into(), HAIRPIN6.into(), GATEWAY4.into(), GATEWAY6.into()]);
-    peers.extend(local_addresses.map(|address| (words(address), HERE)));
+    peers.extend(local_addresses.map(|address| (encode_address(address), HERE)));
 
     for (name, service) in &intent.services {
         for (_, vip) in service.vips.iter().filter(|(network, _)| networks.contains(*network)) {
             let addresses = [vip.v4.into()].into_iter().chain(vip.v6.map(IpAddr::V6));
-            peers.extend(addresses.map(|address| (words(address), identity::of(name) | VIP)));
+            peers.extend(addresses.map(|address| (encode_address(address), identity::of(name) | VIP)));
         }
     }
 
@@ -85,9 +85,9 @@ pub(crate) fn endpoint_identities(
             && intent.address_holder(endpoint.vni, offset) == Some(node)
         {
             let identity = identity::of_endpoint(endpoint.service.as_ref(), v4);
-            peers.insert(words(IpAddr::V4(v4)), identity);
+            peers.insert(encode_address(IpAddr::V4(v4)), identity);
             if let Some(v6) = network.v6(offset) {
-                peers.insert(words(IpAddr::V6(v6)), identity);
+                peers.insert(encode_address(IpAddr::V6(v6)), identity);
             }
         }
     }

@@ -23,8 +23,8 @@ pub(super) fn tunnel_destination(
 ) -> Result<IpAddr, (String, &'static str)> {
     // Private addresses are not unique. The encrypted tunnel needs only a name for the node, so it gets a handle: a
     // placeholder address in 0.0.0.0/8.
-    if nat::is_between(intent, host.me, id) || host.protection.ambiguous.contains(&row.datapath_addr) {
-        return Ok(nat::handle(id));
+    if nat::is_either_behind_nat(intent, host.me, id) || host.protection.ambiguous.contains(&row.datapath_addr) {
+        return Ok(nat::placeholder_address(id));
     }
 
     let remote = row.datapath_addr;

@@ -70,7 +70,10 @@ impl BalancingMaps {
     ) -> Result<Option<BalancingMaps>, BpfError> {
         let has_same_endpoints = now.host.ifindex == self.view().host.ifindex;
         let change = self.mesh.follow(now);
-        if change.as_ref().is_none_or(|change| self.retired.blocks(&change.after)) {
+        if change
+            .as_ref()
+            .is_none_or(|change| self.retired.conflicts_with(&change.after))
+        {
             self.purge(datapath, outcome)?;
         }
 

@@ -127,7 +127,7 @@ pub(super) fn follow_objects(
     } else {
         let kind = OverlayKind::Programs { folder: netns_dir };
         overlay.follow(&changed, kind, pass, outcome, |applied, part| {
-            overlay::rows(part, &applied.devices)
+            overlay::wanted_rows(part, &applied.devices)
         })?
     };
 
@@ -174,7 +174,7 @@ fn write_maps(
     pass: &PassInputs<'_>,
     outcome: &mut PassOutcome,
 ) -> Result<overlay::OverlayRows, BpfError> {
-    let mut rows = overlay::rows(desired, observed);
+    let mut rows = overlay::wanted_rows(desired, observed);
     growth.grow_for_routes(datapath, rows.routes.len(), outcome);
 
     let l3_devices = pass.observed_host.l3_devices.iter().map(|index| (*index, 1)).collect();

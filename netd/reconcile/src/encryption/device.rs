@@ -131,7 +131,7 @@ impl Device {
         // The socket would keep an unmounted namespace alive, and so WireGuard's port.
         self.echo.take_if(|(id, _)| *id != namespace.id());
 
-        let keys = WireguardKeys::follow(&desired.state_dir, &desired.own).map_err(|e| {
+        let keys = WireguardKeys::load_and_rotate(&desired.state_dir, &desired.own).map_err(|e| {
             format!(
                 "cannot keep WireGuard's key in {}: {e}; try: df -h",
                 desired.state_dir.display()

@@ -12,7 +12,7 @@ mod probes;
 use std::path::PathBuf;
 
 use cluster::{
-    encryption::{EncryptionReport, unreached},
+    encryption::{EncryptionReport, describe_unreached},
     nat,
     rows::Facts,
     view,
@@ -121,7 +121,7 @@ impl Encryption {
                 .iter()
                 .filter(|(_, node)| phase != EncryptionPhase::On || !node.down)
                 .map(|(id, _)| *id)
-                .find(|id| *id != me && !reached.contains(id) && !nat::hides_both(intent, me, *id))
+                .find(|id| *id != me && !reached.contains(id) && !nat::are_both_behind_nat(intent, me, *id))
         } else {
             None
         };
@@ -160,13 +160,15 @@ fn describe_problems(device: &Device, intent: &Intent, facts: &Facts, me: NodeId
         .probes
         .silent()
         .into_iter()
-        .filter(|id| view::forwards(facts, *id));
-    let (apart, silent): (Vec<_>, Vec<_>) = silent.partition(|id| nat::hides_both(intent, me, *id));
+        .filter(|id| view::is_forwarding(facts, *id));
+    let (apart, silent): (Vec<_>, Vec<_>) = silent.partition(|id| nat::are_both_behind_nat(intent, me, *id));
 
     let silent = silent
         .into_iter()
-        .map(|id| unreached(name(me), name(id), intent.fields.encryption_port()));
-    let apart = apart.into_iter().map(|id| nat::apart(name(me), name(id)));
+        .map(|id| describe_unreached(name(me), name(id), intent.fields.encryption_port()));
+    let apart = apart
+        .into_iter()
+        .map(|id| nat::describe_unreachable_pair(name(me), name(id)));
     (
         device.problem.iter().cloned().chain(silent.take(MAX_LISTED)).collect(),
         apart.take(MAX_LISTED).collect(),

@@ -176,7 +176,7 @@ impl Guards {
             new.services == old.services && new.networks == old.networks && new.fields.cluster == old.fields.cluster
         };
         if locals != self.locals || !(locals.is_empty() || has_same_rules(&intent, &self.intent)) {
-            self.tables = lower::tables(&intent, &locals);
+            self.tables = lower::build_tables(&intent, &locals);
             self.shut_in = wanted::shut_in(&intent, &locals);
             self.is_written = false;
         }
@@ -188,7 +188,7 @@ impl Guards {
 
     /// Reports a new endpoint as unattached if it must enforce policy. A task that runs already keeps its traffic.
     fn refuse_endpoint(&self, number: u64, endpoints: &Endpoints<'_>, why: &str, outcome: &mut PassOutcome) {
-        let enforces = self.locals.get(&number).is_some_and(|local| local.modes.enforce());
+        let enforces = self.locals.get(&number).is_some_and(|local| local.modes.any_enforced());
         let Some((id, endpoint)) = endpoints.get(&number) else {
             return;
         };
@@ -234,7 +234,7 @@ impl Guards {
 
         // Check open connections against the new rules. With truncated tables, that would cut allowed ones.
         if (!self.is_written || outcome.writes > writes) && !self.tables.is_cut {
-            program.judge_again()?;
+            program.recheck_flows()?;
         }
         self.is_written = true;
         self.follow_reset(&program)?;
@@ -260,7 +260,7 @@ impl Guards {
         if self.counting_since.is_some_and(|before| before != since) {
             for (number, local) in &self.locals {
                 if let Some((_, veth)) = self.checked.get(number) {
-                    program.recount(*number, &veth.netns, &local.words())?;
+                    program.recount(*number, &veth.netns, &local.encoded_addresses())?;
                 }
             }
         }
@@ -339,7 +339,7 @@ impl Guards {
                     let written = if checked.as_ref() == Some(&wanted) {
                         Ok(0)
                     } else {
-                        program.guard(*guard, &wanted.1, &local.words())
+                        program.guard(*guard, &wanted.1, &local.encoded_addresses())
                     };
                     if written.is_ok() {
                         self.checked.insert(number, wanted);
@@ -402,7 +402,7 @@ impl Guards {
         }
 
         if writes > 0 && !self.tables.is_cut {
-            program.judge_again().ok()?;
+            program.recheck_flows().ok()?;
         }
         self.facts = facts.clone();
         Some(writes)

@@ -35,7 +35,7 @@ impl StoppingServices {
         let file = config.node.run_dir.join("stopping-services.json");
         let saved = read_services(&file);
         let hint = "netd replaces the file once no task of a removed service runs on this node";
-        failures::note(&format!("read {}", file.display()), hint, &saved);
+        failures::record_result(&format!("read {}", file.display()), hint, &saved);
 
         let (services, read_error) = match saved {
             Ok(services) => (services, None),
@@ -81,8 +81,9 @@ impl StoppingServices {
     /// Forgets the services that have stopped or exist again, and returns `now` with the others.
     pub(super) fn complete(&mut self, now: &Arc<Intent>, facts: &Facts) -> Arc<Intent> {
         let has_tasks = |name: &Name| {
-            view::endpoints(now, facts)
-                .any(|endpoint| endpoint.row.service.as_ref() == Some(name) && view::forwards(facts, endpoint.node))
+            view::endpoints(now, facts).any(|endpoint| {
+                endpoint.row.service.as_ref() == Some(name) && view::is_forwarding(facts, endpoint.node)
+            })
         };
         let count = self.services.len();
         self.services

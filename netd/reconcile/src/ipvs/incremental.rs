@@ -56,7 +56,7 @@ impl Ipvs {
         let mut desired = last.overlay.desired.clone();
         if let Some(rebuilt) = rebuilt {
             let plan = overlay::plan_growth(&desired, &rebuilt, |part| self.overlay_kind().want(part))?;
-            if !fabric::apply_unread(&plan, pass.namespaces) {
+            if !fabric::apply_without_reading(&plan, pass.namespaces) {
                 return None;
             }
             outcome.writes += plan.steps.len() as u64;

@@ -36,11 +36,11 @@ pub(super) async fn on_host(name: &str, ipv6: bool) -> Resolved {
 pub(super) async fn in_task(agent: &Agent, task: EndpointId, name: &str, ipv6: bool) -> Result<Resolved, ApiError> {
     let kind = if ipv6 { stub::AAAA } else { stub::A };
     let invalid = || ApiError::new(Code::Invalid, format!("{name:?} is no DNS name"), "netctl service ls");
-    let query = stub::query(rand::random(), name, kind).ok_or_else(invalid)?;
+    let query = stub::encode_query(rand::random(), name, kind).ok_or_else(invalid)?;
     let server = SocketAddr::from((dns_server::ADDRESS, DNS_PORT));
     let ask = move || {
         let answer = exchange(&UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?, server, &query, NAME_WAIT);
-        Ok(answer.map(|answer| stub::records(&query, &answer, kind)))
+        Ok(answer.map(|answer| stub::parse_response(&query, &answer, kind)))
     };
 
     let failure = match Namespace::of_client(agent, Some(task.clone()))?.socket(ask).await? {

@@ -195,7 +195,7 @@ fn resolve_next_hop(next: NextHop) -> io::Result<Forwarding> {
 
 /// Follows a sandbox's route, neighbour and forwarding entry.
 fn follow_route(rtnl: &mut Rtnl, vni: Vni, to: IpAddr) -> Result<Option<Entry<Forwarding>>, RtnlError> {
-    let route = match rtnl.way_to(to) {
+    let route = match rtnl.route_to(to) {
         Ok(route) if !route.local => route,
         Ok(_) | Err(RtnlError::NoRoute { .. }) => return Ok(None),
         Err(e) => return Err(e),

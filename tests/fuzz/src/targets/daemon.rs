@@ -98,8 +98,8 @@ fn certificate(octets: &[u8]) {
     let _ = Csr::parse(&pem("CERTIFICATE REQUEST", octets));
     let as_pem = pem("CERTIFICATE", octets);
     let _ = PeerId::of_pem(&as_pem);
-    let _ = netd_identity::former(&as_pem, std::iter::once(as_pem.as_str()));
-    let _ = Root::given(&as_pem);
+    let _ = netd_identity::verify_ignoring_expiry(&as_pem, std::iter::once(as_pem.as_str()));
+    let _ = Root::from_pem(&as_pem);
     let _ = netd_identity::fingerprint(&as_pem);
 }
 

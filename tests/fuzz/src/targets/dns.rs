@@ -52,8 +52,8 @@ pub(super) fn open(octets: &[u8]) {
     let mut out = Vec::new();
     answer(&table, &view, query, transport, u32::from(*what), &mut out);
     if let Some(foreign) = UpstreamQuery::parse(query, transport) {
-        let _ = (foreign.ask(7), foreign.ask_plain(7));
-        foreign.fail(2, &mut out);
+        let _ = (foreign.encode(7), foreign.encode_without_edns(7));
+        foreign.reply_with_error(2, &mut out);
     }
 }
 
@@ -87,7 +87,7 @@ pub(super) fn open_upstream(octets: &[u8]) {
         let Some(foreign) = UpstreamQuery::parse(query, transport) else {
             return;
         };
-        if let dns::upstream::UpstreamReply::Answer(a) = foreign.judge(0x1234, message) {
+        if let dns::upstream::UpstreamReply::Answer(a) = foreign.classify_response(0x1234, message) {
             let mut out = Vec::new();
             let _ = (a.ttl(), a.truncated(), a.size(), a.has_ns());
             foreign.reply(&a, 1, &mut out);

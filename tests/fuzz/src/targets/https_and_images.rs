@@ -10,14 +10,14 @@ pub(super) fn open(bytes: &[u8]) {
         labels: [(https::LABEL.to_owned(), text.to_string())].into(),
         ..ServiceSpec::default()
     };
-    for name in https::labelled(&spec).unwrap_or_default().keys() {
+    for name in https::routes_from_labels(&spec).unwrap_or_default().keys() {
         // It becomes a part of Caddy's configuration, and the name of a file.
         assert!(
             !name.starts_with(['.', '-']) && !name.contains(['/', '{', '_', ' ']),
             "{name:?}"
         );
     }
-    assert!(text.starts_with(pushed_image::short(&text)));
+    assert!(text.starts_with(pushed_image::short_name(&text)));
     let _ = netd_https::Certificate::parse(bytes, "a.test");
     let _ = netd_https::OrderRecord::decode(bytes);
     let _ = netd_images::Config::parse(bytes.to_vec());

@@ -3,9 +3,9 @@
 use cluster::testing::example_intent;
 use futures_util::FutureExt;
 use model::{ApiError, Intent, NodeId, intent::IntentDelta};
-use netd_identity::{Csr, NodeKey, PeerId, former};
+use netd_identity::{Csr, NodeKey, PeerId, verify_ignoring_expiry};
 use netd_rpc::{
-    MAX_DOWN, MAX_JOIN, MAX_UP, frame,
+    MAX_JOIN, MAX_MESSAGE_TO_MANAGER, MAX_MESSAGE_TO_NODE, frame,
     message::{
         JoinAnswer, JoinRequest, ListAnswer, ManagerReply, ManagerRequest, NodeAnswer, NodeReport, Opening,
         ReturnRequest, ToManager, ToNode,
@@ -32,7 +32,7 @@ pub(crate) fn stranger(mut octets: &[u8]) {
         Some(Opening::Join(r)) => drop(Csr::parse(&r.csr)),
         Some(Opening::Return(r)) => {
             let _ = Csr::parse(&r.csr);
-            let _ = former(&r.certificate, std::iter::once(r.certificate.as_str()));
+            let _ = verify_ignoring_expiry(&r.certificate, std::iter::once(r.certificate.as_str()));
         }
         Some(Opening::List(_)) | None => {}
     }
@@ -62,7 +62,7 @@ pub(crate) fn stranger_seeds() -> Vec<Vec<u8>> {
 
 /// A node's stream.
 pub(crate) fn node(mut octets: &[u8]) {
-    while let Some(m) = next::<ToManager>(&mut octets, MAX_UP) {
+    while let Some(m) = next::<ToManager>(&mut octets, MAX_MESSAGE_TO_MANAGER) {
         if let ToManager::Request {
             request: ManagerRequest::Renew { csr },
             ..
@@ -125,7 +125,7 @@ pub(crate) fn node_seeds() -> Vec<Vec<u8>> {
 pub(crate) fn manager(octets: &[u8]) {
     let mut from = octets;
     let mut intent = Intent::default();
-    while let Some(m) = next::<ToNode>(&mut from, MAX_DOWN) {
+    while let Some(m) = next::<ToNode>(&mut from, MAX_MESSAGE_TO_NODE) {
         match m {
             ToNode::Delta(delta) if intent.apply((*delta).clone()) => derive_node_state(&intent),
             ToNode::Reply {

@@ -165,7 +165,7 @@ impl World {
         let conf = m.peer().conf();
         if !conf.outgoing.is_empty()
             || !conf.learners.is_empty()
-            || m.peer().changing()
+            || m.peer().has_pending_conf_change()
             || !m.peer().is_settled()
             || !self.demoting.is_empty()
         {

@@ -276,7 +276,7 @@ impl World {
                 Input::Message { from, message } => Some((*from, message.kind)),
                 _ => None,
             };
-            let gone = sender.is_some_and(|(from, _)| m.read().raft_is_gone(from));
+            let gone = sender.is_some_and(|(from, _)| m.read().is_raft_id_retired(from));
             match (m.handle(local, input), sender) {
                 (Ok(()), _) if gone => {
                     return broken(
@@ -402,7 +402,7 @@ impl World {
             ClientRequest::Raft(node) => {
                 let raft = state.intent().nodes.get(node).and_then(|n| n.raft).unwrap_or(0);
                 // The highest that it may have used.
-                match state.raft_is_unused(raft) {
+                match state.is_raft_id_unused(raft) {
                     true => raft - 1,
                     false => raft,
                 }

@@ -28,7 +28,7 @@ impl World {
         let mut orders = Vec::new();
         rollouts.retain(&intent.services);
         for (name, service) in &intent.services {
-            if !Rollouts::concerns(service, intent.leaving.contains_key(name)) {
+            if !Rollouts::needs_step(service, intent.leaving.contains_key(name)) {
                 rollouts.forget(name);
                 continue;
             }

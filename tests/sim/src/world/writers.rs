@@ -86,12 +86,12 @@ impl World {
             .answers
             .extract_if(.., |(_, revision)| *revision <= view.revision);
         if let Some((asked_at, _)) = reached.max() {
-            for (name, _, slot) in fences::leased(view, me) {
+            for (name, _, slot) in fences::leased_slots(view, me) {
                 let renewed = h.writers.renewed.entry((name.clone(), slot)).or_default();
                 *renewed = asked_at.max(*renewed);
             }
         }
-        if h.rounds.is_multiple_of(2) && fences::leased(view, me).next().is_some() {
+        if h.rounds.is_multiple_of(2) && fences::leased_slots(view, me).next().is_some() {
             self.ask_for_lease(host);
         }
     }
@@ -116,7 +116,7 @@ impl World {
     }
 
     pub(super) fn may_write(&self, host: usize, me: NodeId, slot: &Slot) -> bool {
-        fences::rival(&self.hosts[host].view, &slot.0, slot.1, me, self.writes(host, slot)).is_none()
+        fences::conflicting_writer(&self.hosts[host].view, &slot.0, slot.1, me, self.writes(host, slot)).is_none()
             && self.lease(host, slot).is_none_or(|(until, _)| until > self.now)
     }
 
@@ -144,7 +144,7 @@ impl World {
             );
         }
         if self.leader().is_some_and(|leader| self.connected(host, leader)) {
-            let stopped = fences::stopped(view, me, |name, slot| self.writes(host, &(name.clone(), slot)));
+            let stopped = fences::liftable_fences(view, me, |name, slot| self.writes(host, &(name.clone(), slot)));
             self.lift(host, stopped);
         }
         Ok(())

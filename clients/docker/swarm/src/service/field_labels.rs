@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use model::{
     Name, Release, ServiceSpec,
     data_sharing::SHARE_LABEL,
-    format::FINISH,
+    format::FINISH_COMMAND,
     spec::{MountKind, VolumePolicy},
     units,
 };
@@ -91,7 +91,7 @@ pub(super) fn postpone_unchanged(spec: &mut ServiceSpec, stored: &ServiceSpec, f
         postponed.push("netd.stop-when-cut-off");
     }
 
-    let warning = |key| format!("the label {key} has no effect until an update after `{FINISH}`");
+    let warning = |key| format!("the label {key} has no effect until an update after `{FINISH_COMMAND}`");
     postponed.into_iter().map(warning).collect()
 }
 

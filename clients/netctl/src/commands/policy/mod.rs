@@ -91,7 +91,7 @@ enum RuleChange {
 
 /// Adds or removes rules, and waits until all nodes have applied that.
 async fn change_rules(cx: &Context, args: &RuleArgs, kind: RuleChange) -> CommandResult {
-    let rules = policy::admission::parse(&[format!("{} {}", args.from, args.to)])?;
+    let rules = policy::admission::parse_rules(&[format!("{} {}", args.from, args.to)])?;
     let rules = Vec::from_iter(rules.iter().map(ToString::to_string));
     let mut change = PolicyChange::default();
     match kind {

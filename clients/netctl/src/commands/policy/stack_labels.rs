@@ -46,7 +46,7 @@ pub(super) fn render(
         file.services
             .entry(owner)
             .or_default()
-            .insert(key, labels::extended(spec, key, added));
+            .insert(key, labels::value_with_entries(spec, key, added));
     }
     for (name, modes) in &view.services {
         let Some(spec) = specs.get(name) else { continue };

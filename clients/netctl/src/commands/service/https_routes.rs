@@ -87,7 +87,7 @@ async fn store_route(
     name: &str,
     route: Option<&HttpsRoute>,
 ) -> Result<ChangeAnswer, ApiError> {
-    if label::labelled(spec)
+    if label::routes_from_labels(spec)
         .unwrap_or_default()
         .get(name)
         .is_some_and(|labelled| Some(labelled) != route)

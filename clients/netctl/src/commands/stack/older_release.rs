@@ -29,7 +29,11 @@ pub(super) fn downgrade_to_format_0_3(bodies: &mut [Value]) -> Result<Vec<String
     for body in bodies {
         if let Some(other) = joined_services(body).next() {
             let what = format!("a namespace that {} shares with {other}", name_of(body));
-            return Err(model::format::unfinished(&what, Release(0, 4), Release(0, 3)));
+            return Err(model::format::upgrade_unfinished_error(
+                &what,
+                Release(0, 4),
+                Release(0, 3),
+            ));
         }
         remove_label(body, SLOW_START_LABEL);
         if drop_tmpfs_owners(body) {

@@ -51,7 +51,10 @@ pub(super) fn is_blocked_by(taker: &ServiceSpec, holder: &ServiceSpec) -> bool {
 pub(super) fn remove_contested_names(name: &Name, spec: &mut ServiceSpec, services: &[ServiceInfo]) {
     let mut routed = spec.clone();
     // An invalid label is ignored here, since the leader reports it.
-    routed.fields.https.extend(https::labelled(spec).unwrap_or_default());
+    routed
+        .fields
+        .https
+        .extend(https::routes_from_labels(spec).unwrap_or_default());
 
     let mut others = services
         .iter()

@@ -108,7 +108,7 @@ pub(super) async fn require_register(cx: &Context) -> CommandResult {
     if has_register(cx).await? {
         Ok(())
     } else {
-        Err(model::format::unfinished(
+        Err(model::format::upgrade_unfinished_error(
             "a change of volumes",
             Release(0, 4),
             Release(0, 3),

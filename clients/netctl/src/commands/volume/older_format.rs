@@ -124,11 +124,11 @@ async fn find_losses(
         refusals.extend(
             targets
                 .iter()
-                .map(|target| task_data::unrecordable(&view.name, target, host)),
+                .map(|target| task_data::unrecordable_volume_error(&view.name, target, host)),
         );
     }
     let with_files = binds.iter().filter(|(_, path)| task_data::has_local_files(&data, path));
-    refusals.extend(with_files.map(|(service, path)| task_data::uncopied_bind(service, path, host)));
+    refusals.extend(with_files.map(|(service, path)| task_data::uncopied_bind_error(service, path, host)));
     Ok(refusals)
 }
 

@@ -98,7 +98,7 @@ fn a_tasks_own_server_on_port_53_gets_no_query_for_netd() {
         assert_eq!(ask("few"), Some((0, 1)), "netd is down");
         assert!(is_swallowed("www.example.org"));
 
-        let netd = bind_as_keeper(SocketAddrV4::new(*SERVER.ip(), LISTENER_PORT)).unwrap();
+        let netd = bind_marked_socket(SocketAddrV4::new(*SERVER.ip(), LISTENER_PORT)).unwrap();
         dns_port::receive_on(&netd).unwrap();
         assert_eq!(ask("few"), Some((0, 1)));
         assert_eq!(exchange(&client(), &netd, &query("www.example.org", 1)), None);

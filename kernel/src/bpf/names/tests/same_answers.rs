@@ -109,7 +109,7 @@ fn the_kernel_and_user_space_give_the_same_answers() {
     let emulated = std::env::var("NETD_LANE").is_ok_and(|lane| lane.starts_with("kernel") || lane == "ipvs");
     let tables = if emulated { 40 } else { 250 };
     isolated(|mut program, netns| {
-        let (client, listener) = (client(), bind_as_keeper(SERVER).unwrap());
+        let (client, listener) = (client(), bind_marked_socket(SERVER).unwrap());
         let (mut random, mut services, mut before) = (Random(1), BTreeMap::new(), KernelTable::default());
         let (mut answered, mut expected) = (0, Vec::new());
         let (mut prepared, mut prepared_answers, mut reply) = (PreparedNames::new(1), 0, Vec::new());

@@ -70,7 +70,7 @@ proptest! {
             apply(&mut o, &MapPlan { steps, problems: Vec::new() });
         };
         for after in history {
-            if queue.blocks(&after) { run(&mut held, queue.take()) }
+            if queue.conflicts_with(&after) { run(&mut held, queue.take()) }
             let mut steps = held.plan(&before, &after).expect("no retired backend is in the way");
             queue.defer(&mut steps);
             run(&mut held, steps);

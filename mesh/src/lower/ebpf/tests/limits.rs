@@ -152,12 +152,12 @@ fn all_rows_shrink_before_a_service_goes_without_one() {
     let mut o = small();
     o.sizes.lut = 4500;
     let mut w = web(&["80"], (1..=11).map(|n| backend(n, 2)));
-    assert_eq!(demand(&w, o.sizes.lut).longest_row, None);
+    assert_eq!(compute_demand(&w, o.sizes.lut).longest_row, None);
     settle(&w, &mut o);
     let mut second = service(&["81"], (12..=22).map(|n| backend(n, 2)));
     second.vips.clear();
     w.services.insert(8, second);
-    o.longest_row = demand(&w, o.sizes.lut).longest_row;
+    o.longest_row = compute_demand(&w, o.sizes.lut).longest_row;
     assert_eq!(o.longest_row, Some(1021));
     let makes_room = plan(&w, &o);
     apply(&mut o, &makes_room);

@@ -433,7 +433,7 @@ fn without_a_match_for_sctp_all_else_is_as_it_was() {
     let with = |ports: &[(&str, u32)]| wanted([service(ports, [backend(1, APP, 1), backend(2, APP, 2)])]);
     let mut w = with(&[("80", 1), ("3868/sctp", 3), ("53/udp", 4), ("3869/sctp,mode=host", 5)]);
     assert!(lower(&w).published.keys().any(|k| k.proto == Proto::Sctp));
-    let left_out = w.without_sctp();
+    let left_out = w.remove_sctp_ports();
     assert_eq!(left_out, [3868, 3869].map(|port| MeshProblem::NoSctpMatch(7, port)));
     assert!(
         left_out
@@ -441,7 +441,7 @@ fn without_a_match_for_sctp_all_else_is_as_it_was() {
             .all(|p| !model::hint::split(&p.to_string()).1.is_empty())
     );
     assert_eq!(lower(&w), lower(&with(&[("80", 1), ("53/udp", 4)])));
-    assert_eq!(w.without_sctp(), []);
+    assert_eq!(w.remove_sctp_ports(), []);
 }
 
 #[test]

@@ -81,12 +81,12 @@ async fn a_seed_that_lives_is_not_asked_as_a_seed() {
     // Node 1 is everyone's seed and all nodes are alive, so there is no far partner.
     let near: Vec<NodeId> = vec![NodeId(1), NodeId(3)];
     for _ in 0..50 {
-        let (node, _) = g[1].shared.lock().partner(true, &[]).unwrap();
+        let (node, _) = g[1].shared.lock().pick_partner(true, &[]).unwrap();
         assert!(near.contains(&node.unwrap()));
     }
     let addr = g[0].listen();
     let mut g = g;
     g.remove(0).stop().await.unwrap();
     until(&g[0], |f| f.health[&NodeId(1)] == NodeHealth::DaemonDown).await;
-    soon(|| (g[0].shared.lock().partner(true, &[]).unwrap().1 == addr).then_some(())).await;
+    soon(|| (g[0].shared.lock().pick_partner(true, &[]).unwrap().1 == addr).then_some(())).await;
 }

@@ -6,7 +6,7 @@ mod saved;
 use std::{collections::BTreeMap, net::Ipv4Addr, path::Path};
 
 use cluster::{
-    membership::{PROBE_PERIOD, SUSPICION},
+    membership::{PROBE_PERIOD, SUSPICION_TIMEOUT},
     seal::{MAX_PLAIN, NONCE},
 };
 use model::{
@@ -16,7 +16,7 @@ use model::{
     intent::{Availability, Network, Node, Role},
     row::{Datapath, EndpointRow, EndpointState, NodeRow},
 };
-use netd_identity::{CERTIFICATE_LIFE, ClusterSecrets, Credentials, Csr, Subject, connect_pinned};
+use netd_identity::{CERTIFICATE_LIFETIME, ClusterSecrets, Credentials, Csr, Subject, connect_pinned};
 use tokio::{io::AsyncReadExt, net::TcpSocket, time::timeout};
 
 use super::{tcp, *};
@@ -65,7 +65,7 @@ impl World {
                 node: NodeId(i),
                 role: Role::Worker,
             };
-            let issued = secrets.ca.sign(&csr, &who, CERTIFICATE_LIFE).unwrap();
+            let issued = secrets.ca.sign(&csr, &who, CERTIFICATE_LIFETIME).unwrap();
             let credentials = Credentials {
                 cluster: "c1".into(),
                 node: NodeId(i),
@@ -362,7 +362,7 @@ async fn a_silent_host_is_down_within_five_seconds() {
     }
     let took = died.elapsed();
     eprintln!("a silent host was down on all others after {took:?}");
-    assert!(took > SUSPICION && took < Duration::from_secs(5), "{took:?}");
+    assert!(took > SUSPICION_TIMEOUT && took < Duration::from_secs(5), "{took:?}");
 }
 
 /// Simulates a dead host: fills the port's accept queue, so that a SYN gets no answer.

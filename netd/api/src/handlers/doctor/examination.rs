@@ -110,7 +110,7 @@ impl Examination {
                     Check::NETD.skipped(format!("{} has lost the address that {} calls", me.name, peer.name), ""),
                 )
             }
-            _ => peer.presence(self.contested.contains(&peer.id)),
+            _ => peer.check_presence(self.contested.contains(&peer.id)),
         }));
 
         findings.extend(
@@ -184,7 +184,7 @@ impl Examination {
     /// Removes the links that look faulty from `links`, and returns them.
     fn take_suspects(&self, links: &mut Links) -> Pairs {
         let suspects = links.extract_if(.., |(from, to), link| {
-            !link.is_sound(&self.members[from], &self.members[to])
+            !link.is_healthy(&self.members[from], &self.members[to])
         });
         suspects.map(|(pair, _)| pair).collect()
     }

@@ -37,7 +37,7 @@ fn examine_address(member: &ClusterMember, view: &AddressView) -> Option<Finding
     }
 
     let facts = member.facts();
-    let mut rows = floating::rows(&facts, address).into_iter();
+    let mut rows = floating::address_rows(&facts, address).into_iter();
     let (_, row) = rows.find(|(id, row)| *id == member.me && row.state == AddressState::Unable)?;
     let reason = format!(
         "this node cannot take the cluster's address {address}: {}",

@@ -14,7 +14,7 @@ mod workers;
 
 use axum::{Extension, extract::State};
 use model::{ApiError, Code, NodeId, api::DoctorReport};
-use netd_doctor::{assign, host};
+use netd_doctor::{assign_to_node, host};
 use netd_peer::Caller;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -82,7 +82,7 @@ pub(crate) async fn examine(
         links,
         hosts,
         labels,
-        assign(size, &daemon.hostname, Some(member.me)),
+        assign_to_node(size, &daemon.hostname, Some(member.me)),
         workers,
         networks::examine(&member),
         services,
@@ -95,7 +95,7 @@ pub(crate) async fn fix(State(daemon): State<ApiState>) -> Result<Answer<DoctorR
     let fixed = blocking(move || {
         let member = daemon.cluster_now();
         let nodes = member.as_ref().map_or(1, |member| member.intent().nodes.len());
-        assign(
+        assign_to_node(
             host::fix(&daemon.config, nodes),
             &daemon.hostname,
             member.map(|member| member.me),

@@ -2,7 +2,7 @@
 
 use cluster::addresses::{grow_hint, usage};
 use model::api::Finding;
-use netd_doctor::{Check, assign};
+use netd_doctor::{Check, assign_to_node};
 use netd_lifecycle::ClusterMember;
 
 /// Reports a failure for each full network, and a warning for each nearly full one.
@@ -19,5 +19,5 @@ pub(super) fn examine(member: &ClusterMember) -> Vec<Finding> {
         }
     }
 
-    assign(findings, &member.hostname, Some(member.me))
+    assign_to_node(findings, &member.hostname, Some(member.me))
 }

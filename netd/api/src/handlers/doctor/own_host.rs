@@ -20,7 +20,7 @@ use netd_agent::{
     runner_socket,
 };
 use netd_doctor::{
-    Check, assign,
+    Check, assign_to_node,
     host::{self, address, firewall, listeners, resolvers, tunnel_source},
 };
 use netd_lifecycle::{ClusterMember, Daemon};
@@ -49,7 +49,7 @@ pub(super) async fn examine(daemon: ApiState) -> Result<Vec<Finding>, ApiError> 
 
         let file = &daemon.config.dns.resolv_conf;
         findings.push(resolvers::examine(file, &read_resolv_conf(file).servers));
-        assign(findings, &daemon.hostname, cluster.ok().map(|member| member.me))
+        assign_to_node(findings, &daemon.hostname, cluster.ok().map(|member| member.me))
     })
     .await
 }
@@ -88,7 +88,7 @@ fn check_required_ports(config: &netd_config::Config) -> Finding {
         sandboxes: config.netns_dir(),
     };
     match check_ports_free(&ports) {
-        Ok(()) => listeners::free(),
+        Ok(()) => listeners::no_conflict(),
         Err(e) => Check::LISTENERS.failed(
             e.message.replace('\n', "; "),
             format!("stop that program, or create or join the cluster with {}", e.hint),
@@ -116,8 +116,8 @@ fn examine_member(daemon: &Daemon, member: &ClusterMember) -> Vec<Finding> {
     }
     findings.extend(floating::examine(member));
 
-    findings.push(listeners::free());
-    findings.extend(listeners::held(
+    findings.push(listeners::no_conflict());
+    findings.extend(listeners::find_conflict(
         Proto::Udp,
         intent.settings.data_path_port,
         "data-path-port",
@@ -165,7 +165,7 @@ fn check_ebpf_limits(daemon: &Daemon, member: &ClusterMember) -> Vec<Finding> {
     let peers = intent
         .nodes
         .keys()
-        .filter(|id| **id != member.me && !cluster::nat::is_between(&intent, member.me, **id));
+        .filter(|id| **id != member.me && !cluster::nat::is_either_behind_nat(&intent, member.me, **id));
     let peers = Vec::from_iter(peers.filter_map(|id| Some(node_row(&facts, *id)?.datapath_addr)));
     let wrong_source = tunnel_source::examine(member.addresses().source, &peers);
     bypassed.into_iter().chain(wrong_source).collect()

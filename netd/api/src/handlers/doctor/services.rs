@@ -2,7 +2,7 @@
 //! with pushed images.
 
 use model::api::Finding;
-use netd_doctor::{Check, assign};
+use netd_doctor::{Check, assign_to_node};
 use netd_lifecycle::ClusterMember;
 
 use crate::handlers::leader_problems;
@@ -25,5 +25,5 @@ pub(super) async fn examine(member: &ClusterMember) -> Vec<Finding> {
         findings.extend(problems.images.iter().map(|text| Check::IMAGES.problem(text)));
     }
 
-    assign(findings, &member.hostname, Some(member.me))
+    assign_to_node(findings, &member.hostname, Some(member.me))
 }

@@ -6,7 +6,7 @@ use model::{
     api::{CallerRole, Finding},
     intent::Role,
 };
-use netd_doctor::{Check, assign};
+use netd_doctor::{Check, assign_to_node};
 use netd_lifecycle::ClusterMember;
 
 use crate::forward::worker_access;
@@ -38,5 +38,5 @@ pub(super) async fn examine(member: &ClusterMember) -> Vec<Finding> {
             None => Check::WORKERS.skipped("no manager is reached", "netctl cluster members"),
         }
     };
-    assign(vec![finding], &member.hostname, Some(member.me))
+    assign_to_node(vec![finding], &member.hostname, Some(member.me))
 }

@@ -46,12 +46,12 @@ fn read_kernel(member: &ClusterMember) -> Result<NodeFlows, TrafficError> {
             FlowCounters::read(&member.config.node.bpffs_dir)?,
             member.config.metrics.sampling,
         ),
-        Datapath::Ipvs => (traffic::of_sandboxes(&sandbox_paths(member))?, 1),
+        Datapath::Ipvs => (traffic::read_sandbox_counters(&sandbox_paths(member))?, 1),
     };
 
     let mut rows = name_counters(member, counters);
     for (netns, key) in local_backends(member) {
-        rows.insert(key, traffic::of_task(&netns)?);
+        rows.insert(key, traffic::read_task_counters(&netns)?);
     }
     rows.retain(|_, counts| *counts != FlowCounts::default());
 

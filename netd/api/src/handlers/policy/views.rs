@@ -50,8 +50,8 @@ pub(crate) async fn read(member: &ClusterMember) -> Result<NodePolicy, ApiError>
             return Ok(node);
         };
 
-        node.counted_s = Some(edges::seconds(counters.now.saturating_sub(counters.since)));
-        node.edges = edges::name(&intent, &counters.edges, counters.now);
+        node.counted_s = Some(edges::ticks_to_seconds(counters.now.saturating_sub(counters.since)));
+        node.edges = edges::from_counters(&intent, &counters.edges, counters.now);
         node.edges
             .sort_by_key(|edge| std::cmp::Reverse(edge.connections() + edge.denied_in + edge.denied_out));
         if counters.lost_misses > 0 || node.edges.len() > MAX_EDGES {
@@ -154,7 +154,7 @@ pub(crate) async fn check(
     let facts = member.facts();
 
     let verdict = run_blocking(move || {
-        let frozen = frozen::guards(&intent, outage::frozen_endpoints(&facts));
+        let frozen = frozen::find_guards(&intent, outage::frozen_endpoints(&facts));
         let service_at = |address| view::service_at(&intent, &facts, address).cloned();
         RuleSet::new(&intent).check(&question, service_at, &frozen)
     });

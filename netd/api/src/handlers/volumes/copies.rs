@@ -28,10 +28,10 @@ use crate::{
 /// Lists the recorded copies.
 pub(crate) async fn register(State(daemon): State<ApiState>) -> Result<Answer<Vec<RecordedCopy>>, Fail> {
     let intent = daemon.cluster()?.manager()?.store.intent().borrow().clone();
-    let mut copies = volumes::recorded(&intent);
+    let mut copies = volumes::recorded_copies(&intent);
     for recorded in &mut copies {
         // A project that is deployed anew must know which copies its removed services had left.
-        let left_by = volumes::copy(&intent, &recorded.name, recorded.node)
+        let left_by = volumes::find_copy(&intent, &recorded.name, recorded.node)
             .into_iter()
             .flat_map(|copy| copy.left_by.keys());
         recorded
@@ -73,7 +73,9 @@ pub(crate) async fn choose(
     let host = leader.hostname(node);
 
     // Only netd-run reports volumes, so a copy cannot be verified for the services of other runners.
-    let copies = volumes::recorded(&intent).into_iter().filter(|copy| copy.name == name);
+    let copies = volumes::recorded_copies(&intent)
+        .into_iter()
+        .filter(|copy| copy.name == name);
     let has_other_runner = copies.flat_map(|copy| copy.services).any(|user| {
         intent
             .services
@@ -82,7 +84,7 @@ pub(crate) async fn choose(
     });
 
     for volume in leader.manager.store.with(|state| state.chosen_with(&name, node)) {
-        if volumes::copy(&intent, &volume, node).is_some_and(|copy| copy.state == CopyState::Incoming) {
+        if volumes::find_copy(&intent, &volume, node).is_some_and(|copy| copy.state == CopyState::Incoming) {
             let message = format!("the move of {volume} to {host} has not finished, so that copy may lack files");
             return Err(Fail::new(
                 Code::Conflict,
@@ -120,7 +122,7 @@ pub(crate) async fn remove(
     };
     leader.dry_run(&change).await?;
 
-    let state = volumes::copy(&intent, &name, node).map(|copy| copy.state);
+    let state = volumes::find_copy(&intent, &name, node).map(|copy| copy.state);
     let is_stale = matches!(state, Some(CopyState::Incoming | CopyState::Outdated));
     let message = if request.forget {
         if is_stale && intent.nodes.contains_key(&node) {
@@ -172,7 +174,11 @@ async fn delete_files(leader: &Leader, name: &str, node: NodeId, host: &str, is_
 /// The request may name a node that has left the cluster. If it names none, the only outdated copy is meant.
 fn node_to_clear(leader: &Leader, name: &str, request: &RemoveVolume) -> Result<(NodeId, String), Fail> {
     let intent = leader.intent();
-    let copies = Vec::from_iter(volumes::recorded(&intent).into_iter().filter(|copy| copy.name == name));
+    let copies = Vec::from_iter(
+        volumes::recorded_copies(&intent)
+            .into_iter()
+            .filter(|copy| copy.name == name),
+    );
     if let Some(text) = &request.node {
         let has_left = |copy: &&RecordedCopy| {
             !intent.nodes.contains_key(&copy.node)
@@ -197,7 +203,7 @@ fn node_to_clear(leader: &Leader, name: &str, request: &RemoveVolume) -> Result<
 /// Fails unless the volume has current copies, and all of them exist. Otherwise the outdated copy on `host` may
 /// be all that is left of the data.
 async fn require_successor(leader: &Leader, name: &str, host: &str) -> Result<(), Fail> {
-    let copies = volumes::recorded(&leader.intent());
+    let copies = volumes::recorded_copies(&leader.intent());
     let mut found = Err("no other node has a current one".to_owned());
     for copy in copies
         .iter()
@@ -228,7 +234,7 @@ async fn require_successor(leader: &Leader, name: &str, host: &str) -> Result<()
 /// A replica that waits or is scaled to 0 needs its copy as much as one that runs. That of a surplus replica
 /// may go.
 fn refuse_while_needed(intent: &Intent, name: &str, node: NodeId, host: &str) -> Result<(), Fail> {
-    let listed = volumes::copy(intent, name, node)
+    let listed = volumes::find_copy(intent, name, node)
         .into_iter()
         .flat_map(|copy| &copy.users);
     let listed = listed.filter_map(|(user, slots)| Some((user, intent.services.get(user)?, *slots.first()?)));
@@ -237,7 +243,7 @@ fn refuse_while_needed(intent: &Intent, name: &str, node: NodeId, host: &str) ->
     let mut users = intent.tasks_on(node).chain(waiting);
 
     let needed_by = users.find(|(user, service, slot)| {
-        volumes::of_slot(intent, user, &service.spec, *slot)
+        volumes::slot_mounts(intent, user, &service.spec, *slot)
             .iter()
             .any(|mount| mount.source == name)
     });

@@ -85,7 +85,10 @@ async fn try_move(leader: &Leader, volume: &str, from: NodeId, ignore_binds: boo
 /// its own.
 fn groups_to_move(intent: &Intent, node: NodeId) -> Vec<(String, Group)> {
     let mut groups: Vec<(String, Group)> = Vec::new();
-    for copy in volumes::recorded(intent).into_iter().filter(|copy| copy.node == node) {
+    for copy in volumes::recorded_copies(intent)
+        .into_iter()
+        .filter(|copy| copy.node == node)
+    {
         let is_covered = groups.iter().any(|(_, group)| group.volumes.contains(&copy.name));
         if !is_covered && copy.services.iter().any(|name| is_replicated(intent, name)) {
             let group = Group::around(intent, [copy.name.clone()].into(), node);
@@ -150,7 +153,7 @@ async fn refuse_binds(
     let paths = binds.iter().map(|(_, path)| path.clone()).collect();
     let data = leader.data_on(node, &search_for(&paths)).await?;
     let with_files = binds.iter().filter(|(_, path)| task_data::has_local_files(&data, path));
-    refusals.extend(with_files.map(|(name, path)| task_data::uncopied_bind(name, path, &host)));
+    refusals.extend(with_files.map(|(name, path)| task_data::uncopied_bind_error(name, path, &host)));
     Ok(refusals)
 }
 
@@ -158,12 +161,13 @@ async fn refuse_binds(
 fn pinning_bind(intent: &Intent, name: &Name, slots: &BTreeSet<u32>, node: NodeId) -> Option<String> {
     let spec = &intent.services.get(name)?.spec;
     slots.iter().find_map(|&slot| {
-        let mut sources = volumes::of_slot(intent, name, spec, slot)
+        let mut sources = volumes::slot_mounts(intent, name, spec, slot)
             .into_iter()
             .map(|mount| mount.source);
         sources.find(|source| {
             volumes::is_bind(source)
-                && volumes::copy(intent, source, node).is_some_and(|copy| volumes::lists(&copy.users, name, slot))
+                && volumes::find_copy(intent, source, node)
+                    .is_some_and(|copy| volumes::contains_slot(&copy.users, name, slot))
         })
     })
 }

@@ -111,7 +111,7 @@ pub(crate) async fn begin(
 
 /// Returns whether the volume is on `to` already, so that there is nothing to move.
 fn has_arrived(leader: &Leader, name: &str, from: NodeId, to: NodeId) -> bool {
-    let state_on = |node| volumes::copy(&leader.intent(), name, node).map(|copy| copy.state);
+    let state_on = |node| volumes::find_copy(&leader.intent(), name, node).map(|copy| copy.state);
     to == from || (state_on(from) == Some(Outdated) && state_on(to) == Some(Current))
 }
 
@@ -132,7 +132,7 @@ async fn keep_unnamed_of_group(leader: Leader, name: String, from: NodeId) -> Re
     }
 
     let outcome = format!("the volume {name} cannot move, so no task was stopped");
-    if volumes::copy(&intent, &name, from).is_none() {
+    if volumes::find_copy(&intent, &name, from).is_none() {
         let refusals = task_inventory::keep_before_stop(&leader, from, &owners).await?;
         task_data::refuse_all(&outcome, &refusals)?;
     }
@@ -181,7 +181,7 @@ pub(crate) async fn cancel(
 
     let revision = leader.record(VolumeChange::CancelMove { volume }).await?;
     let has_arrived =
-        volumes::copy(&leader.intent(), &name, volume_move.from).is_some_and(|copy| copy.state == Outdated);
+        volumes::find_copy(&leader.intent(), &name, volume_move.from).is_some_and(|copy| copy.state == Outdated);
     let target = leader.hostname(volume_move.to);
     let message = if has_arrived {
         format!("{name} had arrived on {target} already")

@@ -22,7 +22,7 @@ use super::{
     refusals,
     space::{AddressSpace, offsets_of},
 };
-use crate::ipam::BLOCK_REST_MS;
+use crate::ipam::BLOCK_QUARANTINE_MS;
 
 /// Nodes get no whole block unless more than this many are free. It would soon be recalled.
 const SPARE_BLOCKS: usize = 3;
@@ -48,7 +48,7 @@ impl Allocator<'_> {
                 if let Some(service) = self.automatic_vip_at(*from)
                     && self.check_free(*to).is_ok()
                 {
-                    self.quarantine(*from, crate::ipam::REST_MS);
+                    self.quarantine(*from, crate::ipam::QUARANTINE_MS);
                     self.grant(*to, Owner::Vip(service), None);
                 }
             }
@@ -99,7 +99,7 @@ impl Allocator<'_> {
         self.blocks.remove(&block);
         self.ledger.recalled.remove(&block);
         for offset in offsets_of(block) {
-            self.quarantine(offset, BLOCK_REST_MS);
+            self.quarantine(offset, BLOCK_QUARANTINE_MS);
         }
     }
 
@@ -151,8 +151,8 @@ impl Allocator<'_> {
         let Some(owner) = grant.and_then(|grant| refusals::describe_owner(&grant.owner)) else {
             return Ok(());
         };
-        let holder = refusals::holder_in_words(self.intent, self.space.network.vni, offset);
-        Err(refusals::held(&self.space, offset, &holder.unwrap_or(owner)))
+        let holder = refusals::describe_holder(self.intent, self.space.network.vni, offset);
+        Err(refusals::address_in_use(&self.space, offset, &holder.unwrap_or(owner)))
     }
 
     /// Returns copies of the matching grants, so that the caller can change the ledger while it iterates.

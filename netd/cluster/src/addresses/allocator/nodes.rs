@@ -14,7 +14,7 @@ use crate::{
         space::offsets_of,
     },
     fault_injection::{self, Mutant},
-    ipam::BLOCK_REST_MS,
+    ipam::BLOCK_QUARANTINE_MS,
     placement::slots,
 };
 
@@ -63,7 +63,7 @@ impl Allocator<'_> {
     fn take_back(&mut self, offset: u32) {
         match self.ledger.grants.get_mut(&offset) {
             Some(grant) if matches!(grant.owner, Owner::Fixed(..)) => grant.node = None,
-            _ => self.quarantine(offset, BLOCK_REST_MS),
+            _ => self.quarantine(offset, BLOCK_QUARANTINE_MS),
         }
     }
 
@@ -138,7 +138,7 @@ impl Allocator<'_> {
                 "a task on {} until that has stopped",
                 refusals::hostname(self.intent, old_node)
             );
-            return Err(refusals::held(&self.space, offset, &holder));
+            return Err(refusals::address_in_use(&self.space, offset, &holder));
         }
 
         // A slot is bound to one fixed address at a time.
@@ -157,7 +157,7 @@ impl Allocator<'_> {
     /// The n-th listed address cannot simply go to slot n, because scaling down leaves gaps in the slot numbers.
     fn pick_fixed_address(&self, service: &Name, slot: u32, rule: &SlotRule) -> Result<u32, ApiError> {
         let maps = [&self.intent.placements, &self.intent.leaving];
-        let existing = slots::all(
+        let existing = slots::union_all(
             maps.into_iter()
                 .filter_map(|map| map.get(service))
                 .flat_map(|placed| placed.values()),

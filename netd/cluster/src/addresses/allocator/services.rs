@@ -11,7 +11,7 @@ use model::{
 use super::Allocator;
 use crate::{
     addresses::demand::{Demand, Need},
-    ipam::{BLOCK_REST_MS, REST_MS},
+    ipam::{BLOCK_QUARANTINE_MS, QUARANTINE_MS},
 };
 
 /// Stands for an unknown slot. Real slots are numbered from 1.
@@ -64,10 +64,10 @@ impl Allocator<'_> {
                 Owner::Fixed(service, slot) if grant.node.is_some() => {
                     self.set_owner(offset, Owner::Task(service, slot.unwrap_or(NO_SLOT)))
                 }
-                Owner::Fixed(..) => self.quarantine(offset, BLOCK_REST_MS),
+                Owner::Fixed(..) => self.quarantine(offset, BLOCK_QUARANTINE_MS),
                 // Any other grant of the service is its VIP.
                 _ if demand.vip == Some(Need::Any) || demand.vip == Some(Need::At(offset)) => {}
-                _ => self.quarantine(offset, REST_MS),
+                _ => self.quarantine(offset, QUARANTINE_MS),
             }
         }
     }

@@ -113,7 +113,7 @@ impl Cluster {
         let intent = &self.log.state.intent;
         let space = AddressSpace::of(intent, self.vni).unwrap();
         let (in_use, returned) = &self.nodes[&node];
-        let mut offsets = returned.suitable(intent, &space, node, &Want::Task(service.clone(), slot));
+        let mut offsets = returned.usable_addresses(intent, &space, node, &Want::Task(service.clone(), slot));
         if SlotRule::on(intent, &space, node, service, slot) == Some(SlotRule::Dynamic) {
             let blocks = intent.blocks.get(&self.vni).into_iter().flatten();
             let own =
@@ -226,7 +226,7 @@ fn a_quarantine_lasts_while_a_node_lags() {
         ..Default::default()
     });
     c.log.state.clone().preview(&name("b"), &Proposal::Spec(spec)).unwrap();
-    c.log.time += REST_MS;
+    c.log.time += QUARANTINE_MS;
     c.log.ok(next);
 }
 
@@ -287,13 +287,16 @@ fn neither_a_late_request_nor_an_old_view_nor_another_node_frees_an_address() {
     let space = AddressSpace::of(&old, c.vni).unwrap();
     let mut returned = Returned::default();
     let late = returned.give_up(&old, &space, me, &InUse::new(), |_| false).remove(0);
-    assert!(returned.suitable(&old, &space, me, &Want::At(3)).is_empty());
+    assert!(returned.usable_addresses(&old, &space, me, &Want::At(3)).is_empty());
     c.log.ok(c.change(AddressChange::Request(NodeId(1), late.clone())));
     c.log.ok(c.change(AddressChange::Reclaim(me, late.clone())));
     assert_eq!(c.home(3), me);
     c.log.ok(c.take(me, Want::At(3)));
     c.log.ok(c.change(AddressChange::Request(me, late)));
-    assert_eq!(returned.suitable(&c.log.state.intent, &space, me, &Want::At(3)), [3]);
+    assert_eq!(
+        returned.usable_addresses(&c.log.state.intent, &space, me, &Want::At(3)),
+        [3]
+    );
     c.log.ok(Command::RemoveNode { node: me });
     assert!(matches!(
         c.log.state.intent.grant(c.vni, 3).unwrap().owner,

@@ -26,7 +26,7 @@ use ipnet::Ipv4Net;
 use model::{Code, Name, intent::Role, spec::Mode};
 
 use super::*;
-use crate::ipam::{BLOCK_REST_MS, REST_MS};
+use crate::ipam::{BLOCK_QUARANTINE_MS, QUARANTINE_MS};
 
 fn name(s: &str) -> Name {
     s.parse().unwrap()
@@ -263,7 +263,7 @@ fn check(state: &State) {
             (_, Mode::Global) => {
                 for (node, slots) in placed.into_iter().flatten() {
                     let own = |slot: u32| match surge.contains(slot) {
-                        true => slot.checked_sub(SURGE_OF_NODE),
+                        true => slot.checked_sub(GLOBAL_SURGE_BASE),
                         false => Some(slot),
                     };
                     assert!(

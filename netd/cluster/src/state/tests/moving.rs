@@ -119,7 +119,7 @@ fn one_beyond_those_asked_for_that_is_on_the_move_ends_in_both_places() {
 
 #[test]
 fn a_global_service_beside_itself() {
-    let beside = |n: u32| SURGE_OF_NODE + n;
+    let beside = |n: u32| GLOBAL_SURGE_BASE + n;
     let mut log = Log::new(2);
     log.ok(zone(1, "a"));
     log.ok(zone(2, "a"));
@@ -162,7 +162,7 @@ fn no_room_beside_itself() {
         s.mode = Mode::Global;
         s.placement.max_per_node = Some(1);
     });
-    assert!(log.ask_beyond(&[SURGE_OF_NODE + 1]).is_empty());
+    assert!(log.ask_beyond(&[GLOBAL_SURGE_BASE + 1]).is_empty());
     assert_eq!(log.placed("web"), "n1=[(1, 1)] n2=[(2, 2)]");
 }
 

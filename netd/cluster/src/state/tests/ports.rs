@@ -56,7 +56,7 @@ fn the_log_chooses_a_port_and_keeps_it() {
     assert_eq!(number(log.ok(unpublish("web", "auto:80/udp"))), 30_001);
     assert_eq!(log.service("web").spec.publish, ["53/udp".parse().unwrap()]);
     assert_eq!(number(log.ok(publish("web", "auto:80"))), 30_006);
-    log.time += REST_MS;
+    log.time += QUARANTINE_MS;
     for (n, range) in [30_007..=30_999u16, 31_000..=31_999, 32_000..=32_767]
         .into_iter()
         .enumerate()
@@ -87,7 +87,7 @@ fn the_log_chooses_a_port_and_keeps_it() {
     log.ok(Command::RemoveService { name: name("web") });
     assert_eq!(number(log.ok(publish("api", "auto:84,mode=host"))), 30_004);
     log.no(publish("api", "auto:85,mode=host"));
-    log.time += REST_MS;
+    log.time += QUARANTINE_MS;
     log.ok(publish("api", "auto:85,mode=host"));
 }
 

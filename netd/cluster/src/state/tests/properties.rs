@@ -95,7 +95,7 @@ pub(super) fn any_command() -> impl Strategy<Value = Command> {
     let slots = prop::collection::vec(1u32..24, 0..8).prop_map(model::intent::SlotSet::from_iter);
     // Some are surge slots of global services.
     let beyond = prop::collection::vec((1u32..24, any::<bool>()), 0..8).prop_map(|v| {
-        let number = |(n, of_node)| if of_node { SURGE_OF_NODE + n % 6 } else { n };
+        let number = |(n, of_node)| if of_node { GLOBAL_SURGE_BASE + n % 6 } else { n };
         model::intent::SlotSet::from_iter(v.into_iter().map(number))
     });
     let again = spec.clone();

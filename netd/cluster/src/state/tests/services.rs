@@ -194,7 +194,7 @@ fn numbers_rest_in_log_time() {
     };
     log.ok(back.clone());
     assert_eq!(log.ok(back), Applied::Unchanged);
-    log.time += BLOCK_REST_MS - 1;
+    log.time += BLOCK_QUARANTINE_MS - 1;
     log.no(get.clone());
     log.time += 1;
     assert_eq!(log.ok(get), Applied::Block(3));
@@ -218,14 +218,14 @@ fn numbers_rest_in_log_time() {
     assert!(e.message.contains("no free VIP") && e.hint.contains("--subnet"), "{e}");
     assert_eq!(log.state.marks.used(), 0, "the mark of the refused one was taken back");
     log.ok(Command::RemoveService { name: name("s4") });
-    log.time += REST_MS - 1;
+    log.time += QUARANTINE_MS - 1;
     log.no(on_small("s16"));
     log.time += 1;
     log.ok(on_small("s16"));
     assert_eq!(log.service("s16").vips[&name("small")].v4.to_string(), "10.77.0.4");
     log.time = 0;
     log.ok(scale("s16", 0));
-    assert!(log.state.now_ms() > REST_MS, "log time never goes back");
+    assert!(log.state.now_ms() > QUARANTINE_MS, "log time never goes back");
 }
 
 /// A slot set of one range.

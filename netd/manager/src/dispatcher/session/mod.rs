@@ -19,7 +19,7 @@ use model::{
     intent::Intent,
 };
 use netd_identity::{IdentityError, PeerId, admit_node};
-use netd_rpc::{HANDSHAKE, MAX_UP, frame, message::ToNode};
+use netd_rpc::{HANDSHAKE_TIMEOUT, MAX_MESSAGE_TO_MANAGER, frame, message::ToNode};
 use netd_sync::watch;
 use requests::RunningRequests;
 use state_machine::{IntentUpdate, SessionAction, SessionEvent, SessionMachine, SessionNow};
@@ -60,7 +60,11 @@ where
             if let Some(member) = known.nodes.get(&node)
                 && let Err(refusal) = upgrade::admit(&known, &member.hostname, Some(&version))
             {
-                let _ = timeout(HANDSHAKE, frame::write(&mut writer, &ToNode::Refused(refusal.clone()))).await;
+                let _ = timeout(
+                    HANDSHAKE_TIMEOUT,
+                    frame::write(&mut writer, &ToNode::Refused(refusal.clone())),
+                )
+                .await;
                 return Err(Error::other(refusal));
             }
             drop(known);
@@ -92,7 +96,7 @@ where
         && let Some(why) = e.get_ref().and_then(|e| e.downcast_ref::<IdentityError>())
     {
         let refusal = ApiError::new(Code::Forbidden, why.to_string(), "");
-        let _ = timeout(HANDSHAKE, frame::write(&mut writer, &ToNode::Refused(refusal))).await;
+        let _ = timeout(HANDSHAKE_TIMEOUT, frame::write(&mut writer, &ToNode::Refused(refusal))).await;
     }
     result
 }
@@ -123,7 +127,7 @@ impl<W: AsyncWrite + Unpin> NodeSession<'_, W> {
         let event = SessionEvent::Opened(self.with_keys(first), self.dispatcher.missed(revision));
         self.step(event).await?;
 
-        let mut messages = frame::read_all(reader, MAX_UP, self.intent.clone());
+        let mut messages = frame::read_all(reader, MAX_MESSAGE_TO_MANAGER, self.intent.clone());
         while let Some(timer) = self.machine.next_timer() {
             let event = if self.machine.is_leaving() {
                 match timeout_at(timer.into(), self.requests.finished()).await {

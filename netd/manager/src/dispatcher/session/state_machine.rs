@@ -25,7 +25,7 @@ use model::{
 };
 use netd_identity::{IdentityError, PeerId, admit_node_at};
 use netd_rpc::{
-    HANDSHAKE, Heartbeat,
+    HANDSHAKE_TIMEOUT, Heartbeat,
     message::{ManagerReply, ManagerRequest, NodeAnswer, NodeReport, ToManager, ToNode},
 };
 
@@ -302,7 +302,7 @@ impl SessionMachine {
         };
         let finished = match event {
             SessionEvent::Executed(id, reply) => {
-                *until = now + HANDSHAKE;
+                *until = now + HANDSHAKE_TIMEOUT;
                 let left = matches!(reply, Ok(ManagerReply::Left));
                 self.send(ToNode::Reply { id, reply });
                 left
@@ -324,7 +324,7 @@ impl SessionMachine {
             return true;
         };
         if self.asked_to_leave {
-            let until = now.time + HANDSHAKE;
+            let until = now.time + HANDSHAKE_TIMEOUT;
             self.phase = SessionPhase::Leaving { until, refusal };
         } else {
             self.close(Error::other(refusal));

@@ -3,7 +3,7 @@
 use netd_agent::join_client::JoinError;
 use netd_identity::connect_pinned;
 use netd_rpc::{
-    MAX_DOWN, frame,
+    MAX_MESSAGE_TO_NODE, frame,
     message::{ToManager, ToNode},
 };
 
@@ -111,7 +111,7 @@ async fn a_node_without_certificate_can_only_join() {
         version: String::new(),
     };
     frame::write(&mut s, &hello).await.unwrap();
-    assert!(frame::read::<ToNode>(&mut s, MAX_DOWN).await.is_err());
+    assert!(frame::read::<ToNode>(&mut s, MAX_MESSAGE_TO_NODE).await.is_err());
 }
 
 #[tokio::test]
@@ -137,6 +137,6 @@ async fn a_member_of_an_older_release_is_told_how_to_upgrade() {
     let (ours, mut theirs) = tokio::io::duplex(4096);
     let served = soon(session::serve(&m.dispatcher, ours, node, None, None, 0, "0.2.0".into())).await;
     assert!(served.is_err());
-    let answer = frame::read::<ToNode>(&mut theirs, MAX_DOWN).await.unwrap();
+    let answer = frame::read::<ToNode>(&mut theirs, MAX_MESSAGE_TO_NODE).await.unwrap();
     assert!(matches!(answer, ToNode::Refused(why) if why.hint.contains("0.3, then 0.4")));
 }

@@ -1,6 +1,6 @@
 //! Tests of the content and pacing of intent broadcasts.
 
-use netd_rpc::{MAX_DOWN, frame};
+use netd_rpc::{MAX_MESSAGE_TO_NODE, frame};
 
 use super::*;
 use crate::dispatcher::session;
@@ -18,7 +18,7 @@ fn narrow(m: &TestManager, id: NodeId) -> DuplexStream {
 /// The next increment.
 async fn increment(stream: &mut DuplexStream) -> model::intent::IntentDelta {
     loop {
-        if let ToNode::Delta(d) = soon(frame::read(stream, MAX_DOWN)).await.unwrap() {
+        if let ToNode::Delta(d) = soon(frame::read(stream, MAX_MESSAGE_TO_NODE)).await.unwrap() {
             return *d;
         }
     }

@@ -17,7 +17,9 @@ use netd_agent::{
     dispatcher_client::{DispatcherClient, DispatcherClientConfig},
     join_client::{JoinOffer, join},
 };
-use netd_identity::{CERTIFICATE_LIFE, ClusterSecrets, Credentials, Holding, JoinToken, NodeKey, PeerId, Subject, Tls};
+use netd_identity::{
+    CERTIFICATE_LIFETIME, ClusterSecrets, Credentials, Holding, JoinToken, NodeKey, PeerId, Subject, Tls,
+};
 use netd_rpc::{IntentWatch, LocalManager, frame, message::ToNode};
 use tokio::{
     net::{TcpListener, TcpStream},
@@ -190,7 +192,7 @@ fn manager_at(listener: TcpListener, id: NodeId, secrets: ClusterSecrets) -> Tes
         node: id,
         role: Role::Manager,
     };
-    let issued = secrets.ca.sign(&csr, &who, CERTIFICATE_LIFE).unwrap();
+    let issued = secrets.ca.sign(&csr, &who, CERTIFICATE_LIFETIME).unwrap();
     let credentials = Credentials {
         cluster: "c1".into(),
         node: id,
@@ -214,7 +216,7 @@ fn manager_at(listener: TcpListener, id: NodeId, secrets: ClusterSecrets) -> Tes
     let port = Arc::new(FakeBackend {
         intent: watch::Sender::new(Arc::new(intent)),
         secrets: Mutex::new(secrets),
-        life: Mutex::new(CERTIFICATE_LIFE),
+        life: Mutex::new(CERTIFICATE_LIFETIME),
         dead: Mutex::default(),
         next: AtomicU64::new(2),
         leader: watch::Sender::new(Leader::Me),
@@ -329,7 +331,7 @@ async fn a_certificate_is_renewed_for_the_same_key_alone() {
     });
     let issued = to_manager.renew(key.csr("w").unwrap()).await.unwrap();
     assert_ne!(issued.certificate, c.certificate);
-    c.take(issued);
+    c.install(issued);
     let tls = Tls::new(&c, &key).unwrap();
     let tcp = TcpStream::connect(m.addr).await.unwrap();
     assert_eq!(tls.connect(tcp).await.unwrap().1.node, NodeId(1));

@@ -1,9 +1,9 @@
 //! Tests the authorisation of every message for every kind of peer.
 
 use netd_agent::cert_renewal::trade_in;
-use netd_identity::{PeerId, binding, connect_pinned};
+use netd_identity::{PeerId, channel_binding, connect_pinned};
 use netd_rpc::{
-    MAX_DOWN, MAX_JOIN, frame,
+    MAX_JOIN, MAX_MESSAGE_TO_NODE, frame,
     message::{JoinAnswer, JoinRequest, ManagerRequest, Opening, ReturnRequest, ToManager},
 };
 
@@ -120,7 +120,7 @@ async fn knock(m: &TestManager, peer: Peer) -> (NodeKey, Credentials) {
     };
     let life = match peer {
         Peer::Expired => Duration::from_secs(1),
-        _ => CERTIFICATE_LIFE,
+        _ => CERTIFICATE_LIFETIME,
     };
     let issued = secrets.ca.sign(&csr, &who, life).unwrap();
     let credentials = Credentials {
@@ -159,8 +159,8 @@ async fn said(m: &TestManager, key: &NodeKey, c: &Credentials, peer: Peer, says:
         Says::Return => {
             let tls = Tls::new(c, key).unwrap();
             let tcp = TcpStream::connect(m.addr).await.unwrap();
-            let (mut s, _) = tls.connect_bare(tcp).await.unwrap();
-            let proof = key.sign(&binding(s.get_ref().1).unwrap()).unwrap();
+            let (mut s, _) = tls.connect_anonymously(tcp).await.unwrap();
+            let proof = key.sign(&channel_binding(s.get_ref().1).unwrap()).unwrap();
             let opening = Opening::Return(ReturnRequest {
                 certificate: if peer == Peer::Stranger {
                     String::new()
@@ -187,7 +187,7 @@ async fn stream(m: &TestManager, key: &NodeKey, c: &Credentials, peer: Peer, say
     let tls = Tls::new(c, key).unwrap();
     let tcp = TcpStream::connect(m.addr).await.unwrap();
     let connected = match peer {
-        Peer::Stranger => tls.connect_bare(tcp).await,
+        Peer::Stranger => tls.connect_anonymously(tcp).await,
         _ => tls.connect(tcp).await,
     };
     let Ok((mut s, _)) = connected else { return false };
@@ -237,7 +237,7 @@ async fn stream(m: &TestManager, key: &NodeKey, c: &Credentials, peer: Peer, say
             frame::write(&mut s, &ToManager::Request { id: 1, request }).await?;
         }
         loop {
-            match frame::read::<ToNode>(&mut s, MAX_DOWN).await? {
+            match frame::read::<ToNode>(&mut s, MAX_MESSAGE_TO_NODE).await? {
                 ToNode::Welcome { .. } if says == Says::Hello => return Ok(true),
                 ToNode::Delta(_) if says == Says::Report => {
                     dispatcher_has(m, |n| n.get(&c.node).is_some_and(|n| n.report.applied == 77)).await;
@@ -288,7 +288,7 @@ async fn a_certificate_traded_in_says_what_the_log_says() {
     let issued = trade_in(&tls, m.addr, &key, &c).await.unwrap();
     assert_eq!(issued.role, Role::Worker);
     let mut new = c.clone();
-    new.take(issued);
+    new.install(issued);
     assert!(stream(&m, &key, &new, Peer::Worker, Says::Hello).await);
 }
 
@@ -299,11 +299,11 @@ async fn a_proof_is_worth_something_on_its_own_connection_alone() {
     let tls = Tls::new(&c, &key).unwrap();
     let connect = async || {
         let tcp = TcpStream::connect(m.addr).await.unwrap();
-        tls.connect_bare(tcp).await.unwrap().0
+        tls.connect_anonymously(tcp).await.unwrap().0
     };
     // Replay one connection's proof on another.
     let first = connect().await;
-    let proof = key.sign(&binding(first.get_ref().1).unwrap()).unwrap();
+    let proof = key.sign(&channel_binding(first.get_ref().1).unwrap()).unwrap();
     let mut second = connect().await;
     let opening = Opening::Return(ReturnRequest {
         certificate: c.certificate.clone(),
@@ -327,7 +327,7 @@ async fn an_established_stream_ends_with_the_membership_and_with_the_certificate
                 node: c.node,
                 role: c.role,
             };
-            c.take(m.port.now().ca.sign(&csr, &who, Duration::from_secs(2)).unwrap());
+            c.install(m.port.now().ca.sign(&csr, &who, Duration::from_secs(2)).unwrap());
         }
         let tls = Tls::new(&c, &key).unwrap();
         let tcp = TcpStream::connect(m.addr).await.unwrap();
@@ -347,7 +347,7 @@ async fn an_established_stream_ends_with_the_membership_and_with_the_certificate
         });
         let ended = soon(async {
             loop {
-                match frame::read::<ToNode>(&mut s, MAX_DOWN).await {
+                match frame::read::<ToNode>(&mut s, MAX_MESSAGE_TO_NODE).await {
                     Ok(ToNode::Refused(e)) => return Some(e),
                     Ok(_) => {}
                     Err(_) => return None,

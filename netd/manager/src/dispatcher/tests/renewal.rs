@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use netd_agent::cert_renewal::{CredentialKeeper, keep_credentials};
+use netd_agent::cert_renewal::{CredentialRenewer, keep_credentials};
 use netd_identity::{RotationStep, Vault};
 
 use super::*;
@@ -46,7 +46,7 @@ async fn keeper(m: &TestManager, name: &str) -> Node {
     });
     let (holding, trouble) = (watch::Sender::default(), watch::Sender::new(None));
     let proved = watch::Sender::new(None);
-    let custody = CredentialKeeper {
+    let custody = CredentialRenewer {
         me: joined.credentials.node,
         credentials: joined.credentials,
         to_manager: to_manager.clone(),
@@ -93,16 +93,16 @@ async fn certificates_are_renewed_in_time_and_the_stream_goes_on() {
     let mut connected = n.to_manager.connected();
     soon(connected.wait_for(|c| *c)).await.unwrap();
     connected.mark_unchanged();
-    let mut last = n.tls.life();
+    let mut last = n.tls.validity();
     let mut points = Vec::new();
-    let mut replaced = n.tls.replaced();
+    let mut replaced = n.tls.watch_replacements();
     while points.len() < 3 {
         soon(replaced.changed()).await.unwrap();
         let now = std::time::SystemTime::now();
         let (from, until) = last;
         points
             .push(now.duration_since(from).unwrap().as_secs_f64() / until.duration_since(from).unwrap().as_secs_f64());
-        last = n.tls.life();
+        last = n.tls.validity();
     }
     // Certificates count whole seconds, which is a quarter of this life.
     assert!(points.iter().all(|p| (0.4..0.95).contains(p)), "{points:?}");
@@ -122,7 +122,7 @@ async fn a_change_of_the_ca_is_followed_at_once() {
     soon(connected.wait_for(|c| *c)).await.unwrap();
     connected.mark_unchanged();
     let old = m.port.now().ca.root().fingerprint();
-    m.port.secrets.lock().unwrap().ca.begin("c1", None, 0).unwrap();
+    m.port.secrets.lock().unwrap().ca.begin_rotation("c1", None, 0).unwrap();
     m.publish_trust();
     let coming = m.port.now().ca.coming().fingerprint();
     soon(n.holding.wait_for(|h| h.roots == [old.clone(), coming.clone()]))
@@ -146,7 +146,7 @@ async fn a_change_of_the_role_is_followed_at_once() {
     let id = Credentials::load(&n.vault).unwrap().unwrap().node;
     let role_on_disk = |n: &Node| Credentials::load(&n.vault).unwrap().unwrap().role;
     for role in [Role::Manager, Role::Worker] {
-        let mut replaced = n.tls.replaced();
+        let mut replaced = n.tls.watch_replacements();
         m.port.change(|i| i.nodes.get_mut(&id).unwrap().role = role);
         soon(async {
             while role_on_disk(&n) != role {

@@ -210,7 +210,9 @@ fn a_cluster_goes_on_from_one_state() {
     let mut net = Net::three();
     net.propose(1, 20, worker(20)).unwrap();
     let mut state = net.managers[&1].read().clone();
-    let (id, raft) = state.alone(&node(2, Role::Manager), Default::default()).unwrap();
+    let (id, raft) = state
+        .recover_as_only_manager(&node(2, Role::Manager), Default::default())
+        .unwrap();
     assert_eq!(id, model::NodeId(2));
     assert!(raft > 3, "one that nobody had");
     let disk = Files::default();

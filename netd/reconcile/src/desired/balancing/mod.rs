@@ -12,8 +12,8 @@ use std::{
 use cluster::{
     rows::Facts,
     view::{
-        EndpointFact, ServiceSelection, distance, endpoints, endpoints_at, is_usable, node_row, some_translate_early,
-        target_there,
+        EndpointFact, ServiceSelection, distance, endpoints, endpoints_at, is_usable, node_row, remote_target_port,
+        some_translate_early,
     },
 };
 use mesh::{Backend, BackendId, BackendLocation, BackendState, MeshPort};
@@ -218,7 +218,7 @@ impl<'a> MeshInputs<'a> {
                 &id,
                 service,
                 host,
-                |port| target_there(service, endpoint.row, port),
+                |port| remote_target_port(service, endpoint.row, port),
                 listens,
             );
             if endpoint.row.listening.is_empty() {
@@ -335,7 +335,7 @@ fn open_ports_without_listener(service: &mut mesh::MeshService) {
     let has_listener = |port: &&MeshPort| {
         let in_reach = |backend: &Backend| !port.host || matches!(backend.location, BackendLocation::Local { .. });
         let mut backends = service.backends.iter();
-        backends.any(|(id, backend)| in_reach(backend) && service.takes(id, backend, port))
+        backends.any(|(id, backend)| in_reach(backend) && service.takes_new_flows(id, backend, port))
     };
     let with_listener: BTreeSet<&MeshPort> = service.ports.iter().filter(has_listener).collect();
     service.silent.retain(|_, ports| {

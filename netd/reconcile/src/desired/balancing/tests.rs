@@ -164,8 +164,8 @@ fn backend(n: u64) -> BackendId {
 
 #[test]
 fn a_port_without_a_listener_is_reported_and_holds_up_nothing_else() {
-    use cluster::view::served;
-    use cluster::view::silence;
+    use cluster::view::describe_silent_ports;
+    use cluster::view::served_ports;
 
     let shop: Name = "shop".parse().unwrap();
     let mut service = Service::default();
@@ -193,7 +193,7 @@ fn a_port_without_a_listener_is_reported_and_holds_up_nothing_else() {
         probe_key: None,
         extras: Default::default(),
     };
-    let ports = |state, on: &[u16]| served(&intent, &row(state, on)).map(Vec::from_iter);
+    let ports = |state, on: &[u16]| served_ports(&intent, &row(state, on)).map(Vec::from_iter);
     assert_eq!(ports(EndpointState::Ready, &[80]), Some(vec!["8090/tcp".to_owned()]));
     assert_eq!(ports(EndpointState::Ready, &[80, 443]).map(|p| p.len()), Some(2));
     assert_eq!(ports(EndpointState::Starting, &[80, 443]), None);
@@ -207,7 +207,7 @@ fn a_port_without_a_listener_is_reported_and_holds_up_nothing_else() {
         };
         let mut facts = Facts::default();
         facts.rows.insert(NodeId(1), BTreeMap::from([(key, row.into())]).into());
-        silence(&intent, &facts, NodeId(1), &"shop.1".parse().unwrap())
+        describe_silent_ports(&intent, &facts, NodeId(1), &"shop.1".parse().unwrap())
     };
     assert_eq!(describe(&[80]).as_deref(), Some("nothing listens on 443/tcp"));
     assert_eq!(describe(&[80, 443]), None);
@@ -258,7 +258,12 @@ fn backends_without_a_listener_drain_while_others_listen() {
             ..mesh::MeshService::default()
         };
         open_ports_without_listener(&mut service);
-        Vec::from_iter(service.backends.iter().map(|(id, b)| service.takes(id, b, &port)))
+        Vec::from_iter(
+            service
+                .backends
+                .iter()
+                .map(|(id, b)| service.takes_new_flows(id, b, &port)),
+        )
     };
     assert_eq!(takers([Active; 2], &[1]), [false, true]);
     assert_eq!(takers([Active; 2], &[1, 2]), [true, true], "their kernels answer");
@@ -296,7 +301,7 @@ fn a_task_elsewhere_is_asked_where_it_listens_until_it_is_replaced() {
             probe_key: None,
             extras: Default::default(),
         };
-        target_there(&service, &row, &port)
+        remote_target_port(&service, &row, &port)
     };
     assert_eq!(at(Some(1), &[8080]), Some(8080), "its slot is the new one's, it is not");
     assert_eq!(at(Some(1), &[9090]), Some(9090));

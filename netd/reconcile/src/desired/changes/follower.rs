@@ -77,7 +77,7 @@ impl MeshFollower {
         }
 
         self.view = now.clone();
-        self.index.follow(&changes);
+        self.index.apply_changes(&changes);
         for change in &changes {
             self.replace_backend(change);
         }

@@ -25,7 +25,7 @@ impl World {
         let returned = kept.returned.get(&vni).cloned().unwrap_or_default();
         let in_use = self.in_use(host, vni);
         if let Some(single) = returned
-            .suitable(view, &space, me, &Want::Task(task.0.clone(), task.1))
+            .usable_addresses(view, &space, me, &Want::Task(task.0.clone(), task.1))
             .pop()
         {
             return Some(single).filter(|offset| !in_use.contains_key(offset));

@@ -53,7 +53,7 @@ impl World {
             let tasks = intent.tasks_on(me);
             let slots = tasks
                 .filter(|(name, _, slot)| !runs_elsewhere(&intent, name, me, *slot))
-                .filter(|(name, _, slot)| fences::rival(&intent, name, *slot, me, true).is_none())
+                .filter(|(name, _, slot)| fences::conflicting_writer(&intent, name, *slot, me, true).is_none())
                 .count();
             if rows != slots && !self.blocks_are_short(&intent) {
                 return Err(format!("host {i} has {rows} endpoints, {slots} tasks are placed there"));

@@ -7,7 +7,7 @@ use std::{
     net::{IpAddr, Ipv4Addr},
 };
 
-use cluster::floating::{self, Election, ElectionAction, Eligibility, Heard, LocalLink, Peers};
+use cluster::floating::{self, Election, ElectionAction, Eligibility, LinkPacket, LocalLink, Peers};
 use model::{
     RowBody, RowKey,
     floating::{AddressSpec, AddressState},
@@ -34,7 +34,7 @@ const ROUNDS_TO_YIELD: u32 = 100;
 pub(crate) struct FloatingHost {
     election: Election,
     holds: bool,
-    inbox: Vec<Heard>,
+    inbox: Vec<LinkPacket>,
     /// For each other holder within reach, the rounds since that began, and those in which this host held too.
     rivals: BTreeMap<usize, (u32, u32)>,
 }
@@ -76,12 +76,12 @@ impl World {
                 eprintln!("{:>6} ms host {host} address: {action:?}", self.now / 1000);
             }
             match action {
-                ElectionAction::Query => self.broadcast(host, Heard::Query),
-                ElectionAction::Claim => self.broadcast(host, Heard::Claim(local.mac)),
-                ElectionAction::Announce(_) => self.broadcast(host, Heard::Holder(local.mac)),
+                ElectionAction::Query => self.broadcast(host, LinkPacket::Query),
+                ElectionAction::Claim => self.broadcast(host, LinkPacket::Claim(local.mac)),
+                ElectionAction::Announce(_) => self.broadcast(host, LinkPacket::Holder(local.mac)),
                 ElectionAction::AskNeighbours { .. } => {
                     if (0..self.hosts.len()).any(|other| self.share_link(host, other)) {
-                        self.hosts[host].floating.inbox.push(Heard::Other);
+                        self.hosts[host].floating.inbox.push(LinkPacket::Other);
                     }
                 }
                 ElectionAction::Release { .. } => self.hosts[host].floating.holds = false,
@@ -103,19 +103,19 @@ impl World {
         self.link_carries(a, b) && self.link_carries(b, a)
     }
 
-    fn broadcast(&mut self, from: usize, packet: Heard) {
+    fn broadcast(&mut self, from: usize, packet: LinkPacket) {
         for to in 0..self.hosts.len() {
             if self.link_carries(from, to) {
                 self.hosts[to].floating.inbox.push(packet);
             }
-            if self.share_link(from, to) && self.hosts[to].floating.holds && !matches!(packet, Heard::Holder(_)) {
-                self.hosts[from].floating.inbox.push(Heard::Holder(mac(to, 0)));
+            if self.share_link(from, to) && self.hosts[to].floating.holds && !matches!(packet, LinkPacket::Holder(_)) {
+                self.hosts[from].floating.inbox.push(LinkPacket::Holder(mac(to, 0)));
             }
         }
     }
 
     fn count_rivals(&mut self, host: usize, facts: &cluster::rows::Facts) -> Check {
-        let rows = floating::rows(facts, ADDRESS);
+        let rows = floating::address_rows(facts, ADDRESS);
         for other in 0..self.hosts.len() {
             // A holder whose daemon has stopped cannot let go. The other one announces over it.
             let has_stopped_as_holder = self.hosts[other].agent.is_none()
@@ -143,7 +143,7 @@ impl World {
     }
 
     fn check_takeover(&self, host: usize, facts: &cluster::rows::Facts) -> Check {
-        let rows = floating::rows(facts, ADDRESS);
+        let rows = floating::address_rows(facts, ADDRESS);
         let offers = |other| {
             rows.iter()
                 .any(|(_, r)| r.mac == mac(other, 0) && r.state == AddressState::Leaving)

@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, fmt::Write, net::IpAddr};
 
 use ipnet::IpNet;
 
-pub use self::saved::{OccupiedChain, RestoreRun, Saved, change, change_between, removal};
+pub use self::saved::{OccupiedChain, RestoreRun, Saved, change, change_between, plan_removal};
 use super::{
     super::{Family, MARK_BASE},
     fingerprint,
@@ -33,7 +33,7 @@ pub struct Chains {
 }
 
 /// The rules of a namespace, by table and family. Tables without a rule are absent.
-pub fn tables(rules: &Rules) -> BTreeMap<(TableName, Family), Chains> {
+pub fn build_tables(rules: &Rules) -> BTreeMap<(TableName, Family), Chains> {
     let mut tables: BTreeMap<(TableName, Family), Chains> = BTreeMap::new();
     for ((table, hook), chain) in &rules.chains {
         for family in [Family::V4, Family::V6] {
@@ -69,7 +69,7 @@ fn jump_rule(to: &str) -> String {
 }
 
 /// Renders the tables as `iptables-save` would.
-pub fn text(tables: &BTreeMap<(TableName, Family), Chains>) -> String {
+pub fn format_tables(tables: &BTreeMap<(TableName, Family), Chains>) -> String {
     let mut text = String::new();
     for family in [Family::V4, Family::V6] {
         for ((table, _), chains) in tables.iter().filter(|((_, table_family), _)| *table_family == family) {

@@ -230,7 +230,7 @@ pub fn change_between(
 }
 
 /// The runs that leave nothing of ours in one family's tables. Chains that others made under our names stay.
-pub fn removal(family: Family, saved: &Saved) -> Vec<RestoreRun> {
+pub fn plan_removal(family: Family, saved: &Saved) -> Vec<RestoreRun> {
     let mut saved = saved.clone();
     for table in saved.tables.values_mut() {
         let foreign: Vec<String> = table.occupied_chains().map(|(name, _)| name.clone()).collect();

@@ -43,7 +43,7 @@ const REG0: Register = 0;
 const REGISTER_OCTETS: u32 = 4;
 
 /// The table of a namespace. It has no chains if there are no rules.
-pub fn table(rules: &Rules) -> NftTable {
+pub fn build_table(rules: &Rules) -> NftTable {
     let mut nft_table = NftTable::default();
     for ((table, hook), chain_rules) in &rules.chains {
         let mut lowered = Vec::new();

@@ -14,7 +14,7 @@ use super::{super::Family, fingerprint};
 
 pub use self::{
     change::{Change, SetChange, change},
-    lower::table,
+    lower::build_table,
 };
 
 /// A 4-byte register, 0-15, where 0 is `NFT_REG32_00` (linux/netfilter/nf_tables.h). Longer values extend into the
@@ -333,7 +333,7 @@ impl NftTable {
     }
 
     /// The table as it would be read back from the kernel.
-    pub fn seen(&self) -> ObservedNftTable {
+    pub fn to_observed(&self) -> ObservedNftTable {
         ObservedNftTable {
             shape: self.shape(),
             elements: self

@@ -63,7 +63,7 @@ fn marks(vips: impl IntoIterator<Item = u32>) -> Rules {
 
 /// Applies the change to table `raw` and returns its lines.
 fn change(held: &mut Held, to: &Rules) -> String {
-    let wanted: BTreeMap<_, _> = iptables::tables(to)
+    let wanted: BTreeMap<_, _> = iptables::build_tables(to)
         .into_iter()
         .filter(|((t, f), _)| (*t, *f) == (TableName::Raw, Family::V4))
         .collect();

@@ -104,8 +104,11 @@ fn sandbox() -> SandboxRules {
 #[test]
 fn the_rules_of_a_node() {
     let rules = host().rules();
-    insta::assert_snapshot!("host_iptables", iptables::text(&iptables::tables(&rules)));
-    insta::assert_snapshot!("host_nft", nft::table(&rules).to_string());
+    insta::assert_snapshot!(
+        "host_iptables",
+        iptables::format_tables(&iptables::build_tables(&rules))
+    );
+    insta::assert_snapshot!("host_nft", nft::build_table(&rules).to_string());
 }
 
 #[test]
@@ -116,42 +119,45 @@ fn a_tunnel_over_ipv6_is_not_tracked_either() {
         published: BTreeSet::new(),
         ..host()
     };
-    let tables = iptables::text(&iptables::tables(&six.rules()));
+    let tables = iptables::format_tables(&iptables::build_tables(&six.rules()));
     insta::assert_snapshot!("host_six_iptables", tables);
-    insta::assert_snapshot!("host_six_nft", nft::table(&six.rules()).to_string());
+    insta::assert_snapshot!("host_six_nft", nft::build_table(&six.rules()).to_string());
 }
 
 #[test]
 fn the_rules_of_a_network() {
     let rules = sandbox().rules();
-    insta::assert_snapshot!("sandbox_iptables", iptables::text(&iptables::tables(&rules)));
-    insta::assert_snapshot!("sandbox_nft", nft::table(&rules).to_string());
+    insta::assert_snapshot!(
+        "sandbox_iptables",
+        iptables::format_tables(&iptables::build_tables(&rules))
+    );
+    insta::assert_snapshot!("sandbox_nft", nft::build_table(&rules).to_string());
 }
 
 /// What iptables-save would print after all runs, beside others' tables.
 fn saved(rules: &Rules, family: Family) -> Saved {
-    let tables: BTreeMap<_, _> = iptables::tables(rules)
+    let tables: BTreeMap<_, _> = iptables::build_tables(rules)
         .into_iter()
         .filter(|((_, f), _)| *f == family)
         .collect();
-    Saved::parse(&iptables::text(&tables))
+    Saved::parse(&iptables::format_tables(&tables))
 }
 
 #[test]
 fn after_the_change_nothing_is_to_change() {
     for rules in [host().rules(), sandbox().rules()] {
-        let table = nft::table(&rules);
+        let table = nft::build_table(&rules);
         assert_eq!(nft::change(None, &table), nft::Change::Rebuild);
-        assert_eq!(nft::change(Some(&table.seen()), &table), nft::Change::None);
-        let tables = iptables::tables(&rules);
+        assert_eq!(nft::change(Some(&table.to_observed()), &table), nft::Change::None);
+        let tables = iptables::build_tables(&rules);
         for family in [Family::V4, Family::V6] {
             let there = saved(&rules, family);
             assert_eq!(iptables::change(family, &there, &tables), Ok(vec![]));
             let runs = iptables::change(family, &Saved::default(), &tables).unwrap();
             let of_family = tables.keys().filter(|(_, f)| *f == family).count();
             assert_eq!(runs.len(), of_family, "one run a table");
-            assert!(iptables::removal(family, &Saved::default()).is_empty());
-            let removed = iptables::removal(family, &there);
+            assert!(iptables::plan_removal(family, &Saved::default()).is_empty());
+            let removed = iptables::plan_removal(family, &there);
             assert_eq!(removed.len(), of_family);
             assert!(removed.iter().all(|r| !r.input.contains("\n-A ")), "{removed:?}");
         }
@@ -161,13 +167,13 @@ fn after_the_change_nothing_is_to_change() {
 #[test]
 fn nothing_wanted_is_nothing_made() {
     let rules = Rules::default();
-    assert!(nft::table(&rules).chains.is_empty());
-    assert!(iptables::tables(&rules).is_empty());
+    assert!(nft::build_table(&rules).chains.is_empty());
+    assert!(iptables::build_tables(&rules).is_empty());
 }
 
 #[test]
 fn services_change_elements_and_no_rules() {
-    let before = nft::table(&sandbox().rules());
+    let before = nft::build_table(&sandbox().rules());
     let mut more = sandbox();
     for i in 0..3000u32 {
         let vip = IpAddr::V4((0x0a80_0100 + i).into());
@@ -182,9 +188,9 @@ fn services_change_elements_and_no_rules() {
     }
     more.marks
         .insert(to("10.128.0.2", Transport::Tcp, Some(80)), 0x6e00_0009);
-    let after = nft::table(&more.rules());
+    let after = nft::build_table(&more.rules());
     assert_eq!(before.chains, after.chains);
-    let nft::Change::Elements(sets) = nft::change(Some(&before.seen()), &after) else {
+    let nft::Change::Elements(sets) = nft::change(Some(&before.to_observed()), &after) else {
         panic!("the table would be made anew");
     };
     let counts: Vec<_> = sets
@@ -194,17 +200,17 @@ fn services_change_elements_and_no_rules() {
     assert_eq!(counts, [("marks4", 1, 3001, false)]);
 
     // A node: ports come and go; networks too, but for the one rule that names a device.
-    let before = nft::table(&host().rules());
+    let before = nft::build_table(&host().rules());
     let mut more = host();
     more.published
         .extend((1..=2000).map(|p| published(Transport::Tcp, 20_000 + p, 80)));
-    let after = nft::table(&more.rules());
+    let after = nft::build_table(&more.rules());
     assert_eq!(before.chains, after.chains);
 }
 
 #[test]
 fn sources_of_an_allow_list_are_merged() {
-    let table = nft::table(&host().rules());
+    let table = nft::build_table(&host().rules());
     let allowed = &table.sets["allowed4"];
     assert_eq!(allowed.elements.len(), 1, "two halves are one range: {allowed:?}");
     assert_eq!(table.sets["guarded6"].elements.len(), 1);
@@ -216,20 +222,20 @@ fn sources_of_an_allow_list_are_merged() {
         }]),
         ..host()
     };
-    let table = nft::table(&only_v4.rules());
+    let table = nft::build_table(&only_v4.rules());
     assert_eq!(table.sets["guarded6"].elements.len(), 1);
     assert!(table.sets["allowed6"].elements.is_empty());
 }
 
 #[test]
 fn a_chain_of_our_name_that_is_not_ours_is_refused_by_name() {
-    let tables = iptables::tables(&host().rules());
+    let tables = iptables::build_tables(&host().rules());
     let theirs = "*nat\n:PREROUTING ACCEPT [0:0]\n:NETD-OUTPUT - [0:0]\n-A NETD-OUTPUT -p tcp -j RETURN\nCOMMIT\n";
     let refused = iptables::change(Family::V4, &Saved::parse(theirs), &tables).unwrap_err();
     assert_eq!((refused.table, refused.chain.as_str()), (TableName::Nat, "NETD-OUTPUT"));
     assert_eq!(refused.rule, "-p tcp -j RETURN");
     assert!(
-        iptables::removal(Family::V4, &Saved::parse(theirs)).is_empty(),
+        iptables::plan_removal(Family::V4, &Saved::parse(theirs)).is_empty(),
         "it is not touched"
     );
     // A comment of theirs does not make it ours; a name alone does not either.
@@ -245,8 +251,8 @@ fn a_chain_of_our_name_that_is_not_ours_is_refused_by_name() {
 #[test]
 fn a_flush_is_mended_and_others_rules_are_not_in_the_way() {
     let rules = host().rules();
-    let tables = iptables::tables(&rules);
-    let whole = iptables::text(
+    let tables = iptables::build_tables(&rules);
+    let whole = iptables::format_tables(
         &tables
             .clone()
             .into_iter()
@@ -303,7 +309,7 @@ fn a_flush_is_mended_and_others_rules_are_not_in_the_way() {
     let mut old = host();
     old.published
         .extend((0..40).map(|p| published(Transport::Tcp, 30_000 + p, 80)));
-    let old = iptables::text(&iptables::tables(&old.rules()));
+    let old = iptables::format_tables(&iptables::build_tables(&old.rules()));
     let v4 = old.split("# ip6tables").next().unwrap();
     let runs = iptables::change(Family::V4, &Saved::parse(v4), &tables).unwrap();
     assert_eq!(runs.len(), 1);
@@ -317,8 +323,8 @@ fn a_flush_is_mended_and_others_rules_are_not_in_the_way() {
 #[test]
 fn a_spelling_that_netd_does_not_know_is_still_known_by_its_hashes() {
     let rules = host().rules();
-    let tables = iptables::tables(&rules);
-    let text = iptables::text(
+    let tables = iptables::build_tables(&rules);
+    let text = iptables::format_tables(
         &tables
             .clone()
             .into_iter()
@@ -400,7 +406,7 @@ proptest! {
         }).collect();
         let rules = SandboxRules { marks: marks.clone(), prefix: "nv".into(), up: "nvup".into(), is_vacant: false }.rules();
         let family = if wide { Family::V6 } else { Family::V4 };
-        let tables = iptables::tables(&rules);
+        let tables = iptables::build_tables(&rules);
         let chains = &tables[&(TableName::Raw, family)].ours;
         if marks.is_empty() {
             prop_assert!(!chains.contains_key("NETD-MARKS"));
@@ -420,7 +426,7 @@ proptest! {
     fn a_tree_of_ports_says_what_the_list_says(ports in prop::collection::btree_map((transport(), 1u16..), 1u16.., 1..400)) {
         let all = ports.iter().map(|((t, p), target)| published(*t, *p, *target));
         let rules = HostRules { prefix: "nvh".into(), published: all.collect(), ..HostRules::default() }.rules();
-        let tables = iptables::tables(&rules);
+        let tables = iptables::build_tables(&rules);
         for (family, vip) in [(Family::V4, "10.128.0.2"), (Family::V6, "[fd00:80::2]")] {
             let chains = &tables[&(TableName::Nat, family)].ours;
             for ((t, p), target) in &ports {
@@ -435,7 +441,7 @@ proptest! {
     fn what_is_read_never_panics(text in "(\\*(nat|raw|filter|x)\n|:[A-Z-]{0,9} [A-Z-]* ?\\[|-A [A-Z]* -j NETD-[A-Z]*\n|-m comment --comment \"?netd:?|COMMIT\n|\\PC{0,8}\n){0,30}") {
         let saved = Saved::parse(&text);
         let _ = saved.has_ours();
-        let _ = iptables::change(Family::V4, &saved, &iptables::tables(&host().rules()));
-        let _ = iptables::removal(Family::V4, &saved);
+        let _ = iptables::change(Family::V4, &saved, &iptables::build_tables(&host().rules()));
+        let _ = iptables::plan_removal(Family::V4, &saved);
     }
 }

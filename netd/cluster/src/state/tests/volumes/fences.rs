@@ -19,11 +19,13 @@ fn writer() -> Command {
 
 /// The node that `db.1` must wait for before it starts on `node`.
 fn rival(log: &Log, node: NodeId) -> Option<NodeId> {
-    fences::rival(&log.state.intent, &name("db"), 1, node, false)
+    fences::conflicting_writer(&log.state.intent, &name("db"), 1, node, false)
 }
 
 fn fence_of(log: &Log, node: NodeId) -> FenceId {
-    fences::stopped(&log.state.intent, node, |_, _| false).pop().unwrap()
+    fences::liftable_fences(&log.state.intent, node, |_, _| false)
+        .pop()
+        .unwrap()
 }
 
 #[test]
@@ -50,13 +52,13 @@ fn each_way_to_lose_a_slot_holds_its_successor_back() {
         for command in commands {
             log.ok(command);
             assert_eq!(rival(&log, N1), Some(N2));
-            assert_eq!(fences::leased(&log.state.intent, N1).count(), 0);
+            assert_eq!(fences::leased_slots(&log.state.intent, N1).count(), 0);
         }
-        assert_eq!(fences::leased(&log.state.intent, N2).count(), 0);
-        assert_eq!(fences::stopped(&log.state.intent, N2, |_, _| true), []);
+        assert_eq!(fences::leased_slots(&log.state.intent, N2).count(), 0);
+        assert_eq!(fences::liftable_fences(&log.state.intent, N2, |_, _| true), []);
         log.ok(Command::LiftFence(fence_of(&log, N2)));
         assert_eq!(rival(&log, N1), None);
-        assert_eq!(fences::leased(&log.state.intent, N1).count(), 1);
+        assert_eq!(fences::leased_slots(&log.state.intent, N1).count(), 1);
     }
 }
 
@@ -82,7 +84,7 @@ fn a_late_lift_leaves_a_newer_fence() {
     let first = fence_of(&log, N1);
     log.ok(down(N1, false));
     assert_eq!(
-        fences::stopped(&log.state.intent, N1, |_, _| true).len(),
+        fences::liftable_fences(&log.state.intent, N1, |_, _| true).len(),
         1,
         "it has the slot back"
     );
@@ -100,7 +102,7 @@ fn a_slot_that_was_scaled_away_delays_only_new_tasks() {
     log.ok(availability(N1, Availability::Drain));
     log.ok(scale("db", 1));
     assert_eq!(rival(&log, N2), Some(N1));
-    assert_eq!(fences::leased(&log.state.intent, N2).count(), 1);
+    assert_eq!(fences::leased_slots(&log.state.intent, N2).count(), 1);
 }
 
 #[test]

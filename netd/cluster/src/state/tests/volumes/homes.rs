@@ -241,7 +241,7 @@ fn a_host_that_joins_again_gets_its_slot_back() {
         log.ok(Command::RemoveNode { node: N2 });
         log.ok(Command::AddNode(node(2, Role::Worker)));
         assert_waits(&log, "has left the cluster");
-        assert!(volumes::orphans(&log.state.intent)[&again].contains("data"));
+        assert!(volumes::orphaned_copies(&log.state.intent)[&again].contains("data"));
         log.ok(claim);
         assert_eq!(runs_on(&log), [again]);
         assert_eq!(copies(&log, "data", CopyState::Current), [again]);
@@ -252,7 +252,7 @@ fn a_host_that_joins_again_gets_its_slot_back() {
 fn a_volume_on_a_server_binds_no_slot() {
     let mut log = Log::new(1);
     log.ok(db("stay"));
-    let (node, uses) = volumes::unrecorded(&log.state.intent).pop_first().unwrap();
+    let (node, uses) = volumes::unrecorded_uses(&log.state.intent).pop_first().unwrap();
     log.ok(Command::Volumes(VolumeChange::Used {
         node,
         uses,

@@ -48,14 +48,14 @@ fn written_on_n2(create: Command) -> Log {
 
 /// Records the volumes of all placed slots, as the leader does once their tasks have begun.
 fn survey(log: &mut Log) {
-    for (node, uses) in volumes::unrecorded(&log.state.intent()) {
+    for (node, uses) in volumes::unrecorded_uses(&log.state.intent()) {
         log.ok(Command::Volumes(VolumeChange::Used {
             node,
             uses,
             unbound: BTreeSet::new(),
         }));
     }
-    assert_eq!(volumes::unrecorded(&log.state.intent), BTreeMap::new());
+    assert_eq!(volumes::unrecorded_uses(&log.state.intent), BTreeMap::new());
 }
 
 fn down(node: NodeId, down: bool) -> Command {
@@ -120,13 +120,13 @@ fn node_of(log: &Log, service: &str, slot: u32) -> Option<NodeId> {
 fn runs_on(log: &Log) -> Vec<NodeId> {
     let (intent, db) = (&log.state.intent, name("db"));
     let runs = |node: &NodeId| {
-        intent.holds(&db, *node, 1) && volumes::hold(intent, &db, log.service("db"), 1, *node).is_none()
+        intent.holds(&db, *node, 1) && volumes::hold_reason(intent, &db, log.service("db"), 1, *node).is_none()
     };
     intent.nodes.keys().copied().filter(runs).collect()
 }
 
 fn copies(log: &Log, volume: &str, state: CopyState) -> Vec<NodeId> {
-    let all = volumes::recorded(&log.state.intent).into_iter();
+    let all = volumes::recorded_copies(&log.state.intent).into_iter();
     all.filter(|copy| copy.name == volume && copy.state == state)
         .map(|copy| copy.node)
         .collect()

@@ -94,7 +94,7 @@ fn a_bind_holds_its_slot_only_if_it_is_data_on_the_nodes_disk() {
         log.ok(setting(&log, "volumes", setting_value));
         survey(&mut log);
         log.ok(report_bind(N2, path, is_local));
-        assert_eq!(volumes::unrecorded(&log.state.intent), BTreeMap::new());
+        assert_eq!(volumes::unrecorded_uses(&log.state.intent), BTreeMap::new());
 
         log.ok(down(N2, true));
         assert_eq!(runs_on(&log).is_empty(), waits, "{setting_value} {path}");
@@ -188,7 +188,7 @@ fn a_volume_from_compose_keeps_its_target_after_a_removal_in_format_5() {
         }
         log.ok(remove_db());
 
-        let copy = volumes::recorded(&log.state.intent).remove(0);
+        let copy = volumes::recorded_copies(&log.state.intent).remove(0);
         assert_eq!(copy.former_users, Some([name("db")].into()));
         assert_eq!(copy.unnamed_target.as_deref(), target);
     }
@@ -268,7 +268,10 @@ fn a_restore_learns_from_the_survivors_which_volumes_were_kept_since_the_backup(
             from_backup: true,
             ..Restart::default()
         };
-        restored.state.alone(&node(1, Role::Manager), from_backup).unwrap();
+        restored
+            .state
+            .recover_as_only_manager(&node(1, Role::Manager), from_backup)
+            .unwrap();
         restored.index = restored.state.applied;
 
         let survivor = Box::new(Survivor::compare(&held, &restored.state.intent(), N2));
