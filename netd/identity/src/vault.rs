@@ -422,7 +422,7 @@ mod tests {
         }
     }
 
-    const SECRET_BYTES: &[u8] = b"the canary that must not be seen";
+    const CANARY: &[u8] = b"the canary that must not be seen";
 
     #[test]
     fn a_key_survives_its_text_and_slips_are_seen() {
@@ -448,19 +448,19 @@ mod tests {
         let dir = Dir::new("seal");
         let vault = Vault::open(&dir.0).unwrap();
         for name in SEALED {
-            vault.write(name, SECRET_BYTES).unwrap();
+            vault.write(name, CANARY).unwrap();
         }
-        assert!(dir.holds(SECRET_BYTES));
+        assert!(dir.holds(CANARY));
         let key = UnlockKey::create().unwrap();
         vault.keep_sealed(Some(&key), &about()).unwrap();
-        assert!(!dir.holds(SECRET_BYTES) && !dir.holds(key.octets()));
-        assert_eq!(vault.read(LOG_KEY).unwrap().as_deref(), Some(SECRET_BYTES));
+        assert!(!dir.holds(CANARY) && !dir.holds(key.octets()));
+        assert_eq!(vault.read(LOG_KEY).unwrap().as_deref(), Some(CANARY));
         vault.write(LOG_KEY, b"anew").unwrap();
 
         let again = Vault::open(&dir.0).unwrap();
         assert_eq!(again.locked(), Some(about()));
         assert!(matches!(again.read(LOG_KEY), Err(IdentityError::Locked)));
-        assert!(matches!(again.write(LOG_KEY, SECRET_BYTES), Err(IdentityError::Locked)));
+        assert!(matches!(again.write(LOG_KEY, CANARY), Err(IdentityError::Locked)));
         let wrong = again.unlock(&UnlockKey::create().unwrap());
         assert!(matches!(wrong, Err(IdentityError::WrongKey { .. })));
         assert!(again.locked().is_some());
@@ -473,7 +473,7 @@ mod tests {
         let third = Vault::open(&dir.0).unwrap();
         assert!(third.unlock(&key).is_err());
         third.unlock(&new).unwrap();
-        assert_eq!(third.read(super::KEY_FILE).unwrap().as_deref(), Some(SECRET_BYTES));
+        assert_eq!(third.read(super::KEY_FILE).unwrap().as_deref(), Some(CANARY));
 
         third.keep_sealed(None, &about()).unwrap();
         let plain = Vault::open(&dir.0).unwrap();
@@ -487,7 +487,7 @@ mod tests {
             let dir = Dir::new("both");
             let vault = Vault::open(&dir.0).unwrap();
             for name in SEALED {
-                vault.write(name, SECRET_BYTES).unwrap();
+                vault.write(name, CANARY).unwrap();
             }
             let key = UnlockKey::create().unwrap();
             // An API request races with the background task that saw the same log entry.
@@ -500,7 +500,7 @@ mod tests {
             let again = Vault::open(&dir.0).unwrap();
             again.unlock(&key).unwrap();
             for name in SEALED {
-                assert_eq!(again.read(name).unwrap().as_deref(), Some(SECRET_BYTES), "{name}");
+                assert_eq!(again.read(name).unwrap().as_deref(), Some(CANARY), "{name}");
             }
         }
     }
@@ -513,32 +513,29 @@ mod tests {
         vault.write(LOG_KEY, b"other").unwrap();
         vault.keep_sealed(Some(&key), &about()).unwrap();
         // Simulate a crash before the credentials were sealed.
-        fs::write(dir.0.join(IDENTITY_DIR).join(super::CREDENTIALS_FILE), SECRET_BYTES).unwrap();
+        fs::write(dir.0.join(IDENTITY_DIR).join(super::CREDENTIALS_FILE), CANARY).unwrap();
         let again = Vault::open(&dir.0).unwrap();
         again.unlock(&key).unwrap();
-        assert!(!dir.holds(SECRET_BYTES));
-        assert_eq!(
-            again.read(super::CREDENTIALS_FILE).unwrap().as_deref(),
-            Some(SECRET_BYTES)
-        );
+        assert!(!dir.holds(CANARY));
+        assert_eq!(again.read(super::CREDENTIALS_FILE).unwrap().as_deref(), Some(CANARY));
     }
 
     #[test]
     fn a_file_moved_or_changed_does_not_open() {
         let dir = Dir::new("moved");
         let vault = Vault::open(&dir.0).unwrap();
-        vault.write(LOG_KEY, SECRET_BYTES).unwrap();
+        vault.write(LOG_KEY, CANARY).unwrap();
         vault
             .keep_sealed(Some(&UnlockKey::create().unwrap()), &about())
             .unwrap();
-        let created = dir.0.join(IDENTITY_DIR);
-        let sealed = fs::read(created.join(LOG_KEY)).unwrap();
-        fs::write(created.join(super::KEY_FILE), &sealed).unwrap();
+        let identity_dir = dir.0.join(IDENTITY_DIR);
+        let sealed = fs::read(identity_dir.join(LOG_KEY)).unwrap();
+        fs::write(identity_dir.join(super::KEY_FILE), &sealed).unwrap();
         assert!(vault.read(super::KEY_FILE).is_err());
         for at in MAGIC.len()..sealed.len() {
             let mut bad = sealed.clone();
             bad[at] ^= 1;
-            fs::write(created.join(LOG_KEY), &bad).unwrap();
+            fs::write(identity_dir.join(LOG_KEY), &bad).unwrap();
             assert!(vault.read(LOG_KEY).is_err(), "octet {at}");
         }
     }
