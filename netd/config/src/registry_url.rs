@@ -19,24 +19,34 @@ const MAX_TTL: Duration = Duration::from_secs(86_400);
 /// The limits of a DNS name in text form, and of each of its labels.
 const MAX_NAME_BYTES: usize = 253;
 const MAX_LABEL_BYTES: usize = 63;
+/// Begins every join token, in either case. A hyphen follows, or in pasted text a typographic dash.
+const TOKEN_PREFIX: &str = "NETD1";
 
 /// Why a registry URL is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} {why}")]
 pub struct BadUrl {
-    /// The offending part, cut to 80 characters.
+    /// The offending part, cut to 80 characters, or where a join token begins.
     pub text: String,
     pub why: &'static str,
     /// An example of a valid URL.
     pub hint: &'static str,
 }
 
+/// Creates the error for `text`. It never quotes a join token, since errors reach logs.
 pub fn bad_url(text: &str, why: &'static str, hint: &'static str) -> BadUrl {
-    BadUrl {
-        text: text.chars().take(80).collect(),
-        why,
-        hint,
+    let mut text: String = text.chars().take(80).collect();
+    if let Some(start) = find_token(&text) {
+        text.replace_range(start.., "...");
     }
+    BadUrl { text, why, hint }
+}
+
+/// Returns the offset at which the first join token in `text` begins.
+fn find_token(text: &str) -> Option<usize> {
+    let upper = text.to_ascii_uppercase();
+    let mut starts = upper.match_indices(TOKEN_PREFIX).map(|(start, _)| start);
+    starts.find(|start| upper[start + TOKEN_PREFIX.len()..].starts_with(|c: char| c == '-' || !c.is_ascii()))
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -209,3 +209,17 @@ fn the_packaged_file_has_each_key_of_the_manual() {
         .collect();
     assert_eq!(in_file, in_manual);
 }
+
+#[test]
+fn the_error_of_a_malformed_url_hides_its_token() {
+    for (line, shown) in [
+        ("join = ['token://h/ NETD1-pin-secret']", "\"token://h/ ...\""),
+        ("join = ['token://h/NETD1\u{2011}pin\u{2011}secret']", "\"...\""),
+        ("join = ['netd1:x']", "\"netd1:x\""),
+        ("announce = 'token://netd1-pin-secret@h'", "\"...\""),
+    ] {
+        let text = format!("[cluster]\ntoken_file = '/etc/netd/token'\n{line}");
+        let error = load(&text, &[]).unwrap_err().to_string();
+        assert!(error.contains(shown) && !error.contains("secret"), "{error}");
+    }
+}

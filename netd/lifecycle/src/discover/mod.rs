@@ -100,7 +100,7 @@ pub struct DiscoverContext {
 
 /// Creates the registry client for a URL, without connecting.
 pub fn open(url: &str, context: &DiscoverContext) -> Result<Box<dyn Registry>, DiscoverError> {
-    let url: Url = url.parse().map_err(redact_bad_url)?;
+    let url: Url = url.parse()?;
     Ok(match url.scheme {
         Scheme::Nodes => Box::new(file::FileRegistry::from_url(url)),
         Scheme::File => Box::new(file::FileRegistry::from_file(url)),
@@ -141,14 +141,6 @@ pub(crate) fn redact_url(text: &str) -> String {
         Ok(url) if url.scheme == Scheme::Token => url.to_string(),
         _ => text.to_owned(),
     }
-}
-
-/// Cuts the text that a parse error quotes where a join token begins.
-fn redact_bad_url(mut error: BadUrl) -> BadUrl {
-    if let Some(start) = error.text.to_ascii_uppercase().find("NETD1-") {
-        error.text.replace_range(start.., "...");
-    }
-    error
 }
 
 /// Keeps only entries that parse as addresses, since anyone may write to a registry.
