@@ -2,12 +2,13 @@
 //!
 //! The paths carry no API version, so the engine uses its newest and omits no field.
 
-use std::{collections::BTreeMap, path::Path, time::Duration};
+use std::{collections::BTreeMap, io::ErrorKind, path::Path, time::Duration};
 
 use model::{ApiError, Code};
 use netd_docker_client::{Docker, DockerError};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use tokio::net::UnixStream;
 
 use super::source::{Original, Swarm, is_alive, json_str};
 use crate::{CommandResult, wait::Poller};
@@ -77,8 +78,9 @@ impl Manager {
 
         if !current.is_stopped {
             let path = format!("/services/{id}/update?version={}", service["Version"]["Index"]);
-            let updated = self.0.post::<Value>(&path, &current.stopped_spec()).await;
-            updated.map_err(|error| self.explain("POST", &path, error))?;
+            if let Err(error) = self.0.post::<Value>(&path, &current.stopped_spec()).await {
+                return Err(self.explain("POST", &path, error).await);
+            }
         }
 
         let grace = current.container()["StopGracePeriod"]
@@ -105,8 +107,10 @@ impl Manager {
     }
 
     async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ApiError> {
-        let answer = self.0.get_bytes(path, &[]).await;
-        let body = answer.map_err(|error| self.explain("GET", path, error))?;
+        let body = match self.0.get_bytes(path, &[]).await {
+            Ok(body) => body,
+            Err(error) => return Err(self.explain("GET", path, error).await),
+        };
         serde_json::from_slice(&body).map_err(|e| {
             let message = format!("cannot parse the answer to GET {path} (Docker may be a different version): {e}");
             ApiError::new(Code::Unavailable, message, SOCKET_HINT)
@@ -114,16 +118,34 @@ impl Manager {
     }
 
     /// Words the failure of a request for the user.
-    fn explain(&self, method: &str, path: &str, error: DockerError) -> ApiError {
-        let socket = self.0.socket();
+    async fn explain(&self, method: &str, path: &str, error: DockerError) -> ApiError {
         let message = match error {
-            DockerError::Unreachable(_) if matches!(socket.try_exists(), Ok(false)) => format!(
-                "cannot reach Docker: there is no socket {}, so it is not running here",
-                socket.display()
-            ),
-            DockerError::Unreachable(why) => format!("cannot reach Docker: {why}"),
-            DockerError::Refused { status, message } => format!("{method} {path}: Docker answered {status} {message}"),
+            DockerError::Unreachable(why) => {
+                let why = diagnose_socket(self.0.socket()).await.unwrap_or(why);
+                format!("cannot reach Docker: {why}")
+            }
+            DockerError::Refused { status, message } => {
+                // The client names the status itself if the body is not Docker's JSON, as from a proxy. Show it once.
+                let detail = message
+                    .strip_prefix(&format!("Docker answers {status}"))
+                    .unwrap_or(&message);
+                format!("{method} {path}: Docker answered {status} {}", detail.trim_start())
+            }
         };
         ApiError::new(Code::Unavailable, message, SOCKET_HINT)
+    }
+}
+
+/// Says why `socket` takes no connection, if the cause is a common one.
+///
+/// It connects once more, because [`DockerError::Unreachable`] has the cause only as text.
+async fn diagnose_socket(socket: &Path) -> Option<String> {
+    let error = UnixStream::connect(socket).await.err()?;
+    let socket = socket.display();
+    match error.kind() {
+        ErrorKind::NotFound => Some(format!("there is no socket {socket}, so it is not running here")),
+        ErrorKind::ConnectionRefused => Some(format!("nobody listens on {socket}, so it has stopped")),
+        ErrorKind::PermissionDenied => Some(format!("{socket} is not open to this user")),
+        _ => None,
     }
 }
