@@ -416,13 +416,7 @@ async fn poll_service(
                     exited_successfully,
                 },
             )) => {
-                // A task that exits with 0 restarts too, unless its restart condition says otherwise.
-                let hint = if exited_successfully {
-                    format!("netctl service update {name} --restart-condition on-failure")
-                } else {
-                    format!("netctl service logs {name}")
-                };
-                return Err(not_converged(format!("the tasks of {name} keep exiting: {why}"), &hint));
+                return Err(crash_loop_error(name, &why, exited_successfully));
             }
             Ok((readiness, Stability::Stable)) if readiness.done => return Ok(readiness),
             Ok((readiness, Stability::Watching(left))) if readiness.done => {
@@ -431,6 +425,7 @@ async fn poll_service(
                     "{name}: {} of {} ready, watched for {seconds} s",
                     readiness.ready, readiness.wanted
                 ));
+                // The tasks were ready in time, so the timeout must not cut their monitoring period short.
                 poller.grant(left + MAX_POLL_INTERVAL);
                 not_ready_error(name, poller.waited(), &readiness)
             }
@@ -602,6 +597,16 @@ pub(crate) async fn read_service_and_tasks(
     let service: ServiceView = cx.client.get(&format!("/v1/services/{name}")).await?;
     let tasks: Vec<TaskView> = cx.client.get(&format!("/v1/services/{name}/tasks")).await?;
     Ok((service, tasks))
+}
+
+fn crash_loop_error(name: &Name, why: &str, exited_successfully: bool) -> ApiError {
+    // A task that exits with 0 restarts too, unless its restart condition says otherwise.
+    let hint = if exited_successfully {
+        format!("netctl service update {name} --restart-condition on-failure")
+    } else {
+        format!("netctl service logs {name}")
+    };
+    not_converged(format!("the tasks of {name} keep exiting: {why}"), &hint)
 }
 
 fn not_ready_error(name: &Name, waited: Duration, readiness: &ServiceProgress) -> ApiError {

@@ -249,11 +249,11 @@ fn append_details(text: &mut String, status: &Status, extras: &Extras, out: Outp
         text.push_str(&format!("upgrade        {reminder}\n"));
     }
 
-    let drops = format_counters(status, true);
+    let drops = format_counters(status, CounterKind::Drop);
     if !drops.is_empty() {
         text.push_str(&format!("drops          {drops}\n"));
     }
-    let others = format_counters(status, false);
+    let others = format_counters(status, CounterKind::Other);
     if !others.is_empty() {
         text.push_str(&format!("counters       {others}\n"));
     }
@@ -323,12 +323,30 @@ fn describe_revision(status: &Status) -> (String, Tone) {
     (line, tone)
 }
 
-/// Formats either the drop counters or the others, largest first.
-fn format_counters(status: &Status, drops: bool) -> String {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CounterKind {
+    /// Counts dropped packets.
+    Drop,
+    Other,
+}
+
+impl CounterKind {
+    /// Classifies a key of [`Status::counters`], which is one flat map of both kinds.
+    fn of(key: &str) -> Self {
+        if key.starts_with("drop") {
+            Self::Drop
+        } else {
+            Self::Other
+        }
+    }
+}
+
+/// Formats the counters of one kind, largest first.
+fn format_counters(status: &Status, kind: CounterKind) -> String {
     let mut picked: Vec<(&String, &u64)> = status
         .counters
         .iter()
-        .filter(|(key, _)| key.starts_with("drop") == drops)
+        .filter(|(key, _)| CounterKind::of(key) == kind)
         .collect();
     picked.sort_by(|a, b| b.1.cmp(a.1).then(a.0.cmp(b.0)));
 
@@ -337,7 +355,11 @@ fn format_counters(status: &Status, drops: bool) -> String {
         .map(|(key, count)| {
             let bare = key.trim_start_matches("drops").trim_start_matches("drop");
             let bare = bare.trim_start_matches(['_', '.', '-', '/', ':', ' ']);
-            let name = if drops && !bare.is_empty() { bare } else { key };
+            let name = if kind == CounterKind::Drop && !bare.is_empty() {
+                bare
+            } else {
+                key
+            };
             format!("{name} {count}")
         })
         .collect();

@@ -96,7 +96,7 @@ impl PlannedService<'_> {
     }
 
     pub(super) fn comes_after(&self, other: &PlannedService) -> bool {
-        takes_port_of(self, other) || self.dependency_on(&other.name).is_some()
+        takes_port_or_name_of(self, other) || self.dependency_on(&other.name).is_some()
     }
 
     /// Whether the service must restart even if its spec is unchanged, given the services whose tasks were
@@ -248,6 +248,12 @@ impl<'a> Planner<'a> {
 
         sort_for_deployment(&mut plan.services)?;
         Ok(plan)
+    }
+
+    /// Fails if the stack cannot be deployed even with `--prune`. Prints the same warnings as [`Self::plan`].
+    pub(super) async fn validate(&self) -> CommandResult {
+        let prune = true;
+        self.plan(prune).await.map(drop)
     }
 
     fn check_external_networks(&self) -> CommandResult {
@@ -424,8 +430,21 @@ impl<'a> Planner<'a> {
     }
 
     /// Lets the leader check a service, less the parts that depend on earlier steps of the plan.
+    ///
+    /// The leader checks against the present cluster, in which those steps have not happened.
     async fn preview(&self, name: &Name, mut spec: ServiceSpec) -> Result<PlacementView, ApiError> {
-        // Networks that the plan has yet to create.
+        self.omit_missing_networks(&mut spec);
+        self.omit_contested_ports(name, &mut spec);
+        public_names::remove_contested_names(name, &mut spec, &self.cluster.services);
+        self.omit_own_files(&mut spec)?;
+
+        let path = format!("/v1/services/{name}/preview");
+        let change = Preview::Spec(Box::new(spec));
+        self.netd.post(&path, &change).await
+    }
+
+    /// Removes the networks that the plan has yet to create, and the settings that may refer to them.
+    fn omit_missing_networks(&self, spec: &mut ServiceSpec) {
         if spec
             .networks
             .iter()
@@ -442,16 +461,19 @@ impl<'a> Planner<'a> {
         spec.fields
             .network_options
             .retain(|network, _| spec.networks.contains(network));
+    }
 
-        // Ports and names that another service may give up first.
+    /// Removes the ports that another service may give up first. [`check_ports`] finds the real conflicts.
+    fn omit_contested_ports(&self, name: &Name, spec: &mut ServiceSpec) {
         spec.publish
             .retain(|port| !self.is_published_by_other(&PortRange::of(port), name));
         spec.fields
             .port_ranges
             .retain(|range| !self.is_published_by_other(range, name));
-        public_names::remove_contested_names(name, &mut spec, &self.cluster.services);
+    }
 
-        // The stack's own secrets and configs. External ones must exist already.
+    /// Removes the secrets and configs that the stack creates. Fails if one of the others does not exist.
+    fn omit_own_files(&self, spec: &mut ServiceSpec) -> CommandResult {
         let run = spec.run_mut();
         for (kind, references, stack_files) in [
             (FileKind::Secret, &mut run.secrets, &self.requests.secrets),
@@ -468,10 +490,7 @@ impl<'a> Planner<'a> {
                 ));
             }
         }
-
-        let path = format!("/v1/services/{name}/preview");
-        let change = Preview::Spec(Box::new(spec));
-        self.netd.post(&path, &change).await
+        Ok(())
     }
 }
 
@@ -497,7 +516,7 @@ fn sort_for_deployment(services: &mut [PlannedService]) -> CommandResult {
 }
 
 /// Whether `taker` needs a port or a public name that `holder` has before the deployment.
-fn takes_port_of(taker: &PlannedService, holder: &PlannedService) -> bool {
+fn takes_port_or_name_of(taker: &PlannedService, holder: &PlannedService) -> bool {
     let takes = |info: &ServiceInfo| {
         PortList::of(&taker.spec).places().any(|port| publishes(info, &port))
             || public_names::is_blocked_by(&taker.spec, &info.service.spec)

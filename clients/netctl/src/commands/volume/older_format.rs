@@ -23,7 +23,7 @@ pub(super) async fn check_drain(cx: &Context, node: &NodeView, ignore_binds: boo
     task_data::refuse_all(&outcome, &refusals)
 }
 
-/// Refuses a move whose tasks would lose an unnamed volume. Any leader checks their binds.
+/// Refuses a move whose tasks would lose an unnamed volume. Binds need no check here: a leader of 0.4 checks them too.
 pub(super) async fn check_move(cx: &Context, volume: &str, from: Option<NodeId>) -> CommandResult {
     let register: Vec<RecordedCopy> = cx.client.get("/v1/volumes/register").await?;
     let used = register
@@ -34,7 +34,8 @@ pub(super) async fn check_move(cx: &Context, volume: &str, from: Option<NodeId>)
     for copy in used.filter(|copy| from.is_none_or(|from| from == copy.node)) {
         let on_node = Vec::from_iter(register.iter().filter(|other| other.node == copy.node));
         let services = services_moving_with(copy, &on_node, services_on(cx, copy.node).await?);
-        refusals.extend(find_losses(cx, copy.node, &copy.hostname, &services, true).await?);
+        let ignore_binds = true;
+        refusals.extend(find_losses(cx, copy.node, &copy.hostname, &services, ignore_binds).await?);
     }
     task_data::refuse_all(
         &format!("the volume {volume} cannot move, so no task was stopped"),

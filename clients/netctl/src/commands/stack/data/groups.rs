@@ -5,7 +5,7 @@
 //! namespace. The node that has the group's data is its *holder*; `homes` then binds the services to it.
 //!
 //! A *body* is a service's spec in Swarm's JSON. The [`Survey`] has each node's report of its data, and the
-//! *register*: the managers' record of which copy of a volume is current. `data_on` is the flag
+//! *register*: the managers' record of which copy of a volume is current. `named_hosts` are the values of
 //! `--data-on`.
 
 use std::{collections::BTreeSet, path::Path};
@@ -17,7 +17,7 @@ use serde_json::Value;
 use super::{
     join_with_commas,
     mounts::{self, DataMount, Source, json_str},
-    survey::{Survey, failure_to_answer, stores_of},
+    survey::{Survey, is_too_old_to_search, search_failure, stores_of},
 };
 use crate::commands::stack::plan::name_of;
 
@@ -149,6 +149,14 @@ fn has_files(report: &DataReport, source: &Source) -> bool {
 }
 
 impl Group {
+    /// Returns a group of one service that shares nothing.
+    pub(super) fn without_data(service: &str) -> Group {
+        Group {
+            services: [service.to_owned()].into(),
+            ..Group::default()
+        }
+    }
+
     /// Whether two groups must be merged, because they share a namespace or a copy of a source.
     fn shares_with(&self, other: &Group) -> bool {
         let constraints_agree =
@@ -170,7 +178,7 @@ impl Group {
     }
 
     /// Returns the stateful sources in which the reporting node has local files.
-    pub(super) fn data_on(&self, report: &DataReport) -> BTreeSet<&Source> {
+    pub(super) fn sources_with_data(&self, report: &DataReport) -> BTreeSet<&Source> {
         let has_data = |source: &&Source| {
             stores_of(report, source)
                 .iter()
@@ -183,16 +191,17 @@ impl Group {
     ///
     /// A named node that is known to have none is ignored, so that naming a node never trades data for an empty
     /// copy.
-    pub(super) fn named_holder<'s>(&self, survey: &'s Survey, data_on: &[String]) -> Option<&'s str> {
+    pub(super) fn named_holder<'s>(&self, survey: &'s Survey, named_hosts: &[String]) -> Option<&'s str> {
         let may_hold = |report: &&DataReport| {
-            let is_too_old_to_say = report.data.is_none() && failure_to_answer(report).is_none();
-            is_too_old_to_say || !self.data_on(report).is_empty() || self.stateful_sources().next().is_none()
+            is_too_old_to_search(report)
+                || !self.sources_with_data(report).is_empty()
+                || self.stateful_sources().next().is_none()
         };
 
         let mut named = self
             .host_in_file()
             .into_iter()
-            .chain(data_on.iter().map(String::as_str));
+            .chain(named_hosts.iter().map(String::as_str));
         let report = named.find_map(|host| {
             survey
                 .reports
@@ -214,7 +223,7 @@ impl Group {
         };
 
         for other in &survey.reports {
-            let lacking = &self.data_on(other) - &self.data_on(host_report);
+            let lacking = &self.sources_with_data(other) - &self.sources_with_data(host_report);
             if !lacking.is_empty() {
                 let message = format!(
                     "{host} has only a part of the data of {}: it lacks {}, which {} has",
@@ -261,14 +270,15 @@ impl Group {
         let home = self
             .stateful_sources()
             .find_map(|source| survey.authoritative_node(source))?;
-        let all_answer = survey.reports.iter().all(|report| failure_to_answer(report).is_none());
+        let all_answer = survey.reports.iter().all(|report| search_failure(report).is_none());
         // A source that the register does not place could be on a node that has not answered.
         let agrees = |source| {
             survey
                 .authoritative_node(source)
                 .map_or(all_answer, |other| other.node == home.node)
         };
-        let is_complete = !self.data_on(home).is_empty() && self.require_whole_copy(survey, &home.hostname).is_ok();
+        let is_complete =
+            !self.sources_with_data(home).is_empty() && self.require_whole_copy(survey, &home.hostname).is_ok();
         (is_complete && self.stateful_sources().all(agrees)).then_some(&home.hostname)
     }
 
@@ -290,36 +300,54 @@ impl Group {
         Err(ApiError::new(Code::Conflict, message, hint))
     }
 
+    /// Refuses to guess the holder while a node that may have the data has not answered.
+    ///
+    /// By naming a node, in the file or with `--data-on`, the user rules out the others.
+    fn require_answers(&self, survey: &Survey, named_hosts: &[String]) -> Result<(), ApiError> {
+        let may_be_anywhere =
+            named_hosts.is_empty() && self.host_in_file().is_none() && self.stateful_sources().next().is_some();
+        for report in &survey.reports {
+            let host = &report.hostname;
+            let must_answer = may_be_anywhere || named_hosts.contains(host);
+            if must_answer && let Some(error) = search_failure(report) {
+                let services = join_with_commas(&self.services);
+                let message = format!(
+                    "{host} may have data of {services}, but does not say: {}",
+                    error.message
+                );
+                let hint =
+                    format!("deploy again when {host} answers\nif it has none, name another node with --data-on NODE");
+                return Err(ApiError::new(Code::Conflict, message, hint));
+            }
+        }
+        Ok(())
+    }
+
     /// The node that has the group's data; `None` if it has none yet. Refuses where only the operator can know.
-    pub(super) fn holder<'s>(&self, survey: &'s Survey, data_on: &[String]) -> Result<Option<&'s str>, ApiError> {
+    pub(super) fn holder<'s>(&self, survey: &'s Survey, named_hosts: &[String]) -> Result<Option<&'s str>, ApiError> {
         let services = join_with_commas(&self.services);
-        let holders = Vec::from_iter(survey.reports.iter().filter(|report| !self.data_on(report).is_empty()));
-        if let Some(named) = self.named_holder(survey, data_on) {
+        let holders = Vec::from_iter(
+            survey
+                .reports
+                .iter()
+                .filter(|report| !self.sources_with_data(report).is_empty()),
+        );
+        if let Some(named) = self.named_holder(survey, named_hosts) {
             return Ok(Some(named));
         }
         if let Some(chosen) = self.recorded_holder(survey) {
             return Ok(Some(chosen));
         }
 
-        // Do not guess while a node that may have the data has not answered.
-        let may_be_anywhere =
-            data_on.is_empty() && self.host_in_file().is_none() && self.stateful_sources().next().is_some();
-        for report in survey
-            .reports
-            .iter()
-            .filter(|report| may_be_anywhere || data_on.contains(&report.hostname))
-        {
-            if let Some(why) = failure_to_answer(report) {
-                let host = &report.hostname;
-                let message = format!("{host} may have data of {services}, but does not say: {why}");
-                let hint =
-                    format!("deploy again when {host} answers\nif it has none, name another node with --data-on NODE");
-                return Err(ApiError::new(Code::Conflict, message, hint));
-            }
-        }
+        self.require_answers(survey, named_hosts)?;
 
-        let describe_copy =
-            |report: &&DataReport| format!("{} has {}", report.hostname, join_with_commas(self.data_on(report)));
+        let describe_copy = |report: &&DataReport| {
+            format!(
+                "{} has {}",
+                report.hostname,
+                join_with_commas(self.sources_with_data(report))
+            )
+        };
         match holders[..] {
             [] => self.require_no_lost_copy(survey).map(|()| None),
             // A confined worker is not trusted: it could attract tasks and secrets by claiming to have their data.

@@ -24,7 +24,7 @@ use super::{
     groups::{self, ANY_HOME, Group, HOME_LABEL},
     join_with_commas,
     mounts::{self, Source, json_str},
-    survey::{Survey, failure_to_answer, stores_of},
+    survey::{Survey, is_too_old_to_search, search_failure, stores_of},
 };
 use crate::commands::stack::plan::{Planner, name_of};
 
@@ -33,7 +33,7 @@ struct HomePlanner<'a> {
     /// What each node has of the project's data.
     survey: &'a Survey,
     /// The hosts that the user has named with `--data-on`.
-    data_on: &'a [String],
+    named_hosts: &'a [String],
     origin: &'a Origin,
     /// The node on which netctl runs. `None` over ssh.
     local_host: Option<&'a str>,
@@ -63,11 +63,11 @@ pub(super) async fn pin_to_homes(
     planner: &Planner<'_>,
     origin: &Origin,
     survey: &Survey,
-    data_on: &[String],
+    named_hosts: &[String],
     notes: &mut Vec<String>,
 ) -> Result<Vec<Value>, ApiError> {
     let nodes = planner.netd.list::<NodeView>("/v1/nodes").await?.items;
-    if let Some(unknown) = data_on
+    if let Some(unknown) = named_hosts
         .iter()
         .find(|host| nodes.iter().all(|node| node.hostname != **host))
     {
@@ -86,7 +86,7 @@ pub(super) async fn pin_to_homes(
     let mut homes = HomePlanner {
         planner,
         survey,
-        data_on,
+        named_hosts,
         origin,
         local_host,
         chosen: BTreeMap::new(),
@@ -108,19 +108,15 @@ pub(super) async fn pin_to_homes(
         let home = homes.choose_new_home(&group).await?;
         homes.assign_home(&group, &home);
     }
-    homes.keep_together().await?;
+    homes.assign_homes_to_remaining_services().await?;
 
     for body in &mut bodies {
         let home = homes.chosen.get(name_of(body)).map(String::as_str);
         if let Some(home) = home {
             pin_to_host(body, home);
         }
-        forbid_creating_project_paths(
-            body,
-            origin,
-            planner.cluster.deployed(body),
-            local_host.is_some() && home == local_host,
-        );
+        let runs_here = local_host.is_some() && home == local_host;
+        forbid_creating_project_paths(body, origin, planner.cluster.deployed(body), runs_here);
     }
     Ok(bodies)
 }
@@ -140,39 +136,31 @@ impl<'a> HomePlanner<'a> {
         let services = join_with_commas(&group.services);
         let present = self.present_homes(group).await?;
         if present.len() > 1 {
-            return self.keep_apart(group, &present).map(|()| true);
+            self.keep_separate_homes(group, &present)?;
+            return Ok(true);
         }
 
         // A deployed group moves to a named node only if its present home cannot run it.
-        let home = match (present.first(), group.named_holder(self.survey, self.data_on)) {
+        let home = match (present.first(), group.named_holder(self.survey, self.named_hosts)) {
             (Some(home), Some(named)) if self.find_obstacle(group, home).await?.is_some() => named,
             (Some(home), _) => {
                 self.check_new_sources(group, home)?;
                 home
             }
-            (None, _) => match group.holder(self.survey, self.data_on)? {
+            (None, _) => match group.holder(self.survey, self.named_hosts)? {
                 Some(holder) => holder,
                 None => return Ok(false),
             },
         };
 
-        if !present.contains(home) && self.data_on.iter().any(|named| named == home) {
+        let moves_to_named_host = !present.contains(home) && self.named_hosts.iter().any(|named| named == home);
+        if moves_to_named_host {
             group.require_whole_copy(self.survey, home)?;
         }
-        if let Some(why) = self.find_obstacle(group, home).await? {
-            // If no choice of node can make the stack valid, planning it fails with a better message.
-            self.planner.plan(true).await?;
-            let message =
-                format!("the tasks of {services} belong with their data on {home}, but cannot run there: {why}");
-            let hint = format!(
-                "let {home} run them, or move their volumes with `netctl volume move NAME NODE`\n\
-                 --data-on NODE takes only a node that has a copy"
-            );
-            return Err(ApiError::new(Code::Conflict, message, hint));
-        }
+        self.require_runnable(group, home).await?;
 
         if group
-            .named_holder(self.survey, self.data_on)
+            .named_holder(self.survey, self.named_hosts)
             .is_some_and(|named| named != home)
         {
             self.notes.push(format!(
@@ -183,6 +171,23 @@ impl<'a> HomePlanner<'a> {
         Ok(true)
     }
 
+    /// Fails if the group cannot run on `home`, the node with its data.
+    async fn require_runnable(&self, group: &Group, home: &str) -> Result<(), ApiError> {
+        if let Some(why) = self.find_obstacle(group, home).await? {
+            // The obstacle may be an error in the file, which no node would accept. Report that in preference.
+            self.planner.validate().await?;
+            let services = join_with_commas(&group.services);
+            let message =
+                format!("the tasks of {services} belong with their data on {home}, but cannot run there: {why}");
+            let hint = format!(
+                "let {home} run them, or move their volumes with `netctl volume move NAME NODE`\n\
+                 --data-on NODE takes only a node that has a copy"
+            );
+            return Err(ApiError::new(Code::Conflict, message, hint));
+        }
+        Ok(())
+    }
+
     fn is_deployed_with(&self, body: &Value, source: &Source) -> bool {
         let deployed = self.planner.cluster.deployed(body);
         deployed.is_some_and(|info| mounts::deployed_sources(info).any(|mounted| mounted == *source))
@@ -190,7 +195,7 @@ impl<'a> HomePlanner<'a> {
 
     /// Leaves each service of a group where it is, when they run on several nodes already, for example on a
     /// shared NFS mount. Fails if they share a namespace, or if one mounts a new source.
-    fn keep_apart(&mut self, group: &Group, present: &BTreeSet<String>) -> Result<(), ApiError> {
+    fn keep_separate_homes(&mut self, group: &Group, present: &BTreeSet<String>) -> Result<(), ApiError> {
         let situation = format!(
             "the tasks of {} run on {}",
             join_with_commas(&group.services),
@@ -218,7 +223,7 @@ impl<'a> HomePlanner<'a> {
                 let hint = "say where each runs, with deploy.placement.constraints: [node.hostname==NAME]";
                 return Err(ApiError::new(Code::Conflict, message, hint));
             }
-            let home = self.planner.cluster.deployed(body).and_then(home_of);
+            let home = self.deployed_home(body);
             self.chosen.extend(home.map(|home| (name.to_owned(), home.clone())));
         }
         self.notes
@@ -234,9 +239,11 @@ impl<'a> HomePlanner<'a> {
                 .survey
                 .reports
                 .iter()
-                .filter(|report| group.data_on(report).contains(source));
+                .filter(|report| group.sources_with_data(report).contains(source));
             let holders = Vec::from_iter(holders.map(|report| &report.hostname));
-            if !holders.is_empty() && !holders.contains(&home) && !self.data_on.contains(home) {
+            let is_only_elsewhere = !holders.is_empty() && !holders.contains(&home);
+            let user_accepts_empty = self.named_hosts.contains(home);
+            if is_only_elsewhere && !user_accepts_empty {
                 let services = join_with_commas(&group.services);
                 let message = format!(
                     "the tasks of {services} belong on {home}, but {source} has its data on {}",
@@ -256,7 +263,7 @@ impl<'a> HomePlanner<'a> {
     /// Returns the nodes on which deployed services use the group's data.
     ///
     /// If no member of the group does, the home of other users of its volumes counts: a member may have been
-    /// renamed.
+    /// renamed. That guess applies only if those users have one home, and the file does not constrain the group.
     async fn present_homes(&self, group: &Group) -> Result<BTreeSet<String>, ApiError> {
         let mut member_homes = BTreeSet::new();
         let mut other_homes = BTreeSet::new();
@@ -304,25 +311,23 @@ impl<'a> HomePlanner<'a> {
 
     /// Returns the candidates for the home of a group without data, the most suitable first.
     fn rank_hosts(&self, group: &Group, partner_hosts: &[String]) -> Vec<&'a DataReport> {
-        let own_volume = group.mounts.iter().find_map(|mount| match &mount.source {
-            Source::Volume(name) if !mount.is_external && !name.ends_with('*') => Some(name.as_str()),
-            _ => None,
-        });
-        // Nodes of 0.3 cannot be asked. That release chose by the hash alone, so the hash finds their volumes again.
-        let has_old_node = self
-            .survey
-            .reports
-            .iter()
-            .any(|report| report.data.is_none() && failure_to_answer(report).is_none());
+        let mut own_mounts = group.mounts.iter().filter(|mount| !mount.is_external);
+        let own_volume = own_mounts.find_map(|mount| mount.source.exact_volume_name());
+
+        // Release 0.3 chose a home by the hash of the volume's and the host's name alone, and its nodes cannot report
+        // their volumes. While there is such a node, the weaker preferences are off, so that the same hash leads back
+        // to a volume that 0.3 has created. A group that mounts project files needs those preferences to find them.
+        let has_old_node = self.survey.reports.iter().any(is_too_old_to_search);
         let mounts_project_files = group.mounts.iter().any(|mount| mount.source.is_in(&self.origin.folder));
         let follows_hash = own_volume.is_some() && has_old_node && !mounts_project_files;
 
-        // On a node that has not answered, somebody else may be writing.
+        // `writers::check` uses the reports to find containers that already write to the group's sources. It could
+        // not check a node whose search failed, so a task there might become a second writer and corrupt the data.
         let mut hosts = Vec::from_iter(
             self.survey
                 .reports
                 .iter()
-                .filter(|report| failure_to_answer(report).is_none()),
+                .filter(|report| search_failure(report).is_none()),
         );
         hosts.sort_by_cached_key(|report| {
             let host = report.hostname.as_str();
@@ -335,7 +340,7 @@ impl<'a> HomePlanner<'a> {
                 .filter_map(|source| self.survey.authoritative_node(source));
             Reverse(Suitability {
                 runs_namespace_partner: partner_hosts.contains(&report.hostname),
-                is_named_by_user: self.data_on.contains(&report.hostname),
+                is_named_by_user: self.named_hosts.contains(&report.hostname),
                 has_recorded_volume: recorded.any(|holder| holder.node == report.node),
                 is_prepared: !follows_hash && !report.confined && has_source,
                 hosts_project: !follows_hash && self.chosen.values().any(|home| home == host),
@@ -363,8 +368,8 @@ impl<'a> HomePlanner<'a> {
             }
         }
 
-        // If no choice of node can make the stack valid, planning it fails with a better message.
-        self.planner.plan(true).await?;
+        // The obstacle may be an error in the file, which no node would accept. Report that in preference.
+        self.planner.validate().await?;
         let why = first_obstacle.unwrap_or_default();
         let message = format!(
             "no single node can run {} with all volumes and binds{why}",
@@ -403,7 +408,7 @@ impl<'a> HomePlanner<'a> {
 
         for report in &self.survey.reports {
             let host = &report.hostname;
-            let data = join_with_commas(group.data_on(report));
+            let data = join_with_commas(group.sources_with_data(report));
             self.notes.push(match (host == home, data.is_empty()) {
                 (true, false) => format!("{host} holds {data}, so the tasks of {services} stay there"),
                 (true, true) if group.mounts.is_empty() => {
@@ -416,58 +421,86 @@ impl<'a> HomePlanner<'a> {
         }
     }
 
-    /// Gives the services without data the home of the rest of the project.
+    /// Gives the services that are in no group the home of the rest of the project, unless the file places them.
     ///
-    /// Under Compose all containers share one host, and many files rely on that. This does not apply to
-    /// services that the file places, or if the project is deployed on several nodes already.
-    async fn keep_together(&mut self) -> Result<(), ApiError> {
+    /// Under Compose all containers share one host, and many files rely on that.
+    async fn assign_homes_to_remaining_services(&mut self) -> Result<(), ApiError> {
         let cluster = self.planner.cluster;
         let services = &self.planner.requests.services;
         let unplaced = Vec::from_iter(services.iter().filter(|body| !groups::is_placed(body)));
-        let has_socket = unplaced.iter().any(|body| mounts::has_docker_socket(body));
-        if self.chosen.is_empty() && !has_socket {
+
+        // If no group has a home, the project may spread over the cluster. The exception is a service with Docker's
+        // socket, which sees only the containers of its own node.
+        let uses_docker_socket = unplaced.iter().any(|body| mounts::has_docker_socket(body));
+        if self.chosen.is_empty() && !uses_docker_socket {
             return Ok(());
         }
 
-        let deployed = Vec::from_iter(unplaced.iter().filter_map(|body| cluster.deployed(body)));
-        let is_together = deployed.iter().all(|info| home_of(info).is_some());
-        let earlier = deployed.iter().find_map(|info| home_of(info)).map(String::as_str);
-        let beside_data = unplaced
+        // A service that was deployed without a home may run on any node. The project is then spread already, so
+        // services keep the homes that they have, but none gains one.
+        let is_project_spread = unplaced
             .iter()
-            .find_map(|body| self.chosen.get(name_of(body)))
-            .or(self.chosen.values().next())
-            .cloned();
-        let mut project_home = beside_data.or(earlier.map(str::to_owned));
+            .filter_map(|body| cluster.deployed(body))
+            .any(|info| home_of(info).is_none());
+        let mut project_home = self.find_project_home(&unplaced);
 
         for body in unplaced {
             let name = name_of(body);
-            let current_home = cluster.deployed(body).and_then(home_of);
-            if self.chosen.contains_key(name) || !(is_together || current_home.is_some()) {
+            let current_home = self.deployed_home(body);
+            let stays_unbound = is_project_spread && current_home.is_none();
+            if self.chosen.contains_key(name) || stays_unbound {
                 continue;
             }
 
-            let alone = Group {
-                services: [name.to_owned()].into(),
-                ..Group::default()
-            };
             if project_home.is_none() {
-                project_home = Some(self.choose_new_home(&alone).await?);
+                project_home = Some(self.choose_new_home(&Group::without_data(name)).await?);
             }
-
-            let mut last_obstacle = None;
-            for home in current_home.into_iter().chain(&project_home) {
-                last_obstacle = self.find_obstacle(&alone, home).await?;
-                if last_obstacle.is_none() {
-                    self.chosen.insert(name.to_owned(), home.clone());
-                    self.notes
-                        .push(format!("{name} stays on {home}, with the rest of the project"));
-                    break;
-                }
-            }
-            self.notes
-                .extend(last_obstacle.map(|why| format!("{name} runs apart from the rest of the project; {why}")));
+            // The current home comes first, since another would move the tasks.
+            let candidates = Vec::from_iter(current_home.into_iter().chain(&project_home));
+            self.assign_first_usable_home(name, &candidates).await?;
         }
         Ok(())
+    }
+
+    /// Returns the node on which the `unplaced` services should gather, if the project has one yet.
+    ///
+    /// In order of preference: the home just chosen for one of them, that chosen for any other service, or the home
+    /// with which one of them is deployed.
+    fn find_project_home(&self, unplaced: &[&Value]) -> Option<String> {
+        unplaced
+            .iter()
+            .find_map(|body| self.chosen.get(name_of(body)))
+            .or_else(|| self.chosen.values().next())
+            .or_else(|| unplaced.iter().find_map(|body| self.deployed_home(body)))
+            .cloned()
+    }
+
+    /// Binds the service `name` to the first of `candidates` that can run it.
+    ///
+    /// If none can, the service stays unbound with a note. That is no error, since it needs no data of that node.
+    async fn assign_first_usable_home(&mut self, name: &str, candidates: &[&String]) -> Result<(), ApiError> {
+        let group = Group::without_data(name);
+        let mut last_obstacle = None;
+        for &home in candidates {
+            last_obstacle = self.find_obstacle(&group, home).await?;
+            if last_obstacle.is_none() {
+                self.chosen.insert(name.to_owned(), home.clone());
+                self.notes
+                    .push(format!("{name} stays on {home}, with the rest of the project"));
+                return Ok(());
+            }
+        }
+
+        if let Some(why) = last_obstacle {
+            self.notes
+                .push(format!("{name} runs apart from the rest of the project; {why}"));
+        }
+        Ok(())
+    }
+
+    /// Returns the home that an earlier deployment gave the service.
+    fn deployed_home(&self, body: &Value) -> Option<&'a String> {
+        self.planner.cluster.deployed(body).and_then(home_of)
     }
 }
 
@@ -487,6 +520,8 @@ fn pin_to_host(body: &mut Value, host: &str) {
 }
 
 /// Stops another node from creating an empty directory in place of a bind-mounted path of the project.
+///
+/// `runs_here` means that the service's home is netctl's own node, which has the project's directory.
 fn forbid_creating_project_paths(body: &mut Value, origin: &Origin, deployed: Option<&ServiceInfo>, runs_here: bool) {
     let mut edited = mounts::of_body(body).to_vec();
     for mount in &mut edited {

@@ -73,7 +73,7 @@ pub(super) async fn protect(
     }
 
     let survey = Survey::take(netd, bodies, origin).await?;
-    notes.extend(survey.gaps());
+    notes.extend(survey.notes_on_unchecked_nodes());
 
     if let Some(origin) = origin {
         for body in bodies.iter_mut() {

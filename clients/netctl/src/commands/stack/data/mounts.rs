@@ -6,6 +6,9 @@ use model::api::ServiceInfo;
 use netd_compose::is_remote_volume;
 use serde_json::{Value, json};
 
+/// Ends a volume pattern in a search request, and matches any rest of a name.
+const WILDCARD: char = '*';
+
 /// Where a mount's files are on a node: in a named volume, or at a path of the host.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Source {
@@ -22,8 +25,16 @@ impl Source {
             None if text.starts_with('/') => Some(Source::Path(text.to_owned())),
             None if !text.is_empty() => Some(Source::Volume(text.to_owned())),
             Some((start, _)) if !start.is_empty() && !start.starts_with('/') => {
-                Some(Source::Volume(format!("{start}*")))
+                Some(Source::Volume(format!("{start}{WILDCARD}")))
             }
+            _ => None,
+        }
+    }
+
+    /// Returns the name of a single volume, or `None` for a path or a pattern.
+    pub(super) fn exact_volume_name(&self) -> Option<&str> {
+        match self {
+            Source::Volume(name) if !name.ends_with(WILDCARD) => Some(name),
             _ => None,
         }
     }

@@ -50,6 +50,7 @@ impl Survey {
         let register: Vec<RecordedCopy> = match origin {
             None => Vec::new(),
             Some(_) => match netd.get("/v1/volumes/register").await {
+                // An older netd lacks this route.
                 Err(e) if e.code == Code::NotFound => Vec::new(),
                 register => register?,
             },
@@ -161,7 +162,7 @@ impl Survey {
     }
 
     /// A sentence for each node without an answer.
-    pub(super) fn gaps(&self) -> impl Iterator<Item = String> {
+    pub(super) fn notes_on_unchecked_nodes(&self) -> impl Iterator<Item = String> {
         self.reports.iter().filter_map(|report| {
             let why = &report.error.as_ref()?.message;
             Some(format!(
@@ -186,11 +187,15 @@ fn is_unusable(copy: &RecordedCopy) -> bool {
     matches!(copy.state, CopyState::Outdated | CopyState::Incoming)
 }
 
-/// Returns why a node has not answered. A node that is too old to answer gives `None`, because it must not
-/// hold up a deployment that worked on its release.
-pub(super) fn failure_to_answer(report: &DataReport) -> Option<&str> {
-    let error = report.error.as_ref().filter(|error| error.code != Code::Unsupported)?;
-    Some(&error.message)
+/// Whether the node, or the netd that netctl asks, is older than 0.4 and so cannot search for data.
+pub(super) fn is_too_old_to_search(report: &DataReport) -> bool {
+    report.data.is_none() && search_failure(report).is_none()
+}
+
+/// Returns the error of a node that supports the search, but has not answered. A node that is too old to search
+/// gives `None`, because it must not hold up a deployment that worked on its release.
+pub(super) fn search_failure(report: &DataReport) -> Option<&ApiError> {
+    report.error.as_ref().filter(|error| error.code != Code::Unsupported)
 }
 
 /// Returns what one node has of a source. A name with a template can match several volumes.

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use model::{
-    ApiError, Code,
+    ApiError, Code, Name,
     api::{DataReport, DataUser},
 };
 use netd_compose::Origin;
@@ -116,8 +116,10 @@ impl WriterSearch<'_> {
                 .is_some_and(|own| own.eq_ignore_ascii_case(project))
     }
 
+    /// Whether `user` could write to the source beside the deployment's tasks.
     fn is_other_writer(&self, user: &DataUser) -> bool {
-        if !user.writes || !(user.running || user.starts_again) {
+        let may_run = user.running || user.starts_again;
+        if !user.writes || !may_run {
             return false;
         }
         if self.is_of_this_project(user) {
@@ -130,18 +132,23 @@ impl WriterSearch<'_> {
             return false;
         }
 
-        user.service.as_ref().is_none_or(|service| {
-            let owner = self
-                .cluster
-                .service(service)
-                .and_then(|info| stack_of(&info.service.spec.labels));
-            let is_in_file = self
-                .bodies
-                .iter()
-                .any(|body| name_of(body).eq_ignore_ascii_case(service.as_str()));
-            // A task of a removed service may still be stopping.
-            owner != Some(self.stack) || !(is_in_file || self.prune)
-        })
+        match &user.service {
+            Some(service) => !self.updates_or_prunes(service),
+            None => true,
+        }
+    }
+
+    /// Whether this deployment controls the tasks of `service`.
+    ///
+    /// It does not if the service was removed earlier. Such a service's tasks may still be stopping, and so writing.
+    fn updates_or_prunes(&self, service: &Name) -> bool {
+        let deployed = self.cluster.service(service);
+        let owner = deployed.and_then(|info| stack_of(&info.service.spec.labels));
+        let is_in_file = self
+            .bodies
+            .iter()
+            .any(|body| name_of(body).eq_ignore_ascii_case(service.as_str()));
+        owner == Some(self.stack) && (is_in_file || self.prune)
     }
 }
 
@@ -173,7 +180,7 @@ impl Conflict<'_> {
         let name = &self.user.name;
         match (&self.user.service, &self.user.project) {
             (Some(other), _) => format!("netctl service rm {other}\nif you have renamed that service, add --prune"),
-            // After `down`, nothing tells whose an unnamed volume was.
+            // `down` comes last: it removes the containers, which alone tell whose an unnamed volume is.
             (None, Some(project)) => format!(
                 "on {host}, in the project {project}: `docker update --restart no $(docker compose ps -aq)`; \
                  `docker compose stop`; deploy again; then `docker compose down`"
@@ -187,7 +194,7 @@ impl Conflict<'_> {
 }
 
 /// Builds an error that names every other writer at once. The user may have stopped a site for this
-/// deployment.
+/// deployment, so each further attempt would prolong the outage.
 fn conflict_error(conflicts: &[Conflict<'_>]) -> ApiError {
     let descriptions = distinct(conflicts.iter().map(Conflict::describe));
     let services = distinct(conflicts.iter().map(|conflict| conflict.service.to_owned()));
