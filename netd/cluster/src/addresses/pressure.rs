@@ -170,31 +170,16 @@ impl Pressure<'_> {
 
     /// Chooses the step that frees this specific address.
     fn free_at(&self, offset: u32) -> Step {
-        let Allocator {
-            ledger,
-            blocks,
-            space,
-            intent,
-            ..
-        } = self.allocator;
-        if let Some(endpoint) = self.staying.get(&offset)
-            && endpoint.row.slot.is_none()
-            && !self.is_dead(endpoint.node)
-        {
-            let aliases = endpoint.row.extras.aliases.names();
-            let name = aliases.first().map_or(String::new(), |name| format!(" ({name})"));
-            let holder = format!(
-                "the endpoint {}{name} on {}",
-                endpoint.id,
-                refusals::hostname(intent, endpoint.node)
-            );
-            return Step::Held(refusals::address_in_use(space, offset, &holder));
+        if let Some(error) = self.standalone_holder_error(offset) {
+            return Step::Held(error);
         }
 
+        let Allocator { ledger, blocks, .. } = self.allocator;
         if let Some(node) = blocks.get(&(offset / BLOCK)) {
             return self.split_block(offset / BLOCK, *node);
         }
 
+        // A fixed address stays with its service even when a node returns it, so no step would free it.
         let borrowed = ledger
             .grants
             .get(&offset)
@@ -204,6 +189,21 @@ impl Pressure<'_> {
             Some((grant, node)) if self.is_alive(node) && self.is_leaving(offset, grant) => Step::Wait,
             _ => Step::Proceed,
         }
+    }
+
+    /// The refusal for an address that an endpoint of no task is using. `None` if there is no such endpoint, or its
+    /// node is dead.
+    fn standalone_holder_error(&self, offset: u32) -> Option<ApiError> {
+        let endpoint = self.staying.get(&offset)?;
+        if endpoint.row.slot.is_some() || self.is_dead(endpoint.node) {
+            return None;
+        }
+
+        let aliases = endpoint.row.extras.aliases.names();
+        let name = aliases.first().map_or(String::new(), |name| format!(" ({name})"));
+        let hostname = refusals::hostname(self.allocator.intent, endpoint.node);
+        let holder = format!("the endpoint {}{name} on {hostname}", endpoint.id);
+        Some(refusals::address_in_use(&self.allocator.space, offset, &holder))
     }
 
     /// Recalls a block, then waits for its node to split it. The leader splits it in the name of a dead node.
@@ -227,6 +227,7 @@ impl Pressure<'_> {
                 ))
             }
             Some(_) if self.is_alive(node) => Step::Wait,
+            // The node will not answer, but may still use its addresses, so the block cannot be freed.
             Some(_) => Step::Proceed,
         }
     }

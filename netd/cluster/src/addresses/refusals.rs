@@ -22,23 +22,23 @@ pub(super) fn hostname(intent: &Intent, node: NodeId) -> String {
 /// Describes who holds an address, such as `the task db.1 on n2`. Returns `None` if the network's ledger of single
 /// addresses names no holder.
 pub fn describe_holder(intent: &Intent, vni: Vni, offset: u32) -> Option<String> {
-    let grant = intent.grant(vni, offset)?;
-    let owner = describe_owner(&grant.owner)?;
+    let grant = intent.grant(vni, offset).filter(|grant| !grant.is_quarantined())?;
+    let owner = describe_owner(&grant.owner);
     Some(match grant.node {
         Some(node) => format!("{owner} on {}", hostname(intent, node)),
         None => owner,
     })
 }
 
-/// Describes an owner. Returns `None` for an address in quarantine, which belongs to nobody.
-pub(super) fn describe_owner(owner: &Owner) -> Option<String> {
-    Some(match owner {
+/// Describes an owner, such as `the task db.1`.
+pub(super) fn describe_owner(owner: &Owner) -> String {
+    match owner {
         Owner::Vip(service) => format!("the service {service} as its VIP"),
         Owner::Fixed(service, None) => format!("the service {service}"),
         Owner::Fixed(service, Some(slot)) | Owner::Task(service, slot) => format!("the task {service}.{slot}"),
         Owner::Endpoint => "an endpoint".to_owned(),
-        Owner::Quarantine(_) => return None,
-    })
+        Owner::Quarantine(_) => "nobody".to_owned(),
+    }
 }
 
 /// The error for an address that belongs to `holder`.

@@ -45,8 +45,9 @@ impl Eligibility {
         self.0.get(&node).copied()
     }
 
+    /// Whether a node meets the constraints, and is neither paused nor drained.
     pub fn may_take(&self, node: NodeId) -> bool {
-        self.obstacle(node).is_none()
+        self.availability(node) == Some(Availability::Active)
     }
 
     /// Why a node may not take the address.

@@ -40,20 +40,27 @@ pub fn view(intent: &Intent, facts: &Facts, address: IpAddr) -> Option<AddressVi
     let holder = holder(facts, address);
 
     let nodes = address_rows(facts, address).into_iter().filter_map(|(id, row)| {
-        let excluded =
-            describe_bad_health(facts.health.get(&id), row, holder == Some(id)).or_else(|| eligibility.obstacle(id));
-        let state = match excluded {
-            Some(_) if holder != Some(id) => AddressState::Unable,
-            // Its row follows new constraints a moment later.
-            Some(_) if eligibility.availability(id).is_none() => AddressState::Leaving,
-            _ => row.state,
+        let health = facts.health.get(&id);
+        let is_holder = holder == Some(id);
+        let is_down = matches!(health, Some(NodeHealth::Down | NodeHealth::DaemonDown));
+        let is_excluded = is_down || !eligibility.may_take(id);
+        let violates_constraints = eligibility.availability(id).is_none();
+
+        let state = if is_holder && violates_constraints {
+            // The constraints have just changed, and the holder's own row will say so only a moment later.
+            AddressState::Leaving
+        } else if !is_holder && is_excluded {
+            AddressState::Unable
+        } else {
+            row.state
         };
+        let exclusion = describe_bad_health(health, row, is_holder).or_else(|| eligibility.obstacle(id));
         Some(AddressNode {
             id,
             hostname: intent.nodes.get(&id)?.hostname.clone(),
             mac: row.mac,
             state,
-            why: excluded.map(str::to_owned).or_else(|| row.obstacle.clone()),
+            why: exclusion.map(str::to_owned).or_else(|| row.obstacle.clone()),
         })
     });
 

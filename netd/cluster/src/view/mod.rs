@@ -272,7 +272,7 @@ pub fn backends(intent: &Intent, facts: &Facts, wanted: impl Fn(&Name) -> bool) 
             v4: endpoint.row.v4,
             v6: endpoint.row.v6,
             state: endpoint.row.state,
-            in_use: why.is_none(),
+            in_use: reason.is_none(),
             why,
             reason,
             listening: endpoint.row.listening.clone(),

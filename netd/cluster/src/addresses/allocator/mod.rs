@@ -9,7 +9,7 @@
 mod nodes;
 mod services;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
     ApiError, Intent, NodeId,
@@ -22,7 +22,7 @@ use super::{
     refusals,
     space::{AddressSpace, offsets_of},
 };
-use crate::ipam::BLOCK_QUARANTINE_MS;
+use crate::ipam::{BLOCK_QUARANTINE_MS, QUARANTINE_MS};
 
 /// Nodes get no whole block unless more than this many are free. It would soon be recalled.
 const SPARE_BLOCKS: usize = 3;
@@ -41,33 +41,49 @@ pub(crate) struct Allocator<'a> {
 }
 
 impl Allocator<'_> {
+    /// Applies a change from the log. Only a request by or for a node can be refused.
+    ///
+    /// The leader plans its own changes ahead of the log, so another command may overtake one. A change that no
+    /// longer fits the state succeeds without effect, and the leader plans its next step from the new state.
     pub(crate) fn apply(&mut self, change: &AddressChange) -> Result<(), ApiError> {
         match change {
+            // The ledger comes into being when the state adopts this working copy.
             AddressChange::Open => {}
-            AddressChange::MoveVip { from, to } => {
-                if let Some(service) = self.automatic_vip_at(*from)
-                    && self.check_free(*to).is_ok()
-                {
-                    self.quarantine(*from, crate::ipam::QUARANTINE_MS);
-                    self.grant(*to, Owner::Vip(service), None);
-                }
-            }
-            AddressChange::Recall(blocks) => {
-                for block in blocks.iter().filter(|block| self.blocks.contains_key(block)) {
-                    self.ledger.recalled.entry(*block).or_insert(self.revision);
-                }
-            }
+            AddressChange::MoveVip { from, to } => self.move_vip_if_possible(*from, *to),
+            AddressChange::Recall(blocks) => self.recall_blocks(blocks),
             AddressChange::EndQuarantine(applied) => {
                 self.remove_grants(|grant| grant.is_quarantined() && grant.since <= *applied)
             }
-            AddressChange::Reclaim(node, _) if !self.is_down(*node) => {}
-            AddressChange::Request(node, request) | AddressChange::Reclaim(node, request) => {
-                self.apply_request(*node, request)?
+            AddressChange::Request(node, request) => self.apply_request(*node, request)?,
+            AddressChange::Reclaim(node, request) => {
+                // The leader speaks only for a dead node. One that has returned may be using the addresses.
+                if self.is_down(*node) {
+                    self.apply_request(*node, request)?;
+                }
             }
         }
         Ok(())
     }
 
+    /// Moves a VIP, provided that `from` is still one that netd has chosen, and `to` is still free.
+    fn move_vip_if_possible(&mut self, from: u32, to: u32) {
+        if let Some(service) = self.automatic_vip_at(from)
+            && self.check_free(to).is_ok()
+        {
+            self.quarantine(from, QUARANTINE_MS);
+            self.grant(to, Owner::Vip(service), None);
+        }
+    }
+
+    /// Asks the nodes to give up those of `blocks` that they still hold.
+    fn recall_blocks(&mut self, blocks: &BTreeSet<u32>) {
+        for block in blocks.iter().filter(|block| self.blocks.contains_key(block)) {
+            // A node's answer must name the recall's revision, so a repeated recall keeps the first.
+            self.ledger.recalled.entry(*block).or_insert(self.revision);
+        }
+    }
+
+    /// Frees the addresses whose time in quarantine is over.
     pub(crate) fn expire_quarantines(&mut self) {
         let now = self.now_ms;
         self.remove_grants(|grant| matches!(grant.owner, Owner::Quarantine(until) if until <= now));
@@ -128,6 +144,7 @@ impl Allocator<'_> {
         refusals::network_full(&self.space, quarantined.count(), self.blocks.len())
     }
 
+    /// Whether a node is marked as down, or has left the cluster.
     pub(super) fn is_down(&self, node: NodeId) -> bool {
         self.intent.nodes.get(&node).is_none_or(|node| node.down)
     }
@@ -147,12 +164,18 @@ impl Allocator<'_> {
             return Err(refusals::address_in_block(self.intent, &self.space, offset, *node));
         }
 
-        let grant = self.ledger.grants.get(&offset);
-        let Some(owner) = grant.and_then(|grant| refusals::describe_owner(&grant.owner)) else {
-            return Ok(());
-        };
-        let holder = refusals::describe_holder(self.intent, self.space.network.vni, offset);
-        Err(refusals::address_in_use(&self.space, offset, &holder.unwrap_or(owner)))
+        match self.ledger.grants.get(&offset) {
+            Some(grant) if !grant.is_quarantined() => Err(self.in_use_error(offset, &grant.owner)),
+            _ => Ok(()),
+        }
+    }
+
+    /// The error for an address that this working copy has granted to `owner`.
+    fn in_use_error(&self, offset: u32, owner: &Owner) -> ApiError {
+        // The stored ledger does not know a grant that so far exists only in this copy.
+        let holder = refusals::describe_holder(self.intent, self.space.network.vni, offset)
+            .unwrap_or_else(|| refusals::describe_owner(owner));
+        refusals::address_in_use(&self.space, offset, &holder)
     }
 
     /// Returns copies of the matching grants, so that the caller can change the ledger while it iterates.
