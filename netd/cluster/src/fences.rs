@@ -92,7 +92,10 @@ pub fn conflicting_writer(intent: &Intent, name: &Name, slot: u32, me: NodeId, h
 pub fn leased_slots(intent: &Intent, me: NodeId) -> impl Iterator<Item = (&Name, &ServiceSpec, u32)> {
     intent.tasks_on(me).filter_map(move |(name, service, slot)| {
         let (spec, _) = service.template(slot);
-        if spec.fields.stop_when_cut_off_ms.is_none() || conflicting_writer(intent, name, slot, me, true).is_some() {
+        // A lease concerns a running task, so the further waits of a new one do not apply.
+        let has_begun = true;
+        if spec.fields.stop_when_cut_off_ms.is_none() || conflicting_writer(intent, name, slot, me, has_begun).is_some()
+        {
             return None;
         }
         Some((name, spec, slot))

@@ -186,7 +186,7 @@ impl NodeMonitor {
     pub fn evacuated(&self, intent: &Intent) -> Vec<(Name, NodeId, u32)> {
         self.spared
             .iter()
-            .flat_map(|node| stranded::movable(intent, *node))
+            .flat_map(|node| stranded::evacuable_slots(intent, *node))
             .collect()
     }
 

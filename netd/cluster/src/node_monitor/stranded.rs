@@ -1,7 +1,17 @@
 //! Finds the slots (replicas of services) that their node cannot start, and that another node may try.
 //!
-//! The leader moves them only if that is safe: a slot must not leave its data behind, and a task that may run only
-//! once, such as a job's, must not run again.
+//! The leader moves them only if that is safe. Every move must pass [`is_unpinned_replica`]. What else it needs
+//! depends on what the leader knows about the task:
+//!
+//! - [`is_rejected`]: the node reports that the task does not run. Only the data of an earlier run is at stake.
+//! - [`unstarted`]: the task has no endpoint, but may have run unnoticed. A second run must be harmless, or there
+//!   must be evidence that there was no first.
+//! - [`evacuable_slots`]: the task may well be running, on a node whose tunnel reaches no peer. It must leave
+//!   neither data nor a result behind.
+//!
+//! During an update, a slot keeps its old specification, its *template*, until the update reaches it. Only
+//! [`is_rejected`] judges the report of a particular task, and so reads the template. The others read the service's
+//! newest specification, which the slot is to run in the end.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -10,7 +20,7 @@ use model::{
     api::{TaskState, TaskStatus},
     reasons::TaskReason,
     spec::{Mode, MountKind},
-    verdict::Condition,
+    verdict::{Condition, Verdict},
 };
 
 use super::OutageTimers;
@@ -34,19 +44,54 @@ pub fn is_rejected(intent: &Intent, node: NodeId, task: &EndpointId, status: &Ta
     let Some(service) = intent.services.get(&name) else {
         return false;
     };
-    let (spec, generation) = service.template(slot);
+    let (template, generation) = service.template(slot);
 
+    let is_outdated_report = status.generation != generation;
     // A rollout judges the failures of its tasks itself.
     let is_updating = service.rollout.as_ref().is_some_and(|rollout| rollout.is_open());
-    if status.generation != generation || is_updating || job::is_final(service, slot, status) {
+    if is_outdated_report || is_updating || job::is_final(service, slot, status) {
         return false;
     }
 
-    // A full history may have lost a run.
-    let never_ran = (past.len() as u64) < intent.settings.task_history_limit
-        && past.iter().all(|end| end.state == TaskState::Rejected);
-    let may_have_bind_data = !never_ran && writes_to_bind(spec);
-    may_leave(intent, &name, spec, slot, node) && !may_have_bind_data
+    let may_have_bind_data = writes_to_bind(template) && may_have_run(past, intent.settings.task_history_limit);
+    is_unpinned_replica(intent, &name, template, slot, node) && !may_have_bind_data
+}
+
+/// Whether any of a slot's earlier tasks may have run, given their final states.
+fn may_have_run(past: &[TaskStatus], history_limit: u64) -> bool {
+    // A node remembers only the latest `history_limit` tasks. At that limit, it may have dropped one that ran.
+    let may_be_truncated = past.len() as u64 >= history_limit;
+    may_be_truncated || past.iter().any(|end| end.state != TaskState::Rejected)
+}
+
+/// Why a node cannot start a service's tasks.
+enum StartObstacle {
+    /// Its netd is stopped or locked.
+    NoNetd,
+    /// Its netd runs, but cannot apply changes.
+    Stuck,
+    /// netd-run, or the container engine that the service needs, does not answer.
+    NoRunner,
+}
+
+impl StartObstacle {
+    /// Returns the first obstacle that applies to tasks of `spec`, or `None` if the node can start them.
+    fn find(verdict: &Verdict, outage: Option<Outage>, spec: &ServiceSpec) -> Option<Self> {
+        if outage.is_some_and(|outage| outage != Outage::NoRunner) {
+            return Some(Self::NoNetd);
+        }
+        if verdict.is_stuck() {
+            return Some(Self::Stuck);
+        }
+        // A service that names a runner of its own does not depend on netd-run.
+        if spec.runner.is_some() {
+            return None;
+        }
+
+        let lacks_runner = verdict.has(Condition::RunnerSilent) || outage == Some(Outage::NoRunner);
+        let lacks_engine = verdict.has(Condition::EngineSilent) && spec.run().image.is_some();
+        (lacks_runner || lacks_engine).then_some(Self::NoRunner)
+    }
 }
 
 /// Returns the service, node and number of each slot that has no endpoint yet on a node that can start nothing.
@@ -71,25 +116,24 @@ pub fn unstarted(
         let Some(rows) = facts.rows.get(&node) else { continue };
         let verdict = facts.verdicts.get(&node).cloned().unwrap_or_default();
         let outage = outages.get(&node).copied();
-        let lacks_netd = outage.is_some_and(|outage| outage != Outage::NoRunner);
 
         for (name, service, slot) in intent.tasks_on(node) {
             let spec = &service.spec;
-            let lacks_runner = verdict.has(Condition::RunnerSilent)
-                || outage == Some(Outage::NoRunner)
-                || (verdict.has(Condition::EngineSilent) && spec.run().image.is_some());
+            let Some(obstacle) = StartObstacle::find(&verdict, outage, spec) else {
+                continue;
+            };
             let task = EndpointId::task(name, slot);
 
-            // The last report of a node without netd is old, and a stuck node may have run a job without saying so.
-            let may_reassign = if lacks_netd {
-                may_repeat(spec) || timers.is_undelivered(node, name, slot)
-            } else if verdict.is_stuck() {
-                spec.job.is_none() && (may_repeat(spec) || is_new(node, &task))
-            } else {
-                lacks_runner && spec.runner.is_none() && (may_repeat(spec) || is_new(node, &task))
+            let has_never_begun = || match obstacle {
+                // The node's last report is old. The only evidence is that it has never heard of the slot.
+                StartObstacle::NoNetd => timers.is_undelivered(node, name, slot),
+                // A stuck node may have run a job without reporting it.
+                StartObstacle::Stuck if spec.job.is_some() => false,
+                StartObstacle::Stuck | StartObstacle::NoRunner => is_new(node, &task),
             };
-            if may_reassign && !rows.contains_key(&RowKey::Endpoint(task)) && may_leave(intent, name, spec, slot, node)
-            {
+            let may_start_elsewhere = is_second_run_harmless(spec) || has_never_begun();
+            let lacks_endpoint = !rows.contains_key(&RowKey::Endpoint(task));
+            if lacks_endpoint && may_start_elsewhere && is_unpinned_replica(intent, name, spec, slot, node) {
                 found.push((name.clone(), node, slot));
             }
         }
@@ -98,41 +142,58 @@ pub fn unstarted(
 }
 
 /// Whether a slot without an endpoint may start elsewhere, even if its task has run on its node before.
-fn may_repeat(spec: &ServiceSpec) -> bool {
+fn is_second_run_harmless(spec: &ServiceSpec) -> bool {
+    // The endpoint may be missing because the task has ended for good, as in a job.
+    if job::can_complete(spec) || job::can_fail(spec) {
+        return false;
+    }
     // A task in its host's network needs no endpoint to keep running, so a missing one proves nothing about it.
-    !job::can_complete(spec) && !job::can_fail(spec) && !writes_to_bind(spec) && !spec.run().host_network
+    if spec.run().host_network {
+        return false;
+    }
+    !writes_to_bind(spec)
 }
 
-/// Whether any task on `node` has data there, or may find no other node.
+/// Whether any replica on `node` has data there, or has constraints and so may find no other node.
+///
+/// The monitor does not mark such a node as down for being isolated, which would take all of its slots. It moves
+/// only the [`evacuable_slots`].
 pub(super) fn has_bound_slot(intent: &Intent, node: NodeId) -> bool {
     intent.tasks_on(node).any(|(name, service, slot)| {
         let spec = &service.spec;
-        spec.mode == Mode::Replicated
-            && (writes_to_bind(spec)
-                || !spec.placement.constraints.is_empty()
-                || !may_leave(intent, name, spec, slot, node))
+        let is_constrained = !spec.placement.constraints.is_empty();
+        spec.mode == Mode::Replicated && (is_constrained || !moves_without_data_loss(intent, name, spec, slot, node))
     })
 }
 
-/// The slots that leave neither data nor a result behind on `node`.
-pub(super) fn movable(intent: &Intent, node: NodeId) -> impl Iterator<Item = (Name, NodeId, u32)> {
+/// The service, node and number of each slot that leaves neither data nor a result behind on an isolated `node`.
+///
+/// Unlike in [`has_bound_slot`], constraints do not count: the move is refused if no other node takes the slot.
+pub(super) fn evacuable_slots(intent: &Intent, node: NodeId) -> impl Iterator<Item = (Name, NodeId, u32)> {
     intent
         .tasks_on(node)
         .filter(move |(name, service, slot)| {
             let spec = &service.spec;
-            !job::can_complete(spec) && !writes_to_bind(spec) && may_leave(intent, name, spec, *slot, node)
+            !job::can_complete(spec) && moves_without_data_loss(intent, name, spec, *slot, node)
         })
         .map(move |(name, _, slot)| (name.clone(), node, slot))
 }
 
-/// Whether a replica is placed on `node` and has no volume there. It never leaves one behind only to start sooner.
-fn may_leave(intent: &Intent, name: &Name, spec: &ServiceSpec, slot: u32, node: NodeId) -> bool {
+/// Like [`is_unpinned_replica`], for a task that is taken to have run, and so to have written to its bind mounts.
+fn moves_without_data_loss(intent: &Intent, name: &Name, spec: &ServiceSpec, slot: u32, node: NodeId) -> bool {
+    !writes_to_bind(spec) && is_unpinned_replica(intent, name, spec, slot, node)
+}
+
+/// Whether a slot of a replicated service is placed on `node`, and no volume pins it there. A slot never leaves a
+/// volume behind only to start sooner.
+fn is_unpinned_replica(intent: &Intent, name: &Name, spec: &ServiceSpec, slot: u32, node: NodeId) -> bool {
     let is_placed_here = intent.slots(name, node).is_some_and(|slots| slots.contains(slot));
     if spec.mode != Mode::Replicated || !is_placed_here {
         return false;
     }
 
-    // If the log does not record where this service's volumes are, any of them may have data here.
+    // The log records where volumes are only for tracked services, and only from the format of 0.4 on. Without
+    // that record, any volume may have data here.
     let is_recorded = volumes::is_tracked(intent, name, spec) && model::format::of(intent) >= model::Release(0, 4);
     volumes::slot_mounts(intent, name, spec, slot)
         .iter()

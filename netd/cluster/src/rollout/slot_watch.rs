@@ -23,6 +23,14 @@ pub(super) struct PreviousTask {
     since: Duration,
 }
 
+impl PreviousTask {
+    /// Whether the `current` task on `node` is still this one. An unknown process id matches nothing.
+    fn is_same_process(&self, node: NodeId, current: Option<&ObservedTask>) -> bool {
+        let process = current.and_then(|task| task.process);
+        self.node == node && process.is_some() && self.process == process
+    }
+}
+
 /// A slot being updated or moved.
 #[derive(Debug)]
 pub(super) struct SlotWatch {
@@ -93,24 +101,16 @@ impl RolloutMemory {
         }
 
         // Some changes need no restart. A task that kept running has been ready all along.
-        let process = current.and_then(|task| task.process);
         let kept_running = self
             .previous_tasks
             .get(&replica.slot)
-            .filter(|previous| previous.node == replica.node && process.is_some() && previous.process == process);
+            .filter(|previous| previous.is_same_process(replica.node, current));
         if ready {
             watch
                 .ready_since
                 .get_or_insert(kept_running.map_or(now, |previous| previous.since));
-        } else if watch.ready_since.take().is_some() {
-            watch.since = now;
-            watch.deadline = now + readiness_timeout(service);
-        }
-
-        // Only the node knows the timing of an image's own health check, and it ends a task that fails the check.
-        let may_use_image_timing = service.spec.follows_swarm() || service.spec.health.is_none();
-        if may_use_image_timing && !ready && current.is_some_and(|task| task.check_undecided) {
-            watch.deadline = now + readiness_timeout(service);
+        } else {
+            watch.record_unready(now, service, current);
         }
         if kept_running.is_some() {
             watch.deadline = watch.deadline.min(watch.since + IN_PLACE_UPDATE_TIMEOUT);
@@ -132,6 +132,21 @@ impl SlotWatch {
         }
     }
 
+    /// Notes that the task is not ready. It gets a new deadline if it was ready before, or its health is undecided.
+    fn record_unready(&mut self, now: Duration, service: &Service, current: Option<&ObservedTask>) {
+        let was_ready = self.ready_since.take().is_some();
+        if was_ready {
+            self.since = now;
+        }
+
+        // Only the node knows the timing of an image's own health check, and it ends a task that fails the check.
+        let may_use_image_timing = service.spec.follows_swarm() || service.spec.health.is_none();
+        let awaits_image_check = may_use_image_timing && current.is_some_and(|task| task.check_undecided);
+        if was_ready || awaits_image_check {
+            self.deadline = now + readiness_timeout(service);
+        }
+    }
+
     /// Takes the restart count once the new task has started, since that start may itself count as a restart.
     fn record_first_start(&mut self, task: &ObservedTask) {
         let restarts = Some(task.restarts);
@@ -141,7 +156,8 @@ impl SlotWatch {
         }
     }
 
-    /// Describes the task's failure, if any. `reported` is the slot's task of any generation.
+    /// Describes the task's failure, if any. `reported` is the slot's task of any generation, and `current` the same
+    /// if it runs the new one.
     pub(super) fn failure(
         &self,
         now: Duration,

@@ -1,9 +1,11 @@
 //! Tracks the slots of ordinary services whose task has ended and must not restart. `jobs` does that for jobs.
 //!
-//! `Intent.jobs` lists these slots, and no node starts them. Such a slot stays on its node, so that an update *revives*
-//! it there. It never moves: if the node cannot keep it, it is placed nowhere.
+//! A *slot* is a numbered replica. `Intent.jobs` lists the ended ones, and no node starts them. Such a slot stays
+//! on its node, so that a rolling update runs it there again. It never moves: if the node cannot keep it, it is
+//! placed nowhere. An update reaches only slots that have a node; those that it has yet to reach are *pending*.
 //!
-//! Only [`super::Command::EndTasks`] lists a slot, so nothing here changes the result of a log from before 0.3.
+//! Releases before 0.3 recorded ends only for jobs. Their logs lack [`super::Command::EndTasks`], the only command that
+//! lists a slot here, so they replay with the same result. `index` is always the log index of the current command.
 
 use model::{
     Name, NodeId, ServiceSpec,
@@ -80,13 +82,14 @@ impl State {
         Ok(Applied::Done)
     }
 
+    /// The slots that are placed on `node`, or still run there while they move away.
     fn held_slots_on(&self, name: &Name, node: NodeId) -> SlotSet {
         let maps = [&self.intent.placements, &self.intent.leaving];
         slots::union_all(maps.into_iter().filter_map(|map| map.get(name)?.get(&node)))
     }
 
-    /// Lets these slots run again.
-    pub(super) fn revive_slots(&mut self, index: u64, name: &Name, selected: &SlotSet) {
+    /// Erases the record that the `selected` slots have ended. Those that the service still needs then run again.
+    pub(super) fn forget_ends(&mut self, index: u64, name: &Name, selected: &SlotSet) {
         if slots::intersection(&self.ended_slots(name), selected).is_empty() {
             return;
         }
@@ -110,92 +113,141 @@ impl State {
         self.unplace_slots(index, name, selected, &ended);
     }
 
-    /// Takes ended slots off every node but the one that ran them, and off that if it cannot keep them.
-    pub(super) fn evict_ended(&mut self, index: u64, name: &Name) {
+    /// Prepares a service's ended slots for its placement, by evicting those that cannot stay on their node.
+    ///
+    /// An evicted slot normally stays ended. A pending one is owed another run, but without a node the update would
+    /// never reach it. So it leaves the update and its end is forgotten, and the placement treats it as a new slot.
+    pub(super) fn reconcile_ends_with_nodes(&mut self, index: u64, name: &Name) {
         let Some((ends, service)) = self.ends(name).zip(self.intent.services.get(name)) else {
             return;
         };
 
+        let staying = self.ended_slots_that_may_stay(name, service, ends);
+        let evicted = slots::minus(&self.ended_slots(name), &staying);
+        let newly_evicted = slots::intersection(&evicted, &self.held_slots(name));
+        let owed_a_run = slots::intersection(&newly_evicted, &pending_slots(service));
+
+        self.unplace_ended(index, name, &evicted);
+        if !owed_a_run.is_empty() {
+            self.forget_ends(index, name, &owed_a_run);
+            self.remove_from_pending(index, name, &owed_a_run);
+        }
+    }
+
+    /// The ended slots that are placed on the node that ran them, if the placement rules let that node keep a slot.
+    fn ended_slots_that_may_stay(&self, name: &Name, service: &Service, ends: &JobProgress) -> SlotSet {
         let request = self.placement_request(name, service);
-        let empty = Placed::new();
-        let mut kept = Vec::new();
-        for host in self.candidate_nodes(name, [&empty, &empty], &empty, Default::default()) {
+        let mut staying = Vec::new();
+        for host in self.candidate_nodes(name) {
             if placement::may_keep(&host, &request)
                 && let Some(ran_here) = ends.ran_on.get(&host.id)
                 && let Some(placed_here) = self.intent.slots(name, host.id)
             {
-                kept.push(slots::intersection(ran_here, placed_here));
+                staying.push(slots::intersection(ran_here, placed_here));
             }
         }
+        slots::union_all(&staying)
+    }
 
-        let evicted = slots::minus(&self.ended_slots(name), &slots::union_all(&kept));
-        let newly_evicted = slots::intersection(&evicted, &self.held_slots(name));
-        let awaiting_update = slots::intersection(&newly_evicted, &pending_slots(service));
-        self.unplace_ended(index, name, &evicted);
-        if awaiting_update.is_empty() {
-            return;
-        }
-
-        // The update would have run these slots again, but it reaches only slots that have a node.
-        self.revive_slots(index, name, &awaiting_update);
+    /// Makes the service's update treat the `selected` slots as already reached.
+    fn remove_from_pending(&mut self, index: u64, name: &Name, selected: &SlotSet) {
         if let Some(service) = self.intent_mut(index).services.get_mut(name)
             && let Some(rollout) = &mut service.rollout
         {
             for group in &mut rollout.pending {
-                group.slots = slots::minus(&group.slots, &awaiting_update);
+                group.slots = slots::minus(&group.slots, selected);
             }
             rollout.pending.retain(|group| !group.slots.is_empty());
         }
     }
 
-    /// Prepares the ended slots for a change from `old` to `spec`. Returns whether the service must be placed again.
-    pub(super) fn revise_ends(&mut self, index: u64, name: &Name, old: &Service, spec: &ServiceSpec) -> bool {
+    /// Whether an ordinary service has any ended slot.
+    pub(super) fn has_ended_slots(&self, name: &Name) -> bool {
+        self.ends(name).is_some()
+    }
+
+    /// Removes the ended slots that the `new` specification has no place for, and lets those run again that it asks
+    /// to. If the service had any ended slot, the caller must place it afterwards.
+    pub(super) fn reconcile_ends_with_spec(&mut self, index: u64, name: &Name, old: &Service, new: &ServiceSpec) {
         let Some(ends) = self.ends(name).cloned() else {
-            return false;
+            return;
         };
         let ended = self.ended_slots(name);
-        let placed = self.placed_slots(name);
+        let without_node = slots::minus(&ended, &self.placed_slots(name));
 
-        let removed = if old.spec.mode == spec.mode {
-            // Scaling down removes ended slots before running ones.
-            let surplus = old.spec.replicas.saturating_sub(spec.replicas);
-            let (_, highest) = slots::split_highest(&ended, surplus.min(ended.len()));
-            highest
-        } else {
-            ended.clone()
-        };
-        self.unplace_ended(index, name, &removed);
-        self.revive_slots(index, name, &removed);
+        let surplus = surplus_slots(&ended, &old.spec, new);
+        self.unplace_ended(index, name, &surplus);
+        self.forget_ends(index, name, &surplus);
 
-        if asks_for_new_tasks(&old.spec, spec) {
-            // Revive the slots without a node at once. The update revives the others when it reaches them.
-            self.revive_slots(index, name, &slots::minus(&ended, &placed));
-            return true;
+        match TaskChange::between(&old.spec, new) {
+            // All slots run again. The update sees to those that have a node, when it reaches them.
+            TaskChange::Replace => self.forget_ends(index, name, &without_node),
+            TaskChange::RulesOnly => {
+                // New rules are no reason for another run, so put the slots out of this update's reach. Those that
+                // are pending from an earlier update are still owed their run.
+                self.unplace_ended(index, name, &slots::minus(&ended, &pending_slots(old)));
+                self.forget_restartable_ends(index, name, &ends, new);
+            }
+            TaskChange::Keep => self.forget_restartable_ends(index, name, &ends, new),
         }
-        if old.spec.replaces(spec) {
-            // Only the rules for running tasks change. Their update must not reach the ended ones.
-            self.unplace_ended(index, name, &slots::minus(&ended, &pending_slots(old)));
-        }
+    }
 
-        // The new restart policy may not let a task end in the way that it did.
+    /// Forgets the ends after which the restart policy of `spec` would have started another task.
+    fn forget_restartable_ends(&mut self, index: u64, name: &Name, ends: &JobProgress, spec: &ServiceSpec) {
         if !job::can_complete(spec) {
-            self.revive_slots(index, name, &ends.completed);
+            self.forget_ends(index, name, &ends.completed);
         }
+        // Whether failures end a slot depends on whether the service follows Swarm's rules. Release 0.3 inferred
+        // that from other settings, and every manager must come to the same result.
         if !job::can_fail(&behaviour::with_legacy_behaviour(spec)) {
-            self.revive_slots(index, name, &ends.failed);
+            self.forget_ends(index, name, &ends.failed);
         }
-        true
     }
 }
 
-/// Whether the change replaces tasks for another reason than the marker [`ServiceSpec::RULES`].
-fn asks_for_new_tasks(old: &ServiceSpec, new: &ServiceSpec) -> bool {
-    let [old, new] = [old, new].map(|spec| {
-        let mut spec = spec.clone();
-        spec.env.remove(ServiceSpec::RULES);
-        spec
-    });
-    old.replaces(&new)
+/// What a change of a service's specification does to its running tasks.
+enum TaskChange {
+    /// They run on, and no update starts.
+    Keep,
+    /// An update gives them a new health check or new placement rules.
+    RulesOnly,
+    /// An update replaces them.
+    Replace,
+}
+
+impl TaskChange {
+    /// Classifies the change from `old` to `new`.
+    ///
+    /// To have new rules applied in batches, netd changes the hidden environment variable [`ServiceSpec::RULES`].
+    /// [`ServiceSpec::replaces`] counts that like any other variable, so it is first asked without it.
+    fn between(old: &ServiceSpec, new: &ServiceSpec) -> Self {
+        if without_rules_variable(old).replaces(&without_rules_variable(new)) {
+            Self::Replace
+        } else if old.replaces(new) {
+            Self::RulesOnly
+        } else {
+            Self::Keep
+        }
+    }
+}
+
+fn without_rules_variable(spec: &ServiceSpec) -> ServiceSpec {
+    let mut spec = spec.clone();
+    spec.env.remove(ServiceSpec::RULES);
+    spec
+}
+
+/// Those of the `ended` slots that cease to exist when `new` replaces `old`.
+fn surplus_slots(ended: &SlotSet, old: &ServiceSpec, new: &ServiceSpec) -> SlotSet {
+    // A global service numbers its slots by node, so the numbers lose their meaning in another mode.
+    if old.mode != new.mode {
+        return ended.clone();
+    }
+
+    // Scaling down removes ended slots before running ones.
+    let count = old.replicas.saturating_sub(new.replicas);
+    let (_, highest) = slots::split_highest(ended, count.min(ended.len()));
+    highest
 }
 
 /// The slots that an update has not reached.

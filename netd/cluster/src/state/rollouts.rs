@@ -203,7 +203,7 @@ impl State {
 
         let dropped = minus(&before.surge, &rollout.surge);
         let reached = intersection(slots, &union_all(before.pending.iter().map(|group| &group.slots)));
-        self.revive_slots(index, name, &reached);
+        self.forget_ends(index, name, &reached);
         if let Some(service) = self.intent_mut(index).services.get_mut(name) {
             service.rollout = Some(rollout);
         }

@@ -3,6 +3,8 @@
 //! A network's addresses may be in quarantine, or lie idle in nodes' blocks. The leader calls [`State::address_step`]
 //! repeatedly, and commits or awaits each [`Step`]. A network with only pools of VIPs and blocks first has to *open* a
 //! ledger of single addresses. See "Making room" in docs/design/addresses.md.
+//!
+//! The planning drops errors of validation: an invalid command gets no step, and the state machine then refuses it.
 
 use std::borrow::Cow;
 
@@ -55,6 +57,7 @@ impl State {
     /// A stack's services arrive one by one, so an earlier one may have got as its VIP what a later one names.
     /// `unix_ms` is the time of the wall clock.
     pub fn vip_relocation_step(&self, command: &Command, unix_ms: u64) -> Option<(Vni, Step)> {
+        // Managers before 0.4 do not know `AddressChange::MoveVip`.
         if model::format::of(&self.intent) < Release(0, 4) {
             return None;
         }
@@ -69,6 +72,7 @@ impl State {
         })
     }
 
+    /// Whether a service belongs to `stack`, and is so young that it counts as part of the current deployment.
     fn is_new_in_stack(&self, name: Name, stack: &String, unix_ms: u64) -> bool {
         let service = self.intent.services.get(&name);
         let is_in_stack = service.is_some_and(|service| service.spec.labels.get(STACK_LABEL) == Some(stack));
@@ -113,6 +117,7 @@ impl State {
     pub(super) fn assume_room(&mut self, index: u64, name: &Name, spec: &ServiceSpec) {
         let spec = with_default_network(spec);
         let facts = Facts::default();
+        // No node reports an endpoint, and each has applied every revision, so no quarantine needs waiting for.
         let observed = Observed {
             facts: &facts,
             applied: self.intent.nodes.keys().map(|node| (*node, u64::MAX)).collect(),

@@ -144,7 +144,8 @@ impl State {
         self.hold_ports_of(name, &service);
         self.drop_inherited_unnamed(index, name, &service.spec);
         self.intent_mut(index).services.insert(name.clone(), service);
-        self.place_changed_service(index, name, false);
+        let may_free_room = false;
+        self.place_changed_service(index, name, may_free_room);
     }
 
     fn store_updated_service(&mut self, index: u64, name: &Name, old: &Service, new: Service) {
@@ -153,7 +154,8 @@ impl State {
         if reruns_job {
             self.unplace(index, name);
         }
-        let had_ended_slots = self.revise_ends(index, name, old, &new.spec);
+        let had_ended_slots = self.has_ended_slots(name);
+        self.reconcile_ends_with_spec(index, name, old, &new.spec);
 
         let old_reservation = old.spec.placement.reserve;
         let new_reservation = new.spec.placement.reserve;

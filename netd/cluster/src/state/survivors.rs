@@ -140,7 +140,12 @@ impl State {
         let epoch = index / EPOCH;
         let changed_since_recovery = stored.revision / EPOCH == epoch;
         let predates_recovery = reported.revision / EPOCH < epoch;
-        if !predates_recovery || (reported.revision <= stored.revision && !changed_since_recovery) {
+        if !predates_recovery {
+            return;
+        }
+        // A revision of the new epoch exceeds all of the lost log, so it does not show that the report is outdated.
+        let is_already_known = !changed_since_recovery && reported.revision <= stored.revision;
+        if is_already_known {
             return;
         }
 

@@ -25,7 +25,7 @@ use crate::fault_injection::{self, Mutant};
 use crate::placement::{self, CandidateNode, NodeBoard, OtherService, PlacementPlan, PlacementRequest, slots};
 use crate::volumes::{self, Seeded};
 
-/// A global service's surge slot on node `n` is `SURGE_OF_NODE + n`: its slots are the nodes' numbers.
+/// A global service's surge slot on node `n` is `GLOBAL_SURGE_BASE + n`, since its regular slot there is `n`.
 pub const GLOBAL_SURGE_BASE: u32 = 1_000_000_000;
 
 #[derive(Default)]
@@ -131,6 +131,7 @@ impl PlacementRun<'_> {
         }
     }
 
+    /// Adds the `surge` slots to `placed`, which lacks `missing` regular slots. `existing` has those with a node.
     fn add_surge(&self, placed: &mut Placed, existing: Placed, surge: &SlotSet, missing: u32) {
         let mut with_existing = placed.clone();
         graceful_move::merge_into(&mut with_existing, existing.clone());
@@ -173,10 +174,24 @@ impl PlacementRun<'_> {
         })
     }
 
+    /// Describes every node as a candidate for this placement, in id order.
+    ///
+    /// The service's own slots, placed and leaving, are taken out of each node's load. The `fixed` ones are added,
+    /// since they take capacity whatever this placement decides. Each map is walked once, so a million tasks cost a
+    /// few thousand steps.
     fn candidates(&self, fixed: &Placed) -> Vec<CandidateNode<'_>> {
-        let own = [self.before, self.was_leaving];
-        self.state
-            .candidate_nodes(self.request.service, own, fixed, self.service.spec.placement.reserve)
+        let per_task = self.service.spec.placement.reserve;
+        let mut own = [self.before, self.was_leaving].map(|placed| placed.iter().peekable());
+
+        let mut hosts = self.state.candidate_nodes(self.request.service);
+        for host in &mut hosts {
+            for placed in &mut own {
+                host.others
+                    .sub(seek(placed, &host.id).map_or(0, SlotSet::len), per_task);
+            }
+            host.others.add(fixed.get(&host.id).map_or(0, SlotSet::len), per_task);
+        }
+        hosts
     }
 
     fn is_alive(&self, id: &NodeId) -> bool {
@@ -184,41 +199,25 @@ impl PlacementRun<'_> {
     }
 }
 
-/// Advances an iterator over a map by node to `id`, and returns that node's value if it has one.
+/// Advances an iterator over a map by node to `id`, and returns that node's value if it has one. Successive calls
+/// must ask for ascending ids.
 fn seek<'a, T>(entries: &mut Peekable<btree_map::Iter<'a, NodeId, T>>, id: &NodeId) -> Option<&'a T> {
     while entries.next_if(|(other, _)| *other < id).is_some() {}
     entries.next_if(|(other, _)| *other == id).map(|(_, value)| value)
 }
 
 impl State {
-    /// Describes every node as a candidate for this service, in id order.
-    ///
-    /// The service's `own` slots, placed and leaving, are taken out of each node's load. The `fixed` ones are added,
-    /// since they take capacity whatever this placement decides. Each map is walked once, so a million tasks cost a
-    /// few thousand steps.
-    pub(super) fn candidate_nodes(
-        &self,
-        name: &Name,
-        own: [&Placed; 2],
-        fixed: &Placed,
-        per_task: Resources,
-    ) -> Vec<CandidateNode<'_>> {
-        let mut own = own.map(|placed| placed.iter().peekable());
+    /// Describes every node as a candidate for this service, in id order. Each has its whole load, which includes
+    /// the service's own tasks.
+    pub(super) fn candidate_nodes(&self, name: &Name) -> Vec<CandidateNode<'_>> {
         let mut loads = self.loads.iter().peekable();
         let nodes = self.intent.nodes.iter();
         nodes
-            .map(|(id, node)| {
-                let mut others = seek(&mut loads, id).copied().unwrap_or_default();
-                for placed in &mut own {
-                    others.sub(seek(placed, id).map_or(0, SlotSet::len), per_task);
-                }
-                others.add(fixed.get(id).map_or(0, SlotSet::len), per_task);
-                CandidateNode {
-                    id: *id,
-                    node,
-                    others,
-                    avoid: self.avoids(name, *id),
-                }
+            .map(|(id, node)| CandidateNode {
+                id: *id,
+                node,
+                others: seek(&mut loads, id).copied().unwrap_or_default(),
+                avoid: self.avoids(name, *id),
             })
             .collect()
     }
@@ -291,7 +290,7 @@ impl State {
         name: &Name,
         planner: impl FnOnce(&Placed, &[CandidateNode<'_>], &PlacementRequest<'_>) -> PlacementPlan,
     ) -> PlacementOutcome {
-        self.evict_ended(index, name);
+        self.reconcile_ends_with_nodes(index, name);
         let Some(service) = self.intent.services.get(name) else {
             return PlacementOutcome::default();
         };
