@@ -155,7 +155,7 @@ struct Reader {
     local_tail: Option<u64>,
     /// The ids of the runs whose tails were fetched separately. Their lines are skipped in the slot's log.
     former_runs: BTreeSet<String>,
-    /// A slot with this many runs has forgotten older ones, and their lines with them.
+    /// The most runs that a node remembers for each slot.
     history_limit: u64,
     /// Frames that have yet to be sent to the client.
     frames: VecDeque<Vec<u8>>,
@@ -269,6 +269,9 @@ impl Reader {
     }
 
     /// Whether the line was written by a run that the history limit has dropped.
+    ///
+    /// Such a line is still in the slot's log, and is attributed to a run that began after it. A run can only have been
+    /// dropped if the slot's history has reached the limit.
     fn is_from_forgotten_run(&self, cluster: &Cluster, task: &Task<'_>, line: &LogLine) -> bool {
         let predates_task = task
             .run()
@@ -277,6 +280,7 @@ impl Reader {
         if !predates_task {
             return false;
         }
+        // The key of a history is its slot's id, followed by its node.
         let history = cluster.tasks.get(&format!("{}{}", line.task, line.node));
         history.is_some_and(|history| history.runs.len() as u64 >= self.history_limit)
     }
@@ -309,6 +313,7 @@ impl Reader {
 
             match self.fetch_lines().await {
                 Ok(()) => {}
+                // The service or task has been removed, which ends its log.
                 Err(error) if error.status == 404 => return None,
                 // The position stays valid over a restart of netd or an election, so the next poll can go on.
                 Err(error) if self.next.follow && error.cause.as_ref().is_some_and(|cause| cause.retryable) => {}
@@ -336,9 +341,16 @@ impl Reader {
         let info = info.ok_or_else(|| Error::not_found("service", &self.service_id))?;
 
         logs.lines.sort_by_key(|line| line.at_ms);
-        for line in &logs.lines {
+        self.queue_lines(&cluster, info, &logs.lines);
+        self.finish_batch(logs, requested_ms);
+        Ok(())
+    }
+
+    /// Queues a frame for each line that the client should see. With a local tail, only the last ones stay.
+    fn queue_lines(&mut self, cluster: &Cluster, info: &ServiceInfo, lines: &[LogLine]) {
+        for line in lines {
             if let Some(task) = cluster.docker_tasks().writer(info, line)
-                && self.should_show(&cluster, &task, line)
+                && self.should_show(cluster, &task, line)
             {
                 self.frames.extend(self.format.line(&task, line));
             }
@@ -346,11 +358,15 @@ impl Reader {
                 self.frames.pop_front();
             }
         }
+    }
 
+    /// Moves the position past a batch that was requested at `requested_ms`. After the last one, queues its problems.
+    fn finish_batch(&mut self, mut logs: Logs, requested_ms: u64) {
         // A task that has not started has no log.
         logs.ignore_tasks_without_log();
         if self.next.tail.is_some() && !logs.problems.is_empty() {
-            // A silent node would send its whole log when it returns.
+            // A node that has not answered has no position yet, and `tail` is dropped below. Without this bound, it
+            // would send its whole log when it returns.
             self.next.since_ms = self.next.since_ms.max(Some(requested_ms));
         }
 
@@ -365,7 +381,6 @@ impl Reader {
         if is_last_batch && !logs.problems.is_empty() {
             self.frames.push_back(self.format.error(&logs.problems.join("; ")));
         }
-        Ok(())
     }
 }
 

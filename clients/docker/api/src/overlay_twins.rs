@@ -103,7 +103,9 @@ pub(crate) async fn ensure(dockerd: &Dockerd, info: &NetworkInfo) -> Result<()> 
     })
 }
 
-/// Replaces a twin of release 0.2. Its containers refer to it by id, so it must have none.
+/// Replaces the twin of `info` if it was made by release 0.2, and so refuses `--ip`.
+///
+/// Fails while that twin has containers, since they refer to it by id.
 pub(crate) async fn allow_fixed_addresses(dockerd: &Dockerd, info: &NetworkInfo) -> Result<()> {
     let guard = CHANGE_LOCK.lock().await;
     let twins = list(dockerd).await?;
@@ -208,12 +210,14 @@ pub(crate) fn widen_event_filter(cluster: &Cluster, filters: &Filters, query: &m
         .clone()
         .filter_map(|reference| network::find(cluster.networks.values(), reference).ok()?.info());
     let wanted: Vec<&str> = overlays.map(network::name).chain(references).collect();
-    let raw_filters: Map<String, Value> = serde_json::from_str(query.text("filters")).unwrap_or_default();
-    if !wanted.is_empty() {
-        let mut widened: Value = raw_filters.keys().map(|key| (key, filters.values(key))).collect();
-        widened["network"] = wanted.into();
-        query.set("filters", widened);
+    if wanted.is_empty() {
+        return;
     }
+
+    let raw_filters: Map<String, Value> = serde_json::from_str(query.text("filters")).unwrap_or_default();
+    let mut widened: Value = raw_filters.keys().map(|key| (key, filters.values(key))).collect();
+    widened["network"] = wanted.into();
+    query.set("filters", widened);
 }
 
 /// Turns dockerd's event about a twin into one about the overlay. Returns false if clients must not see it.
@@ -222,20 +226,25 @@ pub(crate) fn rewrite_event(cluster: &Cluster, event: &mut Value) -> bool {
     if event["Type"] != "network" {
         return true;
     }
-    if attributes["name"].as_str().and_then(DockerNetwork::probed_by).is_some() {
+    let name = attributes["name"].as_str();
+    let is_about_probe = name.and_then(DockerNetwork::probed_by).is_some();
+    if is_about_probe {
         return false;
     }
 
-    let named = attributes["name"]
-        .as_str()
-        .and_then(|name| overlay_named(cluster, name));
-    let Some(info) = named.filter(|info| attributes["type"] == DRIVER || attributes["type"] == network::driver(info))
-    else {
-        // A twin is destroyed after its overlay, and the event has no labels.
-        return attributes["type"] != DRIVER || event["Action"] != "destroy";
+    // An event has no labels, so a twin is recognised by its name and driver.
+    let driver = &attributes["type"];
+    let overlay = name
+        .and_then(|name| overlay_named(cluster, name))
+        .filter(|info| *driver == DRIVER || *driver == network::driver(info));
+    let Some(info) = overlay else {
+        // A twin is destroyed after its overlay, when only the driver is left to tell it by.
+        let is_twin_removal = *driver == DRIVER && event["Action"] == "destroy";
+        return !is_twin_removal;
     };
 
     event["Actor"]["ID"] = network::id(info).into();
     event["Actor"]["Attributes"]["type"] = network::driver(info).into();
+    // A twin is made on demand, so its creation and removal are not those of the overlay.
     !matches!(event["Action"].as_str(), Some("create" | "destroy"))
 }

@@ -177,8 +177,8 @@ impl<'a> Expander<'a> {
             refuse!("{kind} {key}: {kind}.external.name and {kind}.name conflict; only use {kind}.name");
         }
 
-        // `name` exists from version 3.5, and for volumes from 3.4.
-        if minor_version >= 5 || (minor_version, kind) == (4, "volume") {
+        let first_minor_with_name = if kind == "volume" { 4 } else { 5 };
+        if minor_version >= first_minor_with_name {
             self.notices.push(format!(
                 "{kind} {key}: {kind}.external.name is deprecated in favor of {kind}.name"
             ));

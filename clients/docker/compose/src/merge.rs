@@ -27,17 +27,7 @@ fn merge_at(path: &[&str], base: &mut Value, overrides: &Value) {
     match (path, &mut *base) {
         (_, Value::Null) => *base = overrides.clone(),
         ([], _) => merge_service(base, overrides),
-        // In the next three arms, even an empty or zero value overrides.
-        (["labels" | "sysctls" | "ulimits", _] | ["deploy", "labels", _], _) => *base = overrides.clone(),
-        (["environment", _], old) if is_empty(old) => *base = overrides.clone(),
-        (
-            [
-                "deploy" | "healthcheck",
-                ..,
-                "replicas" | "parallelism" | "max_attempts" | "retries",
-            ],
-            _,
-        ) => *base = overrides.clone(),
+        (_, old) if is_replaced_even_by_zero(path, old) => *base = overrides.clone(),
         (["networks", _], _) if overrides.is_object() => merge_attachment(base, overrides),
         _ if is_zero(path, overrides) => {}
         (["command" | "entrypoint"], _) => *base = overrides.clone(),
@@ -49,6 +39,18 @@ fn merge_at(path: &[&str], base: &mut Value, overrides: &Value) {
             }
         }
         _ => *base = overrides.clone(),
+    }
+}
+
+/// Whether Docker's client replaces `old` with any value. These are the exceptions to [`is_zero`].
+fn is_replaced_even_by_zero(path: &[&str], old: &Value) -> bool {
+    match path {
+        ["labels" | "sysctls" | "ulimits", _] | ["deploy", "labels", _] => true,
+        ["environment", _] => is_empty(old),
+        ["deploy" | "healthcheck", .., count] => {
+            matches!(*count, "replicas" | "parallelism" | "max_attempts" | "retries")
+        }
+        _ => false,
     }
 }
 
@@ -72,6 +74,7 @@ fn merge_service(base: &mut Value, overrides: &Value) {
         ("secrets", "source"),
         ("configs", "source"),
     ];
+    // A list that only the later file has is taken as it is.
     keyed_lists.retain(|(list, _)| base[list].is_array());
 
     for (key, value) in entries(overrides) {

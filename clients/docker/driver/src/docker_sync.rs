@@ -115,38 +115,38 @@ async fn sync_endpoint(
     endpoint: &Endpoint,
 ) -> Result<(), ApiError> {
     let mut members = network.into_iter().flat_map(|network| &network.containers);
-    match members.find(|(_, member)| endpoint_id(&member.endpoint) == id) {
-        // This engine has never confirmed the endpoint, so it may be the wrong engine. Delete nothing.
-        None if network.is_none() && endpoint.container.is_none() => {
-            let message = format!(
-                "Docker on {} does not know the network of endpoint {id}",
-                docker.socket().display()
-            );
-            return Err(ApiError::new(
-                Code::NotFound,
-                message,
-                "name the right engine with --docker-socket",
-            ));
+    let Some((container_id, member)) = members.find(|(_, member)| endpoint_id(&member.endpoint) == id) else {
+        // An engine that lacks the network, and has never confirmed the endpoint, may be the wrong one. Delete nothing.
+        if network.is_none() && endpoint.container.is_none() {
+            return Err(wrong_engine(docker, id));
         }
-        None => driver.store.update(id, |record| record.stage = Stage::Deleted)?,
-        // The container is new, or has been renamed.
-        Some((container, member))
-            if endpoint.stage == Stage::Joined && endpoint.container.as_ref() != Some(&member.name) =>
-        {
-            let container = get(docker, &format!("/containers/{container}/json")).await?;
-            if let Some(aliases) = container.and_then(|container| collect_aliases(container, member)) {
-                driver.store.update(id, |record| {
-                    record.container = Some(member.name.clone());
-                    record.aliases = aliases;
-                })?;
-            }
+        driver.store.update(id, |record| record.stage = Stage::Deleted)?;
+        driver.sync_netd.notify_one();
+        return Ok(());
+    };
+
+    let is_new_or_renamed = endpoint.container.as_ref() != Some(&member.name);
+    if endpoint.stage == Stage::Joined && is_new_or_renamed {
+        let container = get(docker, &format!("/containers/{container_id}/json")).await?;
+        // The container may have left since the network was fetched. The next round then deletes the endpoint.
+        if let Some(aliases) = container.and_then(|container| collect_aliases(container, member)) {
+            driver.store.update(id, |record| {
+                record.container = Some(member.name.clone());
+                record.aliases = aliases;
+            })?;
         }
-        Some(_) => return Ok(()),
+        driver.sync_netd.notify_one();
     }
-    driver.sync_netd.notify_one();
     Ok(())
 }
 
+fn wrong_engine(docker: &Docker, id: &str) -> ApiError {
+    let socket = docker.socket().display();
+    let message = format!("Docker on {socket} does not know the network of endpoint {id}");
+    ApiError::new(Code::NotFound, message, "name the right engine with --docker-socket")
+}
+
+/// Returns the container's names on the network, or `None` if it no longer has the endpoint of `member`.
 fn collect_aliases(container: Container, member: &Member) -> Option<Aliases> {
     let mut attachments = container.network_settings.networks.into_values();
     let attachment = attachments.find(|attachment| attachment.endpoint == member.endpoint)?;

@@ -104,7 +104,9 @@ pub(crate) async fn request_pool(driver: &Driver, request: PoolRequest) -> Resul
         .find(|candidate| Some(*candidate) == requested)
         .unwrap_or(first);
     let is_named = !request.pool.is_empty() && request.pool != ANY_POOL;
-    if !request.sub_pool.is_empty() || (is_named && requested != Some(subnet)) {
+    let names_foreign_subnet = is_named && requested != Some(subnet);
+    let has_ip_range = !request.sub_pool.is_empty();
+    if has_ip_range || names_foreign_subnet {
         return Err(invalid(
             format!("netd's network {name} has the subnet {subnet}, and its own ranges"),
             "leave out --subnet and --ip-range",
@@ -135,6 +137,7 @@ pub(crate) async fn request_address(driver: &Driver, request: AddressRequest) ->
         ));
     }
 
+    // The address is empty unless the user has chosen one.
     let requested: Option<IpAddr> = request.address.parse().ok();
     let unknown = || invalid(format!("{:?} is no pool of netd", request.pool_id), CREATE_HINT);
     let (network, subnet) = request.pool_id.split_once('/').ok_or_else(unknown)?;
@@ -202,9 +205,7 @@ async fn make_offer(driver: &Driver, network: &Name, requested: Option<IpAddr>) 
     if let Some(requested) = requested {
         refuse_if_starting(driver, requested)?;
     }
-    while last_offer(driver, network)
-        .is_some_and(|offer| offer.reservation.v6.is_some() && age(offer.since) < OFFER_TIMEOUT)
-    {
+    while awaits_ipv6_request(driver, network) {
         tokio::time::sleep(OFFER_POLL_INTERVAL).await;
     }
 
@@ -219,6 +220,11 @@ async fn make_offer(driver: &Driver, network: &Name, requested: Option<IpAddr>) 
         });
     })?;
     Ok(reservation)
+}
+
+/// Whether Docker may still ask for the IPv6 address of the network's last offer. A newer offer would answer instead.
+fn awaits_ipv6_request(driver: &Driver, network: &Name) -> bool {
+    last_offer(driver, network).is_some_and(|offer| offer.reservation.v6.is_some() && age(offer.since) < OFFER_TIMEOUT)
 }
 
 /// Refuses an address that a starting container on this node already has.

@@ -24,6 +24,8 @@ use crate::docker::{DockerError, Method, escape, with_timeout};
 
 /// Time for each half of a check: finding the image, and looking into it.
 const STEP_TIMEOUT: Duration = Duration::from_secs(4);
+/// Time for asking a registry only about platforms. It ends before the step does, so the check can go on without them.
+const PLATFORMS_TIMEOUT: Duration = Duration::from_secs(STEP_TIMEOUT.as_secs() / 2);
 /// Docker's search path for an image that sets none.
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// Most passed checks to remember.
@@ -126,6 +128,7 @@ fn program_paths(program: &str, image: &ImageConfig, run: &RunSpec, env: &BTreeM
         .map(String::as_str)
         .or(image_search_path)
         .unwrap_or(DEFAULT_PATH);
+    // A program with a slash is not searched for. The one empty entry stands for the working directory.
     let search = if program.contains('/') { "" } else { search };
     let workdir = Path::new("/").join(run.workdir.as_ref().unwrap_or(&image.working_dir));
 
@@ -134,7 +137,8 @@ fn program_paths(program: &str, image: &ImageConfig, run: &RunSpec, env: &BTreeM
         .rsplit(':')
         .map(|directory| workdir.join(directory).join(program))
         .collect();
-    if search.contains("{{") || paths.iter().any(|path| is_mounted(run, path)) {
+    let is_template = search.contains("{{");
+    if is_template || paths.iter().any(|path| is_mounted(run, path)) {
         paths.clear();
     }
     paths
@@ -148,6 +152,7 @@ fn required_accounts(image: &ImageConfig, run: &RunSpec) -> Vec<Account> {
     let mut accounts = vec![Account::user(user)];
     accounts.extend(groups.map(Account::group));
     accounts.retain(|account| {
+        // This also drops the empty name of an unset user or group.
         let is_numeric = account.name.bytes().all(|byte| byte.is_ascii_digit());
         !is_numeric && !is_mounted(run, Path::new(account.file))
     });
@@ -193,19 +198,33 @@ impl Engine {
             return found;
         }
 
-        let flaw = async {
-            let image = match self
-                .ensure_image(pinned.as_deref().unwrap_or(reference), auth, Refresh::Never, drop)
-                .await
-            {
-                Err(DockerError::Refused { message, .. }) => return Some(message),
-                image => image.ok()?,
-            };
-            let missing = self.find_missing(image, run, command, env).await.ok()??;
-            Some(format!("the image {reference} has no {missing}"))
+        let flaw = timeout(STEP_TIMEOUT, self.find_flaw(pinned.as_deref(), run, command, env, auth)).await;
+        match flaw {
+            Ok(Ok(Some(flaw))) => ImageCheck::Refused(flaw),
+            // A failing or slow Docker proves nothing against the image.
+            Ok(Ok(None) | Err(_)) | Err(_) => found,
+        }
+    }
+
+    /// Pulls the image if this node lacks it, and returns why the task could not start from it, if it could not.
+    async fn find_flaw(
+        &self,
+        pinned: Option<&str>,
+        run: &RunSpec,
+        command: &[String],
+        env: &BTreeMap<String, String>,
+        auth: Option<&[u8]>,
+    ) -> Result<Option<String>, DockerError> {
+        let reference = run.image.as_deref().unwrap_or_default();
+        let ignore_progress = drop;
+        let pull = self.ensure_image(pinned.unwrap_or(reference), auth, Refresh::Never, ignore_progress);
+        let image = match pull.await {
+            Err(DockerError::Refused { message, .. }) => return Ok(Some(message)),
+            image => image?,
         };
-        let flaw = timeout(STEP_TIMEOUT, flaw).await.ok().flatten();
-        flaw.map_or(found, ImageCheck::Refused)
+
+        let missing = self.find_missing(image, run, command, env).await?;
+        Ok(missing.map(|missing| format!("the image {reference} has no {missing}")))
     }
 
     /// Finds the image on this node or in its registry, and learns its digest and platforms. Pulls nothing.
@@ -231,7 +250,7 @@ impl Engine {
         // The registry's failure is an error only for a tag that this node lacks.
         let answer = match self.local_image(reference).await? {
             _ if is_pinned && !wants_platforms => None,
-            _ if is_pinned => with_timeout(STEP_TIMEOUT / 2, self.pin_digest(reference, auth))
+            _ if is_pinned => with_timeout(PLATFORMS_TIMEOUT, self.pin_digest(reference, auth))
                 .await
                 .ok(),
             // It was built or imported here, and never pushed.
@@ -294,6 +313,7 @@ impl Engine {
         Ok(claim)
     }
 
+    /// Whether the container has a file at one of `paths`. No paths mean that the image cannot tell, which passes.
     async fn has_program(&self, name: &str, paths: &[PathBuf]) -> Result<bool, DockerError> {
         for path in paths {
             if self
@@ -319,8 +339,11 @@ impl Engine {
 
 /// Whether the archived passwd(5) or group(5) may list `account`. Anything but a regular file passes.
 fn may_list(tar: &[u8], account: &str) -> bool {
-    // A tar header has 512 bytes, with the file's type at offset 156.
-    let (Some(b'0'), Some(text)) = (tar.get(156), tar.get(512..)) else {
+    const HEADER_LEN: usize = 512;
+    const FILE_TYPE_OFFSET: usize = 156;
+    const REGULAR_FILE: u8 = b'0';
+
+    let (Some(&REGULAR_FILE), Some(text)) = (tar.get(FILE_TYPE_OFFSET), tar.get(HEADER_LEN..)) else {
         return true;
     };
     String::from_utf8_lossy(text)

@@ -44,9 +44,11 @@ impl Engine {
     }
 
     /// Returns the names of the ended containers to keep. `candidates` must have the newest first.
+    ///
+    /// Also records the *dormant* services, which have only ended containers here, for [`Self::has_orphans`].
     pub(super) async fn select_history(&self, candidates: &[Candidate]) -> BTreeSet<String> {
-        let with_ended = services_of(candidates, false);
-        let with_claimed = services_of(candidates, true);
+        let with_ended = services_of(candidates, |candidate| !candidate.claimed);
+        let with_claimed = services_of(candidates, |candidate| candidate.claimed);
         let dormant = &with_ended - &with_claimed;
         let last_slots = self.last_slots(with_ended).await;
 
@@ -76,7 +78,9 @@ impl Engine {
                 .get::<ServiceInfo>(&format!("/v1/services/{name}"))
                 .await
             {
-                Ok(info) => (info.meta.id == id).then(|| last_slot(&info)),
+                Ok(info) if info.meta.id == id => Some(last_slot(&info)),
+                // A later service has taken the name.
+                Ok(_) => None,
                 Err(e) if matches!(e.code, Code::NotFound | Code::NoCluster) => None,
                 Err(_) => break,
             };
@@ -86,11 +90,10 @@ impl Engine {
     }
 }
 
-/// Returns the services of the claimed candidates, or those of the unclaimed ones.
-fn services_of(candidates: &[Candidate], claimed: bool) -> BTreeSet<ServiceKey> {
+fn services_of(candidates: &[Candidate], is_selected: fn(&Candidate) -> bool) -> BTreeSet<ServiceKey> {
     candidates
         .iter()
-        .filter(|candidate| candidate.claimed == claimed)
+        .filter(|candidate| is_selected(candidate))
         .map(|candidate| candidate.service.clone())
         .collect()
 }
@@ -122,15 +125,23 @@ fn select_kept(
 
     let mut kept = BTreeSet::new();
     for candidate in candidates.iter().filter(|candidate| !candidate.claimed) {
-        let in_use = counts.contains_key(&(&candidate.service, candidate.slot));
-        // Without an answer from netd, assume that the slot still exists.
-        let last = last_slots.get(&candidate.service).copied().unwrap_or(Some(u32::MAX));
-        if last.is_some_and(|last| in_use || candidate.slot <= last) {
-            let count = counts.entry((&candidate.service, candidate.slot)).or_default();
-            *count += 1;
-            if *count <= limit {
-                kept.insert(candidate.name.clone());
-            }
+        let slot = (&candidate.service, candidate.slot);
+        let has_history = match last_slots.get(&candidate.service) {
+            // netd did not answer, so assume that the slot still exists.
+            None => true,
+            // The service was removed.
+            Some(None) => false,
+            // A slot beyond the last keeps its history while it has a claimed container.
+            Some(Some(last)) => candidate.slot <= *last || counts.contains_key(&slot),
+        };
+        if !has_history {
+            continue;
+        }
+
+        let count = counts.entry(slot).or_default();
+        *count += 1;
+        if *count <= limit {
+            kept.insert(candidate.name.clone());
         }
     }
     kept

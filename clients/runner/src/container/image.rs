@@ -35,6 +35,9 @@ const REFRESH_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a pull for [`declared_volumes`] may make no progress.
 const VOLUME_QUERY_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// The number of hex digits to which Docker abbreviates an id or a digest.
+const SHORT_ID_LEN: usize = 12;
+
 /// Whether a start pulls a tag again although the node has it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Refresh {
@@ -48,9 +51,14 @@ pub(super) enum Refresh {
 impl Refresh {
     /// Whether to pull `reference` again. An id or a digest always names the same image, so it needs no pull.
     async fn applies(self, engine: &Engine, reference: &str, local: &Image) -> bool {
-        let is_id = (reference.len() >= 12 && local.id.contains(reference)) || reference.starts_with("sha256:");
+        let abbreviates_id = reference.len() >= SHORT_ID_LEN && local.id.contains(reference);
+        let is_id = abbreviates_id || reference.starts_with("sha256:");
+        let has_digest = reference.contains('@');
+        if is_id || has_digest {
+            return false;
+        }
+
         match self {
-            _ if is_id || reference.contains('@') => false,
             Refresh::Never => false,
             Refresh::IfPulled => engine.is_from_registry(local).await,
             Refresh::AlsoBuiltHere => reference.contains('/') || engine.is_from_registry(local).await,
@@ -151,8 +159,8 @@ pub(super) fn shorten_pull_error(message: &str, reference: &str) -> String {
     {
         rest = after;
     }
-    // Shorten a digest to `sha256:` and 12 digits.
-    rest.replace(version, &format!("{version:.19}"))
+    let short_digest_len = "sha256:".len() + SHORT_ID_LEN;
+    rest.replace(version, &format!("{version:.short_digest_len$}"))
 }
 
 /// Whether a part of dockerd's error message only names the failed step or the image.
@@ -197,24 +205,8 @@ async fn begin_pull(docker: &Docker, reference: &str, auth: Option<&[u8]>) -> Re
 pub(crate) async fn declared_volumes(docker: &Docker, question: &ImageQuestion) -> Result<BTreeSet<String>, String> {
     let reference = &question.image;
     let name = without_digest(reference);
-    let image = async {
-        if let Some(image) = inspect_image(docker, reference).await? {
-            return Ok(image);
-        }
-
-        let auth = question.registry_auth.as_ref().map(|auth| auth.0.as_slice());
-        let mut lines = with_timeout(VOLUME_QUERY_TIMEOUT, begin_pull(docker, reference, auth)).await?;
-        let mut layers = PullProgress::default();
-        while with_timeout(VOLUME_QUERY_TIMEOUT, layers.advance(&mut lines))
-            .await?
-            .is_some()
-        {}
-        inspect_image(docker, reference)
-            .await?
-            .ok_or_else(|| pull_error("it is missing after its pull".into()))
-    };
-
-    let image = image.await.map_err(|e| {
+    let auth = question.registry_auth.as_ref().map(|auth| auth.0.as_slice());
+    let image = inspect_or_pull(docker, reference, auth).await.map_err(|e| {
         format!(
             "cannot read the image {name}: {}",
             shorten_pull_error(&e.to_string(), reference)
@@ -222,6 +214,20 @@ pub(crate) async fn declared_volumes(docker: &Docker, question: &ImageQuestion) 
     })?;
     let volumes = image.config.and_then(|config| config.volumes);
     Ok(volumes.unwrap_or_default().into_keys().collect())
+}
+
+/// Returns the node's copy of an image, after pulling it if there is none.
+async fn inspect_or_pull(docker: &Docker, reference: &str, auth: Option<&[u8]>) -> Result<Image, DockerError> {
+    if let Some(image) = inspect_image(docker, reference).await? {
+        return Ok(image);
+    }
+
+    let mut lines = with_timeout(VOLUME_QUERY_TIMEOUT, begin_pull(docker, reference, auth)).await?;
+    let mut layers = PullProgress::default();
+    while with_timeout(VOLUME_QUERY_TIMEOUT, layers.advance(&mut lines)).await? != PullStep::Finished {}
+
+    let image = inspect_image(docker, reference).await?;
+    image.ok_or_else(|| pull_error("it is missing after its pull".into()))
 }
 
 impl Engine {
@@ -252,8 +258,9 @@ impl Engine {
         // Registries count pulls, so the tasks of a node share one. Any pull that began after this request will do.
         let lock = self.pull_lock(reference);
         let mut last_pull = lock.lock().await;
+        let was_pulled_meanwhile = last_pull.is_some_and(|began| began >= requested_at);
         let local = match self.local_image(reference).await? {
-            Some(image) if *last_pull >= Some(requested_at) || !refresh.applies(self, reference, &image).await => {
+            Some(image) if was_pulled_meanwhile || !refresh.applies(self, reference, &image).await => {
                 return Ok(image);
             }
             local => local,
@@ -344,15 +351,19 @@ impl Engine {
         let mut lines = timeout(limit, opened).await.map_err(|_| stall_error(limit))??;
 
         let mut layers = PullProgress::default();
-        while let Some(data_moved) = self.with_stall_timeout(layers.advance(&mut lines)).await? {
-            if data_moved {
-                self.state().last_transfer = Some(Instant::now());
+        loop {
+            match self.with_stall_timeout(layers.advance(&mut lines)).await? {
+                PullStep::Finished => return Ok(()),
+                PullStep::DataMoved => self.state().last_transfer = Some(Instant::now()),
+                PullStep::StatusChanged => {}
             }
-            if !has_copy || !layers.downloaded.is_empty() {
+
+            // A pull that only confirms the node's copy has no progress to show.
+            let may_be_up_to_date = has_copy && layers.downloaded.is_empty();
+            if !may_be_up_to_date {
                 progress(format!("{} MB", layers.downloaded.values().sum::<u64>() / 1_000_000));
             }
         }
-        Ok(())
     }
 
     /// Awaits `step`, and fails once no pull of this node has made progress for the pull timeout.
@@ -375,6 +386,16 @@ impl Engine {
     }
 }
 
+/// What dockerd has reported next about a pull.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PullStep {
+    /// More of a layer has been downloaded or extracted.
+    DataMoved,
+    /// Anything else, such as a layer that waits or is complete.
+    StatusChanged,
+    Finished,
+}
+
 /// The progress of a pull, by layer.
 #[derive(Default)]
 struct PullProgress {
@@ -384,9 +405,7 @@ struct PullProgress {
 
 impl PullProgress {
     /// Reads progress lines until one differs from its layer's last, since some engines repeat their lines.
-    ///
-    /// Returns whether that line reports moving data, or `None` at the end of the pull.
-    async fn advance(&mut self, lines: &mut Stream) -> Result<Option<bool>, DockerError> {
+    async fn advance(&mut self, lines: &mut Stream) -> Result<PullStep, DockerError> {
         while let Some(line) = lines.line().await? {
             let line: Value = serde_json::from_slice(&line).unwrap_or_default();
             if let Some(error) = line["errorDetail"]["message"].as_str() {
@@ -398,12 +417,15 @@ impl PullProgress {
                 let bytes = line["progressDetail"]["current"].as_u64();
                 self.downloaded.insert(layer.clone(), bytes.unwrap_or_default());
             }
-            let data_moved = line["status"] == "Downloading" || line["status"] == "Extracting";
+            let step = match line["status"].as_str() {
+                Some("Downloading" | "Extracting") => PullStep::DataMoved,
+                _ => PullStep::StatusChanged,
+            };
             if self.last_line.insert(layer, line.clone()) != Some(line) {
-                return Ok(Some(data_moved));
+                return Ok(step);
             }
         }
-        Ok(None)
+        Ok(PullStep::Finished)
     }
 }
 

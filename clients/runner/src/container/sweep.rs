@@ -89,7 +89,7 @@ impl Engine {
             let in_use = !self.state().claimed.is_empty();
             let mut current_problems = Vec::new();
             if needs_sweep || in_use {
-                match self.ping().await {
+                match self.refresh_reachability().await {
                     Ok(()) if needs_sweep => match self.sweep().await {
                         Ok(()) => needs_sweep = false,
                         Err(e) => current_problems.push(format!("cannot remove an old container: {e}")),
@@ -97,7 +97,8 @@ impl Engine {
                     Err(e) if in_use && !self.is_absent() => {
                         current_problems.push(format!("{e}, so no container starts; try: systemctl status docker"));
                     }
-                    _ => {}
+                    // A silent engine is no problem if no task needs it, or the host has none. A due sweep stays due.
+                    Ok(()) | Err(_) => {}
                 }
             }
 
@@ -116,7 +117,8 @@ impl Engine {
         }
     }
 
-    async fn ping(&self) -> Result<(), DockerError> {
+    /// Pings Docker, and records in the engine's state whether it has answered.
+    async fn refresh_reachability(&self) -> Result<(), DockerError> {
         let answer = with_timeout(PING_TIMEOUT, self.docker.stream(Method::GET, "/_ping", &[])).await;
         let mut state = self.state();
         if answer.is_ok() {
@@ -131,28 +133,19 @@ impl Engine {
     }
 
     /// Removes all unclaimed containers of this netd-run but those of the history, after copying their last output.
+    ///
+    /// If Docker refuses a removal, the others are still tried, and the last refusal is returned.
     pub(crate) async fn sweep(&self) -> Result<(), DockerError> {
-        let filter = json!({"label": [format!("{OWNER_LABEL}={}", self.shared.owner)]});
-        let path = format!("/containers/json?all=1&filters={}", escape(&filter.to_string()));
         // A container that ends during the listing may be listed as running. Its release starts another sweep.
         let mut claimed: BTreeSet<String> = self.state().claimed.keys().cloned().collect();
-        let mut listed: Vec<ListedContainer> = self.docker.get(&path).await?;
-        for container in &mut listed {
-            // Docker's list may still show a container as running just after `wait` has returned.
-            if container.state == "running"
-                && let Some(name) = container.task_name().filter(|name| !claimed.contains(name))
-                && let Ok(state) = self.container_state(&name).await
-            {
-                container.state = state.status;
-            }
-        }
+        let listed = self.list_labelled_containers(&claimed).await?;
 
         let mut names = self.owned_names(&listed);
         // Tasks may have claimed further names during the calls above.
         claimed.extend(self.state().claimed.keys().cloned());
         names.retain(|name| !claimed.contains(name));
 
-        let kept = self.keep_history(&listed, &claimed).await;
+        let kept = self.retire_into_history(&listed, &claimed).await;
         let mut result = Ok(());
         for name in names {
             self.finish_log(&name).await;
@@ -162,6 +155,7 @@ impl Engine {
             match self.remove(&name).await {
                 Ok(()) => {
                     self.write_health(&name, None);
+                    // A directory that stays is listed by `owned_names`, so the next sweep tries again.
                     drop(EtcFiles(&self.folder(&name)).remove());
                     drop(fs::remove_dir_all(self.folder(&name)));
                 }
@@ -170,6 +164,26 @@ impl Engine {
             }
         }
         result
+    }
+
+    /// Lists the containers with this netd-run's label, newest first.
+    ///
+    /// Docker's list may still show a container as running just after `wait` has returned, so such a container is
+    /// inspected unless it is `claimed`. If that fails, the listed state stands.
+    async fn list_labelled_containers(&self, claimed: &BTreeSet<String>) -> Result<Vec<ListedContainer>, DockerError> {
+        let filter = json!({"label": [format!("{OWNER_LABEL}={}", self.shared.owner)]});
+        let path = format!("/containers/json?all=1&filters={}", escape(&filter.to_string()));
+        let mut listed: Vec<ListedContainer> = self.docker.get(&path).await?;
+
+        for container in &mut listed {
+            if container.state == "running"
+                && let Some(name) = container.task_name().filter(|name| !claimed.contains(name))
+                && let Ok(state) = self.container_state(&name).await
+            {
+                container.state = state.status;
+            }
+        }
+        Ok(listed)
     }
 
     /// Returns the names of this netd-run's containers, including those of which only a directory is left.
@@ -184,8 +198,9 @@ impl Engine {
         names
     }
 
-    /// Returns the names of the ended containers that stay. Docker lists the newest first.
-    async fn keep_history(&self, listed: &[ListedContainer], claimed: &BTreeSet<String>) -> BTreeSet<String> {
+    /// Selects the ended containers that stay, cuts them off from their tasks' files, and returns their names.
+    /// `listed` must have the newest first.
+    async fn retire_into_history(&self, listed: &[ListedContainer], claimed: &BTreeSet<String>) -> BTreeSet<String> {
         let candidates: Vec<Candidate> = listed
             .iter()
             .filter_map(|container| container.history_candidate(claimed))

@@ -80,6 +80,7 @@ impl Findings {
         found.unwrap_or_else(|| Location::as_spelled(&source))
     }
 
+    /// Whether the task's service counts as removed. In doubt it does, since that only delays a start.
     fn is_removed(&self, task: &Assignment) -> bool {
         self.exists.get(&service_key(task)) != Some(&true)
     }
@@ -131,12 +132,16 @@ impl fmt::Display for Conflict {
 pub(crate) fn list_questions(candidate: &Assignment, writers: &[Writer<'_>]) -> Questions {
     let mut questions = Questions::default();
     for other in of_other_services(candidate, writers) {
-        if other.stage == Stage::Unassigned && data_mounts(other.task).next().is_some() {
-            questions.services.insert(service_key(other.task));
-        } else if !may_be_copies(candidate, other.task) {
+        // The two cases of the module's comment. Both depend on where the sources of the two tasks lead.
+        let may_be_removed = other.stage == Stage::Unassigned && data_mounts(other.task).next().is_some();
+        let is_possible_rival = may_be_removed || may_be_copies(candidate, other.task);
+        if !is_possible_rival {
             continue;
         }
 
+        if may_be_removed {
+            questions.services.insert(service_key(other.task));
+        }
         for task in [candidate, other.task] {
             questions
                 .sources
@@ -149,22 +154,24 @@ pub(crate) fn list_questions(candidate: &Assignment, writers: &[Writer<'_>]) -> 
 /// Returns why `candidate` must wait, if it must. `writers` has all tasks of the node, and may include the candidate.
 pub(crate) fn find_conflict(candidate: &Writer<'_>, writers: &[Writer<'_>], findings: &Findings) -> Option<Conflict> {
     let task = candidate.task;
-    if let Some(conflict) = find_removed_service(task, writers, findings) {
-        return Some(conflict);
-    }
-    if let Some(conflict) = find_active_copy(task, writers, findings) {
-        return Some(conflict);
-    }
+    find_removed_service(task, writers, findings)
+        .or_else(|| find_active_copy(task, writers, findings))
+        .or_else(|| find_preceding_copy(candidate, writers, findings))
+}
 
-    // A copy keeps its turn while it restarts or is updated, and has the first turn after a reboot. Otherwise the two
-    // services would take the data from each other. A copy that must itself wait for an active task holds up nobody.
+/// Finds a copy that does not run yet, but has its turn before `candidate`.
+///
+/// A copy keeps its turn while it restarts or is updated, and has the first turn after a reboot. Otherwise the two
+/// services would take the data from each other.
+fn find_preceding_copy(candidate: &Writer<'_>, writers: &[Writer<'_>], findings: &Findings) -> Option<Conflict> {
+    let task = candidate.task;
     of_other_services(task, writers)
         .filter(|other| other.stage == Stage::Upcoming && precedence(other) < precedence(candidate))
         .find_map(|other| {
             let conflict = compare_copies(task, other.task, findings)?;
-            find_active_copy(other.task, writers, findings)
-                .is_none()
-                .then_some(conflict)
+            // A copy that must itself wait for an active task holds up nobody.
+            let is_blocked = find_active_copy(other.task, writers, findings).is_some();
+            if is_blocked { None } else { Some(conflict) }
         })
 }
 
@@ -180,6 +187,7 @@ fn creation(task: &Assignment) -> (u64, u32) {
     description.map_or((0, 0), |writer| (writer.created_ms, writer.index))
 }
 
+/// Finds a task of a removed service that still uses data to which `task` would write.
 fn find_removed_service(task: &Assignment, writers: &[Writer<'_>], findings: &Findings) -> Option<Conflict> {
     let removed = of_other_services(task, writers)
         .filter(|other| other.stage == Stage::Unassigned && findings.is_removed(other.task));
@@ -202,6 +210,7 @@ fn find_removed_service(task: &Assignment, writers: &[Writer<'_>], findings: &Fi
     None
 }
 
+/// Finds a copy of `task` that may have processes.
 fn find_active_copy(task: &Assignment, writers: &[Writer<'_>], findings: &Findings) -> Option<Conflict> {
     of_other_services(task, writers)
         .filter(|other| other.stage != Stage::Upcoming)
@@ -221,18 +230,27 @@ fn compare_copies(task: &Assignment, other: &Assignment, findings: &Findings) ->
             .any(|theirs| location.is_same(&findings.locate(other, theirs)))
     })?;
 
-    let is_other_leftover = replaces(task, other) || (!replaces(other, task) && creation(other) < creation(task));
-    let leftover = if is_other_leftover { other } else { task };
     Some(Conflict::Copy {
         other: other.id.clone(),
         source: Source::of(task, shared),
-        leftover: leftover.service.clone(),
+        leftover: probable_leftover(task, other).service.clone(),
     })
+}
+
+/// Picks the copy that a rename has probably left behind: the one recorded as replaced, or else the older one.
+fn probable_leftover<'a>(task: &'a Assignment, other: &'a Assignment) -> &'a Assignment {
+    if replaces(task, other) {
+        return other;
+    }
+    if replaces(other, task) {
+        return task;
+    }
+    if creation(other) < creation(task) { other } else { task }
 }
 
 /// Checks everything that makes two tasks copies, except where their sources lead.
 fn may_be_copies(task: &Assignment, other: &Assignment) -> bool {
-    // A netd before 0.5 describes no writer. Its pairs have run together, and must keep starting.
+    // A netd before 0.5 let any two services share data, and sends no `data_writer`. Its tasks must keep starting.
     let (Some(ours), Some(theirs)) = (&task.details.data_writer, &other.details.data_writer) else {
         return false;
     };
@@ -241,7 +259,7 @@ fn may_be_copies(task: &Assignment, other: &Assignment) -> bool {
     // even if a node that was upgraded late lists it as older.
     let is_rename = replaces(task, other) || replaces(other, task);
     let is_older_pair = ours.is_older_sharer && theirs.is_older_sharer && !is_rename;
-    if allows(ours, &other.service) || allows(theirs, &task.service) || is_older_pair {
+    if allows_sharing_with(ours, &other.service) || allows_sharing_with(theirs, &task.service) || is_older_pair {
         return false;
     }
 
@@ -255,7 +273,7 @@ fn may_be_copies(task: &Assignment, other: &Assignment) -> bool {
     is_same_program && data_sharing::may_write_same_files(&task.run, &other.run)
 }
 
-fn allows(writer: &DataWriter, other: &Name) -> bool {
+fn allows_sharing_with(writer: &DataWriter, other: &Name) -> bool {
     writer.shares_with_all || writer.shares_with.contains(other)
 }
 

@@ -1,7 +1,8 @@
 //! Applies service changes to a running task without restarting it.
 //!
-//! A new health check runs as a trial, and the task reports its old generation until it passes. A task that fails the
-//! trial keeps running and reports that. The managers then follow the service's update policy.
+//! A *generation* numbers a version of the service's specification. A new health check first runs as a *trial* beside
+//! the old one, and the task reports its old generation until it passes. A task that fails the trial keeps running and
+//! reports that. The managers then follow the service's update policy.
 
 use std::time::Duration;
 
@@ -24,6 +25,17 @@ pub(super) struct Trial {
     pub(super) message: String,
     /// What that message means.
     pub(super) reason: Option<TaskReason>,
+}
+
+impl Trial {
+    /// Starts a trial of `rules` beside the task's `active` checks.
+    fn new(active: Option<&Checks>, rules: CheckRules, now: Duration) -> Trial {
+        Trial {
+            checks: Checks::alongside(active, rules, now),
+            message: String::new(),
+            reason: None,
+        }
+    }
 }
 
 impl TaskOrder {
@@ -63,6 +75,17 @@ fn lasting_details(order: &TaskOrder) -> TaskDetails {
     details
 }
 
+/// Returns the health to report between a change of the task's check to `rules` and the first result.
+fn health_after_check_change(task: &Assignment, rules: Option<&CheckRules>, was_ready: bool) -> Option<bool> {
+    match rules {
+        None => None,
+        Some(_) if was_ready => Some(true),
+        // The check is the image's. netd knows nothing of it, so it would take a missing result for a good one.
+        Some(_) if task.health.is_none() => Some(false),
+        Some(_) => None,
+    }
+}
+
 impl Task {
     /// Applies the desired changes that need no restart.
     pub(super) fn update_in_place(&mut self, now: Duration, out: &mut Vec<TaskAction>) {
@@ -77,10 +100,9 @@ impl Task {
         let wanted_rules = CheckRules::of_task(&wanted.task, self.image_check.as_ref());
         let same_check = checks.as_ref().map(Checks::rules) == wanted_rules.as_ref();
         let same_generation = current.is_same_task(wanted);
-        if same_generation && same_check && trial.is_none() {
-            return;
-        }
-        if !same_generation && !current.can_update_to(wanted) {
+        let is_up_to_date = same_generation && same_check && trial.is_none();
+        let needs_restart = !same_generation && !current.can_update_to(wanted);
+        if is_up_to_date || needs_restart {
             return;
         }
 
@@ -89,18 +111,17 @@ impl Task {
             && !same_check
             && let Some(rules) = &wanted_rules
         {
-            if trial.as_ref().is_none_or(|trial| trial.checks.rules() != rules) {
-                *trial = Some(Box::new(Trial {
-                    checks: Checks::alongside(checks.as_ref(), rules.clone(), now),
-                    message: String::new(),
-                    reason: None,
-                }));
-                if checks.is_none() {
-                    // It was ready without a check, and must stay ready even if netd restarts.
-                    self.health = Some(true);
-                }
-                self.report(TaskState::Running, "", Some(pid), out);
+            let is_on_trial = trial.as_ref().is_some_and(|trial| trial.checks.rules() == rules);
+            if is_on_trial {
+                return;
             }
+
+            *trial = Some(Box::new(Trial::new(checks.as_ref(), rules.clone(), now)));
+            if checks.is_none() {
+                // It was ready without a check, and must stay ready even if netd restarts.
+                self.health = Some(true);
+            }
+            self.report(TaskState::Running, "", Some(pid), out);
             return;
         }
 
@@ -108,15 +129,10 @@ impl Task {
         *trial = None;
         if !same_check {
             let is_ready = checks.is_none() || self.health == Some(true);
-            self.health = match wanted_rules {
-                None => None,
-                Some(_) if is_ready => Some(true),
-                // netd knows nothing of an image's check, so it would take a missing result for a good one.
-                Some(_) if wanted.task.health.is_none() => Some(false),
-                Some(_) => None,
-            };
+            self.health = health_after_check_change(&wanted.task, wanted_rules.as_ref(), is_ready);
             *checks = wanted_rules.map(|rules| Checks::new(rules, now, is_ready));
         } else if wanted_rules.is_none() {
+            // An abandoned trial may have marked this task as healthy, although it has no check.
             self.health = None;
         }
         if !same_generation {
@@ -138,23 +154,26 @@ impl Task {
         };
         let pid = *pid;
 
-        let verdict = trial
-            .as_mut()
-            .and_then(|trial| trial.checks.record_result(now, number, answer.clone()));
-        match (verdict, trial.as_mut()) {
-            (None, _) | (_, None) => return false,
-            (Some(CheckResult::Healthy(_)), Some(_)) => {
+        let Some(ongoing) = trial else {
+            return false;
+        };
+        let Some(result) = ongoing.checks.record_result(now, number, answer.clone()) else {
+            return false;
+        };
+
+        match result {
+            CheckResult::Healthy(_) => {
                 *checks = trial.take().map(|trial| trial.checks);
                 self.health = Some(true);
                 self.current.clone_from(&self.wanted);
             }
-            (Some(CheckResult::NotYet(why)), Some(trial)) => {
-                trial.message = format!("new health check: {why}");
-                trial.reason = None;
+            CheckResult::NotYet(why) => {
+                ongoing.message = format!("new health check: {why}");
+                ongoing.reason = None;
             }
-            (Some(CheckResult::Unhealthy(why)), Some(trial)) => {
-                trial.message = v0_4::describe_failed_new_check(&why);
-                trial.reason = Some(TaskReason::NewCheckFails);
+            CheckResult::Unhealthy(why) => {
+                ongoing.message = v0_4::describe_failed_new_check(&why);
+                ongoing.reason = Some(TaskReason::NewCheckFails);
             }
         }
 

@@ -3,6 +3,9 @@
 //! A plain container joins through a *twin*, dockerd's local stand-in for the overlay (see [`overlay_twins`]). These
 //! handlers create the twin, and forward the request with the twin's name. A task's container is connected through
 //! netd instead.
+//!
+//! Plain containers may join only a network that was created as *attachable*. A cluster network can also have a *local
+//! driver*, such as macvlan. dockerd connects those itself, for tasks too.
 
 use std::mem;
 
@@ -28,23 +31,26 @@ use crate::{
 /// The labels of network policy, which take effect only on services.
 const POLICY_LABELS: [&str; 4] = ["netd.policy.in", "netd.policy.out", "netd.allow.from", "netd.allow.to"];
 
-pub(crate) async fn create_container(api: &Api, mut request: Request) -> Answer {
-    let mut body = request.json().await?;
-    let labels = field(&body, "Labels").as_object();
-    if let Some(labels) = labels
+/// Refuses a container with a label of network policy, so that nobody relies on a rule that has no effect.
+fn refuse_policy_labels(body: &Value) -> Result<()> {
+    if let Some(labels) = field(body, "Labels").as_object()
         && let Some(key) = POLICY_LABELS.into_iter().find(|key| labels.contains_key(*key))
     {
-        return Err(Error::new(
-            400,
-            format!(
-                "the label {key} would not protect a container without a service; try: netctl stack deploy --spec compose"
-            ),
-        ));
+        return Err(Error::invalid(format!(
+            "the label {key} would not protect a container without a service; try: netctl stack deploy --spec compose"
+        )));
     }
+    Ok(())
+}
+
+/// Creates a container and its twins. An unattachable overlay gets no twin, so it fails in [`start_container`].
+pub(crate) async fn create_container(api: &Api, mut request: Request) -> Answer {
+    let mut body = request.json().await?;
+    refuse_policy_labels(&body)?;
     socket_mounts::redirect(&mut body, &api.socket);
 
     if let Some(Value::String(mode)) = field_mut(&mut body, &["HostConfig", "NetworkMode"])
-        && let Some(info) = prepare_overlay(api, mode).await?
+        && let Some(info) = find_and_ensure_twin(api, mode).await?
     {
         refuse_unattachable_local(&info)?;
         *mode = network::name(&info).to_owned();
@@ -52,7 +58,7 @@ pub(crate) async fn create_container(api: &Api, mut request: Request) -> Answer 
 
     if let Some(Value::Object(endpoints)) = field_mut(&mut body, &["NetworkingConfig", "EndpointsConfig"]) {
         for (mut reference, mut settings) in mem::take(endpoints) {
-            if let Some(info) = prepare_overlay(api, &reference).await? {
+            if let Some(info) = find_and_ensure_twin(api, &reference).await? {
                 refuse_unattachable_local(&info)?;
                 reference = network::name(&info).to_owned();
                 forget_assigned(&mut settings);
@@ -73,7 +79,7 @@ pub(crate) async fn start_container(api: &Api, request: Request, container: &str
     let names: Vec<&String> = containers::networks(&container).map(|(name, _)| name).collect();
     let mut unattachable = None;
     for name in names {
-        if let Some(info) = prepare_overlay(api, name).await?
+        if let Some(info) = find_and_ensure_twin(api, name).await?
             && !network::is_attachable(&info)
         {
             unattachable.get_or_insert(info);
@@ -100,14 +106,14 @@ pub(crate) async fn connect(api: &Api, mut request: Request, reference: &str) ->
             Some(info) if !network::is_attachable(&info) && !is_in_use_here(api, &info) => {
                 return Err(not_attachable(&info));
             }
-            Some(info) if network::docker_network(&info).is_none() => {
+            Some(info) if !has_local_driver(&info) => {
                 return task.connect(api, &info, field(&body, "EndpointConfig")).await;
             }
             _ => task.require_sandbox(reference)?,
         }
     }
 
-    let Some(info) = prepare_overlay(api, reference).await? else {
+    let Some(info) = find_and_ensure_twin(api, reference).await? else {
         return api.dockerd.forward(request).await;
     };
     if !network::is_attachable(&info) {
@@ -125,7 +131,7 @@ pub(crate) async fn connect(api: &Api, mut request: Request, reference: &str) ->
 pub(crate) async fn disconnect(api: &Api, mut request: Request, reference: &str) -> Answer {
     let body = request.json().await?;
     if let Some(info) = find_overlay(api, reference).await? {
-        if network::docker_network(&info).is_none()
+        if !has_local_driver(&info)
             && let Some(task) = TaskContainer::named_in(api, &body).await
         {
             return task.disconnect(api, &info).await;
@@ -135,6 +141,11 @@ pub(crate) async fn disconnect(api: &Api, mut request: Request, reference: &str)
     api.dockerd.forward(request).await
 }
 
+fn has_local_driver(info: &NetworkInfo) -> bool {
+    network::docker_network(info).is_some()
+}
+
+/// Whether this node has an endpoint on the network. The ingress network never counts.
 fn is_in_use_here(api: &Api, info: &NetworkInfo) -> bool {
     let cluster = api.mirror.last();
     let me = cluster.me().map(|me| me.id);
@@ -158,7 +169,7 @@ async fn find_overlay(api: &Api, reference: &str) -> Result<Option<NetworkInfo>>
 }
 
 /// Finds the overlay, and gives it a twin if it is attachable.
-async fn prepare_overlay(api: &Api, reference: &str) -> Result<Option<NetworkInfo>> {
+async fn find_and_ensure_twin(api: &Api, reference: &str) -> Result<Option<NetworkInfo>> {
     let found = find_overlay(api, reference).await?;
     if let Some(info) = found.as_ref().filter(|info| network::is_attachable(info)) {
         overlay_twins::ensure(&api.dockerd, info).await?;
@@ -168,11 +179,10 @@ async fn prepare_overlay(api: &Api, reference: &str) -> Result<Option<NetworkInf
 
 /// Refuses an unattachable network with a local driver. Its twin may exist for tasks, so the start would not fail.
 fn refuse_unattachable_local(info: &NetworkInfo) -> Result<()> {
-    if network::is_attachable(info) || network::docker_network(info).is_none() {
-        Ok(())
-    } else {
-        Err(not_attachable(info))
+    if has_local_driver(info) && !network::is_attachable(info) {
+        return Err(not_attachable(info));
     }
+    Ok(())
 }
 
 fn not_attachable(info: &NetworkInfo) -> Error {
@@ -186,10 +196,12 @@ fn not_attachable(info: &NetworkInfo) -> Error {
 /// Tools that recreate a container send back what they inspected. dockerd does not know the overlay's id, and another
 /// container may have the old addresses by now.
 fn forget_assigned(settings: &mut Value) {
+    // Settings that come from an inspection have the network's id.
     if field(settings, "NetworkID").as_str().is_none_or(str::is_empty) {
         return;
     }
 
+    // `IPAMConfig` holds the address, which stays if the user has chosen it.
     let assigned: &[&str] = if fixed_address::is_marked(settings) {
         &["NetworkID", "MacAddress"]
     } else {

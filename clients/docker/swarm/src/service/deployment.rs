@@ -30,23 +30,29 @@ pub struct Deployment {
 impl Deployment {
     /// Updates the relations in `spec`, the next specification of the service `name`.
     pub(super) fn annotate(&self, name: &Name, spec: &mut ServiceSpec, stored: Option<&ServiceSpec>) {
+        self.record_replaced(name, spec, stored);
+        self.record_sharers(name, spec);
+    }
+
+    /// Records the services outside the file that `spec` has become a copy of, and forgets those that are back in it.
+    fn record_replaced(&self, name: &Name, spec: &mut ServiceSpec, stored: Option<&ServiceSpec>) {
         let mut replaces = Relation::Replaces.read(spec);
         // Jobs are skipped: a later correction of the list would run the job again.
         if spec.job.is_none() {
             for (other, other_spec) in &self.not_in_file {
-                // Two services that were similar before have been deployed beside each other on purpose.
-                let was_similar = stored.is_some_and(|stored| {
-                    may_be_copy_of(stored, other, other_spec) && !gains_files_of(stored, spec, other, other_spec)
-                });
-                if !was_similar && may_be_copy_of(spec, other, other_spec) {
+                if becomes_copy_of(stored, spec, other, other_spec) {
                     replaces.insert(other.clone());
                 }
             }
         }
         replaces.retain(|other| other != name && !self.in_file.contains(other));
         Relation::Replaces.write(spec, &replaces);
+    }
 
-        // The permission outlasts the flag. Otherwise the next deployment would leave a pair that cannot restart.
+    /// Records the copies that `--share-data` allows.
+    ///
+    /// The permission outlasts the flag. Otherwise the next deployment would leave a pair that cannot restart.
+    fn record_sharers(&self, name: &Name, spec: &mut ServiceSpec) {
         let mut shares_with = Relation::SharesWith.read(spec);
         for (other, other_spec) in &self.may_share {
             if other != name && may_be_copy_of(spec, other, other_spec) {
@@ -54,6 +60,20 @@ impl Deployment {
             }
         }
         Relation::SharesWith.write(spec, &shares_with);
+    }
+}
+
+/// Whether it is this change, from `stored` to `spec`, that makes the service a possible copy of `other`.
+///
+/// Two services that were similar before have been deployed beside each other on purpose. That no longer counts once
+/// the service starts to write to the other's files.
+fn becomes_copy_of(stored: Option<&ServiceSpec>, spec: &ServiceSpec, other: &Name, other_spec: &ServiceSpec) -> bool {
+    if !may_be_copy_of(spec, other, other_spec) {
+        return false;
+    }
+    match stored {
+        Some(stored) if may_be_copy_of(stored, other, other_spec) => gains_files_of(stored, spec, other, other_spec),
+        _ => true,
     }
 }
 

@@ -49,6 +49,13 @@ pub struct Options {
     pub deployment: Option<Arc<Deployment>>,
 }
 
+/// Whether netd checks a service's mounts before it stores the service.
+#[derive(Clone, Copy)]
+enum MountCheck {
+    Run,
+    Skip,
+}
+
 /// Creates a service. One without a name gets a random name.
 pub async fn create(netd: &Client, body: &Value, options: &Options) -> Result<Outcome> {
     let mut swarm = request::parse_body(body)?;
@@ -66,6 +73,8 @@ pub async fn update(netd: &Client, name: &str, body: &Value, options: &Options) 
         swarm.name = render::name(&stored.name, &stored.service.spec);
     }
 
+    // A client that has edited the stored specification drops the addresses on purpose. `docker stack deploy` builds
+    // its own, and never sends them.
     let kept_label_warning = if request::is_edited_copy(body) {
         None
     } else {
@@ -94,7 +103,8 @@ pub async fn dry_run(netd: &Client, body: &Value) -> Result<(Name, ServiceSpec)>
         Err(e) if e.status == 404 => None,
         stored => Some(stored?),
     };
-    let (spec, _) = build_spec(netd, &name, &swarm, stored.as_ref(), false).await?;
+    let (spec, doubts) = build_spec(netd, &name, &swarm, stored.as_ref()).await?;
+    refuse_serious_doubts(&doubts)?;
     Ok((name, spec))
 }
 
@@ -148,13 +158,18 @@ async fn write_service(
 ) -> Result<Outcome> {
     let networks = network::list(netd).await?;
     request::resolve_networks(&mut swarm, &networks)?;
-    let (mut spec, mut warnings) = build_spec(netd, name, &swarm, stored, options.lenient).await?;
+    let (mut spec, doubts) = build_spec(netd, name, &swarm, stored).await?;
+    if !options.lenient {
+        refuse_serious_doubts(&doubts)?;
+    }
+    let mut warnings = [doubts.serious, doubts.warnings].concat();
+
     if let Some(deployment) = &options.deployment {
         deployment.annotate(name, &mut spec, stored.map(|stored| &stored.service.spec));
     }
     let network_warnings = networks::prepare(netd, &spec, &networks).await?;
 
-    // A cluster in an older format cannot store this field, and infers its value.
+    // A cluster whose format is older than 0.4 cannot store `behaviour`, and infers its value.
     if stored.is_none() && cluster_format(netd).await? >= Release(0, 4) {
         spec.fields.behaviour = Some(model::spec::Behaviour::Swarm);
     }
@@ -167,7 +182,7 @@ async fn write_service(
     }
 
     // Unused credentials are released after a failure too, so that a refused request leaves no secret behind.
-    let result = send_with_any_mounts(netd, name, spec, stored, options, &mut warnings).await;
+    let result = send_with_mount_fallback(netd, name, spec, stored, options, &mut warnings).await;
     warnings.extend(check::warnings(&swarm));
     warnings.extend(network_warnings);
     warnings.extend(credentials::release(netd, name, secrets).await);
@@ -209,6 +224,8 @@ async fn set_registry_secret(
 }
 
 /// Returns the newest release whose stored fields the cluster accepts.
+///
+/// If netd lacks the route or names no readable format, this is the format of a cluster that was never upgraded.
 async fn cluster_format(netd: &Client) -> Result<Release, ApiError> {
     match netd.get::<model::api::UpgradeView>("/v1/cluster/upgrade").await {
         Ok(view) => Ok(Release::read(&view.format).unwrap_or(format::UNNAMED)),
@@ -224,17 +241,16 @@ fn depends_on_nodes(swarm: &Spec) -> bool {
         .resources
         .iter()
         .flat_map(|resources| resources.limits.iter().chain(&resources.reservations));
-    !amounts.all(is_default) || !task.placement.iter().all(is_default)
+    amounts.any(|amount| !is_default(amount)) || task.placement.iter().any(|placement| !is_default(placement))
 }
 
-/// Translates `swarm`, and returns the result with its warnings. Unless `lenient`, a serious warning is an error.
+/// Translates `swarm`, and returns the result with the doubts about it.
 async fn build_spec(
     netd: &Client,
     name: &Name,
     swarm: &Spec,
     stored: Option<&ServiceInfo>,
-    lenient: bool,
-) -> Result<(ServiceSpec, Vec<String>)> {
+) -> Result<(ServiceSpec, Doubts)> {
     let stored = stored.map(|stored| &stored.service);
     let nodes = if depends_on_nodes(swarm) {
         netd.list("/v1/nodes").await?.items
@@ -243,22 +259,30 @@ async fn build_spec(
     };
 
     let mut spec = request::build_spec(name, swarm, stored, &nodes)?;
-    let Doubts { serious, mut warnings } = doubts::find(swarm, &spec, stored, &nodes);
+    let mut doubts = doubts::find(swarm, &spec, stored, &nodes);
+
+    // A cluster in an older format would refuse the whole update for a newer field, even if the label that sets the
+    // field is unchanged. Such fields are left out, with a warning.
     if let Some(stored) = stored
         && spec.fields != stored.spec.fields
     {
         let format = cluster_format(netd).await?;
-        warnings.extend(field_labels::postpone_unchanged(&mut spec, &stored.spec, format));
+        let postponed = field_labels::postpone_unchanged(&mut spec, &stored.spec, format);
+        doubts.warnings.extend(postponed);
     }
+    Ok((spec, doubts))
+}
 
-    match serious.first() {
-        Some(refusal) if !lenient => Err(Error::invalid_argument(refusal)),
-        _ => Ok((spec, [serious, warnings].concat())),
+/// Turns the first serious doubt into an error.
+fn refuse_serious_doubts(doubts: &Doubts) -> Result<()> {
+    match doubts.serious.first() {
+        Some(refusal) => Err(Error::invalid_argument(refusal)),
+        None => Ok(()),
     }
 }
 
 /// Sends `spec`. If netd refuses a mount and `options.lenient` is set, retries without that check, and adds a warning.
-async fn send_with_any_mounts(
+async fn send_with_mount_fallback(
     netd: &Client,
     name: &Name,
     spec: ServiceSpec,
@@ -266,12 +290,13 @@ async fn send_with_any_mounts(
     options: &Options,
     warnings: &mut Vec<String>,
 ) -> Result<ChangeAnswer, ApiError> {
-    let refusal = match send_spec(netd, name, spec.clone(), stored, options, "").await {
+    // Any `Invalid` may be about a mount. If it has another cause, the second attempt fails too.
+    let refusal = match send_spec(netd, name, spec.clone(), stored, options, MountCheck::Run).await {
         Err(e) if e.code == Code::Invalid && options.lenient && !spec.run().mounts.is_empty() => e,
         result => return result,
     };
 
-    let answer = send_spec(netd, name, spec, stored, options, "&check_mounts=false").await?;
+    let answer = send_spec(netd, name, spec, stored, options, MountCheck::Skip).await?;
     warnings.push(format!(
         "tasks are rejected until this changes: {}; {}",
         refusal.message, refusal.hint
@@ -285,9 +310,12 @@ async fn send_spec(
     mut spec: ServiceSpec,
     stored: Option<&ServiceInfo>,
     options: &Options,
-    further_query: &str,
+    mount_check: MountCheck,
 ) -> Result<ChangeAnswer, ApiError> {
-    let query = format!("resolve_image={}{further_query}", options.resolve_image);
+    let query = match mount_check {
+        MountCheck::Run => format!("resolve_image={}", options.resolve_image),
+        MountCheck::Skip => format!("resolve_image={}&check_mounts=false", options.resolve_image),
+    };
     let Some(ServiceInfo { service, .. }) = stored else {
         let netd = netd.with_header("if-none-match", "*");
         return netd.put(&format!("/v1/services/{name}?{query}"), &spec).await;
@@ -324,7 +352,9 @@ async fn translate_refusal(netd: &Client, name: &str, refusal: ApiError) -> Erro
     }
 }
 
-/// Builds Swarm's error for the port `key`, which another service publishes. Returns `None` if none is found.
+/// Builds Swarm's error for the port `key`, which another service publishes.
+///
+/// Returns `None` if that service cannot be determined. The client then gets netd's own refusal.
 async fn port_conflict(netd: &Client, name: &str, key: &str) -> Option<Error> {
     let services = netd.list::<ServiceInfo>("/v1/services").await.ok()?.items;
     let mut others = services

@@ -37,14 +37,16 @@ impl<'a> Task<'a> {
 
     /// Adds the notice about data that this task has left behind, if `notices` has one for it.
     pub fn add_notice(&mut self, notices: &'a [LeftBehind]) {
-        let node = if self.current {
-            self.node.map(|node| node.id)
-        } else {
-            None
+        let node = match self.node {
+            Some(node) if self.current => node.id,
+            _ => {
+                self.left_behind = None;
+                return;
+            }
         };
         self.left_behind = notices
             .iter()
-            .find(|notice| notice.service == self.service.name && notice.slot == self.slot && Some(notice.node) == node)
+            .find(|notice| notice.service == self.service.name && notice.slot == self.slot && notice.node == node)
             .map(|notice| notice.message.as_str());
     }
 
@@ -86,10 +88,11 @@ impl<'a> Task<'a> {
 
     /// Returns the generation that the node has reported, or else the one that the slot should run.
     pub(super) fn generation(&self) -> u64 {
-        match self.status.generation {
-            0 => self.service.service.template(self.slot).1,
-            reported => reported,
+        if self.status.generation != 0 {
+            return self.status.generation;
         }
+        let (_, desired) = self.service.service.template(self.slot);
+        desired
     }
 
     /// Returns the specification of the task's generation. The previous one stands in for those that netd has dropped.
@@ -130,24 +133,36 @@ impl<'a> Task<'a> {
         self.run().is_some_and(|run| run.stopping)
     }
 
+    /// Whether the running task has been healthy at some time. In Swarm it then stays "running" to its end, even if it
+    /// is unhealthy or paused.
+    fn has_come_up(&self) -> bool {
+        if let Some(came_up) = self.run().and_then(|run| run.came_up) {
+            return came_up;
+        }
+
+        // The node has not reported it, so the present state must do.
+        let is_healthy = self.status.health.unwrap_or(self.spec().health.is_none());
+        is_healthy || self.is_stopping()
+    }
+
+    /// Whether the task has exited with status 0, and was not stopped for failing its health check.
+    fn has_exited_cleanly(&self) -> bool {
+        self.exit_code() == Some(0) && !self.status.has_reason(TaskReason::Unhealthy)
+    }
+
     /// Returns `Status.State`.
     pub(super) fn state(&self) -> &'static str {
-        let healthy = || self.status.health.unwrap_or(self.spec().health.is_none());
-        // In Swarm a task that has come up stays "running" to its end, even if it is unhealthy or paused.
-        let came_up = self.run().and_then(|run| run.came_up);
         match self.status.state {
             TaskState::New => "pending",
             TaskState::Assigned => "assigned",
             TaskState::Accepted => "accepted",
             TaskState::Preparing => "preparing",
             TaskState::Ready => "ready",
-            TaskState::Running if came_up.unwrap_or_else(|| healthy() || self.is_stopping()) => "running",
+            TaskState::Running if self.has_come_up() => "running",
             TaskState::Starting | TaskState::Running => "starting",
             TaskState::Complete => "complete",
             // netd calls every end before a restart a failure.
-            TaskState::Failed if self.exit_code() == Some(0) && !self.status.has_reason(TaskReason::Unhealthy) => {
-                "complete"
-            }
+            TaskState::Failed if self.has_exited_cleanly() => "complete",
             TaskState::Failed => "failed",
             TaskState::Shutdown => "shutdown",
             TaskState::Rejected => "rejected",
@@ -157,7 +172,8 @@ impl<'a> Task<'a> {
 
     /// Returns `DesiredState`.
     pub(super) fn desired_state(&self) -> &'static str {
-        let wanted = self.current && !self.lost && !self.status.state.is_end() && !self.is_stopping();
+        let is_leaving = self.lost || self.status.state.is_end() || self.is_stopping();
+        let wanted = self.current && !is_leaving;
         match self.service.service.spec.job {
             Some(_) if wanted || self.status.state == TaskState::Complete => "complete",
             None if wanted => "running",
