@@ -85,6 +85,9 @@ impl Installation {
 
         let load = format!("modprobe -a {}", modules.join(" "));
         let release = &self.release;
+        // Distributions mark their kernels in the release string, and ship rare modules in a separate package.
+        let is_red_hat_or_fedora = release.contains(".el") || release.contains(".fc");
+        let is_ubuntu = release.ends_with("-generic") || release.ends_with("-raspi");
         if self.loadable.is_empty() {
             format!(
                 "the modules of Linux {release} are not installed. After an upgrade of the kernel, reboot. In a container, run on its host: {load}"
@@ -93,9 +96,9 @@ impl Installation {
             load
         } else if !options.split(", ").all(|option| self.is_enabled(option)) {
             other_kernel
-        } else if release.contains(".el") || release.contains(".fc") {
+        } else if is_red_hat_or_fedora {
             format!("sudo dnf install kernel-modules-{release} kernel-modules-extra-{release}")
-        } else if release.ends_with("-generic") || release.ends_with("-raspi") {
+        } else if is_ubuntu {
             format!("sudo apt install linux-modules-extra-{release}")
         } else {
             format!("install the package with the further modules of Linux {release}")

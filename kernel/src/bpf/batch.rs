@@ -41,6 +41,8 @@ fn is_batch_unsupported(e: &io::Error) -> bool {
 }
 
 /// A map that is not per CPU, with the sizes of its keys and values in bytes.
+///
+/// The sizes must be those of the map, since the kernel uses its own when it accesses the buffers.
 #[derive(Clone, Copy)]
 pub(super) struct Entries<'a> {
     pub(super) map: BorrowedFd<'a>,
@@ -173,6 +175,7 @@ impl<'a> Entries<'a> {
             // SAFETY: keys and values are readable for `count` entries.
             match unsafe { bpf(MAP_UPDATE_BATCH, &mut attr) } {
                 Ok(_) => done += count,
+                // A batch can drain the kernel's cache of free elements. Single writes wait for its refill.
                 Err(e) if is_batch_unsupported(&e) || e.kind() == io::ErrorKind::OutOfMemory => {
                     for (key, value) in keys.chunks(self.key).zip(values.chunks(self.value)) {
                         if let Err(e) = self.write_one(key, value, 0) {
@@ -207,7 +210,7 @@ pub(super) fn update_all<K: Plain, V: Plain>(map: BorrowedFd<'_>, keys: &[K], va
 }
 
 fn as_bytes<T: Plain>(items: &[T]) -> &[u8] {
-    // SAFETY: a `Plain` has no padding.
+    // SAFETY: the result covers exactly `items` and borrows it. A `Plain` has no padding, so all bytes are initialised.
     unsafe { std::slice::from_raw_parts(items.as_ptr().cast(), size_of_val(items)) }
 }
 

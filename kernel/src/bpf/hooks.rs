@@ -121,31 +121,33 @@ pub(super) fn check_state(
     program: &SchedClassifier,
 ) -> Result<HookState, BpfError> {
     let pin = pin_path(dir, hook, ifindex, kind);
-    let fail = |what| move |source| attach_error(what, hook, ifindex, source);
+    let fail = |action, source| attach_error(action, hook, ifindex, source);
     let fd = match sys::open_pin(&pin) {
         Ok(fd) => fd,
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(HookState::Dead),
-        Err(e) => return Err(fail("open the pin of")(e)),
+        Err(e) => return Err(fail("open the pin of", e)),
     };
 
-    let current_id = sys::program_id(program_fd(program, hook, ifindex)?).map_err(fail("identify"))?;
+    let current_id = sys::program_id(program_fd(program, hook, ifindex)?).map_err(|e| fail("identify", e))?;
     let running_id = match kind {
         AttachKind::Link => {
-            let link = sys::link_info(fd.as_fd()).map_err(fail("examine"))?;
+            let link = sys::link_info(fd.as_fd()).map_err(|e| fail("examine", e))?;
+            // A link outlives its device, and then reports index 0.
             if link.ifindex != ifindex {
                 return Ok(HookState::Dead);
             }
             link.program
         }
         AttachKind::Filter => {
-            let order = match device_name(ifindex) {
-                Ok(_) => tc_filter::order(ifindex).map_err(fail("look for"))?,
-                Err(_) => return Ok(HookState::Dead),
-            };
+            let is_device_gone = device_name(ifindex).is_err();
+            if is_device_gone {
+                return Ok(HookState::Dead);
+            }
+            let order = tc_filter::order(ifindex).map_err(|e| fail("look for", e))?;
             if order.ours.is_empty() {
                 return Ok(HookState::Dead);
             }
-            let running_id = sys::program_id(fd.as_fd()).map_err(fail("identify"))?;
+            let running_id = sys::program_id(fd.as_fd()).map_err(|e| fail("identify", e))?;
             if running_id == current_id && order.ahead.is_some() {
                 return Ok(HookState::Behind);
             }
@@ -225,12 +227,13 @@ fn attach_filter(dir: &Path, hook: Hook, ifindex: u32, program: &mut SchedClassi
         return replace(dir, hook, ifindex, AttachKind::Filter, program);
     }
 
-    let first = add_filter(hook, ifindex, &device, program, order.first());
-    if order.ahead.is_some() && first.is_err() {
+    match add_filter(hook, ifindex, &device, program, order.first()) {
+        Ok(()) => {}
         // A foreign filter of another kind holds the first priority.
-        add_filter(hook, ifindex, &device, program, FilterOrder::default_position())?;
-    } else {
-        first?;
+        Err(_) if order.ahead.is_some() => {
+            add_filter(hook, ifindex, &device, program, FilterOrder::default_position())?
+        }
+        Err(e) => return Err(e),
     }
     pin_filter_program(dir, hook, ifindex, program)
 }
@@ -306,6 +309,7 @@ pub(super) fn replace(
                 .attach_to_link(old)
                 .and_then(|id| program.take_link(id))
                 .map_err(|e| attach_error("replace", hook, ifindex, io::Error::other(e.to_string())))?;
+            // aya detaches a filter when its link is dropped.
             std::mem::forget(link);
             pin_filter_program(dir, hook, ifindex, program)
         }
@@ -333,6 +337,7 @@ pub(super) fn remove(dir: &Path, hook: Hook, ifindex: u32, kind: AttachKind) -> 
             Err(e) => return Err(fail(e)),
         },
         AttachKind::Filter => {
+            // A deleted device takes its filters along, so a failed lookup counts as nothing to detach.
             if let Ok(device) = device_name(ifindex) {
                 for position in tc_filter::order(ifindex).unwrap_or_default().ours {
                     detach_filter(&device, position).map_err(fail)?;
@@ -351,7 +356,7 @@ fn device_name(ifindex: u32) -> io::Result<String> {
     if found.is_null() {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: terminated by the call.
+    // SAFETY: the call has succeeded, so `name` holds a NUL-terminated string. It is copied before `name` ends.
     let name = unsafe { CStr::from_ptr(name.as_ptr()) };
     Ok(name.to_string_lossy().into_owned())
 }

@@ -2,6 +2,10 @@
 //!
 //! Each attribute struct is a prefix of the command's member of `union bpf_attr` (include/uapi/linux/bpf.h). The kernel
 //! treats omitted fields as zero.
+//!
+//! The kernel takes the sizes of keys and values from the map, not from the call. So callers of [`update`],
+//! [`delete`] and [`lookup`] must use types of exactly the sizes in the map's [`Shape`], and only
+//! [`lookup_per_cpu`] may read a per-CPU map.
 
 use std::{
     ffi::CString,
@@ -51,7 +55,8 @@ pub unsafe trait Plain: Copy + 'static {}
 
 macro_rules! plain {
     ($($t:ty),* $(,)?) => {
-        // SAFETY: integers, or layouts of `ebpf_abi`, which checks their sizes at compile time.
+        // SAFETY: each type is an integer, or a C layout of integers from `ebpf_abi`, so any bytes are valid.
+        // That crate asserts their sizes at compile time, which guards against implicit padding.
         $(unsafe impl Plain for $t {})*
     };
 }
@@ -110,7 +115,8 @@ pub(super) unsafe fn bpf<T>(cmd: libc::c_int, attr: &mut T) -> io::Result<libc::
     let mut buffer = std::mem::MaybeUninit::<[u8; UNION_SIZE]>::zeroed();
     let buffer = buffer.as_mut_ptr().cast::<u8>();
     let prefix = std::ptr::from_mut(attr).cast::<u8>();
-    // SAFETY: both are readable and writable for the size of `T`; what it points to is the caller's promise.
+    // SAFETY: `prefix` points to a `T`, and `buffer` is a separate local that is at least as large, so both copies
+    // stay in bounds and do not overlap. The caller guarantees that the addresses inside `attr` are valid.
     let result = unsafe {
         buffer.copy_from_nonoverlapping(prefix, size_of::<T>());
         let result = libc::syscall(libc::SYS_bpf, cmd, buffer, size_of::<T>() as libc::c_uint);
@@ -122,6 +128,17 @@ pub(super) unsafe fn bpf<T>(cmd: libc::c_int, attr: &mut T) -> io::Result<libc::
     } else {
         Ok(result)
     }
+}
+
+/// Calls bpf(2), and takes ownership of the descriptor that it returns.
+///
+/// # Safety
+/// As for [`bpf`]. In addition, `cmd` must be a command that returns a new descriptor.
+unsafe fn bpf_open<T>(cmd: libc::c_int, attr: &mut T) -> io::Result<OwnedFd> {
+    // SAFETY: the caller guarantees that the addresses inside `attr` are valid.
+    let fd = unsafe { bpf(cmd, attr) }?;
+    // SAFETY: the command has succeeded, so the descriptor is open and has no other owner.
+    Ok(unsafe { OwnedFd::from_raw_fd(fd as libc::c_int) })
 }
 
 /// Converts a descriptor to its form in `union bpf_attr`.
@@ -145,6 +162,7 @@ pub(super) struct Element {
     pub(super) flags: u64,
 }
 
+/// Inserts or replaces one entry.
 pub(super) fn update<K: Plain, V: Plain>(map: BorrowedFd<'_>, key: &K, value: &V) -> io::Result<()> {
     let mut attr = Element {
         map_fd: raw(map),
@@ -152,7 +170,7 @@ pub(super) fn update<K: Plain, V: Plain>(map: BorrowedFd<'_>, key: &K, value: &V
         value: addr(value),
         ..Element::default()
     };
-    // SAFETY: key and value are readable for the sizes that the map was compared with (`Shape`).
+    // SAFETY: the kernel reads one key and one value. Both are borrowed for the call, and have the map's sizes.
     retry_allocation(|| unsafe { bpf(MAP_UPDATE_ELEM, &mut attr) }.map(drop))
 }
 
@@ -175,7 +193,7 @@ pub(super) fn delete<K: Plain>(map: BorrowedFd<'_>, key: &K) -> io::Result<bool>
         key: addr(key),
         ..Element::default()
     };
-    // SAFETY: as above.
+    // SAFETY: the kernel reads one key, which is borrowed for the call and has the map's key size.
     match unsafe { bpf(MAP_DELETE_ELEM, &mut attr) } {
         Ok(_) => Ok(true),
         Err(e) if e.raw_os_error() == Some(libc::ENOENT) => Ok(false),
@@ -206,7 +224,8 @@ pub(super) fn lookup<K: Plain, V: Plain + Default>(map: BorrowedFd<'_>, key: &K)
     Ok(found.then_some(value))
 }
 
-/// Sums a cell of a per-CPU array over `cpus` possible CPUs.
+/// Sums a cell of a per-CPU array of `u64`. `cpus` must be [`possible_cpus`], since the kernel writes one value
+/// for each. A cell beyond the array counts as 0.
 pub(super) fn lookup_per_cpu(map: BorrowedFd<'_>, cell: u32, cpus: usize) -> io::Result<u64> {
     let mut values = vec![0u64; cpus];
     lookup_into(map, &cell, &mut values)?;
@@ -229,10 +248,9 @@ pub(super) fn load_classifier(instructions: &[u64]) -> io::Result<OwnedFd> {
         instructions: addr(instructions.as_ptr()),
         license: addr(c"Dual MIT/GPL".as_ptr()),
     };
-    // SAFETY: both addresses are readable during the call.
-    let fd = unsafe { bpf(PROG_LOAD, &mut attr) }?;
-    // SAFETY: the kernel gave this descriptor to us.
-    Ok(unsafe { OwnedFd::from_raw_fd(fd as libc::c_int) })
+    // SAFETY: `instructions` holds `count` instructions, and the license is a static C string. The command returns
+    // a new descriptor.
+    unsafe { bpf_open(PROG_LOAD, &mut attr) }
 }
 
 fn c_path(path: &Path) -> io::Result<CString> {
@@ -254,10 +272,8 @@ pub(super) fn open_pin(path: &Path) -> io::Result<OwnedFd> {
         path: addr(path.as_ptr()),
         ..PinAttr::default()
     };
-    // SAFETY: the path is a C string.
-    let fd = unsafe { bpf(OBJ_GET, &mut attr) }?;
-    // SAFETY: the kernel gave this descriptor to us.
-    Ok(unsafe { OwnedFd::from_raw_fd(fd as libc::c_int) })
+    // SAFETY: `path` ends in NUL and outlives the call. The command returns a new descriptor.
+    unsafe { bpf_open(OBJ_GET, &mut attr) }
 }
 
 pub(super) fn pin(fd: BorrowedFd<'_>, path: &Path) -> io::Result<()> {
@@ -267,7 +283,7 @@ pub(super) fn pin(fd: BorrowedFd<'_>, path: &Path) -> io::Result<()> {
         fd: raw(fd),
         flags: 0,
     };
-    // SAFETY: the path is a C string.
+    // SAFETY: the only address is that of `path`, which ends in NUL and outlives the call.
     unsafe { bpf(OBJ_PIN, &mut attr) }.map(drop)
 }
 
@@ -353,10 +369,8 @@ pub(super) fn attach_tcx(program: BorrowedFd<'_>, ifindex: u32) -> io::Result<Ow
         flags: BPF_F_BEFORE,
         ..LinkCreate::default()
     };
-    // SAFETY: the attributes hold no pointers.
-    let fd = unsafe { bpf(LINK_CREATE, &mut attr) }?;
-    // SAFETY: the kernel gave this descriptor to us.
-    Ok(unsafe { OwnedFd::from_raw_fd(fd as libc::c_int) })
+    // SAFETY: the attributes hold no pointers. The command returns a new descriptor.
+    unsafe { bpf_open(LINK_CREATE, &mut attr) }
 }
 
 #[repr(C)]
@@ -408,6 +422,7 @@ impl Words {
         let page = nix::unistd::sysconf(nix::unistd::SysconfVar::PAGE_SIZE)?
             .and_then(|p| usize::try_from(p).ok())
             .unwrap_or(4096);
+        // mmap(2) needs an offset at a page boundary.
         let begin = offset * CELL_SIZE / page * page;
         let mapped_bytes = (offset + len) * CELL_SIZE - begin;
         let position = libc::off_t::try_from(begin).map_err(io::Error::other)?;
@@ -415,7 +430,7 @@ impl Words {
         let protection = libc::PROT_READ | libc::PROT_WRITE;
         let fd = fd.as_fd().as_raw_fd();
         let flags = libc::MAP_SHARED | libc::MAP_POPULATE;
-        // SAFETY: a new mapping, at an address of the kernel's choice.
+        // SAFETY: without `MAP_FIXED` the kernel picks unused addresses, so no existing memory is affected.
         let base = unsafe { libc::mmap(std::ptr::null_mut(), mapped_bytes, protection, flags, fd, position) };
         if base == libc::MAP_FAILED {
             return Err(io::Error::last_os_error());
@@ -440,7 +455,7 @@ impl Words {
 
 impl Drop for Words {
     fn drop(&mut self) {
-        // SAFETY: our own mapping, not used afterwards.
+        // SAFETY: this is the range that `map` has mapped. References from `cells` borrow `self`, so none is left.
         unsafe { libc::munmap(self.base.as_ptr().cast(), self.mapped_bytes) };
     }
 }

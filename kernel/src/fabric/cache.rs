@@ -47,6 +47,7 @@ const NDA_PROTOCOL: u16 = 12;
 /// It keeps the namespaces alive until a round finds them gone or unwanted.
 #[derive(Default)]
 pub struct NamespaceCache {
+    /// The subscription to the host's namespace. `None` counts as changed.
     host: Option<Changes>,
     pub(super) host_reading: HostReading,
     sandboxes: BTreeMap<PathBuf, Subscription>,
@@ -88,25 +89,37 @@ impl Subscription {
     }
 
     /// Consumes the waiting events. True if there were none, and the namespace is still at `path`.
-    fn is_unchanged(&self, path: &Path) -> bool {
+    fn poll_unchanged(&self, path: &Path) -> bool {
         !self.changes.take() && self.is_at(path)
     }
 }
 
 impl NamespaceCache {
     /// Whether a round would find anything else than the last did. Costs two system calls for each namespace.
+    ///
+    /// Consumes the waiting events and drops the entries that they concern, so a change stays visible until the
+    /// next round.
     pub fn has_changes(&mut self) -> bool {
-        self.host.take_if(|host| host.take());
+        if self.host.as_ref().is_some_and(Changes::take) {
+            self.host = None;
+        }
         self.drop_changed_sandboxes();
-        self.tasks.retain(|path, task| task.subscription.is_unchanged(path));
+        self.tasks.retain(|path, task| task.subscription.poll_unchanged(path));
         self.absent
             .retain(|path| Netns::open(path).is_err_and(|e| e.is_absent()));
 
-        let differs = |(key, value): (&String, &String)| sysctl::read(key).ok().flatten().as_ref() != Some(value);
-        self.host.is_none()
-            || self.wanted_sandboxes != self.sandboxes.len()
-            || self.wanted_tasks != self.tasks.len() + self.absent.len()
-            || self.host_sysctls.iter().any(differs)
+        let is_all_cached = self.host.is_some()
+            && self.wanted_sandboxes == self.sandboxes.len()
+            && self.wanted_tasks == self.tasks.len() + self.absent.len();
+        !is_all_cached || self.has_changed_host_sysctl()
+    }
+
+    /// Rereads the host's sysctls. One that is missing or unreadable counts as changed.
+    fn has_changed_host_sysctl(&self) -> bool {
+        self.host_sysctls.iter().any(|(key, cached)| match sysctl::read(key) {
+            Ok(Some(current)) => current != *cached,
+            Ok(None) | Err(_) => true,
+        })
     }
 
     /// Makes the next round read all of the host, also its sysctls and its packet filter.
@@ -121,11 +134,25 @@ impl NamespaceCache {
         self.wanted_tasks = wanted.tasks.len();
         self.absent.clear();
 
-        if self.host.as_ref().is_none_or(Changes::take) {
+        let may_have_changed = self.host.as_ref().is_none_or(Changes::take);
+        if may_have_changed {
             self.host_reading.note_event();
         }
-        self.host = self.host.take().or_else(subscribe);
+        if self.host.is_none() {
+            self.host = subscribe();
+        }
 
+        self.subscribe_to_sandboxes(wanted);
+        // The coming reading includes what these events announce.
+        self.discard_sandbox_events();
+
+        self.tasks.retain(|path, task| {
+            wanted.tasks.get(path) == Some(&task.wanted) && task.subscription.poll_unchanged(path)
+        });
+    }
+
+    /// Keeps one subscription for each wanted sandbox. A failure is harmless: that sandbox counts as changed.
+    fn subscribe_to_sandboxes(&mut self, wanted: &WantedObjects) {
         self.sandboxes
             .retain(|path, sandbox| wanted.sandboxes.contains_key(path) && sandbox.is_at(path));
         for path in wanted.sandboxes.keys() {
@@ -136,14 +163,10 @@ impl NamespaceCache {
                 self.sandboxes.insert(path.clone(), subscription);
             }
         }
-        self.discard_sandbox_events();
-
-        self.tasks
-            .retain(|path, task| wanted.tasks.get(path) == Some(&task.wanted) && task.subscription.is_unchanged(path));
     }
 
     pub(super) fn drop_changed_sandboxes(&mut self) {
-        self.sandboxes.retain(|path, sandbox| sandbox.is_unchanged(path));
+        self.sandboxes.retain(|path, sandbox| sandbox.poll_unchanged(path));
     }
 
     pub(super) fn note_absent_task(&mut self, path: &Path) {

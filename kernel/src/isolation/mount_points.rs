@@ -106,6 +106,7 @@ impl MountPoints {
         let mirror = MountTree::tmpfs(dir, MsFlags::empty(), &options)?;
         for name in entries.iter().map(fs::DirEntry::file_name) {
             match copy_entry(&original.path().join(&name), &mirror.path().join(&name)) {
+                // The entry was deleted after the listing.
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {}
                 copied => copied?,
             }
@@ -117,9 +118,11 @@ impl MountPoints {
             chroot(".")?;
         }
 
-        // New entries end with the process. In folders other than /run or /tmp, that would lose data silently.
-        let temporary = filesystem.filesystem_type() == TMPFS_MAGIC || metadata.mode() & libc::S_ISVTX != 0;
-        self.add_tmpfs(mirror, !temporary || filesystem.flags().contains(FsFlags::ST_RDONLY))
+        // Files created in the mirror vanish with the process. That is acceptable only in temporary folders: a tmpfs
+        // such as /run, or a sticky one such as /tmp. Elsewhere it would lose data silently.
+        let is_temporary = filesystem.filesystem_type() == TMPFS_MAGIC || metadata.mode() & libc::S_ISVTX != 0;
+        let read_only = !is_temporary || filesystem.flags().contains(FsFlags::ST_RDONLY);
+        self.add_tmpfs(mirror, read_only)
     }
 }
 

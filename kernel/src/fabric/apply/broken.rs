@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use overlay::{Ns, OverlayStep};
 
-pub(super) fn is_removal(step: &OverlayStep) -> bool {
+pub(super) fn deletes_link(step: &OverlayStep) -> bool {
     matches!(step, OverlayStep::DeleteLink { .. })
 }
 
@@ -48,7 +48,7 @@ impl Broken {
     /// Returns the name of a broken namespace or device that `step` needs, or `None` if the step may run.
     /// Deleting a device is always allowed.
     pub(super) fn failed_dependency(&self, step: &OverlayStep) -> Option<String> {
-        if is_removal(step) {
+        if deletes_link(step) {
             return None;
         }
 

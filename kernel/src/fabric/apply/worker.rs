@@ -9,7 +9,7 @@ use nix::errno::Errno;
 use overlay::{Ns, OverlayStep};
 
 use super::{
-    broken::{Broken, is_removal},
+    broken::{Broken, deletes_link},
     devices::{create_encrypted_vxlan, create_tunnel, create_veth},
     gro,
     requests::StepSocket,
@@ -42,9 +42,10 @@ pub(super) fn apply_steps(group: &[OverlayStep], broken: &mut Broken) -> StepOut
     };
     worker.results.resize_with(group.len(), || None);
 
+    // Consecutive deletions of devices share a request. All other steps are taken one by one.
     let mut start = 0;
-    for run in group.chunk_by(|a, b| is_removal(a) == is_removal(b)) {
-        if run.len() > 1 && run.iter().all(is_removal) {
+    for run in group.chunk_by(|a, b| deletes_link(a) == deletes_link(b)) {
+        if run.len() > 1 && run.iter().all(deletes_link) {
             worker.flush(group, broken);
             worker.delete_links(start, run, broken);
         } else {
@@ -77,10 +78,17 @@ pub(super) fn fail_all(count: usize, error: StepError, missing: &str) -> StepOut
 struct NamespaceWorker {
     socket: StepSocket,
     sysctls: Sysctls,
-    /// Steps whose requests wait to be sent: index, and number of requests.
-    pending: Vec<(usize, usize)>,
+    /// The steps whose requests wait in `requests`, in the same order.
+    pending: Vec<QueuedStep>,
     requests: Vec<Request>,
+    /// One slot for each step of the group; `None` until the step has ended.
     results: Vec<Option<Result<(), StepError>>>,
+}
+
+struct QueuedStep {
+    /// The step's index in its group.
+    position: usize,
+    request_count: usize,
 }
 
 impl NamespaceWorker {
@@ -102,7 +110,7 @@ impl NamespaceWorker {
     /// Executes or queues `step`, which is at `position` in `group`.
     fn apply_step(&mut self, position: usize, step: &OverlayStep, group: &[OverlayStep], broken: &mut Broken) {
         if !Self::can_queue(step) {
-            // Later steps depend on this result.
+            // The step runs at once, and must not overtake the queued ones.
             self.flush(group, broken);
         }
         if let Some(link) = broken.failed_dependency(step) {
@@ -137,7 +145,10 @@ impl NamespaceWorker {
             OverlayStep::RemoveSandbox { path } => netns::remove(path).map_err(StepError::from),
             _ => match self.socket.requests(step) {
                 Ok(requests) => {
-                    self.pending.push((position, requests.len()));
+                    self.pending.push(QueuedStep {
+                        position,
+                        request_count: requests.len(),
+                    });
                     self.requests.extend(requests);
                     return;
                 }
@@ -163,6 +174,7 @@ impl NamespaceWorker {
     /// Creates a VXLAN device in `origin`, where its socket stays, and moves it to its place.
     fn create_from(&mut self, origin: &Path, step: &OverlayStep) -> Result<(), StepError> {
         let mut rtnl = Netns::open(origin)?.rtnl()?;
+        // Without netd's mark, `origin` is not the namespace of its WireGuard device.
         if !sandbox::is_marked(&mut rtnl, overlay::names::WIREGUARD_ALIAS)? {
             return Err(StepError::Skipped(origin.display().to_string()));
         }
@@ -200,7 +212,11 @@ impl NamespaceWorker {
         match self.socket.rtnl.execute(&requests) {
             Ok(results) => {
                 let mut results = results.into_iter();
-                for (position, request_count) in pending {
+                for QueuedStep {
+                    position,
+                    request_count,
+                } in pending
+                {
                     let Some(step) = group.get(position) else { continue };
                     let replies: Vec<_> = results.by_ref().take(request_count).collect();
                     self.record_result(position, step, combine_results(step, replies), broken);
@@ -209,7 +225,7 @@ impl NamespaceWorker {
             // Without replies the outcome is unknown until the next observation.
             Err(e) => {
                 let results = fail_all(pending.len(), e.into(), "an answer of the kernel");
-                for ((position, _), result) in pending.into_iter().zip(results) {
+                for (QueuedStep { position, .. }, result) in pending.into_iter().zip(results) {
                     let Some(step) = group.get(position) else { continue };
                     self.record_result(position, step, result, broken);
                 }
@@ -239,6 +255,7 @@ impl NamespaceWorker {
                     existing.push((position, step));
                     indices.push(index);
                 }
+                // The device is gone already.
                 Err(StepError::NoLink(_)) => self.record_result(position, step, Ok(()), broken),
                 Err(e) => self.record_result(position, step, Err(e), broken),
             }

@@ -125,6 +125,8 @@ pub(super) fn analyze_chain<E>(
     Ok(analysis)
 }
 
+/// Analyses one rule, with the chains that it leads to. The caller accounts for packets that leave the rule's
+/// own chain through a return or a goto.
 fn rule_outcome<E>(
     rule: &ForeignRule,
     read_chain: &mut dyn FnMut(&str) -> Result<Vec<ForeignRule>, E>,
@@ -136,56 +138,45 @@ fn rule_outcome<E>(
         RuleEffect::Accept | RuleEffect::Elsewhere => ChainOutcome::Accepts,
         RuleEffect::Refuse => ChainOutcome::Refuses,
         RuleEffect::Return => ChainOutcome::Nothing,
-        RuleEffect::Jump(to) | RuleEffect::Goto(to) => match depth.checked_sub(1) {
-            Some(depth) => chain_outcome(&read_chain(to)?, read_chain, depth)?,
-            None => ChainOutcome::DecidesSome,
-        },
+        RuleEffect::Jump(to) | RuleEffect::Goto(to) => chain_outcome(to, read_chain, depth)?,
     })
 }
 
-/// Analyses a chain that a rule jumps to. Follows at most `depth` further jumps.
+/// Reads and analyses the chain `name`, which a rule jumps to. `depth` is the number of jumps that may still
+/// be followed, including this one. A deeper chain is assumed to decide about some packets.
 fn chain_outcome<E>(
-    chain: &[ForeignRule],
+    name: &str,
     read_chain: &mut dyn FnMut(&str) -> Result<Vec<ForeignRule>, E>,
     depth: usize,
 ) -> Result<ChainOutcome, E> {
-    let mut decides = false;
+    let Some(depth) = depth.checked_sub(1) else {
+        return Ok(ChainOutcome::DecidesSome);
+    };
+
+    let mut so_far = ChainOutcome::Nothing;
     // Once some packets have returned, a later catch-all no longer covers all of them.
-    let mut may_return = false;
-    for rule in chain {
-        match (&rule.verdict, rule.always) {
-            (RuleEffect::Return, true) => break,
-            (RuleEffect::Return, false) => {
-                decides = true;
-                may_return = true;
+    let mut some_returned = false;
+    for rule in read_chain(name)? {
+        match rule_outcome(&rule, read_chain, depth)? {
+            ChainOutcome::Nothing => {}
+            ChainOutcome::DecidesSome => so_far = ChainOutcome::DecidesSome,
+            ChainOutcome::Accepts | ChainOutcome::Refuses if some_returned => return Ok(ChainOutcome::DecidesSome),
+            catch_all => return Ok(catch_all),
+        }
+
+        match &rule.verdict {
+            // No packet reaches the later rules.
+            RuleEffect::Return | RuleEffect::Goto(_) if rule.always => break,
+            RuleEffect::Return => some_returned = true,
+            // The packets that a goto's target leaves undecided return to this chain's caller.
+            RuleEffect::Goto(to) => {
+                let target = chain_outcome(to, read_chain, depth)?;
+                some_returned |= matches!(target, ChainOutcome::Nothing | ChainOutcome::DecidesSome);
             }
-            (RuleEffect::Goto(to), false) => {
-                // After a goto, packets leave this chain unless the target gives a final verdict.
-                let target = match depth.checked_sub(1) {
-                    Some(depth) => chain_outcome(&read_chain(to)?, read_chain, depth)?,
-                    None => ChainOutcome::DecidesSome,
-                };
-                may_return |= !matches!(target, ChainOutcome::Accepts | ChainOutcome::Refuses);
-                decides = true;
-            }
-            (verdict, always) => match rule_outcome(rule, read_chain, depth)? {
-                ChainOutcome::Accepts | ChainOutcome::Refuses if may_return => return Ok(ChainOutcome::DecidesSome),
-                outcome @ (ChainOutcome::Accepts | ChainOutcome::Refuses) => return Ok(outcome),
-                outcome => {
-                    decides |= outcome == ChainOutcome::DecidesSome;
-                    if always && matches!(verdict, RuleEffect::Goto(_)) {
-                        break;
-                    }
-                }
-            },
+            _ => {}
         }
     }
-
-    Ok(if decides {
-        ChainOutcome::DecidesSome
-    } else {
-        ChainOutcome::Nothing
-    })
+    Ok(so_far)
 }
 
 #[cfg(test)]

@@ -33,7 +33,9 @@ type Chain = (String, Vec<ForeignRule>);
 
 /// A base chain at the hook `prerouting` or `forward`, and the chains that it leads to.
 pub(super) struct Forwarding {
+    /// The base chain's key in `chains`.
     base: String,
+    /// The chains, by the key with which jumps refer to them.
     chains: BTreeMap<String, Chain>,
 }
 
@@ -47,7 +49,11 @@ impl Forwarding {
                 continue;
             }
             let (name, mut rules) = read(&key)?;
-            rules.retain(|rule| rule.comment.is_none() && !rule.conditions.iter().any(names_other_output));
+            rules.retain(|rule| {
+                // The parsers keep a comment only if it is netd's mark.
+                let is_foreign = rule.comment.is_none();
+                is_foreign && !rule.conditions.iter().any(names_other_output)
+            });
             for rule in &rules {
                 if let RuleEffect::Jump(to) | RuleEffect::Goto(to) = &rule.verdict {
                     pending.push(to.clone());
@@ -64,8 +70,10 @@ impl Forwarding {
     /// Ignores the refusing rules that have a condition which netd does not understand. In prerouting, Docker
     /// and others drop by destination, and administrators by TCP's flags. Neither guards a port.
     pub(super) fn omit_unknown_refusals(&mut self) {
+        let is_unknown_refusal =
+            |rule: &ForeignRule| rule.verdict == RuleEffect::Refuse && rule.conditions.contains(&Condition::Unknown);
         for (_, rules) in self.chains.values_mut() {
-            rules.retain(|rule| rule.verdict != RuleEffect::Refuse || !rule.conditions.contains(&Condition::Unknown));
+            rules.retain(|rule| !is_unknown_refusal(rule));
         }
     }
 
@@ -78,13 +86,16 @@ impl Forwarding {
         let catch_all = rules
             .iter()
             .position(|rule| rule.always && rule.verdict == RuleEffect::Refuse);
-        let Some(end) = catch_all.or(policy_drops.then_some(rules.len())) else {
-            return;
+        let end = match catch_all {
+            Some(position) => position,
+            None if policy_drops => rules.len(),
+            None => return,
         };
 
         let jumps = |rule: &ForeignRule| matches!(rule.verdict, RuleEffect::Jump(_) | RuleEffect::Goto(_));
         let admits = |rule: &ForeignRule| rule.verdict == RuleEffect::Accept && rule.tests_source();
         if rules[..end].iter().any(admits) && !rules[..end].iter().any(jumps) {
+            // A condition that every source meets turns the refusal into a selecting rule.
             let [v4, v6] = AddressSet::families();
             let all_others = ForeignRule {
                 handle: 0,
@@ -124,19 +135,8 @@ impl Forwarding {
             let mut steps = 0;
             let first_guard = guards.len();
             for &(first, last) in &ranges {
-                let mut walk = Walk {
-                    steps,
-                    ..Walk::default()
-                };
-                for (input, output) in inputs.iter().flat_map(|input| OUTPUTS.map(|output| (input, output))) {
-                    let packet = Packet {
-                        proto,
-                        port: first,
-                        input,
-                        output,
-                    };
-                    walk.follow(self, &self.base, &packet, clients.clone(), JumpPath::default());
-                }
+                // The rules treat all ports of a range alike, so the first stands for the rest.
+                let walk = self.walk_port(proto, first, &inputs, &clients, steps);
                 steps = walk.steps;
 
                 let is_too_complex = steps > MAX_STEPS
@@ -170,6 +170,27 @@ impl Forwarding {
             }
         }
         guards
+    }
+
+    /// Follows the packets of `clients` to one port, for each pair of incoming and outgoing device.
+    /// `steps` is the part of [`MAX_STEPS`] that earlier ports of the protocol have used up.
+    fn walk_port(&self, proto: Proto, port: u16, inputs: &[&str], clients: &AddressSet, steps: usize) -> Walk<'_> {
+        let mut walk = Walk {
+            steps,
+            ..Walk::default()
+        };
+        for input in inputs {
+            for output in OUTPUTS {
+                let packet = Packet {
+                    proto,
+                    port,
+                    input,
+                    output,
+                };
+                walk.follow(self, &self.base, &packet, clients.clone(), JumpPath::default());
+            }
+        }
+        walk
     }
 
     /// Finds a chain that selects packets for a refusal, whatever the rules before it accept. Most hosts have
@@ -208,6 +229,7 @@ impl Forwarding {
         let mut starts = BTreeSet::from([0]);
         for condition in self.conditions() {
             if let Condition::DestinationPort(ranges) = condition {
+                // The successor of the last port wraps to 0, which is a start anyway.
                 starts.extend(
                     ranges
                         .iter()
@@ -270,6 +292,17 @@ fn is_selecting(chain: &str, rule: &ForeignRule) -> bool {
             .any(|condition| matches!(condition, Condition::Source(_) | Condition::DestinationPort(_)))
 }
 
+/// Narrows `clients` to those that pass the rule's tests of family and source address.
+fn matching_clients(rule: &ForeignRule, clients: &AddressSet) -> AddressSet {
+    let mut matched = clients.clone();
+    for condition in &rule.conditions {
+        if let Condition::Family(sources) | Condition::Source(Some(sources)) = condition {
+            matched = matched.intersection(sources);
+        }
+    }
+    matched
+}
+
 /// A client's first packet.
 struct Packet<'a> {
     proto: Proto,
@@ -279,6 +312,7 @@ struct Packet<'a> {
 }
 
 impl Packet<'_> {
+    /// Returns false only if the packet is sure to fail the test. Addresses are left to [`matching_clients`].
     fn may_satisfy(&self, condition: &Condition) -> bool {
         match condition {
             Condition::Input(name) => name.matches(self.input),
@@ -307,7 +341,9 @@ struct Walk<'a> {
     refused: AddressSet,
     /// The chains that selected the refused clients.
     chains: BTreeSet<&'a str>,
+    /// A condition that netd does not understand was on a selected path, so `refused` may be too large.
     is_uncertain: bool,
+    /// The work done so far: one step for each rule, and one for each range of clients that met it.
     steps: usize,
 }
 
@@ -339,13 +375,7 @@ impl<'a> Walk<'a> {
                 continue;
             }
 
-            let matched = rule
-                .conditions
-                .iter()
-                .fold(clients.clone(), |matched, condition| match condition {
-                    Condition::Family(sources) | Condition::Source(Some(sources)) => matched.intersection(sources),
-                    _ => matched,
-                });
+            let matched = matching_clients(rule, &clients);
             if matched.is_empty() {
                 continue;
             }
@@ -359,9 +389,12 @@ impl<'a> Walk<'a> {
                 selected_by: path.selected_by.or(is_selecting(name, rule).then_some(name.as_str())),
                 is_uncertain: path.is_uncertain || has_unknown_condition,
             };
+
+            // The clients that this rule keeps from the chain's later rules.
             let mut leaving = matched.clone();
             match &rule.verdict {
                 RuleEffect::Next | RuleEffect::Elsewhere => continue,
+                // A firewall's own catch-all, which published ports pass.
                 RuleEffect::Refuse if path.selected_by.is_none() => continue,
                 RuleEffect::Refuse => {
                     self.refused = self.refused.union(&matched);

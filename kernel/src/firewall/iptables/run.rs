@@ -137,11 +137,13 @@ impl Programs {
             .take()
             .map_or(Ok(()), |mut stdin| stdin.write_all(input.as_bytes()));
         let output = child.wait_with_output().map_err(run_error)?;
+        // A child that fails may close its input early. Its own message then says more than the failed write.
         if output.status.success() {
             return written.map_err(run_error);
         }
 
         let mut stderr = summarize_stderr(&output);
+        // iptables uses this exit code for other shortages too. Only its text, in the C locale, tells them apart.
         if output.status.code() == Some(RESOURCE_PROBLEM) && stderr.contains("lock") {
             let lock = self.lock();
             let holder = lock::holder(&lock).unwrap_or_else(|| "another program".into());
