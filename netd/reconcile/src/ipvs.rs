@@ -145,11 +145,11 @@ impl Ipvs {
         }
     }
 
-    /// Whether another program changed our rules, so that a pass is due.
-    pub(crate) fn was_changed_externally(&mut self) -> bool {
-        let mut changed = self.host.was_changed_externally();
+    /// Forgets the cached rules that another program has changed. Returns whether a pass is due for them.
+    pub(crate) fn invalidate_if_changed(&mut self) -> bool {
+        let mut changed = self.host.invalidate_if_changed();
         for network in self.networks.values_mut() {
-            changed |= network.filter.was_changed_externally();
+            changed |= network.filter.invalidate_if_changed();
         }
         changed
     }
@@ -221,16 +221,19 @@ impl Ipvs {
         }
     }
 
-    /// Reads objects only if they should change or a resync is due ([`Self::request_resync`]). After a clean pass,
-    /// handles only changed services.
+    /// Brings the network objects up to date, and then the services.
+    ///
+    /// After a clean pass, each of the two stages first tries to write only what has changed since. If that is not
+    /// possible, it plans everything. [`Self::request_resync`] forces that for the objects.
     pub(crate) fn pass(&mut self, pass: &mut PassInputs<'_>, outcome: &mut PassOutcome) -> Result<(), KernelError> {
         let extent = if pass.inputs.only_add {
             Extent::Additions
         } else {
             Extent::All
         };
-        // After any failure below, the next pass is a full one.
+        // The records of the last pass return to `self` only on success, so a full pass follows any failure.
         let mut last = self.last_clean.take();
+        // Incremental updates also remove entries, which `only_add` forbids.
         if extent == Extent::Additions {
             last = None;
         }
@@ -253,7 +256,7 @@ impl Ipvs {
 
         let followed = match last.zip(services) {
             Some((last, services))
-                if last.sandboxes_present == sandboxes_present && self.is_cached(&sandboxes_present) =>
+                if last.sandboxes_present == sandboxes_present && self.can_follow_services(&sandboxes_present) =>
             {
                 self.follow_services(services, &now, &last.overlay.desired, desired, outcome)
             }
@@ -280,7 +283,7 @@ impl Ipvs {
         Ok(())
     }
 
-    /// Applies the network objects. Returns the networks whose sandbox exists.
+    /// Reads and corrects all network objects. Returns the resulting overlay, and the networks whose sandbox exists.
     fn apply_objects(
         &mut self,
         pass: &mut PassInputs<'_>,
@@ -292,10 +295,7 @@ impl Ipvs {
         if extent == Extent::All {
             self.close_stale_sandboxes(&desired);
         }
-        let needs_program = !desired.endpoints.is_empty() || desired.protection.stamping_device().is_some();
-        if self.flows.is_none() && (needs_program || self.pin_dir.exists()) {
-            self.flows = Some(FlowProgram::open(&self.pin_dir)?);
-        }
+        self.open_flow_program_if_needed(&desired)?;
 
         outcome.writes += self.guard_first_tasks(&desired, extent)?;
         let round = pass.apply_objects(self.overlay_kind().want(&desired), outcome)?;
@@ -312,24 +312,39 @@ impl Ipvs {
         }
 
         let sandboxes = &round.survey.observed.sandboxes;
-        let space = |vni: Vni| match sandboxes.get(&names::sandbox(&self.netns_dir, vni)) {
+        let observed_sandbox = |vni: Vni| match sandboxes.get(&names::sandbox(&self.netns_dir, vni)) {
             Some(ObservedSandbox::Ours(space)) => Some(space),
             _ => None,
         };
         for (id, endpoint) in &desired.endpoints {
-            if let Some(link) = space(endpoint.vni).and_then(|space| space.links.get(&names::veth(id)))
-                && !outcome.endpoints.contains_key(id)
+            let veth = observed_sandbox(endpoint.vni).and_then(|sandbox| sandbox.links.get(&names::veth(id)));
+            let has_problem = outcome.endpoints.contains_key(id);
+            if let Some(link) = veth
+                && !has_problem
             {
                 outcome.attached.insert(id.clone(), link.index);
             }
         }
 
-        let sandboxes_present = desired.networks.keys().copied().filter(|vni| space(*vni).is_some());
+        let sandboxes_present = desired
+            .networks
+            .keys()
+            .copied()
+            .filter(|vni| observed_sandbox(*vni).is_some());
         let sandboxes_present = sandboxes_present.collect();
         Ok((
             HeldOverlay::new(desired, round.survey.observed, outcome.gone.clone()),
             sandboxes_present,
         ))
+    }
+
+    /// Loads the flow program once a device needs it, or adopts the one that an earlier run has pinned.
+    fn open_flow_program_if_needed(&mut self, desired: &DesiredOverlay) -> Result<(), KernelError> {
+        let is_needed = !desired.endpoints.is_empty() || desired.protection.stamping_device().is_some();
+        if self.flows.is_none() && (is_needed || self.pin_dir.exists()) {
+            self.flows = Some(FlowProgram::open(&self.pin_dir)?);
+        }
+        Ok(())
     }
 
     /// Installs the check of tasks' source addresses in sandboxes that are about to get their first task, before
@@ -369,17 +384,7 @@ impl Ipvs {
         outcome.record_mesh(&lowered.problems);
         self.apply_targets(&lowered, extent, outcome);
 
-        self.missing_schedulers.clear();
-        for sandbox in lowered.networks.values_mut() {
-            self.adapt_to_kernel(&mut sandbox.table);
-        }
-        for (scheduler, servers) in &self.missing_schedulers {
-            let message = format!(
-                "this kernel's IPVS has no scheduler {scheduler}: {servers} virtual servers take their tasks in turn instead"
-            );
-            let hint = format!("{}, or choose another --lb", ipvs::scheduler_advice(*scheduler));
-            outcome.warnings.push(model::hint::inline(&message, &hint));
-        }
+        self.adapt_all_to_kernel(&mut lowered, outcome);
 
         let outline = lowered.outline();
         for (vni, rules) in desired::sandbox_rules(desired, &lowered) {
@@ -388,6 +393,7 @@ impl Ipvs {
             }
             let sandbox = lowered.networks.remove(&vni).unwrap_or_default();
             if let Err(e) = self.apply_sandbox(vni, sandbox, rules, extent, outcome) {
+                // The next pass reopens the sandbox, and reads it afresh.
                 self.networks.remove(&vni);
                 outcome.problems.push(format!("network {vni}: {}", chain(&e)));
             }
@@ -430,7 +436,22 @@ impl Ipvs {
         });
     }
 
-    /// Adapts the table to what this kernel supports.
+    /// Adapts every sandbox's table, and warns of the schedulers that had to be replaced.
+    fn adapt_all_to_kernel(&mut self, lowered: &mut Lowered, outcome: &mut PassOutcome) {
+        self.missing_schedulers.clear();
+        for sandbox in lowered.networks.values_mut() {
+            self.adapt_to_kernel(&mut sandbox.table);
+        }
+        for (scheduler, servers) in &self.missing_schedulers {
+            let message = format!(
+                "this kernel's IPVS has no scheduler {scheduler}: {servers} virtual servers take their tasks in turn instead"
+            );
+            let hint = format!("{}, or choose another --lb", ipvs::scheduler_advice(*scheduler));
+            outcome.warnings.push(model::hint::inline(&message, &hint));
+        }
+    }
+
+    /// Adapts the table to what this kernel supports, and counts the replacements in `missing_schedulers`.
     fn adapt_to_kernel(&mut self, table: &mut IpvsTable) {
         if !self.abilities.ipv6 {
             table.services.retain(|key, _| key.family == Family::V4);
@@ -532,7 +553,8 @@ impl<T: PartialEq> NamespaceFirewall<T> {
         Ok(u64::from(wrote))
     }
 
-    fn was_changed_externally(&mut self) -> bool {
+    /// Forgets the installed rules and returns true if another program has changed them, or if the check fails.
+    fn invalidate_if_changed(&mut self) -> bool {
         let changed = self.firewall.changed().unwrap_or(true);
         if changed {
             self.installed = None;

@@ -25,6 +25,22 @@ pub(crate) fn failed_steps(round: &Round) -> Vec<String> {
     failed.map(|(step, e)| format!("{step}: {}", chain(e))).collect()
 }
 
+/// What a problem affects.
+enum ProblemScope {
+    Node,
+    /// One service or endpoint.
+    Object,
+}
+
+impl ProblemScope {
+    fn of_namespace(namespace: &Ns) -> Self {
+        match namespace {
+            Ns::Task(_) => Self::Object,
+            _ => Self::Node,
+        }
+    }
+}
+
 /// The results of one pass, which each stage adds to.
 #[derive(Debug, Default)]
 pub struct PassOutcome {
@@ -89,9 +105,8 @@ impl PassOutcome {
         self.gone.insert(id.clone());
     }
 
-    /// Records a problem. `is_of_object` says that it concerns one service or endpoint, and not the whole node.
-    pub(crate) fn add_problem(&mut self, problem: String, is_of_object: bool) {
-        if is_of_object {
+    fn add_problem(&mut self, problem: String, scope: ProblemScope) {
+        if matches!(scope, ProblemScope::Object) {
             self.of_objects.insert(self.problems.len());
         }
         self.problems.push(problem);
@@ -100,14 +115,18 @@ impl PassOutcome {
     /// Records a failure to enforce policy. It holds back no revision.
     pub(crate) fn add_policy_failure(&mut self, problem: String) {
         self.policy_failure.get_or_insert_with(|| problem.clone());
-        self.add_problem(problem, true);
+        self.add_problem(problem, ProblemScope::Object);
     }
 
     /// Records what the load balancer's plan has left out.
     pub(crate) fn record_mesh<'a>(&mut self, problems: impl IntoIterator<Item = &'a MeshProblem>) {
         for problem in problems {
-            // A full map can affect any service, so it is a problem of the node.
-            self.add_problem(problem.to_string(), !matches!(problem, MeshProblem::Full { .. }));
+            let scope = match problem {
+                // A full map can affect any service.
+                MeshProblem::Full { .. } => ProblemScope::Node,
+                _ => ProblemScope::Object,
+            };
+            self.add_problem(problem.to_string(), scope);
         }
     }
 
@@ -119,14 +138,18 @@ impl PassOutcome {
         }
 
         for conflict in &round.plan.conflicts {
-            self.add_problem(conflict.to_string(), matches!(conflict.ns, Ns::Task(_)));
+            self.add_problem(conflict.to_string(), ProblemScope::of_namespace(&conflict.ns));
         }
         for (problem, (step, _)) in failed_steps(round).into_iter().zip(&round.report.failed) {
-            self.add_problem(problem, matches!(step.ns(), Ns::Task(_)));
+            self.add_problem(problem, ProblemScope::of_namespace(step.ns()));
         }
         for (path, error) in &round.survey.unreadable {
-            let is_of_endpoint = endpoints.values().any(|endpoint| endpoint.netns == *path);
-            self.add_problem(format!("{}: {}", path.display(), chain(error)), is_of_endpoint);
+            let scope = if endpoints.values().any(|endpoint| endpoint.netns == *path) {
+                ProblemScope::Object
+            } else {
+                ProblemScope::Node
+            };
+            self.add_problem(format!("{}: {}", path.display(), chain(error)), scope);
         }
 
         self.endpoints.extend(round.wanted.refused.clone());

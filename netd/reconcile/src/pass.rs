@@ -235,7 +235,7 @@ impl KernelHandles {
         let foreign_changed = self.foreign_chains.needs_polling() && self.foreign_chains.recheck();
         let datapath_changed = match &mut self.datapath {
             DatapathHandles::Ebpf(ebpf) => ebpf.is_pass_due(),
-            DatapathHandles::Ipvs(ipvs) => ipvs.was_changed_externally(),
+            DatapathHandles::Ipvs(ipvs) => ipvs.invalidate_if_changed(),
         };
         self.encryption.poll() || datapath_changed || foreign_changed
     }
@@ -262,9 +262,12 @@ impl KernelHandles {
     pub fn unload(&mut self) -> Result<(), KernelError> {
         self.namespaces = NamespaceCache::default();
         self.rtnl.remove_floating_addresses(|_| true)?;
-        self.reserved_ports.sync(&PortSet::default())?;
+        // Syncing with no ports releases all reservations.
+        let no_ports = PortSet::default();
+        self.reserved_ports.sync(&no_ports)?;
+        let mut ignored_problems = Vec::new();
         self.task_reserved_ports
-            .sync(&PortSet::default(), &Scope::All, &BTreeMap::new(), &mut Vec::new());
+            .sync(&no_ports, &Scope::All, &BTreeMap::new(), &mut ignored_problems);
         match &mut self.datapath {
             DatapathHandles::Ebpf(ebpf) => ebpf.unload()?,
             DatapathHandles::Ipvs(ipvs) => ipvs.unload()?,
@@ -317,6 +320,7 @@ impl KernelHandles {
         outcome
     }
 
+    /// Runs the stages of a pass. Problems that let it continue go to `outcome`.
     fn try_pass(
         &mut self,
         inputs: &DatapathInputs,
@@ -347,6 +351,7 @@ impl KernelHandles {
         if !inputs.only_add {
             self.remove_previous_datapath(outcome)?;
         }
+        // eBPF forwards published ports at a device's ingress, before the host's firewall sees the packets.
         if self.chosen.datapath == Datapath::Ebpf {
             self.foreign_chains.set_bypassing(&observed_host.ingress_devices);
         }
@@ -379,6 +384,7 @@ impl KernelHandles {
         outcome.obstacles = self.foreign_chains.obstacles().to_vec();
         outcome.warnings.extend_from_slice(&outcome.obstacles);
 
+        // WireGuard goes last, after the data path has been moved to the plain tunnel.
         if phase == EncryptionPhase::Off && !inputs.only_add {
             outcome.writes += self.encryption.remove()?;
         }
@@ -502,6 +508,7 @@ impl KernelHandles {
         let published = self.published_ports.update(&intent.services).union(&mapped);
 
         let reserved = if only_add {
+            // The view may be stale, so earlier reservations stay.
             self.reserved_ports.sync(&published.union(&self.reserved_ports.owned()))
         } else if self.reserved_for.as_ref() == Some(&published) {
             Ok(0)
@@ -528,6 +535,7 @@ impl KernelHandles {
             DatapathHandles::Ebpf(_) => false,
             DatapathHandles::Ipvs(ipvs) => ipvs.uses_shared_chains(),
         };
+        // While encryption is being switched on or off, both tunnels are open.
         let ports = [
             (phase != EncryptionPhase::On).then_some(intent.settings.data_path_port),
             (phase != EncryptionPhase::Off).then(|| intent.fields.encryption_port()),

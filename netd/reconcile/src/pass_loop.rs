@@ -2,6 +2,9 @@
 //!
 //! From cheapest to dearest, a change is handled by an update of backends alone, by a pass that trusts its caches, by
 //! a resync that reads the host's objects again, or by a full resync that also enters every task's namespace.
+//!
+//! The inputs are this node's endpoints and the *view*: the *intent* (the cluster's replicated configuration)
+//! and the *facts* (the *rows* that each node gossips about itself and its endpoints).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -77,8 +80,9 @@ pub(crate) struct PassLoop {
     endpoints: Map<EndpointId, Endpoint>,
     /// Those whose process has ended.
     ended: BTreeSet<EndpointId>,
-    /// The endpoints that agreed with the last status.
-    marked: Map<EndpointId, Endpoint>,
+    /// The endpoints whose entries in the agent's table already matched the last status. They need no visit until
+    /// they or their status change.
+    unchanged_by_status: Map<EndpointId, Endpoint>,
     /// Something other than the view has asked for the next pass.
     needs_whole_pass: bool,
 }
@@ -105,11 +109,13 @@ enum PassEnd {
 
 /// Whether two intents need the same kernel state. Many changes, such as new keys, do not affect it.
 fn needs_same_kernel_state(old: &Intent, new: &Intent) -> bool {
-    differ_in_placements_alone(old, new) && old.placements == new.placements && old.leaving == new.leaving
+    is_same_apart_from_placements(old, new) && old.placements == new.placements && old.leaving == new.leaving
 }
 
-/// Like `needs_same_kernel_state`. The placements of other nodes reach the kernel only through their rows.
-fn differ_in_placements_alone(old: &Intent, new: &Intent) -> bool {
+/// Compares the parts of two intents that affect the kernel, except for where tasks are placed. That is enough
+/// for an update of backends, because other nodes' tasks reach the kernel only through their rows.
+fn is_same_apart_from_placements(old: &Intent, new: &Intent) -> bool {
+    // Of the cluster's id and the revision, it only matters whether they are known.
     old.cluster.is_empty() == new.cluster.is_empty()
         && (old.revision == 0) == (new.revision == 0)
         && old.nodes == new.nodes
@@ -155,7 +161,7 @@ impl PassLoop {
             facts: Arc::default(),
             endpoints: Map::new(),
             ended: BTreeSet::new(),
-            marked: Map::new(),
+            unchanged_by_status: Map::new(),
             needs_whole_pass: true,
         }
     }
@@ -282,6 +288,7 @@ impl PassLoop {
             Wake::IntentChanged => self.handle_new_intent(),
             Wake::ReadCounters(reply) => {
                 self.read_counters();
+                // Here and below, a reply fails only if nobody waits for it.
                 let _ = reply.try_send(());
                 WakeEffect::Wait
             }
@@ -330,11 +337,7 @@ impl PassLoop {
         }
 
         self.last_resync = Instant::now();
-        let interval = FULL_RESYNC_PER_ENDPOINT * self.status.borrow().attached.len() as u32;
-        let interval = interval
-            .clamp(RESYNC_INTERVAL, FULL_RESYNC_LIMIT)
-            .max(self.min_resync_interval());
-        if self.last_full_resync.elapsed() >= interval {
+        if self.last_full_resync.elapsed() >= self.full_resync_interval() {
             self.last_full_resync = self.last_resync;
             self.kernel.request_full_resync();
         } else if requested {
@@ -342,6 +345,13 @@ impl PassLoop {
         } else {
             self.kernel.resync_if_changed();
         }
+    }
+
+    fn full_resync_interval(&self) -> Duration {
+        let endpoint_count = self.status.borrow().attached.len() as u32;
+        (FULL_RESYNC_PER_ENDPOINT * endpoint_count)
+            .clamp(RESYNC_INTERVAL, FULL_RESYNC_LIMIT)
+            .max(self.min_resync_interval())
     }
 
     fn until_resync(&self) -> Duration {
@@ -356,7 +366,7 @@ impl PassLoop {
         let Some(applied) = &self.applied_intent else {
             return false;
         };
-        differ_in_placements_alone(applied, intent)
+        is_same_apart_from_placements(applied, intent)
             && view::differ_in_remote_endpoints_alone(&self.facts, facts, self.inputs.me)
             && self
                 .inputs
@@ -398,18 +408,20 @@ impl PassLoop {
     }
 
     /// Records in the agent's table of endpoints which of them are attached, and their problems.
-    fn mark_endpoints(&mut self, before: &Reconciled, outcome: &PassOutcome) {
+    fn update_endpoint_table(&mut self, before: &Reconciled, outcome: &PassOutcome) {
         let Ok(mut table) = self.inputs.endpoints.lock() else {
             return;
         };
-        let changed = self.marked.diff(&self.endpoints).map(|(id, ..)| id);
+
+        // An entry can be out of date only if it has changed, its attachment has, or it had or has a problem.
+        let changed = self.unchanged_by_status.diff(&self.endpoints).map(|(id, ..)| id);
         let reattached = before.attached.diff(&outcome.attached).map(|(id, ..)| id);
         let due = changed
             .chain(reattached)
             .chain(before.endpoints.keys())
             .chain(outcome.endpoints.keys());
 
-        let mut marked = self.endpoints.clone();
+        let mut unchanged_by_status = self.endpoints.clone();
         for (id, endpoint) in due.filter_map(|id| self.endpoints.get_key_value(id)) {
             let attached = outcome.attached.contains_key(id);
             let problem = outcome.endpoints.get(id);
@@ -419,10 +431,10 @@ impl PassLoop {
                     endpoint.problem = problem.cloned();
                 });
                 // Visit it again next time: an endpoint recreated with this id could equal the old snapshot.
-                marked.remove(id);
+                unchanged_by_status.remove(id);
             }
         }
-        self.marked = marked;
+        self.unchanged_by_status = unchanged_by_status;
     }
 
     /// Takes a new snapshot of this node's endpoints, and returns those whose process has not ended.
@@ -460,25 +472,13 @@ impl PassLoop {
         let endpoints = self.refresh_endpoints();
         let before = self.status.borrow().clone();
         if intent.revision == 0 {
-            // An unknown intent must not be treated as an empty one.
+            // Revision 0 is the placeholder for an unknown intent. Applying it would remove all of netd's objects.
             self.runs += 1;
-            let mut status = (*before).clone();
-            status.writes.runs = self.runs;
-            status.problems = vec![NO_INTENT.to_owned()];
-            self.status.send_replace(Arc::new(status));
+            self.publish_missing_intent(&before);
             return PassEnd::Clean;
         }
 
-        let status_sender = &self.status;
-        let publish_addresses = |addresses: &BTreeSet<IpAddr>| {
-            status_sender.send_if_modified(|status| {
-                let new = status.addresses != *addresses;
-                if new {
-                    Arc::make_mut(status).addresses.clone_from(addresses);
-                }
-                new
-            });
-        };
+        let publish_addresses = |addresses: &BTreeSet<IpAddr>| publish_host_addresses(&self.status, addresses);
         let mut outcome = self
             .kernel
             .pass(&self.inputs, &intent, &facts, &endpoints, &publish_addresses);
@@ -504,7 +504,17 @@ impl PassLoop {
         end
     }
 
+    fn publish_missing_intent(&self, before: &Reconciled) {
+        let mut status = before.clone();
+        status.writes.runs = self.runs;
+        status.problems = vec![NO_INTENT.to_owned()];
+        self.status.send_replace(Arc::new(status));
+    }
+
+    /// Hands the outcome to the agent's table of endpoints and to the subscribers of the status. Keeps `facts` for
+    /// the next comparison.
     fn publish_status(&mut self, mut outcome: PassOutcome, before: &Reconciled, intent: &Intent, facts: Arc<Facts>) {
+        // Decided before the warnings join the problems, since they hold back no revision.
         let is_applied = outcome.node_problem().is_none();
         outcome.problems.append(&mut outcome.warnings);
         for id in &self.ended {
@@ -512,7 +522,7 @@ impl PassLoop {
             outcome.endpoints.insert(id.clone(), why);
             outcome.unguarded.remove(id);
         }
-        self.mark_endpoints(before, &outcome);
+        self.update_endpoint_table(before, &outcome);
 
         let mut held = before.held.clone();
         view::update_pending_acks(&mut held, &self.facts, &facts);
@@ -543,6 +553,17 @@ impl PassLoop {
         };
         self.status.send_replace(Arc::new(status));
     }
+}
+
+/// Updates the host's addresses in the status. Wakes its subscribers only if they differ.
+fn publish_host_addresses(status: &watch::Sender<Arc<Reconciled>>, addresses: &BTreeSet<IpAddr>) {
+    status.send_if_modified(|status| {
+        let changed = status.addresses != *addresses;
+        if changed {
+            Arc::make_mut(status).addresses.clone_from(addresses);
+        }
+        changed
+    });
 }
 
 /// Logs the warnings and problems that are new since the status `before`, and a summary if the pass has written

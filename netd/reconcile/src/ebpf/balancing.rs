@@ -68,12 +68,14 @@ impl BalancingMaps {
         now: &ViewInputs,
         outcome: &mut PassOutcome,
     ) -> Result<Option<BalancingMaps>, BpfError> {
-        let has_same_endpoints = now.host.ifindex == self.view().host.ifindex;
+        let local_endpoints_changed = now.host.ifindex != self.view().host.ifindex;
         let change = self.mesh.follow(now);
-        if change
-            .as_ref()
-            .is_none_or(|change| self.retired.conflicts_with(&change.after))
-        {
+        let must_purge_first = match &change {
+            Some(change) => self.retired.conflicts_with(&change.after),
+            // A full plan follows, and the queue is dropped with `self`.
+            None => true,
+        };
+        if must_purge_first {
             self.purge(datapath, outcome)?;
         }
 
@@ -85,7 +87,7 @@ impl BalancingMaps {
 
         // A new local endpoint may reuse a removed backend's address, and must not receive its flows even if it is no
         // backend itself.
-        if !has_same_endpoints || self.next_purge <= Instant::now() {
+        if local_endpoints_changed || self.next_purge <= Instant::now() {
             self.purge(datapath, outcome)?;
         }
         Ok(Some(self))
@@ -96,6 +98,7 @@ impl BalancingMaps {
         (!self.retired.is_empty()).then_some(self.next_purge)
     }
 
+    /// Purges the flows of all removed backends, and sets the earliest time of the next routine purge.
     fn purge(&mut self, datapath: &mut DataPath, outcome: &mut PassOutcome) -> Result<(), BpfError> {
         let steps = self.retired.take();
         if !steps.is_empty() {
@@ -151,6 +154,7 @@ fn apply_balancing(
 fn apply_step(datapath: &mut DataPath, step: &MapStep) -> Result<u64, BpfError> {
     tracing::debug!("mesh: {}", summarize_step(step));
     Ok(match step {
+        // The planner sees the backends as an array, in which the default value marks a free cell.
         MapStep::Backend { cell, value } if *value == Backend::default() => u64::from(datapath.backends.remove(cell)?),
         MapStep::Backend { cell, value } => u64::from(datapath.backends.upsert(*cell, *value)?),
         MapStep::Target { key, value } => u64::from(datapath.targets.upsert(*key, *value)?),

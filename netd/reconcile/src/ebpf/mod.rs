@@ -176,22 +176,22 @@ impl Ebpf {
     /// balancing, in that order. Reads objects only if they should change or a resync is due
     /// ([`Self::request_resync`]). After a clean pass, handles only changed services.
     pub(crate) fn pass(&mut self, pass: &mut PassInputs<'_>, outcome: &mut PassOutcome) -> Result<(), KernelError> {
-        if self.datapath.is_none() {
-            self.datapath = Some(self.growth.open(&self.bpffs)?);
-        }
-        let Some(datapath) = self.datapath.as_mut() else {
-            return Ok(());
+        let datapath = match &mut self.datapath {
+            Some(datapath) => datapath,
+            None => self.datapath.insert(self.growth.open(&self.bpffs)?),
         };
 
         let only_add = pass.inputs.only_add;
         let reread = std::mem::take(&mut self.caches_stale);
         let resync = std::mem::take(&mut self.resync_due);
-        // After any failure below, the next pass is a full one.
+        // The record of the last pass returns to `self` only on success, so a full pass follows any failure.
         let mut last = self.last_clean.take();
         if reread {
-            // Only a full plan finds out that shortened rows have room again.
+            // The warning says that lookup rows were shortened to fit their map. Only a full plan finds out that
+            // there is room again, so such a state is not kept.
             let balancing = self.balancing.take().filter(|balancing| balancing.warning().is_none());
-            if reread_maps(datapath)? {
+            let were_caches_wrong = reread_maps(datapath)?;
+            if were_caches_wrong {
                 last = None;
             } else {
                 self.balancing = balancing;
@@ -201,7 +201,10 @@ impl Ebpf {
 
         let timeouts = self.timeouts.update(pass.intent);
         if !only_add {
-            outcome.writes += u64::from(!datapath.balancing.timeouts.sync(&timeouts)?.is_empty());
+            let changes = datapath.balancing.timeouts.sync(&timeouts)?;
+            if !changes.is_empty() {
+                outcome.writes += 1;
+            }
         }
 
         let followed = match last {
@@ -219,10 +222,7 @@ impl Ebpf {
         pass.host.ifindex.clone_from(&outcome.attached);
 
         let now = pass.view();
-        let services_removed = self.balancing.as_ref().is_none_or(|balancing| {
-            let mut changes = balancing.view().intent.services.diff(&now.intent.services);
-            changes.any(|(_, _, new)| new.is_none())
-        });
+        let services_removed = may_have_removed_services(self.balancing.as_ref(), &now.intent);
         if let Some(balancing) = self.balancing.take() {
             self.balancing = balancing.follow(datapath, &now, outcome)?;
         }
@@ -233,7 +233,7 @@ impl Ebpf {
             .warnings
             .extend(self.balancing.as_ref().and_then(BalancingMaps::warning));
         if services_removed {
-            // The next service may get the same index.
+            // Counters are keyed by a service's index, which a new service may reuse.
             datapath.sweep_flow_counters()?;
         }
 
@@ -266,7 +266,15 @@ impl Ebpf {
     }
 }
 
-/// Refreshes the cached copies of the maps from the kernel. Returns whether any copy was out of date.
+/// Whether `intent` lacks a service that was written to the maps. Without a record of those, it may.
+fn may_have_removed_services(written: Option<&BalancingMaps>, intent: &Intent) -> bool {
+    let Some(written) = written else { return true };
+    let mut changes = written.view().intent.services.diff(&intent.services);
+    changes.any(|(_, _, new)| new.is_none())
+}
+
+/// Refreshes the cached copies of the maps from the kernel, then sweeps the flow counters and recounts the
+/// backends' loads. Returns whether any copy was out of date.
 fn reread_maps(datapath: &mut DataPath) -> Result<bool, BpfError> {
     let differed = [
         datapath.pools.refresh()?,

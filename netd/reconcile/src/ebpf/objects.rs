@@ -122,6 +122,8 @@ pub(super) fn follow_objects(
     };
     let changed = overlay.changed_endpoints(&last, &now, rebuilt.as_ref());
     overlay.confirm_gone(&changed, outcome)?;
+
+    // The map entries of the changed endpoints alone.
     let [before, after] = if changed.is_empty() {
         Default::default()
     } else {
@@ -139,11 +141,11 @@ pub(super) fn follow_objects(
         outcome.writes += sync_vip_routes(datapath, &last.intent, pass.intent).ok()?;
     }
 
-    for index in before
+    let removed_veths = before
         .ep_config
         .keys()
-        .filter(|index| !after.ep_config.contains_key(index))
-    {
+        .filter(|index| !after.ep_config.contains_key(index));
+    for index in removed_veths {
         outcome.writes += u64::from(datapath.detach(Hook::Endpoint, *index).ok()?);
     }
     for index in after.ep_config.keys() {
@@ -177,6 +179,7 @@ fn write_maps(
     let mut rows = overlay::wanted_rows(desired, observed);
     growth.grow_for_routes(datapath, rows.routes.len(), outcome);
 
+    // The map is a set of interface indices.
     let l3_devices = pass.observed_host.l3_devices.iter().map(|index| (*index, 1)).collect();
     outcome.writes += write_count(datapath.l3_devices.sync(&l3_devices)?);
     if !l3_devices.is_empty()
@@ -185,9 +188,11 @@ fn write_maps(
         config.flags |= CFG_L3_DEVICES;
     }
     if let Some(config) = rows.config {
+        let sampling_bits = u32::from(pass.inputs.config.metrics.sampling) << SAMPLING_SHIFT;
         outcome.writes += u64::from(datapath.set_config(NodeCfg {
+            // The hash of the installed programs, which only their installation may change.
             object: datapath.config().object,
-            flags: config.flags | u32::from(pass.inputs.config.metrics.sampling) << SAMPLING_SHIFT,
+            flags: config.flags | sampling_bits,
             ..config
         })?);
     }
@@ -276,6 +281,8 @@ fn missing_ipv6_warning(intent: &Intent) -> Option<String> {
 }
 
 /// Attaches programs to every device that needs one. Detaches them elsewhere, unless `only_add`.
+///
+/// Returns the number of writes. A failure to attach goes to `problems`, so that it holds up no other device.
 fn attach_programs(
     datapath: &mut DataPath,
     rows: &overlay::OverlayRows,

@@ -2,6 +2,9 @@
 //!
 //! An endpoint whose policy mode is not `off` gets a guard: the program on its veth, with the endpoint's own settings.
 //! Guards are keyed by [`Endpoint::guard_number`]. A node without such an endpoint loads nothing.
+//!
+//! A pass first plans: it derives the tables of rules from the intent (the cluster's configuration). Then it
+//! writes those, the guards, and the *identities*, which tell the program who is behind a peer's address.
 
 mod stopping;
 mod wanted;
@@ -54,7 +57,7 @@ pub(crate) struct Guards {
     verifier_error: Option<String>,
     /// When the program began to count connections, as of the last pass.
     counting_since: Option<u64>,
-    /// The result of [`policy::modes::watched`] in the last pass.
+    /// The result of [`policy::modes::watched`] in the last pass. Counting starts over when the set gains an entry.
     watched: Option<BTreeSet<String>>,
     stopping: StoppingServices,
     /// The inputs of the last pass, and what follows from them.
@@ -67,7 +70,7 @@ pub(crate) struct Guards {
     shut_in: BTreeSet<u64>,
     /// Whether the kernel has the rules and ranges of `tables`.
     is_written: bool,
-    /// What each guard was last checked with.
+    /// The settings and veth with which each guard was last written. A guard that still matches needs no system call.
     checked: BTreeMap<u64, (Guard, Veth)>,
 }
 
@@ -111,6 +114,7 @@ impl Guards {
     ) {
         self.plan(intent, facts, endpoints);
         outcome.warnings.extend(self.stopping.save().err());
+        // No guard is wanted, and without pins there is none to remove.
         if self.locals.is_empty() && !self.pins.is_dir() {
             self.program = None;
             return;
@@ -164,18 +168,16 @@ impl Guards {
             self.stopping.add_removed(&self.intent, intent);
         }
         let intent = self.stopping.complete(intent, facts);
-        if !endpoints
+        let read_error_matters = endpoints
             .values()
-            .any(|endpoint| self.stopping.may_have_lost(&intent, endpoint.service.as_ref()))
-        {
+            .any(|endpoint| self.stopping.may_have_lost(&intent, endpoint.service.as_ref()));
+        if !read_error_matters {
             self.stopping.forget_read_error();
         }
 
         let locals = wanted::locals(&intent, endpoints);
-        let has_same_rules = |new: &Intent, old: &Intent| {
-            new.services == old.services && new.networks == old.networks && new.fields.cluster == old.fields.cluster
-        };
-        if locals != self.locals || !(locals.is_empty() || has_same_rules(&intent, &self.intent)) {
+        let needs_guards = !locals.is_empty();
+        if locals != self.locals || (needs_guards && rules_may_differ(&self.intent, &intent)) {
             self.tables = lower::build_tables(&intent, &locals);
             self.shut_in = wanted::shut_in(&intent, &locals);
             self.is_written = false;
@@ -192,7 +194,9 @@ impl Guards {
         let Some((id, endpoint)) = endpoints.get(&number) else {
             return;
         };
-        if enforces && !endpoint.attached && !endpoint.served {
+        // `served` also covers a task that ran before netd restarted.
+        let is_running = endpoint.attached || endpoint.served;
+        if enforces && !is_running {
             outcome.attached.remove(*id);
             outcome.unguarded.insert((*id).clone());
             outcome.endpoints.insert((*id).clone(), why.to_owned());
@@ -221,7 +225,7 @@ impl Guards {
     /// Writes the planned tables and guards to the kernel.
     fn apply(&mut self, endpoints: &Endpoints<'_>, outcome: &mut PassOutcome) -> Result<(), GuardError> {
         let mut program = self.take_program(endpoints)?;
-        let writes = outcome.writes;
+        let writes_before = outcome.writes;
 
         // New entries come before the guards that need them. Without them, a guard denies.
         let added = self.add_table_entries(&mut program, outcome);
@@ -229,15 +233,17 @@ impl Guards {
         if self.only_add {
             added?;
         } else {
+            // The sync writes whatever could not be added, so its result replaces `added`.
             self.sync_tables(&mut program, outcome)?;
         }
 
         // Check open connections against the new rules. With truncated tables, that would cut allowed ones.
-        if (!self.is_written || outcome.writes > writes) && !self.tables.is_cut {
+        let has_changed = !self.is_written || outcome.writes > writes_before;
+        if has_changed && !self.tables.is_cut {
             program.recheck_flows()?;
         }
         self.is_written = true;
-        self.follow_reset(&program)?;
+        self.update_counting(&program)?;
         self.warn_of_full_maps(&program, outcome)?;
 
         // While the cluster uses policy the program stays, so that its counters outlive the tasks of a job.
@@ -249,7 +255,7 @@ impl Guards {
     }
 
     /// Counts the open connections again after a reset or a new mode, so that the new count includes idle ones.
-    fn follow_reset(&mut self, program: &PolicyProgram) -> Result<(), GuardError> {
+    fn update_counting(&mut self, program: &PolicyProgram) -> Result<(), GuardError> {
         let watched = policy::modes::watched(&self.intent);
         if self.watched.as_ref().is_some_and(|before| !watched.is_subset(before)) {
             program.restart_clock()?;
@@ -278,6 +284,7 @@ impl Guards {
         if !self.is_written {
             outcome.writes += program.rules.add(rules)?.writes() + program.ranges.add(ranges)?.writes();
         }
+        // Under unchanged rules, new identities can wait for `sync_tables`. With `only_add`, that never runs.
         if self.only_add || !self.is_written {
             outcome.writes += program.peers.add(&self.identities(outcome))?.writes();
         }
@@ -322,6 +329,7 @@ impl Guards {
             let service = endpoints
                 .get(&number)
                 .and_then(|(_, endpoint)| endpoint.service.as_ref());
+            // If the saved definition of a removed service is unreadable, only the installed guard still has its modes.
             if guarded.contains(&number) && self.stopping.may_have_lost(&self.intent, service) {
                 continue;
             }
@@ -329,26 +337,7 @@ impl Guards {
             let veth = endpoints
                 .get(&number)
                 .and_then(|endpoint| self.veth(*endpoint, outcome));
-            let checked = self.checked.remove(&number);
-            let written = match (self.tables.guards.get(&number).zip(self.locals.get(&number)), veth) {
-                (None, veth) => program.release(number, veth.as_ref()).map(|()| 1),
-                (Some(_), None) => Ok(0),
-                (Some((guard, local)), Some(veth)) => {
-                    let wanted = (*guard, veth);
-
-                    let written = if checked.as_ref() == Some(&wanted) {
-                        Ok(0)
-                    } else {
-                        program.guard(*guard, &wanted.1, &local.encoded_addresses())
-                    };
-                    if written.is_ok() {
-                        self.checked.insert(number, wanted);
-                    }
-                    written
-                }
-            };
-
-            match written {
+            match self.write_guard(program, number, veth) {
                 Ok(writes) => outcome.writes += writes,
                 // Its task has just ended.
                 Err(GuardError::Namespace(e)) if e.is_absent() => {}
@@ -362,6 +351,25 @@ impl Guards {
                 }
             }
         }
+    }
+
+    /// Installs, updates or releases one guard. Returns the number of writes.
+    fn write_guard(&mut self, program: &mut PolicyProgram, number: u64, veth: Option<Veth>) -> Result<u64, GuardError> {
+        // The entry returns only on success, so that the next pass retries a failure.
+        let last_written = self.checked.remove(&number);
+        let Some((guard, local)) = self.tables.guards.get(&number).zip(self.locals.get(&number)) else {
+            program.release(number, veth.as_ref())?;
+            return Ok(1);
+        };
+        // An unattached endpoint gets its guard in the pass that attaches it.
+        let Some(veth) = veth else { return Ok(0) };
+
+        let writes = match last_written {
+            Some((last_guard, last_veth)) if last_guard == *guard && last_veth == veth => 0,
+            _ => program.guard(*guard, &veth, &local.encoded_addresses())?,
+        };
+        self.checked.insert(number, (*guard, veth));
+        Ok(writes)
     }
 
     fn warn_of_full_maps(&self, program: &PolicyProgram, outcome: &mut PassOutcome) -> Result<(), BpfError> {
@@ -378,6 +386,7 @@ impl Guards {
     }
 
     /// Follows changed rows of other nodes. Returns the number of writes, or `None` if a pass is needed.
+    /// That includes a failed write, which the pass repeats and reports.
     pub(crate) fn follow_rows(&mut self, facts: &Arc<Facts>) -> Option<u64> {
         if self.locals.is_empty() {
             return Some(0);
@@ -407,4 +416,9 @@ impl Guards {
         self.facts = facts.clone();
         Some(writes)
     }
+}
+
+/// Whether two intents differ in a part that policy rules are derived from.
+fn rules_may_differ(old: &Intent, new: &Intent) -> bool {
+    new.services != old.services || new.networks != old.networks || new.fields.cluster != old.fields.cluster
 }

@@ -99,6 +99,7 @@ impl Ipvs {
 
     /// Updates the senders that the host's installed rules admit. Returns the number of writes.
     fn apply_members(&mut self, desired: &DesiredOverlay) -> Result<u64, KernelError> {
+        // Without cached rules there is nothing to amend. `can_follow_services` excludes that case.
         let Some(mut rules) = self.host.installed.clone() else {
             return Ok(0);
         };
@@ -117,7 +118,7 @@ impl Ipvs {
             return false;
         };
         let Some(last) = &self.last_clean else { return false };
-        if !self.is_cached(&last.sandboxes_present) {
+        if !self.can_follow_services(&last.sandboxes_present) {
             return false;
         }
 
@@ -131,7 +132,7 @@ impl Ipvs {
     }
 
     /// Whether all tables and rules are known, and none had to be adapted to the kernel.
-    pub(super) fn is_cached(&self, sandboxes: &BTreeSet<Vni>) -> bool {
+    pub(super) fn can_follow_services(&self, sandboxes: &BTreeSet<Vni>) -> bool {
         let is_cached = |handles: &SandboxHandles| handles.table.is_some() && handles.filter.installed.is_some();
         self.host.installed.is_some()
             && sandboxes
@@ -159,6 +160,7 @@ impl Ipvs {
         }
 
         let changes_rules = !before.differs_in_backends_alone(&after);
+        // Only a full pass warns of missing schedulers, and checks that the packet filter can match SCTP.
         if !self.missing_schedulers.is_empty() || (changes_rules && change.after.has_sctp()) {
             return None;
         }
@@ -167,11 +169,13 @@ impl Ipvs {
         }
         self.apply_changed_tables(before, after, outcome);
 
-        let is_same_overlay = last == desired;
-        if changes_rules || !(is_same_overlay || last.differs_in_remotes_alone(desired)) {
+        // Other nodes appear in the rules only as admitted senders, which are cheaper to update alone.
+        let overlay_changed = last != desired;
+        let needs_all_rules = changes_rules || (overlay_changed && !last.differs_in_remotes_alone(desired));
+        if needs_all_rules {
             self.apply_targets(&outline, Extent::All, outcome);
             outcome.writes += self.apply_rules(&outline, desired, &now.host).ok()?;
-        } else if !is_same_overlay {
+        } else if overlay_changed {
             outcome.writes += self.apply_members(desired).ok()?;
         }
         Some(AppliedServices { mesh, outline })

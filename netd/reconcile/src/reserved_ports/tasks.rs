@@ -49,6 +49,7 @@ struct Update {
 }
 
 impl TaskReservedPorts {
+    /// Loads the saved entries. Without a readable file netd owns none, and so removes none from any task.
     pub(crate) fn open(state_dir: &Path) -> TaskReservedPorts {
         let file = state_dir.join("reserved-ports-of-tasks");
         let text = std::fs::read_to_string(&file).unwrap_or_default();
@@ -82,8 +83,11 @@ impl TaskReservedPorts {
             endpoints: endpoints.clone(),
             devices: attached.clone(),
         };
-        let last = self.followed.take().filter(|(ports, _)| ports == published);
-        let scope = last.map_or(Scope::All, |(_, last)| now.changed_since(&last, |_, _| false));
+        let scope = match self.followed.take() {
+            // Only namespaces and devices matter here, and no other field of an endpoint.
+            Some((ports, last)) if ports == *published => now.changed_since(&last, |_, _| false),
+            _ => Scope::All,
+        };
         let mut tasks: BTreeMap<&Path, BTreeSet<u32>> = BTreeMap::new();
         for (id, endpoint) in scope.select(endpoints) {
             tasks.entry(&endpoint.netns).or_default().extend(attached.get(id));
@@ -117,6 +121,7 @@ impl TaskReservedPorts {
         scope.retain(&mut self.synced, stays);
 
         let mut updates = Vec::new();
+        // A task without a veth is not attached. It keeps its entries, but gets no new ones.
         for (path, devices) in tasks.iter().filter(|(_, devices)| !devices.is_empty()) {
             match self.plan_update(path, devices, published) {
                 Ok(Some(update)) => updates.push((*path, update)),
@@ -204,6 +209,7 @@ impl TaskReservedPorts {
                 Ok(wrote) => writes += u64::from(*wrote == Some(true)),
                 Err(e) => problems.push(format!("{}: {}", path.display(), chain(e))),
             }
+            // Keep the record after a failure, so that the next call tries again.
             released.is_err()
         });
         writes

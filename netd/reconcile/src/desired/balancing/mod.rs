@@ -164,10 +164,7 @@ impl<'a> MeshInputs<'a> {
     /// Adds a gossiped endpoint as a backend of its service, unless it is starting, unusable or unreachable.
     pub(super) fn add_row(self, drafts: &mut Drafts, endpoint: EndpointFact<'_>) {
         let MeshInputs {
-            intent,
-            facts,
-            host,
-            own,
+            intent, facts, host, ..
         } = self;
         let Some((service, draft)) = self.find(drafts, endpoint.row.service.as_ref()) else {
             return;
@@ -180,16 +177,8 @@ impl<'a> MeshInputs<'a> {
             return;
         }
 
-        let state = match endpoint.row.state {
-            EndpointState::Starting => return,
-            // Local state overrides a row from before a restart.
-            EndpointState::Ready
-                if endpoint.node == host.me && !own.get(endpoint.id).is_some_and(|local| local.serves(intent)) =>
-            {
-                BackendState::Draining
-            }
-            EndpointState::Ready if endpoint.row.extras.weight.get() > 0 => BackendState::Active,
-            EndpointState::Ready | EndpointState::Draining => BackendState::Draining,
+        let Some(state) = self.backend_state(endpoint) else {
+            return;
         };
         let Some(location) = backend_location(intent, facts, host, endpoint) else {
             return;
@@ -211,6 +200,7 @@ impl<'a> MeshInputs<'a> {
             endpoint: endpoint.id.clone(),
         };
 
+        // For this node's endpoints, `add_local_endpoint` takes the ports from local state instead.
         if endpoint.node != host.me {
             let listens = |port| listens(&endpoint.row.listening, port);
             set_target_ports(
@@ -226,6 +216,24 @@ impl<'a> MeshInputs<'a> {
             }
         }
         draft.service.backends.insert(id, backend);
+    }
+
+    /// Decides whether an endpoint takes new connections. Returns `None` while it is starting.
+    fn backend_state(self, endpoint: EndpointFact<'_>) -> Option<BackendState> {
+        match endpoint.row.state {
+            EndpointState::Starting => return None,
+            EndpointState::Draining => return Some(BackendState::Draining),
+            EndpointState::Ready => {}
+        }
+
+        // This node's own row may date from before a restart, so local state must confirm it.
+        let is_remote = endpoint.node != self.host.me;
+        let is_serving = is_remote || self.own.get(endpoint.id).is_some_and(|local| local.serves(self.intent));
+        if is_serving && endpoint.row.extras.weight.get() > 0 {
+            Some(BackendState::Active)
+        } else {
+            Some(BackendState::Draining)
+        }
     }
 
     /// Adds an attached endpoint of this node. It gets no new connections unless its row has made it active.
@@ -277,7 +285,8 @@ impl<'a> MeshInputs<'a> {
         mesh
     }
 
-    /// Finishes these drafts alone. `early` is the result of [`some_translate_early`].
+    /// Finishes these drafts alone. `early` says that some member cannot translate packets for its own backends, so
+    /// that senders must do it ([`some_translate_early`]).
     pub(super) fn finish(self, drafts: Drafts, early: bool) -> mesh::DesiredMesh {
         let MeshInputs { intent, host, .. } = self;
         let prefixes = host.local_routes.keys().copied();
@@ -327,12 +336,15 @@ fn drain_not_listening(service: &mut mesh::MeshService, not_listening: &BTreeSet
 
 /// Leads a port to all active backends if none of them is known to listen there. The news of a listener takes up to a
 /// second, and clients of passive FTP or RTP come sooner. If the port is closed, the task's kernel refuses.
+///
+/// `service.silent` lists the ports that each backend is excluded from, so this removes such ports from it.
 fn open_ports_without_listener(service: &mut mesh::MeshService) {
     if service.silent.is_empty() {
         return;
     }
 
     let has_listener = |port: &&MeshPort| {
+        // A port in host mode leads only to this node's backends.
         let in_reach = |backend: &Backend| !port.host || matches!(backend.location, BackendLocation::Local { .. });
         let mut backends = service.backends.iter();
         backends.any(|(id, backend)| in_reach(backend) && service.takes_new_flows(id, backend, port))
@@ -429,7 +441,8 @@ fn backend_location(
 
     let row = node_row(facts, endpoint.node)?;
     let mut vtep = underlay::tunnel_destination(intent, host, endpoint.node, row).ok()?;
-    // The lowering must still recognise this node's own address.
+    // The eBPF maps name an IPv6 peer by a 32-bit handle. An address equal to this node's stays as it is,
+    // because `mesh` must still recognise it.
     if host.datapath == model::row::Datapath::Ebpf && vtep != host.vtep {
         vtep = overlay::vtep_in_maps(endpoint.node, vtep).into();
     }
