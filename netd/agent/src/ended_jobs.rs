@@ -77,6 +77,7 @@ struct Damage {
     doubted: BTreeMap<EndpointId, u64>,
 }
 
+/// The final reports of this node's slots, in memory and in [`FILE`].
 #[derive(Debug)]
 pub struct EndedJobs {
     file: PathBuf,
@@ -90,6 +91,7 @@ impl EndedJobs {
         let file = state_dir.join(FILE);
         let (mut stored, damage) = match read_file(&file) {
             Ok(stored) if stored.cluster == cluster => (stored, None),
+            // The file is missing, or belongs to another cluster.
             Ok(_) => (Stored::default(), None),
             Err(e) => {
                 let damage = Damage {
@@ -142,6 +144,7 @@ impl EndedJobs {
             .is_some_and(|damage| damage.doubted.get(id) == Some(&generation))
     }
 
+    /// Describes the unreadable file for the node's status. `None` if it could be read.
     pub(crate) fn problem(&self) -> Option<String> {
         let why = &self.damage.as_ref()?.why;
         let file = self.file.display();
@@ -152,6 +155,9 @@ impl EndedJobs {
     }
 
     /// Stores a report if it ends a slot, or begins one that may run only once.
+    ///
+    /// Also forgets the end of a long-running service's slot that runs again. Other reports need not survive a
+    /// reboot, and are ignored.
     pub(crate) fn record(&self, intent: &Intent, me: NodeId, id: &EndpointId, status: &TaskStatus) -> io::Result<()> {
         let Some((service, slot)) = service_of(intent, id) else {
             return Ok(());
@@ -168,10 +174,8 @@ impl EndedJobs {
         } else if begins_single_run && !stored.has_recorded_start(id, status) {
             stored.tasks.remove(id);
             stored.begun.insert(id.clone(), status.clone());
-        } else if is_long_running && !status.state.is_end() && stored.tasks.remove(id).is_some() {
-            // The slot was asked to run again. A rollback must not find the old end.
-            stored.stays.remove(id);
-            return self.write(&stored);
+        } else if is_long_running && !status.state.is_end() {
+            return self.forget_end(&mut stored, id);
         } else {
             return Ok(());
         }
@@ -184,13 +188,24 @@ impl EndedJobs {
         self.write(&stored)
     }
 
+    /// Removes the end, if any, of a slot that was asked to run again. A rollback must not find the old end.
+    fn forget_end(&self, stored: &mut Stored, id: &EndpointId) -> io::Result<()> {
+        if stored.tasks.remove(id).is_none() {
+            return Ok(());
+        }
+        stored.stays.remove(id);
+        self.write(stored)
+    }
+
     /// Records which slots of long-running services have left this node.
-    pub(crate) fn follow(&self, intent: &Intent, me: NodeId) {
+    pub(crate) fn record_departures(&self, intent: &Intent, me: NodeId) {
         let mut stored = self.lock();
         let Stored { stays, begun, .. } = &mut *stored;
         let mut changed = false;
         for (id, stay) in stays {
-            if stay.until.is_none() && stay.from <= intent.revision && !is_placed_on(intent, me, id) {
+            // An intent from before the slot's arrival lacks it too, which is no departure.
+            let is_expected_here = stay.until.is_none() && stay.from <= intent.revision;
+            if is_expected_here && !is_placed_on(intent, me, id) {
                 stay.until = Some(intent.revision);
                 begun.remove(id);
                 changed = true;
@@ -201,6 +216,7 @@ impl EndedJobs {
         }
     }
 
+    /// Replaces the file, unless it was unreadable at the start. The reports then stay in memory only.
     fn write(&self, stored: &Stored) -> io::Result<()> {
         match self.damage {
             // A new file would hide the loss from the next netd.
@@ -248,7 +264,8 @@ impl Stored {
 
     /// Drops the reports that are no longer needed.
     fn prune(&mut self, intent: &Intent, me: NodeId) {
-        // After a reboot the intent may be older than a report.
+        // A generation is a revision of the intent. After a reboot the intent may be older than a report, and
+        // cannot tell yet whether that is final.
         self.tasks
             .retain(|id, status| status.generation > intent.revision || is_final(intent, id, status));
 

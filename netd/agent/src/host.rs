@@ -13,6 +13,7 @@ use std::{
 use ipnet::IpNet;
 use kernel::rtnl::{Address, Link, PolicyRule, Route, RouteKind, Rtnl, RtnlError};
 use netd_rpc::NamedDevice;
+use overlay::names::{ENCRYPTED_VXLAN, VETH_PREFIX, VXLAN};
 
 /// A documentation address (RFC 5737). A route lookup for it yields the default route's source address, without sending
 /// anything.
@@ -28,7 +29,7 @@ const RTPROT_KERNEL: u8 = 2;
 
 /// Whether `name` is one of netd's tunnel devices, or the host's end of one of its veth pairs.
 fn is_netd_device(name: &str) -> bool {
-    name == overlay::names::VXLAN || name == overlay::names::ENCRYPTED_VXLAN || name.starts_with("nv")
+    name == VXLAN || name == ENCRYPTED_VXLAN || name.starts_with(VETH_PREFIX)
 }
 
 /// Whether the kernel has IPv6. Constant until reboot.
@@ -56,7 +57,7 @@ pub fn local_addresses() -> Result<Vec<LocalAddress>, RtnlError> {
         .collect())
 }
 
-/// Whether this host holds `address` as a floating address.
+/// Whether this host holds `address` as a floating address. `false` if the kernel cannot be asked.
 pub(crate) fn holds_floating(address: IpAddr) -> bool {
     let floating = Rtnl::open().and_then(|mut rtnl| rtnl.floating_addresses());
     floating.is_ok_and(|floating| floating.iter().any(|entry| entry.net.addr() == address))
@@ -71,7 +72,7 @@ pub fn source_towards(to: IpAddr) -> Option<IpAddr> {
 /// All local addresses, including 127.0.0.1. Omits tentative ones (RFC 4862 5.4); the kernel sends an event when they
 /// become valid.
 fn addresses(links: &[Link], assigned: &[Address]) -> BTreeSet<IpAddr> {
-    devices(links, assigned).into_values().flatten().collect()
+    addresses_by_device(links, assigned).into_values().flatten().collect()
 }
 
 /// Rules out link-local addresses, IPv6 multicast, and all loopback addresses except 127.0.0.1.
@@ -91,7 +92,7 @@ fn is_routable(subnet: &IpNet) -> bool {
 }
 
 /// [`addresses`] by device.
-fn devices(links: &[Link], assigned: &[Address]) -> BTreeMap<String, BTreeSet<IpAddr>> {
+fn addresses_by_device(links: &[Link], assigned: &[Address]) -> BTreeMap<String, BTreeSet<IpAddr>> {
     let by_index: BTreeMap<u32, &Link> = links.iter().map(|link| (link.index, link)).collect();
     let mut by_device: BTreeMap<String, BTreeSet<IpAddr>> = BTreeMap::new();
     for entry in assigned {
@@ -160,7 +161,7 @@ fn ingress_devices(links: &[Link], assigned: &[Address], routes: &[Route]) -> BT
         .filter(|link| link.loopback)
         .map(|link| link.name.as_str())
         .collect();
-    let mut names: BTreeSet<String> = devices(links, assigned).into_keys().collect();
+    let mut names: BTreeSet<String> = addresses_by_device(links, assigned).into_keys().collect();
 
     let routed: BTreeSet<u32> = routes
         .iter()
@@ -203,8 +204,8 @@ pub fn read_host(rtnl: &mut Rtnl, vtep: IpAddr) -> Result<Host, RtnlError> {
 
     Ok(Host {
         addresses: addresses(&links, &assigned),
-        devices: devices(&links, &assigned),
-        floating: devices(&links, &rtnl.floating_addresses()?),
+        devices: addresses_by_device(&links, &assigned),
+        floating: addresses_by_device(&links, &rtnl.floating_addresses()?),
         local_routes,
         // A lone host without a network has only its loopback. Its tasks must fit the link that comes later.
         underlay: underlay.map(|link| {
@@ -234,16 +235,19 @@ pub fn tunnel_device(
 ) -> Result<Option<String>, RtnlError> {
     let (NamedDevice::DataPath(name) | NamedDevice::Advertised(name) | NamedDevice::Holder(name)) = named;
     let link = rtnl.link(name)?;
-    let mut confines = link.as_ref().is_none_or(|link| match named {
-        // These hold an address for routed fabrics, and carry no packet.
-        NamedDevice::DataPath(_) => !link.loopback && link.kind.as_deref() != Some("dummy"),
+    let link = link.as_ref();
+    let must_bind = match named {
+        NamedDevice::DataPath(_) => link.is_none_or(carries_packets),
         // The name of a card only selects an address, and some peers may lie behind another card.
-        NamedDevice::Advertised(_) | NamedDevice::Holder(_) => is_vpn(link),
-    });
-    if confines && matches!(named, NamedDevice::Holder(_)) {
-        confines = are_peers_behind_vpn(link.as_ref(), &rtnl.routes()?, peers);
-    }
-    Ok(confines.then(|| name.clone()))
+        NamedDevice::Advertised(_) => link.is_none_or(is_vpn),
+        NamedDevice::Holder(_) => link.is_none_or(is_vpn) && are_peers_behind_vpn(link, &rtnl.routes()?, peers),
+    };
+    Ok(must_bind.then(|| name.clone()))
+}
+
+/// Rules out loopback and dummy devices, which only hold an address for a routed fabric.
+fn carries_packets(link: &Link) -> bool {
+    !link.loopback && link.kind.as_deref() != Some("dummy")
 }
 
 /// Whether all peers are meant to be reached through `vpn`, which is `None` while the device is missing.

@@ -313,14 +313,14 @@ impl Agent {
         self.spawn(manager_outages::log_outages(self.to_manager.connected()));
         self.spawn_with(|agent| async move { agent.tasks.keep_history(&agent.config.node.state_dir).await });
 
-        let keeper = self.credentials.keeper(
+        let renewer = self.credentials.renewer(
             credentials,
             &self.view,
             self.to_manager.clone(),
             self.local_manager.subscribe(),
         );
         let gossip = self.gossip.clone();
-        self.spawn(cert_renewal::keep_credentials(keeper, move |keys| {
+        self.spawn(cert_renewal::keep_credentials(renewer, move |keys| {
             gossip.set_keys(keys).map_err(|e| e.to_string())
         }));
     }

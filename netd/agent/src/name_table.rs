@@ -57,36 +57,45 @@ impl NameTableUpdater {
             return;
         }
 
+        self.update_endpoints(&intent, &facts);
+        self.update_services(&intent, &facts);
+        self.intent = intent;
+        self.facts = facts;
+    }
+
+    /// Applies the changed endpoints to the index and the table. `self` still has the old intent and facts.
+    fn update_endpoints(&mut self, intent: &Intent, facts: &Facts) {
         let old = (&*self.intent, &*self.facts);
-        let new = (&*intent, &*facts);
-        let changes = view::changed_endpoints(&self.facts, &facts, &view::changed_nodes(old, new));
+        let new = (intent, facts);
+        let changes = view::changed_endpoints(&self.facts, facts, &view::changed_nodes(old, new));
         self.index.apply_changes(&changes);
+
         let mut gone = Vec::new();
         let mut added = Vec::new();
         for change in changes {
             let before = resolvable_row(&self.intent, &self.facts, change.node, change.id, change.before);
-            let now = resolvable_row(&intent, &facts, change.node, change.id, change.now);
+            let now = resolvable_row(intent, facts, change.node, change.id, change.now);
             if before != now {
                 gone.extend(before);
                 added.extend(now);
             }
         }
+        // `make_mut` copies a table that is being served, so it is called only for a real change.
         if !gone.is_empty() || !added.is_empty() {
             replace_rows(Arc::make_mut(&mut self.table), &gone, &added);
         }
+    }
 
-        let changed = self.index.select(view::changed_services(&self.intent, &intent));
-        if !changed.services.is_empty() {
-            let alive = endpoints_at(&intent, &facts, &changed.rows).filter(|endpoint| is_usable(&facts, *endpoint));
-            Arc::make_mut(&mut self.table).update_services(
-                &intent,
-                &changed.services,
-                alive.map(|endpoint| endpoint.row),
-            );
+    /// Rebuilds the names of the changed services. The index must be up to date.
+    fn update_services(&mut self, intent: &Intent, facts: &Facts) {
+        let changed = self.index.select(view::changed_services(&self.intent, intent));
+        if changed.services.is_empty() {
+            return;
         }
-
-        self.intent = intent;
-        self.facts = facts;
+        let usable_rows = endpoints_at(intent, facts, &changed.rows)
+            .filter(|endpoint| is_usable(facts, *endpoint))
+            .map(|endpoint| endpoint.row);
+        Arc::make_mut(&mut self.table).update_services(intent, &changed.services, usable_rows);
     }
 }
 
@@ -208,15 +217,22 @@ pub fn served_namespaces(
             is_shut_in: true,
         };
         let (_, view) = namespaces.entry(&endpoint.netns).or_insert((namespace, empty_view));
+        // A namespace is shut in only if all of its endpoints are.
         view.is_shut_in &= shut_in.contains(id);
 
-        // Under Swarm, a service that names no network resolves no other service. netd puts it on `default`.
-        let is_on_default_network = endpoint.primary.is_none() && endpoint.network.as_str() == "default";
-        if !(endpoint.follows_swarm && is_on_default_network) {
+        if resolves_own_network(endpoint) {
             view.networks.push(endpoint.vni);
         }
     }
     namespaces.into_values().collect()
+}
+
+/// Whether the endpoint may resolve the names on its network.
+///
+/// Under Swarm, a service that names no network resolves no other service. netd puts it on `default`.
+fn resolves_own_network(endpoint: &Endpoint) -> bool {
+    let is_on_default_network = endpoint.primary.is_none() && endpoint.network.as_str() == "default";
+    !endpoint.follows_swarm || !is_on_default_network
 }
 
 #[cfg(test)]

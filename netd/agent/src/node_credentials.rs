@@ -74,7 +74,7 @@ impl NodeCredentials {
     }
 
     /// Creates the state of the renewal task, connected to these channels.
-    pub(crate) fn keeper(
+    pub(crate) fn renewer(
         &self,
         credentials: Credentials,
         view: &LocalView,

@@ -42,7 +42,7 @@ pub(crate) async fn send_reports(agent: &Agent) {
         let runner_deadline = runners.next_deadline(now);
         let pass = reconciled.borrow_and_update().clone();
         let intent = intents.borrow_and_update().clone();
-        let (current, past) = agent.tasks.report(&mut tasks, &intent, now);
+        let (current, past) = agent.tasks.prune_and_report(&mut tasks, &intent, now);
         let next_report_at = now + MAX_PAUSE.min(PAUSE_PER_TASK * current.len() as u32);
 
         // Marked before the problems are read, so that a change in between causes another report.

@@ -70,20 +70,29 @@ impl Member {
     ///
     /// `contested` says that another node has its address, which explains any silence.
     pub fn check_presence(&self, contested: bool) -> Finding {
-        let name = &self.name;
-        let Err(error) = &self.answer else {
-            return self.assign(Check::NETD.ok("netd answers"));
-        };
+        self.assign(match &self.answer {
+            Ok(_) => Check::NETD.ok("netd answers"),
+            Err(error) => self.diagnose_silence(error, contested),
+        })
+    }
 
+    /// Finds the likeliest cause of `error`, with which the request to this node has failed.
+    fn diagnose_silence(&self, error: &ApiError, contested: bool) -> Finding {
+        let name = &self.name;
         let why = model::hint::split(&error.message).0;
+        if contested {
+            return Check::NETD.skipped(format!("another node has the address of {name}: {why}"), "");
+        }
+
         // The request failed at a manager on the way to this worker, which says nothing about the worker.
         let relay_failed = is_manager_unreachable(error) && !self.manager;
+        if !relay_failed && ErrorReason::ClockSkew.matches(error) {
+            return Check::CLOCK.failed(why, "timedatectl set-ntp true");
+        }
 
-        self.assign(match self.health {
-            _ if contested => Check::NETD.skipped(format!("another node has the address of {name}: {why}"), ""),
-            _ if !relay_failed && ErrorReason::ClockSkew.matches(error) => {
-                Check::CLOCK.failed(why, "timedatectl set-ntp true")
-            }
+        // The node's release lacks this step, or the node takes part in too many examinations.
+        let has_declined = error.code == Code::Unsupported || error.reason == "busy";
+        match self.health {
             NodeHealth::DaemonDown => Check::NETD.failed(
                 format!("the host {name} answers, but its netd does not"),
                 "sudo netctl doctor",
@@ -99,10 +108,10 @@ impl Member {
                     self.id
                 ),
             ),
-            _ if error.code == Code::Unsupported || error.reason == "busy" => Check::NETD.skipped(why, &error.hint),
+            _ if has_declined => Check::NETD.skipped(why, &error.hint),
             _ if relay_failed => Check::NETD.skipped(why, "netctl doctor"),
             _ => Check::NETD.failed(why, "sudo netctl doctor"),
-        })
+        }
     }
 }
 

@@ -59,6 +59,11 @@ fn with_manager_addresses(mut intent: Arc<Intent>, addresses: &BTreeMap<NodeId, 
     intent
 }
 
+/// Whether gossip has found the node's host or its netd to be down.
+fn is_down(facts: &Facts, node: NodeId) -> bool {
+    matches!(facts.health.get(&node), Some(NodeHealth::Down | NodeHealth::DaemonDown))
+}
+
 impl ClusterMember {
     pub(crate) fn addressing(&self) -> MutexGuard<'_, NodeAddress> {
         // A panic under the lock would leave the value consistent.
@@ -92,37 +97,41 @@ impl ClusterMember {
     }
 
     /// Detects this node's addresses, and saves and publishes them if they have changed.
+    ///
+    /// `ipv6_tunnels` is the cluster's address family, if another member decides it.
     async fn update_addresses(&self, ipv6_tunnels: Option<bool>) {
         let mut addressing = self.addressing().clone();
         let old = self.addresses();
         let was_ipv6 = old.data_path.is_ipv6();
+        // The cluster's family is stored only once this node's address has turned out to be of the other one.
         if ipv6_tunnels == Some(!was_ipv6) {
             addressing.ipv6_tunnels = ipv6_tunnels;
         }
         let ipv6_wanted = ipv6_tunnels.or(addressing.ipv6_tunnels).unwrap_or(false);
 
-        match addressing.detect(&self.config).await {
-            // The device has lost its address of the tunnels' family. A new one usually follows.
-            Ok(new) if was_ipv6 == ipv6_wanted && new.data_path.is_ipv6() != was_ipv6 => {}
-            Ok(new) if new != old => {
-                match &new.problem {
-                    Some(problem) => tracing::warn!("{problem}"),
-                    None => {
-                        tracing::info!(from = %old.advertise, to = %new.advertise, tunnel = %new.data_path, "this node's address changed");
-                    }
-                }
-                addressing.record(&new);
-                netd_config::failures::record_result(
-                    "save this node's new address",
-                    "df -h",
-                    &addressing.save(&self.config).map_err(|e| e.message),
-                );
-                *self.addressing() = addressing;
-                self.publish_addresses(new);
+        let new = match addressing.detect(&self.config).await {
+            Ok(new) => new,
+            Err(e) => {
+                tracing::warn!("{}; continuing with the last address; hint: {}", e.message, e.hint);
+                return;
             }
-            Ok(_) => {}
-            Err(e) => tracing::warn!("{}; continuing with the last address; hint: {}", e.message, e.hint),
+        };
+        // If the device has lost its address of the tunnels' family, a new one usually follows.
+        let has_lost_family = was_ipv6 == ipv6_wanted && new.data_path.is_ipv6() != ipv6_wanted;
+        if has_lost_family || new == old {
+            return;
         }
+
+        if let Some(problem) = &new.problem {
+            tracing::warn!("{problem}");
+        } else {
+            tracing::info!(from = %old.advertise, to = %new.advertise, tunnel = %new.data_path, "this node's address changed");
+        }
+        addressing.record(&new);
+        let saved = addressing.save(&self.config).map_err(|e| e.message);
+        netd_config::failures::record_result("save this node's new address", "df -h", &saved);
+        *self.addressing() = addressing;
+        self.publish_addresses(new);
     }
 
     /// Makes every subsystem use the new addresses.
@@ -172,7 +181,7 @@ impl ClusterMember {
     pub(crate) async fn follow_managers(self: Arc<Self>) {
         let mut facts = self.node_facts_changes();
         let mut intent = self.intent_changes();
-        let mut dead = Vec::new();
+        let mut down_managers = Vec::new();
         loop {
             let current_facts = self.facts();
             let current_intent = intent.borrow_and_update().clone();
@@ -185,18 +194,18 @@ impl ClusterMember {
             });
 
             // Gossip notices a dead leader long before the stream's heartbeats do, and a worker's clients are waiting.
-            let is_dead = |id: &NodeId| {
-                matches!(
-                    current_facts.health.get(id),
-                    Some(NodeHealth::Down | NodeHealth::DaemonDown)
-                )
-            };
-            let leader_died = self
+            let leader_just_died = self
                 .to_manager
                 .leader()
-                .is_some_and(|id| is_dead(&id) && !dead.contains(&id));
-            dead = addresses.keys().copied().filter(is_dead).collect();
-            if leader_died && dead.len() < addresses.len() && self.manager_now().is_none() {
+                .is_some_and(|id| is_down(&current_facts, id) && !down_managers.contains(&id));
+            down_managers = addresses
+                .keys()
+                .copied()
+                .filter(|id| is_down(&current_facts, *id))
+                .collect();
+            let has_live_manager = down_managers.len() < addresses.len();
+            // A manager's own stream follows Raft's leader instead.
+            if leader_just_died && has_live_manager && self.manager_now().is_none() {
                 self.to_manager.reconnect();
             }
             self.to_manager.set_gossiped(addresses);
@@ -246,18 +255,14 @@ impl ClusterMember {
         };
         let mut connected = self.to_manager.connected();
         loop {
-            match tokio::time::timeout(REDISCOVER_AFTER, connected.wait_for(|is_up| *is_up))
-                .await
-                .map(|woken| woken.is_ok())
-            {
-                Ok(true) => {
-                    if connected.wait_for(|is_up| !*is_up).await.is_err() {
-                        return;
-                    }
-                }
-                // The client has stopped.
-                Ok(false) => return,
-                Err(_elapsed) => self.run_discovery(&sources, &context).await,
+            let connection = async { connected.wait_for(|is_up| *is_up).await.is_ok() };
+            let Ok(client_runs) = tokio::time::timeout(REDISCOVER_AFTER, connection).await else {
+                self.run_discovery(&sources, &context).await;
+                continue;
+            };
+            // Sleep until the connection is lost. Either wait fails only if the client has stopped.
+            if !client_runs || connected.wait_for(|is_up| !*is_up).await.is_err() {
+                return;
             }
         }
     }

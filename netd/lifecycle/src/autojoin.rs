@@ -39,6 +39,7 @@ pub(crate) async fn run(weak_daemon: Weak<Daemon>) {
                 daemon.set_problem(PROBLEM_KEY, None);
                 return;
             }
+            // An init or a join by hand came first. The next round checks the token against that cluster.
             Err(_) if daemon.cluster_now().is_some() => continue,
             Err(e) => {
                 let text = model::hint::inline(&e.message.replace('\n', "; "), &e.hint);
@@ -60,7 +61,8 @@ async fn try_each_address(daemon: &Arc<Daemon>) -> Result<(), ApiError> {
     let token = configured_token(daemon)?;
     let mut last_error = None;
     for target in &daemon.config.cluster.join {
-        let (addr, discover) = if target.contains("://") {
+        let is_discovery_url = target.contains("://");
+        let (addr, discover) = if is_discovery_url {
             (String::new(), Some(target.clone()))
         } else {
             (target.clone(), None)
@@ -77,7 +79,8 @@ async fn try_each_address(daemon: &Arc<Daemon>) -> Result<(), ApiError> {
             availability: Availability::Active,
         };
 
-        match daemon.join(request, false).await.map(|joined| joined.member) {
+        let behind_nat = false;
+        match daemon.join(request, behind_nat).await.map(|joined| joined.member) {
             Ok(joined) => {
                 tracing::info!(node = %joined.node, cluster = %joined.cluster, at = %redact_url(target), "joined");
                 return Ok(());

@@ -153,6 +153,7 @@ impl ClusterMember {
                 .await
                 .map(|failure| failure.clone().unwrap_or_default());
             if let Ok(why) = why {
+                // Without a receiver, the daemon is stopping already.
                 let _ = fatal.send(format!("the log cannot be written: {why}")).await;
             }
         });
@@ -209,12 +210,12 @@ impl ClusterMember {
                     has = raft,
                     "the log has given this manager another id in Raft"
                 );
-                self.stop_manager(&manager).await?;
+                self.stop_manager_and_wipe_log(&manager).await?;
                 self.become_manager(raft).await
             }
             (Some(raft), None) => self.become_manager(raft).await,
             (None, Some(manager)) => {
-                self.stop_manager(&manager).await?;
+                self.stop_manager_and_wipe_log(&manager).await?;
                 self.wait_for_certificate(Role::Worker).await
             }
             (None, None) => self.wait_for_certificate(Role::Worker).await,
@@ -229,21 +230,15 @@ impl ClusterMember {
             certified.wait_for(|certified_role| *certified_role == role),
         )
         .await;
-        match done {
-            Ok(Ok(_)) => Ok(()),
-            _ => Err(ApiError::new(
-                Code::Unavailable,
-                format!(
-                    "no certificate as a {} yet{}",
-                    role_name(role),
-                    self.credentials()
-                        .renewal_problem()
-                        .map(|problem| format!(": {problem}"))
-                        .unwrap_or_default()
-                ),
-                "netctl cluster members",
-            )),
+        if matches!(done, Ok(Ok(_))) {
+            return Ok(());
         }
+
+        let mut message = format!("no certificate as a {} yet", role_name(role));
+        if let Some(problem) = self.credentials().renewal_problem() {
+            message += &format!(": {problem}");
+        }
+        Err(ApiError::new(Code::Unavailable, message, "netctl cluster members"))
     }
 
     async fn become_manager(self: &Arc<Self>, raft: u64) -> Result<(), ApiError> {
@@ -256,7 +251,7 @@ impl ClusterMember {
     }
 
     /// Stops the manager and deletes its log, because a worker must not hold the managers' secrets.
-    async fn stop_manager(&self, manager: &Arc<Manager>) -> Result<(), ApiError> {
+    async fn stop_manager_and_wipe_log(&self, manager: &Arc<Manager>) -> Result<(), ApiError> {
         self.manager.send_replace(None);
         self.local_manager().send_replace(None);
         manager.stop().await;
@@ -265,7 +260,7 @@ impl ClusterMember {
         self.unseal().await
     }
 
-    /// Returns the address at which this node would serve manager RPC.
+    /// Checks that this node could serve manager RPC, and returns the address at which it would.
     pub(crate) async fn check_rpc_listen(self: Arc<Self>) -> Result<SocketAddr, String> {
         if self.manager_now().is_none() {
             // Bind and release the port, to check it before promising it.

@@ -7,11 +7,15 @@ use model::api::{DoctorVerdict, Finding, Hop, HopKind};
 
 use crate::hop::{failed, passed, unknown};
 
+/// The released name of the doctor's check of packet sizes.
+const MTU_CHECK: &str = "mtu";
+
 /// Builds the hop from the worst of the doctor's findings. `near` and `far` are the host names of the tunnel's ends.
 pub(crate) fn hop_from_findings(near: &str, far: &str, findings: &[Finding]) -> Hop {
     let with_verdict = |verdict| findings.iter().filter(move |finding| finding.verdict == verdict);
+    // Of several failures, prefer one at the far end.
     if let Some(fault) = with_verdict(DoctorVerdict::Failed).max_by_key(|finding| finding.node == far) {
-        let (kind, reason) = if fault.check == "mtu" {
+        let (kind, reason) = if fault.check == MTU_CHECK {
             (HopKind::Mtu, "mtu")
         } else {
             (HopKind::Tunnel, "tunnel_closed")
@@ -31,7 +35,7 @@ pub(crate) fn hop_from_findings(near: &str, far: &str, findings: &[Finding]) -> 
 
     // Each end reports one direction.
     let directions_passed = with_verdict(DoctorVerdict::Ok)
-        .filter(|finding| finding.check == "mtu")
+        .filter(|finding| finding.check == MTU_CHECK)
         .count();
     if directions_passed == 2 {
         full_size_passes(near, far)

@@ -147,23 +147,23 @@ fn any_sandbox_tunnel(directory: &Path, port: u16) -> bool {
     entries
         .map(|entry| entry.path())
         .filter_map(|path| Some((names::sandbox_of(&path)?, Netns::open(&path).ok()?)))
-        .any(|(vni, ns)| {
-            let links = ns
-                .rtnl()
-                .ok()
-                .and_then(|mut rtnl| rtnl.links().ok())
-                .unwrap_or_default();
-            let alias = names::tunnel_alias(vni);
-            links
-                .iter()
-                .any(|link| link.alias.as_deref() == Some(alias.as_str()) && is_vxlan_on_port(link, port))
-        })
+        .any(|(vni, netns)| has_tunnel(&netns, &names::tunnel_alias(vni), port))
+}
+
+/// Whether `netns` has a VXLAN device with `alias` on `port`. `false` if its devices cannot be listed.
+fn has_tunnel(netns: &Netns, alias: &str, port: u16) -> bool {
+    let Ok(mut rtnl) = netns.rtnl() else { return false };
+    let Ok(links) = rtnl.links() else { return false };
+    links
+        .iter()
+        .any(|link| link.alias.as_deref() == Some(alias) && is_vxlan_on_port(link, port))
 }
 
 /// Checks whether a port can be published here, and names its holder if not. Blocking.
 pub fn check_publishable(port: &PortSpec) -> NodeAnswer {
     check_holders(port.on, || {
         if port.is_auto() {
+            // The port has no number yet, so only its address can be checked.
             Ok(Vec::new())
         } else {
             sockdiag::holders(port.proto, port.published)
@@ -183,6 +183,8 @@ pub fn check_range(range: &PortRange, except: &[String]) -> NodeAnswer {
     })
 }
 
+/// Looks among `holders` for a socket on an address that `on` selects. Answers `NotHere`, without listing any
+/// sockets, if this host has no such address.
 fn check_holders(
     on: PublishAddress,
     holders: impl FnOnce() -> Result<Vec<Holder>, sockdiag::SockDiagError>,
@@ -239,6 +241,9 @@ fn selected_addresses(on: PublishAddress) -> Result<Option<BTreeSet<IpAddr>>, St
 }
 
 /// Lists the host's addresses with their devices, including those that only a local route provides.
+///
+/// A local route may cover a whole prefix, which is too large to list. Of such a prefix, only the address that
+/// `on` names is included.
 fn addresses_by_device(on: PublishAddress) -> Result<Vec<(String, IpAddr)>, String> {
     let assigned = host::local_addresses().map_err(|e| e.to_string())?;
     let mut addresses: Vec<_> = assigned

@@ -26,6 +26,8 @@ use crate::{
 const GRANT_TIMEOUT: Duration = Duration::from_secs(5);
 /// One request may not suffice, because a new block can be recalled before this node has used it.
 const MAX_REQUESTS_PER_ADDRESS: usize = 4;
+/// The [`ApiError::reason`] of a network that has no block or address left.
+const EXHAUSTED: &str = "exhausted";
 
 /// The parts of the agent that address allocation needs.
 pub(super) struct Addresses<'a> {
@@ -146,11 +148,13 @@ impl<'a> Addresses<'a> {
     /// Asks a manager for a block or a single address, and waits until the intent shows the grant.
     async fn request_address(&self, vni: Vni, want: &Want) -> Result<(), ApiError> {
         let intent = self.view.intent();
-        if !intent.fields.ledgers.contains_key(&vni) && !matches!(want, Want::At(_)) {
+        let grants_blocks = !intent.fields.ledgers.contains_key(&vni);
+        let is_fixed_address = matches!(want, Want::At(_));
+        if grants_blocks && !is_fixed_address {
             let granted = timeout(GRANT_TIMEOUT, self.request_block(vni)).await;
             match granted.map_err(|_| unavailable())? {
                 // No block is left, but other nodes may lend single addresses.
-                Err(full) if full.reason == "exhausted" => {}
+                Err(error) if error.reason == EXHAUSTED => {}
                 answer => return answer,
             }
         }
@@ -164,10 +168,12 @@ impl<'a> Addresses<'a> {
         arrived.map(drop).map_err(|_| unavailable())
     }
 
+    /// Asks a manager for a block, and waits until the intent shows it.
     async fn request_block(&self, vni: Vni) -> Result<(), ApiError> {
         let block = self.to_manager.request_block(vni).await?;
         let is_mine =
             |intent: &Intent| intent.blocks.get(&vni).and_then(|all| all.get(&block)) == Some(&self.view.me());
+        // This fails only if the intent's channel has closed. `obtain` checks for the address again in any case.
         let _ = self.view.intent_changes().wait_for(|intent| is_mine(intent)).await;
         Ok(())
     }
@@ -177,7 +183,7 @@ impl<'a> Addresses<'a> {
     fn explain_for_task(&self, vni: Vni, want: &Want, mut error: ApiError) -> ApiError {
         if matches!(want, Want::Task(..)) {
             error.message = format!("waits for an address: {}", error.message);
-            if error.reason == "exhausted"
+            if error.reason == EXHAUSTED
                 && let Some((name, _)) = self.view.intent().network_by_vni(vni)
             {
                 error.message += &format!(" ({})", grow_hint(name));

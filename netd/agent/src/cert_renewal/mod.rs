@@ -70,39 +70,39 @@ fn split_pem(all: &str) -> impl Iterator<Item = String> + '_ {
 
 /// Runs until it is dropped or one of its inputs closes. `use_keys` hands new keys to gossip.
 pub async fn keep_credentials(
-    mut keeper: CredentialRenewer,
+    mut renewer: CredentialRenewer,
     use_keys: impl Fn(&[GossipKey]) -> Result<(), String> + Send,
 ) {
-    let mut keys = keeper.to_manager.keys();
-    let mut connected = keeper.to_manager.connected();
-    let mut machine = RenewalMachine::new(&keeper.now(), rand::random());
+    let mut keys = renewer.to_manager.keys();
+    let mut connected = renewer.to_manager.connected();
+    let mut machine = RenewalMachine::new(&renewer.now(), rand::random());
     loop {
-        if let Some(issued) = keeper.take_token_certificate() {
-            if let Err(e) = keeper.install(issued, "the node presented a join token") {
-                keeper.report_problem(e.to_string());
+        if let Some(issued) = renewer.take_token_certificate() {
+            if let Err(e) = renewer.install(issued, "the node presented a join token") {
+                renewer.report_problem(e.to_string());
             }
-            machine.handle(&keeper.now(), RenewalEvent::Rejoined);
+            machine.handle(&renewer.now(), RenewalEvent::Rejoined);
         }
 
-        let intent = keeper.intent.borrow_and_update().clone();
+        let intent = renewer.intent.borrow_and_update().clone();
         let gossip_keys = keys.borrow_and_update().clone();
         // An intent that was loaded from disk may be older than the credentials.
-        let is_current = *connected.borrow_and_update() || keeper.local_dispatcher().is_some();
+        let is_current = *connected.borrow_and_update() || renewer.local_dispatcher().is_some();
         let current_intent = is_current.then_some(&*intent);
-        if let Err(e) = keeper.adopt_roots_and_keys(current_intent, gossip_keys, &use_keys) {
+        if let Err(e) = renewer.adopt_roots_and_keys(current_intent, gossip_keys, &use_keys) {
             tracing::warn!("cannot store the new gossip keys or CA roots: {e}");
         }
 
-        let wanted = current_intent.map(|intent| keeper.wanted_certificate(intent));
+        let wanted = current_intent.map(|intent| renewer.wanted_certificate(intent));
         let mut next = Some(RenewalEvent::Check(wanted.unwrap_or_default()));
         while let Some(event) = next.take() {
-            for action in machine.handle(&keeper.now(), event) {
+            for action in machine.handle(&renewer.now(), event) {
                 match action {
-                    RenewalAction::TradeIn => next = Some(keeper.trade_in(&intent).await),
-                    RenewalAction::Renew(reason) => next = Some(keeper.renew(&intent, reason).await),
-                    RenewalAction::ReportProblem(problem) => keeper.report_problem(problem),
+                    RenewalAction::TradeIn => next = Some(renewer.trade_in(&intent).await),
+                    RenewalAction::Renew(reason) => next = Some(renewer.renew(&intent, reason).await),
+                    RenewalAction::ReportProblem(problem) => renewer.report_problem(problem),
                     RenewalAction::Wait(timeout) => {
-                        let Ok(event) = keeper.wait_for_input(timeout, &mut keys, &mut connected).await else {
+                        let Ok(event) = renewer.wait_for_input(timeout, &mut keys, &mut connected).await else {
                             return;
                         };
                         next = event;
@@ -162,6 +162,7 @@ impl CredentialRenewer {
             .map(|manager| manager.dispatcher.clone())
     }
 
+    /// Returns the certificate that a join token has obtained, if it is new since the last call.
     fn take_token_certificate(&mut self) -> Option<Issued> {
         if !self.token_certificate.has_changed().unwrap_or(false) {
             return None;
@@ -245,6 +246,7 @@ impl CredentialRenewer {
         }
     }
 
+    /// Requests a certificate through the stream to the managers, and falls back to the local manager.
     async fn request_certificate(&self, intent: &Intent) -> anyhow::Result<Issued> {
         let csr = self.key.csr("netd")?;
         let certify = async |local: Arc<dyn LocalDispatcher>| -> anyhow::Result<Issued> {
@@ -260,6 +262,7 @@ impl CredentialRenewer {
         }
 
         match (self.to_manager.renew(csr.clone()).await, self.local_dispatcher()) {
+            // If the local manager fails too, the first error is the one to report.
             (Err(e), Some(local)) => certify(local).await.map_err(|_| e.into()),
             (result, _) => Ok(result?),
         }

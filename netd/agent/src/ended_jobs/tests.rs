@@ -58,13 +58,13 @@ fn an_end_counts_until_its_slot_has_left() {
         .record(&intent(5, true), ME, &id(), &complete)
         .unwrap();
     let ended = folder.open(true);
-    ended.follow(&intent(4, false), ME);
+    ended.record_departures(&intent(4, false), ME);
     assert_eq!(
         state(&ended, 9),
         Some(TaskState::Complete),
         "that intent is older than the end"
     );
-    ended.follow(&intent(7, false), ME);
+    ended.record_departures(&intent(7, false), ME);
     let ended = folder.open(true);
     assert_eq!(
         [6, 8].map(|revision| state(&ended, revision)),

@@ -1,7 +1,7 @@
 //! Does the I/O for this node's part in the election of one floating address.
 //!
 //! A *floating address* is held by one node at a time, and the other nodes on its link are *standbys*. They
-//! elect the holder with ARP or neighbour discovery, and gossip their states as *rows*. A *handicap* is a fault
+//! elect the holder with ARP or neighbour discovery, and gossip their states as *rows*. A *penalty* is a fault
 //! that makes a node a worse holder. [`Election`] decides, and [`Candidate`] feeds it with packets and performs
 //! its actions. See `docs/design/floating-addresses.md`.
 
@@ -65,7 +65,7 @@ pub(super) struct Candidate {
     pub(super) has_taken: bool,
     socket: NeighbourSocket,
     election: Election,
-    handicaps: PenaltyWatch,
+    penalties: PenaltyWatch,
     stopped_holder: StoppedHolderWatch,
     probe: Option<PortProbe>,
     /// The last row, to log its changes.
@@ -83,7 +83,7 @@ impl Candidate {
             device,
             socket: NeighbourSocket::open(device, address)?,
             election: Election::default(),
-            handicaps: PenaltyWatch::default(),
+            penalties: PenaltyWatch::default(),
             stopped_holder: StoppedHolderWatch::default(),
             probe: None,
             row: None,
@@ -97,10 +97,10 @@ impl Candidate {
     pub(super) fn tick(&mut self, rtnl: &mut Rtnl, round: &Round<'_>) -> Result<AddressRow, RtnlError> {
         self.refusal
             .take_if(|(refused_at, _)| round.now >= *refused_at + REFUSAL_PAUSE);
-        let handicaps = self
-            .handicaps
+        let penalties = self
+            .penalties
             .update(round.now, round.me, self.address, round.intent, round.facts);
-        let outdated_holder = self.watch_stopped_holder(round, &handicaps);
+        let outdated_holder = self.watch_stopped_holder(round, &penalties);
         let local = LocalLink {
             mac: round.link.mac,
             own: round.link.own,
@@ -108,7 +108,7 @@ impl Candidate {
             serves: round.serves,
             hands_over: round.hands_over,
             fault: self.fault(round),
-            handicaps,
+            handicaps: penalties,
             outdated_holder: outdated_holder.as_ref().map(|holder| holder.mac),
         };
 
@@ -125,22 +125,29 @@ impl Candidate {
         }
 
         let row = self.election.row(&local);
-        if self.row.replace(row.clone()).as_ref() != Some(&row) {
-            let _span = tracing::debug_span!(target: DECISIONS, "election", address = %self.address).entered();
-            tracing::debug!(
-                target: DECISIONS,
-                obstacle = row.obstacle,
-                hands_over = round.hands_over,
-                peers = ?round.peers,
-                "{:?}",
-                row.state
-            );
-        }
+        self.record_row(round, &row);
         Ok(row)
     }
 
+    /// Remembers `row`, and logs it if it differs from the last one.
+    fn record_row(&mut self, round: &Round<'_>, row: &AddressRow) {
+        let previous = self.row.replace(row.clone());
+        if previous.as_ref() == Some(row) {
+            return;
+        }
+        let _span = tracing::debug_span!(target: DECISIONS, "election", address = %self.address).entered();
+        tracing::debug!(
+            target: DECISIONS,
+            obstacle = row.obstacle,
+            hands_over = round.hands_over,
+            peers = ?round.peers,
+            "{:?}",
+            row.state
+        );
+    }
+
     /// Probes a holder whose netd is stopped. Returns it if its kernel no longer serves the address properly.
-    fn watch_stopped_holder(&mut self, round: &Round<'_>, handicaps: &Penalties) -> Option<OutdatedHolder> {
+    fn watch_stopped_holder(&mut self, round: &Round<'_>, penalties: &Penalties) -> Option<OutdatedHolder> {
         if let Some(probe) = &mut self.probe
             && let Some(is_answered) = probe.poll()
         {
@@ -158,7 +165,7 @@ impl Candidate {
             intent: round.intent,
             facts: round.facts,
             answering: round.answering,
-            handicaps,
+            handicaps: penalties,
         };
         self.stopped_holder.update(round.now, self.address, &view)
     }

@@ -38,6 +38,8 @@ use super::{
 
 /// How long to wait for test datagrams, which the probe's reply may have overtaken.
 const LATE_ARRIVAL_WAITS: [Duration; 2] = [Duration::from_millis(10), Duration::from_millis(300)];
+/// A probe is sent over UDP only once, because TCP follows.
+const UDP_PROBE_TRIES: u32 = 1;
 /// How often a question to a witness is sent.
 const WITNESS_TRIES: u32 = 2;
 
@@ -60,6 +62,7 @@ impl Arrivals {
         })
     }
 
+    /// Reads the queued datagrams, and judges the probe with `nonce` by the largest that has arrived.
     fn received_so_far(&self, nonce: Nonce) -> TunnelDelivery {
         let mut received = locked(&self.received);
         received.extend(self.socket.read(self.port).into_iter().map(|(_, bytes)| bytes));
@@ -70,14 +73,14 @@ impl Arrivals {
         }
     }
 
-    /// Waits briefly for both datagrams of a probe, and returns which have arrived. `allowance` is the extra
+    /// Waits briefly for both datagrams of a probe, and returns which have arrived. `extra_wait` is the extra
     /// time that a distant or slow peer gets.
-    async fn wait(&self, nonce: Nonce, allowance: Duration) -> TunnelDelivery {
+    async fn wait(&self, nonce: Nonce, extra_wait: Duration) -> TunnelDelivery {
         for pause in LATE_ARRIVAL_WAITS {
             if self.received_so_far(nonce) == TunnelDelivery::All {
                 return TunnelDelivery::All;
             }
-            sleep(pause + allowance / 8).await;
+            sleep(pause + extra_wait / 8).await;
         }
         self.received_so_far(nonce)
     }
@@ -130,9 +133,9 @@ impl Gossip {
 
         let outcome = match self.fetch_reply(probe).await {
             Ok(reply) => {
-                let patience = shared.lock().ping_limits(node).extra_wait();
+                let extra_wait = shared.lock().ping_limits(node).extra_wait();
                 let inbound = match arrivals {
-                    Some(arrivals) if reply.has_sent => Some(arrivals.wait(probe.nonce, patience).await),
+                    Some(arrivals) if reply.has_sent => Some(arrivals.wait(probe.nonce, extra_wait).await),
                     _ => None,
                 };
                 ProbeOutcome::Answered {
@@ -156,7 +159,12 @@ impl Gossip {
         let message = ProbeMessage::Probe(probe);
         let limits = shared.lock().ping_limits(probe.to);
         let send = || shared.send_probe_message(probe.to, &message);
-        if let Some(reply) = shared.probes.replies.ask(probe.nonce, 1, limits.connect, send).await {
+        if let Some(reply) = shared
+            .probes
+            .replies
+            .ask(probe.nonce, UDP_PROBE_TRIES, limits.connect, send)
+            .await
+        {
             return Ok(reply);
         }
 
@@ -184,8 +192,8 @@ impl Gossip {
         knocking: impl Future<Output = BTreeMap<EndpointId, KnockResult>>,
     ) {
         self.shared.ask_if_locked(node);
-        let (testimony, knocks) = tokio::join!(self.ask_witness(node), knocking);
-        locked(&self.shared.probes.judge).handle_inquired(node, testimony, knocks);
+        let (runner_report, knocks) = tokio::join!(self.ask_witness(node), knocking);
+        locked(&self.shared.probes.judge).handle_inquired(node, runner_report, knocks);
     }
 
     /// How long a program on `node` may take to answer.
@@ -202,7 +210,7 @@ impl Gossip {
         let question = [&wire::question_prefix(&shared.cluster, node)[..], &nonce].concat();
         let answer = shared
             .probes
-            .testimonies
+            .witness_answers
             .ask(nonce, WITNESS_TRIES, pause, || shared.send_unsealed(to, &question))
             .await?;
 

@@ -127,7 +127,7 @@ pub(super) struct Probes {
     pub(super) tunnel_end: Mutex<Option<TunnelEnd>>,
     pub(super) replies: PendingAnswers<Reply>,
     /// The questions to witnesses.
-    pub(super) testimonies: PendingAnswers<Answer>,
+    pub(super) witness_answers: PendingAnswers<Answer>,
     /// The nonce of the last lock question to each silent node.
     pub(super) lock_questions: Mutex<BTreeMap<NodeId, Nonce>>,
     /// When the findings against each node last changed.
@@ -143,7 +143,7 @@ impl Probes {
             judge: Mutex::new(judge),
             tunnel_end: Mutex::default(),
             replies: PendingAnswers(Mutex::default()),
-            testimonies: PendingAnswers(Mutex::default()),
+            witness_answers: PendingAnswers(Mutex::default()),
             lock_questions: Mutex::default(),
             changed_at: Mutex::default(),
             witness_mark: wire::question_prefix(cluster, me),
@@ -183,7 +183,7 @@ impl GossipShared {
     /// Handles witness and lock messages. Returns `false` if the packet is neither.
     pub(super) fn receive_unsealed(&self, packet: &[u8], reply: impl FnOnce(&[u8])) -> bool {
         if let Some((nonce, answer)) = Answer::decode(packet) {
-            self.probes.testimonies.deliver(nonce, answer);
+            self.probes.witness_answers.deliver(nonce, answer);
             return true;
         }
         if let Some(nonce) = wire::decode_lock_answer(packet) {

@@ -42,6 +42,8 @@ use crate::{
 /// After a write of the history, pause for this multiple of its duration. A crash loses the unwritten changes.
 const HISTORY_PAUSE_FACTOR: u32 = 4;
 const HISTORY_PAUSE_LIMIT: Duration = Duration::from_secs(1);
+/// The pause before a failed write of the history is repeated.
+const HISTORY_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The file lists every running task, so the pause is at least this long for each.
 const HISTORY_PAUSE_PER_TASK: Duration = Duration::from_millis(1);
 /// The length of a run's id. A *run* is the part of a status that describes the task's container.
@@ -105,7 +107,7 @@ impl TaskTracker {
                     saved = history;
                 } else {
                     changes.mark_changed();
-                    tokio::time::sleep(HISTORY_PAUSE_LIMIT).await;
+                    tokio::time::sleep(HISTORY_RETRY_INTERVAL).await;
                 }
             }
 
@@ -123,47 +125,54 @@ impl TaskTracker {
         self.older_sharers.services(intent)
     }
 
-    /// The current and the ended tasks, for the managers. Marks `changes`, from [`Self::changes`], as seen.
-    pub(crate) fn report(
+    /// Forgets what `intent` has removed, and returns the current and the ended tasks for the managers.
+    ///
+    /// Marks `changes`, from [`Self::changes`], as seen.
+    pub(crate) fn prune_and_report(
         &self,
         changes: &mut watch::Receiver<LocalTasks>,
         intent: &Intent,
         now: Instant,
     ) -> (BTreeMap<EndpointId, TaskStatus>, PastTasks) {
         let me = self.view.me();
-        // Forget the tasks of removed services.
+        // Forget the tasks of removed services. The report below includes that change, so nobody is woken.
         self.statuses.send_if_modified(|tasks| {
             tasks.prune(intent, me);
             false
         });
         let (mut current, past) = changes.borrow_and_update().report(intent, me);
-        self.ended_jobs.follow(intent, me);
+        self.ended_jobs.record_departures(intent, me);
 
         let facts = self.view.facts();
         let mut moves = Moves::new(intent, &facts);
         for (id, status) in &mut current {
-            if let Some(end) = self.end_of(intent, id) {
+            if let Some(end) = self.final_status(intent, id) {
                 *status = end;
             } else if !self.explain_withheld(intent, &mut moves, id, status) {
+                self.reset_after_handover(intent, id, status);
                 self.explain_wait(intent, id, status, now);
             }
         }
         (current, past)
     }
 
-    /// Puts the runner that a task waits for into its status.
-    fn explain_wait(&self, intent: &Intent, id: &EndpointId, status: &mut TaskStatus, now: Instant) {
+    /// Resets a status that stems from the slot's former runner, once that runner has let go of the slot.
+    fn reset_after_handover(&self, intent: &Intent, id: &EndpointId, status: &mut TaskStatus) {
         let reporter = self.statuses.borrow().runner(id).cloned();
         if status.state != TaskState::Accepted
             && reporter != desired_runner(intent, id)
             && self.slot_holder(id).is_none()
         {
-            // The status is that of the former runner's task. The generation tells managers that a new one follows.
+            // The generation tells managers that a new task follows.
             *status = TaskStatus {
                 generation: slot_generation(intent, id),
                 ..TaskStatus::of(TaskState::Accepted)
             };
         }
+    }
+
+    /// Puts the runner that a task waits for into its status.
+    fn explain_wait(&self, intent: &Intent, id: &EndpointId, status: &mut TaskStatus, now: Instant) {
         if !status.state.is_end()
             && let Some(why) = self.waits_for_runner(intent, id, now)
         {
@@ -194,15 +203,12 @@ impl TaskTracker {
         };
 
         let mut needed: BTreeSet<RunnerName> = tasks.map(|id| self.acting_runner(&id)).collect();
-        // A node without any runner gets no tasks, so none would show the lack.
+        // A node without any runner gets no tasks, so no task reveals the problem. Name one runner that a
+        // service uses.
         if needed.is_empty() && self.runners.all_missing(now) {
             let specs = intent.services.values().map(|service| &service.spec);
-            needed.extend(
-                specs
-                    .filter(|spec| spec.has_tasks())
-                    .map(|spec| spec.runner.clone())
-                    .min(),
-            );
+            let used_runners = specs.filter(|spec| spec.has_tasks()).map(|spec| spec.runner.clone());
+            needed.extend(used_runners.min());
         }
 
         let host = &node.hostname;
@@ -226,25 +232,18 @@ impl TaskTracker {
     ) -> Result<(), ApiError> {
         self.check_known(&id)?;
         self.complete_run(&id, &mut status)?;
+        self.store_status(&id, &status)?;
 
-        let runner = self.acting_runner(&id);
-        let keep = usize::try_from(self.view.intent().settings.task_history_limit).unwrap_or(usize::MAX);
-        let mut recorded = Ok(());
-        self.statuses.send_if_modified(|tasks| {
-            tasks.assign(&id, runner);
-            recorded = tasks.record(&id, status.clone(), keep);
-            recorded.is_ok()
-        });
-        recorded?;
-
-        let changed = self.endpoints.table().record_status(&self.view.intent(), &id, &status);
+        let endpoint_saved = self.endpoints.table().record_status(&self.view.intent(), &id, &status);
         let intent = self.view.intent();
-        let renamed = self
+        let names_changed = self
             .endpoints
             .table()
             .record_names(&intent, self.view.me(), &id, &status);
-        // An unhealthy task must lose its traffic even if the disk is full.
-        if !matches!(changed, Ok(false)) || renamed {
+        // A failure to save counts as a change, and is returned only at the end: an unhealthy task must lose its
+        // traffic even if the disk is full.
+        let endpoint_changed = matches!(endpoint_saved, Ok(true) | Err(_));
+        if endpoint_changed || names_changed {
             rows.publish_now(&id);
             self.endpoints.notify_changed();
         }
@@ -252,12 +251,26 @@ impl TaskTracker {
         self.ended_jobs
             .record(&self.view.intent(), self.view.me(), &id, &status)
             .map_err(|e| ApiError::internal("storing the end of a task", e))?;
-        changed
-            .map(drop)
-            .map_err(|e| ApiError::internal("the endpoints on disk", e))
+        endpoint_saved.map_err(|e| ApiError::internal("the endpoints on disk", e))?;
+        Ok(())
     }
 
-    /// Checks a report's run, and adds the task's addresses.
+    /// Stores a task's status and its runner in memory. Wakes the subscribers unless the status is refused.
+    fn store_status(&self, id: &EndpointId, status: &TaskStatus) -> Result<(), ApiError> {
+        let runner = self.acting_runner(id);
+        let history_limit = usize::try_from(self.view.intent().settings.task_history_limit).unwrap_or(usize::MAX);
+        let mut recorded = Ok(());
+        self.statuses.send_if_modified(|tasks| {
+            tasks.assign(id, runner);
+            recorded = tasks.record(id, status.clone(), history_limit);
+            recorded.is_ok()
+        });
+        recorded
+    }
+
+    /// Checks a report's run, and adds the task's addresses and the slot that it stands in for.
+    ///
+    /// A run with too much text loses its log attributes. It is refused only if the rest is still too long.
     fn complete_run(&self, id: &EndpointId, status: &mut TaskStatus) -> Result<(), ApiError> {
         let intent = self.view.intent();
         // A run describes a container, which only a service with `run` can have.
@@ -269,17 +282,12 @@ impl TaskTracker {
             return Ok(());
         };
 
-        let has_valid_id = run.id.len() == RUN_ID_LENGTH
-            && run
-                .id
-                .bytes()
-                .all(|byte| byte.is_ascii_digit() || byte.is_ascii_lowercase());
         let text_bytes = run.service_id.len() + run.image.len() + run.container_id.len();
         let attributes = run.log_attributes.iter().map(|(key, value)| key.len() + value.len());
         if text_bytes + attributes.sum::<usize>() > MAX_RUN_TEXT {
             run.log_attributes.clear();
         }
-        if !has_valid_id || text_bytes > MAX_RUN_TEXT {
+        if !is_valid_run_id(&run.id) || text_bytes > MAX_RUN_TEXT {
             return Err(ApiError::new(
                 Code::Invalid,
                 format!(
@@ -345,6 +353,13 @@ impl TaskTracker {
     fn ended_job_log(&self, id: &EndpointId) -> Option<PathBuf> {
         self.ended_jobs.get(&self.view.intent(), id)?.log.map(PathBuf::from)
     }
+}
+
+fn is_valid_run_id(id: &str) -> bool {
+    id.len() == RUN_ID_LENGTH
+        && id
+            .bytes()
+            .all(|byte| byte.is_ascii_digit() || byte.is_ascii_lowercase())
 }
 
 /// The version of the specification that a slot should run, or 0 if its service is unknown.

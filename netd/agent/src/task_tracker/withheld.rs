@@ -40,8 +40,8 @@ pub enum Withheld {
 }
 
 impl TaskTracker {
-    /// The last status of a slot that has ended for good.
-    pub(super) fn end_of(&self, intent: &Intent, id: &EndpointId) -> Option<TaskStatus> {
+    /// The last status of a slot that has ended for good, from this node's disk or else from the managers' log.
+    pub(super) fn final_status(&self, intent: &Intent, id: &EndpointId) -> Option<TaskStatus> {
         if let Some(status) = self.ended_jobs.get(intent, id) {
             return Some(status);
         }
@@ -69,7 +69,7 @@ impl TaskTracker {
         let me = self.view.me();
         let (name, slot) = id.slot()?;
         let service = intent.services.get(&name)?;
-        if self.end_of(intent, id).is_some() {
+        if self.final_status(intent, id).is_some() {
             return Some(Withheld::Ended);
         }
         if moves.must_stop(&name, me, slot) {
@@ -115,6 +115,8 @@ impl TaskTracker {
     }
 
     /// Returns why a slot must not touch its data yet, or `None` if it may.
+    ///
+    /// `begun` says that the slot's task has been assigned or attached already.
     fn data_wait(&self, intent: &Intent, id: &EndpointId, begun: bool) -> Option<volumes::Hold> {
         let me = self.view.me();
         let (name, slot) = id.slot()?;
@@ -168,10 +170,13 @@ impl TaskTracker {
             return false;
         }
 
+        // In these states, no task runs in the slot.
+        let begun = false;
         let mut reason = None;
-        let (state, message) = match self.withheld(intent, moves, id, false) {
+        let (state, message) = match self.withheld(intent, moves, id, begun) {
             None | Some(Withheld::Ended | Withheld::WrongAddress) => return false,
             Some(Withheld::Leaving) => {
+                // The slot will not start here again, so it shows its last end rather than a pending start.
                 if status.state == TaskState::Accepted {
                     let last = self.statuses.borrow().last_end(id).cloned();
                     *status = last.unwrap_or_else(|| TaskStatus::of(TaskState::Shutdown));
@@ -183,7 +188,7 @@ impl TaskTracker {
                 TaskState::Shutdown,
                 "not started, since it may have ended here; try: netctl status".to_owned(),
             ),
-            Some(Withheld::Data) => match self.data_wait(intent, id, false) {
+            Some(Withheld::Data) => match self.data_wait(intent, id, begun) {
                 Some(volumes::Hold::Waiting(message)) => {
                     reason = Some(TaskReason::AwaitsData);
                     (status.state, message)

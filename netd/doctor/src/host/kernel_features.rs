@@ -51,15 +51,15 @@ fn kernel_name() -> String {
     )
 }
 
-fn missing_feature(linux: &str, datapath: Datapath, lack: &MissingFeature) -> Finding {
+fn missing_feature(linux: &str, datapath: Datapath, feature: &MissingFeature) -> Finding {
     let title = datapath.title();
     let reason = format!(
         "{linux} lacks {} ({}), which the {title} data path needs",
-        lack.what, lack.option
+        feature.what, feature.option
     );
 
-    let mut fix = lack.advice();
-    if lack.module == "ip_vs" {
+    let mut fix = feature.advice();
+    if feature.module == "ip_vs" {
         fix += "\nwithout that module, set datapath.mode = \"auto\"";
     }
     Check::KERNEL.failed(reason, fix)
@@ -74,7 +74,7 @@ fn check_required_features(datapath: Datapath) -> Vec<Finding> {
         }
         Ok(lacks) => lacks
             .iter()
-            .map(|lack| missing_feature(&linux, datapath, lack))
+            .map(|feature| missing_feature(&linux, datapath, feature))
             .collect(),
         Err(e) => vec![Check::KERNEL.unobserved(&e)],
     }
@@ -84,8 +84,8 @@ fn check_required_features(datapath: Datapath) -> Vec<Finding> {
 fn check_optional_features(datapath: Datapath) -> Vec<Finding> {
     let linux = kernel_name();
     let mut findings = Vec::new();
-    for lack in features::missing_for_tasks().unwrap_or_default() {
-        findings.push(Check::KERNEL.warning(format!("{linux} lacks {}", lack.what), lack.advice()));
+    for feature in features::missing_for_tasks().unwrap_or_default() {
+        findings.push(Check::KERNEL.warning(format!("{linux} lacks {}", feature.what), feature.advice()));
     }
 
     if datapath == Datapath::Ipvs

@@ -73,6 +73,7 @@ impl Link {
             return faults;
         };
 
+        // From behind NAT, gossip runs inside WireGuard, so its own port need not be open.
         if !from.behind_nat
             && let Some(at) = self.drop_point(received, Probe::Gossip)
         {
@@ -88,6 +89,7 @@ impl Link {
             return faults;
         }
 
+        // A changed source is expected of a node that is declared to be behind NAT.
         if !from.behind_nat
             && let Some(source) = received.source
             && source != sender.datapath_addr

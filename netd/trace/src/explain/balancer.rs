@@ -1,6 +1,7 @@
 //! Explains how the destination address led to one endpoint: through the load balancer, or directly.
 //!
 //! This is the middle of a [`Walk`]. The candidates are the endpoints that the probe could have reached.
+//! A step returns `Break` when the walk has ended, so `?` skips the remaining hops.
 
 use std::ops::ControlFlow::{Break, Continue};
 
@@ -23,22 +24,10 @@ const MAX_LISTED_BACKENDS: usize = 3;
 impl<'a> Walk<'a> {
     /// Adds the hops of the service and of the backend that `node` chose, and returns that backend.
     pub(super) fn explain_balancing(&mut self, node: NodeId, service: &TargetService) -> Next<&'a Candidate> {
-        let candidates = &self.plan.candidates;
         let report = self.report(node);
 
-        // A packet in a task is better evidence than the balancer's flow entry.
         let entry = report.and_then(|report| report.backend.as_ref());
-        let reached = candidates
-            .iter()
-            .find(|candidate| self.find_arrival(candidate).is_some());
-        let chosen = || {
-            entry.and_then(|entry| {
-                candidates
-                    .iter()
-                    .find(|candidate| candidate.address.ip() == entry.value)
-            })
-        };
-        let Some(backend) = reached.or_else(chosen) else {
+        let Some(backend) = self.find_backend(report) else {
             match report {
                 Some(report) => self.explain_no_choice(node, service, report)?,
                 None => self.add_unobserved(HopKind::Backend, node)?,
@@ -66,6 +55,22 @@ impl<'a> Walk<'a> {
         Continue(backend)
     }
 
+    /// Finds the backend that the probe went to. A packet in a task is better evidence than the flow entry in
+    /// `report`, which is the balancing node's.
+    fn find_backend(&self, report: Option<&Report>) -> Option<&'a Candidate> {
+        let candidates = &self.plan.candidates;
+        if let Some(reached) = candidates
+            .iter()
+            .find(|candidate| self.find_arrival(candidate).is_some())
+        {
+            return Some(reached);
+        }
+        let entry = report?.backend.as_ref()?;
+        candidates
+            .iter()
+            .find(|candidate| candidate.address.ip() == entry.value)
+    }
+
     /// Says which backend the algorithm chose out of how many, and how many are in each preferred locality.
     fn describe_choice(&self, node: NodeId, service: &TargetService, backend: &Candidate) -> String {
         let usable = self
@@ -86,13 +91,11 @@ impl<'a> Walk<'a> {
             let availability = if nodes.is_empty() {
                 format!("{} lacks the label", self.hostname(node))
             } else {
-                format!(
-                    "{} there",
-                    usable
-                        .clone()
-                        .filter(|candidate| nodes.contains(&candidate.node))
-                        .count()
-                )
+                let count = usable
+                    .clone()
+                    .filter(|candidate| nodes.contains(&candidate.node))
+                    .count();
+                format!("{count} there")
             };
             detail.push_str(&format!("{lead} {locality} ({availability})"));
         }
@@ -155,28 +158,26 @@ impl<'a> Walk<'a> {
             return self.add_inferred_failure(node, failed(kind, name, "not_allowed", detail, hint));
         }
 
-        if self
-            .plan
-            .candidates
-            .iter()
-            .all(|candidate| self.exclusion_reason(node, candidate).is_some())
-        {
+        let is_excluded = |candidate| self.exclusion_reason(node, candidate).is_some();
+        if self.plan.candidates.iter().all(is_excluded) {
             self.add_service_hop(node, service)?;
             return self.add_inferred_failure(node, self.no_backend_hop(node, service));
         }
 
         // With IPVS, the host must forward the probe into the network's sandbox before it is balanced.
-        let is_sandbox = |place: &Place| matches!(place, Place::Sandbox(_));
-        if report.tapped.iter().any(is_sandbox)
-            && self
-                .find_request(node, |sighting| is_sandbox(&sighting.place))
-                .is_none()
-        {
+        let is_sandbox_tapped = report.tapped.iter().any(|place| matches!(place, Place::Sandbox(_)));
+        if is_sandbox_tapped && !self.has_entered_sandbox(node) {
             return self.add_not_forwarded(node);
         }
 
         let detail = format!("the kernel of {name} chose no backend of {} for {to}", service.name);
         self.add_inferred_failure(node, failed(kind, name, "not_programmed", detail, "netctl doctor"))
+    }
+
+    /// Whether the probe was seen in a sandbox of `node`, the namespace in which IPVS balances one network.
+    fn has_entered_sandbox(&self, node: NodeId) -> bool {
+        self.find_request(node, |sighting| matches!(sighting.place, Place::Sandbox(_)))
+            .is_some()
     }
 
     /// Returns the client's address if `--allow-from` excludes it. The list applies only to published ports, and not
@@ -241,12 +242,7 @@ impl<'a> Walk<'a> {
         let client = match &self.plan.source {
             Source::Task(_, id) => id.as_str(),
             // With IPVS, a host has routes into the networks.
-            _ if self
-                .find_request(node, |sighting| matches!(sighting.place, Place::Sandbox(_)))
-                .is_some() =>
-            {
-                return Continue(());
-            }
+            _ if self.has_entered_sandbox(node) => return Continue(()),
             _ => "the host",
         };
         let detail = format!("{} is on the network {network}, and {client} is not", probe.to.ip());
@@ -275,11 +271,12 @@ impl<'a> Walk<'a> {
             return Break(());
         };
 
-        if self.find_arrival(endpoint).is_none()
-            && self
+        // A probe that reached the endpoint or the tunnel was evidently not stopped by isolation.
+        let was_forwarded = self.find_arrival(endpoint).is_some()
+            || self
                 .find_request(node, |sighting| sighting.packet.outer.is_some())
-                .is_none()
-        {
+                .is_some();
+        if !was_forwarded {
             self.check_isolation(node, HopKind::Forward)?;
         }
         Continue(endpoint)

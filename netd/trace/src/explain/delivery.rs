@@ -54,8 +54,8 @@ impl<'a> Walk<'a> {
             return self.end_with_client_result(node);
         };
 
-        let way = self.forwarding_entry(node, backend);
-        let veth = match way.map(|way| &way.value) {
+        let entry = self.forwarding_entry(node, backend);
+        let veth = match entry.map(|entry| &entry.value) {
             Some(Forwarding::Device { name, .. }) => Some(name.clone()),
             _ => None,
         };
@@ -66,7 +66,7 @@ impl<'a> Walk<'a> {
             address: Some(packet.to),
             device: veth,
             endpoint: Some(id.clone()),
-            evidence: Vec::from_iter(way.map(|way| way.table.clone())),
+            evidence: Vec::from_iter(entry.map(|entry| entry.table.clone())),
             ..passed(Device, self.hostname(node), detail)
         };
         self.add_hop(with_sighting(arrival, hop))?;
@@ -81,7 +81,7 @@ impl<'a> Walk<'a> {
             return self.add_unobserved(Device, node);
         }
 
-        let (reason, detail) = match self.forwarding_entry(node, backend).map(|way| &way.value) {
+        let (reason, detail) = match self.forwarding_entry(node, backend).map(|entry| &entry.value) {
             Some(Forwarding::Device { name, up: false }) => {
                 ("device_down", format!("{name}, the veth of {id}, is down"))
             }
@@ -110,12 +110,14 @@ impl<'a> Walk<'a> {
             Place::Task(id) => (format!("in {id}"), format!("netctl task logs {id}")),
             _ => (format!("on {name}"), "netctl service ls".to_owned()),
         };
+        // A reset is the kernel's refusal, not a program's answer.
         let sent_reply = self.find_reply(node, |sighting| {
             sighting.place == *place && sighting.outgoing && sighting.packet.kind != Kind::Reset
         });
         let replied = self.was_answered() || sent_reply.is_some();
 
         let Some(Listener { text, .. }) = self.find_listener(node, place, to.ip()) else {
+            // An answer proves delivery, even if the socket table shows no listener.
             if replied {
                 return self.add_hop(self.reply_hop());
             }
@@ -138,6 +140,7 @@ impl<'a> Walk<'a> {
                 format!("{text} listens, but the probe is refused: a rule rejects it, or the socket takes only IPv6");
             return self.add_hop(failed(Socket, name, "refused", detail, firewall_hint));
         }
+        // The kernel answers for a TCP listener, so silence is a fault. A UDP program need not answer.
         if !replied && proto == Proto::Tcp {
             let detail =
                 format!("{text} listens but does not answer: a rule {owner} drops the probe, or the backlog is full");
@@ -203,22 +206,14 @@ impl<'a> Walk<'a> {
         }
 
         let Some(outer) = self
-            .find_reply(to, |sighting| sighting.packet.outer.is_some())
+            .find_reply(to, is_encapsulated)
             .and_then(|sighting| sighting.packet.outer)
         else {
             // The far node put no VXLAN on the wire. It is to blame if the answer entered its VXLAN device.
-            if !replies.is_empty() || self.find_reply(to, on_vxlan_device).is_none() {
-                return None;
+            if replies.is_empty() && self.find_reply(to, on_vxlan_device).is_some() {
+                return self.unsent_reply_hop(to, near);
             }
-            let port = self
-                .find_request(to, |sighting| sighting.packet.outer.is_some())?
-                .packet
-                .outer?
-                .to
-                .port();
-            let detail =
-                format!("the answer does not leave {far}: its firewall drops {port}/udp, or it has no route to {near}");
-            return Some(failed(Tunnel, far, "tunnel_closed", detail, "netctl doctor"));
+            return None;
         };
         if replies.is_empty() {
             let detail = format!(
@@ -234,6 +229,16 @@ impl<'a> Walk<'a> {
         } else {
             Some(self.tunnel_closed_hop(from, "the answer", outer))
         }
+    }
+
+    /// Builds the failure of an answer that never left `node` for the host `near`. Returns `None` if no sighting
+    /// of the probe reveals the tunnel's port.
+    fn unsent_reply_hop(&self, node: NodeId, near: &str) -> Option<Hop> {
+        let far = self.hostname(node);
+        let port = self.find_request(node, is_encapsulated)?.packet.outer?.to.port();
+        let detail =
+            format!("the answer does not leave {far}: its firewall drops {port}/udp, or it has no route to {near}");
+        Some(failed(Tunnel, far, "tunnel_closed", detail, "netctl doctor"))
     }
 
     /// Builds a failure that names the device closest to the client on which the answer was seen.
@@ -258,6 +263,11 @@ impl<'a> Walk<'a> {
             format!("the answer was last seen on {device} of {node}: a rule drops it there, or it came too late");
         failed(Reply, node, "reply_lost", detail, "netctl doctor")
     }
+}
+
+/// Whether the packet was seen with its VXLAN headers.
+fn is_encapsulated(sighting: &Sighting) -> bool {
+    sighting.packet.outer.is_some()
 }
 
 /// Ranks the sightings of an answer on one node. The lower the rank, the further the answer has come.
