@@ -16,7 +16,7 @@ use netd_util::clock::unix_secs;
 use crate::task_history_file::History;
 
 /// Most ended tasks in a report whose slots have left this node. The newest are sent.
-const MAX_REPORTED_ENDS: usize = 256;
+const MAX_REPORTED_DEPARTED: usize = 256;
 /// Most ended tasks in a report whose slots are here. With about 600 bytes each they fit into one message.
 const MAX_REPORTED_HISTORY: usize = 2048;
 /// Slots of a job whose logs stay reachable.
@@ -133,6 +133,7 @@ impl LocalTasks {
                 .because("wrong_state")
                 .about("task", id));
             }
+            // `at` says when the task entered its state, so a further report in that state keeps it.
             if before.state == status.state && before.restarts == status.restarts {
                 status.at = before.at;
             }
@@ -140,9 +141,13 @@ impl LocalTasks {
 
         if status.state.is_end() {
             let past = self.past.or_default(id.clone());
-            // After a restart of netd the runner repeats its last report.
-            let repeated = before.or(past.front().filter(|last| last.restarts == status.restarts));
-            if repeated.is_some_and(|last| last.at == status.at && last.state == status.state) {
+            // A repeated end replaces its entry. After a restart of netd the runner repeats its last report, and
+            // only the history still knows that one.
+            let restored = past.front().filter(|last| last.restarts == status.restarts);
+            let is_repeated = before
+                .or(restored)
+                .is_some_and(|last| last.at == status.at && last.state == status.state);
+            if is_repeated {
                 past.pop_front();
             }
             past.push_front(status.clone());
@@ -160,14 +165,14 @@ impl LocalTasks {
             service_exists(id) && (!status.state.is_end() || is_placed_on(intent, me, id))
         });
         retain(&mut self.runners, |id, _| self.current.contains_key(id));
-        if self.past.len() > MAX_JOB_LOGS + MAX_REPORTED_ENDS {
+        if self.past.len() > MAX_JOB_LOGS + MAX_REPORTED_DEPARTED {
             self.evict(intent, me);
         }
     }
 
     /// Bounds each service's histories of slots that have left this node.
     ///
-    /// The [`MAX_JOB_LOGS`] highest slots stay for their logs. Of the others, the [`MAX_REPORTED_ENDS`] that
+    /// The [`MAX_JOB_LOGS`] highest slots stay for their logs. Of the others, the [`MAX_REPORTED_DEPARTED`] that
     /// ended last stay for reports.
     fn evict(&mut self, intent: &Intent, me: NodeId) {
         let mut services = BTreeMap::<Name, Vec<_>>::new();
@@ -182,11 +187,12 @@ impl LocalTasks {
         }
 
         for (name, mut slots) in services {
-            let excess = slots.len().saturating_sub(MAX_JOB_LOGS + MAX_REPORTED_ENDS);
+            let excess = slots.len().saturating_sub(MAX_JOB_LOGS + MAX_REPORTED_DEPARTED);
             if excess == 0 {
                 continue;
             }
-            let (lower, _, _) = slots.select_nth_unstable(excess + MAX_REPORTED_ENDS);
+            // Set the highest slots aside, then pick those of the rest that ended first.
+            let (lower, _, _) = slots.select_nth_unstable(excess + MAX_REPORTED_DEPARTED);
             let (oldest, _, _) =
                 lower.select_nth_unstable_by_key(excess, |departed| (departed.ended_at, departed.slot));
             for departed in &*oldest {
@@ -210,6 +216,13 @@ impl LocalTasks {
         }
 
         let keep = usize::try_from(intent.settings.task_history_limit).unwrap_or(usize::MAX);
+        let past = self.reported_ends(&current, keep);
+        (current, past)
+    }
+
+    /// Selects the newest ended tasks, at most `keep` of each slot. The slots in `current` and those that have
+    /// left this node have separate limits.
+    fn reported_ends(&self, current: &BTreeMap<EndpointId, TaskStatus>, keep: usize) -> PastTasks {
         let mut here = Vec::new();
         let mut departed = Vec::new();
         for (id, ends) in &self.past {
@@ -222,13 +235,13 @@ impl LocalTasks {
         }
 
         let mut reported = PastTasks::new();
-        for (mut ends, limit) in [(here, MAX_REPORTED_HISTORY), (departed, MAX_REPORTED_ENDS)] {
+        for (mut ends, limit) in [(here, MAX_REPORTED_HISTORY), (departed, MAX_REPORTED_DEPARTED)] {
             ends.sort_by_key(|(_, status)| std::cmp::Reverse(status.at));
             for (id, status) in ends.into_iter().take(limit) {
                 reported.entry(id.clone()).or_default().push(status.clone());
             }
         }
-        (current, reported)
+        reported
     }
 }
 

@@ -49,6 +49,7 @@ impl OlderSharers {
             file,
             list: Mutex::new(list),
         };
+        // Called for its side effect: a missing list must be created from this intent, not from a later one.
         sharers.services(intent);
         sharers
     }

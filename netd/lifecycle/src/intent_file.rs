@@ -73,17 +73,29 @@ impl IntentFile {
             let mut line = serde_json::to_vec(&saved.delta_to(current))?;
             line.push(b'\n');
             if self.changes_bytes + line.len() <= MIN_CHANGES_LIMIT.max(self.snapshot_bytes / 2) {
-                let path = self.state_dir.join(CHANGES);
-                let mut file = OpenOptions::new().append(true).create(true).mode(0o600).open(path)?;
-                file.write_all(&line)?;
-                netd_config::failures::watch_write(|| file.sync_data())?;
-                self.changes_bytes += line.len();
+                self.append_change(&line)?;
                 self.saved = current.clone();
                 return Ok(());
             }
         }
 
-        let bytes = serde_json::to_vec(&**current)?;
+        self.write_snapshot(current)?;
+        self.saved = current.clone();
+        Ok(())
+    }
+
+    fn append_change(&mut self, line: &[u8]) -> io::Result<()> {
+        let path = self.state_dir.join(CHANGES);
+        let mut file = OpenOptions::new().append(true).create(true).mode(0o600).open(path)?;
+        file.write_all(line)?;
+        netd_config::failures::watch_write(|| file.sync_data())?;
+        self.changes_bytes += line.len();
+        Ok(())
+    }
+
+    /// Replaces the snapshot, and then empties the changes.
+    fn write_snapshot(&mut self, intent: &Intent) -> io::Result<()> {
+        let bytes = serde_json::to_vec(intent)?;
         netd_config::write_atomic(&self.state_dir.join(SNAPSHOT), &bytes, 0o600)?;
         match File::options().write(true).open(self.state_dir.join(CHANGES)) {
             Ok(file) => file.set_len(0)?,
@@ -92,7 +104,6 @@ impl IntentFile {
         }
         self.snapshot_bytes = bytes.len();
         self.changes_bytes = 0;
-        self.saved = current.clone();
         Ok(())
     }
 }
@@ -135,17 +146,23 @@ pub(crate) async fn keep_intent_saved(
             problem.send_if_modified(|problem| problem.take().is_some());
         }
 
-        // Coalesce bursts. A manager writes less often, since its disk is busy with the log, which holds everything. It
-        // still needs this view while locked.
-        let written_at = tokio::time::Instant::now();
-        loop {
-            tokio::time::sleep(SAVE_INTERVAL).await;
-            let is_due = written_at.elapsed() >= MANAGER_SAVE_INTERVAL;
-            if is_due || manager.borrow().is_none() || intent.borrow().settings.autolock {
-                break;
-            }
-        }
+        pause_between_writes(&intent, &manager).await;
         if intent.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Pauses to coalesce a burst of changes.
+///
+/// A manager pauses longer, since its disk is busy with the Raft log, which holds everything. With autolock it
+/// does not: a locked manager cannot read its log, and needs this file.
+async fn pause_between_writes(intent: &watch::Receiver<Arc<Intent>>, manager: &watch::Receiver<Option<Arc<Manager>>>) {
+    let written_at = tokio::time::Instant::now();
+    loop {
+        tokio::time::sleep(SAVE_INTERVAL).await;
+        let is_due = written_at.elapsed() >= MANAGER_SAVE_INTERVAL;
+        if is_due || manager.borrow().is_none() || intent.borrow().settings.autolock {
             return;
         }
     }

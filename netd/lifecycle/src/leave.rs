@@ -22,6 +22,18 @@ fn unload_error(cause: String) -> ApiError {
     )
 }
 
+/// Refuses to let the only manager leave while the cluster has other nodes.
+fn ensure_no_other_nodes(count: usize) -> Result<(), ApiError> {
+    if count == 0 {
+        return Ok(());
+    }
+    let message = format!("this node is the only manager, and {count} other nodes would be left without one");
+    let hint = "netctl node promote NODE\nnetctl cluster leave --force";
+    Err(ApiError::new(Code::Conflict, message, hint)
+        .because("quorum")
+        .about("node", "self"))
+}
+
 impl Daemon {
     /// Leaves the cluster: deregisters from the managers, removes netd's kernel objects and wipes the state.
     ///
@@ -46,42 +58,34 @@ impl Daemon {
 
         self.cluster.send_replace(None);
         member.withdraw_announcement().await;
-        let cleared = member.stop_and_unload().await;
+        let unloaded = member.stop_and_unload().await;
         self.wipe_state()?;
-        cleared.map_err(unload_error)
+        unloaded.map_err(unload_error)
     }
 
     /// Leaves the cluster without notifying it, for a locked manager whose key is lost.
     async fn leave_locked(&self) -> Result<(), ApiError> {
-        let cleared = match self.locked.lock().await.take() {
+        let unloaded = match self.locked.lock().await.take() {
             Some(subsystems) => subsystems.stop_and_unload().await,
             None => Ok(()),
         };
         self.wipe_state()?;
         // Watchers of assignments now get an empty list.
         self.cluster.send_replace(None);
-        cleared.map_err(unload_error)
+        unloaded.map_err(unload_error)
     }
 
     /// Notifies the managers. A manager is demoted first, so that the others keep their quorum.
     async fn notify_managers(self: &Arc<Self>, member: &Arc<ClusterMember>, force: bool) -> Result<(), ApiError> {
         let intent = member.intent();
-        let others = intent.nodes.keys().filter(|id| **id != member.me).count();
-        let other_managers = intent
-            .nodes
-            .iter()
-            .filter(|(id, node)| **id != member.me && node.role == Role::Manager);
         if member.role() == Role::Manager {
-            if other_managers.count() == 0 {
-                if others > 0 && !force {
-                    return Err(ApiError::new(
-                        Code::Conflict,
-                        format!("this node is the only manager, and {others} other nodes would be left without one"),
-                        "netctl node promote NODE\nnetctl cluster leave --force",
-                    )
-                    .because("quorum")
-                    .about("node", "self"));
+            let other_nodes = || intent.nodes.iter().filter(|(id, _)| **id != member.me);
+            let is_only_manager = other_nodes().all(|(_, node)| node.role != Role::Manager);
+            if is_only_manager {
+                if !force {
+                    ensure_no_other_nodes(other_nodes().count())?;
                 }
+                // No manager is left to notify.
                 return Ok(());
             }
             self.demote_self(member, force).await?;

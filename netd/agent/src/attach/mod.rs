@@ -90,6 +90,8 @@ impl Agent {
         Ok(view)
     }
 
+    /// Creates the group `id`, or refreshes it if the request is a repetition. `attachment` holds a container
+    /// runtime's choices, if one asks.
     async fn attach_with(
         &self,
         id: EndpointId,
@@ -150,7 +152,7 @@ impl Agent {
             })
             .collect::<Result<Vec<_>, _>>()?;
 
-        let (netns, owns_netns) = self.open_namespace(&req, &id).await?;
+        let (netns, owns_netns) = self.open_or_create_namespace(&req, &id).await?;
         if task.is_none() && attachment.is_none() && !req.docker {
             request::check_single_path(&netns, self.endpoints().all())?;
         }
@@ -184,7 +186,7 @@ impl Agent {
             self.set_weight(id, weight)?;
         }
         if existing.owns_netns {
-            self.open_namespace(req, id).await?;
+            self.open_or_create_namespace(req, id).await?;
         }
         self.datapath.resync();
         Ok(())
@@ -291,7 +293,11 @@ impl Agent {
     }
 
     /// Returns the requested namespace or creates one. The flag is `true` if netd owns it.
-    async fn open_namespace(&self, req: &EndpointCreate, id: &EndpointId) -> Result<(PathBuf, bool), ApiError> {
+    async fn open_or_create_namespace(
+        &self,
+        req: &EndpointCreate,
+        id: &EndpointId,
+    ) -> Result<(PathBuf, bool), ApiError> {
         let (path, owns_netns) = match (&req.netns, req.pid) {
             (Some(_), Some(_)) => {
                 return Err(ApiError::new(
@@ -397,6 +403,7 @@ impl Agent {
     async fn wait_until_attached(&self, id: &EndpointId) -> Result<EndpointView, ApiError> {
         self.datapath.hurry();
         let mut status = self.reconcile_changes();
+        // A pass lists each endpoint either as attached, or under `endpoints` with its problem.
         let wait = status.wait_for(|pass| pass.attached.contains_key(id) || pass.endpoints.contains_key(id));
         let nodes = self.intent().nodes.len() as u32;
         let limit = (KERNEL_TIMEOUT + KERNEL_TIMEOUT_PER_NODE * nodes).min(KERNEL_TIMEOUT_LIMIT);
@@ -461,16 +468,14 @@ impl Agent {
             self.remove_if_ended(&guest).await?;
         }
 
-        if endpoint.owns_netns
-            && !self
-                .endpoints()
-                .all()
-                .values()
-                .any(|other| other.netns == endpoint.netns)
-        {
+        if endpoint.owns_netns && !self.is_namespace_in_use(&endpoint.netns) {
             self.remove_namespace(endpoint.netns).await;
         }
         Ok(true)
+    }
+
+    fn is_namespace_in_use(&self, path: &Path) -> bool {
+        self.endpoints().all().values().any(|endpoint| endpoint.netns == path)
     }
 
     /// Frees the id of an endpoint whose process has ended, for its successor.
@@ -509,6 +514,7 @@ impl Agent {
         Ok(())
     }
 
+    /// Deletes a namespace that netd created. A failure is recorded rather than returned.
     async fn remove_namespace(&self, path: PathBuf) {
         // Close the DNS sockets first: they would keep the namespace alive.
         self.names.sync_namespaces(&self.endpoints, &self.datapath).await;

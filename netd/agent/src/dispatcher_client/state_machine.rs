@@ -181,6 +181,7 @@ impl ClientMachine {
         }
     }
 
+    /// Applies `event`, and returns what the driver must do. An event that does not concern the phase is ignored.
     pub(super) fn handle(&mut self, now: &ClientNow, event: ClientEvent) -> Vec<ClientAction> {
         use {ClientEvent::*, ClientPhase::*};
         match (&mut self.phase, event) {
@@ -231,6 +232,7 @@ impl ClientMachine {
             }
 
             (Backoff { until }, Timer) if *until <= now.time => self.phase = Connecting,
+            // Each of these may remove the cause of the failure, so it ends the pause.
             (
                 Backoff { .. },
                 Leads(true) | ManagersGossiped(_) | ManagersDiscovered | OwnAddressChanged | CredentialsReplaced,
@@ -272,6 +274,7 @@ impl ClientMachine {
         self.actions.push(ClientAction::Dial { addresses, trust_roles });
     }
 
+    /// Dials `addr` beside the open stream, unless the stream or a pending attempt leads there already.
     fn dial_leader(&mut self, now: &ClientNow, addr: SocketAddr) {
         let trust_roles = self.trusts_roles(now);
         if let ClientPhase::Streaming(stream) = &mut self.phase
@@ -291,6 +294,7 @@ impl ClientMachine {
         self.needs_snapshot = true;
     }
 
+    /// Starts a stream to `manager`, or with `None` to the manager in this process.
     fn open(&mut self, now: &ClientNow, manager: Option<RemoteManager>) {
         let base = match self.needs_snapshot {
             true => Arc::default(),
@@ -376,10 +380,8 @@ impl ClientMachine {
         let newest = std::cmp::max_by_key(&stream.base, &now.intent, |intent| intent.revision);
         stream.heartbeat.configure(now.time, newest);
         // The delta may demote or remove the manager that sent it.
-        if let Some(Err(e)) = stream
-            .manager
-            .as_ref()
-            .map(|manager| check_manager_role(newest, &manager.peer))
+        if let Some(manager) = &stream.manager
+            && let Err(e) = check_manager_role(newest, &manager.peer)
         {
             self.fail(now, Error::other(e));
         }

@@ -33,6 +33,8 @@ use netd_sync::watch;
 
 /// Wait after a failure. A retry may load the program and build the whole table.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+/// While the map holds only the names of services, how often to check whether all names would fit again.
+const RECOUNT_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]
 pub(super) struct Namespace {
@@ -66,6 +68,30 @@ struct Loaded {
     counted_at: Instant,
     /// Namespaces without the program, and why.
     refused: BTreeMap<u64, String>,
+}
+
+impl Loaded {
+    /// Brings the map to `table`, or to its services alone if all names do not fit.
+    fn write(&mut self, mut table: KernelTable) -> Result<(), BpfError> {
+        table.services_only = self.written.services_only;
+        let recount_is_due = table.services_only && self.counted_at.elapsed() >= RECOUNT_INTERVAL;
+        if recount_is_due || table.networks != self.written.networks {
+            table.services_only = is_crowded(&table);
+            self.counted_at = Instant::now();
+        }
+
+        // Between counts, assume the worst: that each name to write needs a new entry.
+        let mut changes = table.changes_since(&self.written);
+        let names_to_write = changes.values().flatten();
+        if !table.services_only && self.program.name_count() + names_to_write.count() > MAX_NAMES {
+            table.services_only = true;
+            changes = table.changes_since(&self.written);
+        }
+
+        self.program.apply(&changes)?;
+        self.written = table;
+        Ok(())
+    }
 }
 
 enum State {
@@ -131,26 +157,10 @@ impl KernelNames {
 
     /// Writes the changes of the name table to the kernel.
     pub(super) fn follow_table(&mut self) {
-        let mut table = self.wanted_table();
+        let table = self.wanted_table();
         let State::Loaded(loaded) = &mut self.state else { return };
-
-        table.services_only = loaded.written.services_only;
-        let recount_is_due = table.services_only && loaded.counted_at.elapsed() >= RETRY_INTERVAL;
-        if recount_is_due || table.networks != loaded.written.networks {
-            table.services_only = is_crowded(&table);
-            loaded.counted_at = Instant::now();
-        }
-
-        let mut changes = table.changes_since(&loaded.written);
-        let written_names = changes.values().flatten();
-        if !table.services_only && loaded.program.name_count() + written_names.count() > MAX_NAMES {
-            table.services_only = true;
-            changes = table.changes_since(&loaded.written);
-        }
-
-        match loaded.program.apply(&changes) {
-            Ok(()) => loaded.written = table,
-            Err(e) => self.fail(&e),
+        if let Err(e) = loaded.write(table) {
+            self.fail(&e);
         }
     }
 
@@ -282,22 +292,23 @@ impl KernelNames {
         self.record_refresh();
     }
 
+    /// Withdraws the program. Schedules a retry unless the kernel has refused the program or lacks a feature.
     fn load_failed(&mut self, error: &BpfError) {
         if !matches!(self.state, State::Unavailable(_)) {
             tracing::info!("netd answers all names itself: {error}");
         }
-        let reason = match error {
+        let state = match error {
             BpfError::Program { .. } => {
                 let reason = "its verifier refused netd's program; hint: report that with netd's log, and set dns.kernel = \"off\"";
-                return self.withdraw(State::Failed(reason.to_owned()));
+                State::Failed(reason.to_owned())
             }
-            BpfError::Missing { .. } => error.to_string(),
+            BpfError::Missing { .. } => State::Unavailable(error.to_string()),
             _ => {
                 self.retry_at = Some(Instant::now() + RETRY_INTERVAL);
-                error.to_string()
+                State::Unavailable(error.to_string())
             }
         };
-        self.withdraw(State::Unavailable(reason));
+        self.withdraw(state);
     }
 
     /// Withdraws the program after a failed write, because an incomplete table might answer from the wrong network.
@@ -327,7 +338,7 @@ impl KernelNames {
     }
 }
 
-/// Whether all names would leave the map too little room to grow.
+/// Whether all names would leave less than an eighth of the map free to grow.
 fn is_crowded(table: &KernelTable) -> bool {
     table.most_entries() > MAX_NAMES / 8 * 7
 }

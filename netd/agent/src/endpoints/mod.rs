@@ -253,13 +253,11 @@ impl Endpoints {
 
         for (id, endpoint) in &stored.endpoints.clone() {
             if endpoint.process.as_ref().is_some_and(EndpointProcess::has_ended) {
-                stored.endpoints.insert(
-                    id.clone(),
-                    Endpoint {
-                        ended: true,
-                        ..endpoint.clone()
-                    },
-                );
+                let ended = Endpoint {
+                    ended: true,
+                    ..endpoint.clone()
+                };
+                stored.endpoints.insert(id.clone(), ended);
             }
         }
 
@@ -302,6 +300,7 @@ impl Endpoints {
                 continue;
             };
             if let Some(origin) = &endpoint.origin {
+                // A task of another generation keeps its origin until it is replaced.
                 if origin.generation != current.generation {
                     continue;
                 }
@@ -373,6 +372,7 @@ impl Endpoints {
 
     /// Adds or replaces endpoints atomically. They are on disk when this returns.
     pub fn put(&mut self, group: BTreeMap<EndpointId, Endpoint>) -> std::io::Result<()> {
+        // A change of extras alone needs only a line in their log. If that fails, the whole table is written.
         if let Some(change) = self.extras_change(&group)
             && self.extras_log.append(&change)
         {
@@ -410,6 +410,8 @@ impl Endpoints {
     }
 
     /// Applies a runner's report to each endpoint of the task. Returns whether anything changed.
+    ///
+    /// Only a change of health is saved, because the other fields that a report sets are not persisted.
     pub fn record_status(&mut self, intent: &Intent, id: &EndpointId, status: &TaskStatus) -> std::io::Result<bool> {
         let running = Some(status.state == TaskState::Running);
         let task = id.slot();
@@ -549,10 +551,10 @@ impl Endpoint {
         if self.draining {
             return EndpointState::Draining;
         }
-        if self.ended || !self.attached || !self.is_healthy(intent) || !self.serves(intent) {
-            EndpointState::Starting
-        } else {
+        if self.attached && !self.ended && self.is_healthy(intent) && self.serves(intent) {
             EndpointState::Ready
+        } else {
+            EndpointState::Starting
         }
     }
 
@@ -586,14 +588,19 @@ impl Endpoint {
     /// Whether the runner's reports allow traffic. If the service has a health check, one must have passed. A manually
     /// attached endpoint is checked by its owner, if at all.
     pub fn is_healthy(&self, intent: &Intent) -> bool {
-        let service = self.find_service(intent);
-        let needs_check = service.is_some_and(|service| match (&self.origin, self.slot) {
-            (Some(origin), _) => origin.has_health_check,
-            (None, Some(slot)) => service.template(slot).0.health.is_some(),
-            (None, None) => service.spec.health.is_some(),
-        });
-        let healthy_by_default = !needs_check || self.slot.is_none();
+        let healthy_by_default = !self.has_task_health_check(intent);
         self.running != Some(false) && self.health().unwrap_or(healthy_by_default)
+    }
+
+    /// Whether it belongs to a task whose runner checks its health.
+    fn has_task_health_check(&self, intent: &Intent) -> bool {
+        let (Some(service), Some(slot)) = (self.find_service(intent), self.slot) else {
+            return false;
+        };
+        match &self.origin {
+            Some(origin) => origin.has_health_check,
+            None => service.template(slot).0.health.is_some(),
+        }
     }
 
     /// Whether it listens on at least one published port, if its service requires that. Each other port waits for its

@@ -16,6 +16,8 @@ use crate::{dispatcher_client::DispatcherClient, local_view::LocalView};
 
 /// Interval of retries, and of checks for expired reservations.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Longest wait for the intent to show a return.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Coalesces a burst of changes.
 const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -59,7 +61,9 @@ async fn return_due_addresses(
     for (vni, request) in due.map_err(|e| ApiError::internal("the endpoints on disk", e))? {
         let revision = to_manager.request_addresses(vni, request).await?;
         let mut intents = view.intent_changes();
-        let _ = tokio::time::timeout(RECHECK_INTERVAL, intents.wait_for(|intent| intent.revision >= revision)).await;
+        let confirmed = intents.wait_for(|intent| intent.revision >= revision);
+        // The manager has accepted the request, so a late intent is no failure.
+        let _ = tokio::time::timeout(CONFIRMATION_TIMEOUT, confirmed).await;
     }
     Ok(())
 }
@@ -131,12 +135,14 @@ impl Endpoints {
                 Ok(is_ours.then_some(*offset))
             }
             Want::Task(service, slot) => {
+                // If all addresses granted to the slot are in use, the error names the holder of the first.
                 if let Some(offset) = unused.next().or(granted.first().copied()) {
                     self.check_unused(&space, offset)?;
                     return Ok(Some(offset));
                 }
                 match SlotRule::on(intent, &space, me, service, *slot) {
                     Some(SlotRule::Dynamic) | None => Ok(self.free_offset(intent, me, vni).ok()),
+                    // The slot needs a fixed address, which only a manager can grant.
                     Some(SlotRule::Keep | SlotRule::Listed(_)) => Ok(None),
                 }
             }
@@ -162,6 +168,7 @@ impl Endpoints {
         }
     }
 
+    /// Keeps a failure for [`Self::address_problems`], and logs it unless it is a repetition.
     fn record_return_result(&mut self, result: Result<(), ApiError>) {
         let failure = result
             .err()
@@ -233,12 +240,8 @@ impl Endpoints {
         returned.retain(|vni, returned| intent.fields.ledgers.contains_key(vni) || returned.is_newer_than(intent));
 
         let mut due = Vec::new();
-        for space in intent
-            .fields
-            .ledgers
-            .keys()
-            .filter_map(|vni| AddressSpace::of(intent, *vni))
-        {
+        let networks = intent.fields.ledgers.keys();
+        for space in networks.filter_map(|vni| AddressSpace::of(intent, *vni)) {
             let vni = space.network.vni;
             let in_use = self.in_use(vni);
             // A grant that has not been used yet may be the answer to a request under way.

@@ -3,6 +3,8 @@
 //! A sighting is a captured copy of the probe. One from the physical device (the wire) has outer headers, and one from
 //! the VXLAN device has none. Comparing those of both nodes tells where a lost probe has ended.
 
+use std::net::IpAddr;
+
 use model::{
     NodeId, Vni,
     api::{
@@ -24,6 +26,18 @@ pub(super) fn enters_wireguard(sighting: &Sighting) -> bool {
     sighting.outgoing && TunnelKind::of_device(&sighting.device) == Some(TunnelKind::Encrypted)
 }
 
+fn leaves_on_wire(sighting: &Sighting) -> bool {
+    sighting.outgoing && sighting.packet.outer.is_some()
+}
+
+fn arrives_on_wire(sighting: &Sighting) -> bool {
+    !sighting.outgoing && sighting.packet.outer.is_some()
+}
+
+fn arrives_on_vxlan_device(sighting: &Sighting) -> bool {
+    !sighting.outgoing && on_vxlan_device(sighting)
+}
+
 impl<'a> Walk<'a> {
     /// Adds the hops in which the probe leaves `from` and arrives at the backend's node.
     pub(super) fn explain_tunnel(&mut self, from: NodeId, backend: &Candidate) -> Next {
@@ -33,16 +47,10 @@ impl<'a> Walk<'a> {
             return self.explain_encrypted(from, to, sent);
         }
 
-        let on_wire = |node, outgoing| {
-            self.find_request(node, |sighting| {
-                sighting.outgoing == outgoing && sighting.packet.outer.is_some()
-            })
-        };
-        let sent = on_wire(from, true);
-        let arrived = on_wire(to, false);
+        let sent = self.find_request(from, leaves_on_wire);
+        let arrived = self.find_request(to, arrives_on_wire);
         // With IPsec, the wire shows no VXLAN.
-        let received =
-            arrived.or_else(|| self.find_request(to, |sighting| !sighting.outgoing && on_vxlan_device(sighting)));
+        let received = arrived.or_else(|| self.find_request(to, arrives_on_vxlan_device));
         let outer = sent.or(arrived).and_then(|sighting| sighting.packet.outer);
         if outer.is_none() && received.is_none() {
             return self.explain_unsent(from, backend);
@@ -52,13 +60,14 @@ impl<'a> Walk<'a> {
             Some(Outer { from, to, vni }) => format!("VXLAN {from} > {to}, VNI {vni}"),
             None => format!("VXLAN to {}", self.hostname(to)),
         };
-        let way = self
+        // The kernel's entry counts as evidence unless the packet went elsewhere.
+        let entry = self
             .forwarding_entry(from, backend)
-            .filter(|way| outer.is_none_or(|outer| way.value == Forwarding::Tunnel(outer.to.ip())));
+            .filter(|entry| outer.is_none_or(|outer| entry.value == Forwarding::Tunnel(outer.to.ip())));
         let mut hop = Hop {
             address: outer.map(|outer| outer.to),
             vni: outer.and_then(|outer| Vni::try_from(outer.vni).ok()),
-            evidence: Vec::from_iter(way.map(|way| way.table.clone())),
+            evidence: Vec::from_iter(entry.map(|entry| entry.table.clone())),
             ..passed(Tunnel, self.hostname(from), detail)
         };
         if let Some(sighting) = sent {
@@ -89,7 +98,7 @@ impl<'a> Walk<'a> {
             self.describe_wireguard(from, to)
         );
         self.add_hop(with_sighting(sent, passed(Tunnel, self.hostname(from), detail)))?;
-        match self.find_request(to, |sighting| !sighting.outgoing && on_vxlan_device(sighting)) {
+        match self.find_request(to, arrives_on_vxlan_device) {
             Some(sighting) => self.add_node_arrival(to, sighting),
             None if self.report(to).is_none() => self.add_unobserved(Node, to),
             None => self.add_inferred_failure(to, self.lost_in_wireguard("the probe", from, to)),
@@ -140,14 +149,8 @@ impl<'a> Walk<'a> {
 
         let name = self.hostname(node);
         let far = self.hostname(backend.node);
-        let (reason, detail) = match self.forwarding_entry(node, backend).map(|way| &way.value) {
-            Some(Forwarding::Tunnel(vtep))
-                if self
-                    .observations
-                    .owners
-                    .get(vtep)
-                    .is_some_and(|owners| owners.len() > 1) =>
-            {
+        let (reason, detail) = match self.forwarding_entry(node, backend).map(|entry| &entry.value) {
+            Some(Forwarding::Tunnel(vtep)) if self.has_several_owners(vtep) => {
                 return self.explain_loss(Tunnel, backend.node, *vtep, "VXLAN");
             }
             Some(Forwarding::Tunnel(vtep)) => (
@@ -167,12 +170,19 @@ impl<'a> Walk<'a> {
         self.add_inferred_failure(node, failed(Tunnel, name, reason, detail, "netctl doctor"))
     }
 
+    fn has_several_owners(&self, address: &IpAddr) -> bool {
+        self.observations
+            .owners
+            .get(address)
+            .is_some_and(|owners| owners.len() > 1)
+    }
+
     /// Whether the probe ended between the wire and the VXLAN device. The eBPF programs may bypass that device, so
     /// other causes must be ruled out.
     fn stops_before_device(&self, backend: &Candidate) -> bool {
         let veth_is_up = self
             .forwarding_entry(backend.node, backend)
-            .is_some_and(|way| matches!(way.value, Forwarding::Device { up: true, .. }));
+            .is_some_and(|entry| matches!(entry.value, Forwarding::Device { up: true, .. }));
         let tapped = self.is_tapped(backend.node, &Place::Task(backend.id.clone()));
         veth_is_up
             && tapped
