@@ -62,7 +62,7 @@ fn destination_key(flow: &Flow, vni: u32) -> SvcKey {
 pub(crate) fn find_service(flow: &Flow, vni: u32) -> Option<&'static SvcVal> {
     let mut key = destination_key(flow, vni);
     match SERVICES.get_ptr(&key) {
-        // SAFETY: an entry of a preallocated-on-demand hash stays readable during the run (freed after a grace period).
+        // SAFETY: the kernel frees a removed map entry only after an RCU grace period, so it outlives this run.
         Some(entry) => Some(unsafe { &*entry }),
         None => port_ranges::find_service(&mut key),
     }
@@ -71,7 +71,7 @@ pub(crate) fn find_service(flow: &Flow, vni: u32) -> Option<&'static SvcVal> {
 /// Looks up an exact port of a VIP. Ranges need no lookup here, because [`find_vip_wildcard`] covers them.
 #[inline(always)]
 pub(crate) fn find_vip_port(flow: &Flow, vni: u32) -> Option<&'static SvcVal> {
-    // SAFETY: as in `find_service`.
+    // SAFETY: the kernel frees a removed map entry only after an RCU grace period, so it outlives this run.
     SERVICES
         .get_ptr(destination_key(flow, vni))
         .map(|entry| unsafe { &*entry })
@@ -110,7 +110,7 @@ fn target_port_override(flow: &Flow, backend: &Backend, v6: bool) -> u32 {
         port: flow.dport,
         proto: flow.net_proto as u16 & 0xff | TARGET_HERE,
     };
-    // SAFETY: as in `find_service`.
+    // SAFETY: the kernel frees a removed map entry only after an RCU grace period, so it outlives this run.
     TARGETS
         .get_ptr(key)
         .map_or(0, |target| unsafe { u32::from((*target).tport) })
@@ -150,7 +150,7 @@ pub(crate) fn find_vip_wildcard(flow: &Flow, vni: u32) -> Option<&'static SvcVal
         port: 0,
         proto: 0,
     };
-    // SAFETY: as in `find_service`.
+    // SAFETY: the kernel frees a removed map entry only after an RCU grace period, so it outlives this run.
     SERVICES.get_ptr(key).map(|entry| unsafe { &*entry })
 }
 

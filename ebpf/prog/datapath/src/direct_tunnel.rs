@@ -112,14 +112,14 @@ pub(crate) fn try_decapsulate(skb: Skb, cfg: &NodeCfg, packet: &Packet) -> Optio
 /// it needs anything that only the VXLAN device does.
 #[inline(always)]
 fn strip_outer_headers(skb: Skb, packet: &Packet) -> Option<Sender> {
-    // SAFETY: an entry of a hash is freed after a grace period.
+    // SAFETY: the kernel frees a removed map entry only after an RCU grace period, so it outlives this run.
     let member = unsafe { *MEMBERS.get_ptr(packet.flow.saddr.w[3])? };
 
     // The inner IP header must be at hand too.
     if skb.linear() < ETH + OVERHEAD && !skb.pull((ETH + OVERHEAD) as u32) {
         return None;
     }
-    // SAFETY: within the packet, by `at`.
+    // SAFETY: `Skb::at` checked the bounds, and the packet has not moved since.
     let outer = unsafe { &*skb.at::<OuterHeaders>(ETH)? };
     if !member.may_send_as(&outer.src) {
         return None;
@@ -169,7 +169,7 @@ fn strip_outer_headers(skb: Skb, packet: &Packet) -> Option<Sender> {
     // Fails only if the packet is shorter than an Ethernet header, in which case parsing fails too.
     skb.set_macs(&dst, &src);
     if let Some(field) = skb.at::<u16>(wire::ETHERTYPE_OFFSET) {
-        // SAFETY: within the packet.
+        // SAFETY: `Skb::at` checked the bounds, and the packet has not moved since.
         unsafe { *field = ethertype };
     }
     Some(sender)
@@ -190,7 +190,8 @@ fn inner_len(skb: Skb, ethertype: u16) -> Option<u32> {
 #[inline(never)]
 pub(crate) fn send(skb: Skb, cfg: &NodeCfg, vtep: u32, vni: u32, dst: &Mac) -> i32 {
     let total_len = skb.len() + TUNNEL_HEADERS_LEN as u32;
-    // SAFETY: plain helper call. The same hash that the kernel would take the port from (RFC 7348 5).
+    // This is the hash from which the kernel would derive the port (RFC 7348 5).
+    // SAFETY: `skb` is this run's context.
     let hash = unsafe { bpf_get_hash_recalc(skb.raw()) };
     let sport = (0x8000 | (hash ^ hash >> 16) & 0x7fff) as u16;
 
@@ -201,7 +202,7 @@ pub(crate) fn send(skb: Skb, cfg: &NodeCfg, vtep: u32, vni: u32, dst: &Mac) -> i
     let Some(ethertype) = skb.at::<u16>(wire::ETHERTYPE_OFFSET) else {
         return UNSENT;
     };
-    // SAFETY: within the packet, both.
+    // SAFETY: `Skb::at` checked the bounds, and the packet has not moved since.
     let (first_word, ethertype) = unsafe { (u32::from_be((*inner)[0]), *ethertype) };
     let traffic_class = match ethertype {
         IPV4 => first_word >> 16 & 0xff,
@@ -241,7 +242,7 @@ pub(crate) fn send(skb: Skb, cfg: &NodeCfg, vtep: u32, vni: u32, dst: &Mac) -> i
         return UNSENT;
     }
 
-    // SAFETY: helper call.
+    // SAFETY: the helper takes no arguments, and has no preconditions.
     let id = unsafe { bpf_get_prandom_u32() } & 0xffff;
     buffer.outer = OuterHeaders {
         ip: [
@@ -281,7 +282,7 @@ pub(crate) fn send(skb: Skb, cfg: &NodeCfg, vtep: u32, vni: u32, dst: &Mac) -> i
         | BPF_F_ADJ_ROOM_NO_CSUM_RESET;
     // The inner Ethernet header's length lies in bits 56 to 63 (BPF_F_ADJ_ROOM_ENCAP_L2).
     let flags = u64::from(flags) | (ETH as u64) << 56;
-    // SAFETY: helper calls; `outer` is readable for the size given.
+    // SAFETY: `skb` is this run's context, and `outer` is readable for the size given.
     unsafe {
         if bpf_skb_adjust_room(skb.raw(), OVERHEAD as i32, BPF_ADJ_ROOM_MAC, flags) != 0 {
             return UNSENT;
@@ -305,7 +306,7 @@ pub(crate) fn send(skb: Skb, cfg: &NodeCfg, vtep: u32, vni: u32, dst: &Mac) -> i
         return drop_packet(D_TUNNEL);
     }
     if let Some(field) = skb.at::<u16>(wire::ETHERTYPE_OFFSET) {
-        // SAFETY: within the packet.
+        // SAFETY: `Skb::at` checked the bounds, and the packet has not moved since.
         unsafe { *field = IPV4 };
     }
     skb.redirect(ifindex)

@@ -93,7 +93,7 @@ fn sampling_interval(cfg: &NodeCfg) -> u64 {
 #[inline(always)]
 fn sample_bytes(skb: Skb, cfg: &NodeCfg) -> Option<u64> {
     let interval = sampling_interval(cfg);
-    // SAFETY: no arguments.
+    // SAFETY: the helper takes no arguments, and has no preconditions.
     let is_sampled = interval != 0 && (u64::from(unsafe { bpf_get_prandom_u32() }) * interval) >> 32 == 0;
     is_sampled.then(|| u64::from(skb.len() - ETH as u32) * interval)
 }

@@ -2,6 +2,16 @@
 //!
 //! A tc program cannot allocate a packet, so the answer overwrites the packet that caused it. An `i32` result
 //! is the tc verdict that sends the answer, or drops the packet if none could be built.
+//!
+//! An error is assembled in an [`IcmpError`], as 32-bit words in network byte order, and then copied into the packet:
+//!
+//! ```text
+//!       | ip (10 words)       | icmp (2 words) | quote (32 words)                 |
+//! IPv6: | IPv6 header         | ICMP header    | start of the packet, zero-padded |
+//! IPv4: | zeros | IPv4 header | ICMP header    | start of the packet, zero-padded |
+//! ```
+//!
+//! The zeros are not sent. They add nothing to a checksum, so it can be taken over the whole buffer.
 
 use aya_ebpf::{
     bindings::bpf_adj_room_mode::BPF_ADJ_ROOM_MAC,
@@ -16,20 +26,26 @@ use crate::{
     maps::{IcmpError, scratch},
     nat::fold16,
     parse::{ICMP, ICMPV6, Packet},
-    skb::{ETH, SHOT, Skb},
+    skb::{ETH, MAX_L4_OFFSET, SHOT, Skb},
     wire,
 };
 
-/// Type and code, IPv4 in the high half and IPv6 in the low one.
-const PORT_UNREACHABLE: u32 = 0x0303_0104;
-const HOST_UNREACHABLE: u32 = 0x0301_0103;
-const TOO_BIG: u32 = 0x0304_0200;
+// Each error is the four bytes [ICMP type, ICMP code, ICMPv6 type, ICMPv6 code].
+const PORT_UNREACHABLE: u32 = u32::from_be_bytes([3, 3, 1, 4]);
+const HOST_UNREACHABLE: u32 = u32::from_be_bytes([3, 1, 1, 3]);
+const TOO_BIG: u32 = u32::from_be_bytes([3, 4, 2, 0]);
 
-/// Bytes cut from the front of an answer. A packet from a local socket has a pending checksum at an offset that is
-/// wrong for the answer. The kernel forgets it once that offset is cut off (`__skb_postpull_rcsum`). The offset is at
-/// most what `Skb::at_l4` reaches.
-const CUT: u32 = 512;
 const TTL: u32 = 64;
+
+/// Where an IPv4 header starts in [`IcmpError::ip`].
+const IPV4_START_WORD: usize = wire::IPV6_WORDS - wire::IPV4_WORDS;
+/// The length of [`IcmpError::quote`]. It must be a power of two, because [`make_error`] derives a mask from it.
+const QUOTE_WORDS: usize = 32;
+const _: () = assert!(QUOTE_WORDS.is_power_of_two());
+
+/// Bytes that [`resize`] cuts out behind the Ethernet header. They must include the start of any transport header.
+const FRONT_CUT_LEN: u32 = 512;
+const _: () = assert!(FRONT_CUT_LEN as usize > MAX_L4_OFFSET);
 
 /// Answers with "fragmentation needed" or "packet too big".
 #[inline(always)]
@@ -56,6 +72,7 @@ pub(crate) fn unreachable(skb: Skb, packet: &Packet) -> i32 {
     send_error(skb, packet, HOST_UNREACHABLE, 0)
 }
 
+/// Builds and sends an error. A fragment other than the first gets none (RFC 1122 3.2.2).
 #[inline(always)]
 fn send_error(skb: Skb, packet: &Packet, type_and_code: u32, rest_of_header: u32) -> i32 {
     if packet.is_later_fragment || !make_error(skb, packet.v6, type_and_code, rest_of_header) {
@@ -64,10 +81,10 @@ fn send_error(skb: Skb, packet: &Packet, type_and_code: u32, rest_of_header: u32
     skb.return_to_sender()
 }
 
-/// One's complement sum of words, folded.
+/// Adds `words` to the one's complement sum `seed`. `T` must consist of 32-bit words.
 #[inline(always)]
 fn sum<T>(words: &T, seed: u32) -> u32 {
-    // SAFETY: readable for its size, which is a multiple of four.
+    // SAFETY: the helper only reads `words`, for its own size. The null buffer has length 0.
     unsafe {
         bpf_csum_diff(
             core::ptr::null_mut(),
@@ -79,19 +96,21 @@ fn sum<T>(words: &T, seed: u32) -> u32 {
     }
 }
 
-/// Replaces the packet with an error that quotes it, from its receiver to its sender. Returns false on
-/// failure.
+/// Replaces the packet with an error that quotes it, from its receiver to its sender. Returns false on failure.
+///
+/// `rest_of_header` is the second word of the ICMP header, in network byte order.
 #[inline(never)]
 fn make_error(skb: Skb, v6: bool, type_and_code: u32, rest_of_header: u32) -> bool {
     let Some(scratch) = scratch() else { return false };
     let error = &mut scratch.error;
     let max_quoted_len = size_of_val(&error.quote) as u32;
-    // Opaque and masked, so that the verifier of Linux 6.1 learns the range.
-    let quoted_len =
-        (core::hint::black_box((skb.len() - ETH as u32).min(max_quoted_len) - 1) & (max_quoted_len - 1)) + 1;
-    // The checksum covers the whole buffer.
-    error.quote = [0; 32];
-    // SAFETY: the buffer is writable for `max_quoted_len` bytes.
+    // Masking changes no length in `1..=max_quoted_len`, but proves that range to the verifier of Linux 6.1.
+    // `black_box` keeps the compiler from dropping the mask.
+    let last_quoted_byte = core::hint::black_box((skb.len() - ETH as u32).min(max_quoted_len) - 1);
+    let quoted_len = (last_quoted_byte & (max_quoted_len - 1)) + 1;
+
+    error.quote = [0; QUOTE_WORDS];
+    // SAFETY: the helper writes `quoted_len` bytes, which is at most the size of `error.quote`.
     if unsafe {
         bpf_skb_load_bytes(
             skb.raw().cast(),
@@ -104,15 +123,13 @@ fn make_error(skb: Skb, v6: bool, type_and_code: u32, rest_of_header: u32) -> bo
         return false;
     }
 
-    error.icmp = [
-        (if v6 {
-            type_and_code << 16
-        } else {
-            type_and_code & 0xffff_0000
-        })
-        .to_be(),
-        rest_of_header,
-    ];
+    // Put this family's type and code in the high half. The low half is the checksum, which starts as zero.
+    let type_word = if v6 {
+        type_and_code << 16
+    } else {
+        type_and_code & 0xffff_0000
+    };
+    error.icmp = [type_word.to_be(), rest_of_header];
     if v6 {
         finish_ipv6(error, wire::ICMP_LEN + quoted_len);
     } else {
@@ -131,58 +148,78 @@ fn make_error(skb: Skb, v6: bool, type_and_code: u32, rest_of_header: u32) -> bo
     swap_macs(skb) && resize(skb, ETH as u32 + len) && skb.store_from(ETH as u32, start, len)
 }
 
-/// A checksum as the second half of a word.
+/// Turns a sum into a checksum, placed in the second half of a header word.
 #[inline(always)]
 fn checksum_word(sum: u32) -> u32 {
     u32::from(u16::from_be(!fold16(u64::from(sum)))).to_be()
 }
 
-/// Writes the IP header and the checksums of a message of `len` bytes.
+/// Writes the IPv4 header and both checksums, for an ICMP message of `len` bytes.
 #[inline(always)]
 fn finish_ipv4(error: &mut IcmpError, len: u32) {
-    let first = (wire::IPV4_VERSION_IHL | (wire::IPV4_LEN + len)).to_be();
-    let third = (TTL << 24 | ICMP << 16).to_be();
-    // The header takes the last five words. Its addresses are the quoted ones, swapped.
-    error.ip = [0, 0, 0, 0, 0, first, 0, third, error.quote[4], error.quote[3]];
-    error.ip[7] |= checksum_word(sum(&error.ip, 0));
-    // The finished IP header sums to zero.
-    error.icmp[0] |= checksum_word(sum(error, 0));
+    let version_and_length = (wire::IPV4_VERSION_IHL | (wire::IPV4_LEN + len)).to_be();
+    let id_and_fragment = 0;
+    let ttl_and_protocol = (TTL << 24 | ICMP << 16).to_be();
+    let source = error.quote[wire::IPV4_DESTINATION_WORD];
+    let destination = error.quote[wire::IPV4_SOURCE_WORD];
+    error.ip = [
+        0,
+        0,
+        0,
+        0,
+        0,
+        version_and_length,
+        id_and_fragment,
+        ttl_and_protocol,
+        source,
+        destination,
+    ];
+    error.ip[IPV4_START_WORD + wire::IPV4_CHECKSUM_WORD] |= checksum_word(sum(&error.ip, 0));
+
+    // ICMP's checksum excludes the IP header. A finished header sums to zero, so including it does no harm.
+    error.icmp[wire::ICMP_CHECKSUM_WORD] |= checksum_word(sum(error, 0));
 }
 
 /// Like [`finish_ipv4`], for IPv6.
 #[inline(always)]
 fn finish_ipv6(error: &mut IcmpError, len: u32) {
-    // Swap the quoted source (words 2 to 5) and destination (words 6 to 9).
-    for i in 0..4 {
-        error.ip[2 + i] = error.quote[6 + i];
-        error.ip[6 + i] = error.quote[2 + i];
+    for i in 0..wire::IPV6_ADDRESS_WORDS {
+        error.ip[wire::IPV6_SOURCE_WORD + i] = error.quote[wire::IPV6_DESTINATION_WORD + i];
+        error.ip[wire::IPV6_DESTINATION_WORD + i] = error.quote[wire::IPV6_SOURCE_WORD + i];
     }
 
-    // The pseudo header (RFC 8200 8.1) is the IPv6 header with the length and the protocol alone in its first words.
-    error.ip[0] = len.to_be();
-    error.ip[1] = ICMPV6.to_be();
-    error.icmp[0] |= checksum_word(sum(error, 0));
-    error.ip[0] = wire::IPV6_VERSION.to_be();
-    error.ip[1] = (len << 16 | ICMPV6 << 8 | TTL).to_be();
+    // The checksum covers a pseudo header (RFC 8200 8.1), which the real header then overwrites.
+    error.ip[wire::PSEUDO_LENGTH_WORD] = len.to_be();
+    error.ip[wire::PSEUDO_PROTOCOL_WORD] = ICMPV6.to_be();
+    error.icmp[wire::ICMP_CHECKSUM_WORD] |= checksum_word(sum(error, 0));
+
+    error.ip[wire::IPV6_VERSION_WORD] = wire::IPV6_VERSION.to_be();
+    error.ip[wire::IPV6_LENGTH_WORD] = (len << 16 | ICMPV6 << 8 | TTL).to_be();
 }
 
 #[inline(always)]
 fn swap_macs(skb: Skb) -> bool {
     match (skb.src_mac(), skb.dst_mac()) {
-        (Some(dst), Some(src)) => skb.set_macs(&dst, &src),
+        (Some(sender), Some(receiver)) => skb.set_macs(&sender, &receiver),
         _ => false,
     }
 }
 
-/// Makes the frame `len` bytes long. Only its Ethernet header is kept.
+/// Makes the frame `len` bytes long, and returns whether that worked. Only its Ethernet header is kept.
+///
+/// A packet from a local socket has a pending checksum, which the kernel would later write into the answer. It
+/// forgets that checksum once the transport header is cut off (`__skb_postpull_rcsum`). So the frame is first made
+/// too long, and then shortened from the front.
 #[inline(always)]
 fn resize(skb: Skb, len: u32) -> bool {
-    // SAFETY: helper calls.
+    // SAFETY: `skb` is this run's context. The helpers may move the packet, and no pointer into it is held.
     unsafe {
-        // This fails for a tunnel packet that came over a veth. The next call then does all the work.
-        bpf_skb_change_tail(skb.raw(), len + CUT, 0);
-        bpf_skb_adjust_room(skb.raw(), len as i32 - skb.len() as i32, BPF_ADJ_ROOM_MAC, 0) == 0
-            || bpf_skb_change_tail(skb.raw(), len, 0) == 0
+        // This fails for a tunnel packet that came over a veth. The result can be ignored, because the next call
+        // starts from the frame's actual length.
+        bpf_skb_change_tail(skb.raw(), len + FRONT_CUT_LEN, 0);
+        let resized_at_front = bpf_skb_adjust_room(skb.raw(), len as i32 - skb.len() as i32, BPF_ADJ_ROOM_MAC, 0) == 0;
+        // If the kernel refuses, moving the tail still gives the right length, but cancels no pending checksum.
+        resized_at_front || bpf_skb_change_tail(skb.raw(), len, 0) == 0
     }
 }
 
@@ -210,18 +247,22 @@ pub(crate) fn echo(skb: Skb, packet: &Packet) -> i32 {
         let swapped = [packet.flow.daddr, packet.flow.saddr];
         skb.store(addrs_offset, &swapped)
     } else {
-        let swapped = [packet.flow.daddr.w[3], packet.flow.saddr.w[3]];
+        let swapped = [
+            packet.flow.daddr.w[wire::MAPPED_IPV4_WORD],
+            packet.flow.saddr.w[wire::MAPPED_IPV4_WORD],
+        ];
         skb.store(addrs_offset, &swapped)
     };
 
-    // SAFETY: helper call.
+    // The checksum is updated in units of 16 bits, and the type is the high byte of its unit.
+    // SAFETY: `skb` is this run's context, the helper checks the offset, and no pointer into the packet is held.
     let checksum_result = unsafe {
         bpf_l4_csum_replace(
             skb.raw(),
             packet.l4 + wire::ICMP_CHECKSUM_OFFSET,
             u64::from((request_type << 8).to_be()),
             u64::from((reply_type << 8).to_be()),
-            2,
+            size_of::<u16>() as u64,
         )
     };
     if !stored || checksum_result != 0 || !skb.store(packet.l4, &(reply_type as u8)) {

@@ -14,64 +14,89 @@ use crate::{
     wire,
 };
 
-/// Bytes of an ICMP header. The quoted packet follows it.
-const ICMP_HEADER: u32 = 8;
 /// Extension headers that a quoted packet may have.
 const MAX_EXTENSIONS: u32 = 3;
+/// An extension header's length counts in units of this many bytes, and excludes the first unit.
+const EXTENSION_UNIT: u32 = 8;
+
+// Byte offsets in an IPv4 header, an IPv6 header and an extension header.
+const IPV4_VERSION_IHL: usize = 0;
+const IPV4_FRAGMENT: usize = 6;
+const IPV4_PROTOCOL: usize = 9;
+const IPV6_NEXT_HEADER: usize = 6;
+const EXTENSION_NEXT_HEADER: usize = 0;
+const EXTENSION_LENGTH: usize = 1;
+const EXTENSION_FRAGMENT: usize = 2;
+
+// The extension headers that are skipped.
+const HOP_BY_HOP: u8 = wire::HOP_BY_HOP as u8;
+const ROUTING: u8 = wire::ROUTING as u8;
+const FRAGMENT: u8 = wire::FRAGMENT as u8;
+const DESTINATION_OPTIONS: u8 = wire::DESTINATION_OPTIONS as u8;
+
+// Types of errors. ICMPv6 has "packet too big" and "time exceeded" between its two.
+const UNREACHABLE: u8 = 3;
+const TIME_EXCEEDED: u8 = 11;
+const PARAMETER_PROBLEM: u8 = 12;
+const UNREACHABLE_V6: u8 = 1;
+const PARAMETER_PROBLEM_V6: u8 = 4;
 
 /// Finds the quoted transport header behind options and extension headers. Returns `offset << 8 | protocol`, or 0 if
 /// the quote has none.
 #[inline(always)]
 fn find_quoted_transport(skb: Skb, packet: &Packet) -> u32 {
-    let mut offset = packet.l4 + ICMP_HEADER;
-    let mut header = [0u8; 10];
+    let mut offset = packet.l4 + wire::ICMP_LEN;
+    // Ends with the last field that is read from any of the headers.
+    let mut header = [0u8; IPV4_PROTOCOL + 1];
     if !skb.load(offset, &mut header) {
         return 0;
     }
 
     if !packet.v6 {
-        // Byte 0 has version and header length, bytes 6 and 7 the fragment offset, and byte 9 the protocol.
-        let is_first_fragment = matches!(header[0], 0x45..=0x4f) && header[6] & 0x1f | header[7] == 0;
-        offset += u32::from(header[0] & 15) * 4;
-        return if is_first_fragment {
-            offset << 8 | u32::from(header[9])
+        // Require version 4, a header of 5 to 15 words, and zero in the 13 bits of the fragment offset.
+        let has_transport = matches!(header[IPV4_VERSION_IHL], 0x45..=0x4f)
+            && (header[IPV4_FRAGMENT] & 0x1f) | header[IPV4_FRAGMENT + 1] == 0;
+        offset += u32::from(header[IPV4_VERSION_IHL] & 0x0f) * 4;
+        return if has_transport {
+            offset << 8 | u32::from(header[IPV4_PROTOCOL])
         } else {
             0
         };
     }
 
-    let mut next = header[6];
+    let mut next = header[IPV6_NEXT_HEADER];
     offset += wire::IPV6_LEN;
     for _ in 0..MAX_EXTENSIONS {
-        // Hop-by-hop, routing, fragment, destination options. A fragment header's length byte is 0.
-        if !matches!(next, 0 | 43 | 44 | 60) {
+        if !matches!(next, HOP_BY_HOP | ROUTING | FRAGMENT | DESTINATION_OPTIONS) {
             break;
         }
-        // Only a fragment with offset 0 has the transport header.
-        if !skb.load(offset, &mut header) || next == wire::FRAGMENT as u8 && header[2] | header[3] & 0xf8 != 0 {
+        // Only a fragment with offset 0 (the field's upper 13 bits) has the transport header.
+        if !skb.load(offset, &mut header)
+            || (next == FRAGMENT && header[EXTENSION_FRAGMENT] | (header[EXTENSION_FRAGMENT + 1] & 0xf8) != 0)
+        {
             return 0;
         }
-        offset += 8 + u32::from(header[1]) * 8;
-        next = header[0];
+        // This also holds for a fragment header, whose length byte is 0.
+        offset += EXTENSION_UNIT + u32::from(header[EXTENSION_LENGTH]) * EXTENSION_UNIT;
+        next = header[EXTENSION_NEXT_HEADER];
     }
     offset << 8 | u32::from(next)
 }
 
-/// Reads the quoted flow as the error's sender saw it into `scratch.quoted`. Returns false unless the packet is an
-/// error that can be translated.
+/// Reads the quoted flow, as the error's sender saw it, into `scratch.quoted`, and the offset of its ports into
+/// `scratch.quoted_ports`. Returns false unless the packet is an error that can be translated.
 #[inline(never)]
 pub(crate) fn read(skb: Skb, packet: &Packet, vni: u32, scratch: &mut Scratch) -> bool {
     let quoted = &mut scratch.quoted;
     let mut icmp_type = 0u8;
     let mut ports = [0u16; 2];
-    let quote_offset = packet.l4 + ICMP_HEADER;
+    let quote_offset = packet.l4 + wire::ICMP_LEN;
     if !skb.load(packet.l4, &mut icmp_type) {
         return false;
     }
 
     if packet.v6 {
-        // Destination unreachable, packet too big, time exceeded, parameter problem.
-        if !matches!(icmp_type, 1..=4)
+        if !matches!(icmp_type, UNREACHABLE_V6..=PARAMETER_PROBLEM_V6)
             || !skb.load(quote_offset + wire::IPV6_SOURCE_OFFSET, &mut quoted.saddr)
             || !skb.load(quote_offset + wire::IPV6_DESTINATION_OFFSET, &mut quoted.daddr)
         {
@@ -79,8 +104,9 @@ pub(crate) fn read(skb: Skb, packet: &Packet, vni: u32, scratch: &mut Scratch) -
         }
     } else {
         let mut addrs = [0u32; 2];
-        // Destination unreachable, time exceeded, parameter problem.
-        if !matches!(icmp_type, 3 | 11 | 12) || !skb.load(quote_offset + wire::IPV4_SOURCE_OFFSET, &mut addrs) {
+        if !matches!(icmp_type, UNREACHABLE | TIME_EXCEEDED | PARAMETER_PROBLEM)
+            || !skb.load(quote_offset + wire::IPV4_SOURCE_OFFSET, &mut addrs)
+        {
             return false;
         }
         quoted.saddr = Addr::v4_word(addrs[0]);
@@ -98,12 +124,14 @@ pub(crate) fn read(skb: Skb, packet: &Packet, vni: u32, scratch: &mut Scratch) -
     proto == TCP || proto == UDP || proto == SCTP
 }
 
-/// Rewrites the error's addresses to those of `scratch.outer`, and the quoted flow to `inner`. Follows [`read`].
+/// Rewrites the error's addresses to those of `scratch.outer`, and the quoted flow to `inner`.
+///
+/// [`read`] must have filled `scratch`. Returns false on failure, which may leave the packet partly rewritten.
 #[inline(never)]
 pub(crate) fn rewrite(skb: Skb, packet: &Packet, scratch: &Scratch, inner: &Flow) -> bool {
     let quoted = &scratch.quoted;
     let outer = &scratch.outer;
-    let quote_offset = packet.l4 + ICMP_HEADER;
+    let quote_offset = packet.l4 + wire::ICMP_LEN;
     let ports_diff = || {
         word_diff(
             pack_ports(quoted.sport, quoted.dport),
@@ -114,7 +142,8 @@ pub(crate) fn rewrite(skb: Skb, packet: &Packet, scratch: &Scratch, inner: &Flow
         return false;
     }
 
-    // SAFETY: helper calls on the packet at hand.
+    // With 0 as the old value and the field size, the checksum helpers take the new value as a difference.
+    // SAFETY: `skb` is this run's context, the helpers check the offsets, and no pointer into the packet is held.
     unsafe {
         let update_icmp_checksum =
             |diff| bpf_l4_csum_replace(skb.raw(), packet.l4 + wire::ICMP_CHECKSUM_OFFSET, 0, fold32(diff), 0) == 0;
@@ -147,11 +176,17 @@ pub(crate) fn rewrite(skb: Skb, packet: &Packet, scratch: &Scratch, inner: &Flow
                 ) == 0
                 && skb.store(
                     wire::ETH_LEN + wire::IPV4_SOURCE_OFFSET,
-                    &[outer.saddr.w[3], outer.daddr.w[3]],
+                    &[
+                        outer.saddr.w[wire::MAPPED_IPV4_WORD],
+                        outer.daddr.w[wire::MAPPED_IPV4_WORD],
+                    ],
                 )
                 && skb.store(
                     quote_offset + wire::IPV4_SOURCE_OFFSET,
-                    &[inner.saddr.w[3], inner.daddr.w[3]],
+                    &[
+                        inner.saddr.w[wire::MAPPED_IPV4_WORD],
+                        inner.daddr.w[wire::MAPPED_IPV4_WORD],
+                    ],
                 )
         }
     }

@@ -55,7 +55,7 @@ fn is_published(skb: Skb, l3: usize) -> bool {
 
 #[inline(always)]
 fn pop_tag(skb: Skb) -> bool {
-    // SAFETY: plain helper call.
+    // SAFETY: `skb` is this run's context. The helper may move the packet, and no pointer into it is held.
     unsafe { bpf_skb_vlan_pop(skb.raw()) == 0 }
 }
 
@@ -63,7 +63,7 @@ fn pop_tag(skb: Skb) -> bool {
 /// again when it redirects a packet to a device that has none.
 #[inline(always)]
 fn push_ethernet(skb: Skb) -> bool {
-    // SAFETY: plain helper call.
+    // SAFETY: `skb` is this run's context. The helper may move the packet, and no pointer into it is held.
     let pushed = unsafe { bpf_skb_change_head(skb.raw(), ETH as u32, 0) == 0 };
     pushed && skb.store(wire::ETHERTYPE_OFFSET as u32, &(skb.protocol() as u16))
 }

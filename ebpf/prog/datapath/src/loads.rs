@@ -33,7 +33,7 @@ pub(crate) fn counted_as(service: &SvcVal) -> u32 {
 /// Returns the backend's load on the port, protocol and address family of `flow`.
 #[inline(always)]
 pub(crate) fn backend_load(cell: u32, flow: &Flow, state: u32) -> u64 {
-    // SAFETY: an entry of a hash is freed after a grace period.
+    // SAFETY: the kernel frees a removed map entry only after an RCU grace period, so it outlives this run.
     let sum = LOADS
         .get_ptr(LoadKey::new(cell, flow, state))
         .map_or(0, |sum| unsafe { *sum });
@@ -61,7 +61,7 @@ fn apply_change(cell: u32, flow: &Flow, old_state: u32, new_state: u32) {
         LOADS.get_ptr_mut(&key)
     });
     if let Some(sum) = sum {
-        // SAFETY: as above.
+        // SAFETY: the kernel frees a removed map entry only after an RCU grace period, so it outlives this run.
         unsafe { atomic_xadd::<u64, u64, { AtomicOrdering::Relaxed }>(sum, difference) };
     }
 }

@@ -45,7 +45,7 @@ pub(crate) fn sender(skb: Skb, cfg: &NodeCfg) -> Result<Sender, u32> {
     }
     // Plain IPv6 and encrypted IPv4 need a lookup.
     if ipv6 != encrypted {
-        // SAFETY: an entry of a hash is freed after a grace period.
+        // SAFETY: the kernel frees a removed map entry only after an RCU grace period, so it outlives this run.
         vtep = unsafe { *VTEP_HANDLES.get_ptr(&key.remote).ok_or(D_NOT_MEMBER)? };
         if encrypted {
             // The filter behind WireGuard has checked the MAC.
@@ -53,7 +53,7 @@ pub(crate) fn sender(skb: Skb, cfg: &NodeCfg) -> Result<Sender, u32> {
         }
     }
 
-    // SAFETY: as above.
+    // SAFETY: the kernel frees a removed map entry only after an RCU grace period, so it outlives this run.
     let member = unsafe { *MEMBERS.get_ptr(vtep).ok_or(D_NOT_MEMBER)? };
     if !skb.src_mac().is_some_and(|mac| member.may_send_as(&mac)) {
         return Err(D_SPOOF_MEMBER);

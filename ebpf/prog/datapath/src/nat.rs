@@ -55,35 +55,35 @@ pub(crate) fn rewrite(skb: Skb, packet: &Packet, to: &Flow) -> bool {
     let from = &packet.flow;
     let addrs_diff;
     if packet.v6 {
-        let Some(ip) = skb.at::<[u32; 10]>(ETH) else {
+        let Some(ip) = skb.at::<[u32; wire::IPV6_WORDS]>(ETH) else {
             return false;
         };
         addrs_diff = addr_diff(true, &from.saddr, &to.saddr) + addr_diff(true, &from.daddr, &to.daddr);
-        // SAFETY: within the packet.
+        // SAFETY: `Skb::at` checked the bounds, and the packet has not moved since.
         let ip = unsafe { &mut *ip };
-        // Words 2 to 5 are the source, and words 6 to 9 the destination.
-        ip[2] = to.saddr.w[0];
-        ip[3] = to.saddr.w[1];
-        ip[4] = to.saddr.w[2];
-        ip[5] = to.saddr.w[3];
-        ip[6] = to.daddr.w[0];
-        ip[7] = to.daddr.w[1];
-        ip[8] = to.daddr.w[2];
-        ip[9] = to.daddr.w[3];
+        ip[wire::IPV6_SOURCE_WORD] = to.saddr.w[0];
+        ip[wire::IPV6_SOURCE_WORD + 1] = to.saddr.w[1];
+        ip[wire::IPV6_SOURCE_WORD + 2] = to.saddr.w[2];
+        ip[wire::IPV6_SOURCE_WORD + 3] = to.saddr.w[3];
+        ip[wire::IPV6_DESTINATION_WORD] = to.daddr.w[0];
+        ip[wire::IPV6_DESTINATION_WORD + 1] = to.daddr.w[1];
+        ip[wire::IPV6_DESTINATION_WORD + 2] = to.daddr.w[2];
+        ip[wire::IPV6_DESTINATION_WORD + 3] = to.daddr.w[3];
     } else {
-        let Some(ip) = skb.at::<[u32; 5]>(ETH) else {
+        let Some(ip) = skb.at::<[u32; wire::IPV4_WORDS]>(ETH) else {
             return false;
         };
         addrs_diff = addr_diff(false, &from.saddr, &to.saddr) + addr_diff(false, &from.daddr, &to.daddr);
-        // SAFETY: within the packet; the header checksum is the second half of the third word.
+        // SAFETY: `Skb::at` checked the bounds of the whole header, which includes the checksum.
         unsafe {
-            (*ip)[3] = to.saddr.w[3];
-            (*ip)[4] = to.daddr.w[3];
-            let checksum = (ip as *mut u16).add(5);
+            (*ip)[wire::IPV4_SOURCE_WORD] = to.saddr.w[wire::MAPPED_IPV4_WORD];
+            (*ip)[wire::IPV4_DESTINATION_WORD] = to.daddr.w[wire::MAPPED_IPV4_WORD];
+            let checksum = (ip as *mut u16).add(const { wire::IPV4_CHECKSUM_OFFSET as usize / size_of::<u16>() });
             *checksum = !fold16(u64::from(!*checksum) + fold32(addrs_diff));
         }
     }
 
+    // Only the first fragment has a transport header.
     if packet.is_later_fragment {
         return true;
     }
@@ -93,20 +93,21 @@ pub(crate) fn rewrite(skb: Skb, packet: &Packet, to: &Flow) -> bool {
         let Some(l4) = skb.at_l4::<[u16; 2]>(packet.l4) else {
             return false;
         };
-        // SAFETY: within the packet.
+        // SAFETY: `Skb::at_l4` checked the bounds, and the packet has not moved since.
         unsafe { *l4 = [to.sport, to.dport] };
     }
 
     let (checksum_offset, flags) = match packet.proto() {
         TCP => (packet.l4 + wire::TCP_CHECKSUM_OFFSET, 0),
         UDP => (packet.l4 + wire::UDP_CHECKSUM_OFFSET, u64::from(BPF_F_MARK_MANGLED_0)),
+        // SCTP's checksum has no pseudo header, so the addresses do not affect it.
         SCTP if ports_change => {
             return sctp::update_checksum(skb, packet, pack_ports(from.sport ^ to.sport, from.dport ^ to.dport));
         }
         _ => return true,
     };
 
-    // SAFETY: helper calls on the packet at hand; no packet pointer is used afterwards.
+    // SAFETY: `skb` is this run's context, the helpers check the offset, and no packet pointer is used afterwards.
     unsafe {
         if ports_change {
             let diff = word_diff(pack_ports(from.sport, from.dport), pack_ports(to.sport, to.dport));

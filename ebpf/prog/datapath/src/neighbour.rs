@@ -25,6 +25,16 @@ const HARDWARE_ETHERNET: u16 = 1_u16.to_be();
 const ADVERTISEMENT_LEN: u32 = 32;
 /// Receivers discard neighbour discovery with any other hop limit.
 const HOP_LIMIT: u32 = 255;
+/// Type (2) and length (one unit of 8 bytes) of the option "target link-layer address".
+const TARGET_MAC_OPTION: u16 = 0x0201;
+/// Bytes that an advertisement's checksum covers, with the pseudo header.
+const CHECKSUMMED_LEN: u32 = wire::IPV6_LEN + ADVERTISEMENT_LEN;
+
+// Indices of an advertisement's 32-bit words, counted from its IPv6 header.
+const TYPE_AND_CHECKSUM_WORD: usize = wire::IPV6_WORDS;
+const FLAGS_WORD: usize = TYPE_AND_CHECKSUM_WORD + 1;
+const TARGET_WORD: usize = FLAGS_WORD + 1;
+const OPTION_WORD: usize = TARGET_WORD + wire::IPV6_ADDRESS_WORDS;
 
 // Indices of the fields in an `Arp`.
 const HARDWARE: usize = 7;
@@ -85,6 +95,7 @@ pub(crate) fn discovery(skb: Skb, cfg: &NodeCfg, endpoint: &EpCfg, packet: &Pack
         return SHOT;
     }
     let is_own_target = same_addr(&target, &endpoint.addr6) || same_addr(&target, &endpoint.link6);
+    // Duplicate address detection sends from the unspecified address.
     let unspecified =
         packet.flow.saddr.w[0] | packet.flow.saddr.w[1] | packet.flow.saddr.w[2] | packet.flow.saddr.w[3] == 0;
     let is_own_source =
@@ -95,35 +106,33 @@ pub(crate) fn discovery(skb: Skb, cfg: &NodeCfg, endpoint: &EpCfg, packet: &Pack
     }
 
     let Some(scratch) = scratch() else { return SHOT };
-    // Words 0 to 9 are the IPv6 header, 10 and 11 the ICMPv6 header, 12 to 15 the target, and the rest the
-    // option.
     let words = &mut scratch.ip;
-    // Build the pseudo header first: length, protocol, addresses (RFC 8200 8.1).
-    words[0] = ADVERTISEMENT_LEN.to_be();
-    words[1] = ICMPV6.to_be();
+    // The checksum covers a pseudo header (RFC 8200 8.1), so build that first.
+    words[wire::PSEUDO_LENGTH_WORD] = ADVERTISEMENT_LEN.to_be();
+    words[wire::PSEUDO_PROTOCOL_WORD] = ICMPV6.to_be();
     let mut i = 0;
-    while i < 4 {
-        words[2 + i] = target.w[i];
-        words[6 + i] = packet.flow.saddr.w[i];
-        words[12 + i] = target.w[i];
+    while i < wire::IPV6_ADDRESS_WORDS {
+        words[wire::IPV6_SOURCE_WORD + i] = target.w[i];
+        words[wire::IPV6_DESTINATION_WORD + i] = packet.flow.saddr.w[i];
+        words[TARGET_WORD + i] = target.w[i];
         i += 1;
     }
-    words[10] = ADVERTISEMENT.to_be();
-    words[11] = SOLICITED_OVERRIDE.to_be();
-    // Option 2: target link-layer address.
-    words[16] = u32::from(0x0201_u16.to_be()) | u32::from(cfg.mac[0]) << 16;
-    words[17] = u32::from(cfg.mac[1]) | u32::from(cfg.mac[2]) << 16;
+    words[TYPE_AND_CHECKSUM_WORD] = ADVERTISEMENT.to_be();
+    words[FLAGS_WORD] = SOLICITED_OVERRIDE.to_be();
+    words[OPTION_WORD] = u32::from(TARGET_MAC_OPTION.to_be()) | u32::from(cfg.mac[0]) << 16;
+    words[OPTION_WORD + 1] = u32::from(cfg.mac[1]) | u32::from(cfg.mac[2]) << 16;
 
-    // SAFETY: `words` has 72 readable bytes.
-    let sum = unsafe { bpf_csum_diff(core::ptr::null_mut(), 0, words.as_mut_ptr(), 72, 0) } as u32;
+    // SAFETY: the helper reads the `CHECKSUMMED_LEN` bytes that were just written. The null buffer has length 0.
+    let sum = unsafe { bpf_csum_diff(core::ptr::null_mut(), 0, words.as_mut_ptr(), CHECKSUMMED_LEN, 0) } as u32;
     let checksum = !fold16(u64::from(sum));
-    words[10] |= u32::from(u16::from_be(checksum)).to_be();
+    words[TYPE_AND_CHECKSUM_WORD] |= u32::from(u16::from_be(checksum)).to_be();
 
     // Replace the pseudo header with the real one.
-    words[0] = wire::IPV6_VERSION.to_be();
-    words[1] = (ADVERTISEMENT_LEN << 16 | ICMPV6 << 8 | HOP_LIMIT).to_be();
+    words[wire::IPV6_VERSION_WORD] = wire::IPV6_VERSION.to_be();
+    words[wire::IPV6_LENGTH_WORD] = (ADVERTISEMENT_LEN << 16 | ICMPV6 << 8 | HOP_LIMIT).to_be();
 
-    // SAFETY: helper call; a solicitation has no checksum left to be made (kernel sockets sum ICMPv6 themselves).
+    // No offloaded checksum is pending that could corrupt the answer: kernel sockets sum ICMPv6 themselves.
+    // SAFETY: `skb` is this run's context. The helper may move the packet, and no pointer into it is held.
     if skb.len() != ADVERTISEMENT_FRAME_LEN
         && unsafe { bpf_skb_change_tail(skb.raw(), ADVERTISEMENT_FRAME_LEN, 0) } != 0
     {

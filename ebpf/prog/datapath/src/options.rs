@@ -54,7 +54,7 @@ pub(crate) fn has_expired(net_proto: u32, state: u32, ticks: u32) -> bool {
 
 #[inline(always)]
 fn timeouts(vni: u32) -> IdleTimeouts {
-    // SAFETY: an entry of a hash is freed after a grace period.
+    // SAFETY: the kernel frees a removed map entry only after an RCU grace period, so it outlives this run.
     TIMEOUTS
         .get_ptr(vni)
         .map(|timeouts| unsafe { *timeouts })

@@ -157,7 +157,7 @@ pub(crate) fn parse_at(skb: Skb, l3: usize, vni: u32, packet: &mut Packet) -> Pa
     let Some(ethertype) = skb.at::<u16>(wire::ETHERTYPE_OFFSET) else {
         return Parsed::Truncated;
     };
-    // SAFETY: within the packet, by `at`; so are all reads below.
+    // SAFETY: `Skb::at` checked the bounds, and the packet has not moved since.
     packet.ethertype = if l3 == 0 {
         skb.protocol() as u16
     } else {
@@ -170,7 +170,7 @@ pub(crate) fn parse_at(skb: Skb, l3: usize, vni: u32, packet: &mut Packet) -> Pa
         let Some(ip) = skb.at::<[u32; 5]>(l3) else {
             return Parsed::Truncated;
         };
-        // SAFETY: see above.
+        // SAFETY: `Skb::at` checked the bounds, and the packet has not moved since.
         let (version_word, fragment_word, protocol_word, saddr, daddr) =
             unsafe { ((*ip)[0], (*ip)[1], (*ip)[2], (*ip)[3], (*ip)[4]) };
         let header_len = (u32::from_be(version_word) >> 24 & 15) * 4;
@@ -196,7 +196,7 @@ pub(crate) fn parse_at(skb: Skb, l3: usize, vni: u32, packet: &mut Packet) -> Pa
         let Some(ip) = skb.at::<[u32; 10]>(l3) else {
             return Parsed::Truncated;
         };
-        // SAFETY: see above.
+        // SAFETY: `Skb::at` checked the bounds, and the packet has not moved since.
         let ip = unsafe { &*ip };
         packet.v6 = true;
         packet.dont_fragment = true;
@@ -278,7 +278,7 @@ fn transport(skb: Skb, packet: &mut Packet, proto: u32) -> bool {
         let Some(l4) = skb.at_l4::<[u16; 10]>(packet.l4) else {
             return false;
         };
-        // SAFETY: within the packet.
+        // SAFETY: `Skb::at_l4` checked the bounds, and the packet has not moved since.
         let (sport, dport, flags) = unsafe { ((*l4)[0], (*l4)[1], (*l4)[6]) };
         (packet.flow.sport, packet.flow.dport) = (sport, dport);
         packet.syn = u16::from_be(flags) & (SYN | ACK) == SYN;
@@ -287,7 +287,7 @@ fn transport(skb: Skb, packet: &mut Packet, proto: u32) -> bool {
         let Some(l4) = skb.at_l4::<[u16; 4]>(packet.l4) else {
             return false;
         };
-        // SAFETY: within the packet.
+        // SAFETY: `Skb::at_l4` checked the bounds, and the packet has not moved since.
         let (sport, dport) = unsafe { ((*l4)[0], (*l4)[1]) };
         (packet.flow.sport, packet.flow.dport) = (sport, dport);
         packet.syn = false;

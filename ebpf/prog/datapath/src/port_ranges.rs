@@ -27,7 +27,7 @@ pub(crate) fn find_service(key: &mut SvcKey) -> Option<&'static SvcVal> {
     if handle != 0 {
         key.set_handle(handle);
     }
-    // SAFETY: an entry of a hash is freed after a grace period.
+    // SAFETY: the kernel frees a removed map entry only after an RCU grace period, so it outlives this run.
     SERVICES.get_ptr(&*key).map(|entry| unsafe { &*entry })
 }
 

@@ -77,7 +77,7 @@ fn ring_len() -> u32 {
 #[inline(always)]
 fn next_position() -> Option<u32> {
     let cpu_position = &mut scratch()?.probation;
-    // SAFETY: as above.
+    // SAFETY: a cell of an array map lives as long as the map.
     let head = unsafe { &mut *HEAD.get_ptr_mut(0)? };
     let mut position = *cpu_position;
     // An idle CPU gives up its batch before the head comes round to it.

@@ -210,7 +210,7 @@ fn claim_port(scratch: &mut Scratch) -> Step {
 /// Puts a random port into `scratch.reply_flow`, and returns whether it is unused.
 #[inline(never)]
 fn draw_random_port(scratch: &mut Scratch) -> bool {
-    // SAFETY: no arguments.
+    // SAFETY: the helper takes no arguments, and has no preconditions.
     let random = unsafe { bpf_get_prandom_u32() };
     // A backend might give well-known ports a meaning. Under a node's address, the ephemeral ports are that node's own.
     let port = if scratch.reverse.flags & MASQUERADE != 0 {

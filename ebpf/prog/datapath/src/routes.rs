@@ -10,7 +10,7 @@ use crate::maps::{POOLS, ROUTES, pool_key, route_key};
 /// Returns the route of `addr` in the network `vni`, or `None` if the address is outside that network.
 #[inline(always)]
 pub(crate) fn route_of(vni: u32, addr: &Addr) -> Option<&'static RouteVal> {
-    // SAFETY: an entry of the trie is freed after a grace period.
+    // SAFETY: the kernel frees a removed map entry only after an RCU grace period, so it outlives this run.
     ROUTES
         .get(&route_key(vni, addr))
         .map(|route| unsafe { &*(route as *const RouteVal) })

@@ -90,7 +90,7 @@ impl Skb {
     /// DSCP and ECN of the IP header.
     #[inline(always)]
     pub(crate) fn traffic_class(self) -> u8 {
-        // SAFETY: within the packet.
+        // SAFETY: `Skb::at` checked the bounds, and the packet has not moved since.
         let first = self.at::<u16>(ETH).map_or(0, |field| u16::from_be(unsafe { *field }));
         // In IPv6 the class follows the four bits of the version. In IPv4 it is the second byte.
         (if first >> 12 == 6 { first >> 4 } else { first }) as u8
@@ -98,14 +98,14 @@ impl Skb {
 
     #[inline(always)]
     fn bounds(self) -> (usize, usize) {
-        // SAFETY: as above; the verifier turns both into packet pointers.
+        // SAFETY: the context is valid for the whole run. The verifier turns both fields into packet pointers.
         unsafe { ((*self.raw).data as usize, (*self.raw).data_end as usize) }
     }
 
     /// Whether the frame is unicast to this host.
     #[inline(always)]
     pub(crate) fn is_for_host(self) -> bool {
-        // SAFETY: as above.
+        // SAFETY: the pointer is the program's context, which is valid for the whole run.
         unsafe { (*self.raw).pkt_type == PACKET_HOST }
     }
 
@@ -138,7 +138,7 @@ impl Skb {
     /// Makes the first `len` bytes linear.
     #[inline(always)]
     pub(crate) fn pull(self, len: u32) -> bool {
-        // SAFETY: plain helper call; packet pointers are taken again by every `at`.
+        // SAFETY: the context is valid. The helper may move the packet, but every `at` takes its pointers anew.
         unsafe { bpf_skb_pull_data(self.raw, len) == 0 }
     }
 
@@ -166,14 +166,14 @@ impl Skb {
     #[inline(always)]
     pub(crate) fn src_mac(self) -> Option<Mac> {
         let field: *mut Mac = self.at(6)?;
-        // SAFETY: within the packet.
+        // SAFETY: `Skb::at` checked the bounds, and the packet has not moved since.
         Some(unsafe { *field })
     }
 
     #[inline(always)]
     pub(crate) fn dst_mac(self) -> Option<Mac> {
         let field: *mut Mac = self.at(0)?;
-        // SAFETY: within the packet.
+        // SAFETY: `Skb::at` checked the bounds, and the packet has not moved since.
         Some(unsafe { *field })
     }
 
@@ -182,7 +182,7 @@ impl Skb {
         let Some(field) = self.at::<[u16; 6]>(0) else {
             return false;
         };
-        // SAFETY: within the packet.
+        // SAFETY: `Skb::at` checked the bounds, and the packet has not moved since.
         unsafe { *field = [dst[0], dst[1], dst[2], src[0], src[1], src[2]] };
         true
     }
@@ -190,7 +190,7 @@ impl Skb {
     /// Sends the packet out of a device.
     #[inline(always)]
     pub(crate) fn redirect(self, ifindex: u32) -> i32 {
-        // SAFETY: plain helper call.
+        // SAFETY: the helper takes only integers. The kernel checks the device when it redirects.
         unsafe { bpf_redirect(ifindex, 0) as i32 }
     }
 
@@ -207,7 +207,7 @@ impl Skb {
     /// Delivers to the host's stack through the loopback.
     #[inline(always)]
     pub(crate) fn to_host(self) -> i32 {
-        // SAFETY: plain helper call.
+        // SAFETY: the helper takes only integers. The kernel checks the device when it redirects.
         unsafe { bpf_redirect(LO, BPF_F_INGRESS) as i32 }
     }
 
@@ -231,7 +231,7 @@ impl Skb {
     #[inline(always)]
     pub(crate) fn to_peer(self, ifindex: u32) -> i32 {
         self.accept();
-        // SAFETY: plain helper call.
+        // SAFETY: the helper takes only integers. The kernel checks the device when it redirects.
         unsafe { bpf_redirect_peer(ifindex, 0) as i32 }
     }
 
@@ -239,7 +239,7 @@ impl Skb {
     #[inline(always)]
     pub(crate) fn accept(self) {
         if !self.is_for_host() {
-            // SAFETY: plain helper call.
+            // SAFETY: the pointer is the program's context, which is valid for the whole run.
             unsafe { bpf_skb_change_type(self.raw, PACKET_HOST) };
         }
     }

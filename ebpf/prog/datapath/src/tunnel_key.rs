@@ -46,7 +46,7 @@ pub(crate) fn is_tunnel_device(cfg: &NodeCfg, ifindex: u32) -> bool {
     let Some(device) = VTEP_ADDRS.get_ptr(TUNNEL_DEVICE) else {
         return false;
     };
-    // SAFETY: an entry of a hash is freed after a grace period.
+    // SAFETY: the kernel frees a removed map entry only after an RCU grace period, so it outlives this run.
     unsafe { (*device).w[0] == ifindex }
 }
 
@@ -66,7 +66,7 @@ pub(crate) fn set(skb: Skb, cfg: &NodeCfg, vtep: u32, vni: u32, device: u32) -> 
         let Some(member) = MEMBERS.get_ptr(vtep) else {
             return false;
         };
-        // SAFETY: an entry of a hash is freed after a grace period.
+        // SAFETY: the kernel frees a removed map entry only after an RCU grace period, so it outlives this run.
         key.__bindgen_anon_1.remote_ipv4 = inner_address(unsafe { (*member).node });
         u64::from(BPF_F_ZERO_CSUM_TX)
     } else if cfg.flags & CFG_IPV6_TUNNEL == 0 {
@@ -77,12 +77,12 @@ pub(crate) fn set(skb: Skb, cfg: &NodeCfg, vtep: u32, vni: u32, device: u32) -> 
         let Some(remote) = VTEP_ADDRS.get_ptr(vtep) else {
             return false;
         };
-        // SAFETY: an entry of a hash is freed after a grace period.
+        // SAFETY: the kernel frees a removed map entry only after an RCU grace period, so it outlives this run.
         key.__bindgen_anon_1.remote_ipv6 = unsafe { (*remote).w };
         let Some(local) = VTEP_ADDRS.get_ptr(OWN_VTEP) else {
             return false;
         };
-        // SAFETY: as above.
+        // SAFETY: the kernel frees a removed map entry only after an RCU grace period, so it outlives this run.
         key.__bindgen_anon_3.local_ipv6 = unsafe { (*local).w };
         u64::from(BPF_F_TUNINFO_IPV6)
     };

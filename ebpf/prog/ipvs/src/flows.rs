@@ -40,7 +40,7 @@ pub(crate) enum Admission {
 /// early.
 #[inline(always)]
 fn now() -> u32 {
-    // SAFETY: the call takes no argument.
+    // SAFETY: the helper takes no arguments, and has no preconditions.
     (unsafe { bpf_ktime_get_ns() } >> 30) as u32
 }
 

@@ -50,7 +50,7 @@ pub(crate) fn end_absence() {
 #[inline(always)]
 pub(crate) fn is_absence_short() -> bool {
     let Some(since) = absent_since() else { return false };
-    // SAFETY: the call takes no argument.
+    // SAFETY: the helper takes no arguments, and has no preconditions.
     let now = unsafe { bpf_ktime_get_ns() };
     if *since == 0 {
         *since = now;

@@ -84,14 +84,14 @@ impl Packet {
     /// The class id of the filter that runs this program (`cls_bpf_classify`, net/sched/cls_bpf.c).
     #[inline(always)]
     pub(crate) fn class_id(self) -> u32 {
-        // SAFETY: as above.
+        // SAFETY: the pointer is the program's context, which is valid for the whole run.
         unsafe { (*self.0).tc_classid }
     }
 
     /// Reads the headers. Returns `None` unless the packet is one whole UDP datagram over IPv4.
     #[inline(always)]
     pub(crate) fn read_udp(self, headers: &mut Headers) -> Option<()> {
-        // SAFETY: as above.
+        // SAFETY: the pointer is the program's context, which is valid for the whole run.
         if unsafe { (*self.0).protocol != u32::from(ETH_P_IP) || (*self.0).gso_size != 0 } {
             return None;
         }
@@ -140,7 +140,7 @@ impl Packet {
 
     #[inline(always)]
     pub(crate) fn write<T>(self, offset: u32, from: &T, len: u32) -> Option<()> {
-        // SAFETY: as above.
+        // SAFETY: the context is valid, and callers pass at least `len` bytes of integers without padding.
         (unsafe { bpf_skb_store_bytes(self.0, offset, (from as *const T).cast(), len, 0) } == 0).then_some(())
     }
 
@@ -153,7 +153,7 @@ impl Packet {
     /// Delivers the packet as a new one. If it just passed on, conntrack and NAT would still treat it as the query.
     #[inline(always)]
     pub(crate) fn deliver(self) -> i32 {
-        // SAFETY: the call takes no pointer.
+        // SAFETY: the helper takes only integers. The kernel checks the device when it redirects.
         unsafe { bpf_redirect(LOOPBACK_IFINDEX, BPF_F_INGRESS.into()) as i32 }
     }
 }

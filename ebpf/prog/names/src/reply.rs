@@ -13,19 +13,25 @@ use crate::{
     query::{A, AAAA, CLASS_IN, OPT, OPT_LEN, Query},
 };
 
-/// QR, AA and RA.
+// Values of the DNS header's flags field.
+/// An authoritative response, with recursion available (QR, AA and RA).
 const ANSWERED: u16 = 0x8480;
-/// QR, RA and the code.
+/// A response with recursion available (QR and RA), and the code "server failure".
 const SERVFAIL: u16 = 0x8082;
+/// "Recursion desired" and "checking disabled", which a reply copies from its query.
 const RD_AND_CD: u16 = 0x0110;
+
 /// A compression pointer to the question's name.
 const QUESTION_NAME: u32 = 0xc00c;
 const TYPE_SOA: u8 = 6;
 
-/// Bytes of each record.
-const A_LEN: u32 = 16;
-const AAAA_LEN: u32 = 28;
-const SOA_LEN: u32 = 11 + SOA.len() as u32;
+// Lengths of records in bytes. A record's header has its name, type, class, TTL and data length. The name is
+// `QUESTION_NAME` for an address, and the root (a zero byte) for the SOA.
+const ADDRESS_HEADER_LEN: u32 = 12;
+const SOA_HEADER_LEN: u32 = 11;
+const A_LEN: u32 = ADDRESS_HEADER_LEN + 4;
+const AAAA_LEN: u32 = ADDRESS_HEADER_LEN + 16;
+const SOA_LEN: u32 = SOA_HEADER_LEN + SOA.len() as u32;
 
 /// Replies with the entry's addresses, or with an SOA record if it has none of the queried type.
 #[inline(always)]
@@ -79,16 +85,18 @@ fn write_addresses<const WORDS: usize>(
     last_words: &[u32; MAX_ADDRESSES],
     count: u32,
 ) -> Option<()> {
-    /// Primes above `MAX_ADDRESSES`, so each visits every position.
+    /// Eight steps, one in each byte. As primes above `MAX_ADDRESSES`, they visit every position for any `count`.
     const STEPS: u64 = u64::from_le_bytes([17, 19, 23, 29, 31, 37, 41, 53]);
 
     let len = 4 * WORDS as u32;
+    // The header's 16-bit halves are: name, type; class, upper TTL; lower TTL, data length.
     record[0] = (QUESTION_NAME << 16 | u32::from(query.qtype)).to_be();
     record[1] = (u32::from(CLASS_IN) << 16 | TTL >> 16).to_be();
-    record[2] = (TTL << 16 | (len - 12)).to_be();
+    record[2] = (TTL << 16 | (len - ADDRESS_HEADER_LEN)).to_be();
 
-    // SAFETY: the call takes no argument.
+    // SAFETY: the helper takes no arguments, and has no preconditions.
     let random = unsafe { bpf_get_prandom_u32() };
+    // The low three bits choose the step, and the others the start.
     let step = u32::from((STEPS >> (random % 8 * 8)) as u8);
     let mut position = random / 8;
     for (index, word) in last_words.iter().enumerate() {
@@ -102,6 +110,7 @@ fn write_addresses<const WORDS: usize>(
     Some(())
 }
 
+/// Writes the SOA record of a reply without addresses (RFC 2308).
 #[inline(always)]
 fn write_soa(packet: Packet, offset: u32) -> Option<()> {
     // The record's bytes, packed into words at compile time.
@@ -120,7 +129,8 @@ fn write_soa(packet: Packet, offset: u32) -> Option<()> {
 
     let mut record = [0u64; 8];
     for (to, word) in record.iter_mut().zip(RECORD) {
-        // SAFETY: `to` is a reference. A plain copy would need a map for the constant.
+        // The write is volatile, because a plain copy would need a map for the constant.
+        // SAFETY: `to` is a mutable reference, so it is aligned and writable.
         unsafe { core::ptr::write_volatile(to, word) };
     }
     packet.write(offset, &record, SOA_LEN)
@@ -132,6 +142,7 @@ fn finish(packet: Packet, headers: &mut Headers, query: &Query, flags: u16) -> O
     let len = packet.len();
     if headers.additionals != 0 {
         let [high, low] = UDP_MAX.to_be_bytes();
+        // RFC 6891 6.1.2: root name, type (2 bytes), UDP size (2), extended code, version, flags (2), length (2).
         let opt = [0, 0, OPT as u8, high, low, 0, 0, query.dnssec_ok, 0, 0, 0];
         packet.write(len - OPT_LEN, &opt, OPT_LEN)?;
     }

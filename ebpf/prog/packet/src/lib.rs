@@ -186,27 +186,27 @@ impl Packet {
 
     #[inline(always)]
     pub fn set_mark(self, mark: u32) {
-        // SAFETY: as above.
+        // SAFETY: the pointer is the program's context, which is valid for the whole run.
         unsafe { (*self.0).mark = mark }
     }
 
     /// Marks the packet as having arrived through the user's VPN device.
     #[inline(always)]
     pub fn stamp(self) {
-        // SAFETY: as above.
+        // SAFETY: the pointer is the program's context, which is valid for the whole run.
         unsafe { (*self.0).tc_index = STAMP }
     }
 
     #[inline(always)]
     pub fn is_stamped(self) -> bool {
-        // SAFETY: as above.
+        // SAFETY: the pointer is the program's context, which is valid for the whole run.
         unsafe { (*self.0).tc_index == STAMP }
     }
 
     /// Lets the sandbox route a frame that went to another MAC than its veth's.
     #[inline(always)]
     pub fn accept(self) {
-        // SAFETY: as above.
+        // SAFETY: the pointer is the program's context, which is valid for the whole run.
         unsafe {
             if (*self.0).pkt_type == PACKET_OTHERHOST {
                 bpf_skb_change_type(self.0, PACKET_HOST);
@@ -217,27 +217,27 @@ impl Packet {
     /// The class id of the filter that runs this program (`cls_bpf_classify`, net/sched/cls_bpf.c).
     #[inline(always)]
     pub fn class_id(self) -> u32 {
-        // SAFETY: as above.
+        // SAFETY: the pointer is the program's context, which is valid for the whole run.
         unsafe { (*self.0).tc_classid }
     }
 
     #[inline(always)]
     pub fn ifindex(self) -> u32 {
-        // SAFETY: as above.
+        // SAFETY: the pointer is the program's context, which is valid for the whole run.
         unsafe { (*self.0).ifindex }
     }
 
     /// The Ethernet protocol, in network byte order.
     #[inline(always)]
     pub fn ethertype(self) -> u32 {
-        // SAFETY: as above.
+        // SAFETY: the pointer is the program's context, which is valid for the whole run.
         unsafe { (*self.0).protocol }
     }
 
     /// Whether `address` is of the packet's family. An IPv6 header may hold an IPv4-mapped one.
     #[inline(always)]
     pub fn is_of_family(self, address: &[u32; 4]) -> bool {
-        // SAFETY: as above.
+        // SAFETY: the pointer is the program's context, which is valid for the whole run.
         address[0] != 0 || unsafe { (*self.0).protocol } == ETH_P_IP
     }
 
@@ -258,14 +258,14 @@ impl Packet {
     /// The verdict that sends the packet out of a device.
     #[inline(always)]
     pub fn redirect(self, ifindex: u32) -> i32 {
-        // SAFETY: the call takes no pointer.
+        // SAFETY: the helper takes only integers. The kernel checks the device when it redirects.
         unsafe { bpf_redirect(ifindex, 0) as i32 }
     }
 
     /// The verdict that delivers the packet at the other end of a veth, without a queue.
     #[inline(always)]
     pub fn redirect_to_peer(self, ifindex: u32) -> i32 {
-        // SAFETY: as above.
+        // SAFETY: the helper takes only integers. The kernel checks the device when it redirects.
         unsafe { bpf_redirect_peer(ifindex, 0) as i32 }
     }
 
@@ -281,7 +281,7 @@ impl Packet {
     /// Parses TCP and UDP right behind an IP header without options. It leaves out `end`, which only SCTP needs.
     #[inline(always)]
     fn parse_in_place(self, headers: &mut Headers) -> Option<()> {
-        // SAFETY: as above.
+        // SAFETY: the pointer is the program's context, which is valid for the whole run.
         match unsafe { (*self.0).protocol } {
             ETH_P_IP => {
                 let PlainHeaders::<Ipv4> { ip, transport } = self.in_place(ETHERNET)?;
@@ -318,7 +318,7 @@ impl Packet {
     /// The general parser, which handles options, fragments, SCTP and ICMP errors.
     #[inline(always)]
     fn try_parse(self, headers: &mut Headers) -> Option<Content> {
-        // SAFETY: as above.
+        // SAFETY: the pointer is the program's context, which is valid for the whole run.
         let is_v6 = match unsafe { (*self.0).protocol } {
             ETH_P_IP => false,
             ETH_P_IPV6 => true,
@@ -421,7 +421,7 @@ impl Packet {
     pub fn write<T>(self, offset: u32, from: &T, flags: u32) -> Option<()> {
         let from = (from as *const T).cast();
         let len = size_of::<T>() as u32;
-        // SAFETY: as above.
+        // SAFETY: the context is valid, and callers pass at least `len` bytes of integers without padding.
         (unsafe { bpf_skb_store_bytes(self.0, offset, from, len, flags.into()) } == 0).then_some(())
     }
 }

@@ -107,7 +107,7 @@ pub(crate) fn generation() -> u32 {
 /// Returns the time since boot, in ticks of 2^30 ns.
 #[inline(always)]
 pub(crate) fn now() -> u32 {
-    // SAFETY: the call takes no argument.
+    // SAFETY: the helper takes no arguments, and has no preconditions.
     (unsafe { bpf_ktime_get_coarse_ns() } >> 30) as u32
 }
 

@@ -18,8 +18,21 @@ const TCP_HEADER_WORDS: u32 = 5;
 /// Type and code, in the first word of an ICMP header.
 const PORT_UNREACHABLE: u32 = 0x0303_0000;
 const PORT_UNREACHABLE_V6: u32 = 0x0104_0000;
-/// Cutting this much from the front makes the kernel forget a pending checksum (`__skb_postpull_rcsum`).
-const CUT: u32 = 512;
+/// Bytes that [`resize`] cuts out behind the Ethernet header.
+const FRONT_CUT_LEN: u32 = 512;
+
+// Indices of 32-bit words, each in its own header.
+const IPV4_CHECKSUM_WORD: usize = 2;
+const IPV6_VERSION_WORD: usize = 0;
+const IPV6_LENGTH_WORD: usize = 1;
+const ICMP_TYPE_AND_CHECKSUM_WORD: usize = 0;
+const TCP_PORTS_WORD: usize = 0;
+const TCP_SEQUENCE_WORD: usize = 1;
+const TCP_ACKNOWLEDGMENT_WORD: usize = 2;
+const TCP_FLAGS_WORD: usize = 3;
+const TCP_CHECKSUM_WORD: usize = 4;
+/// Where an IPv4-mapped address has its IPv4 address.
+const MAPPED_IPV4_WORD: usize = 3;
 
 /// The answer from its IP header on. An IPv4 header takes the second half of `ip`. Zeros pad `body`, which is
 /// always sent whole.
@@ -30,6 +43,7 @@ struct Answer {
     body: [u32; 16],
 }
 
+/// Bytes of [`Answer::body`].
 const BODY_LEN: u32 = 64;
 
 /// Overwrites the packet with its refusal, and returns whether that worked.
@@ -48,25 +62,27 @@ fn try_make(packet: Packet, headers: &Headers) -> Option<()> {
         write_port_unreachable(packet, is_v6, &mut answer.body)?
     });
 
-    // The pseudo header. In IPv4-mapped addresses, the word 0xffff adds nothing to the sum.
+    // The checksums of TCP and ICMPv6 cover a pseudo header. Its IPv6 form also serves IPv4, because the 0xffff in
+    // an IPv4-mapped address adds nothing to a one's complement sum.
     if protocol != ICMP.into() {
         let [a, b, c, d] = headers.destination;
         let [e, f, g, h] = headers.source;
         answer.ip = [BODY_LEN.to_be(), protocol.to_be(), a, b, c, d, e, f, g, h];
     }
     let sum = checksum(&answer);
-    // TCP has its checksum at byte 16, ICMP at byte 2.
+    // TCP has its checksum in the first half of a word, ICMP in the second.
     if protocol == TCP.into() {
-        answer.body[4] = (sum << 16).to_be();
+        answer.body[TCP_CHECKSUM_WORD] = (sum << 16).to_be();
     } else {
-        answer.body[0] |= sum.to_be();
+        answer.body[ICMP_TYPE_AND_CHECKSUM_WORD] |= sum.to_be();
     }
 
     let [to, from] = packet.macs()?;
     packet.set_macs(from, to)?;
     if is_v6 {
-        answer.ip[0] = IPV6_VERSION.to_be();
-        answer.ip[1] = (BODY_LEN << 16 | protocol << 8 | TTL).to_be();
+        // The pseudo header has already put the addresses in place.
+        answer.ip[IPV6_VERSION_WORD] = IPV6_VERSION.to_be();
+        answer.ip[IPV6_LENGTH_WORD] = (BODY_LEN << 16 | protocol << 8 | TTL).to_be();
         resize(packet, ETHERNET + IPV6_HEADER_LEN + BODY_LEN)?;
         return packet.write(ETHERNET, &answer, 0);
     }
@@ -76,10 +92,10 @@ fn try_make(packet: Packet, headers: &Headers) -> Option<()> {
         (IPV4_VERSION_IHL | (IPV4_HEADER_LEN + BODY_LEN)).to_be(),
         0,
         (TTL << 24 | protocol << 16).to_be(),
-        headers.destination[3],
-        headers.source[3],
+        headers.destination[MAPPED_IPV4_WORD],
+        headers.source[MAPPED_IPV4_WORD],
     ];
-    ip[2] |= checksum(ip).to_be();
+    ip[IPV4_CHECKSUM_WORD] |= checksum(ip).to_be();
     resize(packet, ETHERNET + IPV4_HEADER_LEN + BODY_LEN)?;
     packet.write(ETHERNET, ip, 0)?;
     packet.write(ETHERNET + IPV4_HEADER_LEN, &answer.body, 0)
@@ -90,22 +106,24 @@ fn try_make(packet: Packet, headers: &Headers) -> Option<()> {
 #[inline(always)]
 fn write_reset(packet: Packet, headers: &Headers, body: &mut [u32; 16]) -> Option<u8> {
     let [ports, sequence, acknowledged]: [u32; 3] = packet.read(headers.transport)?;
-    body[0] = ports.rotate_left(16);
+    // The rotation swaps the two ports.
+    body[TCP_PORTS_WORD] = ports.rotate_left(16);
     let mut flags = RST;
     if headers.tcp_flags & ACK != 0 {
-        body[1] = acknowledged;
+        body[TCP_SEQUENCE_WORD] = acknowledged;
     } else {
-        body[2] = u32::from_be(sequence).wrapping_add(1).to_be();
+        // Acknowledge the SYN, which takes one sequence number.
+        body[TCP_ACKNOWLEDGMENT_WORD] = u32::from_be(sequence).wrapping_add(1).to_be();
         flags |= ACK;
     }
-    body[3] = (TCP_HEADER_WORDS << 28 | u32::from(flags) << 16).to_be();
+    body[TCP_FLAGS_WORD] = (TCP_HEADER_WORDS << 28 | u32::from(flags) << 16).to_be();
     Some(TCP)
 }
 
 /// Writes an ICMP "port unreachable" (RFC 792, RFC 4443), and returns its IP protocol.
 #[inline(always)]
 fn write_port_unreachable(packet: Packet, is_v6: bool, body: &mut [u32; 16]) -> Option<u8> {
-    body[0] = if is_v6 { PORT_UNREACHABLE_V6 } else { PORT_UNREACHABLE }.to_be();
+    body[ICMP_TYPE_AND_CHECKSUM_WORD] = if is_v6 { PORT_UNREACHABLE_V6 } else { PORT_UNREACHABLE }.to_be();
 
     // Quote as much as the packet has. Each length ends eight bytes into the transport header: behind IPv6 with a
     // fragment header (14 words), behind plain IPv6 (12), or behind IPv4 (7).
@@ -118,10 +136,10 @@ fn write_port_unreachable(packet: Packet, is_v6: bool, body: &mut [u32; 16]) -> 
     Some(if is_v6 { ICMPV6 } else { ICMP })
 }
 
-/// Returns the Internet checksum of `words`, in host byte order.
+/// Returns the Internet checksum of `words`, in host byte order. `T` must consist of 32-bit words.
 #[inline(always)]
 fn checksum<T>(words: &T) -> u32 {
-    // SAFETY: readable for its size, which is a multiple of four.
+    // SAFETY: the helper only reads `words`, for its own size. The null buffer has length 0.
     let sum = unsafe {
         bpf_csum_diff(
             core::ptr::null_mut(),
@@ -136,12 +154,16 @@ fn checksum<T>(words: &T) -> u32 {
 }
 
 /// Makes the frame `length` bytes long. Only its Ethernet header is kept.
+///
+/// A packet from a local socket has a pending checksum, which the kernel would later write into the answer. It
+/// forgets that checksum once the transport header is cut off (`__skb_postpull_rcsum`). So the frame is first made
+/// too long, and then shortened from the front.
 #[inline(always)]
 fn resize(packet: Packet, length: u32) -> Option<()> {
-    // SAFETY: the context is valid for the whole run.
+    // SAFETY: `packet` is this run's context. The helpers may move its data, and no pointer into that is held.
     unsafe {
-        (bpf_skb_change_tail(packet.0, length + CUT, 0) == 0
-            && bpf_skb_adjust_room(packet.0, -(CUT as i32), BPF_ADJ_ROOM_MAC, 0) == 0)
+        (bpf_skb_change_tail(packet.0, length + FRONT_CUT_LEN, 0) == 0
+            && bpf_skb_adjust_room(packet.0, -(FRONT_CUT_LEN as i32), BPF_ADJ_ROOM_MAC, 0) == 0)
             .then_some(())
     }
 }

@@ -39,7 +39,7 @@ pub(crate) fn run(skb: Skb) -> i32 {
     let (Some(cfg), Some(endpoint)) = (config(), EP_CONFIG.get_ptr(skb.ifindex())) else {
         return drop_packet(D_NO_ENDPOINT);
     };
-    // SAFETY: an entry of a hash is freed after a grace period.
+    // SAFETY: the kernel frees a removed map entry only after an RCU grace period, so it outlives this run.
     let endpoint = unsafe { &*endpoint };
     // The veth may have another MAC than the task's gateway, so that the host routes nothing without this program.
     skb.accept();
@@ -263,7 +263,7 @@ fn forward_in_network(
                 count(D_NO_ENDPOINT);
                 return answer_unreachable(skb, packet, parsed);
             };
-            // SAFETY: as above.
+            // SAFETY: the kernel frees a removed map entry only after an RCU grace period, so it outlives this run.
             let (ifindex, mac) = unsafe { ((*peer).ifindex, (*peer).mac) };
             reverse_entry::on_direct(packet);
             count(C_EP_ROUTED);

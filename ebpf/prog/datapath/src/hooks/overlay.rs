@@ -80,7 +80,7 @@ pub(super) fn handle_inner_packet(skb: Skb, cfg: &NodeCfg, vni: u32, vtep: u32, 
         }) else {
             return drop_packet(D_NO_ENDPOINT);
         };
-        // SAFETY: an entry of a hash is freed after a grace period.
+        // SAFETY: the kernel frees a removed map entry only after an RCU grace period, so it outlives this run.
         let endpoint = unsafe { &*endpoint };
         match parsed {
             Parsed::Ports => {}
@@ -139,7 +139,7 @@ fn to_this_node(
         vni: 0,
     });
     if let Some(endpoint) = endpoint {
-        // SAFETY: as above.
+        // SAFETY: the kernel frees a removed map entry only after an RCU grace period, so it outlives this run.
         let endpoint = unsafe { &*endpoint };
         // A source within the network must be a task of the sender, or a VIP whose backend runs there.
         let is_from_outside = endpoint.vni == vni && {
@@ -322,7 +322,7 @@ fn find_target(flow: &Flow, addr: &Addr, port: u16) -> Option<&'static TargetVal
         proto: flow.net_proto as u16 & 0xff,
     };
     if let Some(target) = TARGETS.get_ptr(key) {
-        // SAFETY: as above.
+        // SAFETY: the kernel frees a removed map entry only after an RCU grace period, so it outlives this run.
         return Some(unsafe { &*target });
     }
     find_target_of_wildcard_port(flow, addr)
@@ -341,7 +341,7 @@ fn find_target_of_wildcard_port(flow: &Flow, addr: &Addr) -> Option<&'static Tar
         port: 0,
         proto: 0,
     })?;
-    // SAFETY: as above.
+    // SAFETY: the kernel frees a removed map entry only after an RCU grace period, so it outlives this run.
     Some(unsafe { &*target })
 }
 
