@@ -62,42 +62,9 @@ impl KernelTable {
             changes: NameChanges::new(),
         };
 
-        let affects_all_networks = !self.networks_of_tasks().eq(before.networks_of_tasks())
-            || self.services_only != before.services_only
-            || (self.services_only && self.networks != before.networks);
-        for vni in self.networks.union(&before.networks) {
-            if affects_all_networks || self.network_name(*vni) != before.network_name(*vni) {
-                diff.compare_network(before, *vni);
-                diff.compare_network(self, *vni);
-            }
-        }
-
-        for (name, old, new) in before.names.services.diff(&self.names.services) {
-            if let Some(old) = old {
-                for vni in old.by_network.keys() {
-                    diff.compare_service(before, *vni, name, old, new);
-                }
-            }
-            if let Some(new) = new {
-                for vni in new.by_network.keys() {
-                    diff.compare_service(self, *vni, name, new, old);
-                }
-            }
-        }
-
-        let aliases = before.names.aliases.diff(&self.names.aliases);
-        let aliases = aliases.chain(before.names.short_only.diff(&self.names.short_only));
-        for (vni, alias) in aliases.filter_map(|(key, ..)| split_alias_key(key)) {
-            diff.compare_name(self, vni, alias, Form::Alias);
-        }
-        if self.services_only {
-            let aliases = before.names.service_aliases.diff(&self.names.service_aliases);
-            for (_, alias) in aliases.filter_map(|(key, ..)| split_alias_key(key)) {
-                for vni in &self.networks {
-                    diff.compare_name(self, *vni, alias, Form::Alias);
-                }
-            }
-        }
+        diff.compare_changed_networks();
+        diff.compare_changed_services();
+        diff.compare_changed_aliases();
         diff.changes
     }
 
@@ -118,8 +85,8 @@ impl KernelTable {
         Some(&self.names.by_vni.get(self.networks.get(&vni)?)?.name)
     }
 
-    /// The names of the networks of a service that is called `tasks`.
-    fn networks_of_tasks(&self) -> impl Iterator<Item = &[u8]> {
+    /// The names of the networks of a service that is itself called `tasks`, which makes `tasks.NAME` ambiguous.
+    fn networks_of_service_named_tasks(&self) -> impl Iterator<Item = &[u8]> {
         let service = self.names.services.get(&b"tasks"[..]);
         let networks = service.into_iter().flat_map(|service| service.by_network.keys());
         networks.filter_map(|vni| Some(&*self.names.by_vni.get(vni)?.name))
@@ -127,13 +94,14 @@ impl KernelTable {
 
     /// The entry for `name` on one network, or `None` if the kernel must leave the query to netd.
     fn entry(&self, vni: Vni, name: &QName) -> Option<NameEntry> {
+        // Only this table's networks have entries.
         self.network_name(vni)?;
         let labels: Vec<&[u8]> = name.labels().collect();
         match labels[..] {
             // A service hides all names that look like its ports and slots. So such aliases stay with netd.
             [[b'_', ..], _, _, ..] => return None,
             // This could be `tasks.SERVICE`, or the service `tasks` with its network. Only the whole view decides.
-            [b"tasks", last] if self.networks_of_tasks().any(|network| network == last) => return None,
+            [b"tasks", last] if self.networks_of_service_named_tasks().any(|network| network == last) => return None,
             [first, service, ..] if let Some(slot) = ports::parse_decimal(first) => {
                 let addresses = common_slot(self.names.services.get(service)?, vni, slot)?;
                 let is_slot = self.look_up(vni, name) == LookupResult::Addresses(addresses);
@@ -148,6 +116,7 @@ impl KernelTable {
         match self.look_up(vni, name) {
             LookupResult::Addresses(addresses) => Some(encode_entry(rank::SERVICE, addresses)),
             LookupResult::Alias(_) if self.omits_alias(&labels) => None,
+            // If the whole name is no alias, the lookup has matched it as `ALIAS.NETWORK`.
             LookupResult::Alias(addresses) => match alias_on_network(&self.names, vni, &labels) {
                 Some(_) => Some(encode_entry(rank::ALIAS, &addresses)),
                 None => Some(encode_entry(rank::QUALIFIED_ALIAS, &addresses)),
@@ -199,7 +168,7 @@ fn encode_entry(rank: u8, Addresses { v4, v6 }: &Addresses) -> NameEntry {
 
 /// Collects the entries that differ between two tables.
 ///
-/// Each method takes candidate names from `source`, which is one of the two, and looks them up in both.
+/// A method takes its candidate names from `source`, which is one of the two, and looks them up in both.
 struct Diff<'t> {
     before: &'t KernelTable,
     after: &'t KernelTable,
@@ -207,6 +176,64 @@ struct Diff<'t> {
 }
 
 impl Diff<'_> {
+    /// Compares all names of each network that was added, removed or renamed, or of all if a change affects all.
+    fn compare_changed_networks(&mut self) {
+        let Diff { before, after, .. } = *self;
+        let ambiguous_names_changed = !after
+            .networks_of_service_named_tasks()
+            .eq(before.networks_of_service_named_tasks());
+        // What `services_only` omits on one network depends on the others: see `omits_alias`.
+        let omissions_changed =
+            after.services_only != before.services_only || (after.services_only && after.networks != before.networks);
+        let affects_all_networks = ambiguous_names_changed || omissions_changed;
+
+        for vni in after.networks.union(&before.networks) {
+            if affects_all_networks || after.network_name(*vni) != before.network_name(*vni) {
+                self.compare_network(before, *vni);
+                self.compare_network(after, *vni);
+            }
+        }
+    }
+
+    /// Compares both the old and the new names of each changed service.
+    fn compare_changed_services(&mut self) {
+        let Diff { before, after, .. } = *self;
+        for (name, old, new) in before.names.services.diff(&after.names.services) {
+            if let Some(old) = old {
+                for vni in old.by_network.keys() {
+                    self.compare_service(before, *vni, name, old, new);
+                }
+            }
+            if let Some(new) = new {
+                for vni in new.by_network.keys() {
+                    self.compare_service(after, *vni, name, new, old);
+                }
+            }
+        }
+    }
+
+    fn compare_changed_aliases(&mut self) {
+        let Diff { before, after, .. } = *self;
+        let endpoint_aliases = before.names.aliases.diff(&after.names.aliases);
+        let short_only = before.names.short_only.diff(&after.names.short_only);
+        for (vni, alias) in endpoint_aliases
+            .chain(short_only)
+            .filter_map(|(key, ..)| split_alias_key(key))
+        {
+            self.compare_name(after, vni, alias, Form::Alias);
+        }
+
+        // A service's alias on one network decides whether that name is omitted on all: see `omits_alias`.
+        if after.services_only {
+            let service_aliases = before.names.service_aliases.diff(&after.names.service_aliases);
+            for (_, alias) in service_aliases.filter_map(|(key, ..)| split_alias_key(key)) {
+                for vni in &after.networks {
+                    self.compare_name(after, *vni, alias, Form::Alias);
+                }
+            }
+        }
+    }
+
     fn compare_network(&mut self, source: &KernelTable, vni: Vni) {
         for (name, service) in &source.names.services {
             self.compare_service(source, vni, name, service, None);
@@ -262,6 +289,7 @@ impl Diff<'_> {
         };
         for suffix in [None, Some(network)] {
             let wire = encode_name(name, form, suffix);
+            // A name that fits no key or no query has an entry in neither table.
             let Some(key) = NameKey::new(vni.get(), &wire) else {
                 continue;
             };

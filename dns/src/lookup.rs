@@ -114,7 +114,8 @@ fn look_up_labels<'t>(table: &'t NameTable, view: &View, labels: &[&[u8]], qtype
         _ => {}
     }
 
-    // Services are not signed, but public names below the same label may be: a validator asks for the label's keys.
+    // A service may be named like a top-level domain. A DNSSEC validator needs that domain's keys to check the
+    // public names below it. Services are not signed, so such queries are forwarded.
     if matches!(qtype, rtype::DS | rtype::DNSKEY) && table.forwards(view) {
         return LookupResult::Foreign;
     }
@@ -127,7 +128,9 @@ fn look_up_labels<'t>(table: &'t NameTable, view: &View, labels: &[&[u8]], qtype
     }
 }
 
-/// Looks up `ALIAS` or `ALIAS.NETWORK`. A service in the view keeps all its names, even those of absent slots.
+/// Looks up `ALIAS` or `ALIAS.NETWORK`.
+///
+/// An alias never takes a name of a service in the view, not even `3.web` while `web` has no task in slot 3.
 fn look_up_alias<'t>(table: &'t NameTable, view: &View, labels: &[&[u8]]) -> Option<Cow<'t, Addresses>> {
     if table.aliases.is_empty() && table.service_aliases.is_empty() {
         return None;
@@ -212,7 +215,8 @@ fn look_up_service<'t>(table: &'t NameTable, view: &View, labels: &[&[u8]], qtyp
         return if is_visible { found } else { LookupResult::NxDomain };
     }
 
-    // A single label names no public host, but a top-level domain has records of other types.
+    // A single label names no public host, so queries for a host are answered here. Other types are forwarded,
+    // because the label may be a top-level domain.
     match (rest, qtype) {
         ([], rtype::A | rtype::AAAA | rtype::SRV) if is_visible => LookupResult::NoData,
         ([], rtype::A | rtype::AAAA | rtype::SRV) => LookupResult::NxDomain,

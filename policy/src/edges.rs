@@ -97,6 +97,7 @@ impl Resolver<'_> {
     /// Finds the client and the server of a counter. Returns `None` for traffic that is not reported.
     fn resolve_ends(&self, key: &EdgeKey, network: &Name) -> Option<(Party, Party)> {
         let own = self.resolve_party(key.identity, network)?;
+        // `VIP` is a flag beside the identity: the client addressed the service's virtual address.
         let mut peer = self.resolve_party(key.peer & !VIP, network)?;
 
         let address = IpAddr::from(Addr { w: key.address }.octets()).to_canonical();
@@ -108,6 +109,7 @@ impl Resolver<'_> {
         if has_address {
             peer.addresses.push(address);
         } else if key.rule == NO_RULE && key.peer == OUTSIDE {
+            // An outside peer is known only by its address, so there is nothing to judge or to propose.
             return None;
         }
 
@@ -200,5 +202,6 @@ pub fn merge(edges: impl IntoIterator<Item = PolicyEdge>) -> Vec<PolicyEdge> {
 
 /// Whether `text` could be the missing rule of an edge. Such a rule is safe in a shell, as two plain words.
 pub fn is_learnable(text: &str) -> bool {
+    // Only `label:KEY=VALUE` ends contain '='. They hold free text, and are never proposed.
     !text.contains('=') && Rule::parse(text).is_ok_and(|rules| rules.iter().map(Rule::to_string).eq([text]))
 }

@@ -42,22 +42,44 @@ impl RuleSet<'_> {
             return Some("its ends share no network".to_owned());
         }
 
-        if let End::Range(range) = rule.to
-            && range.prefix_len() == range.max_prefix_len()
-            && let Some(service) = crate::Party::at(self.intent, range.addr(), None).service
-        {
-            return Some(format!("{} is a VIP; name its service {service}", rule.to));
-        }
-        if let End::Range(range) = rule.from
-            && range.prefix_len() > 0
-            && from.is_empty()
-            && to.iter().any(|network| self.contains_subnet_of(range, network))
-        {
-            return Some(format!(
-                "{range} is wider than the network, so it matches no task; write network:NAME"
-            ));
-        }
+        self.find_vip_as_server(rule)
+            .or_else(|| self.find_too_wide_client_range(rule, &from, &to))
+            .or_else(|| self.find_published_port(rule))
+    }
 
+    /// Reports a rule that names a service's virtual address (VIP) instead of the service.
+    fn find_vip_as_server(&self, rule: &Rule) -> Option<String> {
+        let End::Range(range) = rule.to else { return None };
+        let is_single_address = range.prefix_len() == range.max_prefix_len();
+        if !is_single_address {
+            return None;
+        }
+        let service = crate::Party::at(self.intent, range.addr(), None).service?;
+        Some(format!("{} is a VIP; name its service {service}", rule.to))
+    }
+
+    /// Reports a client range that encloses the server's network. Only a range within a network matches tasks.
+    fn find_too_wide_client_range(
+        &self,
+        rule: &Rule,
+        client_networks: &BTreeSet<&Name>,
+        server_networks: &BTreeSet<&Name>,
+    ) -> Option<String> {
+        let End::Range(range) = rule.from else { return None };
+        let means_any_outside_client = range.prefix_len() == 0;
+        let is_within_network = !client_networks.is_empty();
+        if means_any_outside_client || is_within_network {
+            return None;
+        }
+        let encloses_network = server_networks
+            .iter()
+            .any(|network| self.contains_subnet_of(range, network));
+        encloses_network
+            .then(|| format!("{range} is wider than the network, so it matches no task; write network:NAME"))
+    }
+
+    /// Reports a rule that names a published port instead of the port on which the tasks listen.
+    fn find_published_port(&self, rule: &Rule) -> Option<String> {
         let End::Service(name) = &rule.to else { return None };
         let (published, target) = translated_ports(self.intent.services.get(name)?)
             .find(|(published, _)| published.narrowest_ports() == rule.ports)?;
@@ -153,6 +175,7 @@ impl RuleSet<'_> {
 
         let enforces_inward = network_modes.iter().any(|modes| modes.inward == Enforce);
         let has_open_port = spec.traffic.allow_from.is_empty() && published_targets(service).next().is_some();
+        // netd's own HTTPS proxy is meant to be reached by every client.
         if enforces_inward && has_open_port && name.as_str() != PROXY {
             warnings.push(format!(
                 "{name} publishes a port without --allow-from, so every client and task reaches it through a node"
@@ -174,6 +197,7 @@ impl RuleSet<'_> {
 
 /// Warns of policy labels that have no effect.
 fn warn_of_labels(name: &Name, service: &Service, warnings: &mut Vec<String>) {
+    // Invalid labels count as unset here, and get their own warning below.
     let labelled = crate::labels::parse_modes(&service.spec).unwrap_or_default();
     let effective = modes::of_service(&service.spec);
     if effective.policy_in < labelled.policy_in || effective.policy_out < labelled.policy_out {

@@ -3,6 +3,10 @@
 //! This is the first phase of a plan. It records which devices are created, deleted or unavailable, so that
 //! [`super::namespace`] can plan the objects on them. A *sandbox* is a network's own namespace. The *near* side of
 //! a veth is the one closer to the host. A device is *foreign* if it lacks netd's alias, and is never changed.
+//!
+//! A wanted device that cannot be planned is either *blocked* or *unreadable*. It is blocked if its name is taken
+//! or its namespace is gone or foreign, and netd's remains of it are removed. It is unreadable if the state of its
+//! namespace is unknown, and is then left alone.
 
 use super::{Conflict, EMPTY_NAMESPACE, Planner, Stage};
 use crate::{
@@ -25,7 +29,10 @@ fn has_peer_in(device: &ObservedLink, ns: &Ns) -> Option<bool> {
 }
 
 /// Whether two devices of different namespaces are the ends of one veth.
+///
+/// Each end names its peer's index. That alone is no proof, because indices are unique only within a namespace.
 fn are_veth_pair((a_ns, a): (&Ns, &ObservedLink), (b_ns, b): (&Ns, &ObservedLink)) -> bool {
+    // netd never connects two tasks directly.
     let both_tasks = matches!((a_ns, b_ns), (Ns::Task(_), Ns::Task(_)));
     if both_tasks || a.peer != Some(b.index) || b.peer != Some(a.index) {
         return false;
@@ -34,20 +41,30 @@ fn are_veth_pair((a_ns, a): (&Ns, &ObservedLink), (b_ns, b): (&Ns, &ObservedLink
     match (has_peer_in(a, b_ns), has_peer_in(b, a_ns)) {
         (Some(false), _) | (_, Some(false)) => false,
         (Some(true), _) | (_, Some(true)) => true,
-        // Both ends of a netd veth have the same alias, but a new end may lack it. The index then identifies host
-        // devices only, because sandboxes repeat the same few indices.
-        (None, None) => match (&a.alias, &b.alias) {
-            (Some(a), Some(b)) => a == b,
-            (a_alias, b_alias) => {
-                let is_in_sandbox = [a_ns, b_ns].iter().any(|ns| matches!(ns, Ns::Sandbox(_)));
-                let leads_to_sandbox = [a_alias, b_alias]
-                    .into_iter()
-                    .flatten()
-                    .any(|alias| names::is_sandbox_alias(alias));
-                !is_in_sandbox && !leads_to_sandbox
-            }
-        },
+        (None, None) => aliases_suggest_pair((a_ns, a), (b_ns, b)),
     }
+}
+
+/// Decides [`are_veth_pair`] for devices with matching indices, when neither names its peer's namespace.
+fn aliases_suggest_pair((a_ns, a): (&Ns, &ObservedLink), (b_ns, b): (&Ns, &ObservedLink)) -> bool {
+    // Both ends of a netd veth have the same alias.
+    if let (Some(a_alias), Some(b_alias)) = (&a.alias, &b.alias) {
+        return a_alias == b_alias;
+    }
+
+    // A new end may still lack its alias. The indices then suffice unless a sandbox is involved, because all
+    // sandboxes repeat the same few indices.
+    !involves_sandbox(a_ns, a) && !involves_sandbox(b_ns, b)
+}
+
+/// Whether the device is in a sandbox or leads to one.
+fn involves_sandbox(ns: &Ns, device: &ObservedLink) -> bool {
+    matches!(ns, Ns::Sandbox(_)) || device.alias.as_deref().is_some_and(names::is_sandbox_alias)
+}
+
+/// Whether netd created the device. A sandbox's loopback may carry netd's alias, but cannot be deleted.
+fn is_deletable(name: &str, device: &ObservedLink) -> bool {
+    name != "lo" && is_ours(device)
 }
 
 fn is_ours(device: &ObservedLink) -> bool {
@@ -133,7 +150,7 @@ impl Planner<'_> {
                 // Delete the devices explicitly: namespace teardown is asynchronous, and keeps their ports and
                 // names in use meanwhile. The veth to the host may have no alias yet.
                 for (name, device) in &space.links {
-                    if (name != "lo" && is_ours(device)) || name == names::SANDBOX_END {
+                    if is_deletable(name, device) || name == names::SANDBOX_END {
                         self.delete_link(Stage::RemoveBlocking, Ns::Sandbox(path.clone()), name);
                     }
                 }
@@ -158,6 +175,7 @@ impl Planner<'_> {
                     self.push(Stage::Host, step);
                 }
                 Some(ObservedSandbox::Foreign) => {
+                    // The conflict is about the namespace itself, so it names no device.
                     self.report_conflict(ns.clone(), "", &sandbox.alias);
                     self.blocked.extend(devices_and_peers(&ns, &sandbox.space));
                 }
@@ -173,6 +191,7 @@ impl Planner<'_> {
                 LinkKind::Vxlan { port } => self.plan_vxlan(name, link, *port),
                 LinkKind::Tunnel(tunnel) => self.plan_tunnel(ns, observed, name, link, *tunnel),
                 LinkKind::Veth { far, peer } => self.plan_veth(ns, observed, name, link, far, peer),
+                // Planned together with its near side.
                 LinkKind::Peer { .. } => {}
             }
         }
@@ -183,7 +202,7 @@ impl Planner<'_> {
         for (name, device) in observed
             .links
             .iter()
-            .filter(|(name, device)| *name != "lo" && is_ours(device))
+            .filter(|(name, device)| is_deletable(name, device))
         {
             if !wanted.links.contains_key(name) || self.is_blocked(ns, name) {
                 let in_the_way = device.kind.as_deref() == Some("vxlan") && tunnels_are_wanted(self.wanted);
@@ -360,17 +379,11 @@ impl Planner<'_> {
             return self.update_link(far_stage, far, peer, wanted_peer, far_end);
         }
 
-        if let Some(occupant) = observed_peer {
-            // The name may belong to another netd veth, which is misplaced or unwanted and goes with this end. If its
-            // peer is not visible, the alias identifies it.
-            match self.find_own_peer(far, occupant) {
-                Some((owner_ns, owner)) => self.delete_link(Stage::RemoveBlocking, owner_ns, &owner),
-                None if is_ours(occupant) => self.delete_link(Stage::RemoveBlocking, far.clone(), peer),
-                None => {
-                    self.blocked.extend([near_device, far_device]);
-                    return self.report_conflict(far.clone(), peer, &link.alias);
-                }
-            }
+        if let Some(occupant) = observed_peer
+            && !self.evict_if_ours(far, peer, occupant)
+        {
+            self.blocked.extend([near_device, far_device]);
+            return self.report_conflict(far.clone(), peer, &link.alias);
         }
 
         if observed.is_some() {
@@ -394,6 +407,19 @@ impl Planner<'_> {
         self.finish_new(far_stage, far, peer, link.mtu, Some(&wanted_peer.alias));
     }
 
+    /// Plans the removal of a device that occupies a wanted name. Returns false if it is foreign, and so stays.
+    ///
+    /// It may be the end of another netd veth, which is misplaced or unwanted. A new end may lack its alias, so
+    /// the alias of either end proves ownership.
+    fn evict_if_ours(&mut self, ns: &Ns, name: &str, occupant: &ObservedLink) -> bool {
+        match self.find_own_peer(ns, occupant) {
+            Some((peer_ns, peer)) => self.delete_link(Stage::RemoveBlocking, peer_ns, &peer),
+            None if is_ours(occupant) => self.delete_link(Stage::RemoveBlocking, ns.clone(), name),
+            None => return false,
+        }
+        true
+    }
+
     /// Finds the veth peer of `device` among the devices that have netd's alias.
     fn find_own_peer(&self, device_ns: &Ns, device: &ObservedLink) -> Option<(Ns, String)> {
         for (ns, space) in self.readable_namespaces().filter(|(ns, _)| ns != device_ns) {
@@ -407,6 +433,8 @@ impl Planner<'_> {
     }
 
     /// Finishes a new device. It comes up after its settings are written.
+    ///
+    /// `alias` is for the far side of a veth. Every other device gets its alias from the step that creates it.
     fn finish_new(&mut self, stage: Stage, ns: &Ns, name: &str, mtu: u32, alias: Option<&str>) {
         let change = LinkUpdate {
             alias: alias.map(str::to_owned),

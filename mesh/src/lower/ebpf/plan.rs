@@ -31,8 +31,9 @@ impl MapPlan {
         self.steps.is_empty()
     }
 
-    /// Keeps only the steps that add to `observed`, so existing services and rows stay unchanged. Use it when the view
-    /// may be older than the maps.
+    /// Keeps only the steps that add to `observed`, so existing services and rows stay unchanged.
+    ///
+    /// Use it when the desired mesh may be older than the maps, and so must not undo what they hold.
     pub fn additions(mut self, observed: &ObservedMaps) -> MapPlan {
         let live_rows: BTreeSet<(u32, u32)> = observed
             .services
@@ -41,18 +42,21 @@ impl MapPlan {
             .map(|entry| (entry.lut_off, entry.lut_off.saturating_add(entry.lut_len)))
             .collect();
         let overlaps_live_row = |from: u32, to: u32| live_rows.iter().any(|(start, end)| from < *end && *start < to);
-        let existing: BTreeSet<u32> = observed.services.values().map(|entry| entry.id).collect();
+        let existing_services: BTreeSet<u32> = observed.services.values().map(|entry| entry.id).collect();
 
         self.steps.retain(|step| match step {
             MapStep::RemoveService { .. }
             | MapStep::RemoveTarget { .. }
             | MapStep::RemoveOption { .. }
             | MapStep::Purge { .. } => false,
-            // An old view must not widen an allow list.
-            MapStep::Option { key, .. } => !existing.contains(&key.service) && !observed.options.contains_key(key),
+            // Options include allowed sources, so even an addition could open an existing service to more clients.
+            MapStep::Option { key, .. } => {
+                !existing_services.contains(&key.service) && !observed.options.contains_key(key)
+            }
             MapStep::Target { key, .. } => !observed.targets.contains_key(key),
             MapStep::Backend { cell, value } => {
-                observed.backend(*cell) == Backend::default() && *value != Backend::default()
+                let free_cell = Backend::default();
+                observed.backend(*cell) == free_cell && *value != free_cell
             }
             MapStep::Lut { off, row } => !overlaps_live_row(*off, off.saturating_add(row.length())),
             // Postpone a new service whose row would overlap an existing one.
@@ -146,6 +150,7 @@ fn write_backends(
 ) -> Vec<MapStep> {
     let mut drains = Vec::new();
     for (key, &value) in &desired.backends {
+        // A backend has no cell if the map is full, which was reported when the cells were assigned.
         let Some(&cell) = cells.assigned.get(key) else { continue };
         let current = observed.backend(cell);
         if current.state == BACKEND_ACTIVE && value.state == BACKEND_DRAINING {

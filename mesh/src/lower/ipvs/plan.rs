@@ -65,12 +65,7 @@ pub fn plan(observed: &IpvsTable, wanted: &IpvsTable) -> Vec<IpvsStep> {
     for (key, new) in &wanted.services {
         match observed.services.get(key) {
             None => create_service(*key, new, &mut steps),
-            // Taking its scheduler away instead would wait for an RCU grace period.
-            Some(old)
-                if old.dests.is_empty()
-                    && old.scheduler == Scheduler::Mh
-                    && new.dests.len() >= RECREATE_MIN_BACKENDS =>
-            {
+            Some(old) if is_faster_to_recreate(old, new) => {
                 steps.push(IpvsStep::RemoveService { key: *key });
                 create_service(*key, new, &mut steps);
             }
@@ -86,11 +81,19 @@ pub fn plan(observed: &IpvsTable, wanted: &IpvsTable) -> Vec<IpvsStep> {
     steps
 }
 
-/// Like [`plan`], but keeps every backend and setting. For a view that may be older than the table.
+/// Whether an empty `mh` service gets so many backends that it should be filled without a scheduler.
+///
+/// It is recreated for that, because taking the scheduler from an existing service waits for an RCU grace period.
+fn is_faster_to_recreate(old: &IpvsService, new: &IpvsService) -> bool {
+    old.dests.is_empty() && old.scheduler == Scheduler::Mh && new.dests.len() >= RECREATE_MIN_BACKENDS
+}
+
+/// Like [`plan`], but keeps every backend and setting. Use it when `wanted` may be older than the kernel's table.
 pub fn plan_additions(observed: &IpvsTable, wanted: &IpvsTable) -> Vec<IpvsStep> {
     let mut merged = observed.clone();
     for (key, new) in &wanted.services {
         let service = merged.services.entry(*key).or_insert_with(|| new.clone());
+        // A service without a scheduler was interrupted while it was being filled, and must be completed.
         if service.scheduler == Scheduler::None {
             service.scheduler = new.scheduler;
         }
@@ -114,7 +117,7 @@ fn merge_timeouts(observed: IpvsTimeouts, wanted: IpvsTimeouts) -> IpvsTimeouts 
 fn create_service(key: ServiceKey, new: &IpvsService, steps: &mut Vec<IpvsStep>) {
     let settings = new.settings();
     let defers_scheduler = settings.scheduler == Scheduler::Mh && new.dests.len() > 1;
-    let first = if defers_scheduler {
+    let initial_settings = if defers_scheduler {
         Settings {
             scheduler: Scheduler::None,
             ..settings
@@ -125,7 +128,7 @@ fn create_service(key: ServiceKey, new: &IpvsService, steps: &mut Vec<IpvsStep>)
 
     steps.push(IpvsStep::SetService {
         key,
-        settings: first,
+        settings: initial_settings,
         new: true,
     });
     steps.extend(new.dests.iter().map(|(dest, value)| IpvsStep::SetDest {
@@ -144,7 +147,7 @@ fn create_service(key: ServiceKey, new: &IpvsService, steps: &mut Vec<IpvsStep>)
 }
 
 fn update_service(key: ServiceKey, old: &IpvsService, new: &IpvsService, steps: &mut Vec<IpvsStep>) {
-    // Filling this service was interrupted: add the remaining backends, then the scheduler.
+    // `create_service` may set the scheduler last, so a service without one was interrupted. Keep that order.
     let defers_scheduler = old.scheduler == Scheduler::None;
     let settings_differ = old.settings() != new.settings();
     let set_settings = IpvsStep::SetService {
@@ -158,7 +161,8 @@ fn update_service(key: ServiceKey, old: &IpvsService, new: &IpvsService, steps: 
 
     for (dest, value) in &new.dests {
         let current = old.dests.get(dest);
-        if current != Some(value) && !current.is_some_and(|current| starts_draining(current, value)) {
+        let is_drain = current.is_some_and(|current| starts_draining(current, value));
+        if current != Some(value) && !is_drain {
             steps.push(IpvsStep::SetDest {
                 service: key,
                 dest: *dest,
