@@ -64,7 +64,11 @@ impl PortRegister {
     /// Checks a port against the register and the host's sockets. Blocking.
     pub(crate) fn check_port(&self, port: &PortSpec) -> NodeAnswer {
         match self.holder(&PortRange::of(port)) {
-            Some(owner) => NodeAnswer::Taken { owner, program: None },
+            Some(owner) => NodeAnswer::Taken {
+                owner,
+                program: None,
+                by_neighbour: None,
+            },
             None => address::check_publishable(port),
         }
     }
@@ -72,7 +76,11 @@ impl PortRegister {
     /// Like [`Self::check_port`] for a range, but ignores the sockets of the programs in `except`. Blocking.
     pub(crate) fn check_range(&self, range: &PortRange, except: &[String]) -> NodeAnswer {
         match self.holder(range) {
-            Some(owner) => NodeAnswer::Taken { owner, program: None },
+            Some(owner) => NodeAnswer::Taken {
+                owner,
+                program: None,
+                by_neighbour: None,
+            },
             None => address::check_range(range, except),
         }
     }

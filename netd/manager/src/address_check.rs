@@ -4,15 +4,25 @@
 use std::net::IpAddr;
 
 use cluster::floating::{self, Eligibility};
-use model::{ApiError, Code, Intent, NodeId, floating::AddressSpec};
+use model::{ApiError, Code, Intent, NodeId, floating::AddressSpec, reasons::v0_4};
 use netd_rpc::message::{NodeAnswer, NodeQuery};
 
 use crate::Manager;
+
+/// One node's report that an address is in use.
+struct Conflict {
+    reporter: String,
+    /// What uses the address, such as `an address of eth0`.
+    owner: String,
+    /// Whether another machine holds the address, so that the reporter knows only its MAC.
+    by_neighbour: bool,
+}
 
 impl Manager {
     /// Refuses an address that is in use, or that no node could hold.
     pub async fn check_address(&self, intent: &Intent, address: IpAddr, spec: &AddressSpec) -> Result<(), ApiError> {
         let on_link = match intent.fields.cluster.addresses.get(&address) {
+            // The request changes nothing.
             Some(existing) if existing == spec => return Ok(()),
             // The cluster holds the address already, so a probe would find it taken. Gossip says who is on its link.
             Some(_) => Vec::from_iter(
@@ -20,7 +30,7 @@ impl Manager {
                     .iter()
                     .map(|(id, _)| *id),
             ),
-            None => self.nodes_on_free_link(intent, address).await?,
+            None => self.probe_address(intent, address).await?,
         };
 
         let eligibility = Eligibility::new(intent, spec);
@@ -46,16 +56,25 @@ impl Manager {
         })
     }
 
-    /// Has every living node probe `address`. Returns the nodes on its link, or an error if any finds it in use.
-    async fn nodes_on_free_link(&self, intent: &Intent, address: IpAddr) -> Result<Vec<NodeId>, ApiError> {
+    /// Has every living node probe `address`, and returns the nodes on its link.
+    ///
+    /// Fails if any node finds the address in use, or cannot say.
+    async fn probe_address(&self, intent: &Intent, address: IpAddr) -> Result<Vec<NodeId>, ApiError> {
         let mut on_link = Vec::new();
-        let mut owners = Vec::new();
+        let mut conflicts = Vec::new();
         for (node, answer) in self.ask_all(NodeQuery::AddressFree(address)).await {
             let name = describe_node(intent, node);
             match answer {
                 Ok(NodeAnswer::Free) => on_link.push(node),
                 Ok(NodeAnswer::NotHere) => {}
-                Ok(NodeAnswer::Taken { owner, .. }) => owners.push((owner, name)),
+                Ok(NodeAnswer::Taken {
+                    owner, by_neighbour, ..
+                }) => conflicts.push(Conflict {
+                    reporter: name,
+                    // A node of release 0.4 sends only the description.
+                    by_neighbour: by_neighbour.unwrap_or_else(|| v0_4::is_held_by_neighbour(&owner)),
+                    owner,
+                }),
                 Ok(NodeAnswer::Failed { why }) | Err(why) => {
                     let message = format!("{name} cannot say whether {address} is free: {why}");
                     return Err(ApiError::new(Code::Unavailable, message, "netctl node ls"));
@@ -68,13 +87,16 @@ impl Manager {
                 }
             }
         }
-        // A node that has the address names its device. The others only see its MAC.
-        let Some((owner, name)) = owners.iter().min_by_key(|(owner, _)| owner.contains("MAC")) else {
+
+        // If a node has the address itself, its neighbours report a conflict too. Prefer that node's own report,
+        // which names the device.
+        let first_hand = conflicts.iter().find(|conflict| !conflict.by_neighbour);
+        let Some(Conflict { reporter, owner, .. }) = first_hand.or(conflicts.first()) else {
             return Ok(on_link);
         };
         let error = ApiError::new(
             Code::Conflict,
-            format!("{address} is {owner} on node {name}"),
+            format!("{address} is {owner} on node {reporter}"),
             "use another address; if keepalived has this one, stop it on all hosts first",
         );
         Err(error.because("in_use").about("address", address))

@@ -112,7 +112,7 @@ impl Manager {
             match answer {
                 Ok(NodeAnswer::Free) => usable_on += 1,
                 Ok(NodeAnswer::NotHere) => {}
-                Ok(NodeAnswer::Taken { owner, program }) => {
+                Ok(NodeAnswer::Taken { owner, program, .. }) => {
                     let program = program.as_deref().or_else(|| v0_4::program_of_port_holder(&owner));
                     match refusal(node, &owner, program) {
                         Some(error) => return Err(error),

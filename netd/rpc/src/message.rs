@@ -298,13 +298,17 @@ pub enum NodeQuery {
 pub enum NodeAnswer {
     /// The port is free.
     Free,
-    /// The port is in use.
+    /// The port or address is in use.
     Taken {
         /// The holder, e.g. `nginx (pid 812)`.
         owner: String,
         /// The name of the holder's program, if it is a known process. Release 0.4 does not send it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         program: Option<String>,
+        /// Whether an address is held by another machine, which has answered this node's probe. `None` for a port,
+        /// and from release 0.4.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        by_neighbour: Option<bool>,
     },
     /// The node has no such address, device or runner.
     NotHere,

@@ -32,6 +32,7 @@ fn messages_keep_the_words_that_0_4_searches_for() {
         (v0_4::WRONG_CLOCK, "one clock is wrong"),
         (v0_4::CANNOT_REACH, "cannot reach"),
         (v0_4::THE_MANAGER, "the manager"),
+        (v0_4::MAC, "MAC"),
         (v0_4::POLICY_EVIDENCE, "rules of policy"),
         (
             v0_4::ON_ANOTHER_LINK,
@@ -188,6 +189,14 @@ fn a_port_holder_of_0_4_names_its_program() {
     ] {
         assert_eq!(v0_4::program_of_port_holder(owner), program);
     }
+}
+
+#[test]
+fn an_address_holder_of_0_4_is_a_neighbour_if_it_has_a_mac() {
+    assert!(v0_4::is_held_by_neighbour(
+        "in use by the machine with the MAC 02:00:00:00:00:01, seen from eth0"
+    ));
+    assert!(!v0_4::is_held_by_neighbour("an address of eth0"));
 }
 
 #[test]

@@ -15,6 +15,8 @@ use crate::pushed_image;
 
 /// Part of the refusal of a host port, which a runner repeats in its task's status.
 pub const PORT_IN_USE: &str = "of this host is in use by";
+/// Part of the description of an address's holder, if that is another machine on the node's link.
+pub const MAC: &str = "MAC";
 /// Part of each failure to install network policy.
 pub const CANNOT_ENFORCE: &str = "this node cannot enforce policy";
 /// The whole message of a draining task.
@@ -115,6 +117,11 @@ pub(crate) fn is_missing_log(problem: &str) -> bool {
 /// Returns the program in the description of a port's holder, such as `nginx (pid 812) on 0.0.0.0:80`.
 pub fn program_of_port_holder(owner: &str) -> Option<&str> {
     owner.split_once(" (pid ").map(|(program, _)| program)
+}
+
+/// Whether the description of an address's holder names another machine on the node's link.
+pub fn is_held_by_neighbour(owner: &str) -> bool {
+    owner.contains(MAC)
 }
 
 /// Whether one of `NodeProgress::problems` was found by the leader, and not reported by the node.

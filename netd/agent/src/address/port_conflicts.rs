@@ -202,6 +202,7 @@ fn check_holders(
             Some(holder) => NodeAnswer::Taken {
                 owner: holder.to_string(),
                 program: holder.command.clone(),
+                by_neighbour: None,
             },
             None => NodeAnswer::Free,
         },

@@ -9,7 +9,7 @@ use kernel::{
     rtnl::{Address, Link, PROTOCOL, Route, Rtnl, RtnlError},
     underlay::other_holders,
 };
-use model::{Mac, error::chain};
+use model::{Mac, error::chain, reasons::v0_4};
 use netd_rpc::message::NodeAnswer;
 
 /// This host's devices at one moment.
@@ -109,7 +109,11 @@ pub(crate) fn check_free(address: IpAddr) -> NodeAnswer {
         Err(e) => return NodeAnswer::Failed { why: chain(&e) },
     };
 
-    let taken = |owner| NodeAnswer::Taken { owner, program: None };
+    let taken = |owner| NodeAnswer::Taken {
+        owner,
+        program: None,
+        by_neighbour: Some(false),
+    };
     if let Some(device) = host.configured_on(address) {
         return taken(format!("an address of {device}"));
     }
@@ -121,10 +125,15 @@ pub(crate) fn check_free(address: IpAddr) -> NodeAnswer {
     }
 
     match other_holders(link.device.index, link.mac, address).map(|mut macs| macs.pop_first()) {
-        Ok(Some(mac)) => taken(format!(
-            "in use by the machine with the MAC {mac}, seen from {}",
-            link.device.name
-        )),
+        Ok(Some(mac)) => NodeAnswer::Taken {
+            owner: format!(
+                "in use by the machine with the {} {mac}, seen from {}",
+                v0_4::MAC,
+                link.device.name
+            ),
+            program: None,
+            by_neighbour: Some(true),
+        },
         Ok(None) => NodeAnswer::Free,
         Err(e) => NodeAnswer::Failed { why: chain(&e) },
     }

@@ -92,6 +92,7 @@ pub(crate) fn node_seeds() -> Vec<Vec<u8>> {
             answer: NodeAnswer::Taken {
                 owner: "nginx".into(),
                 program: None,
+                by_neighbour: None,
             },
         },
         ToManager::Request {

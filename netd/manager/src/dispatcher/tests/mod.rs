@@ -410,6 +410,7 @@ async fn reports_reach_the_hub_and_asks_reach_the_node() {
         tx.send(NodeAnswer::Taken {
             owner: "nginx".into(),
             program: None,
+            by_neighbour: None,
         })
         .unwrap();
     });
@@ -417,7 +418,8 @@ async fn reports_reach_the_hub_and_asks_reach_the_node() {
         answer,
         Ok(NodeAnswer::Taken {
             owner: "nginx".into(),
-            program: None
+            program: None,
+            by_neighbour: None,
         })
     );
     let short = Duration::from_millis(50);
