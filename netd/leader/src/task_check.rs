@@ -96,11 +96,16 @@ pub async fn before_update(
         spec.run_mut().image = Some(pinned);
     }
 
-    // The former image's platforms say nothing about this one.
+    if !wants_platforms {
+        return Ok(());
+    }
+
+    // If the registry names no platforms, those in `spec` stay, unless the client has only carried them over from
+    // the former image.
     let has_stale_platforms = spec.run().image != current.run().image
         && spec.fields.platforms == current.fields.platforms
         && pushed_image::of_spec(spec).is_none();
-    if wants_platforms && (has_stale_platforms || !resolved.platforms.is_empty()) {
+    if has_stale_platforms || !resolved.platforms.is_empty() {
         spec.fields.platforms = resolved.platforms;
     }
     Ok(())
@@ -145,7 +150,8 @@ fn build_check(spec: &ServiceSpec) -> TaskCheck {
     check
 }
 
-/// Whether `pinned` is the image of `spec` with a digest.
+/// Whether `pinned` is the image of `spec` with a digest. For `web`, that is `web@DIGEST` or, with the default tag
+/// spelled out, `web:latest@DIGEST`.
 fn is_pinned_form(pinned: &str, spec: &ServiceSpec) -> bool {
     let suffix = spec.run().image.as_deref().and_then(|image| pinned.strip_prefix(image));
     suffix.is_some_and(|suffix| suffix.starts_with('@') || suffix.starts_with(":latest@"))

@@ -63,13 +63,14 @@ impl Manager {
     }
 
     /// Checks the templates in a command, and switches the extended syntax on if it is the first to need that.
-    async fn allow_syntax(&self, command: &Command) -> Result<(), ApiError> {
+    async fn enable_syntax_if_needed(&self, command: &Command) -> Result<(), ApiError> {
         let (intent, files) = self.store.with(|state| (state.intent(), state.files().clone()));
         let needed = extended_syntax::needed_by(&intent, &files, command)?;
         if needed.is_none() || intent.fields.cluster.extended_syntax {
             return Ok(());
         }
 
+        // Try the command on a copy of the state, so that a refused command does not switch the syntax on.
         self.store.with(State::clone).try_with_extended_syntax(command)?;
         // Use a random id. Taking one from the client's request would shift the ids of its commands on a retry.
         self.propose_as(None, extended_syntax::switch()).await.map(drop)
@@ -110,8 +111,8 @@ impl Manager {
             let reservation = self
                 .annotation_quota
                 .reserve(&command, || self.store.with(State::intent))?;
-            self.own_ports_free(&command).await?;
-            self.allow_syntax(&command).await?;
+            self.check_tunnel_ports_free(&command).await?;
+            self.enable_syntax_if_needed(&command).await?;
             let room = self.make_room(&command, crate::addresses::CLIENT_TIMEOUT).await?;
             Ok::<_, E>((command, room, reservation))
         };

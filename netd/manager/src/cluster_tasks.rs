@@ -16,7 +16,8 @@ use cluster::{job, rows::Facts, view};
 use model::{
     EndpointId, Intent, Name, NodeId, RowBody, RowKey,
     api::{TaskState, TaskStatus, TaskView},
-    intent::SlotSet,
+    intent::{Service, SlotSet},
+    spec::Order,
 };
 use netd_rpc::task_reports::PastTasks;
 use netd_util::clock::unix_secs;
@@ -39,6 +40,23 @@ struct TaskEnd {
     inferred: bool,
 }
 
+impl TaskEnd {
+    /// Whether both entries describe one end, and come from the same source.
+    fn is_same_end(&self, other: &TaskEnd) -> bool {
+        self.inferred == other.inferred
+            && self.node == other.node
+            && self.status.restarts == other.status.restarts
+            && self.status.at == other.status.at
+    }
+
+    /// Whether this is an inferred end that its node's own report replaces. Times are whole seconds from two clocks,
+    /// and this one may be a second later.
+    fn is_replaced_by(&self, reported: &TaskEnd) -> bool {
+        self.inferred && self.node == reported.node && self.status.at <= reported.status.at.saturating_add(1)
+    }
+}
+
+/// The task board.
 #[derive(Debug, Default)]
 pub(crate) struct ClusterTasks {
     intent: Arc<Intent>,
@@ -67,69 +85,68 @@ impl ClusterTasks {
         }
 
         let before = std::mem::replace(&mut self.intent, intent.clone());
-        let services = before.services.diff(&intent.services);
-        for (name, _, _) in services.filter(|(_, _, now)| now.is_none()) {
-            self.past.remove(name);
-            self.placed.remove(name);
-        }
-        self.stuck.retain(|(name, node), _| intent.slots(name, *node).is_some());
-        self.recorded.retain(|node, _| intent.nodes.contains_key(node));
+        self.forget_removed(&before);
 
         let mut budget = MAX_INFERRED_ENDS;
         let placed = before.placements.diff(&intent.placements).map(|(name, _, _)| name);
         let moving = before.leaving.diff(&intent.leaving).map(|(name, _, _)| name);
         let changed: BTreeSet<&Name> = placed.chain(moving).collect();
         for name in changed.into_iter().filter(|name| intent.services.contains_key(*name)) {
-            let old = before.placements.get(name);
-            let new = intent.placements.get(name);
-            let left_before = before.leaving.get(name);
-            let leaving = intent.leaving.get(name);
-            if old != new {
+            if before.placements.get(name) != intent.placements.get(name) {
                 self.placed.insert(name.clone(), now);
             }
-
-            // A moving slot ends on its old node once it is no longer listed as leaving.
-            for (node, slots) in old.into_iter().chain(left_before).flatten() {
-                let stays = new.and_then(|n| n.get(node));
-                let leaves = leaving.and_then(|n| n.get(node));
-                let gone = slots
-                    .iter()
-                    .filter(|slot| !stays.into_iter().chain(leaves).any(|set| set.contains(*slot)));
-                for slot in gone.take(budget) {
-                    budget -= 1;
-                    self.infer_end(&before, name, slot, *node);
-                }
+            for (node, slot) in departed_slots(&before, intent, name).take(budget) {
+                budget -= 1;
+                self.infer_end(&before, name, slot, node);
             }
         }
     }
 
+    /// Drops what the board holds about services, placements and nodes that have been removed since `before`.
+    fn forget_removed(&mut self, before: &Intent) {
+        let intent = &self.intent;
+        for (name, _, current) in before.services.diff(&intent.services) {
+            if current.is_none() {
+                self.past.remove(name);
+                self.placed.remove(name);
+            }
+        }
+        self.stuck.retain(|(name, node), _| intent.slots(name, *node).is_some());
+        self.recorded.retain(|node, _| intent.nodes.contains_key(node));
+    }
+
     /// Adds a history entry for a slot that has left the node `from`, which may never report the end itself.
     fn infer_end(&mut self, before: &Intent, name: &Name, slot: u32, from: NodeId) {
+        // An idle node ran no task, and the log itself records how a job's slot has ended.
         if self.idle.contains(&from) || self.intent.jobs.get(name).is_some_and(|job| job.has_ended(slot)) {
             return;
         }
 
         let intent = self.intent.clone();
-        let mut to = intent.placements.get(name).into_iter().flat_map(|p| p.iter());
-        let to = to.find(|(_, s)| s.contains(slot)).map(|(n, _)| n);
-        let lost = intent.nodes.get(&from).is_none_or(|n| n.down);
-        let stops_first = |s: &model::intent::Service| cluster::moves::order(s) == model::spec::Order::StopFirst;
+        let lost = intent.nodes.get(&from).is_none_or(|node| node.down);
+        let stops_first = intent
+            .services
+            .get(name)
+            .is_some_and(|service| cluster::moves::order(service) == Order::StopFirst);
         let was_leaving = before.slots(name, from).is_none_or(|slots| !slots.contains(slot));
-        if was_leaving && !lost && intent.services.get(name).is_some_and(stops_first) {
-            // The node has reported the end already.
+        if was_leaving && stops_first && !lost {
+            // A stop-first move waits for the old task's end, so the node has reported that already.
             return;
         }
 
+        let mut placements = intent.placements.get(name).into_iter().flatten();
+        let to = placements.find(|(_, slots)| slots.contains(slot)).map(|(node, _)| node);
         let (state, message) = match (lost, to) {
             (true, Some(to)) => (TaskState::Orphaned, format!("its node is lost; placed on {to}")),
             (true, None) => (TaskState::Orphaned, "its node is lost".to_owned()),
             (false, Some(to)) => (TaskState::Shutdown, format!("moved to {to}")),
             (false, None) => (TaskState::Shutdown, "no longer wanted".to_owned()),
         };
-        let host = |i: &Intent| i.nodes.get(&from).map(|n| n.hostname.clone());
+        // The same change may have removed the node.
+        let node = intent.nodes.get(&from).or_else(|| before.nodes.get(&from));
         let end = TaskEnd {
             node: from,
-            hostname: host(&intent).or_else(|| host(before)).unwrap_or_default(),
+            hostname: node.map(|node| node.hostname.clone()).unwrap_or_default(),
             status: TaskStatus {
                 message,
                 at: unix_secs(),
@@ -146,6 +163,7 @@ impl ClusterTasks {
             return;
         }
 
+        // Each report repeats earlier ends. Keep the tasks whose ends are unchanged, so that the loop skips them.
         let mut recorded = self.recorded.remove(&node).unwrap_or_default();
         recorded.retain(|id, ends| past.get(id) == Some(&*ends));
         let hostname = self
@@ -156,7 +174,10 @@ impl ClusterTasks {
             .unwrap_or_default();
 
         for (id, ends) in past {
-            let Some((name, slot)) = id.slot().filter(|(n, _)| self.intent.services.contains_key(n)) else {
+            let Some((name, slot)) = id
+                .slot()
+                .filter(|(service, _)| self.intent.services.contains_key(service))
+            else {
                 continue;
             };
             if recorded.insert(id.clone(), ends.clone()).is_some() {
@@ -166,7 +187,7 @@ impl ClusterTasks {
             for status in ends
                 .iter()
                 .rev()
-                .filter(|s| s.state.is_end() && s.state.is_told_by_nodes())
+                .filter(|status| status.state.is_end() && status.state.is_told_by_nodes())
             {
                 let end = TaskEnd {
                     node,
@@ -186,23 +207,16 @@ impl ClusterTasks {
         let slots = self.past.entry(name.clone()).or_default();
         let history = slots.entry(slot).or_default();
 
-        let same = |other: &TaskEnd| {
-            (other.inferred, other.node, other.status.restarts, other.status.at)
-                == (end.inferred, end.node, end.status.restarts, end.status.at)
-        };
-        if let Some(known) = history.iter_mut().find(|other| same(other)) {
+        if let Some(known) = history.iter_mut().find(|other| other.is_same_end(&end)) {
             *known = end;
             return;
         }
 
         if !end.inferred {
-            // The node's report replaces an inferred end.
-            let node = end.node;
-            let at = end.status.at;
-            history.retain(|other| !(other.inferred && other.node == node && other.status.at <= at.saturating_add(1)));
+            history.retain(|other| !other.is_replaced_by(&end));
         }
-        let at = history.partition_point(|other| other.status.at > end.status.at);
-        history.insert(at, end);
+        let position = history.partition_point(|other| other.status.at > end.status.at);
+        history.insert(position, end);
         history.truncate(limit);
     }
 
@@ -379,15 +393,33 @@ impl ClusterTasks {
     }
 }
 
+/// Returns the slots of a service that a node had `before`, and no longer has `after`. A moving slot still belongs
+/// to its old node while it is listed as leaving.
+fn departed_slots<'a>(before: &'a Intent, after: &'a Intent, name: &'a Name) -> impl Iterator<Item = (NodeId, u32)> {
+    let former = before.placements.get(name).into_iter().chain(before.leaving.get(name));
+    former.flatten().flat_map(move |(node, slots)| {
+        let placed = after.placements.get(name).and_then(|by_node| by_node.get(node));
+        let leaving = after.leaving.get(name).and_then(|by_node| by_node.get(node));
+        let remains = move |slot| placed.into_iter().chain(leaving).any(|set| set.contains(slot));
+        slots
+            .iter()
+            .filter(move |slot| !remains(*slot))
+            .map(move |slot| (*node, slot))
+    })
+}
+
 /// The image of a task's generation, while the log holds that specification.
 fn image(intent: &Intent, task: &TaskView) -> Option<String> {
     let service = intent.services.get(&task.service)?;
-    let pending = service.rollout.iter().flat_map(|r| &r.pending);
-    let mut specs = [service.template(task.slot)]
-        .into_iter()
-        .chain(pending.map(|p| -> (&model::ServiceSpec, _) { (&p.spec, p.generation) }));
-    let (spec, _) = specs.find(|(_, generation)| [0, *generation].contains(&task.generation))?;
-    spec.run().image.clone()
+    let (template, generation) = service.template(task.slot);
+    // A task that no node has reported has the generation 0.
+    if task.generation == 0 || task.generation == generation {
+        return template.run().image.clone();
+    }
+
+    let mut pending = service.rollout.iter().flat_map(|rollout| &rollout.pending);
+    let older = pending.find(|older| older.generation == task.generation)?;
+    older.spec.run().image.clone()
 }
 
 /// Adds the slots that have ended for good, if no report names them any more.
@@ -401,11 +433,10 @@ fn add_job_ends(intent: &Intent, name: &Name, range: &RangeInclusive<u32>, views
             let failed = job.failed.contains(slot);
             let generation = service.generation;
             let views = views.entry(slot).or_default();
-            let tells_the_end = |task: &TaskView| match service.spec.job {
-                Some(_) => (task.generation, task.state.is_failure()) == (generation, failed),
-                None => task.desired || task.state.is_end(),
-            };
-            if !views.iter().any(|task| task.node == *node && tells_the_end(task)) {
+            if !views
+                .iter()
+                .any(|task| task.node == *node && covers_final_state(task, service, failed))
+            {
                 let state = if failed { TaskState::Failed } else { TaskState::Complete };
                 let status = TaskStatus {
                     generation,
@@ -414,6 +445,15 @@ fn add_job_ends(intent: &Intent, name: &Name, range: &RangeInclusive<u32>, views
                 views.insert(0, task_view(name, slot, *node, hostname, &status, false));
             }
         }
+    }
+}
+
+/// Whether a listed `task` makes a further row for its slot's final state needless. `failed` is the log's outcome.
+fn covers_final_state(task: &TaskView, service: &Service, failed: bool) -> bool {
+    match service.spec.job {
+        // A job's history may also hold earlier runs and failed tries, which are not this outcome.
+        Some(_) => task.generation == service.generation && task.state.is_failure() == failed,
+        None => task.desired || task.state.is_end(),
     }
 }
 

@@ -87,7 +87,7 @@ struct MonitorState {
     any_can_end: bool,
     checked_revision: Option<u64>,
     /// The intent up to which placement decisions have been logged.
-    explained: Arc<Intent>,
+    placements_logged: Arc<Intent>,
 }
 
 impl MonitorState {
@@ -98,11 +98,13 @@ impl MonitorState {
             outages: OutageTimers::default(),
             any_can_end: false,
             checked_revision: None,
-            explained: intent,
+            placements_logged: intent,
         }
     }
 
     /// Runs every step once. `ticked` says that the timer, and not an event, has caused this round.
+    ///
+    /// `intent` is this node's copy, which may lag behind `log_intent`. All timers count from `started`.
     async fn run_round(
         &mut self,
         manager: &Manager,
@@ -113,17 +115,7 @@ impl MonitorState {
     ) {
         let facts = manager.node.facts();
         let now = Instant::now();
-        let mut idle = BTreeSet::new();
-        let mut reported = BTreeSet::new();
-        manager.dispatcher.each(|node, report| {
-            if report.idle {
-                idle.insert(node);
-            }
-            // A stream begins with an empty report.
-            if report.applied > 0 {
-                reported.insert(node);
-            }
-        });
+        let ReportingNodes { idle, reported } = ReportingNodes::read(manager);
         update_task_board(manager, &idle, now);
 
         let streamless = disconnected_nodes(manager, intent);
@@ -131,7 +123,7 @@ impl MonitorState {
             manager.node.streamless.send_replace(streamless.clone());
         }
 
-        let now = now - started;
+        let elapsed = now - started;
         let failed = &manager.failed_steps;
         // This comes first, or the completed slots of a dead node would be placed again.
         self.record_task_ends(manager, intent).await;
@@ -141,9 +133,10 @@ impl MonitorState {
             outages: &manager.outages(intent, &facts),
             streamless: &streamless,
         };
-        // The log's own intent is never older than one that a node has got. It is read after the streams.
+        // A node may have got a newer intent than this round's, but none newer than the log's. So read the log's,
+        // and only after the state of the nodes' streams above.
         let newest = log_intent.borrow().clone();
-        let changes = self.outages.handle_round(now, &newest, daemons);
+        let changes = self.outages.handle_round(elapsed, &newest, daemons);
         failed.note("record that a node lacks a daemon", manager.propose_some(changes).await);
 
         let view = HealthView {
@@ -153,12 +146,13 @@ impl MonitorState {
             reported: &reported,
             idle: &idle,
         };
-        let actions = self.monitor.handle_health(now, intent, view);
+        let actions = self.monitor.handle_health(elapsed, intent, view);
         failed.note("mark a node as up or down", mark_nodes(manager, intent, actions).await);
 
+        // A fence delays the successor of a task whose node is cut off, until that task must have stopped.
         let expired = self
             .fences
-            .expired(now, intent)
+            .expired(elapsed, intent)
             .into_iter()
             .map(Command::LiftFence)
             .collect();
@@ -167,15 +161,16 @@ impl MonitorState {
             manager.propose_some(expired).await,
         );
 
-        run_housekeeping(manager, intent, &facts, now).await;
+        run_housekeeping(manager, intent, &facts, elapsed).await;
 
-        let moved = move_exhausted(manager, intent, &facts, &mut self.monitor, &self.outages, now).await;
+        let moved = move_unrunnable_slots(manager, intent, &facts, &mut self.monitor, &self.outages, elapsed).await;
         failed.note("move tasks that cannot run on their node", moved);
 
-        placement_log::explain(&self.explained, intent);
-        self.explained = intent.clone();
+        placement_log::explain(&self.placements_logged, intent);
+        self.placements_logged = intent.clone();
     }
 
+    /// Writes the ends of tasks to the log, if any service has tasks that can end for good.
     async fn record_task_ends(&mut self, manager: &Manager, intent: &Intent) {
         if self.checked_revision != Some(intent.revision) {
             self.checked_revision = Some(intent.revision);
@@ -188,6 +183,31 @@ impl MonitorState {
     }
 }
 
+/// The nodes that have sent the leader a report.
+#[derive(Default)]
+struct ReportingNodes {
+    /// Those that have no runner and no running task.
+    idle: BTreeSet<NodeId>,
+    /// Those that have sent more than the empty report with which each stream begins.
+    reported: BTreeSet<NodeId>,
+}
+
+impl ReportingNodes {
+    fn read(manager: &Manager) -> ReportingNodes {
+        let mut nodes = ReportingNodes::default();
+        manager.dispatcher.each(|node, report| {
+            if report.idle {
+                nodes.idle.insert(node);
+            }
+            if report.applied > 0 {
+                nodes.reported.insert(node);
+            }
+        });
+        nodes
+    }
+}
+
+/// Brings the *task board*, the leader's in-memory list of the cluster's tasks, up to date.
 fn update_task_board(manager: &Manager, idle: &BTreeSet<NodeId>, now: Instant) {
     manager.with_board(|board| {
         board.set_idle_nodes(idle.clone());
@@ -238,7 +258,7 @@ fn disconnected_nodes(manager: &Manager, intent: &Intent) -> BTreeSet<NodeId> {
 }
 
 /// Moves slots that cannot start, or have used up their restarts, to other nodes, where possible.
-async fn move_exhausted(
+async fn move_unrunnable_slots(
     manager: &Manager,
     intent: &Intent,
     facts: &Facts,
@@ -246,8 +266,10 @@ async fn move_exhausted(
     outages: &OutageTimers,
     now: Duration,
 ) -> Result<(), ApiError> {
-    let reported = manager.dispatcher.tasks(|_, t| t.exhausted);
+    let reported = manager.dispatcher.tasks(|_, task| task.exhausted);
     let mut exhausted = manager.with_board(|board| board.exhausted_slots(&reported));
+
+    // Stranded slots cannot start on their node. They move like exhausted ones, but each has a cause for the log.
     let mut stranded = find_stranded_slots(manager, intent, facts, outages, now);
     for (name, node, slot) in monitor.evacuated(intent) {
         stranded
@@ -266,19 +288,21 @@ async fn move_exhausted(
             .get(&(service.clone(), *node))
             .and_then(|slots| slots.values().next());
         let cause = cause.map_or("their restarts are used up", String::as_str);
-        let why = match manager.propose(due.command()).await {
+        let refusal = match manager.propose(due.command()).await {
             Ok(_) => {
                 tracing::info!(%service, %node, "moved tasks off a node: {cause}");
                 None
             }
+            // The state machine refuses the move. The task board shows why.
             Err(e) if e.code == Code::Conflict => Some(e.message),
+            // The service or the node has been removed meanwhile.
             Err(e) if e.code == Code::NotFound => continue,
             Err(e) => return Err(e),
         };
 
         let _span = tracing::debug_span!(target: DECISIONS, "placement", %service).entered();
-        tracing::debug!(target: DECISIONS, %node, cause, "{}", why.as_deref().unwrap_or("the service avoids the node"));
-        manager.with_board(|board| board.set_stuck_reason(service, *node, why));
+        tracing::debug!(target: DECISIONS, %node, cause, "{}", refusal.as_deref().unwrap_or("the service avoids the node"));
+        manager.with_board(|board| board.set_stuck_reason(service, *node, refusal));
         monitor.handle_answered(now, due);
     }
     Ok(())
@@ -331,7 +355,8 @@ async fn record_hostnames(manager: &Manager, intent: &Intent, facts: &Facts) -> 
         };
         tracing::info!(node = %id, was = node.hostname, name = row.hostname, "a node's hostname changed");
 
-        // `AddNode` with a known key updates that node. If the node was removed meanwhile, it creates a new one.
+        // `AddNode` with a known key updates that node. If the node was removed meanwhile, the command creates a
+        // new one, which must be removed again.
         if let (_, Applied::Node(added)) = manager.propose(Command::AddNode(renamed)).await?
             && added != *id
         {

@@ -11,35 +11,42 @@ use netd_rpc::message::{NodeAnswer, NodeQuery};
 
 use crate::{Manager, own_node::OwnNode};
 
+/// What a user wants to publish.
+#[derive(Clone, Copy)]
+enum Requested {
+    Port(PortSpec),
+    Range(PortRange),
+}
+
+impl Requested {
+    fn range(self) -> PortRange {
+        match self {
+            Requested::Port(port) => PortRange::of(&port),
+            Requested::Range(range) => range,
+        }
+    }
+}
+
 impl Manager {
     /// Refuses a port that is in use on any live node, or an address that no node has. For an automatic port, records
     /// the hosts' used ports in the log instead.
     pub async fn check_port_free(&self, port: PortSpec) -> Result<(), ApiError> {
-        self.port_free_or_held_by(port, &[]).await
+        self.check_port_free_except(port, &[]).await
     }
 
     /// Like [`Manager::check_port_free`], but accepts a port that a process with one of these names holds.
-    pub async fn port_free_or_held_by(&self, port: PortSpec, programs: &[&str]) -> Result<(), ApiError> {
+    pub async fn check_port_free_except(&self, port: PortSpec, programs: &[&str]) -> Result<(), ApiError> {
         if port.is_auto() {
-            self.see_ports().await?;
+            self.record_used_ports().await?;
+            // The state machine chooses the number. Only a particular address or device remains to be checked.
             if port.on == PublishAddress::All {
                 return Ok(());
             }
-        // The state machine handles conflicts with ports that are already published.
         } else if self.store.with(|state| state.is_published(&port)) {
+            // The state machine handles conflicts with ports that are already published.
             return Ok(());
         }
-        let refusal = |node, owner: &str, program: Option<&str>| match program {
-            Some(program) if programs.contains(&program) => None,
-            _ => Some(taken(&self.node, node, port, owner)),
-        };
-        self.free_on_nodes(
-            NodeQuery::PortFree(port),
-            PortRange::of(&port),
-            &port.to_string(),
-            refusal,
-        )
-        .await
+        self.check_on_nodes(Requested::Port(port), programs).await
     }
 
     /// Like [`Manager::port_free_or_held_by`], for the parts of a service's ranges that are not published yet.
@@ -54,10 +61,7 @@ impl Manager {
             .store
             .with(|state| Vec::from_iter(ranges.iter().flat_map(|range| state.unpublished_parts(*range))));
         for range in parts {
-            let except = Vec::from_iter(programs.iter().map(ToString::to_string));
-            let refusal = |node, owner: &str, _: Option<&str>| Some(range_taken(&self.node, node, range, owner));
-            self.free_on_nodes(NodeQuery::RangeFree { range, except }, range, &range.key(), refusal)
-                .await?;
+            self.check_on_nodes(Requested::Range(range), programs).await?;
         }
         Ok(())
     }
@@ -76,7 +80,7 @@ impl Manager {
     }
 
     /// Refuses a command that would move a tunnel to a port in use. A node that cannot say reports the conflict later.
-    pub(crate) async fn own_ports_free(&self, command: &Command) -> Result<(), ApiError> {
+    pub(crate) async fn check_tunnel_ports_free(&self, command: &Command) -> Result<(), ApiError> {
         for (setting, range) in self.store.with(|state| state.gained_ports(command))? {
             // netd's own WireGuard process may still hold the port from an earlier setting.
             let except = vec!["wireguard-go".to_owned()];
@@ -94,17 +98,18 @@ impl Manager {
         Ok(())
     }
 
-    /// Sends `query` to all living nodes. Fails if the port is taken on one, or if none has the address to publish on.
+    /// Asks all living nodes about `requested`, which only the `tolerated` programs may hold.
     ///
-    /// `refusal` gets the description and the program of the port's holder. It returns the error, or `None` to
-    /// tolerate that holder. `written` is the port as the user wrote it.
-    async fn free_on_nodes(
-        &self,
-        query: NodeQuery,
-        port: PortRange,
-        written: &str,
-        refusal: impl Fn(NodeId, &str, Option<&str>) -> Option<ApiError>,
-    ) -> Result<(), ApiError> {
+    /// Fails if it is taken on one node, if one cannot say, or if none has the address to publish on.
+    async fn check_on_nodes(&self, requested: Requested, tolerated: &[&str]) -> Result<(), ApiError> {
+        let query = match requested {
+            Requested::Port(port) => NodeQuery::PortFree(port),
+            Requested::Range(range) => NodeQuery::RangeFree {
+                range,
+                except: Vec::from_iter(tolerated.iter().map(ToString::to_string)),
+            },
+        };
+
         let mut asked = 0;
         let mut usable_on = 0;
         for (node, answer) in self.ask_all(query).await {
@@ -112,46 +117,51 @@ impl Manager {
             match answer {
                 Ok(NodeAnswer::Free) => usable_on += 1,
                 Ok(NodeAnswer::NotHere) => {}
-                Ok(NodeAnswer::Taken { owner, program, .. }) => {
-                    let program = program.as_deref().or_else(|| v0_4::program_of_port_holder(&owner));
-                    match refusal(node, &owner, program) {
-                        Some(error) => return Err(error),
-                        None => usable_on += 1,
-                    }
-                }
+                Ok(NodeAnswer::Taken { owner, program, .. }) => match requested {
+                    // The query for a single port carries no exceptions, so the leader applies them.
+                    Requested::Port(_) if is_tolerated(&owner, program.as_deref(), tolerated) => usable_on += 1,
+                    Requested::Port(port) => return Err(port_taken_error(&self.node, node, port, &owner)),
+                    Requested::Range(range) => return Err(range_taken_error(&self.node, node, range, &owner)),
+                },
                 Ok(NodeAnswer::Failed { why }) | Err(why) => {
-                    return Err(ApiError::new(
-                        Code::Unavailable,
-                        format!("{node} cannot say whether port {} is free: {why}", port.key()),
-                        "netctl node ls",
-                    ));
+                    let port = requested.range().key();
+                    let message = format!("{node} cannot say whether port {port} is free: {why}");
+                    return Err(ApiError::new(Code::Unavailable, message, "netctl node ls"));
                 }
                 Ok(_) => return Err(ApiError::internal("port", format!("{node} sent an unexpected answer"))),
             }
         }
 
-        let what = match port.on {
+        if asked > 0 && usable_on == 0 {
+            self.check_address_may_be_absent(requested, asked)?;
+        }
+        Ok(())
+    }
+
+    /// Decides about a port whose address or device none of the `asked` nodes has.
+    fn check_address_may_be_absent(&self, requested: Requested, asked: usize) -> Result<(), ApiError> {
+        let missing = match requested.range().on {
             PublishAddress::All => return Ok(()),
-            // A floating address may be between two holders.
+            // A floating address moves between nodes, and may be between two holders.
             PublishAddress::Address(address) if self.node.intent().fields.cluster.addresses.contains_key(&address) => {
                 return Ok(());
             }
             PublishAddress::Address(address) => format!("the address {address}"),
             PublishAddress::Device(device) => format!("a device {device} with an address"),
         };
-        if asked > 0 && usable_on == 0 {
-            return Err(ApiError::new(
-                Code::NotFound,
-                format!("none of {asked} living nodes has {what}: {written} would answer nowhere"),
-                "publish on all addresses, or look on the nodes: ip address show",
-            ));
-        }
-        Ok(())
+        let ports = match requested {
+            Requested::Port(port) => port.to_string(),
+            Requested::Range(range) => range.key(),
+        };
+        Err(ApiError::new(
+            Code::NotFound,
+            format!("none of {asked} living nodes has {missing}: {ports} would answer nowhere"),
+            "publish on all addresses, or look on the nodes: ip address show",
+        ))
     }
 
-    /// Records the ports that must not be allocated. Always proposes exactly one command, so that a retried request
-    /// proposes the same number.
-    async fn see_ports(&self) -> Result<(), ApiError> {
+    /// Writes the ports that are in use on any host to the log, so that none becomes an automatic port.
+    async fn record_used_ports(&self) -> Result<(), ApiError> {
         let mut in_use = BTreeSet::new();
         for (node, answer) in self.ask_all(NodeQuery::PortsInUse).await {
             match answer {
@@ -167,14 +177,22 @@ impl Manager {
             }
         }
 
-        // Under an id of its own, since a repeat of the request skips this command.
+        // The commands of a client's request get consecutive ids, which must be the same in each try. A repeat of
+        // the request skips this command, so it gets an id of its own.
         self.propose_as(None, Command::SeePorts(in_use.into_iter().collect()))
             .await?;
         Ok(())
     }
 }
 
-fn taken(own_node: &OwnNode, node: NodeId, port: PortSpec, owner: &str) -> ApiError {
+/// Whether the holder of a port is one of the `tolerated` programs.
+fn is_tolerated(owner: &str, program: Option<&str>, tolerated: &[&str]) -> bool {
+    // A node of release 0.4 names the program only within the description `owner`.
+    let program = program.or_else(|| v0_4::program_of_port_holder(owner));
+    program.is_some_and(|program| tolerated.contains(&program))
+}
+
+fn port_taken_error(own_node: &OwnNode, node: NodeId, port: PortSpec, owner: &str) -> ApiError {
     let hostname = hostname_of(own_node, node);
     // Suggest the customary alternative, such as 8080 for 80.
     let suggestion = PortSpec {
@@ -194,7 +212,7 @@ fn taken(own_node: &OwnNode, node: NodeId, port: PortSpec, owner: &str) -> ApiEr
     .about("port", port.key())
 }
 
-fn range_taken(own_node: &OwnNode, node: NodeId, range: PortRange, owner: &str) -> ApiError {
+fn range_taken_error(own_node: &OwnNode, node: NodeId, range: PortRange, owner: &str) -> ApiError {
     let hostname = hostname_of(own_node, node);
     let message = format!(
         "a port of {} is already listened on by {owner} on node {node} ({hostname})",

@@ -33,6 +33,11 @@ use crate::{Manager, dispatcher::Leader, image_gate, outages};
 const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(20);
 /// Retry delay after a failed proposal.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The most characters of a task's message that an observation keeps.
+const MAX_MESSAGE_CHARS: usize = 300;
+
+/// The published ports that each slot on one node serves. A slot has `None` if one of its endpoints is not ready.
+type PortsBySlot = BTreeMap<u32, Option<BTreeSet<PortKey>>>;
 
 /// Runs rounds while this manager leads, until it stops.
 pub(crate) async fn run(weak: Weak<Manager>) {
@@ -118,10 +123,11 @@ impl RolloutDriver {
             return;
         };
         let served = self.served.entry(name.clone()).or_default();
-        let slots = observe_slots(manager, manager.node.me, intent, facts, name, served);
+        let slots = observe_slots(manager, intent, facts, name, service, served);
         self.rollouts.differs_by_slot = cluster::rollout::differs_by_slot(intent, &service.spec);
         let mut step = self.rollouts.step(now, name, service, &slots);
 
+        // A missing image or an obstacle of policy holds the rollout back. An awaited node only explains a delay.
         let obstacle = image_gate::obstacle(manager.image_gates.borrow().get(name), intent, service, &slots)
             .or_else(|| outages::policy_obstacle(intent, facts, name, service));
         if obstacle.is_some() {
@@ -144,7 +150,7 @@ impl RolloutDriver {
             tracing::info!(service = %name, ?command, "rolling");
             log_step(name, service, &command, &slots);
             let outcome = manager.propose(command).await;
-            manager.stuck.note(name, service, outcome.as_ref().err());
+            manager.stuck.record_step(name, service, outcome.as_ref().err());
             if outcome.is_err() {
                 self.rollouts.forget(name);
                 self.wake_by(now + RETRY_DELAY);
@@ -202,7 +208,7 @@ impl OpenRollouts {
     }
 }
 
-/// Services whose next step could not be committed, with the reason.
+/// Services whose next step must wait, or could not be committed, with the reason.
 #[derive(Default)]
 pub(crate) struct StuckServices(Mutex<BTreeMap<Name, String>>);
 
@@ -211,8 +217,8 @@ impl StuckServices {
         self.0.lock().ignore_poison()
     }
 
-    /// Records the result of a step.
-    fn note(&self, name: &Name, service: &Service, failed: Option<&ApiError>) {
+    /// Lists the service as stuck if its step has `failed`, and takes it off the list otherwise.
+    fn record_step(&self, name: &Name, service: &Service, failed: Option<&ApiError>) {
         let Some(e) = failed else {
             self.lock().remove(name);
             return;
@@ -237,80 +243,89 @@ impl Manager {
     }
 }
 
-/// Observes each of a service's slots on each node. `served` holds the published ports that its tasks have served since
-/// the rollout or move began. A new task must serve those to be ready; other ports do not block it.
+/// Observes each slot of a service, both where it is placed and on the nodes that it is leaving.
+///
+/// `served` collects the published ports that the service's tasks have served since the rollout or move began, and
+/// this call adds to it. A new task must serve those to be ready; other ports do not block it.
 fn observe_slots(
     manager: &Manager,
-    me: NodeId,
     intent: &Intent,
     facts: &Facts,
     name: &Name,
+    service: &Service,
     served: &mut BTreeSet<PortKey>,
 ) -> Vec<SlotNode> {
-    let mut out = Vec::new();
-    let maps = [(false, &intent.placements), (true, &intent.leaving)];
-    let nodes = maps
-        .iter()
-        .flat_map(|(_, map)| map.get(name).into_iter().flat_map(|on| on.keys()));
-    let ports_by_node: BTreeMap<NodeId, BTreeMap<u32, Option<BTreeSet<PortKey>>>> = nodes
-        .map(|node| (*node, ready_slots(intent, facts, *node, name)))
-        .collect();
-    served.extend(
-        ports_by_node
-            .values()
-            .flat_map(|slots| slots.values().flatten().flatten().cloned()),
-    );
+    let placed_slots = intent.placements.get(name);
+    let leaving_slots = intent.leaving.get(name);
+
+    // `served` must be complete before any task is compared with it.
+    let mut ports_by_node = BTreeMap::new();
+    for &node in placed_slots
+        .into_iter()
+        .chain(leaving_slots)
+        .flat_map(|by_node| by_node.keys())
+    {
+        let ports_by_slot = served_ports_by_slot(intent, facts, node, name);
+        for ports in ports_by_slot.values().flatten() {
+            served.extend(ports.iter().cloned());
+        }
+        ports_by_node.insert(node, ports_by_slot);
+    }
 
     let reports = manager.dispatcher.snapshot();
-    for (leaving, map) in maps {
-        for (node, slots) in map.get(name).into_iter().flatten() {
-            let health = facts.health.get(node);
-            let answers = *node == me || (health == Some(&NodeHealth::Ready) && !view::is_stuck(facts, *node));
-            let lacks_runner = intent
-                .services
-                .get(name)
-                .is_some_and(|service| outage::affecting(facts, *node, &service.spec) == Some(Outage::NoRunner));
-            let alive = answers && !lacks_runner;
-
-            let statuses = reports.get(node).map(|r| &r.report.tasks);
-            out.extend(slots.iter().map(|slot| {
-                let status = statuses.and_then(|t| t.get(&EndpointId::task(name, slot)));
-                let ports = ports_by_node.get(node).and_then(|slots| slots.get(&slot)?.as_ref());
-                let ready = ports.is_some_and(|ports| served.is_subset(ports));
-                SlotNode {
+    let mut observed = Vec::new();
+    for (slots_by_node, leaving) in [(placed_slots, false), (leaving_slots, true)] {
+        for (&node, slots) in slots_by_node.into_iter().flatten() {
+            let alive = can_run_tasks(facts, node, manager.node.me, service);
+            let statuses = reports.get(&node).map(|entry| &entry.report.tasks);
+            for slot in slots.iter() {
+                let status = statuses.and_then(|tasks| tasks.get(&EndpointId::task(name, slot)));
+                let ports = ports_by_node[&node].get(&slot).and_then(Option::as_ref);
+                observed.push(SlotNode {
                     slot,
-                    node: *node,
+                    node,
                     leaving,
                     alive,
-                    seen: status.map(|status| observe_task(intent.services.get(name), status, ready, ports.is_some())),
-                }
-            }));
+                    seen: status.map(|status| observe_task(service, status, ports, served)),
+                });
+            }
         }
     }
-    out
+    observed
 }
 
-/// `fit` says that all of the task's endpoints are ready, and `ready` that it also serves the required ports.
-fn observe_task(service: Option<&Service>, status: &TaskStatus, ready: bool, fit: bool) -> ObservedTask {
-    let once = service.is_some_and(|s| s.spec.restart.condition == Condition::None);
+/// Whether `node` responds, and has a runner for the tasks of `service`. The leader counts itself as responsive.
+fn can_run_tasks(facts: &Facts, node: NodeId, leader: NodeId, service: &Service) -> bool {
+    let is_ready = facts.health.get(&node) == Some(&NodeHealth::Ready);
+    let responds = node == leader || (is_ready && !view::is_stuck(facts, node));
+    responds && outage::affecting(facts, node, &service.spec) != Some(Outage::NoRunner)
+}
+
+/// Combines a task's status with the `ports` that it serves, which are `None` unless all its endpoints are ready.
+fn observe_task(
+    service: &Service,
+    status: &TaskStatus,
+    ports: Option<&BTreeSet<PortKey>>,
+    required_ports: &BTreeSet<PortKey>,
+) -> ObservedTask {
+    let never_restarts = service.spec.restart.condition == Condition::None;
     ObservedTask {
         state: status.state,
         generation: status.generation,
-        ready,
-        fit,
+        ready: ports.is_some_and(|ports| required_ports.is_subset(ports)),
+        fit: ports.is_some(),
         restarts: status.restarts,
         process: status.pid,
         declined: status.is_declined(),
         check_undecided: status.has_reason(TaskReason::CheckUndecided),
-        over: status.exhausted || once,
-        message: status.message.chars().take(300).collect(),
+        over: status.exhausted || never_restarts,
+        message: status.message.chars().take(MAX_MESSAGE_CHARS).collect(),
     }
 }
 
-/// Maps a service's slots on `node` to the published ports that they serve. `None` means that some endpoint of the slot
-/// is not ready.
-fn ready_slots(intent: &Intent, facts: &Facts, node: NodeId, name: &Name) -> BTreeMap<u32, Option<BTreeSet<PortKey>>> {
-    let mut out = BTreeMap::new();
+/// Reads from gossip which published ports the slots of the service `name` serve on `node`.
+fn served_ports_by_slot(intent: &Intent, facts: &Facts, node: NodeId, name: &Name) -> PortsBySlot {
+    let mut by_slot = PortsBySlot::new();
     for row in facts.rows.get(&node).into_iter().flat_map(|rows| rows.values()) {
         if let RowBody::Endpoint(endpoint) = &row.body
             && endpoint.service.as_ref() == Some(name)
@@ -319,11 +334,11 @@ fn ready_slots(intent: &Intent, facts: &Facts, node: NodeId, name: &Name) -> BTr
             let ports = view::served_ports(intent, endpoint);
             if ports.is_some() {
                 // All endpoints of a slot are in one namespace, so the ports of the first stand for all.
-                out.entry(slot).or_insert(ports);
+                by_slot.entry(slot).or_insert(ports);
             } else {
-                out.insert(slot, None);
+                by_slot.insert(slot, None);
             }
         }
     }
-    out
+    by_slot
 }

@@ -38,10 +38,18 @@ pub struct ResolvedImage {
 
 /// The answer of a group of nodes.
 enum Outcome {
+    /// One node can run the task.
     Fits(ResolvedImage),
+    /// No node has agreed, and at least one was silent or could not tell.
     Unsure,
-    /// The first hostname and its reason; `None` if no node has netd-run.
-    Refused(Option<(String, String)>),
+    /// Every node with a runner has refused. Holds the first refusal by hostname, or `None` if none has a runner.
+    Refused(Option<NodeRefusal>),
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct NodeRefusal {
+    hostname: String,
+    why: String,
 }
 
 impl Manager {
@@ -56,7 +64,8 @@ impl Manager {
         task.registry_auth = if checks_image(&task) { auth } else { None };
 
         let intent = self.node.intent();
-        let mut nodes = large_enough(eligible(&intent, name, spec), spec)?;
+        let mut nodes = keep_large_enough(eligible_nodes(&intent, name, spec), spec)?;
+        // Only netd's own runner, netd-run, answers checks.
         if spec.runner.is_some() {
             return Ok(ResolvedImage::default());
         }
@@ -64,6 +73,7 @@ impl Manager {
         let living = BTreeSet::from_iter(self.living(&intent, &self.node.facts(), self.node.me));
         nodes.retain(|(id, _)| living.contains(id));
         if task.registry_auth.is_some() {
+            // Nodes are asked from the end of the list, so the credentials go to managers first.
             nodes.sort_by_key(|(_, node)| node.role == Role::Manager);
         }
 
@@ -86,17 +96,18 @@ impl Manager {
         managers: Nodes<'_>,
     ) -> Result<ResolvedImage, ApiError> {
         let deadline = Instant::now() + CHECK_TIMEOUT;
-        let first = self.first_fit(trusted, task.clone(), deadline).await;
-        if let Outcome::Fits(image) = first {
+        let of_trusted = self.first_fit(trusted, task.clone(), deadline).await;
+        if let Outcome::Fits(image) = of_trusted {
             return Ok(image);
         }
 
+        // The managers only resolve the image on behalf of the `others`, so they need not have the task's binds.
         let managers = if others.is_empty() { Vec::new() } else { managers };
-        let (second, digest) = tokio::join!(
+        let (of_others, of_managers) = tokio::join!(
             self.first_fit(others, without_credentials(task), deadline),
             self.first_fit(managers, without_binds(task), deadline)
         );
-        conclude(first, second, digest)
+        conclude(of_trusted, of_others, of_managers)
     }
 
     /// Asks `nodes`, from the last to the first, until one can run the task.
@@ -113,7 +124,7 @@ impl Manager {
                 let dispatcher = self.dispatcher.clone();
                 let query = query.clone();
                 let hostname = node.hostname.clone();
-                // A question must run to its end, where the dispatcher forgets it.
+                // The dispatcher forgets a query only when `ask` ends. Spawning lets it end after an early return.
                 in_flight.push(netd_sync::spawn(async move {
                     (hostname, dispatcher.ask(id, query, CHECK_TIMEOUT).await)
                 }));
@@ -125,11 +136,12 @@ impl Manager {
             match answer {
                 Some(Ok((hostname, Ok(NodeAnswer::Verdict(CheckAnswer { verdict, platforms }))))) => match verdict {
                     CheckVerdict::Fits { image: pinned } => return Outcome::Fits(ResolvedImage { pinned, platforms }),
-                    CheckVerdict::Refused { why } => refusals.push((hostname, why)),
+                    CheckVerdict::Refused { why } => refusals.push(NodeRefusal { hostname, why }),
                     CheckVerdict::Unknown => unsure = true,
                 },
                 // The node has no netd-run.
                 Some(Ok((_, Ok(NodeAnswer::NotHere)))) => {}
+                // The query has failed, which says nothing about the task.
                 Some(_) => unsure = true,
                 None if unsure => return Outcome::Unsure,
                 None => return Outcome::Refused(refusals.into_iter().min()),
@@ -141,7 +153,7 @@ impl Manager {
 /// Refuses the task if both groups of eligible nodes did. Otherwise returns the image as a manager resolved it.
 fn conclude(trusted: Outcome, others: Outcome, managers: Outcome) -> Result<ResolvedImage, ApiError> {
     if let (Outcome::Refused(first), Outcome::Refused(second)) = (trusted, others)
-        && let Some((hostname, why)) = first.or(second)
+        && let Some(NodeRefusal { hostname, why }) = first.or(second)
     {
         let (why, hint) = hint::split(&why);
         return Err(refusal(&format!("on {hostname}, {why}"), hint));
@@ -158,8 +170,15 @@ fn checks_image(task: &TaskCheck) -> bool {
 
 /// Whether a node may both see the registry's credentials and choose the digest for all nodes.
 fn is_trusted(task: &TaskCheck, role: Role, worker_access: CallerRole, runs_service: bool) -> bool {
-    let may_see = task.registry_auth.is_none() || runs_service;
-    role == Role::Manager || !checks_image(task) || (may_see && worker_access >= CallerRole::Operate)
+    // Without an image to check, there are neither credentials nor a digest.
+    if role == Role::Manager || !checks_image(task) {
+        return true;
+    }
+
+    // A worker that runs the service gets its credentials anyway.
+    let may_see_credentials = task.registry_auth.is_none() || runs_service;
+    let may_choose_digest = worker_access >= CallerRole::Operate;
+    may_see_credentials && may_choose_digest
 }
 
 /// Removes the registry's credentials. A node cannot judge a private image without them, so it checks only its host.
@@ -179,7 +198,7 @@ pub fn without_binds(task: &TaskCheck) -> TaskCheck {
 }
 
 /// The active nodes that meet the constraints.
-fn eligible<'a>(intent: &'a Intent, name: &Name, spec: &ServiceSpec) -> Nodes<'a> {
+fn eligible_nodes<'a>(intent: &'a Intent, name: &Name, spec: &ServiceSpec) -> Nodes<'a> {
     let ids = nodes_within_constraints(intent, name, spec).into_iter();
     let nodes = ids.filter_map(|id| Some((id, intent.nodes.get(&id)?)));
     nodes
@@ -188,24 +207,36 @@ fn eligible<'a>(intent: &'a Intent, name: &Name, spec: &ServiceSpec) -> Nodes<'a
 }
 
 /// Keeps the nodes whose capacity covers the resource limits. Fails if there are nodes, and all are too small.
-fn large_enough<'a>(nodes: Nodes<'a>, spec: &ServiceSpec) -> Result<Nodes<'a>, ApiError> {
+fn keep_large_enough<'a>(nodes: Nodes<'a>, spec: &ServiceSpec) -> Result<Nodes<'a>, ApiError> {
+    // Under Swarm's placement, a limit is only a ceiling, which a node need not be able to reach.
+    if spec.fields.swarm_placement {
+        return Ok(nodes);
+    }
+
     let limits = spec.limits;
     let (small, large): (Nodes<'_>, Nodes<'_>) = nodes
         .into_iter()
-        .partition(|(_, node)| !spec.fields.swarm_placement && limits.exceed(node.machine.capacity));
+        .partition(|(_, node)| limits.exceed(node.machine.capacity));
     if !large.is_empty() {
         return Ok(large);
     }
 
+    // The error names the node that comes closest. Among those with enough CPUs, memory decides.
     let largest = small.iter().max_by_key(|(_, node)| {
         (
             node.machine.capacity.cpu_milli.min(limits.cpu_milli),
             node.machine.capacity.memory,
         )
     });
-    let Some((_, node)) = largest else {
-        return Ok(large);
-    };
+    match largest {
+        Some((_, node)) => Err(too_small_error(node, spec)),
+        None => Ok(Vec::new()),
+    }
+}
+
+/// Explains which limit of `spec` exceeds the capacity of `node`, the largest eligible one.
+fn too_small_error(node: &Node, spec: &ServiceSpec) -> ApiError {
+    let limits = spec.limits;
     let name = &node.hostname;
     let has = node.machine.capacity;
 
@@ -216,10 +247,10 @@ fn large_enough<'a>(nodes: Nodes<'a>, spec: &ServiceSpec) -> Result<Nodes<'a>, A
     } else {
         ("--limit-memory", mib(limits.memory), mib(has.memory))
     };
-    Err(refusal(
+    refusal(
         &format!("the limit is {wanted}, but the largest, {name}, has {has}"),
         &format!("use a smaller {flag}, or --swarm-placement to take it as a ceiling only"),
-    ))
+    )
 }
 
 fn refusal(why: &str, hint: &str) -> ApiError {

@@ -36,13 +36,31 @@ impl TaskTrouble {
 
 /// Whether a status is relevant to [`task_trouble`].
 pub(crate) fn is_complete_or_failing(status: &TaskStatus) -> bool {
-    status.state == TaskState::Complete || fails(status)
+    status.state == TaskState::Complete || status.state.is_failure() || is_held_up(status)
 }
 
-fn fails(s: &TaskStatus) -> bool {
-    // Ignore the message of a healthy task (one failed probe) and of a draining one.
-    let held_up = || s.state <= TaskState::Running && s.health != Some(true) && !s.has_reason(TaskReason::Draining);
-    s.state.is_failure() || ((!s.message.is_empty() || s.health == Some(false)) && held_up())
+/// Whether a task that has not ended is unhealthy, or has a message that says what it waits for.
+fn is_held_up(status: &TaskStatus) -> bool {
+    if status.state > TaskState::Running {
+        return false;
+    }
+    let shows_trouble = match status.health {
+        // The message of a healthy task only tells of a failed probe.
+        Some(true) => false,
+        Some(false) => true,
+        None => !status.message.is_empty(),
+    };
+    shows_trouble && !status.has_reason(TaskReason::Draining)
+}
+
+fn describe_failure(id: &EndpointId, hostname: &str, status: &TaskStatus) -> String {
+    if !status.message.is_empty() {
+        format!("{id} on {hostname}: {}", status.message)
+    } else if status.state == TaskState::Running {
+        format!("{id} on {hostname} is unhealthy")
+    } else {
+        format!("{id} on {hostname} has failed")
+    }
 }
 
 fn failing_reason(status: &TaskStatus) -> FailingReason {
@@ -55,34 +73,28 @@ fn failing_reason(status: &TaskStatus) -> FailingReason {
 
 /// Summarises reports by service. Counts only tasks that are placed on the reporting node.
 pub(crate) fn task_trouble(intent: &Intent, reported: &ReportedTasks) -> BTreeMap<Name, TaskTrouble> {
-    let mut out: BTreeMap<Name, TaskTrouble> = BTreeMap::new();
+    let mut summaries: BTreeMap<Name, TaskTrouble> = BTreeMap::new();
     for (node, tasks) in reported {
         let hostname = intent.nodes.get(node).map_or("", |n| n.hostname.as_str());
-        let tasks = tasks.iter().filter(|(_, s)| is_complete_or_failing(s));
-        for ((name, slot), status) in tasks.filter_map(|(id, s)| Some((id.slot()?, s))) {
+        let tasks = tasks.iter().filter(|(_, status)| is_complete_or_failing(status));
+        for ((name, slot), status) in tasks.filter_map(|(id, status)| Some((id.slot()?, status))) {
             if !intent.slots(&name, *node).is_some_and(|slots| slots.contains(slot)) {
                 continue;
             }
 
             let id = EndpointId::task(&name, slot);
-            let summary = out.entry(name).or_default();
-            match (status.state, &summary.failing) {
-                (TaskState::Complete, _) => summary.complete += 1,
-                (_, Some(_)) => summary.more += 1,
-                (TaskState::Running, None) if status.message.is_empty() => {
-                    summary.failing = Some(format!("{id} on {hostname} is unhealthy"))
-                }
-                (_, None) if status.message.is_empty() => {
-                    summary.failing = Some(format!("{id} on {hostname} has failed"))
-                }
-                (_, None) => summary.failing = Some(format!("{id} on {hostname}: {}", status.message)),
-            }
-            if summary.failing.is_some() {
-                summary.failing_reason.get_or_insert_with(|| failing_reason(status));
+            let summary = summaries.entry(name).or_default();
+            if status.state == TaskState::Complete {
+                summary.complete += 1;
+            } else if summary.failing.is_some() {
+                summary.more += 1;
+            } else {
+                summary.failing = Some(describe_failure(&id, hostname, status));
+                summary.failing_reason = Some(failing_reason(status));
             }
         }
     }
-    out
+    summaries
 }
 
 #[cfg(test)]

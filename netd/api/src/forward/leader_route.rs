@@ -53,7 +53,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 const SETTLE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// How long a replaced leader may still take to answer. One that has handed over on request answers well within this.
-const REPLACED_LEADER: Duration = Duration::from_secs(2);
+const REPLACED_LEADER_GRACE: Duration = Duration::from_secs(2);
 
 /// Retry delay, unless an event prompts a retry.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -98,6 +98,22 @@ enum Origin {
     Relay,
 }
 
+impl Origin {
+    /// Reads the mark that the receiving server has put on the request.
+    fn of(req: &Request) -> Origin {
+        let extensions = req.extensions();
+        if extensions.get::<Forwarded>().is_some() {
+            Origin::Manager
+        } else if extensions.get::<FromStream>().is_some() {
+            Origin::Stream
+        } else if extensions.get::<Relayed>().is_some() {
+            Origin::Relay
+        } else {
+            Origin::Socket
+        }
+    }
+}
+
 impl Access {
     /// Returns whether the route is offered to requests from `origin`.
     fn admits(self, origin: Origin) -> bool {
@@ -105,7 +121,8 @@ impl Access {
         match origin {
             Origin::Socket => self.on_socket,
             Origin::Manager => matches!(self.by, Leader(_) | Reports),
-            // A worker answers the other views itself. Some are streams, which the relay would buffer without end.
+            // Only views that need a higher role, such as tokens, are relayed. A worker answers the others itself,
+            // and some of those are streams, which the relay would buffer without end.
             Origin::Relay if self.by == View => self.on_socket && self.role > CallerRole::Read,
             Origin::Relay => self.on_socket && self.by != AnsweredBy::Here,
             Origin::Stream => matches!(self.by, AnyManager | Reports),
@@ -116,25 +133,22 @@ impl Access {
 /// Runs the handler here, or forwards the request. A request from another node is never forwarded again.
 pub(crate) async fn route(daemon: &ApiState, access: Access, req: Request, next: Next) -> Response {
     let cluster = daemon.cluster_now();
-    let origin = if let Some(Forwarded(peer)) = req.extensions().get() {
-        // The sender may have been demoted since its last request. It then answers its client itself.
-        if let Some(Err(e)) = cluster.as_ref().map(|member| admit_manager(&member.intent(), peer)) {
-            return mark_for_retry(Fail(e.into()).into_response());
-        }
-        Origin::Manager
-    } else if req.extensions().get::<FromStream>().is_some() {
-        Origin::Stream
-    } else if req.extensions().get::<Relayed>().is_some() {
-        Origin::Relay
-    } else {
-        Origin::Socket
-    };
+    // A forwarding manager may have been demoted since its last request. It then answers its client itself.
+    if let Some(Forwarded(peer)) = req.extensions().get()
+        && let Some(member) = &cluster
+        && let Err(e) = admit_manager(&member.intent(), peer)
+    {
+        return mark_for_retry(Fail(e.into()).into_response());
+    }
+
+    let origin = Origin::of(&req);
     if !access.admits(origin) {
         return refusal(origin, req).await.into_response();
     }
 
     let manager = cluster.as_ref().and_then(|member| member.manager_now());
     match (access.by, cluster, manager) {
+        // The sender takes this node for a manager, and must try elsewhere.
         (_, _, None) if origin != Origin::Socket => not_leader(),
         (_, Some(member), Some(manager)) if origin == Origin::Relay => {
             Box::pin(serve_relayed(&member, &manager, access, req, next)).await
@@ -177,10 +191,7 @@ async fn read_settled_view(manager: &Manager, req: Request, next: Next) -> Respo
 
 /// Whether another node has sent this request on its way to the leader.
 pub(crate) fn is_passed_on(req: &Request) -> bool {
-    let extensions = req.extensions();
-    extensions.get::<Forwarded>().is_some()
-        || extensions.get::<FromStream>().is_some()
-        || extensions.get::<Relayed>().is_some()
+    Origin::of(req) != Origin::Socket
 }
 
 async fn refusal(origin: Origin, req: Request) -> Fail {
@@ -286,10 +297,14 @@ async fn serve_relayed(
     response
 }
 
-/// Relays the request. Failing that, runs the handler, so that a wrong name is refused even without managers. A route
-/// that any manager answers is not relayed, because it must work without a leader.
+/// Answers a request on a worker, by the first of these ways that works:
+///
+/// 1. Relay it to the leader. A route that any manager answers skips this, because it must work without a leader.
+///    If relaying fails, only a route for the role `read` goes on.
+/// 2. Run the handler here, so that a wrong name is refused even without managers.
+/// 3. If the handler needs a manager, and step 1 was skipped, ask the manager at the other end of the stream.
 async fn route_on_worker(member: &ClusterMember, access: Access, req: &Repeatable, next: Next) -> Response {
-    let failure = match access.by {
+    let relay_error = match access.by {
         AnsweredBy::AnyManager => None,
         _ => match relay::relay(member, access.role, req).await {
             Ok(response) => return response,
@@ -302,7 +317,7 @@ async fn route_on_worker(member: &ClusterMember, access: Access, req: &Repeatabl
     if response.extensions().get() != Some(&Code::NotManager) {
         return relay::mark_if_stale(member, response);
     }
-    match failure {
+    match relay_error {
         Some(e) => Fail(e).into_response(),
         None => stream_query::pass(member, &req.path).await.into_response(),
     }
@@ -350,7 +365,7 @@ async fn pass_unless_replaced(
     let replaced = async {
         // The channel stays open, because `manager` holds its sender.
         let _ = manager.leader().wait_for(|leader| is_successor(leader, node)).await;
-        tokio::time::sleep(REPLACED_LEADER).await;
+        tokio::time::sleep(REPLACED_LEADER_GRACE).await;
     };
     tokio::select! {
         response = pass(manager, node, addr, req) => response,

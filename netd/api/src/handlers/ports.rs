@@ -66,6 +66,7 @@ async fn choose_service(member: &ClusterMember, manager: &Manager, port: PortSpe
                 .all_tasks(&intent, &facts, is_starting(&intent, &facts))
                 .is_empty()
         };
+        // With fewer than two services, waiting could not change the choice.
         if intent.services.len() < 2 || Instant::now() >= deadline || !has_starting_tasks() {
             return infer_service(&intent, &facts, port);
         }
@@ -150,23 +151,7 @@ pub(crate) async fn publish(
     let programs: Vec<&str> = query.take_from.iter().flat_map(|names| names.split(',')).collect();
 
     if let Some(last) = query.last {
-        let keeps_number = req.port.published == req.port.target;
-        let (Some(service), true) = (req.service, keeps_number) else {
-            let message = format!(
-                "the range from {} to {last} needs a service, and must keep its numbers",
-                req.port
-            );
-            return Err(Fail::new(
-                Code::Invalid,
-                message,
-                "name the service, and make target equal to published",
-            ));
-        };
-
-        let range = PortRange {
-            last,
-            ..PortRange::of(&req.port)
-        };
+        let (service, range) = parse_range(req.service, req.port, last)?;
         let Changed { revision, .. } =
             commit(&member, &condition, add_range(&member, &service, range, &programs)).await?;
         return Ok(Answer(PublishAnswer {
@@ -189,7 +174,7 @@ pub(crate) async fn publish(
             ));
         }
 
-        manager.port_free_or_held_by(req.port, &programs).await?;
+        manager.check_port_free_except(req.port, &programs).await?;
         Ok(Command::Publish {
             service,
             port: req.port,
@@ -198,9 +183,27 @@ pub(crate) async fn publish(
     describe_outcome(commit(&member, &condition, prepare).await?, req.port)
 }
 
+/// Validates a request for the ports from `first` to `last`, and returns its service and range.
+fn parse_range(service: Option<Name>, first: PortSpec, last: u16) -> Result<(Name, PortRange), Fail> {
+    match service {
+        Some(service) if first.published == first.target => Ok((
+            service,
+            PortRange {
+                last,
+                ..PortRange::of(&first)
+            },
+        )),
+        _ => Err(Fail::new(
+            Code::Invalid,
+            format!("the range from {first} to {last} needs a service, and must keep its numbers"),
+            "name the service, and make target equal to published",
+        )),
+    }
+}
+
 /// Returns the command that adds a range to a service's specification.
 async fn add_range(member: &ClusterMember, name: &Name, range: PortRange, take_from: &[&str]) -> Result<Command, Fail> {
-    let stored = service_update::read_service(member, name, 0).await?;
+    let stored = service_update::read_service(member, name).await?;
     let mut spec = stored.spec;
     if !spec.fields.port_ranges.contains(&range) {
         spec.fields.port_ranges.push(range);

@@ -50,6 +50,11 @@ const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Queues patches by a hash of the service's name. Otherwise n concurrent ones would write n² / 2 commands.
 static PATCH_QUEUES: [Mutex<()>; 256] = [const { Mutex::const_new(()) }; 256];
 
+fn patch_queue(service: &Name) -> &'static Mutex<()> {
+    let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(service.as_str());
+    &PATCH_QUEUES[hash as usize % PATCH_QUEUES.len()]
+}
+
 /// A JSON merge patch (RFC 7396) of a `ServiceSpec`. Objects merge and arrays are replaced. Null removes a key or
 /// restores a default.
 #[derive(Deserialize, JsonSchema)]
@@ -68,8 +73,8 @@ pub(crate) async fn patch(
     let member = daemon.cluster()?;
     let patch = Value::Object(patch);
 
-    let queue = BuildHasherDefault::<DefaultHasher>::default().hash_one(name.as_str()) as u8;
-    let _guard = timeout(QUEUE_TIMEOUT, PATCH_QUEUES[usize::from(queue)].lock()).await;
+    // The queue only saves retries. Going on without the lock is safe, since the log refuses an overtaken patch.
+    let _guard = timeout(QUEUE_TIMEOUT, patch_queue(&name).lock()).await;
 
     let mut tries_left = if matches!(condition, Condition::Tags(_)) {
         1
@@ -78,7 +83,7 @@ pub(crate) async fn patch(
     };
     loop {
         let prepare = async {
-            let stored = read_service(&member, &name, 0).await?;
+            let stored = read_service(&member, &name).await?;
             let mut spec = to_client_json(&stored.spec);
             merge_patch(&mut spec, &patch);
             prepare_replacement(&daemon, &name, &stored, decode(spec.to_string().as_bytes())?, query).await
@@ -102,7 +107,7 @@ pub(crate) async fn replace(
     let name: Name = parse_segment(path)?;
     let member = daemon.cluster()?;
     let prepare = async {
-        let stored = read_service(&member, &name, req.seen).await?;
+        let stored = read_service_at_least(&member, &name, req.seen).await?;
         if stored.changed != req.seen {
             return Err(Fail(
                 cluster::state::changed_meanwhile(&name, stored.changed, req.seen).into(),
@@ -114,6 +119,8 @@ pub(crate) async fn replace(
         } else {
             complete_spec(&name, &stored.spec, json["spec"].clone())?
         };
+
+        // A client of an older release is not shown newer fields, so the specification that it sends back lacks them.
         if let Some(release) = older_client::release(&headers) {
             let mut sent = json!(spec);
             older_client::keep_unseen::<ServiceSpec>(release, &to_client_json(&stored.spec), &mut sent);
@@ -135,11 +142,16 @@ fn describe_outcome(name: &Name, changed: &Changed) -> Answer<ChangeAnswer> {
     })
 }
 
-/// Reads a service from this manager's log.
+/// Reads a service from this manager's log, at whichever revision it has there.
+pub(crate) async fn read_service(member: &ClusterMember, name: &Name) -> Result<Service, Fail> {
+    read_service_at_least(member, name, 0).await
+}
+
+/// Reads a service that a client has read before from this manager's log.
 ///
 /// If it is missing or older than the revision `seen`, this leader may be outdated, so it catches up and reads
 /// again.
-pub(crate) async fn read_service(member: &ClusterMember, name: &Name, seen: u64) -> Result<Service, Fail> {
+async fn read_service_at_least(member: &ClusterMember, name: &Name, seen: u64) -> Result<Service, Fail> {
     let manager = member.manager()?;
     let read = || manager.store.intent().borrow().services.get(name).cloned();
     if let Some(service) = read().filter(|service| service.changed >= seen) {
@@ -151,6 +163,8 @@ pub(crate) async fn read_service(member: &ClusterMember, name: &Name, seen: u64)
 }
 
 /// Completes and checks a new specification, and returns the command that stores it.
+///
+/// This may itself write to the log: the hosts' used ports, and where the service's data is.
 async fn prepare_replacement(
     daemon: &ApiState,
     name: &Name,
@@ -210,13 +224,17 @@ fn merge_patch(target: &mut Value, patch: &Value) {
     *target = Value::Object(fields);
 }
 
-/// Adds the fields of `stored` that a client of release 0.1 cannot know. Refuses to reset others by omission.
+/// Completes a specification that its client has not declared as `whole`.
+///
+/// A client of release 0.1 knows only [`Replace::FIRST_FIELDS`], so any later field that is omitted keeps its
+/// `stored` value. Fails if `given` is only a fragment, and would reset one of the first fields by omission.
 fn complete_spec(name: &Name, stored: &ServiceSpec, mut given: Value) -> Result<ServiceSpec, Fail> {
     let stored = to_client_json(stored);
     let mut defaults = json!(ServiceSpec::default());
     defaults["networks"] = json!(["default"]);
 
-    // Release 0.1 writes three of its fields only if they are set, so it resets them by omission.
+    // Release 0.1 always sends the fields that `defaults` has, so a body without one of them is a fragment. It
+    // sends three more fields only if they are set, so their omission alone is a deliberate reset.
     let is_partial = Replace::FIRST_FIELDS
         .iter()
         .any(|key| defaults.get(key).is_some() && given.get(key).is_none());

@@ -200,11 +200,17 @@ pub(super) fn needs_inventory(intent: &Intent, name: &Name, service: &Service) -
 /// Returns the runs of a service. That includes a job's ended slots, which may have run between two rounds.
 fn current_runs(intent: &Intent, name: &Name, service: &Service) -> BTreeSet<Run> {
     let placed = intent.placements.get(name).into_iter().flatten();
-    let job_progress = intent.jobs.get(name).filter(|_| service.spec.fields.stay_all);
-    let ended = job_progress.into_iter().flat_map(|job_progress| &job_progress.ran_on);
+    // A job keeps its unnamed volumes only if it sets the policy itself, and not by the cluster's default.
+    let job_progress = if service.spec.fields.stay_all {
+        intent.jobs.get(name)
+    } else {
+        None
+    };
+    let ended = job_progress.into_iter().flat_map(|progress| &progress.ran_on);
 
     let mut runs = BTreeSet::new();
     for (&node, slots) in placed.chain(ended) {
+        // The additional task of a start-first update has no data of its own.
         let regular = slots.iter().filter(|slot| !volumes::is_surge(service, *slot));
         runs.extend(regular.map(|slot| Run {
             slot,

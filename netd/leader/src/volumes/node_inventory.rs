@@ -38,6 +38,7 @@ pub async fn find_new_volumes(
     // A cluster in the format of 0.3 has no register, and places tasks without regard to data.
     let Ok(leader) = Leader::of(daemon) else { return Ok(()) };
     let intent = leader.intent();
+    // Of all runners, only the default one, netd-run, reports its volumes.
     if !volumes::is_tracked(&intent, name, spec) || spec.runner.is_some() {
         return Ok(());
     }
@@ -84,6 +85,8 @@ struct VolumeSearch {
 }
 
 impl VolumeSearch {
+    /// Records the copies that the nodes have. A strict search then fails if a volume is only left as an outdated
+    /// copy, or may be on a node that has not answered.
     async fn run(self) -> Result<(), ApiError> {
         let intent = self.leader.intent();
         let call = self.leader.search(&search_for(&self.names)).timeout(SEARCH_TIMEOUT);
@@ -99,6 +102,7 @@ impl VolumeSearch {
                 Err(error) if accepts_tasks(&intent, node) => {
                     unanswered = Some((self.leader.hostname(node), error.message))
                 }
+                // No task will be placed on this node. Pausing a silent node is how a user gets past the refusal below.
                 Err(_) => {}
             }
         }
@@ -123,6 +127,7 @@ impl VolumeSearch {
         Ok(())
     }
 
+    /// Corrects the register by one node's `data`. `idle` names the node's copies that no service uses.
     async fn record_response(
         &self,
         intent: &Intent,
@@ -131,6 +136,7 @@ impl VolumeSearch {
         idle: &BTreeSet<String>,
     ) -> Result<(), ApiError> {
         if self.is_strict {
+            // An idle copy may be deleted. It is just recorded as missing below.
             refuse_deleted(intent, node, data, &(&self.names - idle))?;
         }
 

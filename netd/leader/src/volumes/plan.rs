@@ -61,7 +61,7 @@ pub(super) fn has_started(state: TaskState) -> bool {
     (TaskState::Starting..TaskState::Rejected).contains(&state)
 }
 
-/// Whether a node's `volume` holds the data of a started task. While the task is starting, that takes files.
+/// Whether a node's `volume` holds the data of a started task. An empty volume counts only once the task has run.
 pub(super) fn confirms_use(volume: Option<&DataStore>, task: TaskState) -> bool {
     volume.is_some_and(|store| task >= TaskState::Running || !store.empty)
 }
@@ -84,14 +84,10 @@ pub(super) enum Finding {
 ///
 /// Returns `None` if the register stays as it is. A copy that a service uses is never reported as missing.
 pub(super) fn compare_copy(name: &str, recorded: Option<CopyState>, is_idle: bool, data: &NodeData) -> Option<Finding> {
-    let exists = match recorded {
-        Some(CopyState::Unbound) if is_bind(name) => data.paths.contains_key(name),
-        _ if is_bind(name) => data.paths.get(name).is_some_and(|store| !store.empty),
-        Some(CopyState::Unbound) => data.volume(name).is_some_and(is_unbound),
-        // An unfinished move may have left files in the staging directory, which `netctl volume rm` frees.
-        Some(CopyState::Incoming) => true,
-        Some(CopyState::Outdated) => data.volume(name).is_some(),
-        _ => data.has_files(name),
+    let exists = if is_bind(name) {
+        bind_exists(name, recorded, data)
+    } else {
+        volume_exists(name, recorded, data)
     };
 
     if exists && recorded.is_none() {
@@ -100,6 +96,29 @@ pub(super) fn compare_copy(name: &str, recorded: Option<CopyState>, is_idle: boo
         Some(Finding::Missing)
     } else {
         None
+    }
+}
+
+/// Whether a node has the bind mount's source `path`, in the sense of its `recorded` state.
+fn bind_exists(path: &str, recorded: Option<CopyState>, data: &NodeData) -> bool {
+    match recorded {
+        // This record claims no files on the node's disk, so an empty directory satisfies it.
+        Some(CopyState::Unbound) => data.paths.contains_key(path),
+        _ => data.paths.get(path).is_some_and(|store| !store.empty),
+    }
+}
+
+/// Whether a node has the volume `name`, in the sense of its `recorded` state.
+fn volume_exists(name: &str, recorded: Option<CopyState>, data: &NodeData) -> bool {
+    match recorded {
+        // This record is wrong once a local volume has taken the name.
+        Some(CopyState::Unbound) => data.volume(name).is_some_and(is_unbound),
+        // An unfinished move may have left files in the staging directory, which `netctl volume rm` frees.
+        Some(CopyState::Incoming) => true,
+        // The source of a finished move stays marked until it is deleted, even if it is empty.
+        Some(CopyState::Outdated) => data.volume(name).is_some(),
+        // Any other record draws tasks to the node, which only files justify.
+        _ => data.has_files(name),
     }
 }
 

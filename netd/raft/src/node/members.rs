@@ -84,12 +84,21 @@ impl<D: Disk> RaftNode<D> {
             );
         }
 
+        // A change that only concerns learners leaves the quorum as it is.
+        if force || voters == old.voters {
+            return Ok(());
+        }
+        self.check_quorum_reachable(now, voters)
+    }
+
+    /// Checks that a majority of the future `voters` has been heard recently.
+    fn check_quorum_reachable(&self, now: Duration, voters: Vec<u64>) -> Result<(), RequestError> {
         let remaining = Conf {
             voters,
             ..Conf::default()
         };
-        let reachable = remaining.voters.iter().filter(|v| self.is_heard(now, **v)).count();
-        if remaining != *old && remaining.voters != old.voters && reachable < remaining.quorum() && !force {
+        let reachable = remaining.voters.iter().filter(|id| self.is_heard(now, **id)).count();
+        if reachable < remaining.quorum() {
             return refused(
                 format!(
                     "of {} remaining managers {reachable} can be reached, {} must agree: nothing could be changed any more",
@@ -160,6 +169,7 @@ impl<D: Disk> RaftNode<D> {
         }
     }
 
+    /// Tells Raft whether the snapshot for the member `id` has arrived.
     pub(super) fn snapshot_sent(&mut self, id: u64, arrived: bool) -> Result<(), RaftError> {
         if self.is_stalled() {
             // Keep the report until the disk has room. It is not repeated, and Raft sends that member nothing without
