@@ -49,7 +49,7 @@ impl Manager {
         self.check_on_nodes(Requested::Port(port), programs).await
     }
 
-    /// Like [`Manager::port_free_or_held_by`], for the parts of a service's ranges that are not published yet.
+    /// Like [`Manager::check_port_free_except`], for the parts of a service's ranges that are not published yet.
     pub async fn check_ranges_free(&self, name: &Name, spec: &ServiceSpec, programs: &[&str]) -> Result<(), ApiError> {
         let ranges = &spec.fields.port_ranges;
         if ranges.is_empty() {

@@ -255,7 +255,7 @@ impl<D: Disk> RaftNode<D> {
         #[cfg(feature = "mutants")]
         let data = match fault_injection::on(Mutant::SnapshotLosesLast) {
             true => {
-                self.before.pass(index);
+                self.before.skip_entry(index);
                 self.before.encode()?
             }
             false => data,
