@@ -190,6 +190,7 @@ async fn observe_as_root(
 /// Plans the Docker setup of the manager's own host, which was not added by this command and may still lack it.
 ///
 /// Returns `None` if nothing is to be done, or if `target` does not show which host that is.
+/// Sets `cluster.has_docker` if it finds Docker there.
 async fn plan_for_manager(
     target: &Target,
     cluster: &mut Cluster,

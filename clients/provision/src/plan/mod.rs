@@ -146,7 +146,8 @@ impl Planner<'_> {
             Docker::Absent => plan
                 .notes
                 .push("Docker does not run there, so its tasks must be processes".into()),
-            // A failed setup also looks like `SetUp`, so the step always runs. It tests the runtime.
+            // A host on which an earlier setup has failed also looks like `SetUp`. The step tests the runtime, so it
+            // runs in both cases.
             Docker::Plain | Docker::SetUp => plan.steps.push(Step::SetUpDocker { bin: bin.clone() }),
         }
 
@@ -164,6 +165,8 @@ impl Planner<'_> {
     }
 
     /// Adds the steps that get netd running on the host, and returns the directory of its programs.
+    ///
+    /// An installed netd stays if it is at least as new as the manager's. One of an unknown release is replaced.
     fn provide_netd(&self, host: &Host, plan: &mut HostPlan) -> Result<String, String> {
         let release = self.cluster.release;
         if let Some(netd) = host.netd.as_ref().filter(|netd| netd.release >= Some(release)) {

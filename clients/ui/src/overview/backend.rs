@@ -60,6 +60,7 @@ impl Backend {
             _ if endpoint.in_use => return,
             // netd's reason names the node by its id, which the page does not show.
             _ if is_on_dead_node(endpoint) => (BackendState::Failed, format!("node {} is down", endpoint.hostname)),
+            // The endpoint has started and is not draining, so whatever keeps traffic from it is a fault.
             (EndpointState::Ready, Some(why)) => (BackendState::Failed, why.to_owned()),
             (_, Some(why)) if endpoint.has_reason(BackendReason::Unhealthy) => (BackendState::Failed, why.to_owned()),
             (_, why) => (BackendState::Waiting, why.unwrap_or("starting").to_owned()),
@@ -81,6 +82,7 @@ impl Backend {
         let (state, word) = match task.state {
             state if state.is_failure() => (BackendState::Failed, "failed"),
             _ if task.health == Some(false) => (BackendState::Failed, "unhealthy"),
+            // The endpoint has given a more specific reason, such as draining.
             _ if attached && !self.is_starting => return,
             TaskState::Assigned => (BackendState::Waiting, "its node has not started it yet"),
             TaskState::Shutdown => (BackendState::Waiting, "stopped"),

@@ -11,6 +11,9 @@ use serde::Serialize;
 const MAX_EDGES: usize = 40;
 const MAX_PORTS: usize = 4;
 
+/// What netd reports in place of a rule for traffic that is allowed because its port is published.
+const PUBLISHED_PORT_RULE: &str = "published";
+
 /// Ordered by how much attention an edge needs, most first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -52,7 +55,7 @@ impl PolicyGraph {
                 (None, true) => State::Denied,
                 (None, false) => State::Unruled,
             };
-            let all_ports = if edge.rule.as_deref() == Some("published") {
+            let all_ports = if edge.rule.as_deref() == Some(PUBLISHED_PORT_RULE) {
                 "published ports"
             } else {
                 "any port"

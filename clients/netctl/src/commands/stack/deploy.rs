@@ -24,7 +24,7 @@ use super::{
     files::Files,
     inventory::{Inventory, stack_of},
     older_release,
-    plan::{Plan, PlannedService, Planner, force_restart, image_of, name_of},
+    plan::{Digest, Plan, PlannedService, Planner, force_restart, image_of, name_of},
     pre_start::PreStart,
     pushed_images::PushArgs,
     remove::remove_objects,
@@ -99,7 +99,7 @@ pub(super) fn with_optional_value(flag: Arg) -> Arg {
 }
 
 pub(super) async fn run(cx: &Context, args: &Deploy) -> CommandResult {
-    let (stack, mut wanted) = read_files(cx, args).await?;
+    let (stack, mut wanted) = convert_files_and_push_images(cx, args).await?;
     let netd = &cx.client;
     let cluster = &Inventory::read(netd).await?;
     if !args.images.are_given() && args.resolve_image != Resolve::Never {
@@ -108,21 +108,12 @@ pub(super) async fn run(cx: &Context, args: &Deploy) -> CommandResult {
 
     let mut notes = std::mem::take(&mut wanted.notes);
     if args.spec == Some(Spec::Compose) {
-        if !has_register(cx).await? {
-            notes.extend(older_release::downgrade_to_format_0_3(&mut wanted.requests.services)?);
-        }
-        let pull = match (args.dry_run, args.with_registry_auth) {
-            (true, _) => Pull::Never,
-            (false, false) => Pull::Anonymously,
-            (false, true) => Pull::WithLogin,
-        };
-        notes.extend(data::add_image_volumes(netd, cluster, pull, &mut wanted.requests.services).await?);
-        file_versions::assign_versions(netd, cluster, &mut wanted.requests).await?;
-        compose_names::add_to_services(&stack, cluster, &mut wanted);
+        notes.extend(adapt_compose_project(cx, args, &stack, cluster, &mut wanted).await?);
     }
 
     notes.extend(data::protect(netd, &stack, cluster, &args.data, args.prune, &mut wanted).await?);
     if args.spec == Some(Spec::Compose) {
+        // This compares the final bodies with the deployed services, so it follows all other adjustments.
         notes.extend(older_release::keep_tasks_of_0_3(netd, cluster, &mut wanted).await?);
     }
     for note in &notes {
@@ -150,10 +141,38 @@ pub(super) async fn run(cx: &Context, args: &Deploy) -> CommandResult {
     }
 }
 
+/// Adds what Compose provides implicitly, as far as the cluster supports it. May pull images. Returns notes.
+async fn adapt_compose_project(
+    cx: &Context,
+    args: &Deploy,
+    stack: &str,
+    cluster: &Inventory,
+    wanted: &mut Conversion,
+) -> Result<Vec<String>, ApiError> {
+    let netd = &cx.client;
+    let mut notes = Vec::new();
+    // The register of volumes came with 0.4. A cluster without it can store only the settings of 0.3.
+    if !has_register(cx).await? {
+        notes.extend(older_release::downgrade_to_format_0_3(&mut wanted.requests.services)?);
+    }
+
+    let pull = if args.dry_run {
+        Pull::Never
+    } else if args.with_registry_auth {
+        Pull::WithLogin
+    } else {
+        Pull::Anonymously
+    };
+    notes.extend(data::add_image_volumes(netd, cluster, pull, &mut wanted.requests.services).await?);
+    file_versions::assign_versions(netd, cluster, &mut wanted.requests).await?;
+    compose_names::add_to_services(stack, cluster, wanted);
+    Ok(notes)
+}
+
 /// Converts the files, and builds and pushes images if asked to. Returns the stack's name too.
 ///
 /// It needs netd only to push images.
-async fn read_files(cx: &Context, args: &Deploy) -> Result<(String, Conversion), ApiError> {
+async fn convert_files_and_push_images(cx: &Context, args: &Deploy) -> Result<(String, Conversion), ApiError> {
     let stack = args.stack.as_deref();
     let files = &args.files.compose_file;
     args.images.check_files(files)?;
@@ -177,6 +196,7 @@ async fn read_files(cx: &Context, args: &Deploy) -> Result<(String, Conversion),
         return Err(ApiError::new(Code::Invalid, message, "--spec compose"));
     }
 
+    // clap requires the name unless `--spec compose` is given.
     let stack = stack.unwrap_or_default();
     let mut wanted = args.files.convert(stack, args.images.build)?;
     let mut built = Default::default();
@@ -378,7 +398,10 @@ fn build_request(
     plan: &Plan<'_>,
     planned: &PlannedService,
 ) -> Result<(Value, service::Options), ApiError> {
-    let body = planned.next_body(args.resolve_image != Resolve::Always);
+    let body = planned.next_body(match args.resolve_image {
+        Resolve::Always => Digest::Discard,
+        Resolve::Changed | Resolve::Never => Digest::Keep,
+    });
     let mut options = service::Options {
         resolve_image: match args.resolve_image {
             Resolve::Always => true,

@@ -8,7 +8,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::ended::Ended;
-use super::plan::{Plan, Planner, force_restart, name_of};
+use super::plan::{Digest, Plan, Planner, force_restart, name_of};
 use crate::{CommandResult, context::Context, output::stderr};
 
 #[derive(Serialize)]
@@ -91,7 +91,7 @@ async fn service_changes(cx: &Context, plan: &Plan<'_>) -> Result<Vec<Change>, A
         let mut change = Change::new("service", &planned.name, "created");
         let mut starts_anew = planned.body["Mode"]["Replicated"]["Replicas"] != 0;
         if let Some(stored) = planned.stored {
-            let mut body = planned.next_body(true);
+            let mut body = planned.next_body(Digest::Keep);
             let (_, mut spec) = service::dry_run(&cx.client, &body).await?;
             change.fields = changed_fields("", &json!(stored.service.spec), &json!(spec));
             change.action = if !change.fields.is_empty() {

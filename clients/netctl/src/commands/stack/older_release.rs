@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::{
     inventory::Inventory,
-    plan::{name_of, next_body},
+    plan::{Digest, name_of, next_body},
     report::with_object_name,
 };
 
@@ -73,7 +73,7 @@ pub(super) async fn keep_tasks_of_0_3(
             continue;
         }
 
-        let (_, spec) = service::dry_run(netd, &next_body(&legacy_body, info, true))
+        let (_, spec) = service::dry_run(netd, &next_body(&legacy_body, info, Digest::Keep))
             .await
             .map_err(with_object_name("service", name))?;
         if !deployed_spec.replaces(&spec) {
@@ -88,6 +88,9 @@ pub(super) async fn keep_tasks_of_0_3(
 }
 
 /// Reverts the three keys that 0.3 read differently. Returns those that thereby lose their effect.
+///
+/// Release 0.3 ignored the owner of a tmpfs, gave GPUs to a service despite `count: 0`, and created the source of
+/// a bind despite `create_host_path: false`.
 fn convert_like_0_3(body: &mut Value, deployed: &Value, has_zero_gpus: bool) -> Vec<&'static str> {
     remove_label(body, SLOW_START_LABEL);
     let mut keys = Vec::new();

@@ -137,10 +137,18 @@ impl PlannedService<'_> {
         self.stored.is_some_and(|stored| has_same_image(self.body, stored))
     }
 
-    pub(super) fn next_body(&self, keep_digest: bool) -> Value {
+    pub(super) fn next_body(&self, digest: Digest) -> Value {
         self.stored
-            .map_or_else(|| self.body.clone(), |stored| next_body(self.body, stored, keep_digest))
+            .map_or_else(|| self.body.clone(), |stored| next_body(self.body, stored, digest))
     }
+}
+
+/// What becomes of the digest to which a deployed service is pinned, if the file still names the same image.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Digest {
+    Keep,
+    /// Send the image as the file names it, so that its tag is resolved again.
+    Discard,
 }
 
 /// Whether the file names the same image as at the last deployment.
@@ -150,7 +158,7 @@ fn has_same_image(body: &Value, stored: &ServiceInfo) -> bool {
 }
 
 /// Carries over the fields that earlier deployments and restarts have set, so that an unchanged file replaces no task.
-pub(super) fn next_body(body: &Value, stored: &ServiceInfo, keep_digest: bool) -> Value {
+pub(super) fn next_body(body: &Value, stored: &ServiceInfo, digest: Digest) -> Value {
     let mut next = body.clone();
     let old = service::spec(&stored.name, &stored.service.spec, &());
     let old_task = &old["TaskTemplate"];
@@ -159,7 +167,7 @@ pub(super) fn next_body(body: &Value, stored: &ServiceInfo, keep_digest: bool) -
     task["ForceUpdate"] = old_task["ForceUpdate"].clone();
     if has_same_image(body, stored) {
         task["Placement"]["Platforms"] = old_task["Placement"]["Platforms"].clone();
-        if keep_digest {
+        if digest == Digest::Keep {
             task["ContainerSpec"]["Image"] = old_task["ContainerSpec"]["Image"].clone();
         }
     }

@@ -82,25 +82,33 @@ pub(super) async fn run(cx: &Context, args: Move) -> CommandResult {
     let started = run_move(cx, &name, &MoveVolume { to, from, ignore_binds }, &wait).await?;
     if !wait.detach {
         await_tasks(cx, &started.services, &wait).await.map_err(|mut e| {
-            e.message = format!("{}\n{}", describe_move(&name, &started, false), e.message);
+            e.message = format!("{}\n{}", describe_move(&name, &started, Stage::Finished), e.message);
             e
         })?;
     }
+    let stage = if wait.detach { Stage::Started } else { Stage::Finished };
     cx.out
-        .print_result(&describe_move(&name, &started, wait.detach), &name, &started)
+        .print_result(&describe_move(&name, &started, stage), &name, &started)
 }
 
 fn move_path(name: &str) -> String {
     format!("/v1/volumes/{name}/move")
 }
 
-fn describe_move(name: &str, started: &MoveView, detach: bool) -> String {
+/// How far netctl has followed a move.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    Started,
+    Finished,
+}
+
+fn describe_move(name: &str, started: &MoveView, stage: Stage) -> String {
     let MoveView { from, to, volumes, .. } = started;
     if volumes.is_empty() {
         return format!("{name} is on {to} already");
     }
     let line = |name| {
-        if detach {
+        if stage == Stage::Started {
             format!("{name} is moving from {from} to {to}")
         } else {
             format!("{name} is on {to}, and verified; to delete the source: netctl volume rm {name} --node {from}")
@@ -114,12 +122,15 @@ async fn run_move(cx: &Context, name: &str, request: &MoveVolume, args: &WaitArg
     let mut progress = Progress::new(cx.out);
     progress.set_status(&format!("{name}: checking the nodes"));
     let mut started: MoveView = cx.client.post(&move_path(name), request).await?;
-    if !args.detach && !started.volumes.is_empty() {
+    if !started.volumes.is_empty() {
+        if args.detach {
+            return Ok(started);
+        }
         wait_for_move(cx, name, &started, args, &mut progress).await?;
     }
-    if !args.detach || started.volumes.is_empty() {
-        "done".clone_into(&mut started.step);
-    }
+
+    // The view dates from the start of the move, but is printed as its result.
+    "done".clone_into(&mut started.step);
     Ok(started)
 }
 
@@ -201,7 +212,10 @@ async fn node_view(cx: &Context, node: &str) -> Result<NodeView, ApiError> {
 async fn copies_on(cx: &Context, node: &str) -> Result<Vec<RecordedCopy>, ApiError> {
     let view = node_view(cx, node).await?;
     let mut copies: Vec<RecordedCopy> = cx.client.get("/v1/volumes/register").await?;
-    copies.retain(|copy| copy.node == view.id && !(copy.services.is_empty() && copy.left_by.is_empty()));
+    copies.retain(|copy| {
+        let has_or_had_users = !copy.services.is_empty() || !copy.left_by.is_empty();
+        copy.node == view.id && has_or_had_users
+    });
     Ok(copies)
 }
 
@@ -249,12 +263,14 @@ pub(crate) async fn move_all_from(cx: &Context, node: &str, ignore_binds: bool, 
             ignore_binds,
         };
         let moved = run_move(cx, &copy.name, &request, args).await?;
-        stderr(&format!("{}\n", describe_move(&copy.name, &moved, false)));
+        stderr(&format!("{}\n", describe_move(&copy.name, &moved, Stage::Finished)));
         await_tasks(cx, &(&moved.services & &healthy), args).await?;
     }
 }
 
 /// Warns of the data that stays on a drained node, and says what its services do without it.
+///
+/// Failed requests are ignored, since a missing warning must not fail the drain.
 pub(crate) async fn warn_of_kept_volumes(cx: &Context, node: &str) {
     let mut warned = BTreeSet::new();
     // An older netd has no register.

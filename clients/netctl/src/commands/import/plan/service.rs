@@ -162,9 +162,11 @@ impl<'a> Move<'a> {
                     hostname(absent),
                     original.name
                 )),
+                // Without data, or with `--run-both`, the copy may start on other nodes.
                 _ => Ok(()),
             };
         }
+        // A global service has a task on each of its nodes anyway.
         if original.is_global() {
             return Ok(());
         }
@@ -188,9 +190,11 @@ impl<'a> Move<'a> {
     /// them.
     fn keep_slots(&mut self, inputs: Inputs) {
         let slots = &self.original.slots;
-        if self.homes.len() <= 1 && slots.keys().all(|slot| *slot as usize <= slots.len()) {
+        let has_gaps = slots.keys().any(|slot| *slot as usize > slots.len());
+        if self.homes.len() <= 1 && !has_gaps {
             return;
         }
+        // Slots are bound to nodes in the register of volumes, which a cluster has only from 0.4 on.
         if !inputs.cluster.has_register || slots.is_empty() {
             self.notes
                 .push("its slots may swap nodes, and then find each other's volumes, or empty ones".to_owned());
@@ -222,6 +226,7 @@ impl<'a> Move<'a> {
         steps
     }
 
+    /// Whether the copy is created on standby: until its original stops, or until its slots have their nodes.
     fn begins_without_tasks(&self) -> bool {
         self.stop_first || (!self.slots.is_empty() && self.existing.is_none())
     }
@@ -243,7 +248,11 @@ impl<'a> Move<'a> {
             !port.is_auto() && !self.existing.is_some_and(|existing| existing.publish.contains(port))
         };
         self.ports_to_take = self.ports.iter().filter(is_held).copied().collect();
+        self.body["EndpointSpec"]["Ports"] = self.ports_before_hand_over().into();
+    }
 
+    /// Returns the copy's ports in Swarm's JSON: a trial port for each port to take, and none for a range to take.
+    fn ports_before_hand_over(&self) -> Vec<Value> {
         let mut ports: Vec<Value> = Vec::new();
         for mut port in self.original.ports.iter().cloned() {
             let number = port["PublishedPort"]
@@ -271,7 +280,7 @@ impl<'a> Move<'a> {
                 ports.push(port);
             }
         }
-        self.body["EndpointSpec"]["Ports"] = ports.into();
+        ports
     }
 
     fn present_origin(&self) -> Option<&String> {
@@ -288,6 +297,8 @@ impl<'a> Move<'a> {
     }
 
     /// Makes the copy without tasks, so that netd can refuse it before the original stops.
+    ///
+    /// Returns `None` if that is done already, or if the service is not replicated and so cannot be scaled to 0.
     fn stand_by(&self) -> Option<Step> {
         let mut body = self.body.clone();
         *body.pointer_mut("/Mode/Replicated/Replicas")? = 0.into();
@@ -319,6 +330,7 @@ impl<'a> Move<'a> {
         })
     }
 
+    /// The step that waits for the copy. There is none for a job, or if the original ran no tasks.
     pub(super) fn await_ready(&self) -> Option<Step> {
         let original = self.original;
         let runs =
@@ -337,6 +349,7 @@ impl<'a> Move<'a> {
             )
     }
 
+    /// The steps that remove the trial ports, except automatic ports that the service is meant to have.
     pub(super) fn close_trial_ports(&self) -> impl Iterator<Item = Step> {
         let trial = |port: &PortSpec| PortSpec { published: 0, ..*port };
         let open: BTreeSet<PortSpec> = match self.existing {

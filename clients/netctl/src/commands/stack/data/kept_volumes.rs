@@ -53,6 +53,7 @@ pub(in crate::commands::stack) async fn check_kept_volumes(
     }
 
     match netd.get::<Vec<RecordedCopy>>("/v1/volumes/register").await {
+        // A release before 0.4 has no register, and so no kept volumes.
         Err(e) if matches!(e.code, Code::NotFound | Code::Unsupported) => Ok(Vec::new()),
         register => check_changes(&changes, &register?),
     }
@@ -69,11 +70,7 @@ fn check_changes(changes: &[Change<'_>], register: &[RecordedCopy]) -> Result<Ve
             continue;
         };
 
-        let mut mounts = changes
-            .iter()
-            .flat_map(|change| change.after)
-            .flat_map(|spec| &spec.run().mounts);
-        let is_mounted = mounts.any(|mount| names_volume(&mount.source, &copy.name));
+        let is_mounted = is_mounted_by_name(changes, &copy.name);
         if is_mounted || before.fields.volumes == Some(VolumePolicy::Move) {
             continue;
         }
@@ -87,7 +84,7 @@ fn check_changes(changes: &[Change<'_>], register: &[RecordedCopy]) -> Result<Ve
             None => {
                 if let Some(successor) = find_renamed(changes, before) {
                     let source = mount_source_for(owner.name, copy, register);
-                    return Err(refuse_rename(
+                    return Err(rename_error(
                         owner.name,
                         successor.name,
                         target,
@@ -99,6 +96,14 @@ fn check_changes(changes: &[Change<'_>], register: &[RecordedCopy]) -> Result<Ve
         }
     }
     Ok(notes)
+}
+
+/// Whether a service names `volume` in a mount after the deployment, so that its files stay in use.
+fn is_mounted_by_name(changes: &[Change<'_>], volume: &str) -> bool {
+    let specs = changes.iter().filter_map(|change| change.after);
+    specs
+        .flat_map(|spec| &spec.run().mounts)
+        .any(|mount| names_volume(&mount.source, volume))
 }
 
 /// Finds a new service that runs the same program as `former`, and so is probably its new name.
@@ -146,7 +151,7 @@ fn mounts_over(spec: &ServiceSpec, target: &str) -> bool {
 ///
 /// `source` is what the successor has to mount, or `None` if no single source covers the volumes of all
 /// slots.
-fn refuse_rename(former: &Name, successor: &Name, target: &str, copy: &RecordedCopy, source: Option<&str>) -> ApiError {
+fn rename_error(former: &Name, successor: &Name, target: &str, copy: &RecordedCopy, source: Option<&str>) -> ApiError {
     let volume = &copy.name;
     let message = format!(
         "{former} has left the file, and has its files at {target} in the volume {volume} on {}; \

@@ -30,6 +30,12 @@ fn same_target(a: &str, b: &str) -> bool {
     a.trim_matches('/') == b.trim_matches('/')
 }
 
+fn has_mount_at(body: &Value, target: &str) -> bool {
+    mounts::of_body(body)
+        .iter()
+        .any(|mount| same_target(json_str(&mount["Target"]), target))
+}
+
 /// Returns `SERVICE_HASH_{{.Task.Slot}}`, so that each replica has its own volume.
 ///
 /// This format must never change, or deployed services lose their data.
@@ -57,11 +63,8 @@ pub(super) fn is_unmounted(body: &Value, volume: &str) -> bool {
 pub(super) fn declare(body: &mut Value, target: &str) {
     // Docker takes a relative `VOLUME` from the root.
     let target = &format!("/{}", target.trim_matches('/'));
-    let mut edited = mounts::of_body(body).to_vec();
-    if !edited
-        .iter()
-        .any(|mount| same_target(json_str(&mount["Target"]), target))
-    {
+    if !has_mount_at(body, target) {
+        let mut edited = mounts::of_body(body).to_vec();
         let options = json!({"Labels": {STACK_LABEL: body["Labels"][STACK_LABEL]}});
         edited.push(
             json!({"Type": "volume", "Source": derived_name(body, target), "Target": target, "VolumeOptions": options}),
@@ -84,7 +87,8 @@ pub(super) fn assign_names(body: &mut Value, deployed: Option<&ServiceSpec>) -> 
         .filter(|mount| mount["Type"] == "volume" && json_str(&mount["Source"]).is_empty())
     {
         let target = json_str(&mount["Target"]);
-        // A name would replace the running task, and so lose the data at once.
+        // The deployed task has a volume without a name here. Naming it would change the spec and replace the task,
+        // whose volume would be deleted with it.
         if deployed_mounts
             .iter()
             .any(|old| old.source.is_empty() && old.target == target)
@@ -150,10 +154,7 @@ pub(super) fn check_image_volumes(
     });
 
     for target in &targets {
-        if mounts::of_body(body)
-            .iter()
-            .any(|mount| same_target(json_str(&mount["Target"]), target))
-        {
+        if has_mount_at(body, target) {
             let message = format!(
                 "{} has files in {target}, and the new volume there would start empty",
                 deployed.name
@@ -179,16 +180,11 @@ pub(in crate::commands::stack) fn note_adopted(removed: &ServiceInfo) {
 /// The host of each volume, by the volume's name.
 type VolumeHosts<'a> = BTreeMap<&'a str, &'a str>;
 
-/// Returns the volumes that a new service could adopt, by target.
-fn find_adoptable<'s>(
-    body: &Value,
-    origin: &Origin,
-    survey: &'s Survey,
-) -> Result<BTreeMap<&'s str, VolumeHosts<'s>>, ApiError> {
+/// Returns the unnamed volumes with files that the service's containers had under Compose, by target.
+fn find_left_by_compose<'s>(body: &Value, origin: &Origin, survey: &'s Survey) -> BTreeMap<&'s str, VolumeHosts<'s>> {
     let key = origin.keys.get(name_of(body));
     let mut by_target: BTreeMap<&str, VolumeHosts> = BTreeMap::new();
 
-    // The volumes of the service's containers under Compose.
     for report in &survey.reports {
         let volumes = report.data.iter().flat_map(|data| &data.volumes);
         for (name, store) in volumes.filter(|(name, store)| is_random_name(name) && !store.empty) {
@@ -204,8 +200,17 @@ fn find_adoptable<'s>(
             }
         }
     }
+    by_target
+}
 
-    // The volumes that an earlier deployment had adopted.
+/// Returns the volumes that a new service could adopt, by target: those that Compose has left, and those that an
+/// earlier deployment had adopted. Fails if one of the latter may be needed, but its target is unknown.
+fn find_adoptable<'s>(
+    body: &Value,
+    origin: &Origin,
+    survey: &'s Survey,
+) -> Result<BTreeMap<&'s str, VolumeHosts<'s>>, ApiError> {
+    let mut by_target = find_left_by_compose(body, origin, survey);
     for copy in survey.former_unnamed(name_of(body)) {
         if mounts::of_body(body).iter().any(|mount| mount["Source"] == copy.name) {
             continue;
@@ -214,7 +219,9 @@ fn find_adoptable<'s>(
             Some(target) if is_adoptable_target(body, target) => {
                 by_target.entry(target).or_default().insert(&copy.name, &copy.hostname);
             }
+            // The file mounts something else there, so the user has replaced this volume.
             Some(_) => {}
+            // Formats before 0.5 record no target. Only a container of Compose can still tell it.
             None => {
                 let is_found = by_target
                     .values()
@@ -231,16 +238,16 @@ fn find_adoptable<'s>(
 /// Gives a new service the unnamed volumes of its container under Compose, also those that its image declares, and
 /// those that it had adopted before `stack rm`. Returns a note for each.
 ///
-/// Fails if several volumes fit one target, unless the hosts in `data_on` have just one of them.
+/// Fails if several volumes fit one target, unless the hosts in `named_hosts` have just one of them.
 pub(super) fn adopt(
     body: &mut Value,
     origin: &Origin,
     survey: &Survey,
-    data_on: &[String],
+    named_hosts: &[String],
 ) -> Result<Vec<String>, ApiError> {
     let mut notes = Vec::new();
     for (target, mut volumes) in find_adoptable(body, origin, survey)? {
-        let is_named = |host: &str| data_on.iter().any(|named| named == host);
+        let is_named = |host: &str| named_hosts.iter().any(|named| named == host);
         if volumes.values().any(|host| is_named(host)) {
             volumes.retain(|_, host| is_named(host));
         }
