@@ -80,6 +80,17 @@ pub(crate) struct Delay {
     pub(crate) move_away: bool,
 }
 
+impl Delay {
+    /// A delay that lasts until somebody changes this node, so that the task is better off elsewhere.
+    fn unfit_node(why: &str) -> Delay {
+        Delay {
+            why: why.to_owned(),
+            reason: None,
+            move_away: true,
+        }
+    }
+}
+
 enum StartError {
     /// dockerd or containerd may be back soon.
     Unavailable(String),
@@ -166,29 +177,31 @@ impl Engine {
 
         let mut away_since = self.state().unreachable_since;
         loop {
-            let (why, move_away) = match self.try_launch(name, start, stop, delay).await {
+            let obstacle = match self.try_launch(name, start, stop, delay).await {
                 Ok(launched) => return Ok(launched),
                 Err(StartError::Failed(why)) => return Err(why),
-                Err(StartError::Unavailable(_)) if self.is_absent() => (NO_DOCKER.to_owned(), true),
-                Err(StartError::Unavailable(why)) => (
-                    why,
-                    away_since.get_or_insert_with(Instant::now).elapsed() > OUTAGE_TIMEOUT,
-                ),
+                Err(StartError::Unavailable(_)) if self.is_absent() => Delay::unfit_node(NO_DOCKER),
+                Err(StartError::Unavailable(why)) => {
+                    let outage = away_since.get_or_insert_with(Instant::now).elapsed();
+                    Delay {
+                        why,
+                        reason: None,
+                        move_away: outage > OUTAGE_TIMEOUT,
+                    }
+                }
                 Err(StartError::Unfit(why)) => {
                     // The next try may need another runtime. If this fails, that try ends here again.
                     let _ = self.remove(name).await;
-                    (why.to_owned(), true)
+                    Delay::unfit_node(why)
                 }
             };
 
+            // The engine may have another release or configuration by the next try.
             self.state().info = None;
-            delay.send_replace(Delay {
-                why,
-                reason: None,
-                move_away,
-            });
+            let pause = if obstacle.move_away { UNFIT_RETRY } else { RETRY_DELAY };
+            delay.send_replace(obstacle);
             tokio::select! {
-                () = sleep(if move_away { UNFIT_RETRY } else { RETRY_DELAY }) => {}
+                () = sleep(pause) => {}
                 () = stop_requested(stop) => return Err(CANCELLED.into()),
             }
         }
@@ -231,10 +244,10 @@ impl Engine {
         delay: &watch::Sender<Delay>,
     ) -> Result<Launched, StartError> {
         let prepared = async {
-            (
-                self.prepare_image(start, delay).await,
-                self.shared.start_permits.acquire().await,
-            )
+            let prepared = self.prepare(start, delay).await;
+            // The permit comes second, so that a long pull holds up no other start.
+            let permit = self.shared.start_permits.acquire().await;
+            (prepared, permit)
         };
         let (prepared, _permit) = tokio::select! {
             prepared = prepared => prepared,
@@ -277,8 +290,8 @@ impl Engine {
         })
     }
 
-    /// Checks the engine and gets the image. This is the part of a start that may be cancelled.
-    async fn prepare_image(
+    /// Checks the engine, gets the image and clears the way to the task's data. This part of a start may be cancelled.
+    async fn prepare(
         &self,
         start: &ContainerStart,
         delay: &watch::Sender<Delay>,
@@ -309,6 +322,12 @@ impl Engine {
             self.learn_log_options(&info, &image.id).await?;
         }
 
+        self.remove_strays_before_writing(start).await?;
+        Ok((info, image))
+    }
+
+    /// If the task writes to lasting data, removes the containers that run without a task and might write there too.
+    async fn remove_strays_before_writing(&self, start: &ContainerStart) -> Result<(), StartError> {
         let task = &start.order.task;
         let has_kept_volumes = task.details.keeps_unnamed_volumes || !task.details.unnamed_volumes.is_empty();
         if has_kept_volumes || written_mounts(&task.run).next().is_some() {
@@ -320,7 +339,7 @@ impl Engine {
                 }
             })?;
         }
-        Ok((info, image))
+        Ok(())
     }
 
     /// Gives the container's files their owners, translated for `userns-remap`, and creates missing bind sources.
@@ -373,6 +392,7 @@ impl Engine {
                 self.complete_etc(name, start, &created)?;
                 Ok(self.start(name, start).await?)
             }
+            // The name is taken, so an earlier try has got this far.
             Err(e) if e.has_status(409) => self.resume(name, start).await,
             Err(e) => Err(e.into()),
         }
@@ -404,6 +424,7 @@ impl Engine {
             }
             state => state?,
         };
+        // In any later state it has been started, and must not run a second time.
         if state.status != "created" {
             return Ok(());
         }

@@ -13,7 +13,7 @@ use std::{
 use anyhow::{Context, bail, ensure};
 use model::{
     ApiError, Code,
-    api::{Done, VolumeAction, VolumeFacts, archive_frame},
+    api::{Assignment, Done, VolumeAction, VolumeFacts, archive_frame},
     spec::MountKind,
 };
 use netd_util::IgnorePoison;
@@ -150,6 +150,18 @@ impl Volume {
         ))
     }
 
+    /// Whether `task` mounts this volume. Containers and processes have separate volumes, even under the same name.
+    fn is_mounted_by(&self, task: &Assignment) -> bool {
+        let is_container = task.run.image.is_some();
+        if is_container != self.is_docker_volume {
+            return false;
+        }
+        let mounts = crate::unnamed_volumes::named_mounts(task, []);
+        mounts
+            .iter()
+            .any(|mount| mount.kind == MountKind::Volume && mount.source == self.name)
+    }
+
     /// Fails if any task or container uses the volume. Returns the remaining mounts, whose users are stopped.
     async fn check_unused(&self) -> anyhow::Result<Vec<MountUse>> {
         // A task between two containers has a record, but no mount.
@@ -158,12 +170,7 @@ impl Volume {
             .iter()
             .filter(|record| record.done.is_none())
             .map(|record| &record.order.task);
-        let assigned = tasks.find(|task| {
-            task.run.image.is_some() == self.is_docker_volume
-                && crate::unnamed_volumes::named_mounts(task, [])
-                    .iter()
-                    .any(|mount| mount.kind == MountKind::Volume && mount.source == self.name)
-        });
+        let assigned = tasks.find(|task| self.is_mounted_by(task));
 
         let mounts = self.mounts().await?;
         self.refuse_foreign_users(&mounts)?;
@@ -222,6 +229,7 @@ impl Volume {
             root = data_root.join("volumes");
         }
 
+        // The directory may not exist yet, so the nearest one above it stands in.
         let disk = root.ancestors().find_map(|folder| rustix::fs::statvfs(folder).ok());
         let disk = disk.with_context(|| format!("cannot measure the disk of {}", root.display()))?;
         facts.free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
@@ -288,7 +296,10 @@ impl Volume {
             self.check_unused().await?;
             arrival.install(digest).await
         };
-        received.await.and(arrival.clear().await)
+        // The staging directory is cleared after a failure too, whose error then takes precedence.
+        let received = received.await;
+        let cleared = arrival.clear().await;
+        received.and(cleared)
     }
 
     async fn remove(&self) -> anyhow::Result<()> {

@@ -9,7 +9,7 @@ use model::EndpointId;
 
 use super::{Supervisor, slot::TaskSlot};
 use crate::{
-    data_guard::{self, Inspection, Stage, Writer},
+    data_guard::{self, Conflict, Inspection, Questions, Stage, Writer},
     docker::DockerError,
     messages::{SupervisorMessage, send},
     task::{DataWait, TaskEvent},
@@ -60,7 +60,7 @@ impl Supervisor {
 
         if let Some((other, _)) = self.slots.iter().find(|(_, slot)| slot.has_unreadable_record) {
             let why = format!("waits until {other} is stopped, whose record is unreadable; try: netctl status");
-            return self.delay_for_data(id, why, false);
+            return self.delay_for_data(id, DataWait { why, move_away: false });
         }
 
         // Unnamed volumes that netd keeps have names, by which other services can mount them.
@@ -78,16 +78,7 @@ impl Supervisor {
 
         let questions = data_guard::list_questions(&task, &writers);
         if !inspection.findings.cover(&questions) {
-            let id = id.clone();
-            let engine = self.engine.clone();
-            let netd = self.client.clone();
-            let process_volumes = self.processes.volume_folder();
-            let sender = self.sender.clone();
-            netd_sync::spawn(async move {
-                let inspection = data_guard::inspect(questions, &engine, &netd, &process_volumes).await;
-                send(&sender, SupervisorMessage::DataInspected(id, Box::new(inspection))).await;
-            });
-            return;
+            return self.spawn_inspection(id, questions);
         }
 
         let candidate = Writer {
@@ -99,15 +90,36 @@ impl Supervisor {
         match (conflict, inspection.docker_error) {
             (None, None) => self.allow_start(id),
             (None, Some(error)) => self.wait_for_docker(id, &error),
-            (Some(conflict), _) => {
-                tracing::debug!(task = %id, "{id}: {conflict}");
-                if let Some(slot) = self.slots.get_mut(id) {
-                    slot.data_check.is_incumbent &= !conflict.is_copy();
-                    slot.data_check.docker_failed_at = None;
-                }
-                self.delay_for_data(id, conflict.to_string(), false);
-            }
+            (Some(conflict), _) => self.wait_for_rival(id, &conflict),
         }
+    }
+
+    /// Gets `questions` answered in the background. The answers return to [`Self::check_data`].
+    fn spawn_inspection(&self, id: &EndpointId, questions: Questions) {
+        let id = id.clone();
+        let engine = self.engine.clone();
+        let netd = self.client.clone();
+        let process_volumes = self.processes.volume_folder();
+        let sender = self.sender.clone();
+        netd_sync::spawn(async move {
+            let inspection = data_guard::inspect(questions, &engine, &netd, &process_volumes).await;
+            send(&sender, SupervisorMessage::DataInspected(id, Box::new(inspection))).await;
+        });
+    }
+
+    /// Delays the start while another task has the data.
+    fn wait_for_rival(&mut self, id: &EndpointId, conflict: &Conflict) {
+        tracing::debug!(task = %id, "{id}: {conflict}");
+        if let Some(slot) = self.slots.get_mut(id) {
+            // Of two copies of a program, the *incumbent* starts first. A task that has had to yield loses that rank.
+            if conflict.is_copy() {
+                slot.data_check.is_incumbent = false;
+            }
+            slot.data_check.docker_failed_at = None;
+        }
+
+        let why = conflict.to_string();
+        self.delay_for_data(id, DataWait { why, move_away: false });
     }
 
     /// Stores the details about data that change while a task runs. A restarted netd-run may have to start the task
@@ -153,10 +165,10 @@ impl Supervisor {
         let move_away = is_container && now - since > DOCKER_TIMEOUT;
 
         let why = format!("cannot compare its data with that of other tasks: {error}; try: systemctl status docker");
-        self.delay_for_data(id, why, move_away);
+        self.delay_for_data(id, DataWait { why, move_away });
     }
 
-    fn delay_for_data(&mut self, id: &EndpointId, why: String, move_away: bool) {
-        self.feed(id, TaskEvent::DataChecked(Err(DataWait { why, move_away })));
+    fn delay_for_data(&mut self, id: &EndpointId, wait: DataWait) {
+        self.feed(id, TaskEvent::DataChecked(Err(wait)));
     }
 }

@@ -42,9 +42,7 @@ pub(crate) async fn create(api: &Api, mut request: Request) -> Answer {
     }
 
     api.mirror.manager().await.map_err(forbidden_outside_managers)?;
-    let local = lookup::inspect_local(api, name).await.unwrap_or_default();
-    let may_be_twin = local["Driver"] == "netd" || overlay_twins::owner(&local).is_some();
-    if local["Name"] == name && local["Scope"] == "local" && !may_be_twin {
+    if has_local_namesake(api, name).await {
         return Err(name_conflict());
     }
 
@@ -53,6 +51,13 @@ pub(crate) async fn create(api: &Api, mut request: Request) -> Answer {
     api.mirror.sync(&[Kind::Networks]).await;
     let answer = json!({"Id": created.id, "Warning": created.warnings.join("\n")});
     Ok(Response::json(201, &answer))
+}
+
+/// Whether dockerd is known to have a network of its own with this name. A twin does not count.
+async fn has_local_namesake(api: &Api, name: &str) -> bool {
+    let local = lookup::inspect_local(api, name).await.unwrap_or_default();
+    let may_be_twin = local["Driver"] == "netd" || overlay_twins::owner(&local).is_some();
+    local["Name"] == name && local["Scope"] == "local" && !may_be_twin
 }
 
 /// Checks a local driver and its configuration network on this node, unless dockerd is away.
@@ -106,13 +111,13 @@ pub(crate) async fn remove(api: &Api, request: Request, reference: &str) -> Answ
 
     api.mirror.manager().await?;
     network::remove(&api.netd, info).await?;
-    after_removal(api).await;
+    sync_and_sweep_twins(api).await;
     Ok(Response::empty(204))
 }
 
 /// Removes the twins, so that the name is free in dockerd by the time of the response. `overlay_twins::keep_swept`
 /// repeats a sweep that fails.
-async fn after_removal(api: &Api) {
+async fn sync_and_sweep_twins(api: &Api) {
     api.mirror.sync(&[Kind::Networks]).await;
     let _ = with_timeout(lookup::DOCKERD_TIMEOUT, overlay_twins::sweep(&api.dockerd, &api.mirror)).await;
 }
@@ -158,13 +163,16 @@ async fn prune_overlays(api: &Api, filters: &Filters, until_ms: u64) -> Result<V
             Err(e) => return Err(e),
         }
     }
-    after_removal(api).await;
+    sync_and_sweep_twins(api).await;
     Ok(deleted)
 }
 
 /// Whether the filter `label` or `label!` excludes a network from the prune.
 fn is_spared(filters: &Filters, labels: &BTreeMap<String, String>) -> bool {
-    !filters.labels("label", labels) || (!filters.values("label!").is_empty() && filters.labels("label!", labels))
+    let is_selected = filters.labels("label", labels);
+    // A filter without values matches every network.
+    let is_excluded = !filters.values("label!").is_empty() && filters.labels("label!", labels);
+    is_excluded || !is_selected
 }
 
 async fn list_local(api: &Api, filters: Value) -> Result<Vec<Value>> {

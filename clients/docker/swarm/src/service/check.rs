@@ -45,11 +45,19 @@ pub(super) fn check_spec(spec: &Spec) -> Result<()> {
         check_endpoint(endpoint)?;
     }
 
-    let on_host = task.networks.iter().any(|network| network.target == HOST_ID);
-    require(
-        !on_host || (task.networks.len() == 1 && !spec.endpoint_spec.iter().any(has_ingress)),
-        "a service on the network host can have neither other networks nor ingress ports",
-    )
+    check_host_network(spec)
+}
+
+fn check_host_network(spec: &Spec) -> Result<()> {
+    let networks = &spec.task_template.networks;
+    let is_on_host = networks.iter().any(|network| network.target == HOST_ID);
+    let needs_own_network = networks.len() > 1 || spec.endpoint_spec.iter().any(has_ingress);
+    if is_on_host && needs_own_network {
+        return Err(Error::invalid_argument(
+            "a service on the network host can have neither other networks nor ingress ports",
+        ));
+    }
+    Ok(())
 }
 
 fn require(condition: bool, refusal: &str) -> Result<()> {
@@ -163,11 +171,11 @@ fn check_resources(resources: &Resources) -> Result<()> {
         let cpus = amounts.nano_cpus as f64 / 1e9;
         let memory = amounts.memory_bytes;
         require(
-            !(1..MIN_NANO_CPUS).contains(&amounts.nano_cpus),
+            amounts.nano_cpus == 0 || amounts.nano_cpus >= MIN_NANO_CPUS,
             &format!("invalid cpu value {cpus}: Must be at least 0.001"),
         )?;
         require(
-            !(1..MIN_MEMORY_BYTES).contains(&memory),
+            memory == 0 || memory >= MIN_MEMORY_BYTES,
             &format!("invalid memory value {memory}: Must be at least 4MiB"),
         )?;
         require(

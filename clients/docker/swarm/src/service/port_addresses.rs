@@ -114,8 +114,9 @@ pub(super) fn check_label(spec: &ServiceSpec) -> Result<()> {
 pub(super) fn apply(spec: &mut ServiceSpec, stored: Option<&ServiceSpec>) -> Result<()> {
     let label = spec.labels.get(LABEL);
     let old_label = stored.and_then(|stored| stored.labels.get(LABEL));
+    let is_unlabelled = label.is_none() && old_label.is_none();
     // A service on the host's network publishes nothing.
-    if label.or(old_label).is_none() || spec.run().host_network {
+    if is_unlabelled || spec.run().host_network {
         return Ok(());
     }
 
@@ -125,13 +126,22 @@ pub(super) fn apply(spec: &mut ServiceSpec, stored: Option<&ServiceSpec>) -> Res
         Err(_) if label == old_label && stored.is_some_and(|stored| check_label(stored).is_err()) => return Ok(()),
         wanted => wanted?,
     };
-    if label != old_label || stored.is_none_or(|stored| PortList::of(stored) != list) {
+    let is_changed = label != old_label || stored.is_none_or(|stored| PortList::of(stored) != list);
+    if is_changed {
         wanted.check_published(&list)?;
     }
 
+    // An invalid old label has bound no port.
     let old_addresses = stored
         .and_then(|stored| Addresses::read(stored).ok())
         .unwrap_or_default();
+    rebind(&list, &wanted, &old_addresses).store(spec);
+    Ok(())
+}
+
+/// Binds each port to its `wanted` addresses. Without any, it opens if the old label had bound it, and otherwise stays
+/// as it is, since netctl may have bound it.
+fn rebind(list: &PortList, wanted: &Addresses, old_addresses: &Addresses) -> PortList {
     let mut ports = Vec::new();
     for port in list.expanded() {
         if !wanted.of(&port).is_empty() {
@@ -146,10 +156,10 @@ pub(super) fn apply(spec: &mut ServiceSpec, stored: Option<&ServiceSpec>) -> Res
         }
     }
 
+    // A port that had several addresses was listed once for each.
     let mut distinct = BTreeSet::new();
     ports.retain(|port| distinct.insert(*port));
-    PortList::from(ports).store(spec);
-    Ok(())
+    PortList::from(ports)
 }
 
 /// Restores the label in an update of a stack's service, for the ports that remain. Returns a warning if it did.
