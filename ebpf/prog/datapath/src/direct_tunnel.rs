@@ -47,6 +47,13 @@ const AF_INET: u8 = 2;
 /// packets wait in the device's receive queue, where a direct packet would overtake them. The queue drains much sooner.
 const DEVICE_HOLD_TICKS: u32 = 2;
 
+// Indices into the UDP and VXLAN headers of `OuterHeaders`.
+const UDP_LENGTH: usize = 2;
+const UDP_CHECKSUM: usize = 3;
+const VXLAN_FLAGS: usize = 0;
+/// The network's id (VNI) in the upper 24 bits. The other bits are reserved.
+const VXLAN_VNI: usize = 1;
+
 /// The origin of a packet, read from its outer headers.
 pub(crate) struct Sender {
     pub(crate) vni: u32,
@@ -84,9 +91,10 @@ const _: () = assert!(
 /// is left unchanged for the device.
 #[inline(always)]
 pub(crate) fn try_decapsulate(skb: Skb, cfg: &NodeCfg, packet: &Packet) -> Option<Sender> {
+    // Take only IPv4 without options, sent to this node's tunnel address (VTEP).
     if packet.v6
         || packet.l4 != wire::ETH_LEN + wire::IPV4_LEN
-        || packet.flow.daddr.w[3] != cfg.vtep
+        || packet.flow.daddr.w[wire::MAPPED_IPV4_WORD] != cfg.vtep
         || !skb.is_for_host()
     {
         return None;
@@ -95,6 +103,7 @@ pub(crate) fn try_decapsulate(skb: Skb, cfg: &NodeCfg, packet: &Packet) -> Optio
         return None;
     }
 
+    // The outer source port is a hash of the inner flow, and stands for it here.
     // SAFETY: a cell of an array map lives as long as the map; racing writers store the same time.
     let last_burst = unsafe { &mut *BURSTS.get_ptr_mut(u32::from(u16::from_be(packet.flow.sport)))? };
     if now().wrapping_sub(*last_burst) >= DEVICE_HOLD_TICKS
@@ -113,9 +122,9 @@ pub(crate) fn try_decapsulate(skb: Skb, cfg: &NodeCfg, packet: &Packet) -> Optio
 #[inline(always)]
 fn strip_outer_headers(skb: Skb, packet: &Packet) -> Option<Sender> {
     // SAFETY: the kernel frees a removed map entry only after an RCU grace period, so it outlives this run.
-    let member = unsafe { *MEMBERS.get_ptr(packet.flow.saddr.w[3])? };
+    let member = unsafe { *MEMBERS.get_ptr(packet.flow.saddr.w[wire::MAPPED_IPV4_WORD])? };
 
-    // The inner IP header must be at hand too.
+    // The headers are read in place, so they must be in the packet's linear part.
     if skb.linear() < ETH + OVERHEAD && !skb.pull((ETH + OVERHEAD) as u32) {
         return None;
     }
@@ -125,26 +134,26 @@ fn strip_outer_headers(skb: Skb, packet: &Packet) -> Option<Sender> {
         return None;
     }
 
-    let total_len = u32::from_be(outer.ip[0]) & 0xffff;
+    let total_len = u32::from_be(outer.ip[wire::IPV4_LENGTH_WORD]) & 0xffff;
     let is_plain = total_len as usize + ETH == skb.len() as usize
-        && u32::from_be(outer.ip[0]) >> 16 & ECN != CE
+        && u32::from_be(outer.ip[wire::IPV4_LENGTH_WORD]) >> 16 & ECN != CE
         // Not a fragment: neither an offset nor "more fragments".
-        && u32::from_be(outer.ip[1]) & wire::IPV4_FRAGMENT_MASK == 0
-// The IP checksum is valid.
+        && u32::from_be(outer.ip[wire::IPV4_FRAGMENT_WORD]) & wire::IPV4_FRAGMENT_MASK == 0
+        // The IP checksum is valid.
         && fold(header_sum(&outer.ip)) == 0xffff
-// UDP fills the IP packet, and has no checksum.
-        && u32::from(u16::from_be(outer.udp[2])) + wire::IPV4_LEN == total_len
-        && outer.udp[3] == 0
-// All reserved bits of VXLAN are zero.
-        && outer.vxlan[0] == VNI_VALID
-        && u32::from_be(outer.vxlan[1]) & 0xff == 0;
+        // UDP fills the IP packet, and has no checksum.
+        && u32::from(u16::from_be(outer.udp[UDP_LENGTH])) + wire::IPV4_LEN == total_len
+        && outer.udp[UDP_CHECKSUM] == 0
+        // All reserved bits of VXLAN are zero.
+        && outer.vxlan[VXLAN_FLAGS] == VNI_VALID
+        && u32::from_be(outer.vxlan[VXLAN_VNI]) & 0xff == 0;
 
     let dst = outer.dst;
     let src = outer.src;
     let ethertype = outer.ethertype;
     let sender = Sender {
-        vni: u32::from_be(outer.vxlan[1]) >> 8,
-        vtep: packet.flow.saddr.w[3],
+        vni: u32::from_be(outer.vxlan[VXLAN_VNI]) >> 8,
+        vtep: packet.flow.saddr.w[wire::MAPPED_IPV4_WORD],
     };
 
     let mut flags = match ethertype {
@@ -160,8 +169,8 @@ fn strip_outer_headers(skb: Skb, packet: &Packet) -> Option<Sender> {
         flags |= DECAP_UDP | u64::from(BPF_F_ADJ_ROOM_FIXED_GSO);
     }
 
-    // SAFETY: helper call; packet pointers are reloaded below. The NIC validated only the outer checksums, so that
-    // state is reset (no BPF_F_ADJ_ROOM_NO_CSUM_RESET).
+    // The NIC validated only the outer checksums, so that state is reset (no BPF_F_ADJ_ROOM_NO_CSUM_RESET).
+    // SAFETY: `skb` is this run's context. The helper may move the packet, and `outer` is not used afterwards.
     if !is_plain || unsafe { bpf_skb_adjust_room(skb.raw(), -(OVERHEAD as i32), BPF_ADJ_ROOM_MAC, flags) } != 0 {
         return None;
     }
@@ -193,6 +202,7 @@ pub(crate) fn send(skb: Skb, cfg: &NodeCfg, vtep: u32, vni: u32, dst: &Mac) -> i
     // This is the hash from which the kernel would derive the port (RFC 7348 5).
     // SAFETY: `skb` is this run's context.
     let hash = unsafe { bpf_get_hash_recalc(skb.raw()) };
+    // Fold the hash into the upper half of the port range.
     let sport = (0x8000 | (hash ^ hash >> 16) & 0x7fff) as u16;
 
     // The outer header inherits the traffic class.
@@ -267,8 +277,8 @@ pub(crate) fn send(skb: Skb, cfg: &NodeCfg, vtep: u32, vni: u32, dst: &Mac) -> i
     // SAFETY: the union now holds the headers.
     let outer = unsafe { &mut buffer.outer };
     let checksum = !fold(header_sum(&outer.ip)) & 0xffff;
-    // The sum is already in wire order. It goes into the second half of the third word.
-    outer.ip[2] |= if cfg!(target_endian = "little") {
+    // The sum is already in wire order. It goes into the second half of its word.
+    outer.ip[wire::IPV4_CHECKSUM_WORD] |= if cfg!(target_endian = "little") {
         checksum << 16
     } else {
         checksum

@@ -36,7 +36,7 @@ pub(crate) const IPV6: u16 = 0x86dd_u16.to_be();
 pub(crate) const ARP: u16 = 0x0806_u16.to_be();
 
 /// Bytes of the usual headers: Ethernet, IPv6, TCP without options.
-const USUAL_HEADERS_LEN: usize = ETH + 40 + 20;
+const USUAL_HEADERS_LEN: usize = ETH + (wire::IPV6_LEN + wire::TCP_LEN) as usize;
 /// A packet with more IPv6 extension headers than this is treated as having no ports.
 const MAX_EXTENSIONS: u32 = 6;
 
@@ -142,6 +142,7 @@ fn make_opaque(packet: &mut Packet) -> Option<()> {
 #[inline(always)]
 pub(crate) fn parse_at(skb: Skb, l3: usize, vni: u32, packet: &mut Packet) -> Parsed {
     let linear = skb.linear();
+    // Headers are read in place, so they must first be pulled into the buffer's linear part.
     // In a batch of SCTP packets, a pull would cut into the first chunk.
     if linear < USUAL_HEADERS_LEN && (linear as u32) < skb.len() && skb.gso_size() != GSO_BY_FRAGS {
         let pull_len = if skb.len() < USUAL_HEADERS_LEN as u32 {
@@ -167,7 +168,7 @@ pub(crate) fn parse_at(skb: Skb, l3: usize, vni: u32, packet: &mut Packet) -> Pa
     let proto;
     let fragment_id;
     if packet.ethertype == IPV4 {
-        let Some(ip) = skb.at::<[u32; 5]>(l3) else {
+        let Some(ip) = skb.at::<[u32; wire::IPV4_WORDS]>(l3) else {
             return Parsed::Truncated;
         };
         // SAFETY: `Skb::at` checked the bounds, and the packet has not moved since.
@@ -193,7 +194,7 @@ pub(crate) fn parse_at(skb: Skb, l3: usize, vni: u32, packet: &mut Packet) -> Pa
             None
         };
     } else if packet.ethertype == IPV6 {
-        let Some(ip) = skb.at::<[u32; 10]>(l3) else {
+        let Some(ip) = skb.at::<[u32; wire::IPV6_WORDS]>(l3) else {
             return Parsed::Truncated;
         };
         // SAFETY: `Skb::at` checked the bounds, and the packet has not moved since.
@@ -201,14 +202,21 @@ pub(crate) fn parse_at(skb: Skb, l3: usize, vni: u32, packet: &mut Packet) -> Pa
         packet.v6 = true;
         packet.dont_fragment = true;
         packet.is_later_fragment = false;
+        const SOURCE: usize = wire::IPV6_SOURCE_WORD;
+        const DESTINATION: usize = wire::IPV6_DESTINATION_WORD;
         packet.flow.saddr = Addr {
-            w: [ip[2], ip[3], ip[4], ip[5]],
+            w: [ip[SOURCE], ip[SOURCE + 1], ip[SOURCE + 2], ip[SOURCE + 3]],
         };
         packet.flow.daddr = Addr {
-            w: [ip[6], ip[7], ip[8], ip[9]],
+            w: [
+                ip[DESTINATION],
+                ip[DESTINATION + 1],
+                ip[DESTINATION + 2],
+                ip[DESTINATION + 3],
+            ],
         };
 
-        let next = u32::from_be(ip[1]) >> 8 & 0xff;
+        let next = u32::from_be(ip[wire::IPV6_LENGTH_WORD]) >> 8 & 0xff;
         packet.l4 = l3 as u32 + wire::IPV6_LEN;
         if next == TCP || next == UDP || next == ICMPV6 {
             proto = next;
@@ -297,10 +305,15 @@ fn transport(skb: Skb, packet: &mut Packet, proto: u32) -> bool {
 
 /// State of the walk along extension headers.
 struct ExtensionWalk {
+    /// The type of the header at `l4`.
     next: u32,
+    /// The offset of the first header that has not been skipped.
     l4: u32,
+    /// The id from the fragment header, if there is one.
     id: u32,
+    /// 1 if there is a fragment header, otherwise 0.
     fragmented: u32,
+    /// 1 if that header's offset is not zero, otherwise 0.
     is_later_fragment: u32,
 }
 
@@ -310,6 +323,7 @@ fn skip_extensions(skb: Skb, walk: &mut ExtensionWalk) -> bool {
     let mut skipped = 0;
     while skipped < MAX_EXTENSIONS {
         skipped += 1;
+        // Next header (1 byte) and length (1). A fragment header goes on with its offset (2) and id (4).
         let mut header = [0u8; 8];
         match walk.next {
             TCP | UDP | SCTP | ICMPV6 => return true,
@@ -363,7 +377,9 @@ const OVERTAKEN: u32 = 0;
 fn recall_fragment_ports(flow: &mut Flow, id: u32) -> bool {
     let mut key = frag_key(flow, id);
     let Some(ports) = FRAGMENTS.get(&key) else {
-        if key.net_proto >> 8 == 0 {
+        // The network's id lies above the protocol's byte, and is 0 outside the overlay networks.
+        let is_outside_overlay = key.net_proto >> 8 == 0;
+        if is_outside_overlay {
             key.net_proto = OVERTAKEN;
             FRAGMENTS.insert(&key, &FragVal::default(), 0);
         }
@@ -373,7 +389,7 @@ fn recall_fragment_ports(flow: &mut Flow, id: u32) -> bool {
     true
 }
 
-/// Remembers the ports of a first fragment.
+/// Remembers the ports of a first fragment. Counts a drop if it is for a service and was [`OVERTAKEN`].
 #[inline(never)]
 fn remember_fragment_ports(flow: &Flow, id: u32) {
     count(C_FRAGMENTS);

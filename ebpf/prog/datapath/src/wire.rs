@@ -12,6 +12,10 @@ pub(crate) const IPV4_LEN: u32 = 20;
 pub(crate) const IPV4_CHECKSUM_OFFSET: u32 = 10;
 pub(crate) const IPV4_SOURCE_OFFSET: u32 = 12;
 pub(crate) const IPV4_WORDS: usize = 5;
+/// Holds the version, the header length, the traffic class and the total length.
+pub(crate) const IPV4_LENGTH_WORD: usize = 0;
+/// Holds the id, the flags and the fragment offset.
+pub(crate) const IPV4_FRAGMENT_WORD: usize = 1;
 /// Holds the TTL, the protocol and, in its second half, the checksum.
 pub(crate) const IPV4_CHECKSUM_WORD: usize = 2;
 pub(crate) const IPV4_SOURCE_WORD: usize = 3;

@@ -158,7 +158,7 @@ struct Transport {
 /// Copies word by word. A verifier that checks alignment refuses wider reads of the packet.
 #[inline(always)]
 fn copy_words(address: &[u32; 4]) -> [u32; 4] {
-    // SAFETY: a reference is readable.
+    // SAFETY: the pointer comes from a reference, so it is aligned and readable.
     let word = |at: usize| unsafe { core::ptr::read_volatile(&address[at]) };
     [word(0), word(1), word(2), word(3)]
 }
@@ -301,11 +301,13 @@ impl Packet {
         }
     }
 
-    /// Returns `None` unless the bytes are in the packet's linear part. A write ends the reference, as the
-    /// verifier checks.
+    /// Borrows a `T` from the packet. Returns `None` unless its bytes are in the linear part.
+    ///
+    /// Despite its lifetime, the reference is valid only until the next write to the packet. The verifier rejects a
+    /// program that uses it later.
     #[inline(always)]
     fn in_place<T>(self, offset: u32) -> Option<&'static T> {
-        // SAFETY: as above, and the bounds are checked. Callers ask for integers, or structures of them.
+        // SAFETY: the context is valid, and the bounds are checked. Callers ask for integers, or structures of them.
         unsafe {
             let start = (*self.0).data as usize + offset as usize;
             if start + size_of::<T>() > (*self.0).data_end as usize {

@@ -61,6 +61,7 @@ fn find_established(key: &FlowKey) -> Option<&'static mut Flow> {
 
 #[inline(always)]
 fn forget_established(key: &FlowKey) {
+    // The entry may already be gone, which is just as good.
     let _ = if is_stream(key) {
         STREAMS.remove(key)
     } else {
@@ -95,13 +96,17 @@ extern "C" fn judge_packet(direction: u32, position: u32) -> u32 {
     track_packet(guard, key, direction as u8, position, headers.tcp_flags) as u32
 }
 
+/// Finds or opens the packet's flow, checks it again if the policy has changed, and updates its state.
+///
+/// `direction` is that of this packet, and `flow.direction` that of the packet that opened the flow.
 #[inline(always)]
 fn track_packet(guard: &Guard, key: &FlowKey, direction: u8, position: Position, tcp_flags: u8) -> Verdict {
     let established = find_established(key);
     let is_established = established.is_some();
     let now = now();
 
-    // An entry never lets a second connection begin.
+    // A first packet is always checked against the rules, even if an earlier connection with the same addresses
+    // and ports has left an entry.
     let known = if position == Position::First {
         None
     } else {
@@ -110,6 +115,7 @@ fn track_packet(guard: &Guard, key: &FlowKey, direction: u8, position: Position,
     let known = known.filter(|flow| !probes::has_expired(flow, now));
     let Some(flow) = known.filter(|flow| is_stream(key) || now <= flow.last_seen.wrapping_add(DATAGRAM_IDLE)) else {
         let verdict = open_flow(guard, key, direction, position, tcp_flags);
+        // The new flow starts in `transient`, where the outdated entry would hide it.
         if is_established && verdict == Verdict::Pass {
             forget_established(key);
         }
@@ -126,14 +132,16 @@ fn track_packet(guard: &Guard, key: &FlowKey, direction: u8, position: Position,
 
     let generation = generation();
     if flow.generation != generation {
-        // A denied entry stays, or the other end's next packet would open the flow anew.
         let count = if flow.guessed == 0 {
             Count::KnownFlow
         } else {
             Count::Nothing
         };
         if !admits(guard, flow.direction, count) {
-            // In a flow that is older than the mode, the server may have sent the first datagram.
+            // The flow is denied, but its entry stays, or the other end's next packet would open it anew.
+            //
+            // There is one exception. If a datagram flow began before it was tracked, the server may have been
+            // mistaken for its opener. So a packet from the other end reverses the flow, if a rule allows that.
             if position != Position::Any || direction == flow.direction || !has_rule(direction, Count::Nothing) {
                 return if flow.direction == OUT {
                     Verdict::Refuse
@@ -181,11 +189,13 @@ fn open_flow(guard: &Guard, key: &FlowKey, direction: u8, position: Position, tc
             return Verdict::Drop;
         }
         if tcp_flags & RST != 0 {
+            // A reset ends the flow, so there is nothing to record.
             return Verdict::Pass;
         }
     } else if !admits(guard, direction, Count::NewFlow) {
         return Verdict::Refuse;
     }
+    // If this fails, the flow's next packet is checked against the rules again.
     let _ = TRANSIENT.insert(key, flow, 0);
     Verdict::Pass
 }
@@ -203,6 +213,7 @@ fn promote(guard: &Guard, key: &FlowKey, flow: &mut Flow, direction: u8, tcp_fla
     }
 
     if !is_stream(key) {
+        // If this fails, the flow stays transient, and its opener's next packet tries again.
         let _ = DATAGRAMS.insert(key, &*flow, 0);
     } else if flow.promoted == 0 && tcp_flags & (SYN | RST | ACK) == ACK {
         match STREAMS.insert(key, &*flow, 0) {
