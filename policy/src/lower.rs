@@ -154,6 +154,7 @@ fn encode_mode(mode: PolicyMode) -> u8 {
     match mode {
         PolicyMode::Off => abi::OFF,
         PolicyMode::Audit => abi::AUDIT,
+        // Any mode that is not known to be weaker is enforced.
         _ => abi::ENFORCE,
     }
 }
@@ -282,6 +283,7 @@ impl Lowering<'_> {
 
     /// Adds one entry if there is room. The first entry for a key wins.
     fn add_entry(&mut self, side: Side, peer: u64, block: PortBlock, rule: u64) {
+        // netd's own entries may also use the part of the map that is closed to users' rules.
         let capacity = match rule {
             NO_RULE | PUBLISHED | ALWAYS => MAX_RULE_ENTRIES,
             _ => ROOM_FOR_RULES,
@@ -307,6 +309,7 @@ impl Lowering<'_> {
 
         for range in range_entries.keys().copied().chain(subnets).chain(all_addresses) {
             let network = network_containing(intent, range);
+            // The id stays 0 unless a rule applies to the range.
             let mut value = Range {
                 id: 0,
                 zone: network.map_or(OUTSIDE, identity::of_network),

@@ -66,6 +66,9 @@ pub(super) struct BackendSet {
     pub(super) keys: Vec<SvcKey>,
 }
 
+/// The value of `tport` that leaves a packet's destination port unchanged.
+const KEEP_PORT: u16 = 0;
+
 /// A usable backend of a service.
 type Candidate<'a> = (&'a BackendId, &'a Backend);
 
@@ -188,7 +191,9 @@ impl DesiredMaps {
         self.add_entry(key, entry);
 
         for block in published_keys::port_blocks(key.addr, range) {
-            key.set_handle(*self.options.entry(block).or_insert(handle));
+            // The first range to claim a block keeps it. Its handle leads to the service that holds the block.
+            let winning_handle = *self.options.entry(block).or_insert(handle);
+            key.set_handle(winning_handle);
             if let Some(holder) = self.services.get(&key)
                 && holder.service != entry.service
             {
@@ -287,7 +292,7 @@ impl ServiceBuilder<'_> {
             }
             let entry = ServiceEntry {
                 service: self.index,
-                tport: 0,
+                tport: KEEP_PORT,
                 flags: flags | options::published_flags(self.service, range.host),
                 set,
             };
@@ -315,7 +320,7 @@ impl ServiceBuilder<'_> {
 
         let other_ports = ServiceEntry {
             service: self.index,
-            tport: 0,
+            tport: KEEP_PORT,
             flags,
             set,
         };
@@ -394,16 +399,17 @@ impl ServiceBuilder<'_> {
         for (wire_port, port) in ports {
             let target = self.service.target(id, port).to_be();
             self.add_target(backend, *wire_port, target);
+            // Packets that their sender has translated early arrive with the target port.
             if self.wanted.early {
                 let translated = WirePort {
                     port: target,
                     ..*wire_port
                 };
-                self.add_target(backend, translated.with_flag(TARGET_EARLY), 0);
+                self.add_target(backend, translated.with_flag(TARGET_EARLY), KEEP_PORT);
             }
         }
         if self.service.vips.contains_key(&backend.vni) {
-            self.add_target(backend, WirePort::WILDCARD, 0);
+            self.add_target(backend, WirePort::WILDCARD, KEEP_PORT);
         }
     }
 
@@ -512,6 +518,8 @@ fn with_family<'a>(backends: &[Candidate<'a>], family: Family) -> impl Iterator<
 }
 
 /// Selects each task's backend on the network `preferred`, or else its first one.
+///
+/// A task is identified by its node and slot. Backends without a slot are all selected.
 fn one_backend_per_task<'a>(backends: &[Candidate<'a>], family: Family, preferred: Option<Vni>) -> Vec<Candidate<'a>> {
     let mut by_task: BTreeMap<(NodeId, u32), Candidate<'a>> = BTreeMap::new();
     for (id, backend) in with_family(backends, family) {

@@ -36,8 +36,10 @@ use crate::desired::{
 /// The first mark index for the unpublished ports of VIPs. Published ports have the indices below it.
 pub const VIP_MARKS: u32 = 1 << 23;
 
-/// Multiplies the weights of the most preferred backends. `mh` keeps far ones in its table by their last weight, and
-/// refuses a flow after 4,093 random misses. Beside 1,000 of them, that would hit one flow in 60.
+/// Multiplies the weights of the most preferred backends under the Maglev scheduler `mh`.
+///
+/// Far backends get weight 0, but `mh` keeps them in its table by their last weight. It retries when it hits one, and
+/// refuses the flow after 4,093 misses. Without this factor, 1,000 far backends would cost one flow in 60.
 const NEAR_FACTOR: u32 = 32;
 
 /// The desired state of one node's namespaces.
@@ -207,6 +209,7 @@ pub fn lower(wanted: &DesiredMesh) -> Lowered {
         sandbox.table.timeouts = network_timeouts(wanted, *vni);
         if let Some(keys) = lowering.sticky_by_address.get(vni) {
             sandbox.copy_to_addresses(|by_mark, _| keys.contains(&by_mark));
+            // Only the copies stay sticky: `timeout` is IPVS's persistence, which 0 turns off.
             // The service by mark keeps its older connections, and takes new ones until the rules have changed.
             for (_, service) in sandbox.table.services.iter_mut().filter(|(key, _)| keys.contains(key)) {
                 service.timeout = 0;
@@ -383,7 +386,8 @@ impl Lowering {
     /// Adds the IPVS service of a published port, and notes whether it also needs services by address.
     fn add_port_service(&mut self, vni: Vni, mark: Mark, family: Family, port: &MeshPort, service: IpvsService) {
         let mut targets = service.dests.keys().map(|dest| dest.port).chain([port.target]);
-        if service.timeout > 0 && targets.any(|target| target != port.published) {
+        let is_sticky = service.timeout > 0;
+        if is_sticky && targets.any(|target| target != port.published) {
             self.sticky_by_address
                 .entry(vni)
                 .or_default()
@@ -536,6 +540,7 @@ impl<'w> PortTargets<'w> {
         let candidates: Vec<_> = candidates_in(backends, family).collect();
         let vip = choose_vip(service, &candidates, family);
 
+        // A task has a backend on each of its networks, all with its slot. Keep the first of them.
         let mut tasks = BTreeSet::new();
         let mut local = candidates;
         local.retain(|Candidate { id, backend, .. }| {
@@ -626,6 +631,7 @@ fn build_service(
             weight,
             forward: Forward::Masquerade,
         });
+        // If several backends share an address and port, the highest weight wins.
         dest.weight = dest.weight.max(weight);
     }
 

@@ -210,6 +210,8 @@ pub fn change(
 }
 
 /// The runs that turn `applied` into `wanted` in both families, if no other program has changed netd's chains.
+///
+/// Returns `None` where [`change`] would report an occupied chain.
 pub fn change_between(
     applied: &BTreeMap<(TableName, Family), Chains>,
     wanted: &BTreeMap<(TableName, Family), Chains>,
@@ -236,18 +238,24 @@ pub fn plan_removal(family: Family, saved: &Saved) -> Vec<RestoreRun> {
         let foreign: Vec<String> = table.occupied_chains().map(|(name, _)| name.clone()).collect();
         table.chains.retain(|name, _| !foreign.contains(name));
     }
+    // `change` fails only for occupied chains, and those were just left out.
     change(family, &saved, &BTreeMap::new()).unwrap_or_default()
 }
 
 /// The input for `iptables-restore` that turns `observed` into `wanted`, or `None` if they already match.
 fn restore_input(table: TableName, observed: &SavedTable, wanted: &Chains) -> Option<String> {
     // A chain that a foreign rule jumps to cannot be deleted, so it is only emptied.
-    let (kept, stale): (Vec<_>, Vec<_>) = observed
+    let (still_referenced, deletable): (Vec<_>, Vec<_>) = observed
         .own_chains()
         .filter(|(name, _)| !wanted.ours.contains_key(*name))
         .partition(|(name, _)| observed.is_used_by_others(name));
-    let kept = kept.into_iter().filter(|(_, rules)| !rules.is_empty());
-    let emptied: Vec<&String> = stale.iter().copied().chain(kept).map(|(name, _)| name).collect();
+    let only_emptied = still_referenced.into_iter().filter(|(_, rules)| !rules.is_empty());
+    let emptied: Vec<&String> = deletable
+        .iter()
+        .copied()
+        .chain(only_emptied)
+        .map(|(name, _)| name)
+        .collect();
 
     // Rewrite only the chains that differ. Even with thousands of services, a change affects few.
     let changed = wanted
@@ -277,7 +285,7 @@ fn restore_input(table: TableName, observed: &SavedTable, wanted: &Chains) -> Op
             let _ = writeln!(input, "-A {name} {rule}");
         }
     }
-    for (name, _) in &stale {
+    for (name, _) in &deletable {
         let _ = writeln!(input, "-X {name}");
     }
     input.push_str("COMMIT\n");
