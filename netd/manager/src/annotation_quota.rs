@@ -59,7 +59,9 @@ impl AnnotationQuota {
             return Ok(None);
         }
         let mut stored = self.stored.lock().ignore_poison();
-        // In this order, a command that ends meanwhile is in at least one of the two.
+
+        // A command is stored before its reservation is dropped. Reading the reservations first may thus count a
+        // command twice, but never misses one.
         let taken = self.reserved.load(Ordering::SeqCst) + stored.count(current_intent());
         if taken + bytes > LIMIT {
             let message = format!(

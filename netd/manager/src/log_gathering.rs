@@ -29,6 +29,13 @@ const MAX_TASKS: usize = 10_000;
 /// How long a node has to answer.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The tasks whose logs one node is asked for.
+struct LogSource {
+    node: NodeId,
+    hostname: String,
+    tasks: BTreeSet<EndpointId>,
+}
+
 impl Manager {
     /// Returns the next chunk of the logs of a service, or of one of its replicas (`slot`).
     ///
@@ -42,18 +49,18 @@ impl Manager {
         facts: &Facts,
         reader: Option<NodeId>,
     ) -> Result<Logs, ApiError> {
-        let mut wanted: BTreeMap<NodeId, (String, BTreeSet<EndpointId>)> = BTreeMap::new();
-        let mut count = 0;
+        let mut wanted = BTreeMap::new();
         for task in self.tasks(service, facts) {
-            if slot.is_none_or(|s| s == task.slot) {
-                let (_, ids) = wanted
-                    .entry(task.node)
-                    .or_insert_with(|| (task.hostname, BTreeSet::new()));
-                if ids.insert(task.id) {
-                    count += 1;
-                }
+            if slot.is_none_or(|slot| slot == task.slot) {
+                let source = wanted.entry(task.node).or_insert_with(|| LogSource {
+                    node: task.node,
+                    hostname: task.hostname,
+                    tasks: BTreeSet::new(),
+                });
+                source.tasks.insert(task.id);
             }
         }
+        let count: usize = wanted.values().map(|source| source.tasks.len()).sum();
 
         let mut withheld = Vec::new();
         if let Some(reader) = reader
@@ -75,62 +82,22 @@ impl Manager {
         }
 
         let bytes_per_node = RESPONSE_SIZE / wanted.len().max(1);
-        let asked = wanted.into_iter().map(|(node, (hostname, ids))| async move {
-            let answer = self.query_logs(node, &ids, request, bytes_per_node).await;
-            (node, hostname, ids, answer)
+        let queries = wanted.into_values().map(|source| async move {
+            let answer = self
+                .query_logs(source.node, &source.tasks, request, bytes_per_node)
+                .await;
+            (source, answer)
         });
 
-        let mut out = Logs {
+        let mut logs = Logs {
             after: request.after.clone(),
             problems: withheld,
             ..Logs::default()
         };
-        for (node, hostname, ids, answer) in join_all(asked).await {
-            let (parts, problems, without_log) = match answer {
-                Ok(NodeAnswer::Logs {
-                    parts,
-                    problems,
-                    without_log,
-                }) => (parts, problems, without_log),
-                Ok(NodeAnswer::Failed { why }) | Err(why) => {
-                    out.problems.push(format!("{node} ({hostname}): {why}"));
-                    continue;
-                }
-                Ok(_) => {
-                    out.problems
-                        .push(format!("{node} ({hostname}): it sent an unexpected answer"));
-                    continue;
-                }
-            };
-            for (id, why) in problems {
-                let problem = format!("{id} on {node} ({hostname}): {why}");
-                if without_log.contains(&id) {
-                    out.without_log.push(problem.clone());
-                }
-                out.problems.push(problem);
-            }
-
-            // Ignore logs that this node was not asked for, so that it cannot forge the output of other nodes' tasks.
-            for (task, part) in parts.into_iter().filter(|(task, _)| ids.contains(task)) {
-                out.more |= part.more;
-                out.after.entry(node).or_default().insert(task.clone(), part.position);
-                for mut line in part.lines {
-                    let stderr = line.text.ends_with(char::from(STDERR_MARK));
-                    if stderr {
-                        line.text.pop();
-                    }
-                    out.lines.push(LogLine {
-                        task: task.clone(),
-                        node,
-                        hostname: hostname.clone(),
-                        at_ms: line.at_ms,
-                        stderr,
-                        line: line.text,
-                    });
-                }
-            }
+        for (source, answer) in join_all(queries).await {
+            merge_answer(&mut logs, source, answer);
         }
-        Ok(out)
+        Ok(logs)
     }
 
     /// Asks one node for about `max` bytes of the logs of `tasks`.
@@ -162,5 +129,52 @@ impl Manager {
             .ask(node, query, QUERY_TIMEOUT)
             .await
             .map_err(|e| e.to_string())
+    }
+}
+
+/// Adds one node's lines, positions and problems to `logs`.
+fn merge_answer(logs: &mut Logs, source: LogSource, answer: Result<NodeAnswer, String>) {
+    let LogSource { node, hostname, tasks } = source;
+    let Ok(NodeAnswer::Logs {
+        parts,
+        problems,
+        without_log,
+    }) = answer
+    else {
+        let why = match answer {
+            Ok(NodeAnswer::Failed { why }) | Err(why) => why,
+            Ok(_) => "it sent an unexpected answer".to_owned(),
+        };
+        logs.problems.push(format!("{node} ({hostname}): {why}"));
+        return;
+    };
+
+    for (id, why) in problems {
+        let problem = format!("{id} on {node} ({hostname}): {why}");
+        if without_log.contains(&id) {
+            logs.without_log.push(problem.clone());
+        }
+        logs.problems.push(problem);
+    }
+
+    // Ignore logs that this node was not asked for, so that it cannot forge the output of other nodes' tasks.
+    for (task, part) in parts.into_iter().filter(|(task, _)| tasks.contains(task)) {
+        logs.more |= part.more;
+        logs.after.entry(node).or_default().insert(task.clone(), part.position);
+        for mut line in part.lines {
+            // One log holds both output streams. A final byte marks the lines of standard error.
+            let stderr = line.text.ends_with(char::from(STDERR_MARK));
+            if stderr {
+                line.text.pop();
+            }
+            logs.lines.push(LogLine {
+                task: task.clone(),
+                node,
+                hostname: hostname.clone(),
+                at_ms: line.at_ms,
+                stderr,
+                line: line.text,
+            });
+        }
     }
 }

@@ -38,6 +38,14 @@ use crate::{
 /// Interval of checks whether a task on another node has ended.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 
+/// What a runner's next line says about one task.
+enum Disposition {
+    Assign,
+    /// Repeat the assignment of the last line, if that had one.
+    Unchanged,
+    Omit,
+}
+
 /// One runner's watch. The runner counts as present until this is dropped.
 pub(crate) struct RunnerWatch {
     runner: RunnerName,
@@ -52,7 +60,7 @@ pub(crate) struct RunnerWatch {
     /// The assignments in the last line.
     sent: Option<Assignments>,
     /// Its slots that another runner has not released yet.
-    withheld: BTreeMap<EndpointId, RunnerName>,
+    held_by_others: BTreeMap<EndpointId, RunnerName>,
     /// The gossip on which the last line was based. Set only while a change of it can start or stop a task.
     facts: Option<Arc<Facts>>,
     /// Whether a task waits until an endpoint with a wrong address is detached.
@@ -74,7 +82,7 @@ impl RunnerWatch {
             is_before_0_4: plain_tasks_only || release.is_some_and(|release| release < Release(0, 4)),
             is_before_0_5: plain_tasks_only || release.is_some_and(|release| release < Release(0, 5)),
             sent: None,
-            withheld: BTreeMap::new(),
+            held_by_others: BTreeMap::new(),
             facts: None,
             awaits_detach: false,
         }
@@ -85,8 +93,10 @@ impl RunnerWatch {
     }
 
     /// Returns the next line of the watch, or `None` if the runner's tasks are unchanged or not known yet.
+    ///
+    /// The line is recorded as sent. Outside a cluster, `member` is `None` and the list is empty.
     pub(crate) fn line(&mut self, member: Option<&ClusterMember>, assigned: &AssignmentWatch) -> Option<Vec<u8>> {
-        self.withheld.clear();
+        self.held_by_others.clear();
         self.facts = None;
         self.awaits_detach = false;
 
@@ -119,7 +129,7 @@ impl RunnerWatch {
     /// Waits until a withheld slot may be free.
     pub(crate) async fn released(&self, member: &ClusterMember) {
         tokio::select! {
-            () = member.tasks().slot_released(&self.withheld) => {}
+            () = member.tasks().slot_released(&self.held_by_others) => {}
             () = self.facts_changed(member), if self.facts.is_some() => {}
             () = tokio::time::sleep(RECHECK_INTERVAL), if self.awaits_detach => {}
         }
@@ -181,29 +191,22 @@ impl RunnerWatch {
             let withheld = member
                 .tasks()
                 .withheld(intent, &mut moves, &task.id, last_sent.is_some());
-            if matches!(withheld, Some(Withheld::Behind(_))) {
-                self.facts = Some(facts.clone());
-            }
-            self.awaits_detach |= withheld == Some(Withheld::WrongAddress);
+            // Note what `released` must wait for.
             match withheld {
-                None => {}
-                Some(Withheld::Ended) if spec.job.is_none() => {
-                    // The runner that saw the end keeps the slot, and so its log. Any change could start it again.
-                    tasks.extend(last_sent.cloned());
-                    continue;
-                }
-                Some(_) => continue,
+                Some(Withheld::Behind(_)) => self.facts = Some(facts.clone()),
+                Some(Withheld::WrongAddress) => self.awaits_detach = true,
+                _ => {}
             }
 
-            match member
-                .tasks()
-                .slot_holder(&task.id)
-                .filter(|holder| *holder != self.runner)
-            {
-                Some(holder) => {
-                    self.withheld.insert(task.id, holder);
-                }
-                None => tasks.push(task),
+            match Disposition::of(withheld, spec) {
+                Disposition::Assign => match member.tasks().slot_holder(&task.id) {
+                    Some(holder) if holder != self.runner => {
+                        self.held_by_others.insert(task.id, holder);
+                    }
+                    _ => tasks.push(task),
+                },
+                Disposition::Unchanged => tasks.extend(last_sent.cloned()),
+                Disposition::Omit => {}
             }
         }
 
@@ -219,6 +222,19 @@ impl RunnerWatch {
             revision: intent.revision,
             node: member.me,
             tasks,
+        }
+    }
+}
+
+impl Disposition {
+    /// `withheld` is the node's reason not to run the task, if it has one.
+    fn of(withheld: Option<Withheld>, spec: &ServiceSpec) -> Disposition {
+        match withheld {
+            None => Disposition::Assign,
+            // The runner that saw the task end keeps the slot, and so its log. A changed assignment could start
+            // the task again.
+            Some(Withheld::Ended) if spec.job.is_none() => Disposition::Unchanged,
+            Some(_) => Disposition::Omit,
         }
     }
 }

@@ -91,10 +91,9 @@ pub(crate) async fn preview(manager: &Manager, name: &Name, spec: &mut ServiceSp
     let routes_before = spec.fields.https.clone();
     follow_labels(spec, stored_spec)?;
 
-    // Labels that release 0.3 has stored take effect with the first update at which they can, and block none before.
-    if has_dormant_labels(spec, stored_spec)
-        && (check_routes(manager, name, spec).await.is_err() || check_certificates(manager, name, spec).is_err())
-    {
+    // Release 0.3 stored HTTPS labels without acting on them. Such dormant labels must not block an update, so
+    // they become routes only once those are valid.
+    if has_dormant_labels(spec, stored_spec) && check_routes_and_certificates(manager, name, spec).await.is_err() {
         spec.fields.https = routes_before;
     }
     check_routes(manager, name, spec).await
@@ -129,8 +128,12 @@ pub(crate) async fn admit(manager: &Manager, name: &Name, spec: &mut ServiceSpec
 
 /// Checks that the routes of a service's previous specification are still valid.
 pub(crate) async fn admit_rollback(manager: &Manager, name: &Name, previous: &ServiceSpec) -> Result<(), ApiError> {
-    check_routes(manager, name, previous).await?;
-    check_certificates(manager, name, previous)
+    check_routes_and_certificates(manager, name, previous).await
+}
+
+async fn check_routes_and_certificates(manager: &Manager, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
+    check_routes(manager, name, spec).await?;
+    check_certificates(manager, name, spec)
 }
 
 fn check_certificates(manager: &Manager, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {

@@ -49,7 +49,12 @@ use crate::{
     pipeline::condition::{IfMatch, IfNoneMatch, Tagged},
 };
 
-/// Why rollouts or moves of these services are stalled. Only the leader knows.
+/// The most existing services that the error for an unknown one names.
+const MAX_SUGGESTED_SERVICES: usize = 8;
+
+/// Asks the leader why rollouts or moves of these services are stalled.
+///
+/// Services must be listed without a leader too, so a failed query yields no reasons.
 async fn fetch_stall_reasons<'n>(
     member: &ClusterMember,
     intent: &Intent,
@@ -66,7 +71,7 @@ async fn fetch_stall_reasons<'n>(
         .unwrap_or_default()
 }
 
-/// For services with missing tasks, adds the task reports that only the leader holds.
+/// For services with missing tasks, adds the task reports that only the leader holds. Without a leader, adds nothing.
 async fn add_task_failures(member: &ClusterMember, intent: &Intent, views: &mut [ServiceView]) {
     if views
         .iter()
@@ -84,6 +89,7 @@ async fn add_task_failures(member: &ClusterMember, intent: &Intent, views: &mut 
                 view.failing = Some(failing);
                 view.failing_reason = report.failing_reason;
             }
+            // A job's progress is counted from the log alone.
             if view.service.spec.job.is_none() {
                 view.complete = view.complete.max(report.complete);
             }
@@ -152,7 +158,7 @@ pub(crate) fn service_view(
     Some(ServiceView {
         meta: intent.meta(&ObjectKey::Service(name.clone())),
         name: name.clone(),
-        // Reports explain the failures of other services.
+        // Only a job shows this count. For any other service, `failing` explains the failures.
         failed: if service.spec.job.is_some() { failed } else { 0 },
         service,
         wanted,
@@ -187,7 +193,7 @@ pub(crate) fn unknown_service(member: &ClusterMember, name: &Name) -> Fail {
         .services
         .keys()
         .map(|name| name.to_string())
-        .take(8)
+        .take(MAX_SUGGESTED_SERVICES)
         .collect();
     let known = if known.is_empty() {
         "there is none".to_owned()
@@ -291,6 +297,7 @@ pub(crate) async fn rollback(
 
     let prepare = async {
         let intent = member.manager()?.store.intent().borrow().clone();
+        // Without a previous specification there is nothing to check: the state machine refuses the command.
         if let Some(service) = intent.services.get(&name)
             && let Some(previous) = &service.previous
         {

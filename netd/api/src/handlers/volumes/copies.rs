@@ -136,10 +136,12 @@ pub(crate) async fn remove(
         }
         format!("no task waits for the volume {name} on {host}; its files are not deleted")
     } else {
-        if state == Some(CopyState::Outdated) {
-            require_successor(&leader, &name, &host).await?;
-        } else if !is_stale {
-            refuse_while_needed(&intent, &name, node, &host)?;
+        match state {
+            // The source of a finished move may go only while the moved data exists.
+            Some(CopyState::Outdated) => require_successor(&leader, &name, &host).await?,
+            // No task uses the target of an unfinished move.
+            Some(CopyState::Incoming) => {}
+            _ => refuse_while_needed(&intent, &name, node, &host)?,
         }
         delete_files(&leader, &name, node, &host, state.is_some()).await?;
         format!("the volume {name} on {host} is deleted")
