@@ -134,7 +134,7 @@ fn socket_routes() -> Vec<Route> {
         route("POST /v1/nodes/{id}", Leader(Assumed), Administer, nodes::update,
             "Change availability, labels or task limit"),
         route("DELETE /v1/nodes/{id}", Leader(Assumed), Administer, nodes::remove, "Remove a node"),
-        route("POST /v1/nodes/{id}/role", Leader(Confirmed), Administer, nodes::set_role, "Promote or demote"),
+        route("POST /v1/nodes/{id}/role", Leader(Assumed), Administer, nodes::set_role, "Promote or demote"),
         route("POST /v1/nodes/{id}/rekey", Leader(Confirmed), Administer, encryption::rekey,
             "Replace its WireGuard key"),
         route("GET /v1/nodes/{id}/access", View, Read, node_access::get, "What root on a node may do"),
@@ -349,7 +349,6 @@ mod tests {
             confirming,
             [
                 "POST /v1/cluster/update: ConfirmedBySetting",
-                "POST /v1/nodes/{id}/role: Confirmed",
                 "POST /v1/nodes/{id}/rekey: Confirmed",
                 "DELETE /v1/addresses/{address}: Confirmed",
                 "PUT /v1/addresses/{address}: Confirmed",
