@@ -25,9 +25,9 @@ use crate::{
 /// Starts the units, and prints the end of netd's journal if that fails.
 const START_SCRIPT: &str =
     "if ! systemctl enable --quiet --now netd netd-run; then journalctl -u netd -n 8 -o cat; exit 1; fi";
-/// Fails if the Docker engine does not answer. `setup-docker` alone would succeed then, without a test of the runtime.
-const SET_UP_DOCKER_SCRIPT: &str = r#"said=$("$1/netd-run" setup-docker); echo "$said"
-case $said in *"does not answer"*) exit 1 ;; esac"#;
+/// Runs `setup-docker` from the directory `$1`, and fails if its output contains `$2`.
+const SET_UP_DOCKER_SCRIPT: &str = r#"output=$("$1/netd-run" setup-docker); echo "$output"
+case $output in *"$2"*) exit 1 ;; esac"#;
 /// Passes the token on standard input. `echo` is built into the shell, so the token appears in no process list.
 const JOIN_SCRIPT: &str = r#"bin=$1 token=$2; shift 2; echo "$token" | "$bin/netctl" cluster join - "$@""#;
 
@@ -53,7 +53,7 @@ impl Applier<'_> {
             let result = match step {
                 Step::Install { package, prefix } => self.install(shell, package.as_ref(), prefix).await,
                 Step::Start => shell.run(START_SCRIPT, &[]).await.map(drop),
-                Step::SetUpDocker { bin } => shell.run(SET_UP_DOCKER_SCRIPT, &[bin]).await.map(drop),
+                Step::SetUpDocker { bin } => set_up_docker(shell, bin).await,
                 Step::Join { bin, manager, flags } => {
                     self.join(shell, bin, *manager, flags).await.map(|id| node = Some(id))
                 }
@@ -109,6 +109,14 @@ impl Applier<'_> {
         let path = format!("/v1/nodes/{}/role", id.in_path());
         self.client.post::<RoleAnswer>(&path, &change).await.map(drop)
     }
+}
+
+/// Registers netd's runtime with the host's Docker, and fails if the engine is down.
+///
+/// `setup-docker` itself succeeds then, without a test of the runtime. Only its output tells the two cases apart.
+async fn set_up_docker(shell: &mut Shell, bin: &str) -> Result<(), ApiError> {
+    let arguments = [bin, v0_4::DOCKER_DOES_NOT_ANSWER];
+    shell.run(SET_UP_DOCKER_SCRIPT, &arguments).await.map(drop)
 }
 
 /// Turns the flags that the host suggests for its `cluster join` into hints for the command that the user typed.

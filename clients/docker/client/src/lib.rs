@@ -7,7 +7,7 @@ mod piped_body;
 mod stream;
 
 use std::{
-    fmt,
+    fmt, io,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -53,12 +53,74 @@ pub type Hijacked = TokioIo<Upgraded>;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DockerError {
     /// No complete, readable answer came. The call may or may not have taken effect.
-    Unreachable(String),
+    Unreachable(Outage),
     /// Docker answered with this HTTP error.
-    Refused { status: u16, message: String },
+    Refused {
+        status: u16,
+        message: String,
+        /// The body on one line, if it is not Docker's JSON, as from a proxy. `message` then quotes it with the status.
+        plain_body: Option<String>,
+    },
+}
+
+/// Why a call got no answer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Outage {
+    pub message: String,
+    /// Why the socket took no connection. `None` if the call failed at another step.
+    pub connect_error: Option<io::ErrorKind>,
 }
 
 impl DockerError {
+    /// Creates a [`DockerError::Unreachable`] for any cause but a failure to connect.
+    pub fn unreachable(why: impl fmt::Display) -> DockerError {
+        DockerError::Unreachable(Outage {
+            message: why.to_string(),
+            connect_error: None,
+        })
+    }
+
+    pub fn refused(status: u16, message: String) -> DockerError {
+        DockerError::Refused {
+            status,
+            message,
+            plain_body: None,
+        }
+    }
+
+    fn cannot_connect(socket: &Path, kind: io::ErrorKind) -> DockerError {
+        DockerError::Unreachable(Outage {
+            message: format!("{}: {kind}", socket.display()),
+            connect_error: Some(kind),
+        })
+    }
+
+    /// Decodes a response with an error status.
+    fn from_response(status: u16, body: &[u8]) -> DockerError {
+        #[derive(Deserialize)]
+        struct ErrorBody {
+            message: String,
+        }
+
+        if let Ok(refusal) = serde_json::from_slice::<ErrorBody>(body) {
+            return DockerError::refused(status, collapse_whitespace(&refusal.message));
+        }
+        let body = String::from_utf8_lossy(body);
+        DockerError::Refused {
+            status,
+            message: collapse_whitespace(&format!("Docker answers {status} {body}")),
+            plain_body: Some(collapse_whitespace(&body)),
+        }
+    }
+
+    /// Returns the cause, without the words that `Display` puts around it.
+    pub fn message(&self) -> &str {
+        match self {
+            DockerError::Unreachable(outage) => &outage.message,
+            DockerError::Refused { message, .. } => message,
+        }
+    }
+
     pub fn has_status(&self, code: u16) -> bool {
         matches!(self, DockerError::Refused { status, .. } if *status == code)
     }
@@ -72,7 +134,7 @@ impl DockerError {
 impl fmt::Display for DockerError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            DockerError::Unreachable(why) => write!(f, "Docker does not answer ({why})"),
+            DockerError::Unreachable(outage) => write!(f, "Docker does not answer ({})", outage.message),
             DockerError::Refused { message, .. } => f.write_str(message),
         }
     }
@@ -80,8 +142,8 @@ impl fmt::Display for DockerError {
 
 impl std::error::Error for DockerError {}
 
-fn unreachable_error(why: impl fmt::Display) -> DockerError {
-    DockerError::Unreachable(why.to_string())
+fn collapse_whitespace(text: &str) -> String {
+    text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 /// Gives up on `call` after `limit`.
@@ -89,7 +151,7 @@ pub async fn with_timeout<T>(
     limit: Duration,
     call: impl Future<Output = Result<T, DockerError>>,
 ) -> Result<T, DockerError> {
-    let late = |_| unreachable_error(format!("silent for {} s", limit.as_secs()));
+    let late = |_| DockerError::unreachable(format!("silent for {} s", limit.as_secs()));
     timeout(limit, call).await.map_err(late)?
 }
 
@@ -210,7 +272,7 @@ impl Docker {
         hyper::upgrade::on(response)
             .await
             .map(TokioIo::new)
-            .map_err(unreachable_error)
+            .map_err(DockerError::unreachable)
     }
 
     /// Makes a call without a time limit.
@@ -268,22 +330,17 @@ impl Docker {
         &self,
         request: Request<Either<Full<Bytes>, PipedBody>>,
     ) -> Result<Response<Incoming>, DockerError> {
-        #[derive(Deserialize)]
-        struct ErrorBody {
-            message: String,
-        }
-
         // A connection would start a stopped dockerd again, through systemd's docker.socket.
         if self.activation.as_deref().is_some_and(SocketActivation::was_stopped) {
-            return Err(unreachable_error("it was stopped"));
+            return Err(DockerError::unreachable("it was stopped"));
         }
         let socket = UnixStream::connect(&self.socket).await;
-        let socket = socket.map_err(|e| unreachable_error(format!("{}: {}", self.socket.display(), e.kind())))?;
+        let socket = socket.map_err(|e| DockerError::cannot_connect(&self.socket, e.kind()))?;
         let handshake = hyper::client::conn::http1::handshake(TokioIo::new(socket));
-        let (mut sender, connection) = handshake.await.map_err(unreachable_error)?;
+        let (mut sender, connection) = handshake.await.map_err(DockerError::unreachable)?;
         tokio::spawn(connection.with_upgrades());
 
-        let response = sender.send_request(request).await.map_err(unreachable_error)?;
+        let response = sender.send_request(request).await.map_err(DockerError::unreachable)?;
         let status = response.status().as_u16();
         // 304: the container is in the requested state already.
         if status < 300 || status == 304 {
@@ -291,20 +348,12 @@ impl Docker {
         }
 
         let body = Stream::new(response, self.max_bytes).bytes().await?;
-        let message = match serde_json::from_slice::<ErrorBody>(&body) {
-            Ok(refusal) => refusal.message,
-            Err(_) => format!("Docker answers {status} {}", String::from_utf8_lossy(&body)),
-        };
-        let message = message.split_whitespace().collect::<Vec<_>>().join(" ");
-        Err(DockerError::Refused { status, message })
+        Err(DockerError::from_response(status, &body))
     }
 }
 
 fn bad_request(why: impl fmt::Display) -> DockerError {
-    DockerError::Refused {
-        status: 400,
-        message: format!("cannot form a request to Docker: {why}"),
-    }
+    DockerError::refused(400, format!("cannot form a request to Docker: {why}"))
 }
 
 fn encode_body(body: &impl Serialize) -> Result<Bytes, DockerError> {
@@ -315,7 +364,7 @@ fn encode_body(body: &impl Serialize) -> Result<Bytes, DockerError> {
 /// Decodes a body as JSON. An empty body counts as `null`.
 fn decode_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, DockerError> {
     let json = if body.is_empty() { b"null" } else { body };
-    serde_json::from_slice(json).map_err(|e| unreachable_error(format!("unreadable answer: {e}")))
+    serde_json::from_slice(json).map_err(|e| DockerError::unreachable(format!("unreadable answer: {e}")))
 }
 
 /// Percent-encodes a part of a path or a query (RFC 3986 2.1).

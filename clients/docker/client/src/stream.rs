@@ -7,7 +7,7 @@ use hyper::{Response, body::Incoming};
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-use crate::{DockerError, decode_body, unreachable_error};
+use crate::{DockerError, decode_body};
 
 const MAX_FRAME_BYTES: usize = 32 << 20;
 
@@ -61,12 +61,15 @@ impl Stream {
     /// Buffers the next part of the body. Returns `false` at its end.
     async fn fill(&mut self) -> Result<bool, DockerError> {
         if self.unread.len() > self.max_bytes {
-            return Err(unreachable_error(format!("an answer exceeds {} bytes", self.max_bytes)));
+            return Err(DockerError::unreachable(format!(
+                "an answer exceeds {} bytes",
+                self.max_bytes
+            )));
         }
         let Some(frame) = self.body.frame().await else {
             return Ok(false);
         };
-        if let Some(data) = frame.map_err(unreachable_error)?.data_ref() {
+        if let Some(data) = frame.map_err(DockerError::unreachable)?.data_ref() {
             self.unread.extend_from_slice(data);
         }
         Ok(true)

@@ -132,5 +132,5 @@ impl Engine {
 }
 
 fn refusal(message: String) -> DockerError {
-    DockerError::Refused { status: 400, message }
+    DockerError::refused(400, message)
 }

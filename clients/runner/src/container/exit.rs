@@ -58,7 +58,7 @@ impl Engine {
     pub(super) async fn container_state(&self, name: &str) -> Result<ContainerState, DockerError> {
         let inspected: Value = self.docker.get(&format!("/containers/{name}/json")).await?;
         let state = ContainerState::deserialize(&inspected["State"]);
-        let state = state.map_err(|e| DockerError::Unreachable(format!("unreadable answer: {e}")))?;
+        let state = state.map_err(|e| DockerError::unreachable(format!("unreadable answer: {e}")))?;
         Ok(ContainerState { inspected, ..state })
     }
 

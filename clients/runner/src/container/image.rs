@@ -143,7 +143,7 @@ pub(super) fn credentials_for<'a>(reference: &str, auth: Option<&'a [u8]>) -> Op
 }
 
 fn pull_error(message: String) -> DockerError {
-    DockerError::Refused { status: 500, message }
+    DockerError::refused(500, message)
 }
 
 fn stall_error(limit: Duration) -> DockerError {

@@ -28,7 +28,7 @@ pub(crate) enum Refusal {
 impl Refusal {
     /// Whether `error` has this cause. Each layer below dockerd adds its words, so several causes may fit.
     pub(crate) fn is_cause_of(self, error: &DockerError) -> bool {
-        let (DockerError::Unreachable(message) | DockerError::Refused { message, .. }) = error;
+        let message = error.message();
         match self {
             Refusal::AlreadyConnected => message.contains("already"),
             Refusal::NotATask => v0_4::is_not_a_task(message),

@@ -58,7 +58,9 @@ pub(super) async fn start(
     });
     let Created { id } = match docker.post(&format!("/containers/{container}/exec"), &config).await {
         // Newer engines look up the user at this point.
-        Err(DockerError::Refused { status: 400, message }) => return Ok(Session::failed(NOT_EXECUTABLE, &message)),
+        Err(DockerError::Refused {
+            status: 400, message, ..
+        }) => return Ok(Session::failed(NOT_EXECUTABLE, &message)),
         created => created?,
     };
 

@@ -4,6 +4,7 @@ use model::{
     NodeId,
     api::{NodeHealth, NodeView, Status},
     intent::{Availability, Role},
+    reasons::v0_4,
     row::Datapath,
 };
 use serde::Serialize;
@@ -45,7 +46,7 @@ impl Node {
             // Public names have a section of their own.
             problems: problems
                 .iter()
-                .filter(|text| !text.starts_with("https://"))
+                .filter(|problem| !v0_4::is_about_public_name(problem))
                 .cloned()
                 .collect(),
         }

@@ -11,6 +11,12 @@ use crate::{
 const REWORDED: &str = "some other words";
 
 #[test]
+fn the_problem_of_a_public_name_begins_with_its_url() {
+    assert!(v0_4::is_about_public_name("https://shop.example: x"));
+    assert!(!v0_4::is_about_public_name("cannot reach https://ca.example"));
+}
+
+#[test]
 fn messages_keep_the_words_that_0_4_searches_for() {
     for (written, expected) in [
         (v0_4::PORT_IN_USE, "of this host is in use by"),
@@ -22,6 +28,7 @@ fn messages_keep_the_words_that_0_4_searches_for() {
         (v0_4::WAITS, "waits"),
         (v0_4::KILLED_BY, "killed by"),
         (v0_4::ONLY_FOR_TASKS, "only for netd's tasks"),
+        (v0_4::DOCKER_DOES_NOT_ANSWER, "does not answer"),
         (&v0_4::describe_dead_node(NodeId(2)), "node @2 is down"),
         (&v0_4::encode_substitution(&"@2", &"n2"), "@2 instead of n2"),
         (&v0_4::append_check_output("exit status 1", "x"), "exit status 1: x"),

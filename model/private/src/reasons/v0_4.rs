@@ -31,6 +31,8 @@ pub const EXIT_STATUS: &str = "exit status";
 pub const KILLED_BY: &str = "killed by";
 /// Part of netd-runc's refusal of a container that is no task.
 pub const ONLY_FOR_TASKS: &str = "only for netd's tasks";
+/// Part of the output of `netd-run setup-docker` if the engine is down. The command succeeds nevertheless.
+pub const DOCKER_DOES_NOT_ANSWER: &str = "does not answer";
 /// Begins the message of a task that may not use its data yet.
 pub const WAITS: &str = "waits";
 /// Begins the message of a task whose image is being pulled.
@@ -127,6 +129,11 @@ pub fn is_held_by_neighbour(owner: &str) -> bool {
 /// Whether one of `NodeProgress::problems` was found by the leader, and not reported by the node.
 pub(crate) fn is_seen_by_leader(problem: &str) -> bool {
     problem.starts_with(SEEN_BY_LEADER)
+}
+
+/// Whether one of `Status::problems` concerns a public name, and not the node. It then reads `https://NAME: PROBLEM`.
+pub fn is_about_public_name(problem: &str) -> bool {
+    problem.starts_with("https://")
 }
 
 /// Derives the reason from `ServiceView::failing`. A task's report begins with its id, `SERVICE.SLOT`.

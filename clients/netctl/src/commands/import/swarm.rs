@@ -5,10 +5,9 @@
 use std::{collections::BTreeMap, io::ErrorKind, path::Path, time::Duration};
 
 use model::{ApiError, Code};
-use netd_docker_client::{Docker, DockerError};
+use netd_docker_client::{Docker, DockerError, Outage};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tokio::net::UnixStream;
 
 use super::source::{Original, Swarm, is_alive, json_str};
 use crate::{CommandResult, wait::Poller};
@@ -78,9 +77,8 @@ impl Manager {
 
         if !current.is_stopped {
             let path = format!("/services/{id}/update?version={}", service["Version"]["Index"]);
-            if let Err(error) = self.0.post::<Value>(&path, &current.stopped_spec()).await {
-                return Err(self.explain("POST", &path, error).await);
-            }
+            let updated = self.0.post::<Value>(&path, &current.stopped_spec()).await;
+            updated.map_err(|error| self.explain("POST", &path, error))?;
         }
 
         let grace = current.container()["StopGracePeriod"]
@@ -107,10 +105,8 @@ impl Manager {
     }
 
     async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ApiError> {
-        let body = match self.0.get_bytes(path, &[]).await {
-            Ok(body) => body,
-            Err(error) => return Err(self.explain("GET", path, error).await),
-        };
+        let response = self.0.get_bytes(path, &[]).await;
+        let body = response.map_err(|error| self.explain("GET", path, error))?;
         serde_json::from_slice(&body).map_err(|e| {
             let message = format!("cannot parse the answer to GET {path} (Docker may be a different version): {e}");
             ApiError::new(Code::Unavailable, message, SOCKET_HINT)
@@ -118,34 +114,32 @@ impl Manager {
     }
 
     /// Words the failure of a request for the user.
-    async fn explain(&self, method: &str, path: &str, error: DockerError) -> ApiError {
+    fn explain(&self, method: &str, path: &str, error: DockerError) -> ApiError {
         let message = match error {
-            DockerError::Unreachable(why) => {
-                let why = diagnose_socket(self.0.socket()).await.unwrap_or(why);
-                format!("cannot reach Docker: {why}")
+            DockerError::Unreachable(outage) => {
+                format!("cannot reach Docker: {}", describe_outage(outage, self.0.socket()))
             }
-            DockerError::Refused { status, message } => {
-                // The client names the status itself if the body is not Docker's JSON, as from a proxy. Show it once.
-                let detail = message
-                    .strip_prefix(&format!("Docker answers {status}"))
-                    .unwrap_or(&message);
-                format!("{method} {path}: Docker answered {status} {}", detail.trim_start())
+            DockerError::Refused {
+                status,
+                message,
+                plain_body,
+            } => {
+                // With a plain body, `message` would name the status a second time.
+                let detail = plain_body.unwrap_or(message);
+                format!("{method} {path}: Docker answered {status} {detail}")
             }
         };
         ApiError::new(Code::Unavailable, message, SOCKET_HINT)
     }
 }
 
-/// Says why `socket` takes no connection, if the cause is a common one.
-///
-/// It connects once more, because [`DockerError::Unreachable`] has the cause only as text.
-async fn diagnose_socket(socket: &Path) -> Option<String> {
-    let error = UnixStream::connect(socket).await.err()?;
+/// Says why Docker gave no answer, and what that means if the cause is a common one.
+fn describe_outage(outage: Outage, socket: &Path) -> String {
     let socket = socket.display();
-    match error.kind() {
-        ErrorKind::NotFound => Some(format!("there is no socket {socket}, so it is not running here")),
-        ErrorKind::ConnectionRefused => Some(format!("nobody listens on {socket}, so it has stopped")),
-        ErrorKind::PermissionDenied => Some(format!("{socket} is not open to this user")),
-        _ => None,
+    match outage.connect_error {
+        Some(ErrorKind::NotFound) => format!("there is no socket {socket}, so it is not running here"),
+        Some(ErrorKind::ConnectionRefused) => format!("nobody listens on {socket}, so it has stopped"),
+        Some(ErrorKind::PermissionDenied) => format!("{socket} is not open to this user"),
+        _ => outage.message,
     }
 }

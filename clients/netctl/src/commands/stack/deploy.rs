@@ -28,7 +28,7 @@ use super::{
     pre_start::PreStart,
     pushed_images::PushArgs,
     remove::remove_objects,
-    report::{Report, with_object_name},
+    report::{Action, Report, with_object_name},
 };
 use crate::{
     CommandResult,
@@ -238,7 +238,7 @@ async fn deploy(cx: &Context, args: &Deploy, stack: &str, cluster: &Inventory, p
             .await
             .map_err(with_object_name("network", name))?;
         report.revision = report.revision.max(changed.revision);
-        report.add("network", name.to_string(), "updated", &[]);
+        report.add("network", name.to_string(), Action::Updated, &[]);
     }
     crate::commands::datapath::warn_of_bypassed_rules(
         cx,
@@ -274,26 +274,26 @@ async fn apply_plan(
 
     for info in &plan.earlier_jobs {
         pre_start(cx, args).remove_earlier(info).await?;
-        report.add("job", info.name.to_string(), "removed", &[]);
+        report.add("job", info.name.to_string(), Action::Removed, &[]);
     }
 
     for (name, body) in &plan.networks {
         let created = network::create(netd, body)
             .await
             .map_err(with_object_name("network", name))?;
-        report.add("network", name.to_string(), "created", &created.warnings);
+        report.add("network", name.to_string(), Action::Created, &created.warnings);
     }
     for &(kind, body) in &plan.files {
         let outcome = file::apply(netd, kind, body)
             .await
             .map_err(with_object_name(kind.noun(), name_of(body)))?;
         if outcome.created {
-            report.add_outcome(kind.noun(), "created", outcome);
+            report.add_outcome(kind.noun(), Action::Created, outcome);
         }
     }
 
     for info in &plan.pruned {
-        report.add_outcome("service", "removed", service::remove(netd, info).await?);
+        report.add_outcome("service", Action::Removed, service::remove(netd, info).await?);
         data::note_adopted(info);
     }
     // A renamed service must not start while the tasks of its old name still write to its data.
@@ -383,10 +383,10 @@ async fn apply_service(
     }
 
     let action = match stored {
-        _ if outcome.created => "created",
-        Some(before) if before.service.spec != stored_now.service.spec => "updated",
-        _ if *ended != Ended::None => "partly restarted",
-        _ => "unchanged",
+        _ if outcome.created => Action::Created,
+        Some(before) if before.service.spec != stored_now.service.spec => Action::Updated,
+        _ if *ended != Ended::None => Action::PartlyRestarted,
+        _ => Action::Unchanged,
     };
     outcome.warnings.extend(warnings);
     report.add_outcome("service", action, outcome);
@@ -425,13 +425,13 @@ async fn remove_created(cx: &Context, wait: &WaitArgs, report: &mut Report) -> C
     let mut objects = Inventory::read(&cx.client).await?;
     objects
         .services
-        .retain(|info| report.created("service", info.name.as_str()));
+        .retain(|info| report.has_created("service", info.name.as_str()));
     objects
         .networks
-        .retain(|info| report.created("network", info.name.as_str()));
+        .retain(|info| report.has_created("network", info.name.as_str()));
     objects
         .files
-        .retain(|(kind, file)| report.created(kind.noun(), &file.name));
+        .retain(|(kind, file)| report.has_created(kind.noun(), &file.name));
     remove_objects(cx, &objects, wait, report).await
 }
 

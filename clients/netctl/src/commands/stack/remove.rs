@@ -5,7 +5,7 @@ use netd_swarm::{file, network, service};
 
 use super::{
     inventory::Inventory,
-    report::{Report, combine_errors, with_object_name},
+    report::{Action, Report, combine_errors, with_object_name},
 };
 use crate::{
     CommandResult,
@@ -44,7 +44,7 @@ pub(super) async fn remove_objects(
     report: &mut Report,
 ) -> CommandResult {
     for info in &objects.services {
-        report.add_outcome("service", "removed", service::remove(&cx.client, info).await?);
+        report.add_outcome("service", Action::Removed, service::remove(&cx.client, info).await?);
         super::data::note_adopted(info);
     }
 
@@ -60,13 +60,13 @@ pub(super) async fn remove_objects(
     let mut errors = Vec::new();
     for (kind, view) in &objects.files {
         match file::remove(&cx.client, *kind, &view.name, &view.meta.id).await {
-            Ok(outcome) => report.add_outcome(kind.noun(), "removed", outcome),
+            Ok(outcome) => report.add_outcome(kind.noun(), Action::Removed, outcome),
             Err(error) => errors.push(with_object_name(kind.noun(), &view.name)(error)),
         }
     }
     for info in &objects.networks {
         match network::remove(&cx.client, info).await {
-            Ok(()) => report.add("network", info.name.to_string(), "removed", &[]),
+            Ok(()) => report.add("network", info.name.to_string(), Action::Removed, &[]),
             Err(error) => errors.push(with_object_name("network", &info.name)(error)),
         }
     }

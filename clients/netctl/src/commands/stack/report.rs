@@ -28,7 +28,31 @@ pub(super) struct Report {
 struct Object {
     kind: &'static str,
     name: String,
-    action: &'static str,
+    action: Action,
+}
+
+/// What a command has done to an object.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(into = "&'static str")]
+pub(super) enum Action {
+    Created,
+    Updated,
+    /// The service keeps its spec, but tasks that had ended run again.
+    PartlyRestarted,
+    Unchanged,
+    Removed,
+}
+
+impl From<Action> for &'static str {
+    fn from(action: Action) -> Self {
+        match action {
+            Action::Created => "created",
+            Action::Updated => "updated",
+            Action::PartlyRestarted => "partly restarted",
+            Action::Unchanged => "unchanged",
+            Action::Removed => "removed",
+        }
+    }
 }
 
 impl Report {
@@ -43,8 +67,10 @@ impl Report {
         }
     }
 
-    pub(super) fn add(&mut self, kind: &'static str, name: String, action: &'static str, warnings: &[String]) {
+    /// Records a change, and prints it with its warnings.
+    pub(super) fn add(&mut self, kind: &'static str, name: String, action: Action, warnings: &[String]) {
         if !self.quiet {
+            let action: &str = action.into();
             stderr(&format!("{kind} {name} is {action}\n"));
         }
         for warning in warnings {
@@ -54,16 +80,17 @@ impl Report {
         self.objects.push(Object { kind, name, action });
     }
 
-    pub(super) fn add_outcome(&mut self, kind: &'static str, action: &'static str, outcome: Outcome) {
+    /// Like [`Self::add`], and also raises the revision to wait for.
+    pub(super) fn add_outcome(&mut self, kind: &'static str, action: Action, outcome: Outcome) {
         self.revision = self.revision.max(outcome.revision);
         self.add(kind, outcome.name, action, &outcome.warnings);
     }
 
     /// Whether this command has created the object.
-    pub(super) fn created(&self, kind: &str, name: &str) -> bool {
+    pub(super) fn has_created(&self, kind: &str, name: &str) -> bool {
         self.objects
             .iter()
-            .any(|object| (object.kind, object.name.as_str(), object.action) == (kind, name, "created"))
+            .any(|object| object.action == Action::Created && object.kind == kind && object.name == name)
     }
 
     pub(super) fn print(&self, cx: &Context, state: &str) -> CommandResult {
