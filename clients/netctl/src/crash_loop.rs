@@ -33,6 +33,19 @@ struct TaskHistory {
     was_stable: bool,
 }
 
+impl TaskHistory {
+    /// Whether the task counts as a failure.
+    ///
+    /// A task that exits before it was ever ready may still succeed at a restart, so it counts only if none follows.
+    fn has_crashed(&self, task: &TaskView, restart: Condition) -> bool {
+        // A task can exit and restart between two polls. Only its counter shows that.
+        let has_exited = task.state.is_failure() || task.restarts > self.restarts;
+        let was_up = self.ready_since.is_some() || self.was_stable;
+        let has_failed_for_good = task.state.is_failure() && restart == Condition::None;
+        has_failed_for_good || (has_exited && was_up)
+    }
+}
+
 /// Whether the tasks stay up.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Stability {
@@ -52,9 +65,9 @@ impl WatchedTasks {
     /// Records one poll of a service.
     pub(crate) fn record(&mut self, now: Instant, service: &ServiceView, tasks: &[TaskView]) -> Stability {
         let spec = &service.service.spec;
-        let monitor_period = spec.update.monitor(false).whole;
+        let is_rollback = false;
+        let monitor_period = spec.update.monitor(is_rollback).whole;
         let mut failed = Vec::new();
-        let mut exited_successfully = false;
         let mut remaining = Duration::ZERO;
         let mut wanted = 0u64;
 
@@ -71,16 +84,8 @@ impl WatchedTasks {
                     was_stable: is_first_poll && runs && Duration::from_secs(task.since_s) >= monitor_period,
                 });
 
-            let has_exited = task.state.is_failure() || task.restarts > history.restarts;
-            let was_up = history.ready_since.is_some() || history.was_stable;
-            let has_failed_for_good = task.state.is_failure() && spec.restart.condition == Condition::None;
-            if has_failed_for_good || (has_exited && was_up) {
-                let exit = last_exit(task, tasks);
-                if failed.len() < MAX_LISTED_FAILURES {
-                    exited_successfully |= exit.is_some_and(|exit| exit.has_reason(TaskReason::ExitedSuccessfully));
-                }
-                let message = exit.map_or("it exited and was restarted", |exit| &exit.message);
-                failed.push(format!("{} on {}: {message}", task.id, task.hostname));
+            if history.has_crashed(task, spec.restart.condition) {
+                failed.push(task);
                 continue;
             }
 
@@ -92,7 +97,7 @@ impl WatchedTasks {
                 let since = *history.ready_since.get_or_insert(now);
                 remaining = remaining.max(monitor_period.saturating_sub(now.saturating_duration_since(since)));
             } else if task.state != TaskState::Complete {
-                // Waiting for readiness is the caller's job.
+                // The task's period starts anew once it is ready. The caller waits for that, so it adds no time here.
                 history.ready_since = None;
             }
         }
@@ -100,16 +105,7 @@ impl WatchedTasks {
 
         let tolerated_permille = wanted * u64::from(spec.update.max_failure_permille);
         if failed.len() as u64 * 1000 > tolerated_permille {
-            let all = failed.len();
-            failed.truncate(MAX_LISTED_FAILURES);
-            let more = match all - failed.len() {
-                0 => String::new(),
-                n => format!("; and {n} more"),
-            };
-            return Stability::Crashing {
-                why: format!("{}{more}", failed.join("; ")),
-                exited_successfully,
-            };
+            return describe_crashes(&failed, tasks);
         }
 
         if remaining.is_zero() {
@@ -117,6 +113,26 @@ impl WatchedTasks {
         } else {
             Stability::Watching(remaining)
         }
+    }
+}
+
+/// Builds a [`Stability::Crashing`] that says how the first of the `failed` tasks have exited.
+fn describe_crashes(failed: &[&TaskView], tasks: &[TaskView]) -> Stability {
+    let mut parts = Vec::new();
+    let mut exited_successfully = false;
+    for task in failed.iter().take(MAX_LISTED_FAILURES) {
+        let exit = last_exit(task, tasks);
+        exited_successfully |= exit.is_some_and(|exit| exit.has_reason(TaskReason::ExitedSuccessfully));
+        let message = exit.map_or("it exited and was restarted", |exit| &exit.message);
+        parts.push(format!("{} on {}: {message}", task.id, task.hostname));
+    }
+    if failed.len() > MAX_LISTED_FAILURES {
+        parts.push(format!("and {} more", failed.len() - MAX_LISTED_FAILURES));
+    }
+
+    Stability::Crashing {
+        why: parts.join("; "),
+        exited_successfully,
     }
 }
 

@@ -258,8 +258,8 @@ impl Table {
         match out.format {
             Format::Json => json(&rows.iter().map(|row| &row.json).collect::<Vec<_>>()),
             Format::Name => Ok(rows.iter().map(|row| format!("{}\n", row.name)).collect()),
-            Format::Table => Ok(self.render_text(&rows, false, out)),
-            Format::Wide => Ok(self.render_text(&rows, true, Output { width: None, ..out })),
+            Format::Table => Ok(self.render_text(&rows, out)),
+            Format::Wide => Ok(self.render_text(&rows, Output { width: None, ..out })),
         }
     }
 
@@ -283,7 +283,8 @@ impl Table {
     }
 
     /// Aligns the headings and `rows` in columns that fit `out.width`.
-    fn render_text(&self, rows: &[&Row], is_wide: bool, out: Output) -> String {
+    fn render_text(&self, rows: &[&Row], out: Output) -> String {
+        let is_wide = out.format == Format::Wide;
         let mut visible = Vec::new();
         let mut heading_widths = Vec::new();
         let mut widths = Vec::new();
@@ -360,7 +361,7 @@ fn matches_filter(cell: Option<&Cell>, value: &str) -> bool {
 }
 
 fn contains_value(cell: Option<&Cell>, value: &str) -> bool {
-    // The asterisk marks this node and is no part of its id.
+    // `node ls` appends an asterisk to the local node's id, as in `@1*`. The filter `id=@1` must match that row.
     let text = cell.map(|cell| cell.text.trim_end_matches('*')).unwrap_or_default();
     text.eq_ignore_ascii_case(value)
         || text

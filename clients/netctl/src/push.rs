@@ -73,6 +73,7 @@ pub(crate) fn local_id(image: &str) -> Result<Option<String>, ApiError> {
     if output.status.success() {
         Ok(Some(id))
     } else if error_text.to_lowercase().contains("no such image") {
+        // The command's exit status does not tell a missing image from other failures. Only Docker's text does.
         Ok(None)
     } else {
         Err(ApiError::new(
@@ -215,7 +216,7 @@ async fn wait_for_second_copy(cx: &Context, name: &str, progress: &mut Progress)
                 if nodes.is_empty() {
                     return Err(ApiError::new(Code::Unavailable, why, "netctl image ls"));
                 }
-                // A broken node must not keep a fix from the others.
+                // The image may be an urgent fix. A node that cannot take its copy must not block the deployment.
                 progress.note(&format!("warning: only one node has the image: {why}"));
                 return Ok(nodes);
             }

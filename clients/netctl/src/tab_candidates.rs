@@ -37,7 +37,7 @@ pub(crate) fn complete_if_requested() {
 /// The command tree, with name completion on its arguments.
 fn command_tree() -> Command {
     // Top-level commands such as `exec` and `trace` take a task.
-    let mut root = Cli::command().mut_subcommands(|verb| verb.mut_args(|arg| with_name_completion(arg, "task", false)));
+    let mut root = Cli::command().mut_subcommands(|verb| verb.mut_args(|arg| with_name_completion(arg, Some("task"))));
     for (noun, ..) in NOUNS {
         root = root.mut_subcommand(noun, |command| {
             command.mut_subcommands(|verb| complete_verb(verb, noun))
@@ -48,17 +48,21 @@ fn command_tree() -> Command {
 
 fn complete_verb(verb: Command, noun: &'static str) -> Command {
     let creates_object = CREATING_VERBS.contains(&verb.get_name());
-    verb.mut_args(|arg| with_name_completion(arg, noun, creates_object))
+    let positional_noun = if creates_object { None } else { Some(noun) };
+    verb.mut_args(|arg| with_name_completion(arg, positional_noun))
 }
 
 /// Adds completion to `arg` if its flag or value name shows that it names an existing object.
-fn with_name_completion(arg: Arg, noun: &'static str, creates_object: bool) -> Arg {
+///
+/// `positional_noun` is the kind of object that the verb acts on, or `None` if the verb takes a new name.
+fn with_name_completion(arg: Arg, positional_noun: Option<&'static str>) -> Arg {
     let value_name = arg.get_value_names().and_then(<[_]>::first).map(ToString::to_string);
-    let completed_noun = match (arg.get_long(), value_name.as_deref()) {
-        (Some(flag), _) if flag.starts_with("network") => "network",
-        (Some("node"), _) => "node",
-        (_, Some("SERVICE" | "TO[:PORT][/udp]")) => "service",
-        (None, Some("NAME" | "NAME=N" | "NODE" | "NODES" | "ID" | "TASK" | "FROM")) if !creates_object => noun,
+    let completed_noun = match (arg.get_long(), value_name.as_deref(), positional_noun) {
+        // Also `--network-add` and `--network-rm`.
+        (Some(flag), ..) if flag.starts_with("network") => "network",
+        (Some("node"), ..) => "node",
+        (_, Some("SERVICE" | "TO[:PORT][/udp]"), _) => "service",
+        (None, Some("NAME" | "NAME=N" | "NODE" | "NODES" | "ID" | "TASK" | "FROM"), Some(noun)) => noun,
         _ => return arg,
     };
 

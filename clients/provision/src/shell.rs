@@ -151,6 +151,7 @@ impl Shell {
         let reason = match copy_buf(&mut content, &mut self.input).await {
             Ok(sent) if sent < size => format!("it ends after {sent} of {size} bytes"),
             Err(e) if e.kind() != std::io::ErrorKind::BrokenPipe => e.to_string(),
+            // A broken pipe means that the shell has ended. `read_reply` reports that with its last output.
             _ => return self.read_reply().await.map(drop),
         };
         Err(failure(&format!("cannot read the file: {reason}"), ""))

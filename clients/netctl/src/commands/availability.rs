@@ -184,30 +184,40 @@ pub(crate) async fn drain(cx: &Context, drain: Drain) -> CommandResult {
         ignore_binds,
     } = drain;
     if move_volumes {
-        volume::require_register(cx).await?;
-
-        // A paused node keeps its tasks on their data, and is the target of no move.
-        let pause = NodeChange {
-            availability: Some(Availability::Pause),
-            ..NodeChange::default()
-        };
-        for node in &args.nodes {
-            let path = format!("/v1/nodes/{}", node_path_segment(node)?);
-            if cx.client.get::<NodeView>(&path).await?.availability == Availability::Active {
-                cx.client.post::<ChangeAnswer>(&path, &pause).await?;
-            }
-        }
-
-        for node in &args.nodes {
-            let prepared = volume::prepare_drain(cx, node, ignore_binds).await;
-            prepared.map_err(|e| with_recovery_hint(e, node, &args.nodes))?;
-        }
-        for node in &args.nodes {
-            let moved = volume::move_all_from(cx, node, ignore_binds, &args.wait).await;
-            moved.map_err(|e| with_recovery_hint(e, node, &args.nodes))?;
-        }
+        move_volumes_away(cx, &args, ignore_binds).await?;
     }
     set(cx, args, Availability::Drain).await
+}
+
+/// Pauses the nodes, and moves their volumes to other nodes. After a failure the nodes stay paused.
+async fn move_volumes_away(cx: &Context, args: &Nodes, ignore_binds: bool) -> CommandResult {
+    volume::require_register(cx).await?;
+
+    // A paused node keeps its tasks on their data, and is the target of no move.
+    let pause = NodeChange {
+        availability: Some(Availability::Pause),
+        ..NodeChange::default()
+    };
+    for node in &args.nodes {
+        let path = node_path(node)?;
+        if cx.client.get::<NodeView>(&path).await?.availability == Availability::Active {
+            cx.client.post::<ChangeAnswer>(&path, &pause).await?;
+        }
+    }
+
+    for node in &args.nodes {
+        let prepared = volume::prepare_drain(cx, node, ignore_binds).await;
+        prepared.map_err(|e| with_recovery_hint(e, node, &args.nodes))?;
+    }
+    for node in &args.nodes {
+        let moved = volume::move_all_from(cx, node, ignore_binds, &args.wait).await;
+        moved.map_err(|e| with_recovery_hint(e, node, &args.nodes))?;
+    }
+    Ok(())
+}
+
+fn node_path(node: &str) -> Result<String, ApiError> {
+    Ok(format!("/v1/nodes/{}", node_path_segment(node)?))
 }
 
 /// Adds what the user can do with the `paused` nodes, after the data of `node` has not moved.
@@ -236,7 +246,8 @@ async fn apply_change(
 
     let mut answers: Vec<ChangeAnswer> = Vec::new();
     for node in nodes {
-        let path = format!("/v1/nodes/{}", node_path_segment(node)?);
+        let path = node_path(node)?;
+        // Access has a route of its own. Of two responses, the later has the revision that covers both changes.
         let mut answer = None;
         if *change != NodeChange::default() {
             answer = Some(cx.client.post::<ChangeAnswer>(&path, change).await?);
@@ -247,7 +258,7 @@ async fn apply_change(
         answers.extend(answer);
     }
 
-    let drains = change.availability == Some(Availability::Drain) && !args.detach;
+    let drains = change.availability == Some(Availability::Drain);
     if !args.detach {
         let revision = answers.iter().map(|answer| answer.revision).max().unwrap_or(0);
         let mut progress = Progress::new(cx.out);
@@ -260,10 +271,10 @@ async fn apply_change(
     }
 
     for (node, answer) in nodes.iter().zip(&answers) {
-        if change.availability == Some(Availability::Drain) {
+        if drains {
             volume::warn_of_kept_volumes(cx, node).await;
         }
-        let sentence = if drains {
+        let sentence = if drains && !args.detach {
             format!("{node} is drained: no task is left on it")
         } else {
             answer.message.clone()
@@ -287,11 +298,7 @@ async fn wait_until_drained(
         let mut count = 0;
         let mut read_error = None;
         for node in nodes {
-            match cx
-                .client
-                .get::<NodeView>(&format!("/v1/nodes/{}", node_path_segment(node)?))
-                .await
-            {
+            match cx.client.get::<NodeView>(&node_path(node)?).await {
                 Ok(view) if view.tasks > 0 => {
                     count += view.tasks;
                     pending.push(format!("{node} has {}", counted(view.tasks.into(), "task")));
@@ -332,7 +339,7 @@ async fn wait_until_drained(
     }
 }
 
-/// Reasons why tasks cannot be placed elsewhere.
+/// Fetches the reasons why tasks cannot be placed elsewhere. They only add to an error, so a failure gives none.
 async fn placement_problems(cx: &Context) -> Vec<String> {
     let services: Vec<ServiceView> = cx.client.get("/v1/services").await.unwrap_or_default();
     services

@@ -144,20 +144,26 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> CommandResult {
             cx.out
                 .print_result(&format!("endpoint {id} is not draining"), id.as_str(), &view)
         }
-        Verb::Rm { id } => {
-            // Deletion is idempotent for orchestrators, so check first: a person wants to know that the id is wrong.
-            let path = format!("/v1/endpoints/{id}");
-            let endpoint: serde_json::Value = cx.client.get(&path).await?;
-            let answer: serde_json::Value = cx.client.delete(&path).await?;
-            if let Some((service, _)) = id.slot().filter(|(service, _)| endpoint["service"] == service.as_str()) {
-                crate::output::stderr(&format!(
-                    "warning: if the task {id} still runs, it has no network now\ntry: netctl service update {service} --force\n"
-                ));
-            }
-            cx.out
-                .print_result(&format!("endpoint {id} is removed"), id.as_str(), &answer)
-        }
+        Verb::Rm { id } => remove(cx, &id).await,
     }
+}
+
+async fn remove(cx: &Context, id: &EndpointId) -> CommandResult {
+    // Deletion is idempotent for orchestrators, so check first: a person wants to know that the id is wrong.
+    let path = format!("/v1/endpoints/{id}");
+    let endpoint: serde_json::Value = cx.client.get(&path).await?;
+    let answer: serde_json::Value = cx.client.delete(&path).await?;
+
+    // The endpoint of a task has the id `SERVICE.SLOT`, and is a backend of that service.
+    if let Some((service, _)) = id.slot()
+        && endpoint["service"] == service.as_str()
+    {
+        stderr(&format!(
+            "warning: if the task {id} still runs, it has no network now\ntry: netctl service update {service} --force\n"
+        ));
+    }
+    cx.out
+        .print_result(&format!("endpoint {id} is removed"), id.as_str(), &answer)
 }
 
 async fn update(cx: &Context, Update { id, settings }: Update) -> CommandResult {

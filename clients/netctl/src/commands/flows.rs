@@ -147,11 +147,9 @@ pub(crate) async fn run(cx: &Context, args: FlowArgs) -> CommandResult {
 
     let all = first.nodes.values().flat_map(|node| &node.rows);
     let rows = args.group(all.map(|row| (&row.key, &row.counts)));
-    output::stdout(
-        &args.render(cx.out, &first, &rows, &fetch_denials(cx, &args).await?, |n| {
-            format_scaled(n as f64)
-        })?,
-    )
+    let denials = fetch_denials(cx, &args).await?;
+    let text = args.render(cx.out, &first, &rows, &denials, |count| format_scaled(count as f64))?;
+    output::stdout(&text)
 }
 
 /// Prints a table of rates at each interval, until `--count` is reached or standard output is closed.
@@ -167,7 +165,7 @@ async fn follow_rates(cx: &Context, args: &FlowArgs, path: &str, mut previous: F
         ticks.tick().await;
         let current: Flows = match cx.client.get(path).await {
             Ok(current) => current,
-            // netd may be restarting.
+            // netd may be restarting, so an endless run goes on, unless its service is gone.
             Err(e) if args.count.is_none() && e.code != model::Code::NotFound => {
                 output::stderr(&format!("note: {}; trying again\n", e.message));
                 continue;
@@ -177,6 +175,8 @@ async fn follow_rates(cx: &Context, args: &FlowArgs, path: &str, mut previous: F
 
         note_new_gaps(&previous, &current);
         let rows = args.group(current.rates_since(&previous).iter());
+
+        // A failed request loses no denial: the next rate then covers both intervals.
         let mut rates = Denials::new();
         if let Ok(totals) = fetch_denials(cx, args).await {
             rates = denial_rates(&denied, &totals, denied_at.elapsed());
@@ -218,7 +218,11 @@ impl FlowArgs {
         N: Copy + Default + AddAssign + 'a,
     {
         let mut grouped = Rows::<N>::new();
-        for (key, counts) in rows.filter(|(_, counts)| !self.drops || !counts.drops.is_empty()) {
+        for (key, counts) in rows {
+            if self.drops && counts.drops.is_empty() {
+                continue;
+            }
+
             let mut key = key.clone();
             if matches!(self.by, Some(Grouping::Service | Grouping::Backend)) {
                 key.ingress = None;
@@ -244,62 +248,75 @@ impl FlowArgs {
         N: Copy + Serialize + std::iter::Sum,
     {
         if out.format == Format::Json {
-            let rows: Vec<_> = rows
-                .iter()
-                .map(|(key, counts)| json!({ "key": key, "counts": counts }))
-                .collect();
-            let mut line = json!({ "at_ms": unix_ms(), "rows": rows, "gaps": flows.gaps });
-            if !denials.is_empty() {
-                line["denials"] = denials.iter().map(|(Denial { to, from, port, reason }, drops)| {
-json!({"from": from, "to": to, "port": port, "reason": reason, "drops": drops})
-}).collect();
-            }
-            return output::json_line(&line);
+            return render_json(flows, rows, denials);
         }
 
-        let none = || optional_cell(None::<&str>);
-        let mut table = Table::new(if self.drops { DROP_COLUMNS } else { TRAFFIC_COLUMNS });
-        for (key, counts) in rows {
-            let name = key.service.as_ref().map_or("-", Name::as_str);
-            if self.drops {
-                for (reason, drops) in &counts.drops {
-                    let mut cells = Vec::from(key_cells(flows, key));
-                    cells.extend([cell(reason), cell(format_number(*drops)), none(), none()]);
-                    table.row(name, cells, &());
-                }
-            } else {
-                let drops = counts.drops.values().copied().sum();
-                let figures = [
-                    counts.connections,
-                    counts.bytes_in,
-                    counts.bytes_out,
-                    counts.retransmissions,
-                    drops,
-                ];
-                let mut cells = Vec::from(key_cells(flows, key));
-                cells.extend(figures.map(format_number).map(cell));
-                table.row(name, cells, &());
-            }
-        }
-
-        for (Denial { to, from, port, reason }, drops) in denials {
-            table.row(
-                to,
-                vec![
-                    cell(to),
-                    none(),
-                    none(),
-                    none(),
-                    cell(reason),
-                    cell(format_number(*drops)),
-                    cell(from),
-                    cell(port),
-                ],
-                &(),
-            );
-        }
+        let table = if self.drops {
+            drops_table(flows, rows, denials, format_number)
+        } else {
+            traffic_table(flows, rows, format_number)
+        };
         table.render(out, &[])
     }
+}
+
+fn render_json<N: Copy + Serialize>(flows: &Flows, rows: &Rows<N>, denials: &Denials<N>) -> Result<String, ApiError> {
+    let rows: Vec<_> = rows
+        .iter()
+        .map(|(key, counts)| json!({ "key": key, "counts": counts }))
+        .collect();
+    let mut line = json!({ "at_ms": unix_ms(), "rows": rows, "gaps": flows.gaps });
+    if !denials.is_empty() {
+        line["denials"] = denials
+            .iter()
+            .map(|(denial, drops)| {
+                let Denial { to, from, port, reason } = denial;
+                json!({"from": from, "to": to, "port": port, "reason": reason, "drops": drops})
+            })
+            .collect();
+    }
+    output::json_line(&line)
+}
+
+fn traffic_table<N: Copy + std::iter::Sum>(flows: &Flows, rows: &Rows<N>, format_number: fn(N) -> String) -> Table {
+    let mut table = Table::new(TRAFFIC_COLUMNS);
+    for (key, counts) in rows {
+        let drops = counts.drops.values().copied().sum();
+        let figures = [
+            counts.connections,
+            counts.bytes_in,
+            counts.bytes_out,
+            counts.retransmissions,
+            drops,
+        ];
+        let mut cells = Vec::from(key_cells(flows, key));
+        cells.extend(figures.map(format_number).map(cell));
+        table.row(row_name(key), cells, &());
+    }
+    table
+}
+
+/// Lists the drops by reason, and then the denials. Only a denial names a client and a port.
+fn drops_table<N: Copy>(flows: &Flows, rows: &Rows<N>, denials: &Denials<N>, format_number: fn(N) -> String) -> Table {
+    let mut table = Table::new(DROP_COLUMNS);
+    for (key, counts) in rows {
+        for (reason, drops) in &counts.drops {
+            let mut cells = Vec::from(key_cells(flows, key));
+            cells.extend([cell(reason), cell(format_number(*drops)), cell(""), cell("")]);
+            table.row(row_name(key), cells, &());
+        }
+    }
+
+    for (Denial { to, from, port, reason }, drops) in denials {
+        let mut cells = vec![cell(to), cell(""), cell(""), cell("")];
+        cells.extend([cell(reason), cell(format_number(*drops)), cell(from), cell(port)]);
+        table.row(to, cells, &());
+    }
+    table
+}
+
+fn row_name(key: &FlowKey) -> &str {
+    key.service.as_ref().map_or("-", Name::as_str)
 }
 
 fn key_cells(flows: &Flows, key: &FlowKey) -> [Cell; 4] {
@@ -317,6 +334,6 @@ fn format_scaled(n: f64) -> String {
     let units = [(1e12, "T"), (1e9, "G"), (1e6, "M"), (1e3, "k")];
     let (size, unit) = units.into_iter().find(|(size, _)| n >= *size).unwrap_or((1.0, ""));
     let steps = if n < 1.0 { 100.0 } else { 10.0 };
-    // The sum of no floats is -0.
+    // Summing an empty list of floats gives -0.0, whose sign would be printed.
     format!("{}{unit}", (n.abs() / size * steps).round() / steps)
 }

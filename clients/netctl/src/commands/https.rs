@@ -107,7 +107,7 @@ pub(super) async fn retry_order(cx: &Context, name: &str) -> Result<HttpsView, A
     cx.client.post(&format!("/v1/https/{name}/retry"), &Done {}).await
 }
 
-/// Waits for the names in the labels of these services.
+/// Retries the orders for the names in the labels of these services, and waits until all are served.
 pub(super) async fn wait_for_labelled_names<'a>(
     cx: &Context,
     args: &WaitArgs,
@@ -115,7 +115,8 @@ pub(super) async fn wait_for_labelled_names<'a>(
 ) -> CommandResult {
     let mut states = Vec::new();
     for spec in specs {
-        // netd leaves a label without effect if release 0.3 has stored it, and it is wrong or cannot be served.
+        // Release 0.3 stored these labels unchecked. If such a label is wrong or cannot be served, netd makes no
+        // route of it, and there is nothing to wait for.
         for name in model::https::routes_from_labels(spec).unwrap_or_default().keys() {
             if spec.fields.https.contains_key(name) {
                 states.push(retry_order(cx, name).await?);
@@ -128,15 +129,15 @@ pub(super) async fn wait_for_labelled_names<'a>(
     }
 
     for state in states {
-        stderr(&format!(
-            "{}\n",
-            describe_route(&wait_until_served(cx, args, &state).await?)
-        ));
+        let served = wait_until_served(cx, args, &state).await?;
+        stderr(&format!("{}\n", describe_route(&served)));
     }
     Ok(())
 }
 
 /// Waits until the proxy serves a name. `retried` is the answer of [`retry_order`].
+///
+/// Each step of progress restarts the timeout. A new problem with the name ends the wait at once.
 pub(super) async fn wait_until_served(
     cx: &Context,
     args: &WaitArgs,
@@ -163,7 +164,7 @@ pub(super) async fn wait_until_served(
                     retry_at.map(format_time).unwrap_or_default()
                 )
             }
-            Ok(Some(view)) if view.served && !(retry_at.is_some() && is_order_due(&view)) => {
+            Ok(Some(view)) if is_served_after_retry(&view, retry_at) => {
                 if let Some(problem) = &view.problem {
                     progress.note(&format!("warning: https://{name}: {problem}"));
                 }
@@ -212,6 +213,14 @@ pub(super) async fn wait_until_served(
     }
 }
 
+/// Whether the name is served, and the order that was to be repeated at `retry_at`, if any, is no longer due.
+///
+/// During that order an older certificate may serve the name, which says nothing about the order's success.
+fn is_served_after_retry(view: &HttpsView, retry_at: Option<u64>) -> bool {
+    let is_retrying = retry_at.is_some() && is_order_due(view);
+    view.served && !is_retrying
+}
+
 fn is_order_due(view: &HttpsView) -> bool {
     view.next_order_at.is_some_and(|at| at <= unix_secs())
 }
@@ -223,6 +232,7 @@ struct Pending {
     is_progress: bool,
 }
 
+/// Derives from the proxy's service what the name waits for. A proxy that cannot be read counts as starting.
 async fn pending_step(cx: &Context, view: &HttpsView) -> Pending {
     match cx.client.get::<ServiceView>(&format!("/v1/services/{PROXY}")).await {
         // A task that keeps failing changes its message, but makes no progress.
@@ -247,13 +257,8 @@ async fn pending_step(cx: &Context, view: &HttpsView) -> Pending {
 
 /// Warns if no node may run the proxy. A change of a node's labels or availability can cause that.
 pub(super) async fn warn_without_proxy(cx: &Context, progress: &mut Progress) {
-    let path = format!("/v1/services/{}", model::https::PROXY);
-    if cx
-        .client
-        .get::<model::api::ServiceView>(&path)
-        .await
-        .is_ok_and(|proxy| proxy.wanted == 0)
-    {
+    let proxy = cx.client.get::<ServiceView>(&format!("/v1/services/{PROXY}")).await;
+    if proxy.is_ok_and(|proxy| proxy.wanted == 0) {
         progress.note("warning: no node may run the proxy now, so no site is served; try: netctl cluster update https-constraints=EXPR");
     }
 }

@@ -33,6 +33,7 @@ const ROTATION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const TOKEN_PREFIX: &str = "NETD1-";
 /// Maximum size of a certificate file, in bytes.
 const MAX_PEM_BYTES: u64 = 64 << 10;
+const UNLOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Args)]
 pub(crate) struct Token {
@@ -264,7 +265,7 @@ pub(crate) async fn unlock(cx: &Context) -> CommandResult {
     let answer: serde_json::Value = cx
         .client
         .clone()
-        .with_timeout(Duration::from_secs(60))
+        .with_timeout(UNLOCK_TIMEOUT)
         .post("/v1/cluster/unlock", &ClusterUnlock { key })
         .await?;
     cx.out.print_result("unlocked", "", &answer)
@@ -301,23 +302,30 @@ pub(crate) fn resolve_token(text: String) -> Result<String, ApiError> {
 
 /// Accepts token and address in either order. One argument may hold both, as in a pasted `netctl cluster join` command.
 pub(crate) fn token_and_address(token: String, addr: Option<String>) -> (String, Option<String>) {
-    let is_token = |text: &str| text.to_ascii_uppercase().contains(TOKEN_PREFIX);
     match addr {
-        Some(addr) if is_token(&addr) && !is_token(&token) => (addr, Some(token)),
+        Some(addr) if contains_token(&addr) && !contains_token(&token) => (addr, Some(token)),
         Some(addr) => (token, Some(addr)),
         None => {
-            let words = text::unquoted(&token).split(|c: char| c.is_whitespace() || c == '\\');
-            let after_token = words.skip_while(|word| !is_token(word)).skip(1);
-            let after_token: Vec<&str> = after_token.filter(|word| !word.is_empty()).collect();
-            // The rest of a token that is broken over lines may come first.
-            let addr = after_token
-                .iter()
-                .find(|word| word.contains(['.', ':']))
-                .or(after_token.last());
-            let addr = addr.map(|word| (*word).to_owned());
+            let addr = address_after_token(&token).map(str::to_owned);
             (token, addr)
         }
     }
+}
+
+fn contains_token(text: &str) -> bool {
+    text.to_ascii_uppercase().contains(TOKEN_PREFIX)
+}
+
+/// Finds the manager's address in a pasted command, which may have quotes and continuation lines.
+fn address_after_token(pasted: &str) -> Option<&str> {
+    let words = text::unquoted(pasted).split(|c: char| c.is_whitespace() || c == '\\');
+    let after_token = words.skip_while(|word| !contains_token(word)).skip(1);
+    let after_token: Vec<&str> = after_token.filter(|word| !word.is_empty()).collect();
+
+    // The next word may be the rest of a token that is broken over lines. So prefer a word that looks like an
+    // address, and otherwise take the last one for a host name.
+    let address = after_token.iter().find(|word| word.contains(['.', ':']));
+    address.or(after_token.last()).copied()
 }
 
 /// Reads a line from standard input without echo. Command-line arguments would be visible to other users.

@@ -3,6 +3,8 @@
 //! An overlay network connects tasks on all nodes through VXLAN. Each node gives its tasks addresses from
 //! its *blocks*, the parts of the network's subnets that are assigned to it.
 
+use std::net::IpAddr;
+
 use clap::{Args, Subcommand};
 use ipnet::{IpNet, Ipv6Net};
 use model::{
@@ -190,7 +192,8 @@ async fn create(cx: &Context, args: Create) -> CommandResult {
         crate::output::stderr(&format!("note: {note}\n"));
     }
     if args.modes.policy_in.or(args.modes.policy_out).is_some() {
-        // This request fails on release 0.3, which would store the labels and enforce nothing.
+        // The modes travel as labels, which release 0.3 would store without enforcing them. It lacks this route,
+        // so the command fails there before it creates an unprotected network.
         cx.client.get::<model::api::NodePolicy>("/v1/policy/local").await?;
     }
 
@@ -279,6 +282,11 @@ const COLUMNS: &[Column] = &[
     wide("BLOCKS"),
 ];
 
+fn format_subnets(view: &NetworkView, is_of_family: fn(&IpAddr) -> bool) -> String {
+    let subnets = view.network.subnets().filter(|subnet| is_of_family(&subnet.addr()));
+    Vec::from_iter(subnets.map(|subnet| subnet.to_string())).join(",")
+}
+
 /// The table of networks, also on the status screen.
 pub(crate) fn table(networks: &[NetworkView]) -> Table {
     let mut table = Table::new(COLUMNS);
@@ -289,15 +297,11 @@ pub(crate) fn table(networks: &[NetworkView]) -> Table {
             .iter()
             .map(|(node, prefixes)| format!("{node}:{}", prefixes.join(",")))
             .collect();
-        let subnets = |ipv4: bool| {
-            let of_family = view.network.subnets().filter(|subnet| subnet.addr().is_ipv4() == ipv4);
-            Vec::from_iter(of_family.map(|subnet| subnet.to_string())).join(",")
-        };
         let cells = vec![
             cell(&view.name),
             cell(view.network.vni),
-            cell(subnets(true)),
-            optional_cell(view.network.subnet6.map(|_| subnets(false))),
+            cell(format_subnets(view, IpAddr::is_ipv4)),
+            optional_cell(view.network.subnet6.map(|_| format_subnets(view, IpAddr::is_ipv6))),
             cell(services.join(",")),
             cell(view.endpoints),
             cell(if view.network.internal { "yes" } else { "no" }),

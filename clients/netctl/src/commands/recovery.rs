@@ -12,7 +12,7 @@ use netd_util::clock::unix_ms;
 
 use crate::{context::Context, output::stderr, progress::Progress, timestamps::rfc3339, wait::Poller};
 
-/// A cluster below this revision was never restored.
+/// A restore raises the revision to at least this value, so a cluster below it was never restored.
 pub(super) const FIRST_REVISION: u64 = 1 << 40;
 const PATH: &str = "/v1/cluster/recovery";
 /// `netctl status` names the lost changes for so long.
@@ -67,15 +67,7 @@ pub(super) async fn await_survivors(cx: &Context, timeout: Duration, progress: &
     while let Ok(view) = cx.client.get::<RecoveryView>(PATH).await {
         let is_complete = !view.waits && are_survivors_ready(cx, &view, poller.waited()).await;
         if is_complete || !poller.wait().await {
-            for line in &view.lost {
-                progress.note(&format!("warning: {line}"));
-            }
-            if !view.unmet.is_empty() {
-                progress.note(&format!(
-                    "warning: no word yet from {}; their tasks move after the grace",
-                    view.unmet.join(", ")
-                ));
-            }
+            warn_of_losses(&view, progress);
             return;
         }
 
@@ -85,17 +77,33 @@ pub(super) async fn await_survivors(cx: &Context, timeout: Duration, progress: &
     }
 }
 
+fn warn_of_losses(view: &RecoveryView, progress: &Progress) {
+    for line in &view.lost {
+        progress.note(&format!("warning: {line}"));
+    }
+    if !view.unmet.is_empty() {
+        progress.note(&format!(
+            "warning: no word yet from {}; their tasks move after the grace",
+            view.unmet.join(", ")
+        ));
+    }
+}
+
 /// Whether all reconnected nodes are ready, or [`READINESS_TIMEOUT`] has passed.
 ///
 /// A node gossips with the new manager, and so appears ready, only once it has taken the restored state.
 async fn are_survivors_ready(cx: &Context, view: &RecoveryView, waited: Duration) -> bool {
     let nodes: Vec<NodeView> = cx.client.get("/v1/nodes").await.unwrap_or_default();
-    let mut reconnected = nodes
-        .iter()
-        .filter(|node| view.at_ms > 0 && !view.unmet.contains(&node.hostname));
-    waited > READINESS_TIMEOUT || reconnected.all(|node| node.health == NodeHealth::Ready)
+    let is_restore_recorded = view.at_ms > 0;
+    if !is_restore_recorded || waited > READINESS_TIMEOUT {
+        return true;
+    }
+
+    let mut reconnected = nodes.iter().filter(|node| !view.unmet.contains(&node.hostname));
+    reconnected.all(|node| node.health == NodeHealth::Ready)
 }
 
+/// Reminds the user of what a recent restore has lost. Prints nothing if netd cannot tell.
 pub(super) async fn print_recent_losses(cx: &Context) {
     let view: RecoveryView = cx.client.get(PATH).await.unwrap_or_default();
     if !view.lost.is_empty() && age(view.at_ms) < LOSS_NOTICE_PERIOD {

@@ -36,18 +36,18 @@ pub(super) fn progress(job: &ServiceView, tasks: &[TaskView]) -> ServiceProgress
     }
 }
 
-/// Whether a task runs whose slot has not failed in this run.
-fn is_working(tasks: &[TaskView]) -> bool {
-    tasks.chunk_by(|a, b| a.slot == b.slot).any(|slot| {
-        let running = slot
-            .iter()
-            .find(|task| task.desired && task.state == TaskState::Running);
-        running.is_some_and(|current| {
-            !slot
-                .iter()
-                .any(|task| task.generation == current.generation && task.state.is_failure())
-        })
-    })
+/// Whether the tasks of one slot show a running attempt, and no failure in this run of the job.
+///
+/// Retries do not count as progress, or a job that always fails would never time out.
+fn is_on_first_attempt(slot: &[TaskView]) -> bool {
+    let Some(current) = slot
+        .iter()
+        .find(|task| task.desired && task.state == TaskState::Running)
+    else {
+        return false;
+    };
+    let mut attempts = slot.iter().filter(|task| task.generation == current.generation);
+    !attempts.any(|task| task.state.is_failure())
 }
 
 /// Polls a job until all its tasks have succeeded, or it has failed.
@@ -78,7 +78,8 @@ pub(super) async fn until_completed(
                     ));
                 }
 
-                if status.ready > completed_before || is_working(&tasks) {
+                let is_working = tasks.chunk_by(|a, b| a.slot == b.slot).any(is_on_first_attempt);
+                if status.ready > completed_before || is_working {
                     poller.grant(args.timeout);
                 }
                 completed_before = status.ready;

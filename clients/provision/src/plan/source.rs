@@ -31,6 +31,20 @@ impl OwnFiles {
     }
 }
 
+/// Returns the formats that may be installed on the host, and the prefix for a tarball.
+fn formats_and_prefix(host: &Host, release: Release) -> Result<(Vec<Format>, &str), String> {
+    let Some(old) = &host.netd else {
+        return Ok((host.formats.clone(), &host.free_prefix));
+    };
+    let Some(format) = old.format else {
+        return Err(format!(
+            "an older netd was put into {} by hand; hint: upgrade it to {release}",
+            old.bin
+        ));
+    };
+    Ok((vec![format], old.bin.trim_end_matches("/bin")))
+}
+
 /// Returns the package to install, or `None` for this host's own files, and the prefix.
 ///
 /// An older installation is replaced in the same format and place. The error is the reason why the host is blocked.
@@ -52,18 +66,7 @@ pub(super) fn choose(
         ));
     }
 
-    let (formats, prefix) = match &host.netd {
-        None => (host.formats.clone(), host.free_prefix.as_str()),
-        Some(old) => {
-            let Some(format) = old.format else {
-                return Err(format!(
-                    "an older netd was put into {} by hand; hint: upgrade it to {release}",
-                    old.bin
-                ));
-            };
-            (vec![format], old.bin.trim_end_matches("/bin"))
-        }
-    };
+    let (formats, prefix) = formats_and_prefix(host, release)?;
     let preferred_format = formats.iter().min().ok_or(NO_TAR)?;
     let hint = format!("hint: use --package {}", preferred_format.file_name(release, arch));
 
@@ -79,6 +82,7 @@ pub(super) fn choose(
                 package.release
             ));
         }
+        // Only a tarball can be unpacked anywhere. A .deb or .rpm has fixed paths.
         let prefix = if package.format == Format::Tarball {
             prefix
         } else {

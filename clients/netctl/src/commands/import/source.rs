@@ -45,6 +45,7 @@ pub(super) struct Original {
 }
 
 impl Original {
+    /// Reads a service and its tasks, including those that have ended.
     pub(super) fn new(service: &Value, tasks: &[Value]) -> Original {
         let spec = &service["Spec"];
         let mut placed: Vec<_> = tasks.iter().filter(|task| task["DesiredState"] == "running").collect();
@@ -53,35 +54,18 @@ impl Original {
             placed.extend(newest);
         }
 
-        let restarts = matches!(
-            json_str(&spec["TaskTemplate"]["RestartPolicy"]["Condition"]),
-            "" | "any"
-        );
-        let completed = !tasks.iter().any(is_alive) && newest.is_some_and(|task| task["Status"]["State"] == "complete");
-        let has_job_mode = ["ReplicatedJob", "GlobalJob"]
-            .iter()
-            .any(|mode| spec["Mode"][mode].is_object());
-
         let mut original = Original {
             id: json_str(&service["ID"]).to_owned(),
             name: json_str(&spec["Name"]).to_owned(),
             spec: spec.clone(),
             ports: json_items(&service["Endpoint"]["Ports"]).to_vec(),
-            slots: placed
-                .iter()
-                .filter_map(|task| {
-                    Some((
-                        task["Slot"].as_u64()?.try_into().ok()?,
-                        task["NodeID"].as_str()?.to_owned(),
-                    ))
-                })
-                .collect(),
+            slots: placed.iter().copied().filter_map(slot_and_node).collect(),
             nodes: placed
                 .iter()
                 .filter_map(|task| Some(task["NodeID"].as_str()?.to_owned()))
                 .collect(),
             is_stopped: false,
-            is_job: has_job_mode || (completed && !restarts),
+            is_job: has_job_mode(spec) || has_completed_for_good(spec, tasks, newest),
         };
         original.undo_stop();
         original
@@ -110,6 +94,7 @@ impl Original {
         let label = labels.remove(STOPPED_LABEL).unwrap_or_default();
         let slots = labels.remove(SLOTS_LABEL).unwrap_or_default();
         let Ok((mode, nodes)) = serde_json::from_str(json_str(&label)) else {
+            // Without a valid label, no hand-over has saved a state to restore.
             return;
         };
 
@@ -175,6 +160,26 @@ impl Original {
             }
         })
     }
+}
+
+/// Returns `None` for a task without a slot, as of a global service, or without a node.
+fn slot_and_node(task: &Value) -> Option<(u32, String)> {
+    let slot = task["Slot"].as_u64()?.try_into().ok()?;
+    Some((slot, task["NodeID"].as_str()?.to_owned()))
+}
+
+fn has_job_mode(spec: &Value) -> bool {
+    spec["Mode"]["ReplicatedJob"].is_object() || spec["Mode"]["GlobalJob"].is_object()
+}
+
+/// Whether all tasks have ended, the `newest` has succeeded, and Swarm does not restart it.
+fn has_completed_for_good(spec: &Value, tasks: &[Value], newest: Option<&Value>) -> bool {
+    // Swarm's default condition is `any`.
+    let condition = json_str(&spec["TaskTemplate"]["RestartPolicy"]["Condition"]);
+    if matches!(condition, "" | "any") || tasks.iter().any(is_alive) {
+        return false;
+    }
+    newest.is_some_and(|task| task["Status"]["State"] == "complete")
 }
 
 /// Whether a task has a container, or is about to get one.

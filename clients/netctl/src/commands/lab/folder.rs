@@ -26,6 +26,8 @@ pub(super) const MAX_NODES: u8 = 64;
 pub(super) const CONFIG: &str = "netd.toml";
 /// Holds the pid and the start time of a host's PID 1.
 const INIT_PID_FILE: &str = "init.pid";
+/// How long a killed host may take to end.
+const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) struct Lab {
     pub(super) name: String,
@@ -47,6 +49,7 @@ impl Lab {
         }
     }
 
+    /// Lists the labs by name. [`ROOT`] is absent until the first lab starts, so a failure to read it gives none.
     pub(super) fn all() -> Vec<Lab> {
         let entries = fs::read_dir(ROOT).into_iter().flatten().flatten();
         let mut labs: Vec<Lab> = entries
@@ -88,10 +91,10 @@ impl Lab {
     }
 
     /// Returns PID 1 of the host with this name. Fails if the host does not run.
-    pub(super) fn running(&self, name: &str) -> Result<Process, ApiError> {
+    pub(super) fn running_init(&self, name: &str) -> Result<Process, ApiError> {
         self.expect_present()?;
         let host = self.hosts().find(|host| host.name.eq_ignore_ascii_case(name));
-        host.and_then(|host| host.init()).ok_or_else(|| {
+        host.and_then(|host| host.init_process()).ok_or_else(|| {
             let message = format!("lab {} has no running host {name:?}", self.name);
             ApiError::new(Code::NotFound, message, "netctl lab ls")
         })
@@ -153,20 +156,24 @@ impl Host {
     }
 
     /// Returns the host's PID 1, or `None` if it has ended.
-    pub(super) fn init(&self) -> Option<Process> {
+    pub(super) fn init_process(&self) -> Option<Process> {
         let text = fs::read_to_string(self.folder.join(INIT_PID_FILE)).ok()?;
         let (pid, start) = text.split_once(' ')?;
         Process::find(pid.parse().ok()?, start.parse().ok()?).ok()?
     }
 
+    /// Kills the host's processes, and deletes its directory.
     fn remove(&self) -> CommandResult {
-        if let Some(init) = self.init() {
-            // The kernel ends all other processes of the host first.
-            let ended = init
-                .signal(Signal::SIGKILL)
-                .and_then(|_| init.ended(Duration::from_secs(30)));
+        if let Some(init) = self.init_process() {
+            // When a PID 1 is killed, the kernel ends all other processes of its namespace before it.
+            let ended = init.signal(Signal::SIGKILL).and_then(|_| init.ended(KILL_TIMEOUT));
             if !ended.unwrap_or(false) {
-                let message = format!("host {} (process {}) has not ended after 30 s", self.name, init.pid());
+                let message = format!(
+                    "host {} (process {}) has not ended after {} s",
+                    self.name,
+                    init.pid(),
+                    KILL_TIMEOUT.as_secs()
+                );
                 return Err(ApiError::new(
                     Code::Conflict,
                     message,

@@ -83,7 +83,7 @@ pub(crate) async fn run(cx: &Context, args: LabArgs) -> Result<ExitCode, ApiErro
 /// Runs a command, or a shell, in a host's namespaces. Returns its status, or 128 plus the signal that
 /// killed it.
 fn exec_on_host(lab: &Lab, host: &str, words: &[OsString]) -> Result<ExitCode, ApiError> {
-    let init = lab.running(host)?;
+    let init = lab.running_init(host)?;
     let program = words.first().cloned().or_else(|| std::env::var_os("SHELL"));
     let program = program.unwrap_or_else(|| "sh".into());
     let spawn_error = |e: std::io::Error| {
@@ -122,7 +122,11 @@ fn list_hosts(cx: &Context, labs: &[Lab]) -> CommandResult {
     let mut table = Table::new(COLUMNS);
     for lab in labs {
         for host in lab.hosts() {
-            let state = if host.init().is_some() { "running" } else { "ended" };
+            let state = if host.init_process().is_some() {
+                "running"
+            } else {
+                "ended"
+            };
             let address = host.address();
             let folder = host.folder.display().to_string();
             let json = serde_json::json!({

@@ -55,7 +55,7 @@ pub(super) async fn run(cx: &Context, lab: &Lab, args: &UpArgs) -> CommandResult
     }
 
     let _lock = lab.lock()?;
-    if lab.hosts().any(|host| host.init().is_some()) {
+    if lab.hosts().any(|host| host.init_process().is_some()) {
         let hint = format!("--name other\nnetctl lab down --name {name}");
         return Err(ApiError::new(Code::Conflict, format!("lab {name} is up already"), hint));
     }
@@ -68,6 +68,7 @@ pub(super) async fn run(cx: &Context, lab: &Lab, args: &UpArgs) -> CommandResult
     }
 
     let hosts: Vec<String> = lab.hosts().map(|host| host.name).collect();
+    // The suggested commands need no flag for the default name.
     let flag = if name == "lab" {
         String::new()
     } else {
@@ -143,7 +144,7 @@ fn start_host(host: &Host, client: &Host) -> Result<ChildStdin, Box<dyn Error>> 
 
     let netns = Netns::of_process(init.id())?;
     if host.is_node() {
-        let switch = Netns::of_process(client.init().ok_or("the client has ended")?.pid())?;
+        let switch = Netns::of_process(client.init_process().ok_or("the client has ended")?.pid())?;
         let gateways: Vec<_> = client.prefixes().iter().map(IpNet::addr).collect();
         lab_host::connect(&switch, &host.name, &netns, &host.prefixes(), &gateways)?;
     } else {
@@ -158,7 +159,7 @@ fn start_host(host: &Host, client: &Host) -> Result<ChildStdin, Box<dyn Error>> 
 
 /// Creates the cluster on node 1, joins the others, and waits until each sees all as ready.
 async fn form_cluster(lab: &Lab, args: &UpArgs, progress: &mut Progress) -> CommandResult {
-    let first = await_status(&lab.host(1), |_| true).await?;
+    let first = await_netd(&lab.host(1)).await?;
     let init = json!({ "settings": { "worker-access": "read" } });
     let cluster: Value = first.post("/v1/cluster/init", &init).await?;
 
@@ -167,7 +168,7 @@ async fn form_cluster(lab: &Lab, args: &UpArgs, progress: &mut Progress) -> Comm
         let role = if number <= args.managers { "manager" } else { "worker" };
         let answer: Value = first.get(&format!("/v1/cluster/token?role={role}")).await?;
         let join = json!({ "token": answer["token"], "addr": cluster["addr"] });
-        let node = await_status(&lab.host(number), |_| true).await?;
+        let node = await_netd(&lab.host(number)).await?;
         node.post::<Value>("/v1/cluster/join", &join).await?;
     }
 
@@ -184,12 +185,17 @@ async fn form_cluster(lab: &Lab, args: &UpArgs, progress: &mut Progress) -> Comm
     Ok(())
 }
 
+/// Waits until a node's netd answers, and returns a client for it.
+async fn await_netd(host: &Host) -> Result<Client, ApiError> {
+    await_status(host, |_| true).await
+}
+
 /// Polls a node until its status is as expected, and returns a client for it.
 async fn await_status(host: &Host, is_expected: impl Fn(&Status) -> bool) -> Result<Client, ApiError> {
     let client = Client::new(host.socket()).with_timeout(STEP_TIMEOUT);
     let mut poller = Poller::new(STEP_TIMEOUT);
     while !client.get("/v1/status").await.is_ok_and(|status| is_expected(&status)) {
-        if host.init().is_none() {
+        if host.init_process().is_none() {
             return Err(start_error(host, "it has ended"));
         }
         if !poller.wait().await {

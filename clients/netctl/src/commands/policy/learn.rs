@@ -40,7 +40,8 @@ pub(super) async fn run(cx: &Context, mut view: PolicyView, args: &LearnArgs) ->
         view.services.retain(|service, _| network.services.contains(service));
     }
 
-    if view.edges.is_empty() && !view.networks.values().chain(view.services.values()).any(modes::is_on) {
+    let is_counting = view.networks.values().chain(view.services.values()).any(modes::is_on);
+    if view.edges.is_empty() && !is_counting {
         let name = args.network.as_ref().map_or("NETWORK", Name::as_str);
         return Err(ApiError::new(
             Code::Conflict,
@@ -49,18 +50,7 @@ pub(super) async fn run(cx: &Context, mut view: PolicyView, args: &LearnArgs) ->
         ));
     }
 
-    // No rule allows these edges, and netd proposes none.
-    for edge in view
-        .edges
-        .iter()
-        .filter(|edge| edge.rule.is_none() && edge.missing.is_none() && edge.connections() > 0)
-    {
-        stderr(&format!(
-            "note: {:?} has reached {:?} on {:?}; if that recurs, write its rule yourself\n",
-            edge.from, edge.to, edge.ports
-        ));
-    }
-
+    note_edges_without_proposal(&view);
     view.edges.retain(|edge| edge.missing.is_some());
     if cx.out.format == Format::Json {
         cx.out.print_object(
@@ -90,6 +80,18 @@ pub(super) async fn run(cx: &Context, mut view: PolicyView, args: &LearnArgs) ->
         format!("the picture is incomplete:\n  {}", view.gaps.join("\n  ")),
         "netctl status",
     ))
+}
+
+/// Prints a note for each edge with connections that no rule allows, and for which netd proposes none.
+fn note_edges_without_proposal(view: &PolicyView) {
+    for edge in &view.edges {
+        if edge.rule.is_none() && edge.missing.is_none() && edge.connections() > 0 {
+            stderr(&format!(
+                "note: {:?} has reached {:?} on {:?}; if that recurs, write its rule yourself\n",
+                edge.from, edge.to, edge.ports
+            ));
+        }
+    }
 }
 
 /// Prints the rules and modes as labels for stack files.

@@ -102,24 +102,7 @@ async fn change_rules(cx: &Context, args: &RuleArgs, kind: RuleChange) -> Comman
 
     if !args.wait.detach {
         wait::until_applied(cx, &args.wait, changed.revision, &mut Progress::new(cx.out)).await?;
-        let view = fetch_policy(cx).await?;
-        if let Some(gap) = view.enforcement_failure() {
-            return Err(wait::not_converged(
-                format!("the change is stored, but may not hold on {gap}"),
-                "netctl status",
-            ));
-        }
-        for rule in view.rules.iter().filter(|rule| rules.contains(&rule.rule)) {
-            if kind == RuleChange::Remove {
-                // A label can hold the same rule.
-                stderr(&format!(
-                    "warning: the {} still has the rule {}\n",
-                    rule.origin, rule.rule
-                ));
-            } else if let Some(problem) = &rule.problem {
-                stderr(&format!("warning: {problem}\n"));
-            }
-        }
+        check_effect(&fetch_policy(cx).await?, &rules, kind)?;
     }
 
     let state = match kind {
@@ -128,6 +111,29 @@ async fn change_rules(cx: &Context, args: &RuleArgs, kind: RuleChange) -> Comman
     };
     let lines = Vec::from_iter(rules.iter().map(|rule| format!("rule {rule} is {state}")));
     cx.out.print_result(&lines.join("\n"), &rules.join("\n"), &changed)
+}
+
+/// Fails if a node cannot enforce policy, and warns of each of the changed `rules` that lacks the intended effect.
+fn check_effect(view: &PolicyView, rules: &[String], kind: RuleChange) -> CommandResult {
+    if let Some(gap) = view.enforcement_failure() {
+        return Err(wait::not_converged(
+            format!("the change is stored, but may not hold on {gap}"),
+            "netctl status",
+        ));
+    }
+
+    for rule in view.rules.iter().filter(|rule| rules.contains(&rule.rule)) {
+        if kind == RuleChange::Remove {
+            // Labels define rules too, and `policy rm` does not change labels.
+            stderr(&format!(
+                "warning: the {} still has the rule {}\n",
+                rule.origin, rule.rule
+            ));
+        } else if let Some(problem) = &rule.problem {
+            stderr(&format!("warning: {problem}\n"));
+        }
+    }
+    Ok(())
 }
 
 fn allow_command(rule: &str) -> String {
@@ -154,6 +160,7 @@ async fn check(cx: &Context, question: &PolicyQuestion) -> CommandResult {
 
 /// Warns of counted traffic that the network's new mode denies, and of what stays open.
 pub(super) async fn warn_after_mode_change(cx: &Context, network: &model::Name) {
+    // The mode is set already, so a failure to fetch warnings must not fail the command.
     let Ok(view) = fetch_policy(cx).await else { return };
     let broken = Vec::from_iter(
         view.edges

@@ -1,6 +1,7 @@
 //! The output of `netctl policy learn --labels`: one YAML document for each stack.
 //!
-//! It has the modes as well as the rules. A mode that netctl has set ends with `stack rm`, and rules alone close nothing.
+//! A *rule* allows traffic, and the *mode* of a service or network decides about all other traffic. The output has
+//! both: a mode that was set with netctl is lost at `stack rm`, and rules without a mode deny nothing.
 
 use std::collections::BTreeMap;
 
@@ -34,7 +35,7 @@ pub(super) fn render(
     let mut entries = BTreeMap::<(Name, &str), Vec<String>>::new();
     for edge in &view.edges {
         match entry_for(edge, specs) {
-            Some((owner, key, entry)) => entries.entry((owner, key)).or_default().push(entry),
+            Some(LabelEntry { owner, key, value }) => entries.entry((owner, key)).or_default().push(value),
             None => text += &format!("# {}", rule_command(edge).trim_start_matches("# ")),
         }
     }
@@ -78,10 +79,19 @@ pub(super) fn render(
     text
 }
 
-/// The service whose label gets the edge's rule, that label's key, and the new entry in it.
+/// A rule, written as one item in a label of the service `owner`.
+struct LabelEntry {
+    owner: Name,
+    key: &'static str,
+    /// The rule's other end, with the ports.
+    value: String,
+}
+
+/// Converts the rule that an edge, the counted traffic between a client and a server, lacks.
 ///
-/// A rule goes to its server, or else to its client. Traffic that has never passed gets none.
-fn entry_for(edge: &PolicyEdge, specs: &BTreeMap<Name, ServiceSpec>) -> Option<(Name, &'static str, String)> {
+/// The rule goes to the server's label. It goes to the client's if the server is no service, or is netd's own HTTPS
+/// proxy, which is in no stack file. Returns `None` if neither end can take it, or if the traffic has never passed.
+fn entry_for(edge: &PolicyEdge, specs: &BTreeMap<Name, ServiceSpec>) -> Option<LabelEntry> {
     if edge.connections() == 0 {
         return None;
     }
@@ -101,7 +111,8 @@ fn entry_for(edge: &PolicyEdge, specs: &BTreeMap<Name, ServiceSpec>) -> Option<(
         End::Service(name) => name_in_file(name, stack.as_deref()).parse().ok().map(End::Service),
         _ => None,
     };
-    Some((owner, key, short.unwrap_or(other).with_ports(ports)))
+    let value = short.unwrap_or(other).with_ports(ports);
+    Some(LabelEntry { owner, key, value })
 }
 
 fn mode_labels(modes: &PolicyModes) -> Labels {

@@ -35,9 +35,12 @@ async fn find_service(cx: &Context, service: Option<&str>, name: &str) -> Result
 
     let mut services: Vec<ServiceView> = cx.client.get("/v1/services").await?;
     services.retain(|view| view.name.as_str() != PROXY);
+    if let [only] = services.as_slice() {
+        return Ok(only.clone());
+    }
     match services
         .iter()
-        .find(|view| services.len() == 1 || view.service.spec.fields.https.contains_key(name))
+        .find(|view| view.service.spec.fields.https.contains_key(name))
     {
         Some(view) => Ok(view.clone()),
         None => Err(ApiError::new(
@@ -87,11 +90,9 @@ async fn store_route(
     name: &str,
     route: Option<&HttpsRoute>,
 ) -> Result<ChangeAnswer, ApiError> {
-    if label::routes_from_labels(spec)
-        .unwrap_or_default()
-        .get(name)
-        .is_some_and(|labelled| Some(labelled) != route)
-    {
+    // An invalid label defines no route, so there is nothing to contradict.
+    let labelled = label::routes_from_labels(spec).unwrap_or_default();
+    if labelled.contains_key(name) && labelled.get(name) != route {
         let message = format!("https://{name} comes from the label {} of {service}", label::LABEL);
         return Err(ApiError::new(
             Code::Conflict,
@@ -100,6 +101,7 @@ async fn store_route(
         ));
     }
 
+    // In a merge patch, `null` removes the route.
     let route = route.map(|route| json!({"port": route.port, "certificate": route.certificate}));
     cx.client
         .patch(&format!("/v1/services/{service}"), &json!({"https": {name: route}}))
@@ -107,6 +109,8 @@ async fn store_route(
 }
 
 /// Adds or changes a route, and waits until it is served. An omitted port or certificate keeps its value.
+///
+/// An empty `certificate` drops the user's own, so that netd orders one.
 pub(super) async fn publish(
     cx: &Context,
     service: Option<&str>,
@@ -128,11 +132,11 @@ pub(super) async fn publish(
     let route = HttpsRoute::new(port, certificate.map(str::to_owned));
     store_route(cx, &view.name, &view.service.spec, &name, Some(&route)).await?;
 
-    if !view
+    let has_listener = view
         .backends
         .iter()
-        .any(|backend| backend.listening.contains(&(Proto::Tcp, port)))
-    {
+        .any(|backend| backend.listening.contains(&(Proto::Tcp, port)));
+    if !has_listener {
         stderr(&format!(
             "warning: no task of {} listens on port {port} now\n",
             view.name

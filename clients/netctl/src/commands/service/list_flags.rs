@@ -133,6 +133,18 @@ pub(super) fn edit_list<T: PartialEq + Clone + Display>(
     Ok(())
 }
 
+fn remove_alias(name: &Name, spec: &mut ServiceSpec, alias: &Alias) -> Result<(), ApiError> {
+    if alias.remove_from(spec) {
+        return Ok(());
+    }
+    let existing = spec
+        .aliases
+        .iter()
+        .flat_map(|(network, aliases)| aliases.names().iter().map(move |alias| format!("{network}:{alias}")));
+    Err(missing_item_error(name, "alias", &alias.name, existing.collect()))
+}
+
+/// Removes ports and ranges. Fails unless the service publishes every one of their numbers.
 fn unpublish(name: &Name, spec: &mut ServiceSpec, given: &PortList) -> Result<(), ApiError> {
     let mut list = PortList::of(spec);
     let lacks = |item_kind, value: &dyn Display| missing_item_error(name, item_kind, value, PortList::of(spec).texts());
@@ -171,12 +183,8 @@ impl ListFlags {
             map.extend(add.iter().map(|Pair(key, value)| (key.clone(), value.clone())));
         }
 
-        if let Some(alias) = self.alias_rm.iter().find(|alias| !alias.remove_from(spec)) {
-            let existing = spec
-                .aliases
-                .iter()
-                .flat_map(|(network, aliases)| aliases.names().iter().map(move |alias| format!("{network}:{alias}")));
-            return Err(missing_item_error(name, "alias", &alias.name, existing.collect()));
+        for alias in &self.alias_rm {
+            remove_alias(name, spec, alias)?;
         }
 
         for Ports(given) in &self.publish_rm {

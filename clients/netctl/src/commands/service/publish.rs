@@ -68,6 +68,16 @@ impl Ports {
         }
     }
 
+    /// Returns the port argument, unless it is a single port or a lone service name, which [`parse_port`] handles.
+    fn range_argument(&self) -> Option<&str> {
+        let word = self.port_argument()?;
+        if as_service_name(word).is_some() || word.parse::<PortSpec>().is_ok() {
+            return None;
+        }
+        Some(word)
+    }
+
+    /// Builds the request for a single port.
     fn request(&self) -> Result<Publish, ApiError> {
         let (service, port) = match (&self.service, &self.port) {
             (Some(port), None) => (None, parse_port(port)?),
@@ -109,29 +119,28 @@ impl Ports {
     }
 }
 
+/// Reads `word` as a service's name. One that starts with a digit is taken for a port or a range instead.
+fn as_service_name(word: &str) -> Option<Name> {
+    if word.starts_with(|c: char| c.is_ascii_digit()) {
+        return None;
+    }
+    word.parse().ok()
+}
+
 /// Parses a port. If it looks like a service's name instead, the hint adds the missing port.
 fn parse_port(port: &str) -> Result<PortSpec, ApiError> {
-    port.parse().map_err(|e| match port.parse::<Name>() {
-        Ok(name) if !port.starts_with(|c: char| c.is_ascii_digit()) => ApiError::new(
+    port.parse().map_err(|e| match as_service_name(port) {
+        Some(name) => ApiError::new(
             Code::Invalid,
             format!("{port:?} is not a port"),
             format!("netctl service publish {name} 80"),
         ),
-        _ => ApiError::from(e),
+        None => ApiError::from(e),
     })
 }
 
-/// Changes a range of ports as `service update` does, all at once. Returns `false` if `ports` is no range.
-async fn change_range(cx: &Context, ports: &Ports, change: PortChange) -> Result<bool, ApiError> {
-    let Some(word) = ports.port_argument() else {
-        return Ok(false);
-    };
-    // A service's name alone gets its error from `parse_port`.
-    let is_name = word.parse::<Name>().is_ok() && !word.starts_with(|c: char| c.is_ascii_digit());
-    if is_name || word.parse::<PortSpec>().is_ok() {
-        return Ok(false);
-    }
-
+/// Changes the range of ports in `word` as `service update` does, all at once.
+async fn change_range(cx: &Context, ports: &Ports, word: &str, change: PortChange) -> CommandResult {
     let mut list: PortList = word.parse()?;
     for port in &mut list.ports {
         *port = ports.apply_flags(*port)?;
@@ -147,8 +156,7 @@ async fn change_range(cx: &Context, ports: &Ports, change: PortChange) -> Result
         Some(name) => name.parse()?,
         None => find_service_for_range(cx, word, &list, &change).await?,
     };
-    update::change_ports(cx, &service, list, change, &ports.wait).await?;
-    Ok(true)
+    update::change_ports(cx, &service, list, change, &ports.wait).await
 }
 
 /// The service that listens within a range to add, or publishes one to remove. Failing that, the only service.
@@ -189,8 +197,8 @@ pub(super) async fn publish(cx: &Context, ports: Ports) -> CommandResult {
     if let Some((service, url)) = ports.https_target()? {
         return https_routes::publish(cx, service, url, ports.certificate.as_deref(), &ports.wait).await;
     }
-    if change_range(cx, &ports, PortChange::Add).await? {
-        return Ok(());
+    if let Some(range) = ports.range_argument() {
+        return change_range(cx, &ports, range, PortChange::Add).await;
     }
 
     let answer: PublishAnswer = cx.client.post("/v1/publish", &ports.request()?).await?;
@@ -231,8 +239,8 @@ pub(super) async fn unpublish(cx: &Context, ports: Ports) -> CommandResult {
     if let Some((service, url)) = ports.https_target()? {
         return https_routes::unpublish(cx, service, url, &ports.wait).await;
     }
-    if change_range(cx, &ports, PortChange::Remove).await? {
-        return Ok(());
+    if let Some(range) = ports.range_argument() {
+        return change_range(cx, &ports, range, PortChange::Remove).await;
     }
 
     let answer: PublishAnswer = cx.client.post("/v1/unpublish", &ports.request()?).await?;
@@ -310,20 +318,26 @@ fn describe_published(
         text.push_str("\neach node forwards to its own task; an update stops a task before it starts the next one");
     }
 
-    let fits = |node: &&NodeView| match (port.mode, port.on) {
-        (PublishMode::Host, _) => task_hosts.contains(&node.hostname),
-        (PublishMode::Ingress, PublishAddress::All) => node.me,
-        _ => false,
-    };
-    let address = match port.on {
-        PublishAddress::Address(address) => Some(address.to_string()),
-        PublishAddress::All => all_nodes.iter().find(fits).and_then(|node| node.addr.clone()),
-        PublishAddress::Device(_) => None,
-    };
-    if let Some(addr) = address {
+    if let Some(addr) = test_address(port, all_nodes, task_hosts) {
         text.push_str(&format!("\ntry: {}", test_command(&addr, port)));
     }
     text
+}
+
+/// Returns an address at which the port is open, if one is known.
+fn test_address(port: PortSpec, nodes: &[NodeView], task_hosts: &[String]) -> Option<String> {
+    match port.on {
+        PublishAddress::Address(address) => Some(address.to_string()),
+        // The list of nodes does not have the addresses of their interfaces.
+        PublishAddress::Device(_) => None,
+        PublishAddress::All => {
+            let node = nodes.iter().find(|node| match port.mode {
+                PublishMode::Host => task_hosts.contains(&node.hostname),
+                PublishMode::Ingress => node.me,
+            })?;
+            node.addr.clone()
+        }
+    }
 }
 
 /// A command that tries a published port.

@@ -163,25 +163,31 @@ fn remove_device(name: &Name, devices: &mut Vec<HostDevice>, text: &str) -> Resu
 
 /// Removes `NAME:ADDRESS` or `NAME:host-gateway` from `/etc/hosts`. A bare `NAME` removes all its entries.
 fn remove_host(name: &Name, spec: &mut ServiceSpec, entry: &str) -> Result<(), ApiError> {
-    let gateways = &mut spec.fields.gateway_hosts;
-    let (host, address) = match run_values::parse_host(entry) {
-        Ok((host, Some(address))) => (host, address),
-        Ok((host, None)) if gateways.remove(&host) => return Ok(()),
-        Ok(_) => {
-            return Err(missing_item_error(
+    match run_values::parse_host(entry) {
+        Ok((host, Some(address))) => remove_host_address(name, spec, host, address),
+        Ok((host, None)) => {
+            let gateways = &mut spec.fields.gateway_hosts;
+            if gateways.remove(&host) {
+                return Ok(());
+            }
+            Err(missing_item_error(
                 name,
                 "hosts entry",
                 &entry,
                 gateways.iter().cloned().collect(),
-            ));
+            ))
         }
+        // A bare name. Entries for `host-gateway` are stored apart, and a match in either place suffices.
         Err(_) => {
-            let was_gateway = gateways.remove(entry);
+            let was_gateway = spec.fields.gateway_hosts.remove(entry);
             let removed = remove_key(name, "hosts entry", &mut spec.run_mut().hosts, entry);
-            return if was_gateway { Ok(()) } else { removed };
+            if was_gateway { Ok(()) } else { removed }
         }
-    };
+    }
+}
 
+/// Removes one address of `host`, and the whole entry with its last address.
+fn remove_host_address(name: &Name, spec: &mut ServiceSpec, host: String, address: IpAddr) -> Result<(), ApiError> {
     let run = spec.run_mut();
     let item_kind = format!("hosts entry {host} with");
     edit_list(name, &item_kind, run.hosts.entry(host).or_default(), &[address], &[])?;

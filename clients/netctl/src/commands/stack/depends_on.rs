@@ -67,16 +67,14 @@ impl<'a> Step<'a> {
                 continue;
             };
 
-            let result = match dependency.condition {
+            let cache = match dependency.condition {
                 Condition::Started => &other.started,
                 Condition::Healthy | Condition::Completed => &other.ready,
             };
             // This poller only detects Ctrl-C, which must not pass for the failure of an optional dependency.
             let mut poller = Poller::new(args.timeout);
-            let Err(e) = result
-                .get_or_init(|| wait_for_condition(cx, args, info, dependency.condition))
-                .await
-            else {
+            let result = cache.get_or_init(|| wait_for_condition(cx, args, info, dependency.condition));
+            let Err(e) = result.await else {
                 continue;
             };
             if dependency.required || poller.was_interrupted().await {
@@ -120,6 +118,7 @@ pub(super) fn with_time_for_health(args: &WaitArgs, spec: &ServiceSpec) -> WaitA
     }
 }
 
+/// Waits until the service's tasks are replaced, if `info` shows a rollout.
 pub(super) async fn wait_for_rollout(
     cx: &Context,
     args: &WaitArgs,
@@ -146,6 +145,8 @@ async fn wait_until_started(cx: &Context, args: &WaitArgs, info: &ServiceInfo) -
         let lag = match wait::read_service_and_tasks(cx, name).await {
             Ok((view, tasks)) => {
                 let progress = wait::service_progress(&view, &tasks);
+                // A service may be settled without any task, as with zero replicas. The target `Rollback` accepts
+                // every completed rollout, whether it was an update or a rollback.
                 let is_settled = progress.done && wait::rollout_progress(&view, RolloutTarget::Rollback).done;
                 if is_settled || tasks.iter().any(has_run) {
                     return Ok(());

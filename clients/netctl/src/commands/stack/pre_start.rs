@@ -50,9 +50,10 @@ impl PreStart<'_> {
 
         if options.resolve_image {
             let mut job = first.job(body);
+            // A step may have an image of its own. This job serves only to pin the service's image.
             job["TaskTemplate"]["ContainerSpec"]["Image"] = image_of(body).into();
             let image = self
-                .validate_job(job)
+                .create_and_remove_job(job)
                 .await
                 .map_err(with_object_name("service", &planned.name))?;
             body["TaskTemplate"]["ContainerSpec"]["Image"] = image.into();
@@ -64,10 +65,11 @@ impl PreStart<'_> {
         }
 
         let jobs = Vec::from_iter(planned.hooks.iter().map(|hook| hook.job(body)));
-        if planned.stored.is_some() && spec.job.is_none() {
+        let has_replicas_to_stop = planned.stored.is_some() && spec.job.is_none();
+        if has_replicas_to_stop {
             // Find invalid jobs while the old tasks still run.
             for job in &jobs {
-                self.validate_job(job.clone())
+                self.create_and_remove_job(job.clone())
                     .await
                     .map_err(with_object_name("job", name_of(job)))?;
             }
@@ -90,7 +92,7 @@ impl PreStart<'_> {
     /// Has netd validate a job, and returns its image with the digest.
     ///
     /// netd checks and pins an image only for a stored service, so this briefly creates one without tasks.
-    async fn validate_job(&self, mut job: Value) -> Result<Option<String>, ApiError> {
+    async fn create_and_remove_job(&self, mut job: Value) -> Result<Option<String>, ApiError> {
         job["Mode"] = json!({"Replicated": {"Replicas": 0}});
         let info = self.create_job(&job).await?;
         self.remove(&info).await?;
@@ -121,6 +123,7 @@ impl PreStart<'_> {
         self.remove(&info).await
     }
 
+    /// Creates a job, after removing an earlier one of its name.
     async fn create_job(&self, job: &Value) -> Result<ServiceInfo, ApiError> {
         let netd = &self.cx.client;
         let path = format!("/v1/services/{}", name_of(job).to_lowercase());

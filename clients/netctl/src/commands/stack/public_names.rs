@@ -19,7 +19,8 @@ pub(super) fn add_routes_from_labels(spec: &mut ServiceSpec, stored: Option<&Ser
     let empty = ServiceSpec::default();
     let previous = stored.map_or(&empty, |info| &info.service.spec);
     if https::has_dormant_labels(spec, previous) {
-        // Labels that were stored without effect must not block the deployment. netd alone decides about them.
+        // Release 0.3 stored these labels unchecked, so a service may have one that netd has made no route of.
+        // Such a label must not block the deployment. netd alone decides about it.
         return Ok(());
     }
     https::follow_labels(spec, previous)
@@ -37,11 +38,11 @@ fn conflicting_proxy_port(spec: &ServiceSpec) -> Option<u16> {
 
 /// Whether `holder` has one of the names of `taker`, or a port that the proxy needs to serve them.
 pub(super) fn is_blocked_by(taker: &ServiceSpec, holder: &ServiceSpec) -> bool {
-    taker
-        .fields
-        .https
-        .keys()
-        .any(|name| holder.fields.https.contains_key(name) || conflicting_proxy_port(holder).is_some())
+    let names = &taker.fields.https;
+    if names.is_empty() {
+        return false;
+    }
+    names.keys().any(|name| holder.fields.https.contains_key(name)) || conflicting_proxy_port(holder).is_some()
 }
 
 /// Removes the names from a spec that is about to be previewed, if another service still blocks one of
@@ -69,8 +70,10 @@ pub(super) fn remove_contested_names(name: &Name, spec: &mut ServiceSpec, servic
 
 /// Fails if two services have one name, or one blocks a port of the proxy.
 ///
-/// `services` are all services as they will be after the deployment, those of the plan last.
+/// Call it only if the plan has a public name, and so needs the proxy. `services` are all services as they will be
+/// after the deployment, those of the plan last.
 pub(super) fn check_conflicts(services: &[(&Name, &ServiceSpec)]) -> CommandResult {
+    // An existing proxy has its ports already, and the plan's check of published ports guards them.
     let has_proxy = services.iter().any(|(service, _)| service.as_str() == PROXY);
     let mut holders = BTreeMap::new();
     for (service, spec) in services {

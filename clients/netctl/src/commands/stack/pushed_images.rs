@@ -10,7 +10,7 @@ use std::{
 };
 
 use clap::Args;
-use model::{ApiError, Code, pushed_image};
+use model::{ApiError, Code, api::ImagePush, pushed_image};
 use netd_compose::{Conversion, IMAGE_LABEL};
 use serde_json::json;
 
@@ -80,13 +80,8 @@ impl PushArgs {
             return Ok(());
         }
 
-        let mut hook_images = Vec::from_iter(wanted.hooks.values_mut().flatten().filter_map(|hook| hook.image_mut()));
-        let service_images = wanted.requests.services.iter().map(image_of);
-        let used = BTreeSet::from_iter(
-            service_images
-                .chain(hook_images.iter().map(|image| image.as_str()))
-                .map(normalized),
-        );
+        let mut used = BTreeSet::from_iter(wanted.requests.services.iter().map(image_of).map(normalized));
+        used.extend(hook_images(wanted).map(|image| normalized(image)));
         if let Some(unused) = built.difference(&used).next() {
             // The names can differ because Compose reads `.env`, and `docker stack` does not.
             return Err(ApiError::new(
@@ -96,6 +91,7 @@ impl PushArgs {
             ));
         }
 
+        // A name with the digest of a pushed image refers to the cluster's copy already.
         let mut pushed = BTreeMap::new();
         for local in used.into_iter().filter(|image| pushed_image::digest(image).is_none()) {
             if built.contains(&local) || (self.push && push::local_id(&local)?.is_some()) {
@@ -105,19 +101,30 @@ impl PushArgs {
             }
         }
 
-        for name in &mut hook_images {
-            if let Some(image) = pushed.get(&normalized(name)) {
-                image.name.clone_into(name);
-            }
-        }
-        for body in &mut wanted.requests.services {
-            if let Some(image) = pushed.get(&normalized(image_of(body))) {
-                let (os, architecture) = image.platform.split_once('/').unwrap_or_default();
-                body["TaskTemplate"]["Placement"]["Platforms"] = json!([{"OS": os, "Architecture": architecture}]);
-                body["TaskTemplate"]["ContainerSpec"]["Image"] = json!(image.name);
-                body["Labels"][IMAGE_LABEL] = json!(image.name);
-            }
-        }
+        use_pushed_images(wanted, &pushed);
         Ok(())
+    }
+}
+
+fn hook_images(wanted: &mut Conversion) -> impl Iterator<Item = &mut String> {
+    wanted.hooks.values_mut().flatten().filter_map(|hook| hook.image_mut())
+}
+
+/// Replaces the local names, which are the keys of `pushed`, in all hooks and services.
+fn use_pushed_images(wanted: &mut Conversion, pushed: &BTreeMap<String, ImagePush>) {
+    for name in hook_images(wanted) {
+        if let Some(image) = pushed.get(&normalized(name)) {
+            name.clone_from(&image.name);
+        }
+    }
+
+    for body in &mut wanted.requests.services {
+        if let Some(image) = pushed.get(&normalized(image_of(body))) {
+            // A pushed image has a single platform, so only nodes of that platform can run it.
+            let (os, architecture) = image.platform.split_once('/').unwrap_or_default();
+            body["TaskTemplate"]["Placement"]["Platforms"] = json!([{"OS": os, "Architecture": architecture}]);
+            body["TaskTemplate"]["ContainerSpec"]["Image"] = json!(image.name);
+            body["Labels"][IMAGE_LABEL] = json!(image.name);
+        }
     }
 }

@@ -27,27 +27,47 @@ struct VolumeCopy<'a> {
     name: &'a str,
     node: NodeId,
     hostname: &'a str,
-    /// `docker` or `process`. The two share no volume, even under one name.
+    /// `docker` or `process`. The two share no volume, even under one name. Empty if only the register has the copy.
     kind: &'static str,
-    state: &'static str,
+    state: State,
     #[serde(flatten)]
     store: &'a DataStore,
 }
 
-const IN_USE: &str = "in-use";
-const UNUSED: &str = "unused";
-/// It holds data that nobody uses, while another node's volume of its name is in use.
-const LEFT_BEHIND: &str = "left-behind";
-/// It is the target of a move that is not finished.
-const INCOMING: &str = "incoming";
-/// It is in the register, and its node does not answer.
-const UNREACHABLE: &str = "unreachable";
-/// The register has it as a service's data, but its node does not report it.
-const MISSING: &str = "missing";
-/// It is the source of a finished move.
-const OUTDATED: &str = "outdated";
-/// No task runs on it, but it holds a service's data.
-const RESERVED: &str = "reserved";
+/// What a copy means to the user, by the nodes' reports and the register together.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(into = "&'static str")]
+enum State {
+    InUse,
+    Unused,
+    /// It holds data that nobody uses, while another node's volume of its name is in use.
+    LeftBehind,
+    /// It is the target of a move that is not finished.
+    Incoming,
+    /// It is in the register, and its node does not answer.
+    Unreachable,
+    /// The register has it as a service's data, but its node does not report it.
+    Missing,
+    /// It is the source of a finished move.
+    Outdated,
+    /// No task runs on it, but it holds a service's data.
+    Reserved,
+}
+
+impl From<State> for &'static str {
+    fn from(state: State) -> Self {
+        match state {
+            State::InUse => "in-use",
+            State::Unused => "unused",
+            State::LeftBehind => "left-behind",
+            State::Incoming => "incoming",
+            State::Unreachable => "unreachable",
+            State::Missing => "missing",
+            State::Outdated => "outdated",
+            State::Reserved => "reserved",
+        }
+    }
+}
 
 const COLUMNS: &[Column] = &[
     column("NAME"),
@@ -124,26 +144,31 @@ fn collect_copies<'a>(reports: &'a [DataReport], register: &'a [RecordedCopy]) -
                 hostname: &report.hostname,
                 kind,
                 state: if running_users(store).is_empty() {
-                    UNUSED
+                    State::Unused
                 } else {
-                    IN_USE
+                    State::InUse
                 },
                 store,
             }));
         }
     }
 
-    let in_use = copies.iter().filter(|copy| copy.state == IN_USE);
-    let in_use = BTreeSet::from_iter(in_use.map(|copy| (copy.kind, copy.name)));
-    for copy in copies.iter_mut().filter(|copy| copy.state == UNUSED) {
-        if !copy.store.empty && !copy.store.remote && in_use.contains(&(copy.kind, copy.name)) {
-            copy.state = LEFT_BEHIND;
-        }
-    }
-
+    mark_left_behind(&mut copies);
     merge_register(&mut copies, reports, register);
     copies.sort_by_key(|copy| (copy.name, copy.node));
     copies
+}
+
+/// Marks each unused copy that holds data of its own, if the same volume is in use on another node.
+fn mark_left_behind(copies: &mut [VolumeCopy]) {
+    let in_use = copies.iter().filter(|copy| copy.state == State::InUse);
+    let in_use = BTreeSet::from_iter(in_use.map(|copy| (copy.kind, copy.name)));
+    for copy in copies.iter_mut().filter(|copy| copy.state == State::Unused) {
+        let has_local_data = !copy.store.empty && !copy.store.remote;
+        if has_local_data && in_use.contains(&(copy.kind, copy.name)) {
+            copy.state = State::LeftBehind;
+        }
+    }
 }
 
 /// Refines the states by the register, and adds the recorded copies that no node has reported.
@@ -163,11 +188,11 @@ fn merge_register<'a>(copies: &mut Vec<VolumeCopy<'a>>, reports: &[DataReport], 
             continue;
         };
         copy.state = match record.state {
-            CopyState::Incoming => INCOMING,
-            CopyState::Outdated => OUTDATED,
-            _ if copy.state == IN_USE => IN_USE,
-            _ if !record.services.is_empty() => RESERVED,
-            _ if !record.left_by.is_empty() => LEFT_BEHIND,
+            CopyState::Incoming => State::Incoming,
+            CopyState::Outdated => State::Outdated,
+            _ if copy.state == State::InUse => State::InUse,
+            _ if !record.services.is_empty() => State::Reserved,
+            _ if !record.left_by.is_empty() => State::LeftBehind,
             _ => copy.state,
         };
     }
@@ -181,9 +206,10 @@ fn merge_register<'a>(copies: &mut Vec<VolumeCopy<'a>>, reports: &[DataReport], 
     for record in recorded.into_values() {
         let state = match record.state {
             CopyState::Unbound => continue,
-            CopyState::Incoming => INCOMING,
-            _ if !answered.contains(&record.node) => UNREACHABLE,
-            _ if !record.services.is_empty() => MISSING,
+            CopyState::Incoming => State::Incoming,
+            _ if !answered.contains(&record.node) => State::Unreachable,
+            _ if !record.services.is_empty() => State::Missing,
+            // The copy is gone from its node, and no service needs it.
             _ => continue,
         };
         copies.push(VolumeCopy {
@@ -200,16 +226,17 @@ fn merge_register<'a>(copies: &mut Vec<VolumeCopy<'a>>, reports: &[DataReport], 
 fn table(copies: &[VolumeCopy]) -> Table {
     let mut table = Table::new(COLUMNS);
     for copy in copies {
-        let state = match copy.state {
-            LEFT_BEHIND | UNREACHABLE | MISSING => Cell::toned(copy.state, Tone::Bad),
-            state => cell(state),
+        let state: &str = copy.state.into();
+        let tone = match copy.state {
+            State::LeftBehind | State::Unreachable | State::Missing => Tone::Bad,
+            _ => Tone::Plain,
         };
         let cells = vec![
             cell(copy.name),
             cell(copy.hostname),
             cell(copy.kind),
             optional_cell(copy.store.bytes.map(HumanBytes)),
-            state,
+            Cell::toned(state, tone),
             cell(Vec::from_iter(running_users(copy.store)).join(",")),
         ];
         table.row(copy.name, cells, copy);

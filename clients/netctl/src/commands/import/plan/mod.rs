@@ -173,6 +173,8 @@ impl Plan {
     }
 
     /// Creates all copies before it waits for one, because any may need another to become ready.
+    ///
+    /// The copy of a service with `stop_first` gets no tasks before the hand-over, so it is not awaited here.
     fn create_copies(&mut self, inputs: Inputs, moves: &[Move]) {
         self.steps.extend(moves.iter().flat_map(Move::copy));
 
@@ -196,6 +198,7 @@ impl Plan {
                 None if inputs.choices.hand_over || planned.start().is_some() => {
                     self.steps.extend(planned.await_ready())
                 }
+                // The copy is unchanged, and takes over no port in this run.
                 None => {}
             }
         }
@@ -203,8 +206,8 @@ impl Plan {
 
     /// Moves the traffic to the copies, and stops the originals in the reverse order of their import.
     ///
-    /// An exclusive service must never run in both clusters, so its original stops first. The other originals
-    /// stop last, after a time for their open connections.
+    /// An exclusive service (`stop_first`) must never run in both clusters, so its original stops first. The other
+    /// originals stop last, after a time for their open connections.
     fn hand_over(&mut self, choices: &Choices, moves: &[Move]) {
         let (exclusive, concurrent): (Vec<_>, Vec<_>) = moves.iter().partition(|planned| planned.stop_first);
 
@@ -213,6 +216,8 @@ impl Plan {
             .extend(exclusive.iter().rev().filter_map(|planned| planned.stop_original()));
         self.steps
             .extend(exclusive.iter().filter_map(|planned| planned.start()));
+
+        // Every copy must be ready before a port moves. `create_copies` has planned some of these waits already.
         for step in moves.iter().filter_map(Move::await_ready) {
             if !self.steps.contains(&step) {
                 self.steps.push(step);
@@ -222,10 +227,10 @@ impl Plan {
         self.steps.extend(moves.iter().flat_map(Move::take_ports));
         self.steps.extend(moves.iter().flat_map(Move::close_trial_ports));
 
-        if concurrent
+        let may_have_clients = concurrent
             .iter()
-            .any(|planned| !planned.original.ports.is_empty() && !planned.original.is_stopped)
-        {
+            .any(|planned| !planned.original.ports.is_empty() && !planned.original.is_stopped);
+        if may_have_clients {
             self.steps.push(Step::Drain(choices.drain));
         }
         self.steps

@@ -115,10 +115,29 @@ fn parse_seconds(time: &str, flag: &str) -> Result<u32, String> {
     }
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum TimeoutKind {
+    Tcp,
+    TcpFin,
+    Udp,
+}
+
+impl TimeoutKind {
+    const ALL: [Self; 3] = [Self::Tcp, Self::TcpFin, Self::Udp];
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::Tcp => "tcp",
+            Self::TcpFin => "tcp-fin",
+            Self::Udp => "udp",
+        }
+    }
+}
+
 /// A value of `--idle-timeout`, such as `tcp=15m`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Timeout {
-    kind: &'static str,
+    kind: TimeoutKind,
     /// `None` restores the default.
     seconds: Option<u32>,
 }
@@ -126,19 +145,18 @@ struct Timeout {
 impl FromStr for Timeout {
     type Err = String;
     fn from_str(s: &str) -> Result<Self, String> {
-        const KINDS: [&str; 3] = ["tcp", "tcp-fin", "udp"];
-        let (kind, time) = s
+        let (name, time) = s
             .split_once('=')
             .ok_or_else(|| format!("{s:?} is not KIND=TIME; use --idle-timeout tcp=2h,udp=5m"))?;
-        let kind = KINDS
-            .into_iter()
-            .find(|k| *k == kind)
-            .ok_or_else(|| format!("{kind:?} is not one of {}; use --idle-timeout tcp=2h", KINDS.join(", ")))?;
+        let Some(kind) = TimeoutKind::ALL.into_iter().find(|kind| kind.name() == name) else {
+            let known = TimeoutKind::ALL.map(TimeoutKind::name).join(", ");
+            return Err(format!("{name:?} is not one of {known}; use --idle-timeout tcp=2h"));
+        };
 
         if time == "usual" {
             return Ok(Timeout { kind, seconds: None });
         }
-        let seconds = Some(parse_seconds(time, &format!("--idle-timeout {kind}"))?);
+        let seconds = Some(parse_seconds(time, &format!("--idle-timeout {name}"))?);
         Ok(Timeout { kind, seconds })
     }
 }
@@ -165,27 +183,27 @@ impl TrafficFlags {
 
         if !self.allow_from.is_empty() {
             spec.traffic.allow_from = match &*self.allow_from {
+                // An empty list restricts nothing.
                 [Source::All] => Default::default(),
                 sources => sources.iter().map(require_subnet).collect::<Result<_, _>>()?,
             };
         }
 
-        for (index, timeout) in self.idle_timeout.iter().enumerate() {
-            if self
-                .idle_timeout
-                .iter()
-                .take(index)
-                .any(|before| before.kind == timeout.kind)
-            {
-                return Err(duplicate_flag_error(
-                    &format!("--idle-timeout {}", timeout.kind),
-                    "TIME",
-                ));
+        self.apply_idle_timeouts(&mut spec.traffic.timeouts)
+    }
+
+    fn apply_idle_timeouts(&self, timeouts: &mut Timeouts) -> Result<(), ApiError> {
+        let mut given = Vec::new();
+        for &Timeout { kind, seconds } in &self.idle_timeout {
+            if given.contains(&kind) {
+                return Err(duplicate_flag_error(&format!("--idle-timeout {}", kind.name()), "TIME"));
             }
-            match timeout.kind {
-                "tcp" => spec.traffic.timeouts.tcp_s = timeout.seconds,
-                "tcp-fin" => spec.traffic.timeouts.tcp_fin_s = timeout.seconds,
-                _ => spec.traffic.timeouts.udp_s = timeout.seconds,
+            given.push(kind);
+
+            match kind {
+                TimeoutKind::Tcp => timeouts.tcp_s = seconds,
+                TimeoutKind::TcpFin => timeouts.tcp_fin_s = seconds,
+                TimeoutKind::Udp => timeouts.udp_s = seconds,
             }
         }
         Ok(())

@@ -30,6 +30,7 @@ const PULL_TIMEOUT: Duration = Duration::from_secs(3600);
 /// How to get an image that no trusted node has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::commands::stack) enum Pull {
+    /// For a dry run.
     Never,
     Anonymously,
     WithLogin,
@@ -55,22 +56,20 @@ pub(in crate::commands::stack) async fn add_image_volumes(
     for image in &search.images {
         let targets = find_volume_paths(netd, &survey, image, pull).await;
         for body in new_services.iter_mut().filter(|body| image_of(body) == image) {
-            if let Err(why) = &targets
-                && pull != Pull::Never
-            {
-                refuse_to_orphan_volume(netd, body, why).await?;
-            }
             match &targets {
                 Ok(targets) => targets.iter().for_each(|target| unnamed_volumes::declare(body, target)),
                 Err(why) if pull == Pull::Never => notes.push(format!(
                     "the image of {} was not checked for volumes: {why}",
                     name_of(body)
                 )),
-                Err(why) => notes.push(format!(
-                    "if {image} declares volumes, they end with each task of {}, unless the file lists them; \
-                     the image could not be read: {why}",
-                    name_of(body)
-                )),
+                Err(why) => {
+                    refuse_to_orphan_volume(netd, body, why).await?;
+                    notes.push(format!(
+                        "if {image} declares volumes, they end with each task of {}, unless the file lists them; \
+                         the image could not be read: {why}",
+                        name_of(body)
+                    ));
+                }
             }
         }
     }
@@ -103,6 +102,7 @@ async fn find_volume_paths(
 /// Only the image, which could not be read, tells where that volume belongs.
 async fn refuse_to_orphan_volume(netd: &Client, body: &Value, why: &str) -> Result<(), ApiError> {
     let register: Vec<RecordedCopy> = match netd.get("/v1/volumes/register").await {
+        // Managers before release 0.4 keep no record of volumes, so there is nothing to check.
         Err(e) if matches!(e.code, Code::NotFound | Code::Unsupported) => return Ok(()),
         register => register?,
     };
