@@ -28,6 +28,8 @@ const SYN_RETRANSMIT_TICKS: u32 = 4;
 /// Passed in place of a sender's vtep if the reply has its backend's own source address, which the hook has
 /// verified already.
 const SENDER_VERIFIED: u32 = 0;
+/// The first octet of 127.0.0.0/8.
+const LOOPBACK_OCTET: u32 = 127;
 
 /// Returns the backend of a known flow, and records the packet in the flow's entry. `None` means that the
 /// caller must choose a backend.
@@ -55,7 +57,8 @@ fn refresh_or_expire(packet: &Packet, service: &SvcVal, entry: &mut AffVal, back
         return false;
     }
 
-    // UDP has no end, so its flows would never return to a nearer backend.
+    // A service that prefers near backends gives the far ones no weight. A UDP flow never closes, so it would
+    // stay on a far backend for good, unless it is made to choose anew.
     if service.flags & SVC_NEAREST != 0
         && packet.proto() == UDP
         && backend.state == BACKEND_ACTIVE
@@ -94,10 +97,15 @@ fn update_entry(flow: &Flow, entry: &mut AffVal, net_proto: u32, mut state: u32,
 /// `vni` is the VIP's network, or 0.
 #[inline(never)]
 pub(crate) fn on_reply(packet: &Packet, vni: u32, vtep: u32) -> Option<&'static Backend> {
+    // The entry's key is the client's request, so swap the reply's ends. `quoted` serves only as a buffer.
     let request = &mut scratch()?.quoted;
-    // The backend saw the node's address in place of 127.0.0.1.
-    let loopback = !packet.v6 && u32::from_be(packet.flow.saddr.w[3]) >> 24 == 127;
-    request.saddr = if loopback { packet.flow.saddr } else { packet.flow.daddr };
+    // A client of 127.0.0.1 has that source too, but the backend saw the node's address in its place.
+    let is_loopback = !packet.v6 && u32::from_be(packet.flow.saddr.w[3]) >> 24 == LOOPBACK_OCTET;
+    request.saddr = if is_loopback {
+        packet.flow.saddr
+    } else {
+        packet.flow.daddr
+    };
     request.daddr = packet.flow.saddr;
     (request.sport, request.dport) = (packet.flow.dport, packet.flow.sport);
     request.net_proto = ebpf_abi::net_proto(vni, packet.proto());
@@ -114,7 +122,8 @@ pub(crate) fn on_local_reply(packet: &Packet, reverse: &RevVal) {
     (request.saddr, request.daddr) = (reverse.caddr, reverse.oaddr);
     (request.sport, request.dport) = (reverse.cport, reverse.oport);
 
-    // A task has used a VIP of this network, or a published port.
+    // A flow to a VIP is keyed with its network, and one to a published port without. The host and outside
+    // clients use published ports. A task may have used either, so both keys are tried for it.
     request.net_proto = packet.flow.net_proto;
     if reverse.flags & (REV_OUTSIDE | REV_HOST) != 0
         || record_reply_in_entry(request, packet.fin_or_rst, SENDER_VERIFIED).is_none()
@@ -135,7 +144,7 @@ fn record_reply_in_entry(request: &Flow, fin_or_rst: u8, sender: u32) -> Option<
     }
 
     let proto = request.proto();
-    // The answers to a forged SYN must not keep its entry.
+    // A backend repeats its SYN-ACK if the SYN was forged. That must not keep the entry alive.
     let handshake = proto == TCP && entry.state() & NEW != 0;
     if fin_or_rst != 0 || ((entry.ts ^ now()) & AFF_TIME != 0 && !handshake) {
         update_entry(
@@ -174,7 +183,8 @@ pub(crate) fn record_new_flow(packet: &Packet, service: &SvcVal, cell: u32) -> b
         return AFFINITY.insert(&packet.flow, &AffVal::new(cell, NEW | counted, now()), 0);
     };
 
-    // An entry never becomes new again: the probation of its former flow could end during the handshake.
+    // The client reuses the ports of an earlier flow, which may still be queued in `probation`. If the entry
+    // became `NEW` again, the end of that probation could remove it during this flow's handshake.
     let state = entry.state() & (NEW | KEPT) | counted;
     loads::change(entry.backend, &packet.flow, entry.state(), 0);
     loads::change(cell, &packet.flow, 0, state);

@@ -18,6 +18,9 @@ const NETWORK_SHIFT: u32 = 2;
 const ACCOUNTS: usize = (NETWORKS as usize) << NETWORK_SHIFT;
 /// The number of variants of [`Allowance`].
 const ALLOWANCES: u32 = 3;
+/// A `net_proto` word holds the VNI above the IP protocol.
+const VNI_SHIFT: u32 = 8;
+const PROTO_MASK: u32 = 0xff;
 
 /// A token bucket. It counts spent tokens, so the zeros of a new map are a full bucket.
 #[repr(C)]
@@ -38,8 +41,8 @@ impl Account {
     /// The account for an entry in `affinity`. `net_proto` is `ebpf_abi::net_proto(vni, protocol)`.
     #[inline(always)]
     pub(crate) fn affinity(net_proto: u32) -> Self {
-        let network = (net_proto >> 8) % NETWORKS;
-        Account((network << NETWORK_SHIFT) as u16 | u16::from(net_proto & 0xff == TCP))
+        let network = (net_proto >> VNI_SHIFT) % NETWORKS;
+        Account((network << NETWORK_SHIFT) as u16 | u16::from(net_proto & PROTO_MASK == TCP))
     }
 
     /// The account for an entry in `reverse`.
@@ -81,6 +84,14 @@ fn bucket(account: Account, allowance: Allowance) -> Option<&'static mut Bucket>
 ///
 /// The bursts are fractions of a map's capacity. All bursts of one network and the flows on probation
 /// together leave an eighth of the map free.
+///
+/// For a map of 262,144 flows:
+///
+/// | allowance | burst | refill per tick of 1.07 s |
+/// |---|---|---|
+/// | `Unchecked` | 8,192 | 32 |
+/// | `Established` | 98,304 for TCP, else 32,768 | 256 |
+/// | `Displaced` | 8,192 | 1,024 |
 #[inline(always)]
 pub(crate) fn spend(account: Account, allowance: Allowance) -> bool {
     let flows = flow_map::flows();

@@ -13,6 +13,7 @@ use ebpf_abi::{
     size,
 };
 
+/// Defaults, which the loader overwrites in the object before it loads the programs.
 #[unsafe(no_mangle)]
 static LOAD_SETTINGS: LoadSettings = LoadSettings {
     flows: size::FLOWS,
@@ -48,7 +49,8 @@ impl<K, V: Copy, const SIZE: usize, const INDEX: usize> FlowMap<K, V, SIZE, INDE
             None if Self::former_value_size() == 0 => return None,
             None => self.take_over(key)?,
         };
-        // SAFETY: an entry of an LRU map stays readable during the run; racing writers store nearly the same.
+        // SAFETY: an LRU map is preallocated, so the memory stays valid even if the entry is evicted. Another
+        // CPU may write it meanwhile, but any bytes are a valid `V`, and both store nearly the same.
         Some(unsafe { &mut *value })
     }
 
@@ -62,6 +64,7 @@ impl<K, V: Copy, const SIZE: usize, const INDEX: usize> FlowMap<K, V, SIZE, INDE
         *padded_value = *value;
         let written = self.current.insert(key, &*padded_value, flags).is_ok();
         if written && Self::former_value_size() != 0 {
+            // Only the outgoing programs need this copy, so a failure does not fail the flow.
             let _ = self.former.insert(key, &*padded_value, 0);
         }
         written
@@ -93,6 +96,7 @@ impl<K, V: Copy, const SIZE: usize, const INDEX: usize> FlowMap<K, V, SIZE, INDE
             }
         }
 
+        // This fails if another CPU has copied the entry first. The lookup then finds that copy.
         let _ = self.current.insert(key, &*padded_value, BPF_NOEXIST.into());
         self.current.get_ptr_mut(key)
     }
@@ -115,7 +119,8 @@ impl<K, V: Copy, const SIZE: usize, const INDEX: usize> FlowMap<K, V, SIZE, INDE
     }
 }
 
-/// Declares a [`FlowMap`] with its two maps.
+/// Declares a [`FlowMap`] with its two maps. After the types come the capacity, the position in
+/// [`FLOW_MAPS`], and the names of the current and the former map.
 macro_rules! flow_map {
     ($name:ident: $key:ty => $value:ty, $size:expr, $index:literal, $current:literal, $former:literal) => {
         pub(crate) static $name: $crate::flow_map::FlowMap<$key, $value, { $size as usize }, $index> = {

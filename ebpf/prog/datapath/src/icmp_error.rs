@@ -3,6 +3,13 @@
 //! An error quotes the packet that caused it, and its receiver finds the socket by that quote. So NAT must
 //! rewrite the quote as well as the error's own addresses, or path MTU discovery would fail. The steps pass
 //! their results in the per-CPU [`Scratch`]. An `i32` result is a tc verdict.
+//!
+//! | the error comes from | it quotes | entry point |
+//! |---|---|---|
+//! | a client, or a router on the way to it | a service's reply | [`to_service`] |
+//! | a backend | a client's request | [`from_backend`] |
+//!
+//! A *vtep* is a node's tunnel address, or 0 for this node. A `vni` of 0 means outside all overlay networks.
 
 use ebpf_abi::{
     Backend, C_ICMP_TRANSLATED, C_OVERLAY_RETURN, D_CHECKSUM, D_NO_ROUTE, Flow, NodeCfg, RevVal, options::MASQUERADE,
@@ -48,10 +55,11 @@ pub(crate) fn to_service(skb: Skb, cfg: &NodeCfg, packet: &Packet, vni: u32) -> 
     tunnel_send::to_node(skb, cfg, scratch.vtep, scratch.recipient.vni, &scratch.recipient.mac)
 }
 
-/// Reads the error and finds the backend of its flow.
+/// Finds the backend of the flow that an error quotes, and stores the flow and the target port in the scratch.
 #[inline(never)]
 fn backend_of(skb: Skb, packet: &Packet, vni: u32) -> Option<&'static Backend> {
     let scratch = scratch()?;
+    // A genuine error is addressed to the sender of the packet that it quotes.
     if !icmp_quote::read(skb, packet, vni, scratch) || !same_addr(&scratch.quoted.saddr, &packet.flow.daddr) {
         return None;
     }
@@ -72,13 +80,14 @@ fn backend_of(skb: Skb, packet: &Packet, vni: u32) -> Option<&'static Backend> {
     Some(backend)
 }
 
-/// Results of [`set_recipient`]: the backend's node translates the error, this node does, or the backend's node is
-/// unknown.
+/// The backend's node translates the error.
 const TRANSLATE_REMOTELY: u32 = 0;
+/// This node translates the error, as it does the flow's other packets.
 const TRANSLATE_HERE: u32 = 1;
+/// The backend's node is unknown.
 const NO_ROUTE: u32 = 2;
 
-/// Records `backend` as the recipient of the error.
+/// Records `backend` as the recipient of the error. Returns one of the three constants above.
 #[inline(never)]
 fn set_recipient(packet: &Packet, backend: &Backend) -> u32 {
     let Some(scratch) = scratch() else { return NO_ROUTE };
@@ -104,6 +113,7 @@ fn set_recipient(packet: &Packet, backend: &Backend) -> u32 {
 }
 
 /// Result of [`to_endpoint`] for a remote backend: the packet is translated, and the caller must send it.
+/// No tc verdict has this value.
 const TRANSLATED: i32 = -2;
 
 /// Forwards an error about a flow that this node translated to its backend. The scratch must hold the recipient, the
@@ -119,6 +129,7 @@ pub(crate) fn to_endpoint(skb: Skb, cfg: &NodeCfg, packet: &Packet) -> i32 {
     if scratch.recipient.port != 0 {
         scratch.reply_flow.sport = scratch.recipient.port;
     }
+    // `forward` has an entry if NAT has changed the client's side too. Its field `pad` holds flags.
     if let Some(port_rewrite) = FORWARD.get(&scratch.arrived) {
         scratch.reply_flow.dport = port_rewrite.sport;
         if port_rewrite.pad & MASQUERADE != 0 {
@@ -129,6 +140,7 @@ pub(crate) fn to_endpoint(skb: Skb, cfg: &NodeCfg, packet: &Packet) -> i32 {
     let Some(reverse) = REVERSE.get(&scratch.reply_flow) else {
         return NEXT;
     };
+    // The entry may belong to another flow that reaches the same backend, such as through another service.
     if !same_addr(&reverse.oaddr, &scratch.quoted.saddr)
         || reverse.oport != scratch.quoted.sport
         || reverse.cport != scratch.quoted.dport
@@ -175,6 +187,7 @@ pub(crate) fn from_backend(skb: Skb, packet: &Packet) -> Option<&'static RevVal>
 
     reverse_flow(&scratch.quoted, &mut scratch.reply_flow);
     scratch.reverse = *REVERSE.get(&scratch.reply_flow)?;
+    // A backend may report only about its own flow, and only to that flow's client.
     if !same_addr(&packet.flow.saddr, &scratch.reply_flow.saddr)
         || !same_addr(&packet.flow.daddr, &scratch.reply_flow.daddr)
     {

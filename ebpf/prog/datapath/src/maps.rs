@@ -18,6 +18,9 @@ use crate::flow_map::flow_map;
 
 pub(crate) const NO_PREALLOC: usize = BPF_F_NO_PREALLOC as usize;
 const MMAP: usize = BPF_F_MMAPABLE as usize;
+/// The lengths in bits of the parts of a trie's key. A lookup gives the full length.
+const ADDRESS_BITS: u32 = 128;
+const VNI_BITS: u32 = 32;
 
 #[btf_map(name = "config")]
 pub(crate) static CONFIG: Array<NodeCfg, 1> = Array::new();
@@ -30,6 +33,7 @@ pub(crate) static BACKENDS: Array<Backend, { size::BACKENDS as usize }> = Array:
 #[btf_map(name = "lut")]
 pub(crate) static LUT: Array<u32, { size::LUT as usize }, MMAP> = Array::new();
 
+// The local endpoints (`ep`), which are tasks' interfaces.
 #[btf_map(name = "ep_by_mac")]
 pub(crate) static EP_BY_MAC: HashMap<EpMacKey, EpMacVal, { size::ENDPOINTS as usize }, NO_PREALLOC> = HashMap::new();
 #[btf_map(name = "ep_by_addr")]
@@ -40,6 +44,7 @@ pub(crate) static EP_CONFIG: HashMap<u32, EpCfg, { size::ENDPOINTS as usize }, N
 #[btf_map(name = "ep_extra")]
 pub(crate) static EP_EXTRA: HashMap<EpExtraKey, u32, { size::ENDPOINTS as usize }, NO_PREALLOC> = HashMap::new();
 
+// The overlay: where each prefix leads, the cluster's nodes, the networks' subnets and the target ports.
 #[btf_map(name = "routes")]
 pub(crate) static ROUTES: LpmTrie<[u32; 5], RouteVal, { size::ROUTES as usize }, NO_PREALLOC> = LpmTrie::new();
 #[btf_map(name = "members")]
@@ -120,9 +125,11 @@ pub(crate) struct LeastLoaded {
 static SCRATCH: PerCpuArray<Scratch, 1> = PerCpuArray::new();
 
 /// This CPU's scratch. It still holds data from the previous run.
+///
+/// Every call returns the same memory. A caller must not rely on a field across a call that uses it too.
 #[inline(always)]
 pub(crate) fn scratch() -> Option<&'static mut Scratch> {
-    // SAFETY: the cell belongs to this CPU, and each run borrows it once.
+    // SAFETY: the cell lives as long as the map, and no other CPU or program uses it during this run.
     SCRATCH.get_ptr_mut(0).map(|scratch| unsafe { &mut *scratch })
 }
 
@@ -139,14 +146,17 @@ pub(crate) fn config() -> Option<&'static NodeCfg> {
 #[inline(always)]
 pub(crate) fn route_key(vni: u32, addr: &Addr) -> Key<[u32; 5]> {
     const { assert!(size_of::<Key<[u32; 5]>>() == size_of::<RouteKey>()) };
-    Key::new(160, [vni.to_be(), addr.w[0], addr.w[1], addr.w[2], addr.w[3]])
+    Key::new(
+        VNI_BITS + ADDRESS_BITS,
+        [vni.to_be(), addr.w[0], addr.w[1], addr.w[2], addr.w[3]],
+    )
 }
 
 /// Builds the key that looks up one address in `pools`. It has the layout of [`PoolKey`].
 #[inline(always)]
 pub(crate) fn pool_key(addr: &Addr) -> Key<Addr> {
     const { assert!(size_of::<Key<Addr>>() == size_of::<PoolKey>()) };
-    Key::new(128, *addr)
+    Key::new(ADDRESS_BITS, *addr)
 }
 
 /// The backend that a packet is translated to.

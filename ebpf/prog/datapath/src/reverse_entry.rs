@@ -34,6 +34,8 @@ pub(crate) fn on_request(entry: &mut RevVal, packet: &Packet, reply_flow: &Flow,
 fn refresh(entry: &mut RevVal, packet: &Packet, reply_flow: &Flow, flags: u16) -> bool {
     let now = now();
     let net_proto = reply_flow.net_proto;
+    // A running flow must keep the source address that its backend knows, so a changed setting waits for
+    // the next flow. In TCP a SYN begins one, and in other protocols the first packet after the timeout.
     if (entry.flags ^ flags) & MASQUERADE != 0
         && (packet.syn
             || packet.proto() != TCP && options::has_expired(net_proto, entry.state(), ticks_since(entry.ts, now)))
@@ -83,7 +85,8 @@ pub(crate) fn remove(reply_flow: &Flow, entry: &RevVal) {
         key.flow.saddr = entry.caddr;
         key.flow.daddr = entry.oaddr;
         (key.flow.sport, key.flow.dport, key.vtep) = (entry.cport, entry.oport, entry.vtep);
-        // A flow to one of this node's published ports arrived without a network.
+        // The key in `forward` has the network if the client used a VIP, and none if it used one of this node's
+        // published ports. Try both, and recognise the record by its rewritten port.
         for net_proto in [reply_flow.net_proto, reply_flow.proto()] {
             key.flow.net_proto = net_proto;
             if FORWARD

@@ -21,8 +21,10 @@ pub(crate) const NO_BACKEND: u32 = u32::MAX;
 const TRIES: u32 = 4;
 /// Backends whose loads one choice compares. In a longer row, this window moves on with each flow.
 const WINDOW: u32 = 1024;
-/// The verifier follows each round of a loop, so the window has two nested ones.
+/// Backends that one call of [`compare_some`] compares. The verifier simulates each round of a loop, but checks
+/// a global function only once. Two nested loops thus cost it far less than one over the whole window.
 const STEP: u32 = 16;
+const _: () = assert!(WINDOW.is_multiple_of(STEP));
 
 /// New flows so far, by service, and by port, protocol and address family.
 #[btf_map(name = "turns")]
@@ -158,6 +160,7 @@ fn next_turn(packet: &Packet, service: &SvcVal) -> u32 {
         // SAFETY: an entry of an LRU map stays readable during the run. Racing CPUs take the same turn.
         Some(turn) => unsafe { turn.replace((*turn).wrapping_add(1)) },
         None => {
+            // If this fails, the next flow merely takes turn 0 again.
             let _ = TURNS.insert(&key, 1u32, 0);
             0
         }

@@ -18,16 +18,22 @@ use crate::{
     schedule::{self, NO_BACKEND},
 };
 
+/// The IP protocol's bits in `Flow::net_proto`.
+const PROTO_MASK: u32 = 0xff;
+
 /// Builds the client's key: its flow without the source port. As in IPVS, all unpublished ports of a VIP
 /// share an entry.
+///
+/// The key overwrites the scratch's `reply_flow`.
 #[inline(always)]
 fn key(packet: &Packet, service: &SvcVal) -> Option<&'static Flow> {
     let key = &mut scratch()?.reply_flow;
     *key = packet.flow;
     key.sport = 0;
+    // Only a VIP's entry for its unpublished ports has no target port.
     if service.tport == 0 {
         key.dport = 0;
-        key.net_proto &= !0xff;
+        key.net_proto &= !PROTO_MASK;
     }
     Some(key)
 }
@@ -48,7 +54,11 @@ pub(crate) fn recall(packet: &Packet, service: &SvcVal) -> u32 {
         return NO_BACKEND;
     };
 
-    // The cell may have gone to another service, or to this one on a network other than the VIP's.
+    // Cells are reused, so this one may hold another backend by now. It is usable if:
+    // - it is on the VIP's network, or the client uses a published port (VNI 0);
+    // - it has a weight in this service, which another service's backend lacks;
+    // - it is not *silent*, that is, it listens on this port's target;
+    // - the client has not been idle for longer than the sticky time.
     let vni = packet.flow.vni();
     let is_usable = (vni == 0 || vni == backend.vni)
         && options::weight(service, backend) != 0

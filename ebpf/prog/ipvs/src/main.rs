@@ -25,17 +25,24 @@ use crate::{
     maps::{FlowKey, FragmentKey},
 };
 
+/// Returns the tc verdict: [`PASS`] and [`DROP`] are final, and [`NEXT`] leaves the packet to the next filter.
 #[classifier]
 pub fn netd_flows(ctx: TcContext) -> i32 {
     let packet = Packet(ctx.skb.skb);
     let packet_mark = packet.mark();
     let role = packet.class_id();
+
+    // Parsing is costly, so first settle the packets for which the role and the mark suffice. The others
+    // count as having entered at this node, unless their mark or the shortcut names another.
     let mut ingress = match role {
         role::FROM_TASK if packet_mark == mark::OWN_SOURCE => HERE,
-        // The filters of release 0.1 name no node. They run until an upgrade has replaced them.
+        // The filters of release 0.1 set this mark without a node id, and keep the ingress node in conntrack.
+        // They run until an upgrade has replaced them.
         role::FROM_MEMBER if packet_mark == mark::OUTSIDE => return PASS,
         role::FROM_MEMBER if packet_mark & mark::KIND == mark::OUTSIDE => packet_mark & !mark::KIND,
         role::FROM_HERE => HERE,
+        // If the tunnel is confined to a VPN, packets get a stamp at the VPN's device. The VXLAN device drops
+        // those without one.
         role::STAMP => {
             packet.stamp();
             return NEXT;
@@ -52,7 +59,8 @@ pub fn netd_flows(ctx: TcContext) -> i32 {
         role::FROM_VETH.. => return shortcut::from_task(packet, &headers, content),
         role::FROM_TASK => {
             let verdict = from_task(packet, &headers, content);
-            // A reply for another node leaves by the redirect, or not at all.
+            // With a protected tunnel, the kernel routes only accepted frames. A reply for another node is not
+            // accepted, so it leaves by the next filter's redirect into the tunnel, or not at all.
             if packet.mark() & mark::KIND != mark::LEAD_BACK {
                 packet.accept();
             }
@@ -65,6 +73,7 @@ pub fn netd_flows(ctx: TcContext) -> i32 {
         _ => {}
     }
 
+    // `task` is still empty unless the shortcut has found it.
     match to_task(packet, &headers, content, ingress) {
         PASS if task.veth != 0 => shortcut::deliver(packet, &task),
         verdict => verdict,
@@ -73,6 +82,8 @@ pub fn netd_flows(ctx: TcContext) -> i32 {
 
 /// Tracks a packet on its way to a task, and gives it the client port that the task knows. Returns the
 /// verdict.
+///
+/// Another node may only bring in flows to published ports. Other traffic passes only if it entered here.
 #[inline(always)]
 fn to_task(packet: Packet, headers: &Headers, content: Content, ingress: u32) -> i32 {
     let mut key = FlowKey::default();
@@ -88,6 +99,7 @@ fn to_task(packet: Packet, headers: &Headers, content: Content, ingress: u32) ->
             }
         }
         Content::Error => {
+            // An ICMP error for the task quotes a packet from the task.
             headers.key_from_task(&mut key);
             let original_port = key.client_port;
             if flows::find_by_ingress(&mut key, ingress).flow.is_none() || key.client_port == original_port {
@@ -101,7 +113,9 @@ fn to_task(packet: Packet, headers: &Headers, content: Content, ingress: u32) ->
         Content::Other => return DROP,
     };
 
-    rewrite::client_port(packet, headers, content == Content::Ports, port).map_or(DROP, |()| PASS)
+    // The client is the source of a request, but the destination of the reply that an error quotes.
+    let client_is_source = content == Content::Ports;
+    rewrite::client_port(packet, headers, client_is_source, port).map_or(DROP, |()| PASS)
 }
 
 /// Restores the client's port in a task's reply, and marks the reply for its ingress node. Returns the
@@ -129,6 +143,7 @@ fn from_task(packet: Packet, headers: &Headers, content: Content) -> i32 {
         Content::Error | Content::Other => ReturnPath::default(),
     };
 
+    // Only the first fragment has ports, so remember its result for the later ones.
     if content == Content::Ports && headers.is_fragment {
         maps::set_fragment(&fragment_key(headers), is_known.then_some(ingress));
     }
@@ -136,6 +151,7 @@ fn from_task(packet: Packet, headers: &Headers, content: Content) -> i32 {
         return NEXT;
     }
 
+    // The client is the destination of a reply, but the source of the request that an error quotes.
     if port != key.client_port && rewrite::client_port(packet, headers, content == Content::Error, port).is_none() {
         return DROP;
     }

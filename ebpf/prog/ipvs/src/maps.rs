@@ -95,6 +95,7 @@ pub(crate) fn node_id(mac: &Mac) -> u32 {
     u32::from(u16::from_be(mac[1]) & 0xff) << 16 | u32::from(u16::from_be(mac[2]))
 }
 
+/// Copies the result of a lookup. `value` must come from a map's `get_ptr` in this run of the program.
 #[inline(always)]
 pub(crate) fn read_value(value: Option<*const u32>) -> Option<u32> {
     // SAFETY: the memory of a map's value stays valid for this run.
@@ -111,6 +112,7 @@ pub(crate) fn fragment(key: &FragmentKey) -> Option<u32> {
 /// id.
 #[inline(always)]
 pub(crate) fn set_fragment(key: &FragmentKey, ingress: Option<u32>) {
+    // A removal usually finds no entry. After a failed insertion, later fragments count as an unknown flow's.
     let _ = match ingress {
         Some(ingress) => FRAGMENTS.insert(key, ingress, 0),
         None => FRAGMENTS.remove(key),

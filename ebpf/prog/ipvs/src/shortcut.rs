@@ -30,6 +30,7 @@ pub(crate) fn find_ingress(
         return None;
     }
 
+    // The frame must be for this node, and from a known member.
     let [dst_mac, src_mac] = packet.macs()?;
     let id = maps::node_id(&src_mac);
     (is_same_mac(&dst_mac, &task.node_mac) && is_same_mac(&src_mac, maps::member(id)?)).then_some(id)
@@ -56,6 +57,8 @@ pub(crate) fn from_task(packet: Packet, headers: &Headers, content: Content) -> 
     let Some(&task) = maps::task(&headers.source) else {
         return NEXT;
     };
+    // The source address must belong to this veth. An ifindex is unique only within one sandbox, so compare
+    // the network too, which the filter's class id encodes.
     if task.veth != packet.ifindex() || role::from_veth(task.tunnel) != packet.class_id() {
         return NEXT;
     }

@@ -34,11 +34,13 @@ fn answer(packet: Packet) -> Option<i32> {
     let mut headers = Headers::default();
     packet.read_udp(&mut headers)?;
     let view = maps::view(packet.class_id())?;
+    // While netd is down, Docker's NAT rule may move queries to another port. Such views have `any_port`.
     let is_dns_port = headers.destination_port == DNS_PORT;
     if headers.destination != view.address || (!is_dns_port && view.any_port == 0) || view.retired != 0 {
         return None;
     }
 
+    // The socket that listens for DNS here shows whether a netd runs that keeps the table current.
     let listener = match packet.listener(&headers, LISTENER_PORT.to_be()) {
         Listener::Absent => packet.listener(&headers, DNS_PORT),
         found => found,
@@ -60,6 +62,7 @@ fn answer(packet: Packet) -> Option<i32> {
         return reply::from_entry(packet, &mut headers, &query, &entry);
     }
 
+    // The table has no answer. Leave the query to netd, or to the server to which NAT has moved it.
     if listener == Listener::Netd || !is_dns_port {
         return None;
     }

@@ -11,17 +11,21 @@ pub(crate) const AAAA: u16 = 28;
 pub(crate) const OPT: u16 = 41;
 const DS: u16 = 43;
 const DNSKEY: u16 = 48;
+const TKEY: u16 = 249;
+const ANY: u16 = 255;
 pub(crate) const CLASS_IN: u16 = 1;
 /// Bytes of an OPT record without options.
 pub(crate) const OPT_LEN: u32 = 11;
 
 const QR_AND_OPCODE: u16 = 0xf800u16.to_be();
+/// A section count of 1, in network byte order.
 const ONE: u16 = 1u16.to_be();
 /// Enough for the reverse name of an IPv6 address.
 const MAX_LABELS: u32 = 36;
 /// Bytes of a question behind its name.
 const TYPE_AND_CLASS_LEN: u32 = 4;
 const DNSSEC_OK: u8 = 0x80;
+const OPT_LOW_BYTE: u8 = OPT as u8;
 
 pub(crate) struct Query {
     /// Offset of the first byte after the question.
@@ -36,6 +40,7 @@ impl Query {
     /// Parses the question. Returns `None` if the packet is anything but a plain query.
     #[inline(always)]
     pub(crate) fn parse(packet: Packet, headers: &Headers) -> Option<Query> {
+        // A standard query has no QR bit, opcode 0, and no record other than at most one additional.
         let unexpected =
             (headers.flags & QR_AND_OPCODE) | headers.answers | headers.authorities | (headers.additionals & !ONE);
         if unexpected != 0 || headers.questions != ONE {
@@ -54,8 +59,8 @@ impl Query {
         let mut len = query.end;
         if headers.additionals != 0 {
             let opt = packet.read::<[u8; OPT_LEN as usize]>(len)?;
-            // The root, type OPT, version 0.
-            let [0, 0, 41, _, _, _, 0, flags, _, high, low] = opt else {
+            // The owner (root), type (2 bytes), UDP size (2), extended code, version (0), flags (2) and length (2).
+            let [0, 0, OPT_LOW_BYTE, _, _, _, 0, flags, _, high, low] = opt else {
                 return None;
             };
             query.dnssec_ok = flags & DNSSEC_OK;
@@ -68,13 +73,14 @@ impl Query {
     #[inline(always)]
     pub(crate) fn read_name(&self, packet: Packet, key: &mut NameKey) -> Option<()> {
         let last_index = self.end - TYPE_AND_CLASS_LEN - QUESTION - 1;
-        // 249 to 255 are the meta types, from TKEY to ANY.
-        let is_special = matches!(self.qtype, 0 | OPT | DS | DNSKEY | 249..=255);
+        let is_special = matches!(self.qtype, 0 | OPT | DS | DNSKEY | TKEY..=ANY);
         if self.class != CLASS_IN || is_special || last_index >= MAX_NAME as u32 {
             return None;
         }
 
-        // Older verifiers learn the range only from a mask.
+        // The mask changes nothing after the check above, but older verifiers learn the range only from a mask.
+        // `black_box` keeps the compiler from removing it.
+        const { assert!(MAX_NAME.is_power_of_two()) };
         let len = (black_box(last_index) & (MAX_NAME as u32 - 1)) + 1;
         packet.read_into(QUESTION, &mut key.name, len)?;
         for word in &mut key.name {

@@ -42,12 +42,17 @@ const ECHO_REQUEST: u16 = 8;
 const ECHO_REPLY: u16 = 0;
 const ECHO_REQUEST_V6: u16 = 128;
 const ECHO_REPLY_V6: u16 = 129;
+/// The first 32 bits of link-local unicast and multicast addresses (RFC 4291).
+const LINK_LOCAL_UNICAST: u32 = 0xfe80_0000;
+const LINK_LOCAL_MULTICAST: u32 = 0xff02_0000;
+/// The IP protocol's bits in `FlowKey::protocol`. The others hold the guard's tag.
+const PROTOCOL_MASK: u32 = 0xff;
 /// For how many ticks of 1.07 s further fragments may follow the first one.
 const FRAGMENT_TICKS: u32 = 2;
 /// The bytes of a transport header that decide a packet's position.
 const DECIDING_BYTES: u32 = 16;
 
-/// The entry point for a tc filter, whose class id names the guard and the direction.
+/// The entry point for a tc filter. The lowest bit of its class id is the direction, and the rest the guard's index.
 #[classifier]
 pub fn netd_policy(ctx: TcContext) -> i32 {
     let packet = Packet(ctx.skb.skb);
@@ -72,7 +77,8 @@ fn run(packet: Packet, cell: u32, direction: u8) -> i32 {
     (*guard, *headers) = (*configured, Headers::default());
     let content = parse(packet, headers);
 
-    // An error quotes a packet of the other direction.
+    // Both directions of a flow share one key. For an ICMP error, `headers` describes the quoted packet, which
+    // went the other way. So they are the task's own in an outgoing packet, and in an incoming error.
     if (direction == IN) == (content == Content::Error) {
         headers.key_from_task(key);
     } else {
@@ -82,17 +88,21 @@ fn run(packet: Packet, cell: u32, direction: u8) -> i32 {
 
     // A first fragment may end before its flags, with padding in their place.
     let is_whole = !headers.is_fragment || headers.transport + DECIDING_BYTES <= headers.end;
+
+    // Find out whether the packet opens a flow or continues one, unless it needs no rule at all.
     let position = match content {
         Content::Ports if is_whole => position(packet, headers),
         // An error opens nothing, and the task discards a fragment unless the first one has passed.
         Content::Error | Content::LaterFragment if direction == IN => return NEXT,
+        // Outgoing errors and fragments could carry data anywhere, so they must belong to a flow that has passed.
         Content::Error if is_for_quoted_sender(packet, headers) && flows::is_known(key) => return NEXT,
         Content::LaterFragment if has_first_fragment(key, guard, headers) => return NEXT,
         Content::Other if packet.ethertype() == ETH_P_ARP || is_link_local_icmpv6(headers) => return NEXT,
-        // Of a truncated error, `headers` has the quoted addresses.
+        // An IP packet without ports. Truncated errors are excluded, since `headers` has their quoted addresses.
         Content::Other if headers.icmp == 0 && matches!(packet.ethertype(), ETH_P_IP | ETH_P_IPV6) => {
             position_without_ports(packet, headers, key, direction)
         }
+        // No rule can allow a packet that belongs to no identifiable flow.
         _ => return if guard.mode(direction) == ENFORCE { DROP } else { NEXT },
     };
     if position == Position::First && headers.protocol == TCP && probes::admit_syn(packet, headers, direction) {
@@ -104,6 +114,7 @@ fn run(packet: Packet, cell: u32, direction: u8) -> i32 {
         Verdict::Pass => {
             if headers.is_fragment && direction == OUT {
                 make_fragment_key(key, guard, headers);
+                // If this fails, an enforcing guard drops the later fragments, which is the safe side.
                 let _ = FRAGMENTS.insert(&*key, now(), 0);
             }
             NEXT
@@ -123,6 +134,7 @@ fn parse(packet: Packet, headers: &mut Headers) -> Content {
     packet.parse(headers)
 }
 
+/// Returns the packet's position in its flow. Only TCP and SCTP mark their first packets.
 #[inline(always)]
 fn position(packet: Packet, headers: &Headers) -> Position {
     match headers.protocol {
@@ -143,14 +155,15 @@ fn position_without_ports(packet: Packet, headers: &Headers, key: &mut FlowKey, 
         return Position::Any;
     }
 
-    key.protocol = key.protocol & !0xff | u32::from(ICMP);
+    key.protocol = key.protocol & !PROTOCOL_MASK | u32::from(ICMP);
     let [type_and_code, _, id]: [u16; 3] = packet.read(headers.transport).unwrap_or_default();
     let is_request = match u16::from_be(type_and_code) >> 8 {
         ECHO_REQUEST | ECHO_REQUEST_V6 => true,
         ECHO_REPLY | ECHO_REPLY_V6 => false,
         _ => return Position::First,
     };
-    if is_request == (direction == OUT) {
+    let task_sent_request = is_request == (direction == OUT);
+    if task_sent_request {
         key.task_port = id;
     } else {
         key.client_port = id;
@@ -161,7 +174,7 @@ fn position_without_ports(packet: Packet, headers: &Headers, key: &mut FlowKey, 
 /// Whether the packet is neighbour discovery or the like, which no node forwards.
 #[inline(always)]
 fn is_link_local_icmpv6(headers: &Headers) -> bool {
-    let is_local = |address: &[u32; 4]| matches!(u32::from_be(address[0]), 0xfe80_0000 | 0xff02_0000);
+    let is_local = |address: &[u32; 4]| matches!(u32::from_be(address[0]), LINK_LOCAL_UNICAST | LINK_LOCAL_MULTICAST);
     headers.protocol == ICMPV6 && headers.icmp == 0 && (is_local(&headers.source) || is_local(&headers.destination))
 }
 
@@ -188,6 +201,7 @@ fn make_fragment_key(key: &mut FlowKey, guard: &Guard, headers: &Headers) {
     );
 }
 
+/// Whether this packet's first fragment has passed recently. Overwrites `key` with the fragment's key.
 #[inline(always)]
 fn has_first_fragment(key: &mut FlowKey, guard: &Guard, headers: &Headers) -> bool {
     make_fragment_key(key, guard, headers);

@@ -14,7 +14,10 @@ use ebpf_abi::{
 
 use crate::maps::{Current, HITS, MISSES, PEERS, RANGES, RULES, STATE, current, entry, increment, now};
 
-/// How a lookup is counted.
+/// The prefix length with which a trie is searched for one address.
+const ADDRESS_BITS: u32 = 128;
+
+/// How a lookup is counted. It is passed to [`look_up_rule`] as a number.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Count {
     NewFlow = 0,
@@ -27,10 +30,11 @@ pub(crate) enum Count {
 #[inline(always)]
 pub(crate) fn admits(guard: &Guard, direction: u8, count: Count) -> bool {
     let mode = guard.mode(direction);
+    // In audit mode every flow passes, but the lookup must still run, because it counts the flow.
     mode == OFF || has_rule(direction, count) || mode != ENFORCE
 }
 
-/// Whether a rule allows the current flow in `direction`, whatever the mode.
+/// Whether a rule allows the current flow in `direction`, whatever the mode. Also counts the flow as `count` says.
 #[inline(always)]
 pub(crate) fn has_rule(direction: u8, count: Count) -> bool {
     look_up_rule(direction.into(), count as u32) != 0
@@ -50,6 +54,7 @@ extern "C" fn look_up_rule(direction: u32, count: u32) -> u32 {
         _ => Count::Nothing,
     };
 
+    // Rules name the server's port. The key calls the peer `client`, even if the task has opened the flow.
     let mut edge = EdgeKey {
         identity: guard.identity,
         zone: guard.zone,
@@ -73,11 +78,13 @@ extern "C" fn look_up_rule(direction: u32, count: u32) -> u32 {
     u32::from(edge.rule != NO_RULE)
 }
 
-/// Tries the peer's identity, its range and its zone. Writes the peer into `edge`.
+/// Returns the id of the first rule that matches the peer's identity, its range or its zone. Writes the peer into
+/// `edge`.
 #[inline(always)]
 fn search_rules(guard: &Guard, key: &FlowKey, edge: &mut EdgeKey) -> Option<u64> {
     if let Some(identity) = entry(PEERS.get_ptr_mut(&key.client)) {
         edge.peer = *identity;
+        // A virtual address has its service's identity plus the bit `VIP`. The service's rules apply to it too.
         if edge.peer & VIP != 0
             && let Some(rule) = find_entry(guard, edge, edge.peer)
         {
@@ -88,10 +95,12 @@ fn search_rules(guard: &Guard, key: &FlowKey, edge: &mut EdgeKey) -> Option<u64>
         }
     }
 
-    let range = RANGES.get(&Key::new(128, key.client))?;
+    let range = RANGES.get(&Key::new(ADDRESS_BITS, key.client))?;
+    // A peer without an identity is counted by its zone and address.
     if edge.peer == 0 {
         (edge.peer, edge.address) = (range.zone, key.client);
     }
+    // `FOREIGN` stands for every peer that is not on the endpoint's network.
     if range.zone != guard.zone
         && let Some(rule) = find_entry(guard, edge, FOREIGN)
     {
@@ -122,12 +131,14 @@ fn find_entry(guard: &Guard, edge: &EdgeKey, peer: u64) -> Option<u64> {
 #[inline(always)]
 fn record_edge(edge: &mut EdgeKey, count: Count, enforces: bool) {
     let is_miss = edge.rule == NO_RULE;
+    // An insertion fails if another CPU was first, or if the map is full. The second lookup tells which.
     let found = if is_miss {
         MISSES.get_ptr_mut(&*edge).or_else(|| {
             let _ = MISSES.insert(&*edge, EdgeCounts::default(), BPF_NOEXIST.into());
             MISSES.get_ptr_mut(&*edge)
         })
     } else {
+        // All addresses and ports share a hit's counter. A miss keeps them, as they show which rule is missing.
         (edge.address, edge.port, edge.protocol) = ([0; 4], 0, 0);
         HITS.get_ptr_mut(&*edge).or_else(|| {
             let _ = HITS.insert(&*edge, EdgeCounts::default(), BPF_NOEXIST.into());

@@ -33,7 +33,8 @@ static EVENTS: RingBuf<u64, RING_BYTES> = RingBuf::new();
 pub fn netd_listen(ctx: SockOpsContext) -> u32 {
     let op = ctx.op();
     if op == BPF_SOCK_OPS_TCP_LISTEN_CB && report(&ctx, TCP) {
-        // shutdown(2) ends a listener without releasing its socket.
+        // shutdown(2) ends a listener without releasing its socket, so ask for its changes of state. If that
+        // fails, `netd_close` still reports the release.
         let _ = ctx.set_cb_flags((ctx.cb_flags() | BPF_SOCK_OPS_STATE_CB_FLAG) as i32);
     } else if op == BPF_SOCK_OPS_STATE_CB && ctx.arg(0) == TCP_LISTEN {
         report(&ctx, TCP);
@@ -60,16 +61,18 @@ pub fn netd_socket(ctx: SockContext) -> i32 {
 /// watch.
 #[cgroup_sock(sock_release)]
 pub fn netd_close(ctx: SockContext) -> i32 {
-    // SAFETY: the context is valid for this run.
+    // A stream socket without a peer may have been a listener.
+    // SAFETY: the kernel passes a valid `bpf_sock`, which outlives this run.
     if unsafe { (*ctx.sock).type_ == SOCK_STREAM && (*ctx.sock).dst_port == 0 } {
         report(&ctx, TCP);
     }
     report_protocol(&ctx, IPPROTO_UDP, UDP)
 }
 
+/// Reports an event of `kind` if the socket has this IP protocol. Always returns [`PERMIT`].
 #[inline(always)]
 fn report_protocol(ctx: &SockContext, protocol: u32, kind: u32) -> i32 {
-    // SAFETY: the context is valid for this run.
+    // SAFETY: the kernel passes a valid `bpf_sock`, which outlives this run.
     if unsafe { (*ctx.sock).protocol } == protocol {
         report(ctx, kind);
     }

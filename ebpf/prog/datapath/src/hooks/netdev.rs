@@ -19,9 +19,14 @@ use crate::{
     tunnel_key,
 };
 
+/// The VNI of a packet from the wire, which belongs to no overlay network.
+const NO_NETWORK: u32 = 0;
+const LOCALHOST: u32 = u32::from_ne_bytes([127, 0, 0, 1]);
+
 /// Decapsulates simple VXLAN packets if `CFG_DIRECT` allows it. The VXLAN device handles the rest.
 #[inline(always)]
 fn handle_vxlan(skb: Skb, cfg: &NodeCfg, packet: &mut Packet) -> i32 {
+    // If the tunnel is confined to a VPN, cluster members can only arrive through the VPN's device.
     if cfg.flags & CFG_VPN_ONLY != 0 && !tunnel_key::is_tunnel_device(cfg, skb.ifindex()) {
         return drop_packet(D_NOT_MEMBER);
     }
@@ -34,6 +39,7 @@ fn handle_vxlan(skb: Skb, cfg: &NodeCfg, packet: &mut Packet) -> i32 {
     }
 }
 
+/// Returns the tc verdict for one packet.
 #[inline(always)]
 pub(crate) fn run(skb: Skb) -> i32 {
     let Some(cfg) = config() else { return NEXT };
@@ -44,7 +50,7 @@ pub(crate) fn run(skb: Skb) -> i32 {
     let mut packet = Packet::default();
     match parse(skb, 0, &mut packet) {
         Parsed::Ports => {}
-        Parsed::Icmp => return icmp_error::to_service(skb, cfg, &packet, 0),
+        Parsed::Icmp => return icmp_error::to_service(skb, cfg, &packet, NO_NETWORK),
         _ => return NEXT,
     }
 
@@ -53,13 +59,16 @@ pub(crate) fn run(skb: Skb) -> i32 {
     }
 
     // A port on 127.0.0.1 is for the node's own processes. The kernel drops such a packet from the wire.
-    if packet.flow.daddr.w[3] == u32::from_ne_bytes([127, 0, 0, 1]) && packet.flow.daddr.w[0] == 0 {
+    // An IPv4 address is stored in its IPv4-mapped form, whose first word is 0.
+    if packet.flow.daddr.w[3] == LOCALHOST && packet.flow.daddr.w[0] == 0 {
         return NEXT;
     }
-    let Some(service) = find_service(&packet.flow, 0) else {
+    let Some(service) = find_service(&packet.flow, NO_NETWORK) else {
         return NEXT;
     };
-    // The task's reply would go to that member's VXLAN port, and pass there as this node's tunnel traffic.
+
+    // A client could forge a member's address and VXLAN port as its source. The backend's reply would then
+    // go to that port, and pass there as this node's tunnel traffic.
     if u32::from(packet.flow.sport) == cfg.vxlan_port && packet.proto() == UDP && member_check::is_from_member(&packet)
     {
         return drop_packet(D_SPOOF_WIRE);
