@@ -101,19 +101,21 @@ fn answer_client(
     }
 
     let mut reply = Reply::new(&query, transport, out);
-    if !write_records(table, &query, &found, shuffle_seed, &mut reply) {
+    let has_records = write_records(table, &query, &found, shuffle_seed, &mut reply);
+    if !has_records {
+        // The SOA tells the client how long it may cache a negative answer (RFC 2308 3).
         reply.add_record(Section::Authority, ROOT, rtype::SOA, TTL, &[SOA]);
     }
     let code = match found {
         LookupResult::NxDomain => rcode::NXDOMAIN,
         _ => rcode::NOERROR,
     };
-    reply.finish(transport, code, true);
+    reply.finish(code);
     QueryAction::Reply
 }
 
 fn reply_with_error(query: &Query<'_>, transport: Transport, code: u8, out: &mut Vec<u8>) -> QueryAction {
-    Reply::new(query, transport, out).finish(transport, code, false);
+    Reply::new(query, transport, out).finish(code);
     QueryAction::Reply
 }
 
@@ -224,6 +226,7 @@ fn write_srv(target: &[u8], port: u16, addresses: &Addresses, reply: &mut Reply<
     let v6 = addresses.v6.iter().map(Ipv6Addr::octets);
     reply.add_records(Section::Additional, &owner, rtype::A, TTL, v4);
     reply.add_records(Section::Additional, &owner, rtype::AAAA, TTL, v6);
+    // The addresses are optional, so the client need not retry over TCP if some did not fit.
     reply.clear_truncation();
 }
 

@@ -52,6 +52,7 @@ impl Slot {
     fn new(hash: u64, key: Key<'_>, entry: &NameEntry) -> Slot {
         let count = if entry.deferred == 0 { entry.v4_count } else { DEFERRED };
         let v4 = entry.v4.iter().take(entry.v4_count.into());
+        // The kernel's entry stores the common prefix of its IPv6 addresses once, and the last word of each.
         let v6 = entry.v6_suffixes.iter().take(entry.v6_count.into());
         let words = v4.chain(v6.flat_map(|suffix| entry.v6_prefix.iter().chain([suffix])));
         let addresses: Vec<u8> = words.flat_map(|word| word.to_ne_bytes()).collect();
@@ -84,10 +85,10 @@ impl PreparedNames {
             // The kernel's key is padded with zeros. Keep only the first of them, which is the name's root label.
             let padded = name.map(u64::to_ne_bytes);
             let padded = padded.as_flattened();
-            let len = padded.iter().rposition(|byte| *byte != 0).map_or(1, |last| last + 2);
+            let labels_len = padded.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
             let key = Key {
                 vni: (*network as u32).to_ne_bytes(),
-                name: padded.get(..len).unwrap_or(padded),
+                name: padded.get(..=labels_len).unwrap_or(padded),
             };
             self.set(key, entry.as_ref());
         }
@@ -145,6 +146,7 @@ impl PreparedNames {
         hasher.finish()
     }
 
+    /// Reduces `index` modulo the number of slots, which is a power of two.
     fn wrap(&self, index: usize) -> usize {
         index & (self.slots.len() - 1)
     }
@@ -212,5 +214,5 @@ fn write_reply<const SIZE: usize>(query: &Query<'_>, addresses: &[u8], shuffle_s
     let (addresses, _) = addresses.as_chunks::<SIZE>();
     let addresses = shuffled(addresses, shuffle_seed);
     reply.add_records(Section::Answer, &QUESTION_NAME, query.qtype, crate::TTL, addresses);
-    reply.finish(Transport::Udp, rcode::NOERROR, true);
+    reply.finish(rcode::NOERROR);
 }

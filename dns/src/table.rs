@@ -78,7 +78,7 @@ pub struct NameTable {
     pub(crate) services: Map<Label, ServiceNames>,
     /// Names of single endpoints, with dots. An address appears once for each endpoint that claims it.
     pub(crate) aliases: Map<AliasKey, Addresses>,
-    /// The part of `aliases` that lacks the form `ALIAS.NETWORK`.
+    /// The addresses in `aliases` that must not resolve as `ALIAS.NETWORK`. See [`NameTable::set_untrusted`].
     pub(crate) short_only: Map<AliasKey, Addresses>,
     /// The services that have each alias.
     pub(crate) service_aliases: Map<AliasKey, BTreeSet<Label>>,
@@ -107,7 +107,8 @@ pub(crate) struct ServiceNames {
     pub(crate) includes_starting: bool,
     /// The reverse name of a task is its container's name.
     points_to_containers: bool,
-    /// The tasks whose aliases count only because of `includes_starting`, as if they were ready.
+    /// With `includes_starting`: copies of the starting tasks' rows, marked as ready so that their aliases resolve.
+    /// They are kept so that those aliases can be removed with the service.
     starting_rows: Vec<EndpointRow>,
     /// Sorted. The names of tasks and slots follow from them.
     members: Vec<Member>,
@@ -235,6 +236,7 @@ impl ServiceNetworkNames {
 pub(crate) struct Pointer {
     pub(crate) form: Form,
     pub(crate) vni: Vni,
+    /// The service's name, or with [`Form::Alias`] the alias.
     pub(crate) service: Label,
 }
 
@@ -249,6 +251,13 @@ pub(crate) enum Form {
     Slot(u32),
     /// An endpoint's alias, in place of the service.
     Alias,
+}
+
+/// The endpoints that leave and join one service.
+#[derive(Default)]
+struct EndpointChanges<'a> {
+    gone: Vec<&'a EndpointRow>,
+    new: Vec<&'a EndpointRow>,
 }
 
 fn to_label(name: &Name) -> Label {
@@ -412,6 +421,7 @@ impl NameTable {
             .chain(names.vips)
         {
             if let Some(claims) = self.reverse.get_mut(&ip) {
+                // An alias belongs to its endpoint, and stays even if it is spelt like the service.
                 claims.retain(|pointer| pointer.service != *name || pointer.form == Form::Alias);
                 if claims.is_empty() {
                     self.reverse.remove(&ip);
@@ -478,33 +488,42 @@ impl NameTable {
         keys
     }
 
-    /// Takes the rows `gone`, which the table has, out of their services, and adds `new`. Leaves their aliases alone.
+    /// Takes the rows `gone`, which the table has, out of their services, and adds `new`.
+    ///
+    /// Rows of unknown services, or on a network that their service lacks, are skipped. The caller updates the
+    /// aliases of ready endpoints, with [`Self::add_aliases`] and [`Self::remove_aliases`].
     pub fn replace_endpoints<'a>(
         &mut self,
         gone: impl IntoIterator<Item = &'a EndpointRow>,
         new: impl IntoIterator<Item = &'a EndpointRow>,
     ) {
-        let mut rows_by_service: BTreeMap<&Name, Vec<(&EndpointRow, bool)>> = BTreeMap::new();
-        let gone = gone.into_iter().map(|row| (row, false));
-        for (row, is_new) in gone.chain(new.into_iter().map(|row| (row, true))) {
+        let mut by_service: BTreeMap<&Name, EndpointChanges<'_>> = BTreeMap::new();
+        for row in gone {
             if let Some(service) = &row.service {
-                rows_by_service.entry(service).or_default().push((row, is_new));
+                by_service.entry(service).or_default().gone.push(row);
+            }
+        }
+        for row in new {
+            if let Some(service) = &row.service {
+                by_service.entry(service).or_default().new.push(row);
             }
         }
 
-        for (service, mut rows) in rows_by_service {
+        for (service, changes) in by_service {
             let label = to_label(service);
             // Taken out during the update, because the reverse names borrow the same table.
             let Some(mut names) = self.services.get_mut(&*label).map(std::mem::take) else {
                 continue;
             };
 
-            rows.retain(|(row, _)| names.by_network.contains_key(&row.vni));
-            for (row, is_new) in rows {
-                if is_new {
-                    self.add_endpoint(&label, &mut names, row);
-                } else {
+            for row in changes.gone {
+                if names.by_network.contains_key(&row.vni) {
                     self.remove_endpoint(&label, &mut names, row);
+                }
+            }
+            for row in changes.new {
+                if names.by_network.contains_key(&row.vni) {
+                    self.add_endpoint(&label, &mut names, row);
                 }
             }
             names.rebuild_addresses();
@@ -536,7 +555,7 @@ impl NameTable {
         }
     }
 
-    /// Adds a reverse name, also if the address has it already.
+    /// Adds a reverse name. Duplicates stay, so that each endpoint that claims the address can remove its own.
     fn add_reverse_name(&mut self, ip: IpAddr, pointer: Pointer) {
         let claims = self.reverse.or_default(ip);
         // Most addresses have one name, so avoid the spare capacity of `push`.

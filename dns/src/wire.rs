@@ -384,6 +384,7 @@ pub(crate) const fn compression_pointer(offset: u16) -> [u8; 2] {
 /// A reply being written. Sections are written in their order.
 pub(crate) struct Reply<'q, 'o> {
     query: &'q Query<'q>,
+    transport: Transport,
     out: &'o mut Vec<u8>,
     /// The length up to which records may be added. It leaves room for the OPT record.
     max_len: usize,
@@ -399,6 +400,7 @@ impl<'q, 'o> Reply<'q, 'o> {
         let max_len = query.limit(transport) - query.edns.map_or(0, |_| OPT_LEN);
         Reply {
             query,
+            transport,
             out,
             max_len,
             counts: ONE_QUESTION,
@@ -450,26 +452,23 @@ impl<'q, 'o> Reply<'q, 'o> {
 
     /// Completes the reply. Sets TC over UDP if an answer or authority record did not fit. Over TCP no longer message
     /// exists, so the client gets what fits.
-    pub(crate) fn finish(mut self, transport: Transport, rcode: u8, authoritative: bool) {
+    ///
+    /// The reply is marked as authoritative unless `code` rejects the query or reports a failure.
+    pub(crate) fn finish(mut self, code: u8) {
         if let Some(edns) = self.query.edns {
-            write_opt(self.out, rcode, edns.dnssec_ok);
+            write_opt(self.out, code, edns.dnssec_ok);
             self.counts[Section::Additional as usize] += 1;
         }
 
-        let tc = if self.truncated && transport == Transport::Udp {
-            flag::TC
-        } else {
-            0
-        };
-        let aa = if authoritative { flag::AA } else { 0 };
         let echoed = self.query.flags & (flag::RD | flag::CD);
-        set_header(
-            self.out,
-            self.query.id,
-            echoed | flag::QR | flag::RA | aa | tc,
-            rcode,
-            self.counts,
-        );
+        let mut flags = echoed | flag::QR | flag::RA;
+        if self.truncated && self.transport == Transport::Udp {
+            flags |= flag::TC;
+        }
+        if matches!(code, rcode::NOERROR | rcode::NXDOMAIN) {
+            flags |= flag::AA;
+        }
+        set_header(self.out, self.query.id, flags, code, self.counts);
     }
 
     /// Clears the truncation flag. Call it if only optional records were left out.

@@ -69,7 +69,8 @@ pub(crate) fn add_endpoints(
 
     for (path, mut attachments) in by_task {
         // The first attachment gets the default route. Clients list networks in any order, so internal ones
-        // must sort last. Comparing the length first puts `eth2` before `eth10`.
+        // must sort last. Among the rest, one that wants the host as its gateway comes first. Comparing the
+        // length of the names puts `eth2` before `eth10`.
         attachments.sort_by_key(|&Attachment { endpoint, network, .. }| {
             (
                 network.internal,
@@ -255,6 +256,8 @@ fn add_task_routes(
     }
     space.neighbours.insert((name.clone(), gateway), node.mac);
 
+    // In a shared namespace another program may have a default route, which must win. netd then cannot rely on
+    // its own, and adds the same routes as for a task with several networks.
     let via_gateway = Route {
         fallback: endpoint.shared,
         ..Route::unicast(name, Some(gateway), Some(address))

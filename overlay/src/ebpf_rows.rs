@@ -30,6 +30,8 @@ use crate::{
 const IPV4_MAPPED_PREFIX_LEN: u32 = 96;
 /// The VNI in `ep_by_addr` for lookups that do not know the network.
 const ANY_NETWORK: u32 = 0;
+/// The value in a map that serves as a set.
+const PRESENT: u32 = 1;
 
 /// The wanted contents of the overlay's maps. An endpoint appears once its device exists.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -38,8 +40,10 @@ pub struct OverlayRows {
     pub config: Option<NodeCfg>,
     /// The nodes that may send tunnel packets, by VTEP.
     pub members: BTreeMap<u32, MemberVal>,
-    /// On an IPv6 underlay: the address of each member's handle, and this node's own.
+    /// On an IPv6 underlay: the address of each member's handle. Two reserved keys hold this node's address
+    /// (`OWN_VTEP`) and the ifindex of the device to which the tunnel is confined (`TUNNEL_DEVICE`).
     pub vtep_addrs: BTreeMap<u32, Addr>,
+    /// The VTEP or handle for a tunnel packet's source, if that is an IPv6 address or one inside WireGuard.
     pub vtep_handles: BTreeMap<Addr, u32>,
     /// Where each prefix of each network leads.
     pub routes: BTreeMap<RouteKey, RouteVal>,
@@ -248,6 +252,7 @@ impl OverlayRows {
             self.vtep_handles.insert(first_word(inner_address(short_id)), vtep);
         }
 
+        // Two members can have one address, for example if a dead node's lease has gone to a new one.
         let flags = if self.members.contains_key(&vtep) {
             MEMBER_SHARED
         } else {
@@ -303,11 +308,11 @@ impl OverlayRows {
                 addr: Addr::v4(destination.octets()),
                 ifindex: ifindex | abi::EXTRA_DESTINATION,
             };
-            self.ep_extra.insert(key, 1);
+            self.ep_extra.insert(key, PRESENT);
         }
         for source in &endpoint.extra {
             let addr = encode_address(*source);
-            self.ep_extra.insert(EpExtraKey { addr, ifindex }, 1);
+            self.ep_extra.insert(EpExtraKey { addr, ifindex }, PRESENT);
         }
     }
 

@@ -66,6 +66,7 @@ pub fn change_rules(intent: &Intent, change: &PolicyChange) -> Result<BTreeSet<S
     }
     typed.extend(parse_rules(&change.add)?.iter().map(Rule::to_string));
 
+    // A mere removal must succeed even if the cluster has too many rules.
     if !change.add.is_empty() {
         check_count((set.rules.len() + typed.len()).saturating_sub(before.len()))?;
     }

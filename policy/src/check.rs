@@ -46,20 +46,17 @@ impl RuleSet<'_> {
         let servers = self.resolve_parties(&asked.to, &service_at)?;
 
         let judgements = self.judge_pairs(&clients, &servers, port);
+        // Prefer a pair that passes, and among those one that a rule allows.
         let best = judgements
             .iter()
             .max_by_key(|judgement| (judgement.verdict.passes(), judgement.verdict.permit.is_some()));
-        let Some(Judgement {
-            verdict,
-            client,
-            server,
-        }) = best
-        else {
+        let Some(best) = best else {
             return Ok(unreachable_answer(format!(
                 "{} and {} share no network, and no rule joins two",
                 asked.from, asked.to
             )));
         };
+        let Judgement { client, server, .. } = best;
         if server.network.is_none() && clients.iter().all(|client| self.is_on_internal_network(client)) {
             return Ok(unreachable_answer(format!(
                 "{} is only on internal networks",
@@ -67,21 +64,7 @@ impl RuleSet<'_> {
             )));
         }
 
-        let mut answer = explain_verdict(verdict);
-        if !answer.passes {
-            if client.service.is_some() && client.service == server.service {
-                answer.why += "; the way out to its own VIP is always open";
-            }
-            if client.is_node {
-                answer.why += "; a node always reaches its own tasks";
-            }
-        } else if let Some(denied) = judgements.iter().find(|judgement| !judgement.verdict.passes())
-            && let Some(network) = &denied.client.network
-        {
-            answer = explain_verdict(&denied.verdict);
-            answer.why += &format!(" on {network}, though another of their networks lets it pass");
-        }
-
+        let mut answer = explain_judgements(best, &judgements);
         if let Some(guard) = frozen
             .iter()
             .find(|guard| guard.belongs_to(client) || guard.belongs_to(server))
@@ -166,6 +149,40 @@ fn unreachable_answer(why: String) -> PolicyAnswer {
         why,
         missing: None,
     }
+}
+
+/// Explains the most permissive judgement, `best`, unless it passes while another network denies the connection.
+fn explain_judgements(best: &Judgement<'_>, all: &[Judgement<'_>]) -> PolicyAnswer {
+    if !best.verdict.passes() {
+        return explain_denial(best);
+    }
+
+    if let Some(denied) = all.iter().find(|judgement| !judgement.verdict.passes())
+        && let Some(network) = &denied.client.network
+    {
+        let mut answer = explain_verdict(&denied.verdict);
+        answer.why += &format!(" on {network}, though another of their networks lets it pass");
+        return answer;
+    }
+    explain_verdict(&best.verdict)
+}
+
+/// Explains a denial, and mentions the built-in exceptions that the verdict does not cover.
+fn explain_denial(
+    Judgement {
+        verdict,
+        client,
+        server,
+    }: &Judgement<'_>,
+) -> PolicyAnswer {
+    let mut answer = explain_verdict(verdict);
+    if client.service.is_some() && client.service == server.service {
+        answer.why += "; the way out to its own VIP is always open";
+    }
+    if client.is_node {
+        answer.why += "; a node always reaches its own tasks";
+    }
+    answer
 }
 
 fn explain_verdict(verdict: &Verdict) -> PolicyAnswer {

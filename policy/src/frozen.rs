@@ -37,8 +37,8 @@ pub fn find_guards<'a>(
             (None, None) => continue,
         };
 
-        // Only an endpoint with an inward mode announces a probe key. If its mode is off nevertheless, it was
-        // turned off after that netd had stopped.
+        // The row is as old as the guard, and has a probe key only if the guard has an inward mode. If the current
+        // mode is off nevertheless, it was turned off after that netd had stopped, and the guard may still enforce.
         let modes = party.modes(intent);
         let misses_change = modes.inward == PolicyMode::Off && row.probe_key.is_some();
         if modes.any_enforced() || misses_change {
@@ -78,7 +78,8 @@ impl FrozenGuard {
 impl RuleSet<'_> {
     /// Whether the guard lets in the present tasks of `client`, and would deny new ones.
     ///
-    /// A rule that names a service matches by the addresses of its tasks. One that names a network needs none.
+    /// A rule that names a service matches by the addresses of its tasks, and a frozen guard learns no new ones.
+    /// A rule that names a network covers future addresses too.
     pub fn denies_new_tasks(&self, guard: &FrozenGuard, client: &Name) -> bool {
         let (Some(network), Some(service)) = (&guard.party.network, self.intent.services.get(client)) else {
             return false;

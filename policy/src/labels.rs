@@ -109,6 +109,8 @@ pub fn of_network(labels: &BTreeMap<String, String>) -> Result<PolicyModes, ApiE
     })
 }
 
+/// Whether `key` may be a policy label or a misspelling of one. `netd.allow-` as a whole is not suspect, because
+/// `netd.allow-from` and `netd.allow-link-local` are valid labels of other features.
 fn resembles_policy_label(key: &str) -> bool {
     let key = key.trim().to_ascii_lowercase();
     ["netd.pol", "netd.allow.", "netd.allow-to"]

@@ -48,14 +48,16 @@ const MEMBER_SOURCE: PriorityPair = PriorityPair(FIRST_PRIORITY + 1);
 const FORGED_SOURCE: PriorityPair = PriorityPair(FIRST_PRIORITY + 3);
 const TO_MEMBER: u16 = FIRST_PRIORITY + 5;
 const CLEAR_SERVICE_MARK: u16 = FIRST_PRIORITY + 6;
-// Release 0.1 has other filters at the lower priorities. They decide until an upgrade has added all of these.
+// Release 0.1 did these two jobs with other filters, at lower priorities. During an upgrade those run first,
+// and so keep deciding until all of the new ones exist.
 const MARK_EXTERNAL: u16 = FIRST_PRIORITY + 8;
 const DROP_REST: u16 = FIRST_PRIORITY + 9;
 
 // Priorities at a veth's ingress, which sees packets from the task.
 /// Ahead of all other filters, except those of release 0.1.
 const SHORTCUT: u16 = FIRST_PRIORITY + 0xd;
-/// Distinct from [`PASS_TO_NETWORK`], so that these filters exist for as long as the device's MAC needs them.
+/// Replaces [`PASS_TO_NETWORK`] while the tunnel is protected. The veth then has a MAC to which no task sends, so
+/// only accepted frames are routed. With their own priorities, these filters can stay until the MAC changes back.
 const ACCEPT_TO_NETWORK: PriorityPair = PriorityPair(FIRST_PRIORITY + 0xe);
 const VETH_BASE: u16 = FIRST_PRIORITY + 0x10;
 const PASS_TO_NETWORK: PriorityPair = PriorityPair(VETH_BASE);
@@ -226,6 +228,7 @@ fn reply_filters(node: &OverlayNode, vni: Vni, kind: TunnelKind) -> Vec<Classifi
         // Release 0.1 kept the ingress node in conntrack. After an upgrade, the program learns a connection only
         // from its client's next packet, and the task may send first.
         Classifier::ingress(first + 2, own_source, FilterAction::Recall),
+        // Redirect the replies that got their mark from conntrack.
         Classifier::ingress(first + 3, marked_reply, to_tunnel),
     ];
     if kind == TunnelKind::Encrypted {

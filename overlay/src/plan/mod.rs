@@ -23,6 +23,9 @@ use crate::{
 pub use endpoints::{ChangedEndpoints, EndpointPart};
 pub use growth::plan_growth;
 
+/// The sysctl that turns a namespace into an IPv6 router.
+const IPV6_FORWARDING: &str = "net/ipv6/conf/all/forwarding";
+
 /// A foreign object that has the name of a wanted one. netd leaves it alone.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Conflict {
@@ -65,10 +68,10 @@ impl OverlayPlan {
         self.steps.is_empty()
     }
 
-    /// Keeps only the steps that add to `observed`, without removing or replacing anything. Use it when the view may be
-    /// older than the kernel's state.
+    /// Keeps only the steps that add to `observed`, without removing or replacing anything. Use it when the node's
+    /// knowledge of the cluster may be older than the kernel's state, so that a removal could hit a live object.
     pub fn additions(mut self, observed: &ObservedObjects) -> OverlayPlan {
-        // A device that would be replaced stays, so skip its replacement.
+        // A device is replaced by deleting and creating it. Without the deletion, the creation must go too.
         let kept: BTreeSet<(Ns, String)> = self
             .steps
             .iter()
@@ -167,42 +170,70 @@ impl Stage {
     }
 }
 
-/// The position of a step among those of its stage and namespace. Lower numbers run first.
-fn order_within_stage(step: &OverlayStep) -> u8 {
+/// The order of the steps that share a [`Stage`] and a namespace. Earlier variants run first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum StepOrder {
+    /// A sandbox, and its general sysctls, which the devices that are created afterwards inherit.
+    PrepareSandbox,
+    CreateTunnel,
+    CreateVeth,
+    SetSysctl,
+    /// A router ignores advertisements, so the uplinks must first be set to accept them anyway.
+    EnableIpv6Forwarding,
+    AddClsact,
+    /// The kernel allows one tc filter per match, so the old one goes first.
+    DeleteClassifier,
+    AddClassifier,
+    /// This brings a device up, so its tc filters must exist already.
+    ChangeLink,
+    AddAddress,
+    SetNeighbour,
+    SetFdb,
+    AddRoute,
+    AddRule,
+    SetFilter,
+    DeleteRule,
+    DeleteRoute,
+    DeleteFdb,
+    DeleteNeighbour,
+    DeleteAddress,
+    DeleteLink,
+    DeleteStray,
+    RemoveSandbox,
+    RemoveFilter,
+}
+
+fn order_within_stage(step: &OverlayStep) -> StepOrder {
     match step {
-        OverlayStep::CreateSandbox { .. } => 0,
-        // Devices created afterwards inherit it.
+        OverlayStep::CreateSandbox { .. } => StepOrder::PrepareSandbox,
         OverlayStep::SetSysctl {
             ns: Ns::Sandbox(_),
             key,
             ..
-        } if device_of_sysctl(key).is_none() => 0,
-        OverlayStep::CreateVxlan { .. } | OverlayStep::CreateTunnel { .. } => 1,
-        OverlayStep::CreateVeth { .. } => 2,
-        // Configure the uplinks before the host becomes a router.
-        OverlayStep::SetSysctl { key, .. } if key == "net/ipv6/conf/all/forwarding" => 4,
-        OverlayStep::SetSysctl { .. } => 3,
-        // Filters must exist before a device comes up. The kernel allows one filter per match, so the old one goes
-        // first.
-        OverlayStep::AddClsact { .. } => 5,
-        OverlayStep::DeleteClassifier { .. } => 6,
-        OverlayStep::AddClassifier { .. } => 7,
-        OverlayStep::ChangeLink { .. } => 8,
-        OverlayStep::AddAddress { .. } => 9,
-        OverlayStep::SetNeighbour { .. } => 10,
-        OverlayStep::SetFdb { .. } => 11,
-        OverlayStep::AddRoute { .. } => 12,
-        OverlayStep::AddRule { .. } => 13,
-        OverlayStep::SetFilter(_) => 14,
-        OverlayStep::DeleteRule { .. } => 15,
-        OverlayStep::DeleteRoute { .. } => 16,
-        OverlayStep::DeleteFdb { .. } => 17,
-        OverlayStep::DeleteNeighbour { .. } => 18,
-        OverlayStep::DeleteAddress { .. } => 19,
-        OverlayStep::DeleteLink { .. } => 20,
-        OverlayStep::DeleteStray(_) => 21,
-        OverlayStep::RemoveSandbox { .. } => 22,
-        OverlayStep::RemoveFilter => 23,
+        } if device_of_sysctl(key).is_none() => StepOrder::PrepareSandbox,
+        OverlayStep::CreateVxlan { .. } | OverlayStep::CreateTunnel { .. } => StepOrder::CreateTunnel,
+        OverlayStep::CreateVeth { .. } => StepOrder::CreateVeth,
+        OverlayStep::SetSysctl { key, .. } if key == IPV6_FORWARDING => StepOrder::EnableIpv6Forwarding,
+        OverlayStep::SetSysctl { .. } => StepOrder::SetSysctl,
+        OverlayStep::AddClsact { .. } => StepOrder::AddClsact,
+        OverlayStep::DeleteClassifier { .. } => StepOrder::DeleteClassifier,
+        OverlayStep::AddClassifier { .. } => StepOrder::AddClassifier,
+        OverlayStep::ChangeLink { .. } => StepOrder::ChangeLink,
+        OverlayStep::AddAddress { .. } => StepOrder::AddAddress,
+        OverlayStep::SetNeighbour { .. } => StepOrder::SetNeighbour,
+        OverlayStep::SetFdb { .. } => StepOrder::SetFdb,
+        OverlayStep::AddRoute { .. } => StepOrder::AddRoute,
+        OverlayStep::AddRule { .. } => StepOrder::AddRule,
+        OverlayStep::SetFilter(_) => StepOrder::SetFilter,
+        OverlayStep::DeleteRule { .. } => StepOrder::DeleteRule,
+        OverlayStep::DeleteRoute { .. } => StepOrder::DeleteRoute,
+        OverlayStep::DeleteFdb { .. } => StepOrder::DeleteFdb,
+        OverlayStep::DeleteNeighbour { .. } => StepOrder::DeleteNeighbour,
+        OverlayStep::DeleteAddress { .. } => StepOrder::DeleteAddress,
+        OverlayStep::DeleteLink { .. } => StepOrder::DeleteLink,
+        OverlayStep::DeleteStray(_) => StepOrder::DeleteStray,
+        OverlayStep::RemoveSandbox { .. } => StepOrder::RemoveSandbox,
+        OverlayStep::RemoveFilter => StepOrder::RemoveFilter,
     }
 }
 
@@ -219,6 +250,7 @@ pub fn plan(wanted: &WantedObjects, observed: &ObservedObjects) -> OverlayPlan {
         mac_changed: BTreeSet::new(),
         deleted: BTreeSet::new(),
     };
+    // A task's namespace is `Some(None)` if it is gone, and `None` if it could not be read.
     planner.plan.gone = wanted
         .tasks
         .keys()

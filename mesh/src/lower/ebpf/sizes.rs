@@ -26,8 +26,34 @@ const ENTRY_BYTES: u64 = 128;
 /// Each map may grow to the node's memory divided by this.
 const MEMORY_DIVISOR: u64 = 32;
 const MAX_ENTRIES: u64 = 1 << 27;
+/// The bounds for the size of the flow maps on a busy node.
 const MIN_FULL_FLOWS: u64 = 1 << 16;
 const MAX_FULL_FLOWS: u64 = 1 << 20;
+
+/// A map that grows when it is full.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum GrowingMap {
+    Services,
+    Backends,
+    Lut,
+    Targets,
+    Options,
+    Routes,
+}
+
+impl GrowingMap {
+    /// The map's name in the eBPF object, by which [`MeshProblem::Full`] identifies it.
+    fn name(self) -> &'static str {
+        match self {
+            Self::Services => "services",
+            Self::Backends => "backends",
+            Self::Lut => "lut",
+            Self::Targets => "targets",
+            Self::Options => "options",
+            Self::Routes => "routes",
+        }
+    }
+}
 
 /// How many entries each map has room for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -106,8 +132,8 @@ impl Sizing {
 
     /// Grows the maps that a plan has found full. Returns `None` if none is full, or the memory allows no more.
     pub fn for_problems(&self, current: Sizes, problems: &[MeshProblem]) -> Option<Sizes> {
-        self.grow_maps(current, |name| {
-            problems.iter().map(|problem| missing_entries(problem, name)).sum()
+        self.grow_maps(current, |map| {
+            problems.iter().map(|problem| missing_entries(problem, map)).sum()
         })
     }
 
@@ -115,31 +141,29 @@ impl Sizing {
     ///
     /// [`Self::for_problems`] may need several steps, since a plan reports no rows for backends that it left out.
     pub fn for_demand(&self, current: Sizes, demand: Demand) -> Option<Sizes> {
-        self.grow_maps(current, |name| match name {
+        self.grow_maps(current, |map| match map {
             // Cell 0 is never used.
-            "backends" => (demand.backends + 1).saturating_sub(current.backends.into()),
-            // Shortened rows free their cells only for the next plan.
-            "lut" if demand.longest_row.is_some() && demand.cells > current.lut.into() => demand.cells,
-            "lut" => demand.cells.saturating_sub(current.lut.into()),
+            GrowingMap::Backends => (demand.backends + 1).saturating_sub(current.backends.into()),
+            // Rows that are shortened free their cells only for the next plan. So this one cannot count on any
+            // of the present cells.
+            GrowingMap::Lut if demand.longest_row.is_some() && demand.cells > current.lut.into() => demand.cells,
+            GrowingMap::Lut => demand.cells.saturating_sub(current.lut.into()),
             _ => 0,
         })
     }
 
-    /// Grows each map by at least the entries that `missing` returns for its name, as far as the memory allows.
-    fn grow_maps(&self, current: Sizes, missing: impl Fn(&str) -> u64) -> Option<Sizes> {
+    /// Grows each map by at least the entries that `missing` returns for it, as far as the memory allows.
+    fn grow_maps(&self, current: Sizes, missing: impl Fn(GrowingMap) -> u64) -> Option<Sizes> {
         let limit = |guaranteed| self.max_entries(guaranteed, ENTRY_BYTES);
+        let lut_limit = self.max_entries(LUT_OF_0_1, LUT_CELL_BYTES);
         let sizes = Sizes {
             flows: current.flows,
-            services: grown_size(current.services, missing("services"), limit(size::SERVICES)),
-            backends: grown_size(current.backends, missing("backends"), limit(size::BACKENDS)),
-            lut: grown_size(
-                current.lut,
-                missing("lut"),
-                self.max_entries(LUT_OF_0_1, LUT_CELL_BYTES),
-            ),
-            targets: grown_size(current.targets, missing("targets"), limit(size::TARGETS)),
-            options: grown_size(current.options, missing("options"), limit(size::OPTIONS)),
-            routes: grown_size(current.routes, missing("routes"), limit(size::ROUTES)),
+            services: grown_size(current.services, missing(GrowingMap::Services), limit(size::SERVICES)),
+            backends: grown_size(current.backends, missing(GrowingMap::Backends), limit(size::BACKENDS)),
+            lut: grown_size(current.lut, missing(GrowingMap::Lut), lut_limit),
+            targets: grown_size(current.targets, missing(GrowingMap::Targets), limit(size::TARGETS)),
+            options: grown_size(current.options, missing(GrowingMap::Options), limit(size::OPTIONS)),
+            routes: grown_size(current.routes, missing(GrowingMap::Routes), limit(size::ROUTES)),
         };
         (sizes != current).then_some(sizes)
     }
@@ -166,11 +190,11 @@ impl Sizing {
     }
 }
 
-/// The number of entries that the map `name` lacks according to `problem`.
-fn missing_entries(problem: &MeshProblem, name: &str) -> u64 {
+/// The number of entries that `map` lacks according to `problem`.
+fn missing_entries(problem: &MeshProblem, map: GrowingMap) -> u64 {
     match problem {
-        MeshProblem::Full { map, .. } if *map == name => 1,
-        MeshProblem::ShortRow { wanted, got, .. } if name == "lut" => u64::from(wanted - got),
+        MeshProblem::Full { map: name, .. } if *name == map.name() => 1,
+        MeshProblem::ShortRow { wanted, got, .. } if map == GrowingMap::Lut => u64::from(wanted - got),
         _ => 0,
     }
 }

@@ -113,12 +113,16 @@ pub struct Published {
     pub masquerade: bool,
 }
 
-/// Lists of ports published on every address of the node, and on a single one.
+// The names of the lookup lists. A list `*_ON` is for ports that are bound to single addresses of the node, and
+// has the address in its key. Its sibling is for ports that are published on every address.
+
+/// The VIP and port to which each published port leads.
 const PORTS: &str = "ports";
 const PORTS_ON: &str = "portson";
-/// Lists of ports with an allow list, and of their allowed sources; each for every address and for a single one.
+/// The ports that have an allow list.
 const GUARDED: &str = "guarded";
 const GUARDED_ON: &str = "guardedon";
+/// The allowed sources of those ports.
 const ALLOWED: &str = "allowed";
 const ALLOWED_ON: &str = "allowedon";
 /// VIPs and ports whose backends see the node's address.
@@ -405,6 +409,7 @@ impl HostRules {
         }
         rules.lists.insert(MASKED, masked);
 
+        // The default sources need no rule of their own, since the catch-all rules below give the same result.
         for &address in &self.addresses {
             if self.default_sources().all(|default| default != address) {
                 let matches = [
@@ -425,7 +430,9 @@ impl HostRules {
     /// otherwise forwards nothing.
     fn filter_forwarding(&self, rules: &mut Rules) {
         use {Hook::Forward, Match::*, TableName::Filter};
-        // Established flows hit only these rules, however many networks exist.
+        // Established flows hit only these rules, however many networks exist. In nf_tables one rule can accept
+        // them all, since other programs' tables still see the packet. In iptables an accept is final, so it
+        // must be limited to netd's devices.
         rules.add(Filter, Forward, [Nftables, Established], Action::Accept);
         rules.add(
             Filter,
@@ -440,6 +447,7 @@ impl HostRules {
             Action::Accept,
         );
 
+        // A new flow may enter a network only through a published port, or as a hairpin from that network.
         rules.add(
             Filter,
             Forward,

@@ -2,6 +2,9 @@
 //!
 //! They give each packet to a service the firewall mark by which IPVS finds that service, and drop tasks' IPv6
 //! packets with a forged source.
+//!
+//! No rule here uses conntrack, so the kernel registers no hooks for it. The overlay's tc filters track flows
+//! from outside.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -43,11 +46,11 @@ impl SandboxRules {
     pub fn rules(&self) -> Rules {
         use {Hook::*, Match::*, TableName::*};
         let mut rules = Rules::default();
-        // Without tasks, only packets to VIPs need a mark. Those are local addresses, so replies pass no rule.
+        // Without tasks, only packets to virtual addresses (VIPs) need a mark. Those are local to the sandbox, so
+        // the input hook sees them, and forwarded replies pass no rule.
         let hook = if self.is_vacant { Input } else { Prerouting };
 
-        // No rule here uses conntrack, so the kernel registers no hooks for it. The overlay's tc filters track flows
-        // from outside.
+        // Only packets from tasks and from the host are balanced here, not those from the tunnel.
         rules.add(Raw, hook, [NotIn(Device::prefix(&self.prefix))], Action::Return);
 
         // The marks are set in `raw` too, because each further table adds hooks for every packet.
@@ -62,6 +65,7 @@ impl SandboxRules {
             let spoofed = [InFamily(Family::V6), NotIn(Device::named(&self.up)), ReversePathFails];
             rules.add(Raw, hook, spoofed, Action::Drop);
         }
+        // `MarkBy` ends the chain, so IPv6 packets get their marks only after that check.
         for (name, _) in &lists {
             rules.add(Raw, hook, [InFamily(Family::V6)], Action::MarkBy(name));
         }

@@ -22,6 +22,8 @@ pub const CHAIN_PREFIX: &str = "NETD-";
 /// Comment of the rules in the kernel's own chains that lead into ours.
 pub const JUMP_COMMENT: &str = "netd";
 const NO_TRACK: &str = "-j CT --notrack";
+/// The top byte of a mark, which is that of [`MARK_BASE`] in every service's mark.
+const MARK_KIND_MASK: u32 = 0xff00_0000;
 
 /// The chains of one table and family.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -103,22 +105,8 @@ fn render_rule(rule: &Rule, rules: &Rules, family: Family, lines: &mut Vec<Strin
     if rule.matches.contains(&Match::Nftables) {
         return;
     }
-    let listed = rule.matches.iter().find_map(|condition| match condition {
-        Match::Listed(name) => Some(rules.lists.get(name)),
-        _ => None,
-    });
 
-    // A match on a list becomes one rule per entry, and so none for an empty list.
-    let entries: Vec<Option<&ListEntry>> = match listed {
-        None => vec![None],
-        Some(list) => list
-            .into_iter()
-            .flat_map(|list| list.of(family))
-            .map(|(entry, _)| Some(entry))
-            .collect(),
-    };
-
-    for entry in entries {
+    for entry in expand_list_match(rule, rules, family) {
         let mut matches = RuleMatches::default();
         rule.matches.iter().for_each(|condition| matches.add(condition));
         if let Some(entry) = entry {
@@ -146,6 +134,7 @@ fn render_rule(rule: &Rule, rules: &Rules, family: Family, lines: &mut Vec<Strin
                     .get(name)
                     .and_then(|list| render_list(name, list, family, list_chains))
                 else {
+                    // The list has no entry of this family, so no packet could match.
                     continue;
                 };
                 format!("-j {chain}")
@@ -155,9 +144,23 @@ fn render_rule(rule: &Rule, rules: &Rules, family: Family, lines: &mut Vec<Strin
         lines.push(matches.line(&target));
         if matches!(rule.action, Action::MarkBy(_)) {
             // Skip the rest of the chain if the list has set a service mark.
-            lines.push(format!("-m mark --mark {MARK_BASE:#x}/0xff000000 -j RETURN"));
+            lines.push(format!("-m mark --mark {MARK_BASE:#x}/{MARK_KIND_MASK:#x} -j RETURN"));
         }
     }
+}
+
+/// Returns one item for each iptables rule that `rule` becomes: each entry of the list that it matches on, or a
+/// single `None` if it matches on no list. An empty or missing list yields no rule.
+fn expand_list_match<'a>(rule: &Rule, rules: &'a Rules, family: Family) -> Vec<Option<&'a ListEntry>> {
+    for condition in &rule.matches {
+        if let Match::Listed(name) = condition {
+            let Some(list) = rules.lists.get(name) else {
+                return Vec::new();
+            };
+            return list.of(family).map(|(entry, _)| Some(entry)).collect();
+        }
+    }
+    vec![None]
 }
 
 fn set_mark(mark: u32) -> String {

@@ -97,6 +97,8 @@ impl NftChain {
 }
 
 /// Appends `rule` to `lowered`, once per family if it uses addresses or lists, and adds its sets to `table`.
+///
+/// A rule that names a missing list could match nothing, and is left out.
 fn lower_rule(rule: &Rule, rules: &Rules, table: &mut NftTable, lowered: &mut Vec<NftRule>) {
     let lists = lists_used_by(rule);
     let families = families_of(rule);
@@ -241,6 +243,9 @@ struct RuleBuilder {
     expressions: Vec<Expression>,
     text: Vec<String>,
     /// The family to which the rule applies, or `None` for both.
+    ///
+    /// [`lower_rule`] sets it for every rule that uses an address or a list. The methods' defaults of IPv4 are
+    /// therefore never used.
     family: Option<Family>,
     has_family_check: bool,
 }
