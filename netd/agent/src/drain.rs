@@ -65,6 +65,7 @@ impl Agent {
     pub async fn drain(&self, id: &EndpointId, req: &EndpointDrain) -> Result<EndpointDrained, ApiError> {
         let endpoint = self.endpoints.require_primary(id)?;
         let mut changes = self.endpoints.changes();
+        // Unlike the flag `draining`, the counter also reveals a cancellation after which another drain has begun.
         let is_cancelled = || {
             self.endpoints()
                 .get(id)
@@ -76,6 +77,7 @@ impl Agent {
             drained = self.drain_flows(id, &endpoint, req) => Some(drained?),
         };
 
+        // A cancellation also ends `drain_flows`, which may win the race above.
         if let Some(drained) = drained
             && !is_cancelled()
         {
@@ -189,20 +191,29 @@ impl Agent {
             .wait_for_ack(version, self.intent().settings.drain_ack_timeout())
             .await;
         self.wait_for_drain_delay(id, endpoint).await;
+        let cut = self.wait_for_connections(id, endpoint, &ports, timeout).await;
+        Ok(EndpointDrained { acknowledged, cut })
+    }
 
+    /// Waits for the connections on `ports` to end. Returns how many are still open after `timeout`.
+    async fn wait_for_connections(
+        &self,
+        id: &EndpointId,
+        endpoint: &Endpoint,
+        ports: &BTreeSet<(Proto, u16)>,
+        timeout: Duration,
+    ) -> usize {
         let deadline = tokio::time::Instant::now() + timeout;
-        // The number of connections that are still open when the wait ends.
-        let cut = loop {
-            // Stop waiting if the endpoint was detached meanwhile.
+        loop {
+            // Stop waiting if the endpoint was detached meanwhile, or its drain was cancelled.
             if self.endpoints().get(id).is_none_or(|endpoint| !endpoint.draining) {
-                break 0;
+                return 0;
             }
             let open = count_connections(endpoint.netns.clone(), ports.clone()).await;
             if open == 0 || tokio::time::Instant::now() >= deadline {
-                break open;
+                return open;
             }
             tokio::time::sleep_until(deadline.min(tokio::time::Instant::now() + POLL_INTERVAL)).await;
-        };
-        Ok(EndpointDrained { acknowledged, cut })
+        }
     }
 }

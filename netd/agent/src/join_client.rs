@@ -29,6 +29,8 @@ use crate::dispatcher_client::{DispatcherClient, DispatcherClientConfig};
 
 /// Timeout for admission by the log, and for the first snapshot.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
+/// The `instance` of a stream that the manager does not check for coming from a copy of the node.
+const NO_INSTANCE: u64 = 0;
 
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
@@ -217,7 +219,7 @@ async fn fetch_keys_and_intent(
     tcp.set_nodelay(true)?;
     let (mut stream, _) = tls.connect(tcp).await?;
     let hello = ToManager::Hello {
-        instance: 0,
+        instance: NO_INSTANCE,
         revision: 0,
         version: env!("CARGO_PKG_VERSION").to_owned(),
     };

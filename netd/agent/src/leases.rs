@@ -44,6 +44,22 @@ fn may_be_running(agent: &Agent, id: &EndpointId) -> bool {
     is_attached || agent.tasks.slot_holder(id).is_some()
 }
 
+/// Whether the successor of some task waits for this node.
+fn has_fence(agent: &Agent, intent: &Intent) -> bool {
+    intent
+        .register()
+        .writers
+        .values()
+        .any(|writers| writers.fences.contains_key(&agent.me))
+}
+
+/// Whether one of `tasks` has no lease yet, or the last renewal is too old for the duration of its lease.
+fn is_renewal_due(tasks: &BTreeMap<EndpointId, Duration>, leases: &Leases, renewed_at: Option<Instant>) -> bool {
+    tasks.iter().any(|(id, duration)| {
+        !leases.0.contains_key(id) || renewed_at.is_none_or(|at| at.elapsed() >= *duration / RENEWALS_PER_LEASE)
+    })
+}
+
 /// Renews leases and lifts fences. Sleeps while this node has neither.
 pub(crate) async fn renew_leases(agent: Arc<Agent>) {
     let path = agent.config.node.run_dir.join(Leases::FILE);
@@ -64,9 +80,9 @@ pub(crate) async fn renew_leases(agent: Arc<Agent>) {
         leases
             .0
             .retain(|id, _| tasks.contains_key(id) || may_be_running(&agent, id));
-        let is_due = tasks.iter().any(|(id, duration)| {
-            !leases.0.contains_key(id) || renewed_at.is_none_or(|at| at.elapsed() >= *duration / RENEWALS_PER_LEASE)
-        });
+
+        // Without the leader's confirmation the leases keep their old times, and the next round asks again.
+        let is_due = is_renewal_due(&tasks, &leases, renewed_at);
         let asked_at = Instant::now();
         if is_due && let Some((at_ms, confirmed)) = confirm_intent(&agent).await {
             for id in lease_durations(&agent, &confirmed).into_keys() {
@@ -84,15 +100,11 @@ pub(crate) async fn renew_leases(agent: Arc<Agent>) {
             }
         }
 
-        lift_fences(&agent, &intent, &written).await;
+        // netd-run acts on the file, so a fence must stay until the lease is gone from there.
+        lift_one_fence(&agent, &intent, &written).await;
         sleep(CHECK_INTERVAL).await;
 
-        let is_fenced = intent
-            .register()
-            .writers
-            .values()
-            .any(|writers| writers.fences.contains_key(&agent.me));
-        let is_idle = tasks.is_empty() && written.0.is_empty() && !is_fenced;
+        let is_idle = tasks.is_empty() && written.0.is_empty() && !has_fence(&agent, &intent);
         if is_idle && intents.changed().await.is_err() {
             return;
         }
@@ -133,7 +145,7 @@ fn write_leases(path: &Path, leases: &Leases) -> io::Result<()> {
 /// Asks the leader to lift one fence whose tasks have stopped.
 ///
 /// A failure is harmless: the next round repeats it, and the fence expires by itself.
-async fn lift_fences(agent: &Agent, intent: &Intent, leases: &Leases) {
+async fn lift_one_fence(agent: &Agent, intent: &Intent, leases: &Leases) {
     let stopped = fences::liftable_fences(intent, agent.me, |name, slot| {
         let id = EndpointId::task(name, slot);
         leases.0.contains_key(&id) || may_be_running(agent, &id)

@@ -16,7 +16,7 @@ use netd_agent::address::{AddressFlags, NodeAddress};
 use netd_identity::Credentials;
 use tokio::time::timeout;
 
-use crate::{ClusterMember, Daemon, join, resolve};
+use crate::{ClusterMember, Daemon, join, member::MemberStart, resolve};
 
 /// Longest wait for the other nodes. Gossip informs the rest later.
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -77,7 +77,7 @@ impl Daemon {
         addressing.save(&self.config)?;
         let credentials =
             Credentials::load(&self.vault)?.ok_or_else(|| ApiError::internal("this node's identity", "it is gone"))?;
-        self.start_member(credentials, None, None).await
+        self.start_member(credentials, MemberStart::FromDisk).await
     }
 }
 

@@ -123,6 +123,13 @@ impl AuditLog {
     }
 }
 
+/// A log file that is open for appending.
+struct OpenFile {
+    file: File,
+    /// In bytes.
+    size: u64,
+}
+
 struct AuditWriter {
     dir: PathBuf,
     /// The size in bytes beyond which a file is rotated.
@@ -154,14 +161,16 @@ impl AuditWriter {
     }
 
     /// Writes one or more consecutive lines of the same file with as few calls as possible.
-    fn write_run(&self, file: AuditFile, open: &mut Option<(File, u64)>, lines: &[QueuedLine]) {
+    ///
+    /// `open` caches the file within a batch. It is `None` before the first write, and after a failed one.
+    fn write_run(&self, file: AuditFile, open: &mut Option<OpenFile>, lines: &[QueuedLine]) {
         // The first write opens the file, and so reveals its size.
         let (first, rest) = lines.split_at(1);
         self.write(file, open, first);
 
         // Near the limit, write line by line, so that the file can rotate between any two.
         let size: u64 = lines.iter().map(|line| line.json.len() as u64 + 1).sum();
-        let all_fit = open.as_ref().is_some_and(|(_, used)| used + size <= self.max_size);
+        let all_fit = open.as_ref().is_some_and(|open| open.size + size <= self.max_size);
         let lines_per_write = if all_fit { lines.len() } else { 1 };
         for chunk in rest.chunks(lines_per_write) {
             self.write(file, open, chunk);
@@ -169,17 +178,19 @@ impl AuditWriter {
     }
 
     /// Appends the lines, or counts them as lost. The first line after a loss gets the field `lost_before`.
-    fn write(&self, file: AuditFile, open: &mut Option<(File, u64)>, lines: &[QueuedLine]) {
+    fn write(&self, file: AuditFile, open: &mut Option<OpenFile>, lines: &[QueuedLine]) {
         let mut text: String = lines.iter().flat_map(|line| [&line.json, "\n"]).collect();
         let lost = self.losses.lock().remove(&file).map_or(0, |loss| loss.count);
         if lost > 0 {
+            // Each line is a JSON object, so the first brace opens the first entry.
             text = text.replacen('{', &format!("{{\"lost_before\":{lost},"), 1);
         }
 
         let path = self.dir.join(file.name());
-        match self.append_line(&path, open.take(), &text) {
+        match self.append_text(&path, open.take(), &text) {
             Ok(still_open) => *open = Some(still_open),
             Err(e) => {
+                // Warn only at the start of a series of losses.
                 if lost == 0 {
                     tracing::warn!("cannot write the audit log {}: {e}", path.display());
                 }
@@ -188,27 +199,27 @@ impl AuditWriter {
         }
     }
 
-    /// Appends `line`, after rotating the file if it would grow too large. Takes and returns the open file with its
-    /// size.
-    fn append_line(&self, path: &Path, open: Option<(File, u64)>, line: &str) -> io::Result<(File, u64)> {
-        let (mut file, mut size) = match open {
+    /// Appends `text`, after rotating the file if it would grow too large. Returns the file for the next call.
+    fn append_text(&self, path: &Path, open: Option<OpenFile>, text: &str) -> io::Result<OpenFile> {
+        let OpenFile { mut file, mut size } = match open {
             Some(open) => open,
             None => {
                 let file = self.open(path)?;
                 let size = file.metadata()?.size();
-                (file, size)
+                OpenFile { file, size }
             }
         };
-        if size > 0 && size + line.len() as u64 > self.max_size {
+        if size > 0 && size + text.len() as u64 > self.max_size {
             self.rotate(path)?;
             file = self.open(path)?;
             size = 0;
         }
 
         // A full disk may take half a line, which is cut off again.
-        file.write_all(line.as_bytes())
+        file.write_all(text.as_bytes())
             .inspect_err(|_| drop(file.set_len(size)))?;
-        Ok((file, size + line.len() as u64))
+        size += text.len() as u64;
+        Ok(OpenFile { file, size })
     }
 
     fn open(&self, path: &Path) -> io::Result<File> {

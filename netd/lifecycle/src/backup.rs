@@ -23,7 +23,7 @@ use netd_rpc::NodeAddresses;
 use netd_util::clock::unix_ms;
 use tokio::{net::TcpStream, time::timeout};
 
-use crate::{Daemon, log_dir, recover::other_managers, survivors};
+use crate::{ClusterMember, Daemon, log_dir, member::MemberStart, recover::other_managers, survivors};
 
 /// How long a manager of a backup's cluster has to answer.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -142,6 +142,12 @@ fn issue_manager_credentials(
     })
 }
 
+/// Whether a node of the cluster completes a TLS handshake at `addr` in time.
+async fn answers_handshake(tls: &Tls, addr: SocketAddr) -> bool {
+    let handshake = async { tls.connect(TcpStream::connect(addr).await?).await };
+    matches!(timeout(PROBE_TIMEOUT, handshake).await, Ok(Ok(_)))
+}
+
 fn decode_base64(text: &str, what: &str) -> Result<Vec<u8>, ApiError> {
     BASE64
         .decode(text)
@@ -173,7 +179,7 @@ impl Daemon {
 
         // A provisional certificate lets this node talk to what is left of the cluster.
         let key = NodeKey::load_or_create(&self.vault)?;
-        let before = state.intent();
+        let backup_intent = state.intent();
         let me = NewNode {
             hostname: self.hostname.clone(),
             role: Role::Manager,
@@ -181,51 +187,69 @@ impl Daemon {
             rpc: Some(rpc.to_string()),
         };
         let csr = Csr::parse(&key.csr(&self.hostname)?)?;
-        let managers = Vec::from_iter(before.nodes.values().filter_map(|node| node.rpc.clone()));
+        let managers = Vec::from_iter(backup_intent.nodes.values().filter_map(|node| node.rpc.clone()));
         let tls = Tls::new(&issue_manager_credentials(&state, &csr, UNUSED_ID, &managers)?, &key)?;
         if !request.force {
-            self.ensure_cluster_is_down(&before, &tls, rpc).await?;
+            self.ensure_cluster_is_down(&backup_intent, &tls, rpc).await?;
         }
 
         // This host may itself be a node of the backup. The new log must begin above the revisions of all others.
-        let own_id = before
+        let own_id = backup_intent
             .nodes
             .iter()
             .find(|(_, node)| node.rpc == me.rpc || node.key == me.key)
             .map(|(id, _)| *id);
-        let former = other_managers(&before, own_id);
-        let others = before.nodes.keys().copied().filter(|id| Some(*id) != own_id).collect();
+        let former = other_managers(&backup_intent, own_id);
+        let others = backup_intent
+            .nodes
+            .keys()
+            .copied()
+            .filter(|id| Some(*id) != own_id)
+            .collect();
         let listener = bind_rpc(rpc_listen(&addressing.effective(&self.config), &addresses)).await?;
         let restart = Restart {
             highest_revision: survivors::highest_revision(listener, &tls, others).await,
             at_ms: unix_ms(),
             from_backup: true,
         };
-        let (node, raft) = state.recover_as_only_manager(&me, restart)?;
+        let (node, raft_id) = state.recover_as_only_manager(&me, restart)?;
         let credentials = issue_manager_credentials(&state, &csr, node, &managers)?;
 
-        self.wipe_log()?;
-        let dir = self.config.log_dir();
-        let log_key = log_dir::log_key(&self.vault)?;
-        let entered = async {
-            addressing.save(&self.config)?;
-            let restored = netd_sync::spawn_blocking(move || Store::restore(&dir, log_key, raft, &state));
-            restored
-                .await
-                .map_err(|e| ApiError::internal("the log", e))?
-                .map_err(|e| ApiError::internal("the log", e))?;
-            let member = self.start_member(credentials.clone(), None, None).await?;
-            self.save_credentials(&credentials)?;
-            Ok::<_, ApiError>(member)
-        };
-        let member = self.roll_back_on_error(entered.await).await?;
-
+        let member = self
+            .start_from_restored_state(state, raft_id, &addressing, credentials)
+            .await?;
         Ok(AloneAnswer {
             cluster: member.intent().cluster.clone(),
             node: member.me,
             revision: member.intent().revision,
             former,
         })
+    }
+
+    /// Replaces the Raft log with one that holds `state`, and starts the member. A failed start is rolled back.
+    async fn start_from_restored_state(
+        self: &Arc<Self>,
+        state: State,
+        raft_id: u64,
+        addressing: &NodeAddress,
+        credentials: Credentials,
+    ) -> Result<Arc<ClusterMember>, ApiError> {
+        self.wipe_log()?;
+        let dir = self.config.log_dir();
+        let log_key = log_dir::log_key(&self.vault)?;
+
+        let entered = async {
+            addressing.save(&self.config)?;
+            let restored = netd_sync::spawn_blocking(move || Store::restore(&dir, log_key, raft_id, &state));
+            restored
+                .await
+                .map_err(|e| ApiError::internal("the log", e))?
+                .map_err(|e| ApiError::internal("the log", e))?;
+            let member = self.start_member(credentials.clone(), MemberStart::FromDisk).await?;
+            self.save_credentials(&credentials)?;
+            Ok::<_, ApiError>(member)
+        };
+        self.roll_back_on_error(entered.await).await
     }
 
     async fn choose_restore_addresses(&self, request: &Restore) -> Result<(NodeAddress, NodeAddresses), ApiError> {
@@ -252,13 +276,7 @@ impl Daemon {
         let probes = addrs
             .into_iter()
             .filter(|addr| *addr != own_addr)
-            .map(|addr| async move {
-                let answered = timeout(PROBE_TIMEOUT, async {
-                    tls.connect(TcpStream::connect(addr).await?).await
-                })
-                .await;
-                matches!(answered, Ok(Ok(_))).then_some(addr)
-            });
+            .map(|addr| async move { answers_handshake(tls, addr).await.then_some(addr) });
         let alive: Vec<String> = futures_util::future::join_all(probes)
             .await
             .into_iter()

@@ -10,6 +10,14 @@ use netd_rpc::NodeAddresses;
 
 use crate::Daemon;
 
+/// The ports to check in addition to gossip's, which every node needs.
+pub(crate) struct ExtraPorts {
+    /// The listen address of the managers' RPC.
+    pub(crate) rpc: Option<SocketAddr>,
+    /// The cluster's tunnel port.
+    pub(crate) vxlan: Option<u16>,
+}
+
 impl Daemon {
     /// Fails if the kernel lacks a feature of the data path, or refuses it to netd.
     pub(crate) async fn ensure_host_usable(&self) -> Result<(), ApiError> {
@@ -32,16 +40,11 @@ impl Daemon {
     }
 
     /// Fails if a port that this node needs is in use, and names the holder.
-    pub(crate) async fn ensure_ports_free(
-        &self,
-        rpc: Option<SocketAddr>,
-        config: &Config,
-        vxlan: impl Into<Option<u16>>,
-    ) -> Result<(), ApiError> {
+    pub(crate) async fn ensure_ports_free(&self, config: &Config, extra: ExtraPorts) -> Result<(), ApiError> {
         let ports = RequiredPorts {
-            rpc,
+            rpc: extra.rpc,
             gossip: config.cluster.gossip_port,
-            vxlan: vxlan.into(),
+            vxlan: extra.vxlan,
             sandboxes: config.netns_dir(),
         };
         netd_sync::spawn_blocking(move || address::check_ports_free(&ports))
@@ -63,7 +66,7 @@ impl Daemon {
             )
             .because("exists")
             .about("cluster", "self")),
-            None if self.vault.locked().is_some() => Err(self.no_cluster_error()),
+            None if self.is_locked() => Err(self.no_cluster_error()),
             None => self.duplicate.borrow().clone().map_or(Ok(()), Err),
         }
     }

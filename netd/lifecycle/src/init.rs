@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use cluster::{settings::SettingsChange, state::Command};
 use model::{
     ApiError, ClusterSettings, Code, Release,
-    api::{ClusterInit, ClusterInitAnswer, worker_access},
+    api::{CallerRole, ClusterInit, ClusterInitAnswer, worker_access},
     encryption::EncryptionPhase,
     fields::{ClusterFields, ObjectPatch, Patch},
     format::{CURRENT, PREVIOUS, UNNAMED},
@@ -21,7 +21,7 @@ use netd_agent::{
 use netd_config::AddressName;
 use netd_identity::NodeKey;
 
-use crate::Daemon;
+use crate::{ClusterMember, Daemon, entry::ExtraPorts, member::MemberStart};
 
 fn is_loopback(listen: &str) -> bool {
     matches!(listen.parse(), Ok(ListenAddress { at: AddressName::Address(address), .. }) if address.is_loopback())
@@ -43,6 +43,41 @@ fn initial_format(requested: Option<String>) -> Result<Option<Release>, ApiError
     }
 }
 
+/// Removes and returns the workers' access if the cluster has the format of release 0.3, which is `None`.
+///
+/// That format has no such field. It keeps the setting among the managers' secrets, which takes its own command.
+fn take_v0_3_worker_access(format: Option<Release>, fields: &mut ClusterFields) -> Option<CallerRole> {
+    match format {
+        None => fields.worker_access.take(),
+        Some(_) => None,
+    }
+}
+
+/// Commits the settings that the log's first command does not carry.
+async fn commit_initial_fields(
+    member: &ClusterMember,
+    fields: &ClusterFields,
+    v0_3_worker_access: Option<CallerRole>,
+) -> Result<(), ApiError> {
+    if *fields != ClusterFields::default() {
+        let patch = ObjectPatch::Cluster(Patch::between(&ClusterFields::default(), fields));
+        member
+            .manager()?
+            .propose(Command::SetFields { patch, command: None })
+            .await?;
+    }
+
+    if let Some(role) = v0_3_worker_access {
+        let no_other_change = Command::UpdateSettings(Vec::new());
+        let no_annotations = BTreeMap::new();
+        member
+            .manager()?
+            .change_with_older_worker_access(role, no_other_change, no_annotations)
+            .await?;
+    }
+    Ok(())
+}
+
 impl Daemon {
     /// Creates a cluster with this node as its only manager.
     pub async fn init(self: &Arc<Self>, mut request: ClusterInit) -> Result<ClusterInitAnswer, ApiError> {
@@ -57,11 +92,7 @@ impl Daemon {
         let SettingsChange {
             changes, mut fields, ..
         } = SettingsChange::parse(request.settings, &defaults)?;
-        // The oldest format has no field for the workers' access, so it is set by a separate command below.
-        let older_access = match defaults.format {
-            None => fields.worker_access.take(),
-            Some(_) => None,
-        };
+        let v0_3_worker_access = take_v0_3_worker_access(defaults.format, &mut fields);
         if fields.encryption {
             netd_agent::encryption::check_host(&self.hostname).await?;
             // The intermediate phases only keep several nodes in step, so a single node skips them.
@@ -71,8 +102,12 @@ impl Daemon {
         cluster::state::check_pools(&settings, &fields)?;
 
         let config = addressing.effective(&self.config);
-        self.ensure_ports_free(Some(config.cluster.listen), &config, settings.data_path_port)
-            .await?;
+        let ports = ExtraPorts {
+            rpc: Some(config.cluster.listen),
+            vxlan: Some(settings.data_path_port),
+        };
+        self.ensure_ports_free(&config, ports).await?;
+
         let key = NodeKey::load_or_create(&self.vault)?;
         let rpc = addresses.rpc;
         let routed = host::routed_subnets().map_err(|e| ApiError::internal("routes of this host", e))?;
@@ -82,22 +117,9 @@ impl Daemon {
         self.wipe_log()?;
         let entered = async {
             addressing.save(&self.config)?;
-            let member = self
-                .start_member(credentials.clone(), Some(first_command), None)
-                .await?;
-            if fields != ClusterFields::default() {
-                let patch = ObjectPatch::Cluster(Patch::between(&ClusterFields::default(), &fields));
-                member
-                    .manager()?
-                    .propose(Command::SetFields { patch, command: None })
-                    .await?;
-            }
-            if let Some(role) = older_access {
-                member
-                    .manager()?
-                    .change_with_older_worker_access(role, Command::UpdateSettings(Vec::new()), BTreeMap::new())
-                    .await?;
-            }
+            let start = MemberStart::NewCluster(Box::new(first_command));
+            let member = self.start_member(credentials.clone(), start).await?;
+            commit_initial_fields(&member, &fields, v0_3_worker_access).await?;
             self.save_credentials(&credentials)?;
             Ok::<_, ApiError>(member)
         };

@@ -18,7 +18,7 @@ use netd_agent::{
 use netd_identity::{Credentials, JoinToken, NodeKey};
 use netd_rpc::NodeAddresses;
 
-use crate::{Daemon, discover, reachability, resolve};
+use crate::{Daemon, discover, entry::ExtraPorts, member::MemberStart, reachability, resolve};
 
 /// Refuses a node address inside an overlay network. Members would treat it as a task's address and never reach the
 /// node. Also refuses a floating address.
@@ -100,6 +100,7 @@ impl Daemon {
         };
 
         let managers = resolve::resolve(&named, port).await?;
+        // With a single manager, its error keeps its code and hint. Those of several are merged into one message.
         if let [only] = managers.as_slice() {
             return self.join_at(&request, &token, *only, behind_nat).await;
         }
@@ -142,7 +143,9 @@ impl Daemon {
         let (mut addressing, addresses) = self.choose_addresses(flags).await?;
         ensure_not_loopback(&addresses)?;
         let config = addressing.effective(&self.config);
-        self.ensure_ports_free(None, &config, None).await?;
+        // The tunnel's port is a setting of the cluster, so it can be checked only after the join.
+        self.ensure_ports_free(&config, ExtraPorts { rpc: None, vxlan: None })
+            .await?;
 
         let key = NodeKey::load_or_create(&self.vault)?;
         let offer = JoinOffer {
@@ -161,19 +164,22 @@ impl Daemon {
             .map_err(|e| explain_failure(manager, e))?;
         addressing.seeds = gossip;
 
-        let port = intent.settings.data_path_port;
+        // The managers already list this node, so a failure of the following block must deregister it.
+        let vxlan = Some(intent.settings.data_path_port);
         let entered = async {
             if behind_nat {
                 nat::check_join(&intent.fields, &self.hostname, credentials.role)?;
             }
-            self.ensure_ports_free(None, &config, Some(port)).await?;
+            self.ensure_ports_free(&config, ExtraPorts { rpc: None, vxlan }).await?;
             ensure_outside_networks(&intent, &addresses)?;
             if intent.fields.cluster.encryption_phase.receives_encrypted() {
                 netd_agent::encryption::check_host(&self.hostname).await?;
             }
 
             addressing.save(&self.config)?;
-            let member = self.start_member(credentials.clone(), None, Some(intent)).await?;
+            let member = self
+                .start_member(credentials.clone(), MemberStart::Joined(intent))
+                .await?;
             self.save_credentials(&credentials)?;
             if behind_nat {
                 reachability::wait_for_tunnel(&member, manager.ip()).await?;

@@ -45,11 +45,11 @@ use std::{
 };
 
 use locked::LockedManager;
-use model::{ApiError, Code, Intent};
+use member::MemberStart;
+use model::{ApiError, Code};
 use netd_agent::{assignments::AssignmentWatch, datapath::OpenDatapath, runner_presence::Runners};
 use netd_config::{Config, ConfigError};
 use netd_identity::{Credentials, IdentityError, TokenLimiter, Vault};
-use netd_manager::FirstCommand;
 use netd_sync::watch;
 use nix::fcntl::{Flock, FlockArg};
 use tokio::sync::mpsc;
@@ -168,7 +168,7 @@ impl Daemon {
             tracing::info!(node = %credentials.node, cluster = %credentials.cluster, "resuming cluster membership");
             let _guard = daemon.membership_lock.lock().await;
             daemon
-                .start_member(credentials, None, None)
+                .start_member(credentials, MemberStart::FromDisk)
                 .await
                 .map_err(|e| anyhow::anyhow!(model::hint::inline(&e.message, &e.hint)))?;
         }
@@ -234,7 +234,7 @@ impl Daemon {
     pub fn is_ready(&self) -> bool {
         match self.cluster_now() {
             Some(member) => member.reconciled().writes.runs > 0,
-            None => self.vault.locked().is_none() || *self.locked_ready.borrow(),
+            None => !self.is_locked() || *self.locked_ready.borrow(),
         }
     }
 
@@ -243,7 +243,7 @@ impl Daemon {
         if let Some(member) = self.cluster_now() {
             let mut status = member.reconcile_changes();
             let _ = status.wait_for(|status| status.writes.runs > 0).await;
-        } else if self.vault.locked().is_some() {
+        } else if self.is_locked() {
             let _ = self.locked_ready.subscribe().wait_for(|ready| *ready).await;
         }
     }
@@ -294,20 +294,21 @@ impl Daemon {
         }
     }
 
-    /// Starts the member's subsystems and publishes it. `first` is set for a new cluster, and `known` after a join.
+    /// Starts the member's subsystems and publishes it.
+    ///
+    /// If the managers refuse this host as the copy of a running node, the member is stopped instead of published.
+    /// That is no error here: the refusal shows in [`Daemon::problems`].
     async fn start_member(
         self: &Arc<Self>,
         credentials: Credentials,
-        first: Option<FirstCommand>,
-        known: Option<Arc<Intent>>,
+        start: MemberStart,
     ) -> Result<Arc<ClusterMember>, ApiError> {
         let member = ClusterMember::start(
             &self.config,
             &self.hostname,
             credentials,
-            first,
+            start,
             member::MemberParts {
-                known,
                 vault: self.vault.clone(),
                 open_datapath: self.plugins.open_datapath,
                 runners: self.runners.clone(),

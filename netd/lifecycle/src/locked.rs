@@ -51,7 +51,8 @@ impl LockedManager {
         let config = &addressing.effective(config);
         let (_, addresses) = address::startup_addresses(addressing, config).await?;
         let addresses = watch::Sender::new(addresses);
-        let start_datapath = open_kernel(open, config, true).await?;
+        let only_add = true;
+        let start_datapath = open_kernel(open, config, only_add).await?;
 
         let last_intent = intent_file::read(&state_dir).unwrap_or_default();
         let facts =
@@ -79,7 +80,7 @@ impl LockedManager {
             intent: intent.subscribe(),
             facts: facts.subscribe(),
             endpoints: endpoints.clone(),
-            only_add: true,
+            only_add,
             probe_key: None,
         };
         let table = name_table::build(&intent.borrow(), &facts.borrow());

@@ -3,7 +3,10 @@
 //! Every member runs an agent, which has gossip, the local endpoints and the data path. A member with a Raft log also
 //! runs a manager. The intent is the cluster's configuration, which that log replicates.
 
-use std::sync::{Arc, Mutex};
+use std::{
+    net::SocketAddr,
+    sync::{Arc, Mutex},
+};
 
 use model::{ApiError, Intent};
 use netd_agent::{
@@ -18,7 +21,7 @@ use netd_identity::{Credentials, NodeKey, Tls, Vault};
 use netd_manager::{FirstCommand, Manager, OwnNode, QueryHandler};
 use netd_rpc::IntentWatch;
 use netd_sync::watch;
-use tokio::sync::mpsc;
+use tokio::{net::TcpListener, sync::mpsc};
 
 use crate::{
     discover::{Announcer, DiscoverContext},
@@ -26,10 +29,18 @@ use crate::{
     log_dir::open_log,
 };
 
+/// Where a starting member gets the cluster's state from.
+pub(crate) enum MemberStart {
+    /// The Raft log or the last saved intent.
+    FromDisk,
+    /// A new Raft log, which begins with this command.
+    NewCluster(Box<FirstCommand>),
+    /// The intent that a manager has sent during the join.
+    Joined(Arc<Intent>),
+}
+
 /// The inputs that a node needs to start as a cluster member.
 pub(crate) struct MemberParts {
-    /// The intent that it got when it joined.
-    pub(crate) known: Option<Arc<Intent>>,
     /// Stores the node's secrets.
     pub(crate) vault: Arc<Vault>,
     pub(crate) open_datapath: OpenDatapath,
@@ -65,16 +76,39 @@ impl std::ops::Deref for ClusterMember {
     }
 }
 
+/// Starts the announcer if the configuration names a discovery registry.
+fn start_announcer(config: &Config) -> Result<Option<Announcer>, ApiError> {
+    let Some(url) = &config.cluster.announce else {
+        return Ok(None);
+    };
+    let context = DiscoverContext {
+        resolv_conf: config.dns.resolv_conf.clone(),
+    };
+    Ok(Some(Announcer::start(url, &context)?))
+}
+
+/// Binds the managers' port.
+///
+/// An address that the host once had may be missing at startup. netd must start anyway, since the address may
+/// return, or the user may want to set another.
+async fn bind_manager_port(listen: SocketAddr, addressing: &NodeAddress) -> Result<TcpListener, ApiError> {
+    if addressing.held.contains(&listen.ip()) {
+        bind_rpc_with_freebind(listen)
+    } else {
+        bind_rpc(listen).await
+    }
+}
+
 impl ClusterMember {
-    /// Starts all subsystems. `first` is set if this node creates the cluster.
+    /// Starts all subsystems.
     pub(crate) async fn start(
         config: &Config,
         hostname: &str,
         mut credentials: Credentials,
-        first: Option<FirstCommand>,
+        start: MemberStart,
         inputs: MemberParts,
     ) -> Result<Arc<ClusterMember>, ApiError> {
-        let state = config.node.state_dir.clone();
+        let state_dir = config.node.state_dir.clone();
         let me = credentials.node;
         let addressing = NodeAddress::load(config)?;
         let config = &addressing.effective(config);
@@ -84,33 +118,31 @@ impl ClusterMember {
         let vault = inputs.vault;
         let key = Arc::new(NodeKey::load_or_create(&vault)?);
         let tls = Arc::new(Tls::new(&credentials, &key)?);
-        let start_datapath = open_kernel(inputs.open_datapath, config, false).await?;
-        let announcer = match &config.cluster.announce {
-            Some(url) => {
-                let context = DiscoverContext {
-                    resolv_conf: config.dns.resolv_conf.clone(),
-                };
-                Some(Announcer::start(url, &context)?)
-            }
-            None => None,
-        };
+        let only_add = false;
+        let start_datapath = open_kernel(inputs.open_datapath, config, only_add).await?;
+        let announcer = start_announcer(config)?;
 
         // The intent comes from disk at first, then from the local log or a manager's stream.
-        let log = open_log(config, &vault, first).await?;
-        let last_intent = inputs.known.or_else(|| intent_file::read(&state)).unwrap_or_default();
+        let (first_command, joined_intent) = match start {
+            MemberStart::FromDisk => (None, None),
+            MemberStart::NewCluster(command) => (Some(*command), None),
+            MemberStart::Joined(intent) => (None, Some(intent)),
+        };
+        let log = open_log(config, &vault, first_command).await?;
+        let last_intent = joined_intent
+            .or_else(|| intent_file::read(&state_dir))
+            .unwrap_or_default();
+
+        // A manager can certify itself from its log. Any other node must ask a manager.
         if log.is_none() {
             cert_renewal::replace_expired(&mut credentials, &last_intent, &key, &vault, &tls).await;
         }
+
         let known = IntentWatch::new(last_intent);
         let listener = match &log {
             Some(log) => {
                 known.offer(&log.store.intent().borrow());
-                let listen = rpc_listen(config, &addresses);
-                Some(if addressing.held.contains(&listen.ip()) {
-                    bind_rpc_with_freebind(listen)?
-                } else {
-                    bind_rpc(listen).await?
-                })
+                Some(bind_manager_port(rpc_listen(config, &addresses), &addressing).await?)
             }
             None => None,
         };

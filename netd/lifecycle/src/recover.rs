@@ -11,7 +11,7 @@ use netd_identity::Credentials;
 use netd_manager::store::Store;
 use tokio::time::timeout;
 
-use crate::{Daemon, log_dir};
+use crate::{Daemon, log_dir, member::MemberStart};
 
 /// How long the other managers have to show that there is a majority.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
@@ -68,7 +68,7 @@ impl Daemon {
         // Resume even after a failure: the old log is unchanged.
         let credentials =
             Credentials::load(&self.vault)?.ok_or_else(|| ApiError::internal("this node's identity", "it is gone"))?;
-        let member = self.start_member(credentials, None, None).await?;
+        let member = self.start_member(credentials, MemberStart::FromDisk).await?;
         rebuilt.map_err(|e| ApiError::internal("the log", e))?;
         Ok(AloneAnswer {
             cluster: member.intent().cluster.clone(),

@@ -13,7 +13,11 @@ use model::{ApiError, Code, api::ClusterUnlock};
 use netd_identity::{Credentials, IdentityError, LockedNode, UnlockKey};
 use netd_util::IgnorePoison;
 
-use crate::{Daemon, locked::LockedManager, member::ClusterMember};
+use crate::{
+    Daemon,
+    locked::LockedManager,
+    member::{ClusterMember, MemberStart},
+};
 
 /// The rate limiter counts all unlock attempts under this address: the socket has only one user.
 const LOCAL_CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -60,7 +64,7 @@ impl Daemon {
                 "they are missing; hint: restore the state directory, or begin anew: netctl cluster leave --force",
             )
         })?;
-        if let Err(e) = self.start_member(credentials, None, None).await {
+        if let Err(e) = self.start_member(credentials, MemberStart::FromDisk).await {
             // Neither locked nor running: exit, so that a restart comes up locked.
             let _ = self
                 .fatal

@@ -19,7 +19,7 @@ use netd_agent::Agent;
 use crate::{
     destination::{self, Lookup},
     explain::{Crossing, Observations, explain},
-    hop::failed,
+    hop::{failed, reason},
     host_addresses, mtu,
     packet::{Filter, Probe},
     plan::Plan,
@@ -54,7 +54,7 @@ pub async fn trace(agent: &Agent, nodes: &impl Nodes, request: &TraceRequest) ->
     };
     let mut found = lookup.address().await?;
     let mut hops = Vec::from_iter(found.hop.take());
-    hops.extend(lookup.find_holder(&mut found));
+    hops.extend(lookup.resolve_floating(&mut found));
 
     if let Some(address) = found.address {
         destination::ensure_traceable(address, &source)?;
@@ -168,18 +168,7 @@ impl<'a, N: Nodes> Coordinator<'a, N> {
         let sender = plan.source.node().or(plan.entry).unwrap_or(self.view.me);
         let name = self.view.hostname(sender);
         let proto = self.proto;
-        let from: Result<SocketAddr, String> = match plan.source {
-            Source::Client(address) => Ok((address, 0).into()),
-            _ => {
-                let step = Step::Bind {
-                    task: plan.source.task(),
-                    proto,
-                    to,
-                };
-                self.nodes.ask(sender, step).await?
-            }
-        };
-        let probe = match from {
+        let probe = match self.choose_source_address(sender, &plan.source, to).await? {
             Ok(from) => Probe {
                 proto,
                 from,
@@ -222,6 +211,27 @@ impl<'a, N: Nodes> Coordinator<'a, N> {
             owners: BTreeMap::new(),
         };
         Ok(self.explain_and_check(observations).await)
+    }
+
+    /// Returns the probe's source address, or the inner error if the client has no route to `to`.
+    ///
+    /// A real client chooses its own port, for which 0 stands until it connects.
+    async fn choose_source_address(
+        &self,
+        sender: NodeId,
+        source: &Source,
+        to: SocketAddr,
+    ) -> Result<Result<SocketAddr, String>, ApiError> {
+        if let Source::Client(address) = *source {
+            return Ok(Ok(SocketAddr::new(address, 0)));
+        }
+
+        let step = Step::Bind {
+            task: source.task(),
+            proto: self.proto,
+            to,
+        };
+        self.nodes.ask(sender, step).await
     }
 
     /// Describes which packets the nodes must capture, and in which namespaces.
@@ -329,8 +339,9 @@ impl<'a, N: Nodes> Coordinator<'a, N> {
     /// Explains the observations, and makes the further checks that the explanation calls for.
     async fn explain_and_check(&self, mut observations: Observations) -> Vec<Hop> {
         let (mut hops, crossing) = explain(&observations);
-        match (hops.last().and_then(|hop| hop.reason.as_deref()), crossing) {
-            (Some("lost" | "node_silent" | "not_sent"), _) => {
+        let failure = hops.last().and_then(|hop| hop.reason.as_deref());
+        match (failure, crossing) {
+            (Some(reason::LOST | reason::NODE_SILENT | reason::NOT_SENT), _) => {
                 // Two nodes with the same address would explain the loss.
                 observations.owners = host_addresses::owners_by_address(self.view, self.nodes).await;
                 hops = explain(&observations).0;

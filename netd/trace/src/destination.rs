@@ -53,6 +53,7 @@ impl<N: Nodes> Lookup<'_, N> {
         }
 
         match self.service() {
+            // A task finds a service through the cluster's DNS. Any other client needs a published port.
             Some(_) if self.source.task().is_some() => return self.query_dns().await,
             Some(service) => return self.published_address(service).await,
             None => {}
@@ -77,7 +78,7 @@ impl<N: Nodes> Lookup<'_, N> {
 
     /// If `found` is a floating address, sets its node to the current holder and returns a hop that says so. Without
     /// a holder, the hop is a failure and the address is cleared.
-    pub(crate) fn find_holder(&self, found: &mut Destination) -> Option<Hop> {
+    pub(crate) fn resolve_floating(&self, found: &mut Destination) -> Option<Hop> {
         let view = floating::view(self.view.intent, self.view.facts, found.address?)?;
         let node = self.view.hostname(self.view.me);
         let Some(holder) = view.holder else {
@@ -100,12 +101,10 @@ impl<N: Nodes> Lookup<'_, N> {
         Some(passed(HopKind::Name, &node, detail))
     }
 
-    /// The requested port, or the only one that the destination offers.
-    pub(crate) fn port(&self, address: IpAddr) -> Result<u16, ApiError> {
-        if let Some(port) = self.port {
-            return Ok(port);
-        }
-
+    /// Lists the ports on which the tasks behind `address` listen, or else the named service's published ports.
+    ///
+    /// A range contributes only its ends, which is enough to show that there are several ports.
+    fn offered_ports(&self, address: IpAddr) -> BTreeSet<u16> {
         let vip_service = vip_owner(self.view.intent, address);
         let tasks = self.view.endpoints().filter(|endpoint| match vip_service {
             Some((name, _)) => endpoint.row.service.as_ref() == Some(name),
@@ -115,6 +114,7 @@ impl<N: Nodes> Lookup<'_, N> {
             .flat_map(|endpoint| &endpoint.row.listening)
             .filter(|(proto, _)| *proto == self.proto);
         let mut ports: BTreeSet<u16> = listening.map(|(_, port)| *port).collect();
+
         if ports.is_empty() {
             let published = self.service().map(Service::published).unwrap_or_default();
             ports.extend(
@@ -124,7 +124,16 @@ impl<N: Nodes> Lookup<'_, N> {
                     .flat_map(|place| [place.first, place.last]),
             );
         }
+        ports
+    }
 
+    /// Returns the requested port, or the only one that the destination offers.
+    pub(crate) fn port(&self, address: IpAddr) -> Result<u16, ApiError> {
+        if let Some(port) = self.port {
+            return Ok(port);
+        }
+
+        let ports = self.offered_ports(address);
         let Lookup { name, proto, .. } = *self;
         let message = match Vec::from_iter(&ports)[..] {
             [port] => return Ok(*port),

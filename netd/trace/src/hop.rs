@@ -4,6 +4,16 @@
 
 use model::api::{Hop, HopKind, HopState};
 
+/// The codes of [`Hop::reason`] after which a trace looks for a more specific cause.
+pub(crate) mod reason {
+    /// The packet did not leave its sender.
+    pub(crate) const NOT_SENT: &str = "not_sent";
+    /// The receiving node did not see the packet.
+    pub(crate) const LOST: &str = "lost";
+    /// The probe got no answer, and the receiving node could not be asked what it saw.
+    pub(crate) const NODE_SILENT: &str = "node_silent";
+}
+
 /// A step that the probe has passed.
 pub(crate) fn passed(kind: HopKind, node: &str, detail: impl Into<String>) -> Hop {
     Hop {

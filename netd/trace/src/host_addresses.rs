@@ -53,6 +53,14 @@ pub(crate) async fn find_owner(
         Some(node) if publisher(intent, proto, to).is_none() => vec![node],
         _ => intent.nodes.keys().copied().collect(),
     };
+    let owners = query_owners(nodes, asked, address).await;
+
+    // If the client's own node is among them, the packet never leaves it.
+    owners.into_iter().max_by_key(|node| Some(*node) == source.node())
+}
+
+/// Returns those of the `asked` nodes that have `address` on a device or, if none does, in a `local` route.
+async fn query_owners(nodes: &impl Nodes, asked: Vec<NodeId>, address: IpAddr) -> Vec<NodeId> {
     let addresses = query_addresses(nodes, asked.clone()).await.into_iter();
     let mut owners = Vec::from_iter(addresses.filter(|(_, own)| *own == address).map(|(node, _)| node));
     if owners.is_empty() {
@@ -63,9 +71,7 @@ pub(crate) async fn find_owner(
             }
         }
     }
-
-    // The client's own node would keep the packet.
-    owners.into_iter().max_by_key(|node| Some(*node) == source.node())
+    owners
 }
 
 /// Asks these nodes for their addresses. A node that does not answer is left out.

@@ -29,6 +29,22 @@ pub(crate) struct Candidate {
     pub exclusion: Option<String>,
 }
 
+/// A candidate before [`exclude_without_listener`] has compared it with the others.
+struct PendingCandidate {
+    candidate: Candidate,
+    /// A message if the endpoint does not listen on the port's target.
+    missing_listener: Option<String>,
+}
+
+/// How a published port covers an address. A variant takes precedence over those after it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum AddressMatch {
+    Exact,
+    AllAddresses,
+    /// The port is published on a device, which may or may not have the address.
+    Device,
+}
+
 /// The service whose VIP or published port is the destination.
 #[derive(Debug, Clone)]
 pub(crate) struct TargetService {
@@ -61,45 +77,30 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
-    /// `owner` is the node that has the address of `to`.
+    /// Plans a probe from `source` to `to`. `owner` is the node whose host has that address, if any.
     pub(crate) fn new(view: View<'_>, source: Source, proto: Proto, to: SocketAddr, owner: Option<NodeId>) -> Plan {
         let network = view
             .intent
             .networks
             .iter()
             .find(|(_, network)| network.subnet_of(to.ip()).is_some());
+
+        // The client's own node balances or routes traffic to an overlay address. Traffic to a host's address is
+        // handled by that host, where a service may publish the port.
         let (entry, service) = match network {
             Some(_) => (source.node(), vip_owner(view.intent, to.ip())),
             None => (owner, owner.and_then(|_| publisher(view.intent, proto, to))),
         };
-        let port = service.and_then(|(_, service)| service.ports.values().find(|port| has_number(port, proto, to)));
         let publication = service.and_then(|(_, service)| best_publication(service, proto, to));
         let is_host_port = network.is_none() && publication.is_some_and(|(_, mode)| mode == PublishMode::Host);
 
-        let mut candidates = Vec::new();
-        for endpoint in view.endpoints() {
-            let Some(address) = address_of(&endpoint, to.is_ipv6()) else {
-                continue;
-            };
-            let is_target = match service {
-                Some((name, _)) => endpoint.row.service.as_ref() == Some(name),
-                None => address == to.ip(),
-            };
-            let is_in_reach = match network {
-                Some((_, network)) => network.vni == endpoint.row.vni,
-                None => !is_host_port || entry == Some(endpoint.node),
-            };
-            if is_target && is_in_reach {
-                let port = service.map(|(_, service)| service).zip(port);
-                candidates.push(Candidate::new(
-                    view,
-                    endpoint,
-                    SocketAddr::new(address, to.port()),
-                    port,
-                ));
-            }
-        }
-        let candidates = exclude_without_listener(candidates);
+        let endpoints = view.endpoints().filter(|endpoint| match network {
+            Some((_, network)) => network.vni == endpoint.row.vni,
+            // A port of mode host leads only to tasks on its own node.
+            None if is_host_port => entry == Some(endpoint.node),
+            None => true,
+        });
+        let candidates = find_candidates(view, endpoints, service, proto, to);
 
         let nodes = candidates
             .iter()
@@ -162,14 +163,44 @@ impl TargetService {
     }
 }
 
-impl Candidate {
-    /// Builds the candidate, and a message if the endpoint does not listen on the port's target.
+/// Selects from `endpoints` the backends of `service` or, without a service, those with the address of `to`.
+fn find_candidates<'a>(
+    view: View<'a>,
+    endpoints: impl Iterator<Item = EndpointFact<'a>>,
+    service: Option<(&Name, &Service)>,
+    proto: Proto,
+    to: SocketAddr,
+) -> Vec<Candidate> {
+    let published_port = service.and_then(|(_, service)| {
+        let port = service.ports.values().find(|port| has_number(port, proto, to))?;
+        Some((service, port))
+    });
+
+    let mut candidates = Vec::new();
+    for endpoint in endpoints {
+        let Some(address) = address_of(&endpoint, to.is_ipv6()) else {
+            continue;
+        };
+        let is_target = match service {
+            Some((name, _)) => endpoint.row.service.as_ref() == Some(name),
+            None => address == to.ip(),
+        };
+        if is_target {
+            let address = SocketAddr::new(address, to.port());
+            candidates.push(PendingCandidate::new(view, endpoint, address, published_port));
+        }
+    }
+    exclude_without_listener(candidates)
+}
+
+impl PendingCandidate {
+    /// Describes one endpoint. The target of a published `port` replaces the port of `address`.
     fn new(
         view: View<'_>,
         endpoint: EndpointFact<'_>,
         mut address: SocketAddr,
         port: Option<(&Service, &PublishedPort)>,
-    ) -> (Candidate, Option<String>) {
+    ) -> Self {
         let mut exclusion = view::unready_reason(view.intent, view.facts, endpoint);
         let mut missing_listener = None;
         if let Some((service, port)) = port {
@@ -197,21 +228,24 @@ impl Candidate {
             address,
             exclusion,
         };
-        (candidate, missing_listener)
+        Self {
+            candidate,
+            missing_listener,
+        }
     }
 }
 
 /// Excludes the candidates that lack a listener. As in the balancer, that counts only while a usable one has one.
-fn exclude_without_listener(mut candidates: Vec<(Candidate, Option<String>)>) -> Vec<Candidate> {
+fn exclude_without_listener(mut candidates: Vec<PendingCandidate>) -> Vec<Candidate> {
     let any_listens = candidates
         .iter()
-        .any(|(candidate, missing_listener)| candidate.exclusion.is_none() && missing_listener.is_none());
-    for (candidate, missing_listener) in &mut candidates {
-        if any_listens && candidate.exclusion.is_none() {
-            candidate.exclusion = missing_listener.take();
+        .any(|pending| pending.candidate.exclusion.is_none() && pending.missing_listener.is_none());
+    for pending in &mut candidates {
+        if any_listens && pending.candidate.exclusion.is_none() {
+            pending.candidate.exclusion = pending.missing_listener.take();
         }
     }
-    candidates.into_iter().map(|(candidate, _)| candidate).collect()
+    candidates.into_iter().map(|pending| pending.candidate).collect()
 }
 
 /// Returns `false` for an empty list, which stands for a client that is no task.
@@ -260,12 +294,13 @@ pub(crate) fn vip_owner(intent: &Intent, address: IpAddr) -> Option<(&Name, &Ser
         .find(|(_, service)| service.vips.values().any(has_address))
 }
 
-/// The rank and the mode of the service's port or range that fits `to` best. A lower rank fits better.
-fn best_publication(service: &Service, proto: Proto, to: SocketAddr) -> Option<(u8, PublishMode)> {
+/// Finds the service's port or range that fits `to` best. Returns how it matches, and its mode.
+fn best_publication(service: &Service, proto: Proto, to: SocketAddr) -> Option<(AddressMatch, PublishMode)> {
     let rank = |on| match on {
-        PublishAddress::Address(address) => (address == to.ip()).then_some(0),
-        PublishAddress::All => Some(1),
-        PublishAddress::Device(_) => Some(2),
+        PublishAddress::Address(address) if address == to.ip() => Some(AddressMatch::Exact),
+        PublishAddress::Address(_) => None,
+        PublishAddress::All => Some(AddressMatch::AllAddresses),
+        PublishAddress::Device(_) => Some(AddressMatch::Device),
     };
     let published = service.published();
     let places = published.places().filter(|place| place.has(proto, to.port()));

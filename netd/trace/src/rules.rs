@@ -18,10 +18,17 @@ use policy::{Party, Port, RuleSet, Verdict, frozen};
 
 use crate::{
     explain::Observations,
-    hop::{failed, passed},
+    hop::{failed, passed, reason},
     source::{Source, View},
     step::{Place, Response},
 };
+
+/// Which of the two policy checks a hop describes.
+#[derive(Clone, Copy)]
+enum Direction {
+    Outward,
+    Inward,
+}
 
 /// Inserts a hop for each policy check. A denial replaces the later hops of a probe that got no answer.
 pub(crate) fn add_policy_hops(view: View<'_>, observations: &Observations, hops: &mut Vec<Hop>) {
@@ -33,10 +40,10 @@ pub(crate) fn add_policy_hops(view: View<'_>, observations: &Observations, hops:
     let rules = RuleSet::new(view.intent);
     let has_failed = !matches!(observations.response, Response::Answer(_));
     if let Some(verdict) = judge_outward(view, observations, &rules) {
-        insert_verdict(hops, HopKind::Source, &verdict, has_failed);
+        insert_verdict(hops, Direction::Outward, &verdict, has_failed);
     }
     if let Some(verdict) = judge_inward(view, observations, &rules) {
-        insert_verdict(hops, HopKind::Device, &verdict, has_failed);
+        insert_verdict(hops, Direction::Inward, &verdict, has_failed);
     }
 }
 
@@ -89,7 +96,7 @@ fn judge_inward(view: View<'_>, observations: &Observations, rules: &RuleSet) ->
 fn blame_frozen_guard(view: View<'_>, observations: &Observations, hops: &mut [Hop]) {
     let Some(last) = hops
         .last_mut()
-        .filter(|hop| hop.reason.as_deref() == Some("node_silent"))
+        .filter(|hop| hop.reason.as_deref() == Some(reason::NODE_SILENT))
     else {
         return;
     };
@@ -107,26 +114,34 @@ fn blame_frozen_guard(view: View<'_>, observations: &Observations, hops: &mut [H
     };
 
     let detail = format!("the probe gets no answer; {}", guard.describe());
-    *last = Hop {
-        evidence: vec![POLICY_EVIDENCE.to_owned()],
-        policy: true,
-        ..failed(
-            HopKind::Device,
-            &guard.host,
-            "policy_frozen",
-            detail,
-            guard.outage.remedy(),
-        )
-    };
+    *last = mark_as_policy(failed(
+        HopKind::Device,
+        &guard.host,
+        "policy_frozen",
+        detail,
+        guard.outage.remedy(),
+    ));
 }
 
-/// Inserts the verdict after the passed hop of this kind. `HopKind` is frozen, so a policy hop is marked by
-/// [`Hop::policy`] instead of a new variant, and by [`POLICY_EVIDENCE`] for netctl 0.4.
-fn insert_verdict(hops: &mut Vec<Hop>, kind: HopKind, verdict: &Verdict, has_failed: bool) {
-    let (reason, mode) = if kind == HopKind::Source {
-        ("policy_out", verdict.outward)
-    } else {
-        ("policy_in", verdict.inward)
+/// Marks a hop as a verdict of policy.
+///
+/// The released `HopKind` can get no new variant, so [`Hop::policy`] is the mark. netctl 0.4 does not know that
+/// field, and looks for [`POLICY_EVIDENCE`] instead.
+fn mark_as_policy(hop: Hop) -> Hop {
+    Hop {
+        evidence: vec![POLICY_EVIDENCE.to_owned()],
+        policy: true,
+        ..hop
+    }
+}
+
+/// Inserts the verdict after the hop at which policy is checked. Does nothing unless the probe passed that hop.
+///
+/// A missing rule counts as the cause of a failure only if it is enforced and the probe `has_failed`.
+fn insert_verdict(hops: &mut Vec<Hop>, direction: Direction, verdict: &Verdict, has_failed: bool) {
+    let (kind, mode) = match direction {
+        Direction::Outward => (HopKind::Source, verdict.outward),
+        Direction::Inward => (HopKind::Device, verdict.inward),
     };
     let Some(position) = hops
         .iter()
@@ -137,7 +152,10 @@ fn insert_verdict(hops: &mut Vec<Hop>, kind: HopKind, verdict: &Verdict, has_fai
 
     let node = hops[position].node.clone();
     let needed = &verdict.needed;
-    let title = format!("{} {mode}", reason.replace('_', "-"));
+    let (reason, title) = match direction {
+        Direction::Outward => ("policy_out", format!("policy-out {mode}")),
+        Direction::Inward => ("policy_in", format!("policy-in {mode}")),
+    };
     let hop = match (&verdict.permit, mode) {
         (_, PolicyMode::Off) => return,
         (Some(permit), _) => passed(kind, &node, format!("{title}: allowed by {permit}")),
@@ -152,12 +170,5 @@ fn insert_verdict(hops: &mut Vec<Hop>, kind: HopKind, verdict: &Verdict, has_fai
         }
         (None, _) => passed(kind, &node, format!("{title}: passes, but lacks the rule \"{needed}\"")),
     };
-    hops.insert(
-        position + 1,
-        Hop {
-            evidence: vec![POLICY_EVIDENCE.to_owned()],
-            policy: true,
-            ..hop
-        },
-    );
+    hops.insert(position + 1, mark_as_policy(hop));
 }

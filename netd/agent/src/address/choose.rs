@@ -116,7 +116,7 @@ fn choose_automatically(
     let usable: Vec<&LocalAddress> = candidates(local, ipv6).collect();
     let is_usable = |ip: IpAddr| usable.iter().any(|entry| entry.address == ip);
 
-    // Keep the previous address. If it is gone, prefer its interface.
+    // Keep the previous address while the host has it.
     if let Some(ip) = settings.advertise.filter(|ip| is_usable(*ip)) {
         return Ok(ip);
     }
@@ -139,6 +139,8 @@ fn choose_automatically(
         _ => {}
     }
 
+    // Among several, prefer the one that routes to the manager, and then one on the previous device. Without a
+    // manager, `route_source` says nothing about where other nodes are.
     if settings.toward.is_some()
         && let Some(ip) = route_source.filter(|ip| is_usable(*ip))
     {
@@ -162,6 +164,33 @@ fn choose_automatically(
     ))
 }
 
+/// Chooses the advertised address: the configured one, that of the data path, or an automatic one.
+fn choose_advertised(
+    settings: &NodeAddress,
+    config: &Config,
+    local: &[LocalAddress],
+    route_source: Option<IpAddr>,
+) -> Result<IpAddr, ApiError> {
+    // A configured data path address doubles as the advertised one. On a node that has joined, the route to the
+    // manager decides instead.
+    let has_joined = settings.toward.is_some();
+    let fallback = if has_joined {
+        None
+    } else {
+        config.datapath.address.as_ref()
+    };
+
+    match config.cluster.advertise.as_ref().or(fallback) {
+        Some(AddressName::Address(ip)) => Ok(*ip),
+        Some(AddressName::Interface(name)) => interface_address(local, name),
+        None => {
+            let ipv6 = prefers_ipv6(settings, local);
+            let eligible = addresses_on_same_network(settings, local)?;
+            choose_automatically(settings, &eligible, route_source, "--advertise-addr", ipv6)
+        }
+    }
+}
+
 /// Chooses this node's current addresses. `route_source` is the kernel's source address towards the managers.
 pub(super) fn choose(
     settings: &NodeAddress,
@@ -169,21 +198,7 @@ pub(super) fn choose(
     local: &[LocalAddress],
     route_source: Option<IpAddr>,
 ) -> Result<NodeAddresses, ApiError> {
-    let ipv6 = prefers_ipv6(settings, local);
-    let advertise = match &config.cluster.advertise {
-        Some(AddressName::Address(ip)) => *ip,
-        Some(AddressName::Interface(name)) => interface_address(local, name)?,
-        None => match &config.datapath.address {
-            // A configured data path address doubles as the advertised one. On a node that has joined, the
-            // route to the manager decides instead.
-            Some(AddressName::Address(ip)) if settings.toward.is_none() => *ip,
-            Some(AddressName::Interface(name)) if settings.toward.is_none() => interface_address(local, name)?,
-            _ => {
-                let eligible = addresses_on_same_network(settings, local)?;
-                choose_automatically(settings, &eligible, route_source, "--advertise-addr", ipv6)?
-            }
-        },
-    };
+    let advertise = choose_advertised(settings, config, local, route_source)?;
 
     let data_path = match &config.datapath.address {
         Some(AddressName::Address(ip)) => *ip,

@@ -24,12 +24,32 @@ use crate::{
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The attachments whose namespaces a sweep checks.
+#[derive(Clone, Copy)]
+enum SweepScope<'a> {
+    All,
+    /// Those with this id, or in the namespace at this path.
+    Matching {
+        id: &'a EndpointId,
+        netns: &'a Path,
+    },
+}
+
+impl SweepScope<'_> {
+    fn contains(self, endpoint_id: &EndpointId, endpoint: &Endpoint) -> bool {
+        match self {
+            SweepScope::All => true,
+            SweepScope::Matching { id, netns } => endpoint_id == id || endpoint.netns == netns,
+        }
+    }
+}
+
 /// Sweeps at the start, and then as long as there are attachments or the sweep fails.
 pub(crate) async fn reap_attachments(agent: Arc<Agent>) {
     let mut changes = agent.endpoints.changes();
     loop {
         let attach_guard = agent.endpoints.lock_attach().await;
-        let failure = agent.sweep(|_, _| true).await.err();
+        let failure = agent.sweep(SweepScope::All).await.err();
         drop(attach_guard);
 
         let problem = failure.map(|e| {
@@ -43,13 +63,7 @@ pub(crate) async fn reap_attachments(agent: Arc<Agent>) {
             agent.endpoints.sweep_problem.send_replace(problem.clone());
         }
 
-        while problem.is_none()
-            && agent
-                .endpoints()
-                .all()
-                .values()
-                .all(|endpoint| endpoint.attachment.is_none())
-        {
+        while problem.is_none() && !agent.has_attachments() {
             if changes.changed().await.is_err() {
                 return;
             }
@@ -64,6 +78,13 @@ impl Agent {
         self.endpoints.sweep_problem.borrow().clone()
     }
 
+    fn has_attachments(&self) -> bool {
+        self.endpoints()
+            .all()
+            .values()
+            .any(|endpoint| endpoint.attachment.is_some())
+    }
+
     /// Removes the ended attachments that could hold what a request asks for. The caller holds the attach lock.
     pub(super) async fn remove_stale_attachments(
         &self,
@@ -71,9 +92,13 @@ impl Agent {
         req: &AttachmentCreate,
     ) -> Result<(), ApiError> {
         let path = Path::new(&req.netns);
-        let may_conflict_with_any = !req.ports.is_empty() || !req.addresses.is_empty();
-        self.sweep(|other, endpoint| may_conflict_with_any || other == id || endpoint.netns == path)
-            .await?;
+        let scope = if req.ports.is_empty() && req.addresses.is_empty() {
+            SweepScope::Matching { id, netns: path }
+        } else {
+            // Any attachment could hold a requested port or address.
+            SweepScope::All
+        };
+        self.sweep(scope).await?;
 
         // A restarted container keeps its id, but has a new namespace.
         let former = self
@@ -88,27 +113,23 @@ impl Agent {
         Ok(())
     }
 
-    /// Removes the attachments that have a marker, and those selected by `should_check` whose namespace is
-    /// gone. The caller holds the attach lock.
-    async fn sweep(&self, should_check: impl Fn(&EndpointId, &Endpoint) -> bool) -> Result<(), ApiError> {
+    /// Removes the attachments that have a marker, and those in `scope` whose namespace is gone. The caller holds
+    /// the attach lock.
+    async fn sweep(&self, scope: SweepScope<'_>) -> Result<(), ApiError> {
         let marker_dir = self.config.socket().with_file_name(DETACH_FOLDER);
-        let markers: BTreeSet<PathBuf> = fs::read_dir(&marker_dir)
-            .into_iter()
-            .flatten()
-            .flatten()
-            .map(|marker| marker.path())
-            .collect();
+        let markers = list_markers(&marker_dir);
         let boot = boot_id().map_err(|e| ApiError::internal("the boot's id", e))?;
 
         let mut ended = Vec::new();
-        // A snapshot, so that neither `should_check` nor the checks of the namespaces run under the table's lock.
+        // A snapshot, so that the checks of the namespaces do not run under the table's lock.
         let endpoints = self.endpoints().all().clone();
         for (id, endpoint) in endpoints.iter() {
             let Some(attachment) = &endpoint.attachment else {
                 continue;
             };
             let was_detached = markers.contains(&marker_dir.join(id.as_str()));
-            if was_detached || (should_check(id, endpoint) && attachment.namespace.is_gone_from(&endpoint.netns, &boot))
+            if was_detached
+                || (scope.contains(id, endpoint) && attachment.namespace.is_gone_from(&endpoint.netns, &boot))
             {
                 ended.push(id.clone());
             }
@@ -124,6 +145,14 @@ impl Agent {
         }
         Ok(())
     }
+}
+
+/// Lists the marker files. Those that cannot be read stay for a later sweep.
+fn list_markers(dir: &Path) -> BTreeSet<PathBuf> {
+    let Ok(entries) = fs::read_dir(dir) else {
+        return BTreeSet::new();
+    };
+    entries.flatten().map(|marker| marker.path()).collect()
 }
 
 fn identify_namespace(path: &Path) -> Option<NamespaceIdentity> {

@@ -17,7 +17,8 @@ use crate::{
 /// How many existing names a "not found" error lists.
 const MAX_LISTED_NAMES: usize = 8;
 
-fn not_found(what: &str, existing: Vec<String>, hint: &str) -> ApiError {
+fn not_found<'a>(what: &str, existing: impl Iterator<Item = &'a Name>, hint: &str) -> ApiError {
+    let existing: Vec<String> = existing.take(MAX_LISTED_NAMES).map(Name::to_string).collect();
     let existing = if existing.is_empty() {
         "there is none".to_owned()
     } else {
@@ -79,63 +80,63 @@ pub(crate) fn check_membership(
 ) -> Result<Vni, ApiError> {
     let network = find_network(intent, network_name)?;
     if let Some(name) = service {
-        let service = intent.services.get(name).ok_or_else(|| {
-            let existing = intent
-                .services
-                .keys()
-                .map(|name| name.to_string())
-                .take(MAX_LISTED_NAMES)
-                .collect();
-            not_found(&format!("service {name}"), existing, "netctl service ls")
-        })?;
-        if !service.networks().any(|name| name == network_name) {
-            let others: Vec<String> = service.spec.networks.iter().map(|name| name.to_string()).collect();
-            return Err(ApiError::new(
-                Code::Conflict,
-                format!(
-                    "service {name} is not on network {network_name} but on {}",
-                    others.join(", ")
-                ),
-                format!("name only its networks: --network {}", others.join(" --network ")),
-            )
-            .because("wrong_network")
-            .about("service", name));
-        }
-
-        match slot {
-            None if !service.spec.attachable => {
-                return Err(ApiError::new(
-                    Code::Forbidden,
-                    format!("service {name} does not accept endpoints attached by hand"),
-                    "--service of another, or none",
-                ));
-            }
-            None if intent.is_confined(me) => return Err(confinement::backend_refusal(intent, me, name)),
-            Some(slot) if !intent.holds(name, me, slot) => {
-                return Err(ApiError::new(
-                    Code::Conflict,
-                    format!("slot {slot} of service {name} is not placed on this node"),
-                    format!("netctl service ps {name}"),
-                )
-                .because("not_placed_here")
-                .about("task", EndpointId::task(name, slot)));
-            }
-            _ => {}
-        }
+        check_backend(intent, me, network_name, name, slot)?;
     }
     Ok(network.vni)
 }
 
+/// Checks that this node may add a backend to the service `name` on this network.
+///
+/// A backend with a `slot` is a task, which the managers must have placed here. One without is attached by hand.
+/// The service must allow that, and the node must not be confined to its own tasks.
+fn check_backend(
+    intent: &Intent,
+    me: NodeId,
+    network_name: &Name,
+    name: &Name,
+    slot: Option<u32>,
+) -> Result<(), ApiError> {
+    let service = intent
+        .services
+        .get(name)
+        .ok_or_else(|| not_found(&format!("service {name}"), intent.services.keys(), "netctl service ls"))?;
+    if !service.networks().any(|name| name == network_name) {
+        let others: Vec<String> = service.spec.networks.iter().map(|name| name.to_string()).collect();
+        return Err(ApiError::new(
+            Code::Conflict,
+            format!(
+                "service {name} is not on network {network_name} but on {}",
+                others.join(", ")
+            ),
+            format!("name only its networks: --network {}", others.join(" --network ")),
+        )
+        .because("wrong_network")
+        .about("service", name));
+    }
+
+    match slot {
+        None if !service.spec.attachable => Err(ApiError::new(
+            Code::Forbidden,
+            format!("service {name} does not accept endpoints attached by hand"),
+            "--service of another, or none",
+        )),
+        None if intent.is_confined(me) => Err(confinement::backend_refusal(intent, me, name)),
+        Some(slot) if !intent.holds(name, me, slot) => Err(ApiError::new(
+            Code::Conflict,
+            format!("slot {slot} of service {name} is not placed on this node"),
+            format!("netctl service ps {name}"),
+        )
+        .because("not_placed_here")
+        .about("task", EndpointId::task(name, slot))),
+        _ => Ok(()),
+    }
+}
+
 pub(super) fn find_network<'a>(intent: &'a Intent, name: &Name) -> Result<&'a Network, ApiError> {
-    intent.networks.get(name).ok_or_else(|| {
-        let existing = intent
-            .networks
-            .keys()
-            .map(|name| name.to_string())
-            .take(MAX_LISTED_NAMES)
-            .collect();
-        not_found(&format!("network {name}"), existing, "netctl network ls")
-    })
+    intent
+        .networks
+        .get(name)
+        .ok_or_else(|| not_found(&format!("network {name}"), intent.networks.keys(), "netctl network ls"))
 }
 
 /// The `run.dns` of the task that a request is for.
@@ -164,7 +165,8 @@ pub(super) fn follows_swarm(intent: &Intent, req: &EndpointCreate) -> bool {
 /// Identifies the process that a request names.
 pub(super) fn identify_process(req: &EndpointCreate) -> Result<Option<EndpointProcess>, ApiError> {
     if !req.ephemeral {
-        // The id of a thread names a namespace too, but has no pidfd.
+        // Only an ephemeral endpoint, which is removed with its process, must have one. Others tolerate a
+        // failure, because the id of a thread names a namespace too, but has no pidfd.
         return Ok(req.pid.and_then(|pid| EndpointProcess::identify(pid).ok().flatten()));
     }
 
@@ -215,12 +217,16 @@ fn has_same_namespace(endpoint: &Endpoint, req: &EndpointCreate) -> bool {
     if endpoint.owns_netns != wants_new_namespace {
         return false;
     }
+
+    // An attachment, which a container runtime creates, is exempt. If its runtime names another namespace,
+    // `remove_stale_attachments` has already removed it.
     if endpoint.attachment.is_none()
         && let Some(path) = &req.netns
         && namespace_at(Path::new(path)) != namespace_at(&endpoint.netns)
     {
         return false;
     }
+
     match (&endpoint.process, req.pid) {
         (Some(process), Some(pid)) => process.pid == pid,
         _ => true,

@@ -21,6 +21,10 @@ const RENEWAL_WINDOW: Range<f64> = 0.5..0.8;
 /// Pause after the first failed renewal. It doubles with each further one.
 const RENEW_PAUSE_MIN: Duration = Duration::from_millis(250);
 const RENEW_PAUSE_MAX: Duration = Duration::from_secs(600);
+/// Near the expiry, a pause is at most the certificate's remaining life divided by this.
+const RETRIES_BEFORE_EXPIRY: u32 = 8;
+/// However near the expiry is, the pause may grow to this length.
+const RENEW_PAUSE_NEAR_EXPIRY: Duration = Duration::from_secs(1);
 /// Pause after the first trade-in. It doubles with each further one.
 const TRADE_PAUSE_MIN: Duration = Duration::from_secs(2);
 /// Longest pause between trade-ins. The backoff also resets once no trade-in was needed for this long.
@@ -108,11 +112,7 @@ impl RenewalMachine {
             RenewalEvent::Check(wanted) => {
                 self.wanted = wanted;
                 if self.trade_in_due(now) {
-                    self.needs_trade_in = false;
-                    if self.trade_ins.at.is_some_and(|at| at + TRADE_PAUSE_MAX < now.time) {
-                        self.trade_ins = RetryTimer::default();
-                    }
-                    actions.push(RenewalAction::TradeIn);
+                    actions.push(self.start_trade_in(now));
                 } else {
                     actions.push(self.renew_or_wait(now));
                 }
@@ -137,7 +137,8 @@ impl RenewalMachine {
             }
             RenewalEvent::Renewed => {
                 self.reschedule(now);
-                // A manager that lags would give the same answer at once.
+                // A manager with an outdated log may have issued the old role, or signed with the old CA. Asking
+                // again at once would get the same answer.
                 if self.reason_to_renew(now).is_some() {
                     self.renewals.back_off(now.time, RENEW_PAUSE_MIN, RENEW_PAUSE_MAX);
                 }
@@ -151,9 +152,22 @@ impl RenewalMachine {
         actions
     }
 
+    fn start_trade_in(&mut self, now: &RenewalNow) -> RenewalAction {
+        self.needs_trade_in = false;
+        let is_backoff_stale = self.trade_ins.at.is_some_and(|at| at + TRADE_PAUSE_MAX < now.time);
+        if is_backoff_stale {
+            self.trade_ins = RetryTimer::default();
+        }
+        RenewalAction::TradeIn
+    }
+
+    /// Starts a renewal if one is due and no trade-in is. Otherwise waits for the earlier of the two.
     fn renew_or_wait(&mut self, now: &RenewalNow) -> RenewalAction {
         // Renewal needs a stream to a manager, which an expired certificate cannot open.
-        self.needs_trade_in |= now.life.end <= now.wall && !now.runs_manager;
+        let has_expired = now.life.end <= now.wall;
+        if has_expired && !now.runs_manager {
+            self.needs_trade_in = true;
+        }
 
         let mut wait = match self.reason_to_renew(now) {
             Some(reason) if self.renewals.remaining(now.time).is_zero() && !self.trade_in_due(now) => {
@@ -196,7 +210,7 @@ impl RenewalMachine {
     fn renewal_failed(&mut self, now: &RenewalNow, error: &str) -> RenewalAction {
         // Retries get more frequent as the expiry nears.
         let remaining = now.life.end.duration_since(now.wall).unwrap_or(RENEW_PAUSE_MAX);
-        let longest = (remaining / 8).clamp(RENEW_PAUSE_MIN * 4, RENEW_PAUSE_MAX);
+        let longest = (remaining / RETRIES_BEFORE_EXPIRY).clamp(RENEW_PAUSE_NEAR_EXPIRY, RENEW_PAUSE_MAX);
         self.renewals.back_off(now.time, RENEW_PAUSE_MIN, longest);
 
         let cause = self.rejection.as_deref().unwrap_or(error);

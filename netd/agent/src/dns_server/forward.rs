@@ -226,27 +226,10 @@ impl DnsForwarder {
         }
 
         for attempts_left in (0..conf.attempts()).rev() {
-            let is_retry = attempts_left + 1 < conf.attempts();
-            let mode = QueryMode {
-                tcp: conf.has_option("use-vc"),
-                // Silence may mean that something on the way drops EDNS.
-                without_edns: is_retry && !query.asks_for_dnssec(),
-                // The client uses the same resolv.conf timeout, so retry a lost datagram well before it.
-                limit: match attempts_left {
-                    0 => conf.timeout(),
-                    _ => conf.timeout().min(self.retry_timeout),
-                },
-            };
-
+            let mode = self.mode_for_attempt(query, &conf, attempts_left);
             let mut silent = Vec::new();
             for resolver in servers {
-                let mut result = self.ask_server(query, &resolver, mode, stats).await;
-                if let (Err(e), Some(host)) = (&result, resolver.fallback())
-                    && e.kind() != io::ErrorKind::TimedOut
-                {
-                    result = self.ask_server(query, &host, mode, stats).await;
-                }
-
+                let result = self.ask_with_fallback(query, &resolver, mode, stats).await;
                 let server = resolver.address;
                 match result {
                     Ok(Some(answer)) => return Some(answer),
@@ -261,6 +244,38 @@ impl DnsForwarder {
             servers = silent;
         }
         None
+    }
+
+    /// Chooses how to ask in the attempt after which `attempts_left` remain.
+    fn mode_for_attempt(&self, query: &UpstreamQuery, conf: &ResolvConf, attempts_left: u32) -> QueryMode {
+        let is_retry = attempts_left + 1 < conf.attempts();
+        QueryMode {
+            tcp: conf.has_option("use-vc"),
+            // Silence may mean that something on the way drops EDNS. DNSSEC cannot be requested without it.
+            without_edns: is_retry && !query.asks_for_dnssec(),
+            // The client uses the same resolv.conf timeout, so retry a lost datagram well before it.
+            limit: match attempts_left {
+                0 => conf.timeout(),
+                _ => conf.timeout().min(self.retry_timeout),
+            },
+        }
+    }
+
+    /// Asks a server, and asks it again from the host if the task's namespace cannot reach it and a fallback is
+    /// allowed. A timeout is left to the next attempt.
+    async fn ask_with_fallback(
+        &self,
+        query: &UpstreamQuery,
+        server: &Resolver,
+        mode: QueryMode,
+        stats: &Counters,
+    ) -> io::Result<Option<UpstreamAnswer>> {
+        let result = self.ask_server(query, server, mode, stats).await;
+        let is_unreachable = result.as_ref().is_err_and(|e| e.kind() != io::ErrorKind::TimedOut);
+        match server.fallback() {
+            Some(from_host) if is_unreachable => self.ask_server(query, &from_host, mode, stats).await,
+            _ => result,
+        }
     }
 
     /// Makes one attempt, falling back to TCP if the answer is truncated. `Ok(None)` means that the server

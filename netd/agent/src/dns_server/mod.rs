@@ -188,6 +188,7 @@ impl DnsServer {
             .into_iter()
             .map(|(endpoint_ns, view)| (endpoint_ns.into(), view))
             .collect();
+        // No path lies outside `Scope::All`, so the result is never `None`.
         self.sync_within(&Scope::All, wanted).await.unwrap_or_default()
     }
 
@@ -206,14 +207,10 @@ impl DnsServer {
             return Some(vec![(PathBuf::new(), DnsProblem::Stopping)]);
         };
 
-        if *scope != Scope::All {
-            let mut already_served = targets.keys().filter_map(|key| listeners.get(key));
-            if self.has_aliased_paths.load(Ordering::Relaxed)
-                || already_served.any(|(_, namespace)| !scope.contains(&namespace.path))
-            {
-                return None;
-            }
+        if *scope != Scope::All && self.may_have_alias_outside(scope, &listeners, &targets) {
+            return None;
         }
+        // Each path yields a target or a problem, unless it leads to the same namespace as an earlier one.
         let paths_were_merged = targets.len() + problems.len() < path_count;
         self.has_aliased_paths.store(paths_were_merged, Ordering::Relaxed);
 
@@ -250,6 +247,14 @@ impl DnsServer {
         self.context.stats.set_namespaces(listeners.len());
         self.publish_problems(scope, &problems);
         Some(problems)
+    }
+
+    /// Whether a path outside `scope` may lead to a namespace within it. Syncing only the scope would then drop
+    /// the networks that the other path contributes to the namespace's view.
+    fn may_have_alias_outside(&self, scope: &Scope, listeners: &Listeners, targets: &Targets) -> bool {
+        let mut already_served = targets.keys().filter_map(|key| listeners.get(key));
+        self.has_aliased_paths.load(Ordering::Relaxed)
+            || already_served.any(|(_, namespace)| !scope.contains(&namespace.path))
     }
 
     async fn listen(&self, target: Target) -> Result<(Listener, Namespace), DnsProblem> {
@@ -419,7 +424,7 @@ async fn close_stale_listeners(listeners: &mut Listeners, scope: &Scope, targets
 async fn restore_diversions(listeners: &mut Listeners) {
     let due: Vec<_> = listeners
         .values_mut()
-        .filter_map(|(listener, _)| listener.diversion_to_check())
+        .filter_map(|(listener, _)| listener.begin_diversion_check())
         .collect();
     if !due.is_empty() {
         blocking(move || due.iter().for_each(port_diversion::Diversion::restore)).await;

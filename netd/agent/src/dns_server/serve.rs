@@ -64,25 +64,30 @@ impl Upstreams {
     /// Returns the resolvers that must still be asked, or `None` if the table's `action` and `reply` are final.
     fn lookup(&self, table: &NameTable, source: IpAddr, action: QueryAction, reply: &[u8]) -> Option<Lookup> {
         let docker = if is_relayed(source) { None } else { self.docker.as_ref() };
-        let servers = if action == QueryAction::Forward {
-            Some(self.servers.locate(table))
-        } else if docker.is_some() && rcode_of(reply) == Some(rcode::NXDOMAIN) {
-            None
-        } else {
-            return None;
-        };
-        Some(Lookup {
-            docker: docker.cloned(),
-            servers,
-        })
+        if action == QueryAction::Forward {
+            return Some(Lookup::Foreign {
+                servers: self.servers.locate(table),
+                docker: docker.cloned(),
+            });
+        }
+
+        match docker {
+            Some(docker) if rcode_of(reply) == Some(rcode::NXDOMAIN) => Some(Lookup::OtherContainer(docker.clone())),
+            _ => None,
+        }
     }
 }
 
-/// The resolvers to ask for one query, in order.
-struct Lookup {
-    docker: Option<DockerResolver>,
-    /// `None` if netd must not forward the name.
-    servers: Option<Vec<Resolver>>,
+/// The resolvers to ask for one query.
+enum Lookup {
+    /// The table denies the name, so netd must not forward it. But Docker may know a container that has it.
+    OtherContainer(DockerResolver),
+    /// The name is outside the cluster. Docker is asked first.
+    Foreign {
+        docker: Option<DockerResolver>,
+        /// The task's own servers. Empty means the host's.
+        servers: Vec<Resolver>,
+    },
 }
 
 /// State shared by all namespaces.
@@ -140,21 +145,23 @@ impl Context {
 
     /// Replaces the table's reply in `out` if a resolver has a better one.
     async fn forward(&self, lookup: Lookup, query: &[u8], transport: Transport, out: &mut Vec<u8>) {
-        let foreign = lookup.servers.is_some();
-        let limit = if foreign {
-            DOCKER_FOREIGN_TIMEOUT
-        } else {
-            DOCKER_LOCAL_TIMEOUT
-        };
-        if let Some(docker) = &lookup.docker
-            && let Some(reply) = docker.ask(query, transport, limit).await
-        {
-            *out = reply;
-        } else if let Some((servers, query)) = lookup.servers.zip(UpstreamQuery::parse(query, transport)) {
-            self.forwarder.resolve(query, &servers, &self.stats, out).await;
-        }
-        if foreign {
-            self.stats.count_reply(out);
+        match lookup {
+            Lookup::OtherContainer(docker) => {
+                // `answer` has already counted the table's reply to this query.
+                if let Some(reply) = docker.ask(query, transport, DOCKER_LOCAL_TIMEOUT).await {
+                    *out = reply;
+                }
+            }
+            Lookup::Foreign { docker, servers } => {
+                if let Some(docker) = &docker
+                    && let Some(reply) = docker.ask(query, transport, DOCKER_FOREIGN_TIMEOUT).await
+                {
+                    *out = reply;
+                } else if let Some(query) = UpstreamQuery::parse(query, transport) {
+                    self.forwarder.resolve(query, &servers, &self.stats, out).await;
+                }
+                self.stats.count_reply(out);
+            }
         }
     }
 }
@@ -208,7 +215,8 @@ impl Listener {
         self.upstreams.servers.addresses == servers && self.upstreams.docker.is_some() == docker
     }
 
-    pub(super) fn diversion_to_check(&mut self) -> Option<Diversion> {
+    /// See [`Diversion::begin_check`].
+    pub(super) fn begin_diversion_check(&mut self) -> Option<Diversion> {
         self.diversion.as_mut()?.begin_check()
     }
 

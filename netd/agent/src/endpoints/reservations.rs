@@ -54,14 +54,17 @@ impl Endpoints {
         if self.endpoint_at(vni, offset).is_some() {
             return false;
         }
-        if self
+
+        // A reserved address is quarantined too, so the rule for free addresses below would refuse it.
+        let is_reserved = self
             .stored
             .reserved
             .iter()
-            .any(|hold| hold.is_for(vni, offset) && hold.is_active(now))
-        {
+            .any(|hold| hold.is_for(vni, offset) && hold.is_active(now));
+        if is_reserved {
             return intent.address_holder(vni, offset) == Some(me);
         }
+
         self.may_use_block(intent, me, vni, offset / BLOCK)
             && AddressSpace::of(intent, vni).is_some_and(|space| space.is_dynamic(offset))
             && !self.is_quarantined(vni, offset)

@@ -110,6 +110,7 @@ impl FloatingAddresses {
                 let _ = ticks.changed().await;
             }
         };
+        // After a timeout, the result lists the addresses that have not moved.
         let _ = timeout(HANDOVER_TIMEOUT, handover).await;
 
         let (moved, kept) = addresses

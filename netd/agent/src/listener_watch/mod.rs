@@ -103,9 +103,12 @@ impl ListenerWatch {
             });
         }
 
-        let watched = self.namespaces.len();
+        let previous_count = self.namespaces.len();
         scope.retain(&mut self.namespaces, |path| wanted.contains_key(path));
-        if self.namespaces.len() < watched || self.armed.len() > watched {
+        let has_removed_namespace = self.namespaces.len() < previous_count;
+        // A path has one cookie at a time, so any surplus stems from namespaces that are no longer at their paths.
+        let has_surplus_cookies = self.armed.len() > previous_count;
+        if has_removed_namespace || has_surplus_cookies {
             self.forget_unused_cookies();
         }
 
@@ -193,12 +196,10 @@ impl ListenerWatch {
 
         // Several paths may lead to one namespace.
         for namespace in self.namespaces.values_mut() {
-            for proto in namespace
-                .cookie
-                .and_then(|cookie| by_cookie.get(&cookie))
-                .into_iter()
-                .flatten()
-            {
+            let Some(protos) = namespace.cookie.and_then(|cookie| by_cookie.get(&cookie)) else {
+                continue;
+            };
+            for proto in protos {
                 namespace.schedule.handle_event(self.started.elapsed(), *proto);
             }
         }
@@ -217,6 +218,7 @@ impl ListenerWatch {
 }
 
 impl Namespace {
+    /// Compares a new reading with the previous one, which must still be in `self.ports`.
     fn findings(&self, ports: &ListeningPorts, table: &Endpoints, intent: &Intent) -> Findings {
         let endpoints = || self.members.iter().filter_map(|member| table.get(&member.id));
         let mut changes = self

@@ -52,11 +52,13 @@ impl Schedule {
         self.due
     }
 
+    /// Makes a reading due at once, and restarts the [`STARTUP_PERIOD`].
     pub(super) fn handle_endpoint_change(&mut self, now: Duration) {
         self.due = now;
         self.changed_at = now;
     }
 
+    /// Brings the next reading forward, because the kernel has reported a change of a socket.
     pub(super) fn handle_event(&mut self, now: Duration, proto: Proto) {
         self.pending_readings = READINGS_PER_EVENT;
         match proto {
@@ -72,8 +74,13 @@ impl Schedule {
         self.due = self.due.min(next_reading);
     }
 
+    /// Schedules the next reading: a late one if the kernel's events can be trusted, and otherwise the next poll.
     pub(super) fn handle_reading(&mut self, now: Duration, findings: Findings) {
-        self.missed_event |= findings.tcp_changed && self.armed && self.pending_readings == 0;
+        let kernel_reported_no_change = self.armed && self.pending_readings == 0;
+        if findings.tcp_changed && kernel_reported_no_change {
+            self.missed_event = true;
+        }
+
         self.uses_sctp |= findings.has_sctp;
         self.pending_readings = self.pending_readings.saturating_sub(1);
         self.read_at = now;

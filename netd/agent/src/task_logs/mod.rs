@@ -64,6 +64,25 @@ fn read_chunk(path: &Path, at: u64, max: usize) -> io::Result<(Vec<u8>, bool)> {
     Ok((bytes, u64::try_from(length).unwrap_or(u64::MAX) < max))
 }
 
+/// What to do with a last line that has no newline.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PartialLine {
+    Include,
+    /// Leave it to the next read, which may find its rest.
+    HoldBack,
+}
+
+impl ReadLimits {
+    /// How to treat the end of the current file, to which the task may still append.
+    fn partial_line(self) -> PartialLine {
+        if self.follow {
+            PartialLine::HoldBack
+        } else {
+            PartialLine::Include
+        }
+    }
+}
+
 /// Complete lines, each with its end offset.
 #[derive(Default)]
 struct Lines {
@@ -73,8 +92,8 @@ struct Lines {
 }
 
 impl Lines {
-    /// Splits `bytes`, read at offset `at`, into lines. `include_partial` keeps an unterminated last line.
-    fn split(bytes: &[u8], at: u64, include_partial: bool) -> Lines {
+    /// Splits `bytes`, read at offset `at`, into lines.
+    fn split(bytes: &[u8], at: u64, partial: PartialLine) -> Lines {
         let mut lines = Lines {
             all: Vec::new(),
             end: at,
@@ -85,7 +104,7 @@ impl Lines {
             let (line, used) = match end {
                 Some(end) => (rest.get(..end), end + 1),
                 None if rest.len() >= MAX_LINE => (rest.get(..MAX_LINE), MAX_LINE),
-                None if include_partial => (Some(rest), rest.len()),
+                None if partial == PartialLine::Include => (Some(rest), rest.len()),
                 None => break,
             };
             let text = String::from_utf8_lossy(line.unwrap_or_default());
@@ -115,9 +134,14 @@ pub(crate) fn read(path: &Path, from: LogFrom, limits: ReadLimits) -> io::Result
     let mut lines = Vec::new();
     let mut room = max;
     if position.cut != cut {
-        // Finish the rotated file first.
+        // Finish the rotated file first. It no longer grows, so its last line is final.
         let (bytes, at_end) = read_chunk(&rotated_path, position.at, max)?;
-        let chunk = Lines::split(&bytes, position.at, at_end);
+        let partial = if at_end {
+            PartialLine::Include
+        } else {
+            PartialLine::HoldBack
+        };
+        let chunk = Lines::split(&bytes, position.at, partial);
         lines = LineClock::open(&rotated_path, cut).stamp_lines(position.at, chunk.all);
         if !at_end {
             position.at = chunk.end;
@@ -132,7 +156,12 @@ pub(crate) fn read(path: &Path, from: LogFrom, limits: ReadLimits) -> io::Result
     }
 
     let (bytes, at_end) = read_chunk(path, position.at, room)?;
-    let chunk = Lines::split(&bytes, position.at, at_end && !limits.follow);
+    let partial = if at_end {
+        limits.partial_line()
+    } else {
+        PartialLine::HoldBack
+    };
+    let chunk = Lines::split(&bytes, position.at, partial);
     lines.extend(LineClock::open(path, cut).stamp_lines(position.at, chunk.all));
     position.at = chunk.end;
     Ok(LogPart {
@@ -179,7 +208,7 @@ struct FileTail {
     is_whole_file: bool,
 }
 
-fn read_file_tail(path: &Path, cut: u64, limits: ReadLimits, include_partial: bool) -> io::Result<FileTail> {
+fn read_file_tail(path: &Path, cut: u64, limits: ReadLimits, partial: PartialLine) -> io::Result<FileTail> {
     let clock = LineClock::open(path, cut);
     let length = limits
         .tail_before_ms
@@ -196,7 +225,7 @@ fn read_file_tail(path: &Path, cut: u64, limits: ReadLimits, include_partial: bo
             .map_or(0, |newline| newline + 1),
     };
     let at = begin + u64::try_from(skip).unwrap_or(0);
-    let mut lines = Lines::split(bytes.get(skip..).unwrap_or_default(), at, include_partial);
+    let mut lines = Lines::split(bytes.get(skip..).unwrap_or_default(), at, partial);
 
     // Timestamps must be read after the content.
     let clock = LineClock::open(path, cut);
@@ -214,10 +243,10 @@ fn tail(path: &Path, count: u64, limits: ReadLimits) -> io::Result<LogPart> {
     let cut = cut_of(path)?;
     let wanted = usize::try_from(count).unwrap_or(usize::MAX);
 
-    let current = read_file_tail(path, cut, limits, !limits.follow)?;
+    let current = read_file_tail(path, cut, limits, limits.partial_line())?;
     let mut lines = current.lines;
     if current.is_whole_file && lines.len() < wanted {
-        let mut before = read_file_tail(&aside(path), cut, limits, true)?.lines;
+        let mut before = read_file_tail(&aside(path), cut, limits, PartialLine::Include)?.lines;
         before.append(&mut lines);
         lines = before;
     }

@@ -15,7 +15,10 @@ use netd_witness::pulse::{self, DaemonPulse, PulseReader, RunnerPulse};
 use overlay::wireguard::GOSSIP_PORT;
 use tokio::{task::JoinSet, time::sleep};
 
-use crate::Agent;
+use crate::{Agent, runner_presence::RunnerName};
+
+/// netd-run is the default runner, which has no name.
+const NETD_RUN: RunnerName = None;
 
 /// A netd-run that has missed so many beats hangs.
 const MAX_MISSED_PULSES: u32 = 10;
@@ -44,19 +47,16 @@ impl RunnerHealth {
         }
     }
 
+    /// Returns the faults of netd-run and of Docker.
+    ///
+    /// A node need not have either. So a missing netd-run counts only if it has tasks here, and a silent engine only
+    /// if some service runs containers.
     fn conditions(&self, agent: &Agent, intent: &Intent) -> BTreeSet<Condition> {
         let mut conditions = BTreeSet::new();
-        if self.hangs
-            || (agent.tasks.runners().is_missing(&None, Instant::now()) && has_tasks_of_netd_run(agent, intent))
-        {
+        if self.hangs || has_abandoned_tasks(agent, intent) {
             conditions.insert(Condition::RunnerSilent);
         }
-        if self.is_engine_silent
-            && intent
-                .services
-                .values()
-                .any(|service| service.spec.run().image.is_some())
-        {
+        if self.is_engine_silent && uses_containers(intent) {
             conditions.insert(Condition::EngineSilent);
         }
         conditions
@@ -114,6 +114,7 @@ pub(super) async fn watch(agent: &Arc<Agent>, own: &watch::Sender<OwnState>) {
             has_witness: written.is_ok() && !runner.hangs && runner.is_witness,
             has_manager: *agent.to_manager.connected().borrow() && agent.to_manager.leader().is_some(),
             conditions,
+            // Only the leader reports the nodes that have no stream to it.
             streamless: if agent.to_manager.leader() == Some(agent.me) {
                 agent.streamless.borrow().clone()
             } else {
@@ -140,7 +141,19 @@ pub(crate) fn daemon_pulse(config: &Config, intent: &Intent, me: NodeId, gossip_
     }
 }
 
-fn has_tasks_of_netd_run(agent: &Agent, intent: &Intent) -> bool {
+fn uses_containers(intent: &Intent) -> bool {
+    intent
+        .services
+        .values()
+        .any(|service| service.spec.run().image.is_some())
+}
+
+/// Whether netd-run is missing, although this node has tasks that belong to it.
+fn has_abandoned_tasks(agent: &Agent, intent: &Intent) -> bool {
+    if !agent.tasks.runners().is_missing(&NETD_RUN, Instant::now()) {
+        return false;
+    }
+
     let facts = agent.facts();
     let mut services = endpoints_of(&facts, agent.me)
         .filter(|endpoint| endpoint.row.slot.is_some())

@@ -30,6 +30,20 @@ const SAMPLING_TIME: Duration = Duration::from_millis(500);
 /// The start of the measurement under way. A stalled disk must not collect a thread for each request.
 static MEASURING_SINCE: Mutex<Option<Instant>> = Mutex::new(None);
 
+/// Records the start of a measurement, unless one is under way. Returns `false` if that one has stalled.
+fn begin_measurement() -> bool {
+    match MEASURING_SINCE.lock() {
+        Ok(mut since) => since.get_or_insert_with(Instant::now).elapsed() < STALL_TIMEOUT,
+        Err(_) => true,
+    }
+}
+
+fn end_measurement() {
+    if let Ok(mut since) = MEASURING_SINCE.lock() {
+        *since = None;
+    }
+}
+
 /// Measures the disks on a separate thread, since I/O on a stalled disk can block forever.
 pub(super) fn examine(config: &Config) -> Vec<Finding> {
     let state_dir = config.node.state_dir.clone();
@@ -38,10 +52,7 @@ pub(super) fn examine(config: &Config) -> Vec<Finding> {
         state_dir.display()
     );
     let stalled = vec![Check::DISK.failed(reason, "dmesg")];
-    if MEASURING_SINCE
-        .lock()
-        .is_ok_and(|mut since| since.get_or_insert_with(Instant::now).elapsed() >= STALL_TIMEOUT)
-    {
+    if !begin_measurement() {
         return stalled;
     }
 
@@ -49,7 +60,8 @@ pub(super) fn examine(config: &Config) -> Vec<Finding> {
     let (done, measured) = mpsc::sync_channel(1);
     std::thread::spawn(move || {
         let findings = measure(&dirs);
-        let _ = MEASURING_SINCE.lock().map(|mut since| since.take());
+        end_measurement();
+        // The receiver is gone if the measurement took too long.
         let _ = done.send(findings);
     });
     measured.recv_timeout(STALL_TIMEOUT).unwrap_or(stalled)
@@ -104,6 +116,7 @@ fn create_unnamed_file(dir: &Path) -> io::Result<File> {
     }
 }
 
+/// Reports the worst fault of one disk. A full disk comes before a failed write, which it would explain.
 fn judge(dir: &Path, free_mib: u64, sync: io::Result<Duration>) -> Finding {
     let check = Check::DISK;
     let dir = dir.display();

@@ -59,12 +59,17 @@ fn summarize_working_links(members: &Members, links: &Links, node: &Member) -> V
     for ((_, to), link) in links.range((node.id, NodeId(0))..=(node.id, NodeId(u64::MAX))) {
         if let Some((to, received)) = members.get(to).zip(link.received.as_ref()) {
             probed += 1;
-            open += usize::from(
-                link.faults(node, to)
-                    .iter()
-                    .all(|fault| matches!(fault, Fault::Mtu { .. })),
-            );
-            full_size += usize::from(received.delivered.contains(&Probe::Tunnel(size)));
+            // A path with too small an MTU still has its ports open.
+            if link
+                .faults(node, to)
+                .iter()
+                .all(|fault| matches!(fault, Fault::Mtu { .. }))
+            {
+                open += 1;
+            }
+            if received.delivered.contains(&Probe::Tunnel(size)) {
+                full_size += 1;
+            }
         }
     }
 

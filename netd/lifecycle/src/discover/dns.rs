@@ -66,37 +66,41 @@ impl Dns {
 
     /// Resolves one name: SRV records first, then addresses.
     async fn resolve_name(&self, conf: &ResolvConf, name: &str, port: &str) -> Result<Vec<String>, DiscoverError> {
-        // An explicit port selects address records.
-        let srv = match (name.starts_with('_'), self.url.port_said) {
-            (true, _) => Some(name.to_owned()),
-            (false, false) => Some(format!("_netd._tcp.{name}")),
-            (false, true) => None,
-        };
-        let found = match srv {
-            Some(srv) => self.query_servers(conf, &srv, SRV).await,
-            None => Ok(Vec::new()),
-        };
+        // `_service._proto.name` is already the name of an SRV record (RFC 2782).
+        if name.starts_with('_') {
+            return self.query_servers(conf, name, SRV).await;
+        }
+        // SRV records have ports of their own, so a port in the URL selects address records.
+        if self.url.port_said {
+            return self.resolve_addresses(conf, name, port).await;
+        }
+
         // Some resolvers refuse SRV but still answer address queries.
-        let srv_error = match found {
+        let srv_error = match self.query_servers(conf, &format!("_netd._tcp.{name}"), SRV).await {
             Ok(found) if found.is_empty() => None,
             Ok(found) => return Ok(found),
             Err(e) => Some(e),
         };
 
-        let mut addresses = Vec::new();
-        if !name.starts_with('_') {
-            for kind in [A, AAAA] {
-                match self.query_servers(conf, name, kind).await {
-                    Ok(found) => addresses.extend(found.into_iter().map(|address| format!("{address}:{port}"))),
-                    Err(e) if kind == AAAA && !addresses.is_empty() => tracing::debug!("{e}"),
-                    Err(e) => return Err(e),
-                }
-            }
-        }
+        let addresses = self.resolve_addresses(conf, name, port).await?;
         match srv_error {
             Some(e) if addresses.is_empty() => Err(e),
             _ => Ok(addresses),
         }
+    }
+
+    /// Returns the name's IPv4 and IPv6 addresses with `port`. If there are IPv4 ones, the IPv6 query may fail.
+    async fn resolve_addresses(&self, conf: &ResolvConf, name: &str, port: &str) -> Result<Vec<String>, DiscoverError> {
+        let mut addresses = self.query_servers(conf, name, A).await?;
+        match self.query_servers(conf, name, AAAA).await {
+            Ok(found) => addresses.extend(found),
+            Err(e) if addresses.is_empty() => return Err(e),
+            Err(e) => tracing::debug!("{e}"),
+        }
+        Ok(addresses
+            .into_iter()
+            .map(|address| format!("{address}:{port}"))
+            .collect())
     }
 
     /// Asks the host's resolvers in turn for records of the type `kind`. An unknown name gives an empty list.

@@ -17,7 +17,7 @@ use overlay::names::VETH_PREFIX;
 
 use super::{Next, Walk, with_sighting};
 use crate::{
-    hop::{failed, passed, unknown},
+    hop::{failed, passed, reason, unknown},
     packet::Probe,
     source::Source,
     step::{Place, Response, Sighting},
@@ -52,7 +52,10 @@ impl Walk<'_> {
                 let detail = format!(
                     "{client} cannot send to {to}: the next hop answers no ARP or ND, or an output rule drops the probe"
                 );
-                self.add_inferred_failure(node, failed(HopKind::Source, name, "not_sent", detail, "netctl doctor"))
+                self.add_inferred_failure(
+                    node,
+                    failed(HopKind::Source, name, reason::NOT_SENT, detail, "netctl doctor"),
+                )
             }
         }
     }
@@ -125,12 +128,12 @@ impl Walk<'_> {
                 ),
             ),
             None if self.report(node).is_some() => (
-                "lost",
+                reason::LOST,
                 format!("{what} never reaches {name}: the network in between drops it, or another host has {address}"),
             ),
             None if inconclusive => return self.add_unobserved(kind, node),
             None => (
-                "node_silent",
+                reason::NODE_SILENT,
                 format!("{what} gets no answer, and {}", self.why_silent(node)),
             ),
         };

@@ -15,7 +15,7 @@ use model::{
 
 use super::{Crossing, Next, Walk, on_vxlan_device, with_sighting};
 use crate::{
-    hop::{failed, passed, unknown},
+    hop::{failed, passed, reason, unknown},
     packet::Kind,
     plan::Candidate,
     step::{Forwarding, Listener, Place, Response, Sighting},
@@ -220,7 +220,7 @@ impl<'a> Walk<'a> {
                 "the answer leaves {far} as VXLAN for {}/udp and never reaches {near}",
                 outer.to
             );
-            return Some(failed(Tunnel, near, "lost", detail, "netctl doctor"));
+            return Some(failed(Tunnel, near, reason::LOST, detail, "netctl doctor"));
         }
 
         let was_decapsulated = replies.iter().any(|sighting| sighting.packet.outer.is_none());

@@ -16,7 +16,7 @@ use overlay::TunnelKind;
 
 use super::{Crossing, Next, Walk, on_vxlan_device, with_sighting};
 use crate::{
-    hop::{failed, passed},
+    hop::{failed, passed, reason},
     packet::Outer,
     plan::Candidate,
     step::{Entry, Forwarding, Place, Sighting},
@@ -114,7 +114,7 @@ impl<'a> Walk<'a> {
             self.hostname(to)
         );
         detail.extend(self.unreachable_reason(from, to).map(|why| format!(": {why}")));
-        failed(Tunnel, self.hostname(to), "lost", detail, "netctl doctor")
+        failed(Tunnel, self.hostname(to), reason::LOST, detail, "netctl doctor")
     }
 
     /// Returns the reason if `from` has found that its encrypted tunnel does not reach `to`.
@@ -154,7 +154,7 @@ impl<'a> Walk<'a> {
                 return self.explain_loss(Tunnel, backend.node, *vtep, "VXLAN");
             }
             Some(Forwarding::Tunnel(vtep)) => (
-                "not_sent",
+                reason::NOT_SENT,
                 format!(
                     "no VXLAN leaves for {far} at {vtep}: it has no route, answers no ARP or ND, or an output rule drops the packet"
                 ),
