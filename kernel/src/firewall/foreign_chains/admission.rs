@@ -21,7 +21,18 @@ struct Packet<'a> {
     from_node: bool,
 }
 
+/// What a chain does with a packet.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Decision {
+    Accept,
+    Refuse,
+    /// The packet returns to the calling chain.
+    Return,
+}
+
 impl Packet<'_> {
+    /// Whether the packet passes a test. One that cannot be decided from these fields, such as that of the
+    /// connection's state, counts as failed. The family is the exception, since the packet stands for both.
     fn satisfies(&self, condition: &Condition) -> bool {
         match condition {
             Condition::Input(name) => name.matches(self.input),
@@ -72,35 +83,38 @@ pub(super) fn admits<E>(
             ..inbound
         },
     };
-    Ok(evaluate_chain(chain, &packet, read_chain, MAX_JUMP_DEPTH)? == Some(true))
+    Ok(evaluate_chain(chain, &packet, read_chain, MAX_JUMP_DEPTH)? == Decision::Accept)
 }
 
-/// Returns whether `chain` accepts or refuses the packet, or `None` if the packet returns to the calling
-/// chain. Follows at most `depth` nested jumps.
+/// Runs the packet through `chain`. Follows at most `depth` nested jumps, and takes deeper chains as empty.
 fn evaluate_chain<E>(
     chain: &str,
     packet: &Packet<'_>,
     read_chain: &mut dyn FnMut(&str) -> Result<Vec<ForeignRule>, E>,
     depth: usize,
-) -> Result<Option<bool>, E> {
+) -> Result<Decision, E> {
     for rule in read_chain(chain)? {
         if !rule.conditions.iter().all(|condition| packet.satisfies(condition)) {
             continue;
         }
 
-        let accepted = match &rule.verdict {
-            RuleEffect::Accept => Some(true),
-            RuleEffect::Refuse => Some(false),
-            RuleEffect::Jump(to) | RuleEffect::Goto(to) if depth > 0 => {
-                evaluate_chain(to, packet, read_chain, depth - 1)?
-            }
-            _ => None,
+        let decision = match &rule.verdict {
+            RuleEffect::Accept => Decision::Accept,
+            RuleEffect::Refuse => Decision::Refuse,
+            RuleEffect::Jump(to) if depth > 0 => match evaluate_chain(to, packet, read_chain, depth - 1)? {
+                Decision::Return => continue,
+                decision => decision,
+            },
+            // Unlike a jump, a goto never comes back to this chain.
+            RuleEffect::Goto(to) if depth > 0 => evaluate_chain(to, packet, read_chain, depth - 1)?,
+            RuleEffect::Goto(_) | RuleEffect::Return => Decision::Return,
+            _ => continue,
         };
-        let ends_chain = accepted.is_some() || matches!(rule.verdict, RuleEffect::Return | RuleEffect::Goto(_));
+
         // The packet's source is unknown, so a rule for chosen sources counts only if it accepts.
-        if accepted == Some(true) || (ends_chain && !rule.tests_source()) {
-            return Ok(accepted);
+        if decision == Decision::Accept || !rule.tests_source() {
+            return Ok(decision);
         }
     }
-    Ok(None)
+    Ok(Decision::Return)
 }

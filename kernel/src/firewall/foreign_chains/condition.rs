@@ -152,11 +152,13 @@ fn parse_conntrack(info: &[u8]) -> Option<Vec<Condition>> {
 
     let mut conditions = Vec::new();
     if tested & STATE != 0 {
+        // A client's first packet is new, and that to a published port has a translated destination.
         let includes_first_packet = states & (STATE_NEW | STATE_DNAT) != 0;
         let is_negated = negated & STATE != 0;
         conditions.push(Condition::State(includes_first_packet != is_negated));
     }
     if tested & DIRECTION != 0 {
+        // The match encodes `--ctdir REPLY` as a negation. A first packet travels in the original direction.
         conditions.push(Condition::State(negated & DIRECTION == 0));
     }
     if tested & !negated & ORIGINAL_PORT != 0 {
@@ -164,6 +166,8 @@ fn parse_conntrack(info: &[u8]) -> Option<Vec<Condition>> {
             u16_at(info, ORIGDST_PORT_OFFSET)?..=u16_at(info, ORIGDST_PORT_HIGH_OFFSET)?,
         ));
     }
+
+    // Any other test is unknown, and so is a negated port. `STATE_ALIAS` only records the spelling `-m state`.
     let understood = STATE | STATE_ALIAS | DIRECTION | (ORIGINAL_PORT & !negated);
     if tested & !understood != 0 {
         conditions.push(Condition::Unknown);
@@ -184,7 +188,9 @@ enum Loaded<'a> {
     MaskedState(bool),
     Protocol,
     DestinationPort,
+    /// The connection's status bits.
     Status,
+    /// The status under the mask [`DST_NAT`].
     TranslatedBit,
     Other,
 }
@@ -205,6 +211,7 @@ pub(super) fn parse_expressions(expressions: Attrs<'_>) -> Vec<Condition> {
         let expression = Attrs(expression);
         let data = Attrs(expression.get(NFTA_EXPR_DATA).unwrap_or_default());
         match expression.string(NFTA_EXPR_NAME).unwrap_or_default().as_str() {
+            // These only act on a packet, and test nothing.
             "counter" | "log" | "immediate" | "reject" | "target" => {}
             "match" => conditions.extend(parse_match(
                 &data.string(NFTA_MATCH_NAME).unwrap_or_default(),
@@ -271,51 +278,78 @@ fn parse_load<'a>(before: Loaded<'a>, name: &str, data: Attrs<'a>) -> Loaded<'a>
     }
 }
 
-/// Parses a test of the `loaded` field. A `range` has its operator and its start under the same attribute
-/// numbers as a `cmp` has its operator and value.
+/// Parses a test of the `loaded` field by the expression `name`: `cmp`, `range` or `lookup`.
 fn parse_test(loaded: Loaded<'_>, name: &str, data: Attrs<'_>) -> Vec<Condition> {
-    let device = |operator| DeviceName {
-        prefix: data_value(data, NFTA_CMP_DATA).to_vec(),
-        negated: operator == NFT_CMP_NEQ,
+    let operator = match (name, data.be32(NFTA_CMP_OP)) {
+        ("cmp", Some(NFT_CMP_EQ)) => Operator::Equal,
+        ("cmp", Some(NFT_CMP_NEQ)) => Operator::NotEqual,
+        _ => Operator::Other,
     };
-    let port = |attribute| {
-        data_value(data, attribute)
-            .first_chunk()
-            .map(|bytes| u16::from_be_bytes(*bytes))
+    let negated = operator == Operator::NotEqual;
+    let value = data_value(data, NFTA_CMP_DATA);
+    let device = || DeviceName {
+        prefix: value.to_vec(),
+        negated,
     };
 
-    let condition = match (loaded, name, data.be32(NFTA_CMP_OP)) {
-        (Loaded::Family, "cmp", Some(operator @ (NFT_CMP_EQ | NFT_CMP_NEQ))) => {
+    let condition = match (loaded, operator) {
+        // Such a test, as by a set of families, is taken to pass both.
+        (Loaded::Family, Operator::Other) => return Vec::new(),
+        (Loaded::Family, _) => {
             let [v4, v6] = AddressSet::families();
-            let names_v4 = data_value(data, NFTA_CMP_DATA) == [libc::NFPROTO_IPV4 as u8];
-            Condition::Family(if names_v4 == (operator == NFT_CMP_EQ) { v4 } else { v6 })
+            let names_v4 = value == [NFPROTO_IPV4];
+            Condition::Family(if names_v4 == negated { v6 } else { v4 })
         }
-        (Loaded::Family, ..) => return Vec::new(),
-        (Loaded::Source(size, mask), "cmp", Some(operator @ (NFT_CMP_EQ | NFT_CMP_NEQ))) => {
-            let mut address = data_value(data, NFTA_CMP_DATA).to_vec();
+        (Loaded::Source(..), Operator::Other) => Condition::Source(None),
+        (Loaded::Source(size, mask), _) => {
+            // For a prefix of whole bytes, nft loads only those bytes and uses no mask.
+            let mut address = value.to_vec();
             let mut mask = mask.map_or_else(|| vec![0xff; address.len()], <[u8]>::to_vec);
             address.resize(size, 0);
             mask.resize(size, 0);
-            Condition::source(&address, &mask, operator == NFT_CMP_NEQ)
+            Condition::source(&address, &mask, negated)
         }
-        (Loaded::Source(..), ..) => Condition::Source(None),
-        (Loaded::MaskedState(has_new), "cmp", Some(NFT_CMP_NEQ)) => Condition::State(has_new),
-        (Loaded::Input, "cmp", Some(operator @ (NFT_CMP_EQ | NFT_CMP_NEQ))) => Condition::Input(device(operator)),
-        (Loaded::Output, "cmp", Some(operator @ (NFT_CMP_EQ | NFT_CMP_NEQ))) => Condition::Output(device(operator)),
-        (Loaded::Protocol, "cmp", Some(NFT_CMP_EQ)) => {
-            Condition::Protocol(data_value(data, NFTA_CMP_DATA).first().copied().unwrap_or(0))
-        }
-        (Loaded::TranslatedBit, "cmp", Some(NFT_CMP_NEQ)) => Condition::Translated,
-        (Loaded::DestinationPort, name, operator) => {
-            match (name, operator, port(NFTA_CMP_DATA), port(NFTA_RANGE_TO_DATA)) {
-                ("cmp", Some(NFT_CMP_EQ), Some(port), _) => Condition::ports(port..=port),
-                ("cmp", Some(NFT_CMP_LTE), Some(last), _) => Condition::ports(0..=last),
-                ("cmp", Some(NFT_CMP_GTE), Some(first), _) => Condition::ports(first..=u16::MAX),
-                ("range", Some(NFT_RANGE_EQ), Some(first), Some(last)) => Condition::ports(first..=last),
-                _ => return Condition::unknown_ports(),
-            }
-        }
+        (Loaded::Input, Operator::Equal | Operator::NotEqual) => Condition::Input(device()),
+        (Loaded::Output, Operator::Equal | Operator::NotEqual) => Condition::Output(device()),
+        (Loaded::Protocol, Operator::Equal) => Condition::Protocol(value.first().copied().unwrap_or(0)),
+        // nft compiles a test of flags, such as `ct state new`, to `field & mask != 0`.
+        (Loaded::MaskedState(has_new), Operator::NotEqual) => Condition::State(has_new),
+        (Loaded::TranslatedBit, Operator::NotEqual) => Condition::Translated,
+        (Loaded::DestinationPort, _) => match parse_port_test(name, data) {
+            Some(ports) => Condition::ports(ports),
+            None => return Condition::unknown_ports(),
+        },
         _ => Condition::Unknown,
     };
     vec![condition]
+}
+
+/// How a test compares the loaded field.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Operator {
+    Equal,
+    NotEqual,
+    /// An ordering, a range, or a lookup in a set.
+    Other,
+}
+
+/// Returns the ports that pass a test, or `None` if netd does not understand it.
+fn parse_port_test(name: &str, data: Attrs<'_>) -> Option<RangeInclusive<u16>> {
+    let port_in = |attribute| {
+        data_value(data, attribute)
+            .first_chunk()
+            .copied()
+            .map(u16::from_be_bytes)
+    };
+
+    // A `range` has its operator and its start under the same attribute numbers as a `cmp` has its operator and
+    // value.
+    let port = port_in(NFTA_CMP_DATA)?;
+    match (name, data.be32(NFTA_CMP_OP)?) {
+        ("cmp", NFT_CMP_EQ) => Some(port..=port),
+        ("cmp", NFT_CMP_LTE) => Some(0..=port),
+        ("cmp", NFT_CMP_GTE) => Some(port..=u16::MAX),
+        ("range", NFT_RANGE_EQ) => Some(port..=port_in(NFTA_RANGE_TO_DATA)?),
+        _ => None,
+    }
 }

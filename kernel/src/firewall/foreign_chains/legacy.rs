@@ -3,6 +3,9 @@
 //!
 //! Each entry is a header, its matches and a target; matches and targets are *extensions*. The kernel can
 //! only replace a whole table. So an edit copies the table, relocates its jumps, and restores its counters.
+//!
+//! The analysis is shared with nf_tables, and so refers to chains by strings. Here such a *chain id* is the
+//! offset of the chain's first rule, in decimal.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -152,14 +155,25 @@ pub(super) fn refusing() -> impl Iterator<Item = (Family, u32)> {
 pub(super) fn port_guards(devices: &BTreeSet<String>) -> Vec<PortGuard> {
     let mut guards = Vec::new();
     for table in read_tables() {
-        let mut read = |start: &str| Ok::<_, Infallible>(table.forwarding_chain(start.parse().unwrap_or(usize::MAX)));
-        let Ok(mut forwarding) = Forwarding::read(&table.info.hook_entry[FORWARD as usize].to_string(), &mut read);
+        let mut read = |id: &str| Ok::<_, Infallible>(table.forwarding_chain(chain_start(id)));
+        let forward = chain_id(table.info.hook_entry[FORWARD as usize]);
+        let Ok(mut forwarding) = Forwarding::read(&forward, &mut read);
         forwarding.close_allow_list(table.analyze_chain(FORWARD as usize).refuses);
         guards.extend(forwarding.guards(Some(table.family), devices, &|name| legacy_name_of(table.family, name)));
     }
     guards
 }
 
+fn chain_id(start: u32) -> String {
+    start.to_string()
+}
+
+/// The inverse of [`chain_id`]. Any other text yields an offset past the table's end, and so an empty chain.
+fn chain_start(id: &str) -> usize {
+    id.parse().unwrap_or(usize::MAX)
+}
+
+/// Reads the `filter` tables in use. Skips an unreadable one, which [`ensure_accept_rules`] reports.
 fn read_tables() -> impl Iterator<Item = LegacyTable> {
     let used = [Family::V4, Family::V6].into_iter().filter(|family| is_used(*family));
     used.filter_map(|family| LegacyTable::read(raw_socket(family).ok()?.as_fd(), family).ok())
@@ -178,6 +192,7 @@ pub(super) fn is_used(family: Family) -> bool {
 /// Gives the chain at `hook` the `wanted` rules if it refuses by default, and none otherwise. Returns
 /// whether it wrote.
 fn update_chain(family: Family, hook: u32, wanted: &[AllowedTraffic]) -> io::Result<bool> {
+    // Most calls find nothing to change, so check without the lock first.
     let socket = raw_socket(family)?;
     let analysis = LegacyTable::read(socket.as_fd(), family)?.analyze_chain(hook as usize);
     if analysis.has(analysis.needed(wanted)) {
@@ -219,6 +234,7 @@ fn u16_at(bytes: &[u8], offset: usize) -> Option<usize> {
         .map(|pair| u16::from_ne_bytes(*pair).into())
 }
 
+/// Copies `bytes` to `offset`, as far as they fit.
 fn write_at(into: &mut [u8], offset: usize, bytes: &[u8]) {
     into.iter_mut()
         .skip(offset)
@@ -340,12 +356,7 @@ impl LegacyTable {
             .and_then(|entry| self.parse_rule(policy, entry));
         let policy_drops = policy_rule.is_some_and(|rule| rule.verdict == RuleEffect::Refuse);
 
-        let mut read_chain = |start: &str| -> Result<Vec<ForeignRule>, Infallible> {
-            Ok(start
-                .parse()
-                .map(|start| self.rules_in(start..usize::MAX))
-                .unwrap_or_default())
-        };
+        let mut read_chain = |id: &str| Ok::<_, Infallible>(self.rules_in(chain_start(id)..usize::MAX));
         let Ok(analysis) = analyze_chain(
             &self.rules_in(first..policy),
             policy_drops,
@@ -369,20 +380,20 @@ impl LegacyTable {
         (name.to_owned(), self.rules_in(start..end))
     }
 
-    /// Parses an entry; returns `None` at the start of the next chain. A chain's name is the offset of its first rule.
+    /// Parses an entry. Returns `None` at the start of the next chain, or if the entry is truncated.
     fn parse_rule(&self, offset: usize, entry: &[u8]) -> Option<ForeignRule> {
         let layout = layout(self.family);
         let target = entry.get(u16_at(entry, layout.target)?..)?;
         let flags = *entry.get(layout.flags)?;
-        let jump = |to: i32| match flags & goto_flag(self.family) {
-            0 => RuleEffect::Jump(to.to_string()),
-            _ => RuleEffect::Goto(to.to_string()),
-        };
+        let is_goto = flags & goto_flag(self.family) != 0;
         let verdict = match standard_verdict(target) {
+            // An ERROR target heads each of the user's chains, and ends the table.
             None if extension_name(target) == "ERROR" => return None,
             None => nft::target_effect(extension_name(target)),
+            // A rule without a target is stored as a jump to the next entry.
             Some(to) if usize::try_from(to) == Ok(offset + entry.len()) => RuleEffect::Next,
-            Some(to @ 0..) => jump(to),
+            Some(to @ 0..) if is_goto => RuleEffect::Goto(chain_id(to.cast_unsigned())),
+            Some(to @ 0..) => RuleEffect::Jump(chain_id(to.cast_unsigned())),
             Some(VERDICT_DROP) => RuleEffect::Refuse,
             Some(VERDICT_ACCEPT) => RuleEffect::Accept,
             Some(XT_RETURN) => RuleEffect::Return,
@@ -451,7 +462,8 @@ impl LegacyTable {
         }
 
         let relocate = |map: &BTreeMap<usize, usize>, old: usize| map.get(&old).copied().unwrap_or(old);
-        // A hook that the table does not use has the offset `u32::MAX`.
+        // A chain starts at any rules that were inserted before its first entry, while its policy stays the same
+        // entry. A hook that the table does not use has the offset `u32::MAX`.
         for entry in replacement.hook_entry.iter_mut().filter(|entry| **entry != u32::MAX) {
             *entry = relocate(&slot_offsets, *entry as usize) as u32;
         }
@@ -509,20 +521,17 @@ impl TableReplacement {
     /// Replaces the table `old` in the kernel, and carries its counters over.
     fn write(&self, socket: BorrowedFd<'_>, old: &LegacyTable) -> io::Result<()> {
         let mut counters = vec![0u8; old.entries.len() * COUNTERS_LEN];
-        // struct ipt_replace.
+
+        // `struct ipt_replace`: name, valid_hooks, num_entries, size, hook_entry, underflow, num_counters, the
+        // address to which the kernel writes the old counters, and the entries.
         let mut replace = old.info.name.to_vec();
-        let numbers = [
-            old.info.valid_hooks,
-            self.old_indices.len() as u32,
-            self.bytes.len() as u32,
-        ];
-        let count = [old.entries.len() as u32];
-        let numbers = numbers
-            .iter()
-            .chain(&self.hook_entry)
-            .chain(&self.underflow)
-            .chain(&count);
-        numbers.for_each(|n| replace.extend(n.to_ne_bytes()));
+        replace.extend(old.info.valid_hooks.to_ne_bytes());
+        replace.extend((self.old_indices.len() as u32).to_ne_bytes());
+        replace.extend((self.bytes.len() as u32).to_ne_bytes());
+        for offset in self.hook_entry.iter().chain(&self.underflow) {
+            replace.extend(offset.to_ne_bytes());
+        }
+        replace.extend((old.entries.len() as u32).to_ne_bytes());
         replace.extend((counters.as_mut_ptr() as usize).to_ne_bytes());
         replace.extend_from_slice(&self.bytes);
         // SAFETY: `replace` points at `counters`, which has room for one counter per old entry. The kernel refuses the
@@ -546,7 +555,7 @@ impl TableReplacement {
 fn accept_entry(family: Family, traffic: &AllowedTraffic) -> Vec<u8> {
     let layout = layout(family);
     let mut entry = vec![0u8; layout.length];
-    let mut device = |at: usize, prefix: &str| {
+    let mut match_device = |at: usize, prefix: &str| {
         write_at(&mut entry, layout.devices + at, prefix.as_bytes());
         write_at(
             &mut entry,
@@ -555,8 +564,8 @@ fn accept_entry(family: Family, traffic: &AllowedTraffic) -> Vec<u8> {
         );
     };
     match traffic {
-        AllowedTraffic::From(prefix) => device(0, prefix),
-        AllowedTraffic::To(prefix) => device(IFNAMSIZ, prefix),
+        AllowedTraffic::From(prefix) => match_device(0, prefix),
+        AllowedTraffic::To(prefix) => match_device(IFNAMSIZ, prefix),
         AllowedTraffic::Tunnel(port) => {
             write_at(&mut entry, layout.protocol, &(libc::IPPROTO_UDP as u16).to_ne_bytes());
             if family == Family::V6 {

@@ -47,8 +47,12 @@ impl Iptables {
     }
 
     /// Like `apply`, but starts no `iptables-save` if the tables' sizes show no foreign change.
+    ///
+    /// The difference is then planned from the chains that were last applied. Whenever those cannot be trusted,
+    /// this falls back to a full read.
     pub(super) fn update(&mut self, rules: &Rules) -> Result<bool, FirewallError> {
         let wanted = planner::build_tables(rules);
+        // The watch covers only the tables that were in use at the last read.
         let Some(applied) = self.applied.take().filter(|applied| applied.keys().eq(wanted.keys())) else {
             return self.converge(wanted);
         };
@@ -70,7 +74,10 @@ impl Iptables {
                 Ok(!runs.is_empty())
             }
             // Another program has written meanwhile, or one of its rules jumps to a chain that was to be deleted.
-            Ok(()) | Err(FirewallError::Refused { .. }) => Ok(self.converge(wanted)? || !runs.is_empty()),
+            Ok(()) | Err(FirewallError::Refused { .. }) => {
+                let wrote_again = self.converge(wanted)?;
+                Ok(wrote_again || !runs.is_empty())
+            }
             Err(e) => Err(e),
         }
     }
@@ -78,10 +85,15 @@ impl Iptables {
     /// Reads and writes until a read finds the `wanted` chains. Returns whether it wrote anything.
     fn converge(&mut self, wanted: Tables) -> Result<bool, FirewallError> {
         self.applied = None;
-        let used: BTreeSet<_> = wanted.keys().copied().filter(|(_, f)| supports_family(*f)).collect();
+        let used: BTreeSet<_> = wanted
+            .keys()
+            .copied()
+            .filter(|(_, family)| supports_family(*family))
+            .collect();
 
         let mut written = false;
         for _ in 0..ATTEMPTS {
+            // Start the watch before the read, so that it misses no later change.
             let watch = FirewallWatch::poll(&used)?;
             let pending = self.plan_restores(&wanted, written)?;
             if pending.is_empty() {
@@ -96,18 +108,22 @@ impl Iptables {
     }
 
     /// Plans the restore runs. A foreign chain with one of netd's names, in either family, fails before anything is
-    /// written.
-    fn plan_restores(&mut self, wanted: &Tables, written: bool) -> Result<Vec<planner::RestoreRun>, FirewallError> {
+    /// written. `follows_own_write` says that netd has just written `wanted`.
+    fn plan_restores(
+        &mut self,
+        wanted: &Tables,
+        follows_own_write: bool,
+    ) -> Result<Vec<planner::RestoreRun>, FirewallError> {
         let mut pending = Vec::new();
-        for family in [Family::V4, Family::V6] {
-            // A family that the kernel lacks carries no packets.
-            if !supports_family(family) {
-                continue;
-            }
-            let of_family = wanted.iter().filter(|((_, f), _)| *f == family);
+        for family in supported_families() {
+            let of_family = wanted.iter().filter(|((_, table_family), _)| *table_family == family);
             let tables: Tables = of_family.map(|(key, chains)| (*key, chains.clone())).collect();
             let saved = self.programs.save(family)?;
             let runs = planner::change(family, &saved, &tables).map_err(foreign_chain_error)?;
+            if runs.is_empty() {
+                self.printed_as.remove(&family);
+                continue;
+            }
 
             // iptables may print a rule differently from how netd wrote it. Accept such a spelling right after netd's
             // own write, and for as long as neither side changes.
@@ -115,12 +131,9 @@ impl Iptables {
                 let empty = Chains::default();
                 saved.looks_like(run.table, tables.get(&(run.table, family)).unwrap_or(&empty))
             });
-            if runs.is_empty() {
-                self.printed_as.remove(&family);
-            } else if is_equivalent
-                && (written || self.printed_as.get(&family) == Some(&(tables.clone(), saved.clone())))
-            {
-                self.printed_as.insert(family, (tables, saved));
+            let spelling = (tables, saved);
+            if is_equivalent && (follows_own_write || self.printed_as.get(&family) == Some(&spelling)) {
+                self.printed_as.insert(family, spelling);
             } else {
                 pending.extend(runs);
             }
@@ -128,7 +141,7 @@ impl Iptables {
         Ok(pending)
     }
 
-    /// Whether the size of a table has changed since the last check.
+    /// Whether the size of a table has changed since the last check. If so, the next `update` reads all rules.
     pub(super) fn changed(&mut self) -> Result<bool, FirewallError> {
         let changed = self.watch.as_mut().map_or(Ok(false), FirewallWatch::changed)?;
         if changed {
@@ -139,7 +152,7 @@ impl Iptables {
 
     /// Whether any of netd's chains exist.
     pub(super) fn has_rules(&mut self) -> Result<bool, FirewallError> {
-        for family in [Family::V4, Family::V6].into_iter().filter(|f| supports_family(*f)) {
+        for family in supported_families() {
             if self.programs.save(family)?.has_ours() {
                 return Ok(true);
             }
@@ -150,10 +163,7 @@ impl Iptables {
     /// Removes netd's chains. Returns whether there were any.
     pub(super) fn remove(&mut self) -> Result<bool, FirewallError> {
         let mut written = false;
-        for family in [Family::V4, Family::V6] {
-            if !supports_family(family) {
-                continue;
-            }
+        for family in supported_families() {
             let saved = self.programs.save(family)?;
             let runs = planner::plan_removal(family, &saved);
             self.programs.restore(&runs)?;
@@ -192,9 +202,16 @@ impl Iptables {
     }
 }
 
+/// The IP families that the kernel has. Any other carries no packets, and so needs no rules.
+fn supported_families() -> impl Iterator<Item = Family> {
+    [Family::V4, Family::V6]
+        .into_iter()
+        .filter(|family| supports_family(*family))
+}
+
 /// Whether the calling thread's namespace has the match for SCTP, in each family that the kernel supports.
 pub(super) fn matches_sctp() -> Result<bool, FirewallError> {
-    for family in [Family::V4, Family::V6].into_iter().filter(|f| supports_family(*f)) {
+    for family in supported_families() {
         if !matches::has(family, "sctp").map_err(FirewallError::ReadTable)? {
             return Ok(false);
         }

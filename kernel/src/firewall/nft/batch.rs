@@ -16,8 +16,8 @@ use crate::{
     netlink::{NetlinkError, Request, Socket, Writer},
 };
 
-/// Retries of a transaction after concurrent changes.
-const RETRIES: usize = 10;
+/// How often a transaction is tried while other programs keep changing nf_tables.
+const MAX_ATTEMPTS: usize = 10;
 /// `NFNL_MSG_BATCH_BEGIN`, `_END` of linux/netfilter/nfnetlink.h.
 const BATCH_BEGIN: u16 = 16;
 const BATCH_END: u16 = 17;
@@ -30,6 +30,8 @@ pub(in crate::firewall) struct Part {
     /// The configuration option and the module to suggest if the kernel does not support the message.
     pub(super) option: &'static str,
     pub(super) module: &'static str,
+    /// The kernel is meant to refuse this message, so that a probe's transaction is rolled back.
+    pub(super) is_abort: bool,
 }
 
 impl Part {
@@ -40,6 +42,7 @@ impl Part {
             what: what.into(),
             option: "CONFIG_NF_TABLES",
             module: "nf_tables",
+            is_abort: false,
         }
     }
 }
@@ -76,18 +79,17 @@ pub(in crate::firewall) fn transact<E: From<BatchError>>(
     socket: &mut Socket,
     mut plan: impl FnMut(&mut Socket, u32) -> Result<Vec<Part>, E>,
 ) -> Result<bool, E> {
-    for _ in 0..RETRIES {
+    for _ in 0..MAX_ATTEMPTS {
         let generation = generation(socket).map_err(BatchError::Generation)?;
         let parts = plan(socket, generation)?;
         if parts.is_empty() {
             return Ok(false);
         }
 
-        match socket.transaction(&wrap_in_batch(
-            generation,
-            parts.iter().map(|part| part.request.clone()),
-        )) {
+        let batch = wrap_in_batch(generation, parts.iter().map(|part| part.request.clone()));
+        match socket.transaction(&batch) {
             Ok(()) => return Ok(true),
+            // Another program has committed since `generation`, so plan again.
             Err((_, e)) if e.is(Errno::ERESTART) => {}
             Err((position, source)) => {
                 // The batch begins with a header that is not a part.
@@ -137,7 +139,7 @@ impl From<BatchError> for FirewallError {
             BatchError::Generation(source) => classify_error("the generation", "CONFIG_NF_TABLES", "nf_tables", source),
             BatchError::Failed(Some(part), source) => classify_error(&part.what, part.option, part.module, source),
             BatchError::Failed(None, source) => classify_error("a change", "CONFIG_NF_TABLES", "nf_tables", source),
-            BatchError::Busy => FirewallError::Busy(RETRIES),
+            BatchError::Busy => FirewallError::Busy(MAX_ATTEMPTS),
         }
     }
 }

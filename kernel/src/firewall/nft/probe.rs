@@ -13,18 +13,18 @@ use super::{
 };
 use crate::firewall::FirewallError;
 
-/// The description of the last message. If the kernel refuses that one, it has accepted all others.
-const ABORT: &str = "the end of the probe";
-
-/// The nf_tables feature that this kernel lacks, if any. Probes with a transaction whose last message always fails, so
-/// nothing changes.
+/// Returns the error that rules out nf_tables on this kernel, or `None` if it has every feature.
+///
+/// The probe is a transaction whose last message always fails, so nothing changes. `Err` means that there is
+/// no answer, because other programs changed nf_tables during every attempt.
 pub(in crate::firewall) fn lacks() -> Result<Option<FirewallError>, FirewallError> {
     let mut socket = match open() {
         Ok(socket) => socket,
         Err(e) => return Ok(Some(e)),
     };
     match transact(&mut socket, |_, _| Ok(probe_transaction())) {
-        Err(BatchError::Failed(Some(part), _)) if part.what == ABORT => Ok(None),
+        // The error names the first refused message. If that is the last one, all others were accepted.
+        Err(BatchError::Failed(Some(part), _)) if part.is_abort => Ok(None),
         Err(e @ BatchError::Busy) => Err(e.into()),
         Err(e) => Ok(Some(e.into())),
         // It cannot succeed: the last message removes a table that nobody has.
@@ -35,7 +35,8 @@ pub(in crate::firewall) fn lacks() -> Result<Option<FirewallError>, FirewallErro
 /// A message that the kernel refuses, which rolls back its transaction.
 pub(super) fn abort() -> Part {
     let mut part = delete_table("netd-probe-that-nobody-made");
-    ABORT.clone_into(&mut part.what);
+    "the end of the probe".clone_into(&mut part.what);
+    part.is_abort = true;
     part
 }
 

@@ -93,12 +93,7 @@ pub(super) fn table(socket: &mut Socket, unmarked: Unmarked) -> Result<Option<Ob
     };
 
     let mut shape = TableShape::default();
-    for answer in list_own(socket, kind::GET_CHAIN, "chains")? {
-        let chain = attrs(&answer);
-        if let Some(name) = chain.string(NFTA_CHAIN_NAME) {
-            shape.chains.insert(name, parse_chain_shape(chain));
-        }
-    }
+    read_chains(socket, &mut shape)?;
     if !is_marked && unmarked == Unmarked::Refuse && !is_of_an_older_release(&shape) {
         let chains: Vec<String> = shape.chains.keys().map(|chain| format!("chain {chain}")).collect();
         return Err(FirewallError::ForeignTable {
@@ -106,10 +101,31 @@ pub(super) fn table(socket: &mut Socket, unmarked: Unmarked) -> Result<Option<Ob
         });
     }
 
+    read_rules(socket, &mut shape)?;
+    read_sets(socket, &mut shape)?;
+    let mut elements = BTreeMap::new();
+    for (name, (_, _, flags)) in &shape.sets {
+        elements.insert(name.clone(), read_elements(socket, name, *flags)?);
+    }
+    Ok(Some(ObservedNftTable { shape, elements }))
+}
+
+/// Adds the chains of netd's table to `shape`, without their rules.
+fn read_chains(socket: &mut Socket, shape: &mut TableShape) -> Result<(), FirewallError> {
+    for answer in list_own(socket, kind::GET_CHAIN, "chains")? {
+        let chain = attrs(&answer);
+        if let Some(name) = chain.string(NFTA_CHAIN_NAME) {
+            shape.chains.insert(name, parse_chain_shape(chain));
+        }
+    }
+    Ok(())
+}
+
+/// Adds each rule's comment to its chain in `shape`, in the kernel's order.
+fn read_rules(socket: &mut Socket, shape: &mut TableShape) -> Result<(), FirewallError> {
     for answer in list_own(socket, kind::GET_RULE, "rules")? {
         let rule = attrs(&answer);
         let comment = rule.get(NFTA_RULE_USERDATA).and_then(comment_of).unwrap_or_default();
-        // Keep the kernel's rule order.
         if let Some(chain) = rule
             .string(NFTA_RULE_CHAIN)
             .and_then(|name| shape.chains.get_mut(&name))
@@ -117,7 +133,11 @@ pub(super) fn table(socket: &mut Socket, unmarked: Unmarked) -> Result<Option<Ob
             chain.rules.push(comment.to_owned());
         }
     }
+    Ok(())
+}
 
+/// Adds the definitions of the sets of netd's table to `shape`.
+fn read_sets(socket: &mut Socket, shape: &mut TableShape) -> Result<(), FirewallError> {
     for answer in list_own(socket, kind::GET_SET, "sets")? {
         let set = attrs(&answer);
         let Some(name) = set.string(NFTA_SET_NAME) else {
@@ -128,21 +148,22 @@ pub(super) fn table(socket: &mut Socket, unmarked: Unmarked) -> Result<Option<Ob
         let flags = set.be32(NFTA_SET_FLAGS).unwrap_or(0);
         shape.sets.insert(name, (key_len, value_len, flags));
     }
+    Ok(())
+}
 
-    let mut elements = BTreeMap::new();
-    for (name, (_, _, flags)) in &shape.sets {
-        let list = request(kind::GET_ELEMENT, 0, |writer| {
-            writer
-                .string(NFTA_SET_ELEM_LIST_TABLE, TABLE)
-                .string(NFTA_SET_ELEM_LIST_SET, name);
-        });
-        let answers = match socket.dump(&list) {
-            Err(e) if e.is(Errno::ENOENT) => Vec::new(),
-            other => other.map_err(read_error("elements"))?,
-        };
-        elements.insert(name.clone(), parse_elements(&answers, *flags));
-    }
-    Ok(Some(ObservedNftTable { shape, elements }))
+/// Reads the elements of the set `name`, which has these `flags`.
+fn read_elements(socket: &mut Socket, name: &str, flags: u32) -> Result<Elements, FirewallError> {
+    let list = request(kind::GET_ELEMENT, 0, |writer| {
+        writer
+            .string(NFTA_SET_ELEM_LIST_TABLE, TABLE)
+            .string(NFTA_SET_ELEM_LIST_SET, name);
+    });
+    let answers = match socket.dump(&list) {
+        // The set was deleted after it had been listed.
+        Err(e) if e.is(Errno::ENOENT) => Vec::new(),
+        other => other.map_err(read_error("elements"))?,
+    };
+    Ok(parse_elements(&answers, flags))
 }
 
 /// Lists the chains, rules or sets of netd's table. `what` names them in an error.
@@ -174,6 +195,7 @@ fn is_of_an_older_release(shape: &TableShape) -> bool {
 /// Parses the elements of a set with these `flags`. The kernel stores a single-field range as two bounds,
 /// its start and one past its end, which are paired here.
 fn parse_elements(answers: &[Answer], flags: u32) -> Elements {
+    let stores_bounds = flags & NFT_SET_INTERVAL != 0 && flags & NFT_SET_CONCAT == 0;
     let mut elements = Elements::new();
     let mut bounds = Vec::new();
     for list in answers
@@ -184,7 +206,7 @@ fn parse_elements(answers: &[Answer], flags: u32) -> Elements {
             let element = Attrs(element);
             let value = |kind| Attrs(element.get(kind)?).get(NFTA_DATA_VALUE).map(<[u8]>::to_vec);
             let Some(key) = value(NFTA_SET_ELEM_KEY) else { continue };
-            if flags & NFT_SET_INTERVAL != 0 && flags & NFT_SET_CONCAT == 0 {
+            if stores_bounds {
                 let is_start = element.be32(NFTA_SET_ELEM_FLAGS).unwrap_or(0) & NFT_SET_ELEM_INTERVAL_END == 0;
                 bounds.push((key, is_start));
             } else {
@@ -194,6 +216,12 @@ fn parse_elements(answers: &[Answer], flags: u32) -> Elements {
         }
     }
 
+    insert_ranges(&mut elements, bounds);
+    elements
+}
+
+/// Pairs `bounds` into inclusive ranges. Each bound is a key, and whether a range starts there.
+fn insert_ranges(elements: &mut Elements, mut bounds: Vec<(Vec<u8>, bool)>) {
     // An end sorts before a start with the same key.
     bounds.sort_unstable();
     let mut range_start: Option<Vec<u8>> = None;
@@ -208,10 +236,9 @@ fn parse_elements(answers: &[Answer], flags: u32) -> Elements {
         let last = vec![0xff; first.len()];
         elements.insert((first, last), Vec::new());
     }
-    elements
 }
 
-/// The key minus one.
+/// Subtracts one from a big-endian key.
 fn previous_key(mut key: Vec<u8>) -> Vec<u8> {
     for byte in key.iter_mut().rev() {
         let (next, borrow) = byte.overflowing_sub(1);
@@ -268,7 +295,8 @@ impl BaseChain {
         }
     }
 
-    /// Whether iptables-nft reads it.
+    /// Whether the chain looks like one of iptables-nft. That program has a table `filter` for each family, with
+    /// chains such as `INPUT`.
     pub(in crate::firewall) fn is_of_iptables(&self) -> bool {
         self.protocol != INET && self.table == "filter" && self.name.chars().all(|letter| letter.is_ascii_uppercase())
     }
