@@ -48,13 +48,10 @@ impl DatagramBatch {
         socket: &UdpSocket,
         mut answer: impl FnMut(&[u8], SocketAddrV4, &mut Vec<u8>),
     ) -> io::Result<usize> {
-        let messages = self.incoming.messages.as_mut_ptr();
-        // SAFETY: each of the messages points to a writable address and buffer of the stated size.
-        let received = unsafe { libc::recvmmsg(socket.as_raw_fd(), messages, BATCH as _, 0, ptr::null_mut()) };
-        let received = usize::try_from(received).map_err(|_| io::Error::last_os_error())?;
+        let received = self.receive(socket)?;
 
         let requests = self.requests.chunks(self.requests.len() / BATCH);
-        let mut replies = 0;
+        let mut queued = 0;
         for (i, (request, reply)) in requests.zip(&mut self.replies).take(received).enumerate() {
             let peer = self.incoming.peers[i];
             let from = SocketAddrV4::new(
@@ -63,24 +60,38 @@ impl DatagramBatch {
             );
             reply.clear();
             answer(&request[..self.incoming.messages[i].msg_len as usize], from, reply);
-            if received == 1 && !reply.is_empty() {
+            if reply.is_empty() {
+                continue;
+            }
+
+            if received == 1 {
                 // Cheaper than sendmmsg(2), which copies a header in and a length out.
                 let _ = socket.send_to(reply, from);
-            } else if !reply.is_empty() {
-                self.outgoing.set(replies, peer, reply);
-                replies += 1;
+            } else {
+                self.outgoing.set(queued, peer, reply);
+                queued += 1;
             }
         }
 
         let mut next = 0;
-        while next < replies {
+        while next < queued {
             let messages = self.outgoing.messages[next..].as_mut_ptr();
-            // SAFETY: each of the messages points to an address and a reply, which have not moved since.
-            let sent = unsafe { libc::sendmmsg(socket.as_raw_fd(), messages, (replies - next) as _, 0) };
-            // An error concerns the first message, so skip that one.
+            // SAFETY: the loop above has pointed the first `queued` messages at their replies, which nothing has
+            // touched since. The call reads only those from `next` on.
+            let sent = unsafe { libc::sendmmsg(socket.as_raw_fd(), messages, (queued - next) as _, 0) };
+            // The result -1 means that the kernel has refused the first message, so skip that one.
             next += sent.max(1) as usize;
         }
         Ok(received)
+    }
+
+    /// Reads the waiting datagrams into `requests`, and returns their number.
+    fn receive(&mut self, socket: &UdpSocket) -> io::Result<usize> {
+        let messages = self.incoming.messages.as_mut_ptr();
+        // SAFETY: `new` has pointed each of the `BATCH` messages at an address and a part of `requests` of its own.
+        // Those vectors are never resized, and `&mut self` excludes any other access.
+        let received = unsafe { libc::recvmmsg(socket.as_raw_fd(), messages, BATCH as _, 0, ptr::null_mut()) };
+        usize::try_from(received).map_err(|_| io::Error::last_os_error())
     }
 }
 
@@ -93,7 +104,7 @@ struct Headers {
 
 impl Headers {
     fn new() -> Self {
-        // SAFETY: all fields are integers or raw pointers.
+        // SAFETY: `mmsghdr`, `sockaddr_in` and `iovec` hold only integers and raw pointers, for which zero is valid.
         let (message, peer, buffer) = unsafe { mem::zeroed() };
         let mut headers = Headers {
             messages: vec![message; BATCH],
@@ -110,6 +121,7 @@ impl Headers {
         headers
     }
 
+    /// Points a message at `data`, which must stay in place until the message has been sent.
     fn set(&mut self, index: usize, peer: libc::sockaddr_in, data: &mut [u8]) {
         self.peers[index] = peer;
         self.buffers[index] = libc::iovec {

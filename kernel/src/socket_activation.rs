@@ -33,10 +33,31 @@ pub struct SocketActivation {
 
 #[derive(Debug, Default)]
 struct SearchCache {
-    /// The daemon's descriptor in /proc when it was last found, and its target.
-    descriptor: Option<(PathBuf, PathBuf)>,
-    /// The time of the last search that found no daemon, and whether the manager had the socket.
-    absent: Option<(Instant, bool)>,
+    /// The daemon's copy of the socket when it was last found. It stays here after the daemon has stopped.
+    descriptor: Option<Descriptor>,
+    absent: Option<FailedSearch>,
+}
+
+/// A search that found no daemon.
+#[derive(Debug)]
+struct FailedSearch {
+    at: Instant,
+    manager_listens: bool,
+}
+
+/// A process's descriptor of a socket.
+#[derive(Debug)]
+struct Descriptor {
+    /// `/proc/PID/fd/NUMBER`.
+    link: PathBuf,
+    /// `socket:[INODE]`.
+    target: PathBuf,
+}
+
+impl Descriptor {
+    fn is_open(&self) -> bool {
+        fs::read_link(&self.link).is_ok_and(|current| current == self.target)
+    }
 }
 
 impl SocketActivation {
@@ -49,23 +70,26 @@ impl SocketActivation {
         }
     }
 
-    /// Whether only systemd listens, so that a connection would start the daemon.
+    /// Whether only systemd listens, so that a connection would start the daemon. False if /proc does not show
+    /// that, so that the caller tries to connect.
     pub fn is_asleep(&self) -> bool {
         let mut cache = self.cache.lock().ignore_poison();
-        let is_open = |(link, target): &(PathBuf, PathBuf)| fs::read_link(link).is_ok_and(|current| current == *target);
-        if cache.descriptor.as_ref().is_some_and(is_open) {
+        if cache.descriptor.as_ref().is_some_and(Descriptor::is_open) {
             return false;
         }
-        if let Some((searched_at, asleep)) = cache.absent
-            && searched_at.elapsed() < SEARCH_INTERVAL
+        if let Some(search) = &cache.absent
+            && search.at.elapsed() < SEARCH_INTERVAL
         {
-            return asleep;
+            return search.manager_listens;
         }
 
+        // Finding the daemon reads the name of every process. Skip that if nobody listens, as on a host without it.
         let listeners = self.listeners();
-        // The search reads the name of every process, and a host without the daemon would repeat it for ever.
         if listeners.is_empty() {
-            cache.absent = Some((Instant::now(), false));
+            cache.absent = Some(FailedSearch {
+                at: Instant::now(),
+                manager_listens: false,
+            });
             return false;
         }
         if let Some(found) = self.daemons().find_map(|process| find_descriptor(&process, &listeners)) {
@@ -74,9 +98,12 @@ impl SocketActivation {
             return false;
         }
 
-        let asleep = find_descriptor(&self.manager, &listeners).is_some();
-        cache.absent = Some((Instant::now(), asleep));
-        asleep
+        let manager_listens = find_descriptor(&self.manager, &listeners).is_some();
+        cache.absent = Some(FailedSearch {
+            at: Instant::now(),
+            manager_listens,
+        });
+        manager_listens
     }
 
     /// Whether it is asleep although an earlier call found the daemon.
@@ -94,6 +121,7 @@ impl SocketActivation {
             path.file_name() == wanted.file_name() && fs::canonicalize(path).is_ok_and(|path| path == wanted)
         };
 
+        // The columns are `Num RefCount Protocol Flags Type St Inode Path`.
         let table = fs::read("/proc/net/unix").unwrap_or_default();
         let listener = |line: &str| match Vec::from_iter(line.split_whitespace())[..] {
             [_, _, _, LISTENING_FLAGS, _, _, inode, path] if is_wanted(Path::new(path)) => {
@@ -116,14 +144,14 @@ impl SocketActivation {
     }
 }
 
-/// Finds a descriptor of `process` for one of `sockets`. Returns its link in /proc, and the link's target.
-fn find_descriptor(process: &Path, sockets: &[PathBuf]) -> Option<(PathBuf, PathBuf)> {
+/// Finds a descriptor of `process` for one of `sockets`. Skips those that are closed meanwhile.
+fn find_descriptor(process: &Path, sockets: &[PathBuf]) -> Option<Descriptor> {
     let links = fs::read_dir(process.join("fd"))
         .ok()?
         .flatten()
         .map(|entry| entry.path());
-    let mut targets = links.filter_map(|link| fs::read_link(&link).ok().map(|target| (link, target)));
-    targets.find(|(_, target)| sockets.contains(target))
+    let mut descriptors = links.filter_map(|link| fs::read_link(&link).ok().map(|target| Descriptor { link, target }));
+    descriptors.find(|descriptor| sockets.contains(&descriptor.target))
 }
 
 #[cfg(test)]

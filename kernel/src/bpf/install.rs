@@ -82,7 +82,7 @@ impl Installation {
         let found = pinned_shapes(dir, &wanted)?;
         let running = running_object(dir)?;
         let sizes = choose_sizes(sizes_of(&found));
-        resize(&mut wanted, sizes);
+        apply_sizes(&mut wanted, sizes);
 
         let changed = found.iter().filter(|(name, shape)| wanted.get(*name) != Some(shape));
         let mut installation = Installation {
@@ -96,7 +96,9 @@ impl Installation {
             final_programs: None,
         };
 
-        if !installation.adopted_maps || running != build.hash || !object::all_pinned(dir) {
+        let is_current = installation.adopted_maps && running == build.hash && object::all_pinned(dir);
+        if !is_current {
+            // An interrupted installation may have left successors, which the loader would adopt.
             installation.unpin_successors()?;
             if let Err(e) = installation.load_programs(build) {
                 installation.unpin_successors()?;
@@ -146,7 +148,8 @@ impl Installation {
     fn load_programs(&mut self, build: Build<'_>) -> Result<(), BpfError> {
         let mut formers = BTreeMap::new();
         for name in FLOW_MAPS {
-            // A former map that is already there stems from an unfinished installation.
+            // An interrupted installation may have left a former map, and the programs can use only one. If the
+            // current map is about to become the former one, it takes in the leftover's flows first.
             let pin = if self.is_changed(name) {
                 merge_former(&self.dir, name)?;
                 map_pin(&self.dir, name)
@@ -193,7 +196,7 @@ impl Installation {
         build.load(&self.dir, &self.wanted, &pins, &settings)
     }
 
-    /// Puts a map's successor in its place.
+    /// Puts a map's successor in its place. A map of flows becomes the former map, and any other is copied.
     fn promote_successor(&self, name: &str) -> Result<(), BpfError> {
         let pin = map_pin(&self.dir, name);
         let next = successor_pin(&self.dir, name);
@@ -203,6 +206,7 @@ impl Installation {
                 bpffs::unpin(&former)?;
                 sys::pin(old.fd.as_fd(), &former).map_err(|e| bpffs::path_error("pin a map at", &former, e))?;
             } else if name == "lut" && old.shape.value == LUT_VALUE_SIZE && new.shape.value == LUT_VALUE_SIZE {
+                // The lookup table is large, and much faster to copy through memory.
                 Lut::new(old.fd, old.shape.entries).copy_to(&mut Lut::new(new.fd, new.shape.entries))?;
             } else {
                 old.copy_to(&new)
@@ -278,6 +282,7 @@ fn pinned_shapes(dir: &Path, wanted: &Shapes) -> Result<Shapes, BpfError> {
     Ok(found)
 }
 
+/// Derives the sizes from the capacities of the pinned maps. A missing map has its default size.
 fn sizes_of(found: &Shapes) -> Sizes {
     let defaults = Sizes::default();
     let capacity = |name: &str, default| found.get(name).map_or(default, |shape| shape.entries);
@@ -292,7 +297,8 @@ fn sizes_of(found: &Shapes) -> Sizes {
     }
 }
 
-fn resize(shapes: &mut Shapes, sizes: Sizes) {
+/// Sets the capacity of each map that depends on `sizes`.
+fn apply_sizes(shapes: &mut Shapes, sizes: Sizes) {
     for (name, shape) in shapes {
         shape.entries = match name.as_str() {
             "affinity" | "reverse" => sizes.flows,
@@ -311,7 +317,7 @@ fn resize(shapes: &mut Shapes, sizes: Sizes) {
 /// Passes the value of the map `config` to `change`, and writes it back if it changed. Does nothing without
 /// that map. The value is a slice of words, because another build's `NodeCfg` may be longer than this
 /// one's.
-fn edit_config(dir: &Path, change: impl FnOnce(&mut [[u8; 4]])) -> Result<(), BpfError> {
+fn with_config_words(dir: &Path, change: impl FnOnce(&mut [[u8; 4]])) -> Result<(), BpfError> {
     let pin = map_pin(dir, "config");
     let map = open_map(&pin)?;
     let Some(entries) = map.as_ref().and_then(UntypedMap::entries) else {
@@ -337,7 +343,7 @@ const ABI_WORD: usize = offset_of!(NodeCfg, abi) / 4;
 fn running_object(dir: &Path) -> Result<[u32; 2], BpfError> {
     let mut abi = 0;
     let mut hash = UNFINISHED;
-    edit_config(dir, |words| {
+    with_config_words(dir, |words| {
         let word = |index: usize| words.get(index).map_or(0, |word| u32::from_ne_bytes(*word));
         abi = word(ABI_WORD);
         hash = [word(OBJECT_WORD), word(OBJECT_WORD + 1)];
@@ -355,7 +361,7 @@ fn running_object(dir: &Path) -> Result<[u32; 2], BpfError> {
 }
 
 fn record_object(dir: &Path, hash: [u32; 2]) -> Result<(), BpfError> {
-    edit_config(dir, |words| {
+    with_config_words(dir, |words| {
         for (word, half) in words.iter_mut().skip(OBJECT_WORD).zip(hash) {
             *word = half.to_ne_bytes();
         }

@@ -99,11 +99,11 @@ impl FlowProgram {
     }
 
     /// Makes the next write reread the maps, which another program may have changed.
-    pub fn forget_targets(&mut self) {
+    pub fn mark_stale(&mut self) {
         self.is_stale = true;
     }
 
-    fn refresh(&mut self) -> Result<(), BpfError> {
+    fn refresh_if_stale(&mut self) -> Result<(), BpfError> {
         if self.is_stale {
             self.targets.refresh()?;
             self.ranges.refresh()?;
@@ -116,25 +116,26 @@ impl FlowProgram {
 
     /// Admits exactly these targets, each with its flows' idle timeout in seconds. Returns the number of writes.
     pub fn set_targets(&mut self, targets: &BTreeMap<Target, u32>) -> Result<usize, BpfError> {
-        self.refresh()?;
+        self.refresh_if_stale()?;
         let mut wanted = target_keys(targets);
         // The program admits every port until the map has the key `COMPLETE`, so that key goes in last.
         let is_first_fill = !self.targets.get_all().contains_key(&TargetKey::COMPLETE);
         let early_writes = if is_first_fill { self.add_targets(targets)? } else { 0 };
         wanted.insert(TargetKey::COMPLETE, 0);
         let count = self.targets.sync(&wanted)?;
-        Ok(early_writes + count.added + count.changed + count.removed)
+        Ok(early_writes + count.writes() as usize)
     }
 
     /// Admits these targets too. Returns the number of writes.
     pub fn add_targets(&mut self, targets: &BTreeMap<Target, u32>) -> Result<usize, BpfError> {
-        self.refresh()?;
+        self.refresh_if_stale()?;
         Ok(self.targets.add(&target_keys(targets))?.added)
     }
 
     /// Like [`FlowProgram::set_targets`], for ranges.
     pub fn set_ranges(&mut self, ranges: &BTreeMap<TargetRange, u32>) -> Result<usize, BpfError> {
-        // The blocks of a changed range replace others, so they come first.
+        // A range is stored as aligned blocks of ports. Add the new blocks before removing the old ones, so that the
+        // ports which a changed range keeps are admitted throughout.
         let added = self.add_ranges(ranges)?;
         let count = self.ranges.sync(&range_keys(ranges))?;
         Ok(added + count.changed + count.removed)
@@ -142,23 +143,21 @@ impl FlowProgram {
 
     /// Like [`FlowProgram::add_targets`], for ranges.
     pub fn add_ranges(&mut self, ranges: &BTreeMap<TargetRange, u32>) -> Result<usize, BpfError> {
-        self.refresh()?;
+        self.refresh_if_stale()?;
         Ok(self.ranges.add(&range_keys(ranges))?.added)
     }
 
     /// Gives the shortcut exactly these tasks and members. Returns the number of writes.
     pub fn set_shortcuts(&mut self, wanted: &Shortcuts) -> Result<usize, BpfError> {
-        self.refresh()?;
-        let counts = [self.members.sync(&wanted.members)?, self.tasks.sync(&wanted.tasks)?];
-        Ok(counts
-            .iter()
-            .map(|count| count.added + count.changed + count.removed)
-            .sum())
+        self.refresh_if_stale()?;
+        let members = self.members.sync(&wanted.members)?;
+        let tasks = self.tasks.sync(&wanted.tasks)?;
+        Ok((members.writes() + tasks.writes()) as usize)
     }
 
     /// Replaces some tasks of the shortcut. Returns the number of writes.
     pub fn replace_shortcuts(&mut self, before: &Shortcuts, after: &Shortcuts) -> Result<u64, BpfError> {
-        self.refresh()?;
+        self.refresh_if_stale()?;
         self.tasks.replace(&before.tasks, &after.tasks)
     }
 

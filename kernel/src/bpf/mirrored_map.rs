@@ -74,9 +74,8 @@ impl<K: Plain + Ord + Default, V: Plain + Eq + Default> MirroredMap<K, V> {
     /// Rereads the map. Returns whether it differed from the mirror.
     pub fn refresh(&mut self) -> Result<bool, BpfError> {
         let mut entries = BTreeMap::new();
-        let is_array = self.is_array;
         batch::read_all(self.fd.as_fd(), |key: K, value: V| {
-            if !is_array || value != V::default() {
+            if !self.is_vacant(&value) {
                 entries.insert(key, value);
             }
         })
@@ -88,19 +87,28 @@ impl<K: Plain + Ord + Default, V: Plain + Eq + Default> MirroredMap<K, V> {
         Ok(differs)
     }
 
-    /// Makes the map equal to `wanted`, writing before it deletes. After an error, partial writes stay and the
-    /// next call rereads the map.
-    pub fn sync(&mut self, wanted: &BTreeMap<K, V>) -> Result<SyncCount, BpfError> {
+    fn refresh_if_stale(&mut self) -> Result<(), BpfError> {
         if self.stale {
             self.refresh()?;
         }
+        Ok(())
+    }
+
+    /// Whether `value` stands for no entry. An array's cells cannot be deleted, so they are zeroed instead.
+    fn is_vacant(&self, value: &V) -> bool {
+        self.is_array && *value == V::default()
+    }
+
+    /// Makes the map equal to `wanted`, writing before it deletes. After an error, partial writes stay and the
+    /// next call rereads the map.
+    pub fn sync(&mut self, wanted: &BTreeMap<K, V>) -> Result<SyncCount, BpfError> {
+        self.refresh_if_stale()?;
 
         let mut count = SyncCount::default();
         let mut keys = Vec::new();
         let mut values = Vec::new();
         for (key, value) in wanted {
-            // A wanted cell of zeros is an absent one.
-            if self.is_array && *value == V::default() {
+            if self.is_vacant(value) {
                 continue;
             }
             match self.mirror.get(key) {
@@ -112,20 +120,19 @@ impl<K: Plain + Ord + Default, V: Plain + Eq + Default> MirroredMap<K, V> {
             values.push(*value);
         }
 
-        let is_array = self.is_array;
         let obsolete: Vec<K> = self
             .mirror
             .keys()
-            .filter(|key| wanted.get(key).is_none_or(|value| is_array && *value == V::default()))
+            .filter(|key| wanted.get(key).is_none_or(|value| self.is_vacant(value)))
             .copied()
             .collect();
         count.removed = obsolete.len();
 
-        match self.write_entries(&keys, &values, "write") {
+        match self.write_entries(&keys, &values) {
             // The map is full: delete first to make room.
             Err(BpfError::Map { source, .. }) if !obsolete.is_empty() && is_full(&source) => {
                 self.delete_entries(&obsolete)?;
-                self.write_entries(&keys, &values, "write")?;
+                self.write_entries(&keys, &values)?;
             }
             outcome => {
                 outcome?;
@@ -137,9 +144,7 @@ impl<K: Plain + Ord + Default, V: Plain + Eq + Default> MirroredMap<K, V> {
 
     /// Adds the missing entries of `wanted`, and leaves existing ones unchanged.
     pub fn add(&mut self, wanted: &BTreeMap<K, V>) -> Result<SyncCount, BpfError> {
-        if self.stale {
-            self.refresh()?;
-        }
+        self.refresh_if_stale()?;
         let mut merged = self.mirror.clone();
         for (key, value) in wanted {
             merged.entry(*key).or_insert(*value);
@@ -161,21 +166,17 @@ impl<K: Plain + Ord + Default, V: Plain + Eq + Default> MirroredMap<K, V> {
 
     /// Inserts or updates an entry. Returns false if it already had this value.
     pub fn upsert(&mut self, key: K, value: V) -> Result<bool, BpfError> {
-        if self.stale {
-            self.refresh()?;
-        }
+        self.refresh_if_stale()?;
         if self.mirror.get(&key) == Some(&value) {
             return Ok(false);
         }
-        self.write_entries(&[key], &[value], "write")?;
+        self.write_entries(&[key], &[value])?;
         Ok(true)
     }
 
     /// Removes an entry. Returns false if it did not exist.
     pub fn remove(&mut self, key: &K) -> Result<bool, BpfError> {
-        if self.stale {
-            self.refresh()?;
-        }
+        self.refresh_if_stale()?;
         if !self.mirror.contains_key(key) {
             return Ok(false);
         }
@@ -183,7 +184,7 @@ impl<K: Plain + Ord + Default, V: Plain + Eq + Default> MirroredMap<K, V> {
         Ok(true)
     }
 
-    fn write_entries(&mut self, keys: &[K], values: &[V], what: &'static str) -> Result<(), BpfError> {
+    fn write_entries(&mut self, keys: &[K], values: &[V]) -> Result<(), BpfError> {
         let (done, outcome) = batch::update_all(self.fd.as_fd(), keys, values);
         if done > 0 {
             tracing::debug!(map = self.name, entries = done, "written");
@@ -191,7 +192,7 @@ impl<K: Plain + Ord + Default, V: Plain + Eq + Default> MirroredMap<K, V> {
         self.mirror
             .extend(keys.iter().copied().zip(values.iter().copied()).take(done));
         self.stale = outcome.is_err();
-        outcome.map_err(self.error(what))
+        outcome.map_err(self.error("write"))
     }
 
     fn delete_entries(&mut self, keys: &[K]) -> Result<(), BpfError> {

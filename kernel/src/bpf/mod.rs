@@ -212,19 +212,31 @@ impl DataPath {
 
     /// Switches to the maps that the job of [`DataPath::prepare_resize`] has created.
     pub fn finish_resize(&mut self, prepared: Installation) -> Result<(), BpfError> {
-        let (mut datapath, outcome) = match DataPath::adopt(&self.dir, prepared) {
-            Ok((datapath, _)) => (datapath, Ok(())),
-            Err(e) => (DataPath::open(&self.dir)?.0, Err(e)),
-        };
-        if outcome.is_ok() && datapath.sizes.lut >= self.sizes.lut {
-            datapath.lut.known = std::mem::take(&mut self.lut.known);
+        match DataPath::adopt(&self.dir, prepared) {
+            Ok((mut resized, _)) => {
+                // The lookup table was copied. Unless it has shrunk, it still has every known row.
+                if resized.sizes.lut >= self.sizes.lut {
+                    resized.lut.known = std::mem::take(&mut self.lut.known);
+                }
+                self.replace_with(resized);
+                Ok(())
+            }
+            Err(e) => {
+                // Some maps may have been replaced already, so the open descriptors cannot be trusted.
+                let (reopened, _) = DataPath::open(&self.dir)?;
+                self.replace_with(reopened);
+                Err(e)
+            }
         }
+    }
+
+    /// Takes over the maps and programs of `opened`, and keeps the state that no pin records.
+    fn replace_with(&mut self, opened: DataPath) {
         *self = DataPath {
             clsact: self.clsact,
             behind: std::mem::take(&mut self.behind),
-            ..datapath
+            ..opened
         };
-        outcome
     }
 
     /// Returns the node's configuration as the programs read it. Its `abi` is 0 until one has been written.
@@ -347,16 +359,22 @@ impl DataPath {
     /// Deletes the flow entries of removed backends, so that their cells and addresses can be reused. Safe to retry.
     pub fn purge_backends(&mut self, gone: &[PurgedBackend]) -> Result<PurgeCount, BpfError> {
         let cells: BTreeSet<u32> = gone.iter().map(|purged| purged.cell).collect();
-        // No flow has the zeros that stand for a missing address.
-        let addresses = |b: &Backend| [(b.vni, Addr::v4_word(b.addr4)), (b.vni, b.addr6)];
-        let addresses: BTreeSet<(u32, Addr)> = gone.iter().flat_map(|purged| addresses(&purged.backend)).collect();
+        // A backend without IPv4 or IPv6 has zeros there, which match no flow.
+        let addresses_of = |backend: &Backend| {
+            [
+                (backend.vni, Addr::v4_word(backend.addr4)),
+                (backend.vni, backend.addr6),
+            ]
+        };
+        let addresses: BTreeSet<(u32, Addr)> = gone.iter().flat_map(|purged| addresses_of(&purged.backend)).collect();
 
         let affinity = purge(&self.affinity_map, "affinity", |_: &Flow, value: &AffVal| {
             cells.contains(&value.backend)
         })?;
         self.balancing.clear_loads(&cells)?;
 
-        // A flow whose client port was rewritten has an entry in `forward` too.
+        // `reverse` is keyed by a flow's replies, whose source is the backend. A flow whose client port was rewritten
+        // has an entry in `forward` too, keyed by the original addresses and ports and by the node.
         let mut rewritten = BTreeSet::new();
         let reverse = purge(&self.reverse_map, "reverse", |key: &Flow, value: &RevVal| {
             let vni = key.net_proto >> 8;

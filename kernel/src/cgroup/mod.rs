@@ -22,6 +22,8 @@ use nix::{
 
 const ROOT: &str = "/sys/fs/cgroup";
 const CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
+/// The one hierarchy of version 2 has no name in /proc, and is mounted at [`ROOT`] itself.
+const UNIFIED_HIERARCHY: &str = "";
 const PROCESSES: &str = "cgroup.procs";
 /// The child into which a parent's own processes move. In version 2, a cgroup that passes controllers on
 /// must have none.
@@ -49,28 +51,17 @@ impl Cgroup {
         Cgroup::find(|_, mount| Some(mount.join(path.trim_start_matches('/'))))
     }
 
-    /// The cgroup that a process was started in.
+    /// The cgroup that a process was started in. It has no directories if the process is gone.
     pub fn of_process(pid: u32) -> Cgroup {
-        let text = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
-        Cgroup::find(|hierarchy, mount| {
-            // Each line is `ID:CONTROLLERS:PATH`.
-            let mut lines = text.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
-            let (_, path) = lines.find(|(names, _)| names.split(',').any(|name| name == hierarchy))?;
-            let parts: Vec<&str> = path
-                .split('/')
-                .filter(|part| !["", "..", LEAF].contains(part))
-                .collect();
-            // In a container the mount shows only a subtree.
-            let mut tails = (0..=parts.len()).map(|from| mount.join(parts[from..].join("/")));
-            tails.find(|dir| dir.is_dir())
-        })
+        let memberships = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
+        Cgroup::find(|hierarchy, mount| locate_below(mount, path_in_hierarchy(&memberships, hierarchy)?))
     }
 
     /// Calls `locate` for each controller, with the name and the mount point of its hierarchy.
     fn find(locate: impl Fn(&str, &Path) -> Option<PathBuf>) -> Cgroup {
         let mut dirs = Vec::new();
         for controller in CONTROLLERS {
-            let hierarchy = if is_unified() { "" } else { controller };
+            let hierarchy = if is_unified() { UNIFIED_HIERARCHY } else { controller };
             if let Some(dir) = locate(hierarchy, &Path::new(ROOT).join(hierarchy)) {
                 dirs.push((controller, dir));
             }
@@ -100,7 +91,8 @@ impl Cgroup {
         controller_limits(limits).try_for_each(|(controller, _)| self.controller_dir(controller).map(drop))
     }
 
-    /// Replaces the child `name` by a new one with these limits. Creates nothing without a limit.
+    /// Kills the processes of the child `name`, and replaces it by a new one with these limits. Creates nothing
+    /// without a limit.
     pub fn create(&self, name: &str, limits: Limits) -> io::Result<Cgroup> {
         self.child(name).remove()?;
 
@@ -162,6 +154,7 @@ impl Cgroup {
         let dir = found.map_or(Path::new(ROOT), |(_, dir)| dir);
         let usable = match fs::read_to_string(dir.join("cgroup.controllers")) {
             Ok(names) => names.split_whitespace().any(|name| name == controller),
+            // Version 1 has no such file. There, every cgroup has its hierarchy's controller.
             Err(_) => dir.join(PROCESSES).exists(),
         };
         if usable && found.is_some() {
@@ -172,6 +165,29 @@ impl Cgroup {
             dir.display()
         )))
     }
+}
+
+/// Finds a process's cgroup in the text of `/proc/PID/cgroup`, whose lines are `ID:CONTROLLERS:PATH`.
+fn path_in_hierarchy<'a>(memberships: &'a str, hierarchy: &str) -> Option<&'a str> {
+    let mut lines = memberships
+        .lines()
+        .filter_map(|line| line.split_once(':')?.1.split_once(':'));
+    let (_, path) = lines.find(|(names, _)| names.split(',').any(|name| name == hierarchy))?;
+    Some(path)
+}
+
+/// Finds the directory of the cgroup `path` in the hierarchy that is mounted at `mount`.
+fn locate_below(mount: &Path, path: &str) -> Option<PathBuf> {
+    // `..` appears for a cgroup outside the reader's cgroup namespace. A process in `LEAF` was started in the
+    // parent, and moved by `enable_controller`.
+    let parts: Vec<&str> = path
+        .split('/')
+        .filter(|part| !["", "..", LEAF].contains(part))
+        .collect();
+
+    // In a container the mount shows only a subtree, so take the longest tail of the path that exists.
+    let mut tails = (0..=parts.len()).map(|from| mount.join(parts[from..].join("/")));
+    tails.find(|dir| dir.is_dir())
 }
 
 /// Returns each controller that `limits` needs, with its value. A limit of 0 means none.
@@ -195,6 +211,7 @@ fn write_limit(dir: &Path, controller: &str, value: u64) -> io::Result<()> {
     };
 
     write(&dir.join(file), &value.to_string())?;
+    // A kernel that does not account for swap lacks the file.
     match swap.filter(|(file, _)| dir.join(file).exists()) {
         Some((file, value)) => write(&dir.join(file), &value.to_string()),
         None => Ok(()),

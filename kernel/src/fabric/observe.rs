@@ -61,17 +61,7 @@ pub(super) fn observe_with(
         ..ObservedObjects::default()
     };
     if let Some(compared) = filter {
-        match compared {
-            Ok(TableState::Equal) => {
-                observed.filter = wanted.filter.clone();
-                observed.filter_present = true;
-            }
-            Ok(TableState::Different) => observed.filter_present = true,
-            Ok(TableState::Absent) => {}
-            // A kernel without nf_tables holds no table; the step that makes one says what is missing.
-            Err(FirewallError::Missing { .. }) => {}
-            Err(e) => return Err(e.into()),
-        }
+        record_filter(&mut observed, wanted, compared)?;
     }
 
     let mut unreadable = sandboxes.unreadable;
@@ -92,6 +82,27 @@ pub(super) fn observe_with(
     Ok(Observation { observed, unreadable })
 }
 
+/// Records how netd's nf_tables table compares with the wanted one. The table is never decoded, so a
+/// different one shows as present, but without contents.
+fn record_filter(
+    observed: &mut ObservedObjects,
+    wanted: &WantedObjects,
+    compared: Result<TableState, FirewallError>,
+) -> Result<(), FirewallError> {
+    match compared {
+        Ok(TableState::Equal) => {
+            observed.filter = wanted.filter.clone();
+            observed.filter_present = true;
+        }
+        Ok(TableState::Different) => observed.filter_present = true,
+        Ok(TableState::Absent) => {}
+        // A kernel without nf_tables holds no table; the step that makes one says what is missing.
+        Err(FirewallError::Missing { .. }) => {}
+        Err(e) => return Err(e),
+    }
+    Ok(())
+}
+
 /// Reads the namespace of a task, unless `cache` has it.
 pub(super) fn read_task(
     path: &Path,
@@ -104,7 +115,8 @@ pub(super) fn read_task(
 
     let netns = Netns::open(path)?;
     netns::visit(&netns, || {
-        // Subscribe first, so that no change after the reading is missed.
+        // Subscribe first, so that no change after the reading is missed. Without a subscription nothing would
+        // invalidate the reading, so it is not cached.
         let subscribed = cache.and_then(|cache| Some((cache, Subscription::open(&netns)?)));
         let mut namespace = read_objects(&mut Rtnl::open()?)?;
         namespace.sysctls = read_sysctls(wanted, |device| !namespace.links.contains_key(device))?;

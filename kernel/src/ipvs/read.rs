@@ -20,7 +20,7 @@ use super::{
     genl::{Genl, attrs, netlink_error},
     message::{self, AF_INET, AF_INET6, command, dst, flag, forward, info, stats, svc, top},
 };
-use crate::netlink::{Attrs, NetlinkError};
+use crate::netlink::{Answer, Attrs, NetlinkError};
 
 /// The whole table: timeouts, services, and the backends of each.
 pub(super) fn table(genl: &mut Genl) -> Result<IpvsTable, IpvsError> {
@@ -32,10 +32,7 @@ pub(super) fn table(genl: &mut Genl) -> Result<IpvsTable, IpvsError> {
         ..IpvsTable::default()
     };
 
-    let family = genl.family();
-    let list = family.request(command::GET_SERVICE, |_| {});
-    let services = genl.dump(&list).map_err(netlink_error("list the services"))?;
-    for answer in &services {
+    for answer in &dump_services(genl)? {
         let Some((key, settings)) = parse_service(attrs(answer)) else {
             continue;
         };
@@ -56,21 +53,30 @@ pub(super) fn table(genl: &mut Genl) -> Result<IpvsTable, IpvsError> {
     Ok(table)
 }
 
-pub(super) fn backends(genl: &mut Genl, key: &ServiceKey) -> Result<BTreeMap<DestKey, Dest>, IpvsError> {
-    let list = genl
+fn dump_services(genl: &mut Genl) -> Result<Vec<Answer>, IpvsError> {
+    let request = genl.family().request(command::GET_SERVICE, |_| {});
+    genl.dump(&request).map_err(netlink_error("list the services"))
+}
+
+fn dump_backends(genl: &mut Genl, service: &ServiceKey) -> Result<Vec<Answer>, IpvsError> {
+    let request = genl
         .family()
-        .request(command::GET_DEST, |writer| message::write_service(writer, key));
-    let dests = genl.dump(&list).map_err(netlink_error("list the backends"))?;
+        .request(command::GET_DEST, |writer| message::write_service(writer, service));
+    genl.dump(&request).map_err(netlink_error("list the backends"))
+}
+
+/// Reads the backends of a service, which IPVS calls *dests*.
+pub(super) fn backends(genl: &mut Genl, key: &ServiceKey) -> Result<BTreeMap<DestKey, Dest>, IpvsError> {
+    let dests = dump_backends(genl, key)?;
     Ok(dests
         .iter()
         .filter_map(|answer| parse_dest(key.family, attrs(answer)))
         .collect())
 }
 
-/// Sums the counters of all services.
+/// Sums the counters of netd's services.
 pub(super) fn counted(genl: &mut Genl) -> Result<IpvsCounters, IpvsError> {
-    let list = genl.family().request(command::GET_SERVICE, |_| {});
-    let services = genl.dump(&list).map_err(netlink_error("list the services"))?;
+    let services = dump_services(genl)?;
     let mut sum = IpvsCounters::default();
     for answer in services.iter().filter(|answer| parse_service(attrs(answer)).is_some()) {
         sum += parse_service_counters(attrs(answer)).unwrap_or_default();
@@ -81,10 +87,7 @@ pub(super) fn counted(genl: &mut Genl) -> Result<IpvsCounters, IpvsError> {
 /// Reads the counters of each backend. Skips the services without traffic, since each takes a dump of its
 /// own.
 pub(super) fn counted_by_backend(genl: &mut Genl) -> Result<Vec<(IpAddr, IpvsCounters)>, IpvsError> {
-    let family = genl.family();
-    let services = genl.dump(&family.request(command::GET_SERVICE, |_| {}));
-    let services = services.map_err(netlink_error("list the services"))?;
-
+    let services = dump_services(genl)?;
     let used = services
         .iter()
         .filter(|answer| parse_service_counters(attrs(answer)).is_some_and(|counters| counters.packets_in > 0));
@@ -95,8 +98,7 @@ pub(super) fn counted_by_backend(genl: &mut Genl) -> Result<Vec<(IpAddr, IpvsCou
 
     let mut by_backend = Vec::new();
     for key in &used {
-        let list = family.request(command::GET_DEST, |writer| message::write_service(writer, key));
-        let dests = genl.dump(&list).map_err(netlink_error("list the backends"))?;
+        let dests = dump_backends(genl, key)?;
         by_backend.extend(dests.iter().filter_map(|answer| {
             let counters = Attrs(attrs(answer).get(top::DEST)?).get(dst::STATS64)?;
             let (backend, _) = parse_dest(key.family, attrs(answer))?;
@@ -158,6 +160,8 @@ pub(super) fn parse_service(attrs: Attrs<'_>) -> Option<(ServiceKey, Settings)> 
         _ => return None,
     };
 
+    // netd never sets `foreign_flags` on a service with this kind of key. `SCHED3` is its owner mark only where
+    // there is no firewall mark.
     let flags = service.u32(svc::FLAGS)?;
     let (key, foreign_flags) = match service.u32(svc::FWMARK) {
         Some(mark) if mark.checked_sub(MARK_BASE)? < MARK_COUNT => {
@@ -167,9 +171,9 @@ pub(super) fn parse_service(attrs: Attrs<'_>) -> Option<(ServiceKey, Settings)> 
         _ => return None,
     };
 
-    let is_foreign = flags & foreign_flags != 0 || service.get(svc::PE_NAME).is_some();
+    let has_foreign_settings = flags & foreign_flags != 0 || service.get(svc::PE_NAME).is_some();
     let scheduler = match service.string(svc::SCHED_NAME) {
-        Some(name) if !is_foreign => Scheduler::named(&name),
+        Some(name) if !has_foreign_settings => Scheduler::named(&name),
         _ => Scheduler::Other,
     };
     // The kernel keeps a timeout even if the service is not persistent.

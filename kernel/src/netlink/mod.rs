@@ -15,6 +15,7 @@ mod error;
 pub(crate) mod generic;
 
 use std::{
+    mem::offset_of,
     os::fd::{AsFd, AsRawFd as _, BorrowedFd},
     time::Duration,
 };
@@ -100,11 +101,13 @@ impl Socket {
         let mut inner = netlink_sys::Socket::new(family).map_err(open_error)?;
         inner.bind_auto().map_err(open_error)?;
 
-        // Neither is vital: without them errors carry less text, or repeat the request.
+        // These two are optional: without them errors carry less text, or repeat the request.
         let _ = inner.set_ext_ack(true);
         let _ = inner.set_cap_ack(true);
+        // A user namespace may not force the sizes, and keeps the defaults.
         let _ = setsockopt(&inner, sockopt::RcvBufForce, &SOCKET_BUFFER_SIZE);
         let _ = setsockopt(&inner, sockopt::SndBufForce, &SOCKET_BUFFER_SIZE);
+
         let limit = TimeVal::new(ANSWER_TIMEOUT.as_secs() as i64, 0);
         setsockopt(&inner, sockopt::ReceiveTimeout, &limit).map_err(|e| open_error(e.into()))?;
 
@@ -166,7 +169,9 @@ impl Socket {
         Ok(results)
     }
 
-    /// Sends requests of which all or none must happen (nf_tables batches). The error says which was the first refused.
+    /// Sends requests of which all or none must happen (nf_tables batches).
+    ///
+    /// An error comes with the index of the first refused request, or with `None` if the exchange itself failed.
     pub(crate) fn transaction(&mut self, batch: &[Request]) -> Result<(), (Option<usize>, NetlinkError)> {
         let first_sequence = self.send(batch, NLM_F_REQUEST).map_err(|e| (None, e))?;
         let expected_acks = batch.iter().filter(|request| request.flags & NLM_F_ACK != 0).count();
@@ -257,6 +262,7 @@ impl Socket {
             self.receive(MsgFlags::empty(), |header, body| {
                 if header.sequence == sequence && answer.is_none() {
                     answer = match header.kind {
+                        // A plain acknowledgement is no answer, so the wait goes on.
                         NLMSG_ERROR => error::parse_ack(header.flags, body)?.err().map(Err),
                         kind => Some(Ok(Answer {
                             kind,
@@ -350,10 +356,9 @@ impl Header {
     fn split(data: &[u8]) -> Option<(Header, &[u8], &[u8])> {
         let length = u32::from_ne_bytes(*data.first_chunk()?) as usize;
         let body = data.get(HEADER_LEN..length)?;
-        let (_, tail) = data.split_at(4);
-        let kind = u16::from_ne_bytes(*tail.first_chunk()?);
-        let flags = u16::from_ne_bytes(*tail.get(2..)?.first_chunk()?);
-        let sequence = u32::from_ne_bytes(*tail.get(4..)?.first_chunk()?);
+        let kind = u16::from_ne_bytes(*data.get(offset_of!(libc::nlmsghdr, nlmsg_type)..)?.first_chunk()?);
+        let flags = u16::from_ne_bytes(*data.get(offset_of!(libc::nlmsghdr, nlmsg_flags)..)?.first_chunk()?);
+        let sequence = u32::from_ne_bytes(*data.get(offset_of!(libc::nlmsghdr, nlmsg_seq)..)?.first_chunk()?);
         let next = data.get(length.next_multiple_of(NLMSG_ALIGNTO)..).unwrap_or_default();
         Some((Header { kind, flags, sequence }, body, next))
     }

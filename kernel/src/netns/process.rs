@@ -281,6 +281,7 @@ impl Process {
         };
         match start_time(pid) {
             Ok(actual) if actual == start => {}
+            // The process is gone, or another one has its pid.
             _ => return Ok(None),
         }
 
@@ -300,6 +301,7 @@ impl Process {
     /// Whether a signal such as SIGSTOP has stopped it.
     pub fn is_stopped(&self) -> bool {
         let stat = fs::read(format!("/proc/{}/stat", self.pid)).unwrap_or_default();
+        // The state is the first field after the command's name, which ends at the last bracket (proc(5)).
         stat.rsplit(|byte| *byte == b')')
             .next()
             .is_some_and(|fields| fields.starts_with(b" T"))
@@ -346,8 +348,10 @@ impl Process {
 
     /// Like [`Process::signal`], but also takes real-time signals.
     pub fn signal_by_number(&self, signal: i32) -> Result<bool, ProcessError> {
-        // The kernel reuses a pid only after both the leader and its group have ended.
-        if self.child.is_none() && start_time(self.pid).ok() != Some(self.start) && self.ended(Duration::ZERO)? {
+        // Never signal a stranger that has got the same pid. An unreaped child keeps its pid, but that of a process
+        // from `find` may be reused once both it and its group have ended.
+        let may_be_reused = self.child.is_none() && start_time(self.pid).ok() != Some(self.start);
+        if may_be_reused && self.ended(Duration::ZERO)? {
             return Ok(false);
         }
 

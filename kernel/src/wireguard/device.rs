@@ -99,7 +99,7 @@ impl TunnelNamespace {
 
     /// Returns the device, and creates it if it is missing. Its UDP socket stays in the calling thread's
     /// namespace.
-    pub fn device(&mut self) -> Result<Link, WireguardError> {
+    pub fn ensure_device(&mut self) -> Result<Link, WireguardError> {
         if let Some(link) = self.rtnl.link(WIREGUARD)? {
             return Ok(link);
         }
@@ -107,6 +107,7 @@ impl TunnelNamespace {
         let mut host = Rtnl::open()?;
         let mut chain = match host.link(WIREGUARD)? {
             None => vec![request::create_wireguard(WIREGUARD)],
+            // Adopt a device that was never moved, or one that wireguard-go has created.
             Some(link) if is_ours(&link) || (is_userspace(&link) && uapi::is_listening()) => Vec::new(),
             Some(_) => return Err(WireguardError::Foreign(format!("the device {WIREGUARD}"))),
         };
@@ -172,6 +173,29 @@ impl TunnelNamespace {
             requests.push(request::change_link(&DEVICE, &change));
         }
 
+        requests.extend(self.address_requests(index, address)?);
+
+        let route = default_route(index);
+        let routes = self.rtnl.routes()?;
+        if !routes
+            .iter()
+            .any(|existing| existing.to == route.to && existing.index == index)
+        {
+            requests.push(request::replace_route(&route));
+        }
+
+        // Within one batch the kernel goes on after a refusal, and would bring the device up without its filter.
+        for request in requests {
+            self.rtnl
+                .execute_all(&[request])
+                .map_err(|e| explain_port_conflict(e, port))?;
+            self.writes += 1;
+        }
+        Ok(())
+    }
+
+    /// Returns the requests that make `address` the only IPv4 address of the device `index`.
+    fn address_requests(&mut self, index: u32, address: Ipv4Addr) -> Result<Vec<Request>, RtnlError> {
         let own = Address {
             index,
             net: IpNet::V4(address.into()),
@@ -180,6 +204,8 @@ impl TunnelNamespace {
         };
         let mut addresses = self.rtnl.addresses()?;
         addresses.retain(|existing| existing.index == index && existing.net.addr().is_ipv4());
+
+        let mut requests = Vec::new();
         if !addresses.iter().any(|existing| existing.net == own.net) {
             requests.push(request::add_address(&own));
         }
@@ -190,25 +216,7 @@ impl TunnelNamespace {
                 .filter(|existing| existing.net != own.net)
                 .map(request::delete_address),
         );
-
-        let route = default_route(index);
-        if !self
-            .rtnl
-            .routes()?
-            .iter()
-            .any(|existing| existing.to == route.to && existing.index == index)
-        {
-            requests.push(request::replace_route(&route));
-        }
-
-        // One by one, since a chain would go on after a refusal.
-        for request in requests {
-            self.rtnl
-                .execute_all(&[request])
-                .map_err(|e| explain_port_conflict(e, port))?;
-            self.writes += 1;
-        }
-        Ok(())
+        Ok(requests)
     }
 }
 
@@ -234,6 +242,7 @@ pub fn remove(path: &Path) -> Result<u64, WireguardError> {
         return Ok(0);
     }
     let mut namespace = match TunnelNamespace::open(path) {
+        // Another program's namespace holds nothing of netd's.
         Err(WireguardError::Foreign(_)) => return Ok(0),
         other => other?,
     };
@@ -247,7 +256,7 @@ pub fn remove(path: &Path) -> Result<u64, WireguardError> {
                 .rtnl
                 .execute_all(&[set_alias(""), request::move_link(&DEVICE, host.as_fd())])?;
         }
-        // The namespace ends only later, and would keep the port until then.
+        // The kernel destroys an unmounted namespace only later, and its device would keep the UDP port until then.
         Some(_) => namespace.rtnl.execute_all(&[request::delete_link(&DEVICE)])?,
         None => {}
     }

@@ -51,7 +51,7 @@ fn wanted(node: u8, loopback: &str) -> WantedWireguard {
 /// Returns the number of writes, and the device as it was before them.
 fn pass(path: &Path, node: u8, wanted: &WantedWireguard) -> Result<(u64, ObservedWireguard), WireguardError> {
     let mut namespace = TunnelNamespace::open(path)?;
-    let device = namespace.device()?;
+    let device = namespace.ensure_device()?;
     let observed = namespace.observe(&device)?;
     namespace.apply(&device, &plan(wanted, &observed), wanted.port)?;
     namespace.bring_up(&device, address(node), MTU, wanted.port)?;

@@ -136,7 +136,7 @@ impl Ipvs {
             self.abilities = abilities;
         }
         if let Some(flows) = &mut self.flows {
-            flows.forget_targets();
+            flows.mark_stale();
         }
         self.host.installed = None;
         for network in self.networks.values_mut() {

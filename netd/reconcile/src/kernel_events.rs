@@ -1,6 +1,7 @@
 //! The threads that wake the reconciler when another program changes the kernel's network state.
 //!
 //! They request a resync: a pass that reads the kernel's objects again instead of trusting its cached copy.
+//! [`ResyncHandle::request`] returns false once the reconciler has stopped, which ends the calling thread.
 
 use std::{
     collections::BTreeSet,
@@ -60,24 +61,37 @@ fn follow_rtnetlink(
         let now = Instant::now();
         let mut needs_resync = false;
         if check_at.take_if(|check_at| *check_at <= now).is_some() {
-            // A veth that is gone and no longer counts as attached was removed by netd.
-            needs_resync = disturbed.iter().any(|index| veths.exists(*index))
-                || status.borrow().attached.values().any(|index| disturbed.contains(index));
+            needs_resync = has_foreign_change(&disturbed, &veths, status);
         }
         for event in &batch {
             let is_of_task_veth = veths.note(event);
             needs_resync |= !is_of_task_veth;
         }
+        // Veths that are disturbed during a delay wait for the next one, so that each gets the whole delay.
         if check_at.is_none() && veths.has_disturbed() {
             disturbed = veths.take_disturbed();
             check_at = Some(now + ECHO_DELAY);
         }
 
-        let reconciler_stopped = (needs_resync && !resync.request()) || status.has_changed().is_err();
-        if reconciler_stopped {
+        if needs_resync && !resync.request() {
+            return Ok(());
+        }
+        // The status channel closes when the reconciler stops.
+        if status.has_changed().is_err() {
             return Ok(());
         }
     }
+}
+
+/// Whether another program has changed or removed one of the `disturbed` veths. One that is gone and no longer
+/// counts as attached was removed by netd itself.
+fn has_foreign_change(
+    disturbed: &BTreeSet<u32>,
+    veths: &VethEvents,
+    status: &watch::Receiver<Arc<Reconciled>>,
+) -> bool {
+    disturbed.iter().any(|index| veths.exists(*index))
+        || status.borrow().attached.values().any(|index| disturbed.contains(index))
 }
 
 /// Wakes the reconciler when the host's IPsec policies change, so that packets never bypass them. The thread exits at
@@ -117,6 +131,7 @@ pub(crate) fn watch_nftables(
 ) -> std::io::Result<()> {
     let mut events = match kernel::firewall::NftEvents::open() {
         Ok(events) => events,
+        // A kernel without nf_tables has no such rules to watch.
         Err(e) => {
             tracing::debug!("cannot watch nf_tables: {e}");
             return Ok(());
@@ -139,17 +154,23 @@ pub(crate) fn watch_nftables(
             if changed.ours && resync_on_own_rules && !resync.request() {
                 return;
             }
-            // If the flag was already set, a check is pending.
-            if changed.others
-                && !foreign_chains_changed.swap(true, Ordering::AcqRel)
-                && matches!(
-                    resync.wake.try_send(Wake::ForeignChainsChanged),
-                    Err(TrySendError::Disconnected(_))
-                )
-            {
+            if changed.others && !request_chain_check(&resync, &foreign_chains_changed) {
                 return;
             }
         }
     })?;
     Ok(())
+}
+
+/// Asks the reconciler to check other programs' chains. Returns false if it turns out to have stopped.
+fn request_chain_check(resync: &ResyncHandle, is_pending: &AtomicBool) -> bool {
+    let was_pending = is_pending.swap(true, Ordering::AcqRel);
+    if was_pending {
+        return true;
+    }
+    match resync.wake.try_send(Wake::ForeignChainsChanged) {
+        // A full queue wakes the reconciler too, and the flag stays set until the check.
+        Ok(()) | Err(TrySendError::Full(_)) => true,
+        Err(TrySendError::Disconnected(_)) => false,
+    }
 }

@@ -92,11 +92,8 @@ impl Reconciler {
         watch_rtnetlink(resync.clone(), status.clone())?;
         watch_ipsec_policies(resync.clone())?;
         // A data path that caches its rules polls them for changes itself.
-        watch_nftables(
-            resync.clone(),
-            !kernel.polls_own_rules(),
-            kernel.foreign_chains_changed(),
-        )?;
+        let resync_on_own_rules = !kernel.polls_own_rules();
+        watch_nftables(resync.clone(), resync_on_own_rules, kernel.foreign_chains_changed())?;
 
         let thread = std::thread::Builder::new().name("reconcile".into()).spawn({
             let counters = counters.clone();
@@ -117,11 +114,14 @@ impl Reconciler {
         if let Ok(mut thread) = self.thread.lock()
             && let Some(thread) = thread.take()
         {
+            // The only error is a panic, which the panic hook has printed already.
             let _ = thread.join();
         }
     }
 }
 
+// The methods that wake the thread ignore a failure to send. With a full queue the thread is about to wake
+// anyway, and with a closed one it has stopped.
 impl Reconcile for Reconciler {
     /// Requests a pass with a full resync.
     fn resync(&self) {
@@ -184,6 +184,9 @@ impl Reconcile for Reconciler {
 }
 
 /// Chooses and opens this node's data path. The returned function starts the reconciler.
+///
+/// With `only_add`, it adds missing objects but never removes or replaces one. That is for a view that may be
+/// older than the kernel's state, as on a locked manager.
 pub fn open(config: &Config, only_add: bool) -> Result<StartDatapath, ApiError> {
     let mut kernel = KernelHandles::open(config, only_add)?;
     Ok(Box::new(move |inputs| {

@@ -17,7 +17,7 @@ pub(crate) struct VethEvents {
 struct Veth {
     link: Link,
     /// netd has not brought both ends up yet.
-    is_new: bool,
+    is_in_setup: bool,
 }
 
 impl VethEvents {
@@ -33,6 +33,7 @@ impl VethEvents {
                 self.disturbed.insert(*index);
             }
             Event::Lost => {
+                // The known states may be outdated. The caller resyncs, as for any event that is not a veth's.
                 self.known.clear();
                 return false;
             }
@@ -41,9 +42,12 @@ impl VethEvents {
         true
     }
 
+    /// Stores a veth's new state, and marks the veth as disturbed unless the event echoes netd's setup.
     fn note_link(&mut self, link: &Link) {
         let is_echo = match self.known.get(&link.index) {
-            Some(last) if last.is_new => (last.link.mtu, last.link.mac) == (link.mtu, link.mac),
+            // Setup changes the alias and the flags, whereas the MTU and the MAC are final from the creation on.
+            Some(last) if last.is_in_setup => (last.link.mtu, last.link.mac) == (link.mtu, link.mac),
+            // After setup, any change of the settings is a disturbance.
             Some(last) if settings(&last.link) == settings(link) => return,
             Some(_) => false,
             // A veth that has just been created is down, and has no alias yet.
@@ -53,12 +57,12 @@ impl VethEvents {
             self.disturbed.insert(link.index);
         }
 
-        let is_new = is_echo && !(link.up && link.carrier);
+        let is_in_setup = is_echo && !(link.up && link.carrier);
         self.known.insert(
             link.index,
             Veth {
                 link: link.clone(),
-                is_new,
+                is_in_setup,
             },
         );
     }

@@ -48,7 +48,10 @@ fn flow_key(connection: &Connection, tag: u32) -> FlowKey {
     }
 }
 
-/// Enters the open connections of the endpoint's `addresses`. An audit counts them too, since they may idle for days.
+/// Enters the open connections of the endpoint's `addresses` into the maps of flows.
+///
+/// In audit mode the program counts *misses*: connections that no rule allows. It sees a connection only at
+/// its next packet, which may take days, so those that need a rule are counted here.
 pub(super) fn seed(
     dir: &Path,
     guard: &Guard,
@@ -63,7 +66,8 @@ pub(super) fn seed(
 
     for connection in read_connections(netns)? {
         let key = flow_key(&connection, guard.tag);
-        if !addresses.contains(&Addr { w: key.task }) || key.task == key.client {
+        let crosses_veth = addresses.contains(&Addr { w: key.task }) && key.task != key.client;
+        if !crosses_veth {
             continue;
         }
         // The socket of a probe is in the task's namespace, but it is netd's.
@@ -77,23 +81,7 @@ pub(super) fn seed(
         } else {
             datagrams.as_fd()
         };
-        let known = sys::lookup::<_, Flow>(map, &key)
-            .map_err(map_error("streams", "read"))?
-            .filter(|flow| flow.guessed == 0);
-        let direction = match known {
-            Some(flow) => flow.direction,
-            None if connection.is_accepted => IN,
-            None => OUT,
-        };
-        if known.is_none() {
-            let flow = Flow {
-                last_seen: clock::now(),
-                direction,
-                ..Flow::default()
-            };
-            // A full map must not keep the mode from taking effect. The program reports it.
-            let _ = sys::update(map, &key, &flow);
-        }
+        let direction = ensure_flow(map, &key, &connection)?;
 
         let identity = peers.get(&Addr { w: key.client }).copied();
         if guard.mode(direction) == AUDIT && needs_rule(guard, direction, identity) {
@@ -117,8 +105,32 @@ pub(super) fn seed(
     Ok(())
 }
 
+/// Enters a connection into `map`, unless the program has seen its beginning. Returns its direction.
+fn ensure_flow(map: BorrowedFd<'_>, key: &FlowKey, connection: &Connection) -> Result<u8, GuardError> {
+    let existing = sys::lookup::<_, Flow>(map, key).map_err(map_error("streams", "read"))?;
+    // If the program has missed the first packet, it has guessed the direction. The socket knows better.
+    if let Some(flow) = existing
+        && flow.guessed == 0
+    {
+        return Ok(flow.direction);
+    }
+
+    let direction = if connection.is_accepted { IN } else { OUT };
+    let flow = Flow {
+        last_seen: clock::now(),
+        direction,
+        ..Flow::default()
+    };
+    // A full map must not keep the mode from taking effect. The program reports it.
+    let _ = sys::update(map, key, &flow);
+    Ok(direction)
+}
+
 /// Whether a connection passes only with a rule. `peer` is the other side's identity, or `None` if it is
 /// outside the cluster.
+///
+/// Inwards, outside clients and the task's own host need no rule. Outwards, only the virtual address of the
+/// task's own service needs none.
 fn needs_rule(guard: &Guard, direction: u8, peer: Option<u64>) -> bool {
     if direction == IN {
         peer.is_some_and(|peer| peer != HERE)
@@ -127,7 +139,8 @@ fn needs_rule(guard: &Guard, direction: u8, peer: Option<u64>) -> bool {
     }
 }
 
-/// Counts one connection for `edge`, unless it has a count already. Ignores errors of the map.
+/// Counts one connection for `edge`, unless it has a count already. Errors are ignored, because a lost count
+/// must not keep the mode from taking effect.
 fn count_first_miss(misses: BorrowedFd<'_>, edge: &EdgeKey) {
     if let Ok(None::<EdgeCounts>) = sys::lookup(misses, edge) {
         let counts = EdgeCounts {
@@ -140,7 +153,8 @@ fn count_first_miss(misses: BorrowedFd<'_>, edge: &EdgeKey) {
 }
 
 /// Removes the streams of removed guards, and idle streams without a socket. `namespaces` has an entry for
-/// the tag of each guard.
+/// the tag of each guard. If a guard's namespace is `None` or unreadable, its streams stay, since they may
+/// still have sockets.
 pub(super) fn sweep(dir: &Path, namespaces: &BTreeMap<u32, Option<&Path>>) -> Result<(), GuardError> {
     let now = clock::now();
     let mut open_by_tag = BTreeMap::new();

@@ -36,8 +36,10 @@ pub use self::{
 };
 use super::{BpfError, MirroredMap, bpffs, clock, pinned_program};
 
-/// For how many ticks a full map of streams is reported.
+/// For how many ticks of [`clock`] a full map of streams is reported.
 const FULL_REPORT_TICKS: u64 = 120;
+/// A guard's tag shares a word of each flow's key with the IP protocol, which takes the low byte.
+const TAG_SHIFT: u32 = 8;
 
 /// The loaded policy program and its maps.
 #[derive(Debug)]
@@ -57,7 +59,8 @@ impl PolicyProgram {
     /// Adopts or creates the pins in `dir`. `datapath_pins` are those of the eBPF data path.
     pub fn open(dir: &Path, datapath_pins: &Path) -> Result<Self, BpfError> {
         let attachments = Attachments::open(dir, datapath_pins)?;
-        if read_state(dir, state::GENERATION)? == 0 {
+        let maps_are_new = read_state(dir, state::GENERATION)? == 0;
+        if maps_are_new {
             write_state(dir, state::COUNTING_SINCE, clock::now().into())?;
             // Generation 0 is reserved for the flows that `flows::seed` enters.
             raise_generation(dir)?;
@@ -89,7 +92,10 @@ impl PolicyProgram {
         self.cells.keys().copied().collect()
     }
 
-    /// Attaches the program, enters the open connections, and only then sets the modes. Returns the number of writes.
+    /// Creates or updates an endpoint's guard. Returns the number of writes.
+    ///
+    /// It attaches the program, enters the open connections, and only then sets the modes. Otherwise the program
+    /// would judge connections whose direction it does not know.
     pub fn guard(&mut self, wanted: Guard, veth: &Veth, addresses: &[Addr]) -> Result<u64, GuardError> {
         let cell = match self.cells.get(&wanted.endpoint) {
             Some(cell) => *cell,
@@ -101,8 +107,9 @@ impl PolicyProgram {
             ..wanted
         };
 
-        let attached = self.attachments.ensure(cell, veth);
-        let was_attached = matches!(attached, Ok(0));
+        // Unless the program was in place already, it may have missed the start of some connections.
+        let attach_writes = self.attachments.ensure(cell, veth);
+        let was_attached = matches!(attach_writes, Ok(0));
         let modes_changed = current.inward != guard.inward || current.outward != guard.outward;
         if !was_attached || modes_changed {
             flows::seed(&self.dir, &guard, &veth.netns, addresses, self.peers.get_all())?;
@@ -110,7 +117,7 @@ impl PolicyProgram {
 
         // Set the modes even if attaching failed, since the program may run at one of the two ends.
         let is_changed = self.guards.upsert(cell, guard)?;
-        Ok(attached? + u64::from(is_changed))
+        Ok(attach_writes? + u64::from(is_changed))
     }
 
     /// Reserves a cell with both modes off. The guard gets a new tag, which sets its flows apart from those of
@@ -119,7 +126,8 @@ impl PolicyProgram {
         let serial = (read_state(&self.dir, state::GUARDS_MADE)? as u32).wrapping_add(1);
         write_state(&self.dir, state::GUARDS_MADE, serial.into())?;
 
-        // A cell is reused late, in case the veth of a released guard lives on.
+        // The veth of a released guard may live on, and still name its cell. Starting the search at the serial
+        // number puts off the reuse of that cell.
         let mut cells = (0..MAX_GUARDS as u32).map(|step| serial.wrapping_add(step) % MAX_GUARDS as u32);
         let cell = cells
             .find(|cell| *cell != 0 && !self.guards.get_all().contains_key(cell))
@@ -128,7 +136,7 @@ impl PolicyProgram {
         self.guards.upsert(
             cell,
             Guard {
-                tag: serial << 8,
+                tag: serial << TAG_SHIFT,
                 inward: OFF,
                 outward: OFF,
                 ..wanted
@@ -153,7 +161,7 @@ impl PolicyProgram {
         )
     }
 
-    /// Lets an audit count the endpoint's open connections again.
+    /// Lets an audit count the endpoint's open connections again. An endpoint without a guard has none to count.
     pub fn recount(&self, endpoint: u64, netns: &Path, addresses: &[Addr]) -> Result<(), GuardError> {
         let guard = self
             .cells

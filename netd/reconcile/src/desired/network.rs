@@ -12,7 +12,7 @@ use cluster::{
     view::{node_row, some_translate_early},
 };
 use ipnet::IpNet;
-use model::{EndpointId, Intent, Map, Name, NodeId, Vni};
+use model::{EndpointId, Intent, Map, Name, NodeId, Vni, intent::Network};
 use netd_agent::endpoints::{Endpoint, endpoint_mac, node_mac};
 
 use super::{HostFacts, underlay};
@@ -26,7 +26,7 @@ pub(super) const HAIRPIN4: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
 /// The same for IPv6, from the discard prefix (RFC 6666).
 pub(super) const HAIRPIN6: Ipv6Addr = Ipv6Addr::new(0x100, 0, 0, 0, 0x6e, 0x6574, 0x64, 2);
 
-/// The node's configuration flags for the eBPF programs.
+/// The node's configuration flags for the eBPF programs. `early` is the result of [`some_translate_early`].
 fn config_flags(host: &HostFacts, early: bool) -> u32 {
     let flag = |on: bool, flag: u32| if on { flag } else { 0 };
     flag(host.direct_tunnel, ebpf_abi::CFG_DIRECT) | flag(early, ebpf_abi::CFG_EARLY)
@@ -39,13 +39,7 @@ pub fn desired_overlay(
     host: &HostFacts,
     endpoints: &Map<EndpointId, Endpoint>,
 ) -> overlay::DesiredOverlay {
-    let plain_mtu = unencrypted_mtu(host);
-    // Below IPv6's minimum the kernel would take the tasks' IPv6 addresses away. So the MTU is raised for networks
-    // with IPv6, whose full packets then travel in fragments.
-    let is_raised = plain_mtu < IPV6_MIN_MTU
-        && host.protection.mtu.is_none()
-        && intent.networks.values().any(|network| network.subnet6.is_some());
-
+    let mtu = TaskMtu::new(intent, host);
     let mut vips = vips_by_network(intent);
     let mut networks = BTreeMap::new();
     for (name, network) in &intent.networks {
@@ -54,11 +48,7 @@ pub fn desired_overlay(
             subnet6: network.subnet6,
             further_subnets: network.further_subnets.clone(),
             internal: network.internal,
-            mtu: if is_raised && network.subnet6.is_none() {
-                Some(network.mtu.map_or(plain_mtu, |mtu| mtu.min(plain_mtu)))
-            } else {
-                network.mtu
-            },
+            mtu: mtu.of_network(network),
             vips: vips.remove(name).unwrap_or_default(),
         };
         networks.insert(network.vni, wanted);
@@ -85,10 +75,7 @@ pub fn desired_overlay(
             vtep: host.vtep,
             own4: underlay::host_ipv4(host),
             vxlan_port: host.vxlan_port,
-            mtu: host
-                .protection
-                .mtu
-                .unwrap_or(if is_raised { IPV6_MIN_MTU } else { plain_mtu }),
+            mtu: mtu.of_node,
             mac: node_mac(host.me),
             hairpin4: HAIRPIN4,
             hairpin6: HAIRPIN6,
@@ -101,6 +88,50 @@ pub fn desired_overlay(
         endpoints: local.collect(),
         remotes: remotes.collect(),
         protection: host.protection.clone(),
+    }
+}
+
+/// The MTU of the tasks' interfaces.
+///
+/// Below IPv6's minimum the kernel would take the tasks' IPv6 addresses away. On so small an underlay, the
+/// node's MTU is raised to that minimum, and full packets travel in fragments. Networks without IPv6 keep the
+/// MTU that fits.
+struct TaskMtu {
+    of_node: u16,
+    /// The limit for networks without IPv6, if `of_node` was raised.
+    ipv4_limit: Option<u16>,
+}
+
+impl TaskMtu {
+    fn new(intent: &Intent, host: &HostFacts) -> TaskMtu {
+        // The encrypted tunnel's MTU allows for IPv6 already.
+        if let Some(of_node) = host.protection.mtu {
+            return TaskMtu {
+                of_node,
+                ipv4_limit: None,
+            };
+        }
+
+        let fitting = unencrypted_mtu(host);
+        if fitting < IPV6_MIN_MTU && intent.networks.values().any(|network| network.subnet6.is_some()) {
+            TaskMtu {
+                of_node: IPV6_MIN_MTU,
+                ipv4_limit: Some(fitting),
+            }
+        } else {
+            TaskMtu {
+                of_node: fitting,
+                ipv4_limit: None,
+            }
+        }
+    }
+
+    /// Returns the network's own MTU, or `None` if the node's applies.
+    fn of_network(&self, network: &Network) -> Option<u16> {
+        match self.ipv4_limit {
+            Some(limit) if network.subnet6.is_none() => Some(network.mtu.map_or(limit, |mtu| mtu.min(limit))),
+            _ => network.mtu,
+        }
     }
 }
 
@@ -173,6 +204,8 @@ pub(crate) fn desired_endpoint(
         extra: BTreeSet::new(),
         backend: endpoint.service.is_some() || endpoint.mapped_ports().next().is_some(),
         shared: endpoint.docker || endpoint.attachment.is_some(),
+        // Programs written for Swarm look for their host at the default gateway. Where Docker configures the
+        // namespace too, its own default route wins.
         via_host: endpoint.follows_swarm && !endpoint.docker && underlay::holds_ipv4(host),
         open_link_local: match service {
             Some(service) if !network.internal => service.spec.fields.allow_link_local.clone(),

@@ -24,6 +24,24 @@ struct MappedEndpoint<'a> {
     ifindex: u32,
 }
 
+impl MappedEndpoint<'_> {
+    /// Describes the endpoint as the only backend of its service.
+    fn to_backend(&self) -> Backend {
+        let offset = self.endpoint.offset;
+        Backend {
+            vni: self.endpoint.vni,
+            v4: Some(self.network.v4(offset)),
+            v6: self.network.v6(offset),
+            mac: endpoint_mac(self.network, offset),
+            location: BackendLocation::Local { ifindex: self.ifindex },
+            slot: None,
+            state: BackendState::Active,
+            weight: 1,
+            endpoint_weight: 1,
+        }
+    }
+}
+
 /// The index of the service that stands for the endpoint's port mappings. `None` if it has none.
 pub(crate) fn service_index(endpoint: &Endpoint) -> Option<u32> {
     endpoint
@@ -52,7 +70,8 @@ pub(super) fn add_services(
         return;
     }
 
-    // A container has the same mappings on each of its networks. The one with its default route gets them.
+    // A container has the same mappings on each of its networks. The one with its default route gets them: the
+    // first interface on a network that is not internal. Comparing lengths first puts `eth2` before `eth10`.
     mapped.sort_by_key(|mapped| {
         let interface = &mapped.endpoint.interface;
         (mapped.network.internal, interface.len(), interface.clone())
@@ -64,40 +83,25 @@ pub(super) fn add_services(
         .flat_map(|service| &service.ports)
         .map(|port| port.mark)
         .collect();
-    for MappedEndpoint {
-        service_index,
-        id,
-        endpoint,
-        network,
-        ifindex,
-    } in mapped
-    {
-        let ports = endpoint
-            .mapped_ports()
-            .filter(|(_, port)| served.insert((port.proto, port.published, port.address)));
+    for mapped in mapped {
+        let mut ports = BTreeSet::new();
+        for (number, port) in mapped.endpoint.mapped_ports() {
+            let is_first_claim = served.insert((port.proto, port.published, port.address));
+            if is_first_claim {
+                ports.insert(mesh_port(&port, choose_mark(number, &used_marks), host));
+            }
+        }
+
         let backend_id = BackendId {
             node: host.me,
-            endpoint: id.clone(),
-        };
-        let backend = Backend {
-            vni: endpoint.vni,
-            v4: Some(network.v4(endpoint.offset)),
-            v6: network.v6(endpoint.offset),
-            mac: endpoint_mac(network, endpoint.offset),
-            location: BackendLocation::Local { ifindex },
-            slot: None,
-            state: BackendState::Active,
-            weight: 1,
-            endpoint_weight: 1,
+            endpoint: mapped.id.clone(),
         };
         let service = MeshService {
-            ports: ports
-                .map(|(number, port)| mesh_port(&port, choose_mark(number, &used_marks), host))
-                .collect(),
-            backends: [(backend_id, backend)].into(),
+            ports,
+            backends: [(backend_id, mapped.to_backend())].into(),
             ..MeshService::default()
         };
-        services.insert(service_index, service);
+        services.insert(mapped.service_index, service);
     }
 }
 

@@ -79,22 +79,28 @@ impl Device {
         if let Some((_, echo)) = &self.echo
             && let Some(last) = &self.last
         {
-            let before = [self.probes.reached(), self.probes.silent(), self.probes.lost()];
+            let before = self.peer_states();
             let replies = BTreeSet::from_iter(echo.replies());
             for address in self.probes.advance(&replies, Instant::now()) {
                 echo.send(address, last.mtu);
             }
-            if before != [self.probes.reached(), self.probes.silent(), self.probes.lost()] {
+            if before != self.peer_states() {
                 self.request_resync();
             }
         }
         self.resync_at.is_some_and(|resync_at| resync_at <= Instant::now())
     }
 
+    /// The probe results that the device's configuration and the node's status depend on.
+    fn peer_states(&self) -> [BTreeSet<NodeId>; 3] {
+        [self.probes.reached(), self.probes.silent(), self.probes.lost()]
+    }
+
     /// Configures the device if `desired` has changed or a resync is due. Returns the number of writes. A failure is
     /// kept in `problem`, and retried.
     pub(super) fn sync(&mut self, desired: DesiredDevice) -> u64 {
-        if !self.poll() && self.last.as_ref() == Some(&desired) {
+        let is_resync_due = self.poll();
+        if !is_resync_due && self.last.as_ref() == Some(&desired) {
             return 0;
         }
 
@@ -104,6 +110,7 @@ impl Device {
 
         self.update_probed_peers(&desired);
         self.last = Some(desired);
+        // Send the first probes to new peers without waiting for the next poll.
         self.poll();
         writes
     }
@@ -120,15 +127,18 @@ impl Device {
             .retain(|id| last.is_some_and(|last| desired.has_same_path(last, id)));
         for (id, peer) in &desired.peers {
             // Behind NAT, a probe before the peer's address is known would put off the handshake by 5 s.
-            if peer.endpoint.is_some() || !desired.own.behind_nat {
+            let awaits_address = desired.own.behind_nat && peer.endpoint.is_none();
+            if !awaits_address {
                 self.probes.add(desired.me, *id, Instant::now());
             }
         }
     }
 
+    /// Loads or rotates the keys, and configures the device. Sets `writes` even if configuring fails midway.
     fn try_sync(&mut self, desired: &DesiredDevice, writes: &mut u64) -> Result<(), String> {
         let mut namespace = TunnelNamespace::open(&desired.namespace).map_err(|e| chain(&e))?;
-        // The socket would keep an unmounted namespace alive, and so WireGuard's port.
+        // If the namespace was replaced, close the old socket. It would keep the old namespace alive, whose device
+        // holds WireGuard's port.
         self.echo.take_if(|(id, _)| *id != namespace.id());
 
         let keys = WireguardKeys::load_and_rotate(&desired.state_dir, &desired.own).map_err(|e| {
@@ -150,7 +160,7 @@ impl Device {
         desired: &DesiredDevice,
         keys: &WireguardKeys,
     ) -> Result<(), WireguardError> {
-        let device = namespace.device()?;
+        let device = namespace.ensure_device()?;
         let mut observed = namespace.observe(&device)?;
         if observed.peers.is_empty() {
             // A new device has no sessions. Fresh probes start a handshake with every peer.
@@ -162,7 +172,9 @@ impl Device {
             .filter_map(|(id, peer)| Some((*id, observed.peers.get(&peer.key)?.last_handshake)));
         self.handshakes = handshakes.filter(|(_, time)| *time > 0).collect();
 
-        if !desired.stale || observed.peers.is_empty() {
+        // An outdated view must not overwrite newer peers, but it is better than none.
+        let keeps_peers = desired.stale && !observed.peers.is_empty();
+        if !keeps_peers {
             let mut steps = self.forget_lost_peers(desired, &mut observed);
             steps.extend(plan(&self.wanted(desired, keys), &observed));
             namespace.apply(&device, &steps, desired.port)?;
@@ -175,7 +187,8 @@ impl Device {
         Ok(())
     }
 
-    /// Plans the removal of peers behind NAT that have stopped answering, so that they are added anew.
+    /// Plans the removal of peers behind NAT that have stopped answering. Also takes them out of `observed`, so
+    /// that the following plan adds them anew.
     ///
     /// WireGuard refuses a handshake that is older than the peer's last, as after a boot with the clock set back, and
     /// this node cannot begin one with a peer behind NAT. Adding the peer anew clears its handshake time. That also

@@ -9,7 +9,7 @@ mod device;
 mod phase;
 mod probes;
 
-use std::path::PathBuf;
+use std::{collections::BTreeSet, path::PathBuf};
 
 use cluster::{
     encryption::{EncryptionReport, describe_unreached},
@@ -81,8 +81,9 @@ impl Encryption {
         outcome: &mut PassOutcome,
     ) -> Protection {
         outcome.problems.extend(self.saved.save(intent).err());
-        let newer = self.saved.newer_than(intent);
-        let phase = newer.unwrap_or(intent.fields.cluster.encryption_phase);
+        // An outdated intent must not take the node back to an earlier phase, so a newer saved one wins.
+        let newer_phase = self.saved.newer_than(intent);
+        let phase = newer_phase.unwrap_or(intent.fields.cluster.encryption_phase);
         if phase == EncryptionPhase::Off {
             return Protection::default();
         }
@@ -102,10 +103,10 @@ impl Encryption {
             underlay_mtu,
             peers: peers(intent, facts, me),
             probe,
-            stale: inputs.only_add || newer.is_some(),
+            stale: inputs.only_add || newer_phase.is_some(),
         });
 
-        let (problems, apart) = describe_problems(device, intent, facts, me);
+        let Findings { problems, apart } = describe_problems(device, intent, facts, me);
         outcome.warnings.extend_from_slice(&apart);
         // While tasks use the plain tunnel, a node without WireGuard still applies every other change.
         if device.problem.is_some() && phase.sends_encrypted() {
@@ -116,12 +117,7 @@ impl Encryption {
 
         let reached = device.probes.reached();
         let first_unreached = if probe {
-            intent
-                .nodes
-                .iter()
-                .filter(|(_, node)| phase != EncryptionPhase::On || !node.down)
-                .map(|(id, _)| *id)
-                .find(|id| *id != me && !reached.contains(id) && !nat::are_both_behind_nat(intent, me, *id))
+            find_unreached(intent, me, phase, &reached)
         } else {
             None
         };
@@ -152,9 +148,31 @@ impl Encryption {
     }
 }
 
-/// Returns two lists of messages. The first has the device's failure and the living peers that do not answer. The
-/// second has the silent peers for which that is expected, because both nodes are behind NAT.
-fn describe_problems(device: &Device, intent: &Intent, facts: &Facts, me: NodeId) -> (Vec<String>, Vec<String>) {
+/// Returns the first node that should answer this node's probes, but is not among those `reached`.
+fn find_unreached(intent: &Intent, me: NodeId, phase: EncryptionPhase, reached: &BTreeSet<NodeId>) -> Option<NodeId> {
+    for (id, node) in intent.nodes.iter() {
+        // A node that is down counts only while the cluster is switching between the tunnels.
+        let is_excused = node.down && phase == EncryptionPhase::On;
+        if is_excused || *id == me || reached.contains(id) {
+            continue;
+        }
+        // Two nodes behind NAT are not expected to reach each other.
+        if !nat::are_both_behind_nat(intent, me, *id) {
+            return Some(*id);
+        }
+    }
+    None
+}
+
+/// Messages for the node's status.
+struct Findings {
+    /// The device's failure, and the living peers that do not answer.
+    problems: Vec<String>,
+    /// The peers whose silence is expected, because both nodes are behind NAT.
+    apart: Vec<String>,
+}
+
+fn describe_problems(device: &Device, intent: &Intent, facts: &Facts, me: NodeId) -> Findings {
     let name = |id: NodeId| intent.nodes.get(&id).map_or("this node", |node| node.hostname.as_str());
     let silent = device
         .probes
@@ -169,8 +187,8 @@ fn describe_problems(device: &Device, intent: &Intent, facts: &Facts, me: NodeId
     let apart = apart
         .into_iter()
         .map(|id| nat::describe_unreachable_pair(name(me), name(id)));
-    (
-        device.problem.iter().cloned().chain(silent.take(MAX_LISTED)).collect(),
-        apart.take(MAX_LISTED).collect(),
-    )
+    Findings {
+        problems: device.problem.iter().cloned().chain(silent.take(MAX_LISTED)).collect(),
+        apart: apart.take(MAX_LISTED).collect(),
+    }
 }

@@ -167,7 +167,8 @@ impl Guards {
         if !self.locals.is_empty() {
             self.stopping.add_removed(&self.intent, intent);
         }
-        let intent = self.stopping.complete(intent, facts);
+        self.stopping.forget_stopped(intent, facts);
+        let intent = self.stopping.extend_intent(intent);
         let read_error_matters = endpoints
             .values()
             .any(|endpoint| self.stopping.may_have_lost(&intent, endpoint.service.as_ref()));

@@ -2,6 +2,9 @@
 //!
 //! A removed service leaves the intent at once, while its tasks still run. Without its definition they would lose
 //! their policy modes and their rights. So policy is computed from an intent with these services added back.
+//!
+//! The list is saved in a file. If that is unreadable after a restart, the definitions are lost. The *guards*
+//! of the affected tasks, their entries in the kernel's policy program, are then left as they are.
 
 use std::{
     collections::BTreeMap,
@@ -18,6 +21,7 @@ pub(super) struct StoppingServices {
     /// In the run directory, so that it lasts as long as the policy program in the kernel: until a reboot.
     file: PathBuf,
     services: BTreeMap<Name, Service>,
+    /// Whether the file matches `services`.
     is_saved: bool,
     /// Why the file could not be read, until the tasks that it may have listed have stopped.
     read_error: Option<io::Error>,
@@ -50,7 +54,7 @@ impl StoppingServices {
     }
 
     /// Whether the unreadable file may have had the modes of `service`. The guards of its tasks must then stay as they
-    /// are. `intent` is the result of [`Self::complete`].
+    /// are. `intent` is the result of [`Self::extend_intent`].
     pub(super) fn may_have_lost(&self, intent: &Intent, service: Option<&Name>) -> bool {
         self.read_error.is_some() && service.is_some_and(|name| !intent.services.contains_key(name))
     }
@@ -78,8 +82,8 @@ impl StoppingServices {
         }
     }
 
-    /// Forgets the services that have stopped or exist again, and returns `now` with the others.
-    pub(super) fn complete(&mut self, now: &Arc<Intent>, facts: &Facts) -> Arc<Intent> {
+    /// Forgets the services whose tasks have all stopped, and those that exist again.
+    pub(super) fn forget_stopped(&mut self, now: &Intent, facts: &Facts) {
         let has_tasks = |name: &Name| {
             view::endpoints(now, facts).any(|endpoint| {
                 endpoint.row.service.as_ref() == Some(name) && view::is_forwarding(facts, endpoint.node)
@@ -88,8 +92,13 @@ impl StoppingServices {
         let count = self.services.len();
         self.services
             .retain(|name, _| !now.services.contains_key(name) && has_tasks(name));
-        self.is_saved &= self.services.len() == count;
+        if self.services.len() != count {
+            self.is_saved = false;
+        }
+    }
 
+    /// Returns `now` with the stopping services added back.
+    pub(super) fn extend_intent(&self, now: &Arc<Intent>) -> Arc<Intent> {
         let mut intent = now.clone();
         for (name, service) in &self.services {
             Arc::make_mut(&mut intent)

@@ -35,26 +35,14 @@ impl PublishedPortNumbers {
     /// Updates the set from `services` and returns it.
     pub(crate) fn update(&mut self, services: &Map<Name, Service>) -> &PortSet {
         let before = std::mem::replace(&mut self.services, services.clone());
-        let ports = |service: Option<&Service>| -> Vec<(u16, u16)> {
-            let published = service.map(Service::published).unwrap_or_default();
-            published.places().map(|place| (place.first, place.last)).collect()
-        };
-
         let mut changed = false;
         for (_, old, new) in before.diff(services) {
-            for port in ports(new) {
-                let publishers = self.publishers.entry(port).or_default();
-                changed |= *publishers == 0;
-                *publishers += 1;
+            // Add first, so that a range which the service keeps does not count as a change.
+            for range in published_ranges(new) {
+                changed |= self.add_publisher(range);
             }
-            for port in ports(old) {
-                if let Some(publishers) = self.publishers.get_mut(&port) {
-                    *publishers -= 1;
-                    if *publishers == 0 {
-                        self.publishers.remove(&port);
-                        changed = true;
-                    }
-                }
+            for range in published_ranges(old) {
+                changed |= self.remove_publisher(range);
             }
         }
 
@@ -63,6 +51,32 @@ impl PublishedPortNumbers {
         }
         &self.ports
     }
+
+    /// Returns whether it is the first publisher of `range`.
+    fn add_publisher(&mut self, range: (u16, u16)) -> bool {
+        let publishers = self.publishers.entry(range).or_default();
+        *publishers += 1;
+        *publishers == 1
+    }
+
+    /// Returns whether it was the last publisher of `range`.
+    fn remove_publisher(&mut self, range: (u16, u16)) -> bool {
+        let Some(publishers) = self.publishers.get_mut(&range) else {
+            return false;
+        };
+        *publishers -= 1;
+        let was_last = *publishers == 0;
+        if was_last {
+            self.publishers.remove(&range);
+        }
+        was_last
+    }
+}
+
+/// Returns the first and the last port of each range that the service publishes.
+fn published_ranges(service: Option<&Service>) -> Vec<(u16, u16)> {
+    let published = service.map(Service::published).unwrap_or_default();
+    published.places().map(|place| (place.first, place.last)).collect()
 }
 
 /// The ports that netd reserved. Saved in the state directory, to distinguish them from the operator's after a restart.
@@ -74,6 +88,7 @@ pub(crate) struct ReservedPorts {
 }
 
 impl ReservedPorts {
+    /// Loads the saved ports. Without a readable file, all present entries count as the operator's, and stay.
     pub(crate) fn open(state_dir: &Path) -> ReservedPorts {
         let file = state_dir.join("reserved-ports");
         let boot = kernel::netns::boot_id().unwrap_or_default();
@@ -118,6 +133,7 @@ impl ReservedPorts {
 }
 
 /// Parses the saved file. One from an earlier boot counts as empty, since a reboot clears netd's entries.
+/// Releases before 0.4 wrote no boot id, so their file counts as one of this boot.
 fn saved_ports(text: &str, boot: &str) -> PortSet {
     match text.split_once(BOOT_ID_PREFIX) {
         Some((_, saved_boot)) if saved_boot != boot => PortSet::default(),
@@ -132,7 +148,7 @@ fn ephemeral_range() -> Result<Option<RangeInclusive<u16>>, SysctlError> {
     Ok(ends.next().zip(ends.next()).map(|(low, high)| low..=high))
 }
 
-/// The published ports within `ephemeral`. None if they fill it, since no connection could begin then.
+/// The published ports within `ephemeral`. Empty if they fill it, since no connection could begin then.
 fn reservable(published: &PortSet, ephemeral: &RangeInclusive<u16>) -> PortSet {
     let ports = published.within(ephemeral);
     if ports.len() == ephemeral.len() {
