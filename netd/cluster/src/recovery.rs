@@ -24,8 +24,10 @@ use crate::volumes::{UnnamedUse, unnamed_of_slot};
 /// that the lost managers sent.
 pub const EPOCH: u64 = 1 << 40;
 
-/// Most sentences about lost changes, and most characters of each.
-pub(crate) const MAX_LOST: (usize, usize) = (50, 300);
+/// The most sentences about lost changes.
+pub(crate) const MAX_LOST_SENTENCES: usize = 50;
+/// The most characters of each of them.
+pub(crate) const MAX_SENTENCE_CHARS: usize = 300;
 /// Most bytes of a report's records of volumes, so that it fits into one command.
 const MAX_RECORD_BYTES: usize = 512 << 10;
 const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
@@ -179,6 +181,7 @@ impl Survivor {
                         let warning = format!(
                             "{service}.{slot} had its files at {target} in the volume {name}; if it starts without them, mount that volume there"
                         );
+                        // The log cuts a long list short, and a warning about data must survive that.
                         self.lost.insert(0, warning);
                     }
                 }
@@ -233,9 +236,8 @@ fn lost_changes(local: &Intent, restored: &Intent, backup_revision: u64) -> Vec<
     list_lost_service_changes(local, restored, backup_revision, &mut lost);
     list_lost_objects(local, restored, &mut lost);
 
-    let (max_sentences, _) = MAX_LOST;
-    if lost.len() > max_sentences {
-        let more = lost.split_off(max_sentences - 1).len();
+    if lost.len() > MAX_LOST_SENTENCES {
+        let more = lost.split_off(MAX_LOST_SENTENCES - 1).len();
         lost.push(format!("{more} more objects differ"));
     }
     lost
@@ -340,6 +342,7 @@ fn list_lost_objects(local: &Intent, restored: &Intent, lost: &mut Vec<String>) 
         }
     }
 
+    // The intent knows secrets and configs only by their records, whose keys are `KIND/NAME` (see `ObjectKey`).
     for key in local.records.keys().filter(|key| !restored.records.contains_key(*key)) {
         if let Some((kind @ ("secret" | "config"), name)) = key.split_once('/') {
             lost.push(format!("{kind} {name} was created after the backup, and is gone"));

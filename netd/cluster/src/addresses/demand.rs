@@ -87,6 +87,8 @@ impl Demand {
         let templates = pending.map(|pending| &*pending.spec).chain([spec]);
 
         for template in templates.filter(|template| template.networks.contains(space.name)) {
+            // A VIP belongs to the service, not to a task. So the newest specification decides it, even on a network
+            // that only older tasks still use.
             if spec.endpoint_mode == EndpointMode::Vip {
                 demand.vip = Some(
                     unique_offsets(space, &spec.fields.fixed_vips)

@@ -76,13 +76,11 @@ fn reason_to_wait(
     let node = intent.nodes.get(&id)?;
     let name = &node.hostname;
 
-    // A dead node returns with more encryption than the others, which is safe. With less it would send plain packets.
-    let fields = intent.fields.node(id);
-    let has_its_key = fields
-        .wireguard
-        .is_some_and(|key| key.generation >= fields.key_generation);
-    let may_be_away = !wants_encryption || (phase == EncryptionPhase::On && has_its_key);
-    if phase == EncryptionPhase::Off || (may_be_away && node.down && report.is_none()) {
+    if phase == EncryptionPhase::Off {
+        return None;
+    }
+    let is_dead = node.down && report.is_none();
+    if is_dead && can_skip_dead_node(intent, wants_encryption, id) {
         return None;
     }
 
@@ -107,6 +105,7 @@ fn reason_to_wait(
         return Some(describe_problem(problem));
     }
 
+    let fields = intent.fields.node(id);
     let Some(offered) = report
         .registration
         .filter(|key| key.generation >= fields.key_generation)
@@ -123,6 +122,21 @@ fn reason_to_wait(
 
     let peer = intent.nodes.get(&report.unreached?)?;
     Some(describe_unreached(name, &peer.hostname, port))
+}
+
+/// Whether a change of encryption need not wait for the dead node `id`, which will return in its last phase.
+///
+/// While encryption is being turned off, it returns with more encryption than the others, which is safe. While it is
+/// being turned on, it would send plain packets. Once encryption is on, only a key that it owes is a reason to wait.
+fn can_skip_dead_node(intent: &Intent, wants_encryption: bool, id: NodeId) -> bool {
+    if !wants_encryption {
+        return true;
+    }
+    let fields = intent.fields.node(id);
+    let has_current_key = fields
+        .wireguard
+        .is_some_and(|key| key.generation >= fields.key_generation);
+    intent.fields.cluster.encryption_phase == EncryptionPhase::On && has_current_key
 }
 
 /// The message for a pair whose probes are lost.

@@ -8,7 +8,7 @@ use std::{
     collections::BTreeMap,
     fmt,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicUsize, Ordering},
     },
 };
@@ -37,9 +37,16 @@ const OTHER_VALUE_SIZE: usize = 32;
 /// The maximum number of `else if` and `else with`. The library's parser recurses for each, without a limit.
 const MAX_ELSE_IF: usize = 128;
 
-const UNBALANCED: &str = "an {{end}} is missing or left over";
-const TOO_COSTLY: &str = "the template takes too much work or memory";
-const UNREFERENCED: &str = "it reads a secret or config that the service does not have";
+/// A failure that netd detects, and not the library. Its message quotes nothing, so it is safe for secrets.
+#[derive(Debug, Clone, Copy, thiserror::Error)]
+pub(crate) enum Violation {
+    #[error("an {{{{end}}}} is missing or left over")]
+    Unbalanced,
+    #[error("the template takes too much work or memory")]
+    TooCostly,
+    #[error("it reads a secret or config that the service does not have")]
+    UnreferencedFile,
+}
 
 /// The answers of the functions `secret`, `config` and `env`, by argument.
 #[derive(Default)]
@@ -50,20 +57,32 @@ pub(super) struct Sources {
 }
 
 /// Why a template failed. It has no `Debug`, since it may quote a secret.
-pub(crate) struct Failure(TemplateError);
+pub(crate) enum Failure {
+    Violation(Violation),
+    Other(TemplateError),
+}
+
+impl From<TemplateError> for Failure {
+    fn from(error: TemplateError) -> Failure {
+        Failure::Other(error)
+    }
+}
 
 impl Failure {
     pub(super) fn new(reason: &str) -> Failure {
-        Failure(TemplateError::Exec(reason.to_owned()))
+        Failure::Other(TemplateError::Exec(reason.to_owned()))
     }
 
     /// Converts to the error for the template `text` in a service's setting, which is not secret.
     pub(super) fn into_setting_error(self, text: &str) -> ApiError {
-        let reason = match self.0 {
-            TemplateError::MissingKey { key } => format!("has the unknown field {key:.64}"),
-            TemplateError::RangeIterLimit | TemplateError::Write => format!("fails: {TOO_COSTLY}"),
-            TemplateError::Exec(reason) => format!("fails: {reason:.200}"),
-            other => format!("is invalid: {:.200}", other.to_string()),
+        let reason = match self {
+            Failure::Violation(violation) => format!("fails: {violation}"),
+            Failure::Other(error) => match error {
+                TemplateError::MissingKey { key } => format!("has the unknown field {key:.64}"),
+                TemplateError::RangeIterLimit | TemplateError::Write => format!("fails: {}", Violation::TooCostly),
+                TemplateError::Exec(reason) => format!("fails: {reason:.200}"),
+                other => format!("is invalid: {:.200}", other.to_string()),
+            },
         };
         let hint = r#"use fields such as {{.Node.Hostname}} or {{.Task.Slot}}; write {{"{{"}} for two braces"#;
         ApiError::new(Code::Invalid, format!("the template {text:.80} {reason}"), hint)
@@ -71,17 +90,19 @@ impl Failure {
 
     /// Converts to the error for a secret or config. It quotes nothing of the template or its values.
     pub(crate) fn into_file_error(self, kind: FileKind, name: &str) -> ApiError {
-        let reason = match self.0 {
-            TemplateError::Parse { line, .. } | TemplateError::Lex { line, .. } => {
-                format!("line {line} has a syntax error")
-            }
-            TemplateError::MissingKey { .. } => "it uses an unknown field or a missing label".to_owned(),
-            TemplateError::UndefinedFunction(_) => "it calls an unknown function".to_owned(),
-            TemplateError::RangeIterLimit | TemplateError::RecursionLimit | TemplateError::Write => {
-                TOO_COSTLY.to_owned()
-            }
-            TemplateError::Exec(reason) if [TOO_COSTLY, UNBALANCED, UNREFERENCED].contains(&reason.as_str()) => reason,
-            _ => "a value has the wrong type, or is not UTF-8".to_owned(),
+        let reason = match self {
+            Failure::Violation(violation) => violation.to_string(),
+            Failure::Other(error) => match error {
+                TemplateError::Parse { line, .. } | TemplateError::Lex { line, .. } => {
+                    format!("line {line} has a syntax error")
+                }
+                TemplateError::MissingKey { .. } => "it uses an unknown field or a missing label".to_owned(),
+                TemplateError::UndefinedFunction(_) => "it calls an unknown function".to_owned(),
+                TemplateError::RangeIterLimit | TemplateError::RecursionLimit | TemplateError::Write => {
+                    Violation::TooCostly.to_string()
+                }
+                _ => "a value has the wrong type, or is not UTF-8".to_owned(),
+            },
         };
         ApiError::new(
             Code::Invalid,
@@ -92,16 +113,16 @@ impl Failure {
 }
 
 pub(crate) fn check_syntax(template: &[u8]) -> Result<(), Failure> {
-    validate(template).map(drop).map_err(Failure)
+    validate(template).map(drop)
 }
 
 /// Checks the syntax, and returns the template as text.
-fn validate(template: &[u8]) -> gotmpl::Result<&str> {
+fn validate(template: &[u8]) -> Result<&str, Failure> {
     let text = utf8(template)?;
     let after_else = text.split("else").skip(1).map(str::trim_start);
     let chained = after_else.filter(|rest| rest.starts_with("if") || rest.starts_with("with"));
     if chained.count() > MAX_ELSE_IF {
-        return Err(TemplateError::Exec(TOO_COSTLY.into()));
+        return Err(Failure::Violation(Violation::TooCostly));
     }
 
     // The library accepts a missing `{{end}}`, and drops the text after one too many. Append an action: it ends up
@@ -109,7 +130,7 @@ fn validate(template: &[u8]) -> gotmpl::Result<&str> {
     let (root, _) = Parser::new(&[text, " {{0}}"].concat(), "{{", "}}")?.parse()?;
     match root.nodes.last() {
         Some(Node::Action(last)) if last.pos.offset > text.len() => Ok(text),
-        _ => Err(TemplateError::Exec(UNBALANCED.into())),
+        _ => Err(Failure::Violation(Violation::Unbalanced)),
     }
 }
 
@@ -123,7 +144,7 @@ pub(super) fn run(
     sources: Option<&Arc<Sources>>,
     limit: usize,
 ) -> Result<String, Failure> {
-    let text = validate(template).map_err(Failure)?;
+    let text = validate(template)?;
     let work = limit.saturating_mul(2);
     let budget = Budget::new(work);
 
@@ -132,15 +153,16 @@ pub(super) fn run(
     let template = template_with_functions(&budget, sources)
         .missing_key(MissingKey::Error)
         .max_range_iters(max_iterations as u64)
-        .parse(text)
-        .map_err(Failure)?;
-    let template = charge_named_templates(template, &budget, text.len()).map_err(Failure)?;
+        .parse(text)?;
+    let template = charge_named_templates(template, &budget, text.len())?;
 
     let mut output = BoundedOutput {
         text: String::new(),
         remaining: limit,
     };
-    template.execute_fmt(&mut output, data).map_err(Failure)?;
+    template
+        .execute_fmt(&mut output, data)
+        .map_err(|error| budget.classify(error))?;
     Ok(output.text)
 }
 
@@ -162,23 +184,44 @@ impl fmt::Write for BoundedOutput {
     }
 }
 
-/// The bytes that a template may still process.
+/// The bytes that a template may still process, and why it was aborted. All of its functions share one.
 #[derive(Clone)]
-struct Budget(Arc<AtomicUsize>);
+struct Budget {
+    bytes_left: Arc<AtomicUsize>,
+    /// `TemplateError::Exec` carries only text through the library, so the typed reason is kept here.
+    violation: Arc<OnceLock<Violation>>,
+}
 
 impl Budget {
     fn new(bytes: usize) -> Budget {
-        Budget(Arc::new(AtomicUsize::new(bytes)))
+        Budget {
+            bytes_left: Arc::new(AtomicUsize::new(bytes)),
+            violation: Arc::default(),
+        }
     }
 
-    fn left_after(&self, bytes: usize) -> gotmpl::Result<usize> {
-        let left = self.0.load(Ordering::Relaxed).checked_sub(bytes);
-        left.ok_or_else(|| TemplateError::Exec(TOO_COSTLY.into()))
+    /// Returns what would be left after a charge of `bytes`. Aborts the template if it cannot afford them.
+    fn require(&self, bytes: usize) -> gotmpl::Result<usize> {
+        let left = self.bytes_left.load(Ordering::Relaxed).checked_sub(bytes);
+        left.ok_or_else(|| self.abort(Violation::TooCostly))
     }
 
     fn charge(&self, bytes: usize) -> gotmpl::Result<()> {
-        self.0.store(self.left_after(bytes)?, Ordering::Relaxed);
+        self.bytes_left.store(self.require(bytes)?, Ordering::Relaxed);
         Ok(())
+    }
+
+    /// Records a violation, and returns the error with which a function stops the template.
+    fn abort(&self, violation: Violation) -> TemplateError {
+        TemplateError::Exec(self.violation.get_or_init(|| violation).to_string())
+    }
+
+    /// Recovers the violation behind the error with which the template has stopped, if there was one.
+    fn classify(&self, error: TemplateError) -> Failure {
+        match self.violation.get() {
+            Some(violation) => Failure::Violation(*violation),
+            None => Failure::Other(error),
+        }
     }
 }
 
@@ -217,8 +260,10 @@ fn template_with_functions(budget: &Budget, sources: Option<&Arc<Sources>>) -> T
         let budget = budget.clone();
         let sources = sources.cloned().unwrap_or_default();
         template = template.func(name, move |args: &[Value]| {
-            budget.left_after(largest_result(name, args))?;
-            let result = call_function(name, args, &sources)?;
+            budget.require(largest_result(name, args))?;
+            let result = call_function(name, args, &sources, &budget)?;
+
+            // A lookup does not read the whole map, so it costs only its result.
             let read = if name == "index" {
                 0
             } else {
@@ -265,14 +310,14 @@ fn largest_result(name: &str, args: &[Value]) -> usize {
     }
 }
 
-fn read_file(files: &BTreeMap<String, Shared<FileSpec>>, target: &str) -> gotmpl::Result<Value> {
+fn read_file(files: &BTreeMap<String, Shared<FileSpec>>, target: &str, budget: &Budget) -> gotmpl::Result<Value> {
     let file = files
         .get(target)
-        .ok_or_else(|| TemplateError::Exec(UNREFERENCED.into()))?;
+        .ok_or_else(|| budget.abort(Violation::UnreferencedFile))?;
     utf8(&file.data.0).map(string)
 }
 
-fn call_function(name: &str, args: &[Value], sources: &Sources) -> gotmpl::Result<Value> {
+fn call_function(name: &str, args: &[Value], sources: &Sources, budget: &Budget) -> gotmpl::Result<Value> {
     // `None` unless all arguments are strings.
     let texts: Option<Vec<&str>> = args.iter().map(text_of).collect();
     match (name, texts.as_deref(), args) {
@@ -282,8 +327,8 @@ fn call_function(name: &str, args: &[Value], sources: &Sources) -> gotmpl::Resul
         }
         ("index", _, [value, keys @ ..]) => keys.iter().try_fold(value.clone(), |value, key| value.index(key)),
         ("join", Some([separator, words @ ..]), _) => Ok(string(&words.join(separator))),
-        ("secret", Some([target]), _) => read_file(&sources.secrets, target),
-        ("config", Some([target]), _) => read_file(&sources.configs, target),
+        ("secret", Some([target]), _) => read_file(&sources.secrets, target, budget),
+        ("config", Some([target]), _) => read_file(&sources.configs, target, budget),
         ("env", Some([variable]), _) => Ok(string(sources.env.get(*variable).map_or("", String::as_str))),
         ("printf", _, [Value::String(format), ..]) => {
             call_library(name, &zero_padded(format, args)).map(|text| string(&text))

@@ -30,6 +30,14 @@ use template::Term;
 const MAX_BYTES_PER_TASK: usize = 8 << 20;
 const DEFAULT_MODE: u32 = 0o444;
 
+/// What to do with templates that have more than substitutions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum GoTemplates {
+    Run,
+    /// They give empty files. This is for the state machine, whose results must not depend on the template library.
+    Skip,
+}
+
 /// A secret or a config.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredFile {
@@ -94,10 +102,12 @@ impl Files {
             run,
         };
 
-        let mut files = self.build_task_files(&task, true)?;
-        if run.is_none() && spec.run().image.is_some() && self.templates(spec).next().is_some() {
+        let mut files = self.build_task_files(&task, GoTemplates::Run)?;
+        let is_container = spec.run().image.is_some();
+        if run.is_none() && is_container && self.templates(spec).next().is_some() {
+            // The files depend on the run's id if a trial id changes them.
             let run = Some(TaskContext::SAMPLE_RUN);
-            files.per_run = self.build_task_files(&TaskContext { run, ..task }, true)? != files;
+            files.per_run = self.build_task_files(&TaskContext { run, ..task }, GoTemplates::Run)? != files;
         }
         Ok(files)
     }
@@ -111,8 +121,12 @@ impl Files {
         self.templates(spec).any(|file| !template::is_simple(&file.data.0))
     }
 
-    /// Builds the files of a task. Unless `run_go` is set, templates with more than substitutions give empty files.
-    pub(crate) fn build_task_files(&self, task: &TaskContext<'_>, run_go: bool) -> Result<TaskFiles, ApiError> {
+    /// Builds the files of a task, wherever it is placed.
+    pub(crate) fn build_task_files(
+        &self,
+        task: &TaskContext<'_>,
+        go_templates: GoTemplates,
+    ) -> Result<TaskFiles, ApiError> {
         let mut files = Vec::new();
         let mut remaining_bytes = MAX_BYTES_PER_TASK;
 
@@ -135,7 +149,7 @@ impl Files {
             } else if template::is_simple(content) {
                 template::expand(content, remaining_bytes, |term| self.term_value(task, &env, term))
                     .map_err(|e| e.into_file_error(kind, name))?
-            } else if run_go {
+            } else if go_templates == GoTemplates::Run {
                 let (fields, sources) = go_inputs.get_or_insert_with(|| self.go_template_inputs(task));
                 go_template::run(content, fields, Some(sources), remaining_bytes)
                     .map_err(|e| e.into_file_error(kind, name))?
@@ -279,9 +293,8 @@ fn live_specs(service: &Service) -> impl Iterator<Item = &ServiceSpec> {
         .iter()
         .flat_map(|rollout| &rollout.pending)
         .map(|pending| &*pending.spec);
-    pending
-        .chain(service.previous.as_deref().filter(|_| updating))
-        .chain([&service.spec])
+    let rollback_target = if updating { service.previous.as_deref() } else { None };
+    pending.chain(rollback_target).chain([&service.spec])
 }
 
 /// The services that use each secret, or each config.

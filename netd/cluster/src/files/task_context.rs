@@ -64,7 +64,8 @@ impl TaskContext<'_> {
         })
     }
 
-    /// Expands a setting, except for the id of a container's run. An invalid template stays unchanged.
+    /// Expands a setting, except for the id of a container's run. An invalid template stays unchanged; use
+    /// [`Self::check_settings`] to get its error.
     pub fn fill(&self, text: &str) -> String {
         self.try_fill(text).unwrap_or_else(|_| text.to_owned())
     }
@@ -151,6 +152,7 @@ impl TaskContext<'_> {
         ])
     }
 
+    /// The service's name as the user has spelt it.
     fn name(&self) -> &str {
         self.spec.spelling(self.service)
     }
@@ -195,7 +197,6 @@ impl TaskContext<'_> {
         Some(match (term, self.ids()) {
             (Term::File(..) | Term::Env(_), _) => return None,
             (Term::Text(text), _) => text,
-            (Term::Field(field), Some(_)) if field.starts_with("{{.Service") => self.name().to_owned(),
             (Term::Field(field), _) => plain::fill(&field, &self.plain()),
             (Term::Label(name), _) => self.spec.labels.get(&name)?.clone(),
             (Term::Labels, _) => {
@@ -204,12 +205,15 @@ impl TaskContext<'_> {
             }
             (Term::Os, _) => machine?.os.clone(),
             (Term::Architecture, _) => machine?.arch.clone(),
+            // A container gets Swarm's values.
+            (Term::ServiceName, Some(_)) => self.name().to_owned(),
             (Term::ServiceId, Some(ids)) => ids.service,
             (Term::NodeId, Some(ids)) => ids.node,
             (Term::TaskSlot, Some(ids)) => ids.slot,
             (Term::TaskId, Some(_)) => run.to_owned(),
             (Term::TaskName, Some(ids)) => format!("{}.{}.{run}", self.name(), ids.slot),
-            (Term::ServiceId, None) => self.service.to_string(),
+            // A process has no ids of Swarm and no runs, and gets netd's names instead.
+            (Term::ServiceId | Term::ServiceName, None) => self.service.to_string(),
             (Term::NodeId, None) => self.node.plain(),
             (Term::TaskSlot, None) => self.slot.to_string(),
             (Term::TaskId | Term::TaskName, None) => format!("{}.{}", self.service, self.slot),

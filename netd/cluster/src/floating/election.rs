@@ -142,7 +142,9 @@ impl Search {
 /// A standby's check on the link that a confined worker really holds the address.
 #[derive(Debug, Default)]
 struct Audit {
+    /// When to repeat an unanswered query.
     next_query: Duration,
+    /// When the next routine query is due. Addresses take turns, because switches limit the rate of ARP.
     next_turn: Duration,
     unanswered: u32,
 }
@@ -321,6 +323,7 @@ impl Election {
         }
         self.last_tick = now;
 
+        // The only node within the constraints has nobody to yield to, so its link always counts as working.
         if !heard.is_empty() || !peers.has_eligible_peer {
             self.link.handle_packet(now);
         }
@@ -337,7 +340,7 @@ impl Election {
         }
 
         self.announce_over_stopped_holder(peers, heard);
-        let heard = &self.without_predecessors(now, local, peers, heard);
+        let heard = &self.discard_former_holders(now, local, peers, heard);
         if local.holds {
             self.search = None;
             if let Err(why) = self.hold(now, local, peers, heard) {
@@ -374,17 +377,38 @@ impl Election {
         }
     }
 
-    /// Drops the answers of a holder that leaves, is dead, or is displaced because its netd has stopped.
+    /// Returns `heard` without the answers of former holders, which must neither stop a search nor count as rivals.
+    /// Also updates the timer in `dead_holder`.
     ///
-    /// A frozen host's kernel still answers, as may a bridge for it. Its other cards answer too, with MACs that no row
-    /// names.
-    fn without_predecessors(
+    /// A former holder is leaving, dead, or displaced because its netd has stopped. A frozen host's kernel still
+    /// answers, as may a bridge for it.
+    fn discard_former_holders(
         &mut self,
         now: Duration,
         local: &LocalLink,
         peers: &Peers,
         heard: &[LinkPacket],
     ) -> Vec<LinkPacket> {
+        let is_overstaying = self.track_dead_holder(now, local, peers, heard);
+        let is_predecessor = |mac: &Mac| {
+            if peers.living.contains(mac) {
+                return is_overstaying && is_displaced(mac, local, peers);
+            }
+            // A former holder also answers through its other cards, whose MACs no row names.
+            let may_be_leaving_holder = !peers.leaving.is_empty() && !peers.unheard.contains(mac);
+            is_overstaying || may_be_leaving_holder
+        };
+        heard
+            .iter()
+            .filter(|packet| !matches!(packet, LinkPacket::Holder(mac) if is_predecessor(mac)))
+            .copied()
+            .collect()
+    }
+
+    /// Records the answers of a dead or displaced holder. Returns whether it overstays: it still answers, although it
+    /// has had time to let go, or this node has the address already.
+    fn track_dead_holder(&mut self, now: Duration, local: &LocalLink, peers: &Peers, heard: &[LinkPacket]) -> bool {
+        // Without a majority, this node may be the one that is cut off, so it does not rely on a peer's death.
         let must_go =
             |mac: &Mac| is_displaced(mac, local, peers) || (peers.has_majority && peers.dead_holders.contains(mac));
 
@@ -396,22 +420,8 @@ impl Election {
         {
             Sightings::record(&mut self.dead_holder, now);
         }
-        let is_overstaying = self
-            .dead_holder
-            .is_some_and(|answers| local.holds || now >= answers.first + DEAD_HOLDER_TIMEOUT);
-
-        let is_predecessor = |mac: &Mac| {
-            if peers.living.contains(mac) {
-                return is_overstaying && is_displaced(mac, local, peers);
-            }
-            let may_be_leaving_holder = !peers.leaving.is_empty() && !peers.unheard.contains(mac);
-            is_overstaying || may_be_leaving_holder
-        };
-        heard
-            .iter()
-            .filter(|packet| !matches!(packet, LinkPacket::Holder(mac) if is_predecessor(mac)))
-            .copied()
-            .collect()
+        self.dead_holder
+            .is_some_and(|answers| local.holds || now >= answers.first + DEAD_HOLDER_TIMEOUT)
     }
 
     /// Returns the state that this node gossips after a tick.
@@ -444,12 +454,14 @@ impl Election {
         fault
     }
 
-    /// Whether another node has the address, by its row and, for a confined worker, by its answers.
-    fn believes_holder(&mut self, now: Duration, peers: &Peers, heard: &[LinkPacket]) -> bool {
+    /// Returns whether another node credibly holds the address. If only a confined worker says so, this queues
+    /// queries that test its word on the link.
+    fn audit_holder(&mut self, now: Duration, peers: &Peers, heard: &[LinkPacket]) -> bool {
         if peers.trusts_holder || heard.iter().any(|packet| matches!(packet, LinkPacket::Holder(_))) {
             self.audit.unanswered = 0;
         }
-        // The count outlasts the row, or a row that comes and goes would end each search.
+        // A worker could withdraw and repeat a false row to interrupt every search. So the count of unanswered
+        // queries survives the row's absence.
         if !peers.is_held || self.audit.unanswered > MAX_UNANSWERED_AUDITS {
             return false;
         }
@@ -471,8 +483,9 @@ impl Election {
     /// Runs a standby's tick: while no holder is known, it queries, claims and finally takes the address.
     fn stand_by(&mut self, now: Duration, local: &LocalLink, peers: &Peers, heard: &[LinkPacket]) {
         let may_take = peers.is_next_in_line() && self.fault(local).is_none();
+        // A node that has never heard the living holder may be on another link, where silence proves nothing.
         let may_be_elsewhere = self.term == 0 && peers.is_link_known && !peers.holders.is_empty();
-        if !may_take || may_be_elsewhere || self.believes_holder(now, peers, heard) {
+        if !may_take || may_be_elsewhere || self.audit_holder(now, peers, heard) {
             self.search = None;
             return;
         }
@@ -488,7 +501,7 @@ impl Election {
             return;
         }
 
-        // Answers keep the count at 0, so an address that somebody has costs few packets.
+        // Every answer resets `queries`. Pausing after a reset keeps the traffic low while somebody has the address.
         let is_repeat = search.queries == 0 && search.next_step > Duration::ZERO;
         search.next_step = now + if is_repeat { REPEAT_INTERVAL } else { ANSWER_TIMEOUT };
 

@@ -210,13 +210,16 @@ pub(super) fn ports_to_probe(address: IpAddr, view: View<'_>) -> BTreeSet<u16> {
             continue;
         };
         let is_ready = endpoint.row.state == EndpointState::Ready && is_usable(view.facts, endpoint);
+        // An allow list may drop the standby's connection, although the holder works.
         if !is_ready || !service.spec.traffic.allow_from.is_empty() {
             continue;
         }
 
         for port in service.ports.values().map(|port| port.spec) {
+            // Unlike `answers_on`, this leaves out ports on a device: a probe needs a port that is certain to answer.
             let is_on_address = port.on == PublishAddress::All || port.on == PublishAddress::Address(address);
             let is_balanced_tcp = port.mode == PublishMode::Ingress && port.proto == model::Proto::Tcp;
+            // MySQL bans a client that keeps connecting without a login.
             if is_on_address && is_balanced_tcp && port.target != crate::verdict::MYSQL_PORT {
                 ports.insert(port.published);
             }

@@ -45,6 +45,17 @@ pub(super) fn has_address(row: &AddressRow) -> bool {
     matches!(row.state, AddressState::Holding | AddressState::Leaving)
 }
 
+/// Whether more nodes answer than not. Those that the log has marked as down have long been dead, so their silence
+/// does not suggest that this node is cut off.
+fn reaches_majority(intent: &Intent, answering: &BTreeSet<NodeId>) -> bool {
+    let present = intent.nodes.keys().filter(|id| answering.contains(id));
+    let missing = intent
+        .nodes
+        .iter()
+        .filter(|(id, node)| !node.down && !answering.contains(id));
+    present.count() > missing.count()
+}
+
 /// The other nodes, as one node sees them.
 #[derive(Debug, Clone, Default)]
 pub struct Peers {
@@ -102,15 +113,9 @@ impl Peers {
         answering: &BTreeSet<NodeId>,
         eligibility: &Eligibility,
     ) -> Peers {
-        let present = intent.nodes.keys().filter(|id| answering.contains(id));
-        // Nodes that have long been dead say nothing about this one.
-        let missing = intent
-            .nodes
-            .iter()
-            .filter(|(id, node)| !node.down && !answering.contains(id));
         let mut peers = Peers {
             availability: eligibility.availability(me),
-            has_majority: present.count() > missing.count(),
+            has_majority: reaches_majority(intent, answering),
             turn: Turn::of(address, intent.fields.cluster.addresses.keys().copied()),
             ..Peers::default()
         };
@@ -135,6 +140,7 @@ impl Peers {
 
             let is_allowed = eligibility.availability(id).is_some();
             peers.has_eligible_peer |= is_allowed;
+            // A term above 0 says that the node has held the address, or has heard its holder.
             if is_allowed && row.term > 0 {
                 nodes_on_link += 1;
                 peers.is_link_known |= nodes_on_link > 1 || !intent.is_confined(id);
@@ -154,21 +160,24 @@ impl Peers {
             }
 
             match row.state {
-                AddressState::Holding => {
-                    peers.is_held |= is_allowed;
-                    peers.trusts_holder |= is_allowed && !intent.is_confined(id);
-                    if row.term > peers.own_term {
-                        peers.successors.insert(row.mac);
-                    }
-                }
-                AddressState::Leaving => {
-                    peers.leaving.insert(row.mac);
-                }
                 AddressState::Standby if eligibility.may_take(id) => {
                     let release = node_row(facts, id).and_then(|row| Release::read(&row.version));
                     peers.add_standby(row, release, own_penalty_count, precedes_me);
                 }
                 AddressState::Standby | AddressState::Unable => {}
+                AddressState::Leaving => {
+                    peers.leaving.insert(row.mac);
+                }
+                AddressState::Holding => {
+                    // A holder outside the constraints must give the address up, so the standbys do not rely on it.
+                    if is_allowed {
+                        peers.is_held = true;
+                        peers.trusts_holder |= !intent.is_confined(id);
+                    }
+                    if row.term > peers.own_term {
+                        peers.successors.insert(row.mac);
+                    }
+                }
             }
         }
         peers

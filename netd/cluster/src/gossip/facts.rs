@@ -58,7 +58,7 @@ impl GossipNode {
                 .collect(),
             seq: self.facts.seq + 1,
         };
-        spare_last_backends(&mut facts, |service| self.table.owners_in(Some(service)).collect());
+        spare_last_backends(&mut facts, |service| self.table.owners_in(service).collect());
         if !has_changed && facts.verdicts == self.facts.verdicts {
             return;
         }
@@ -149,6 +149,7 @@ impl GossipNode {
         self.verdicts
             .iter()
             .filter(|(id, verdict)| match self.health.health_of(**id) {
+                // Only a silent netd leads to these findings, so they are outdated once it answers.
                 NodeHealth::Ready => {
                     !verdict.fault.is_some_and(Fault::means_node_down) && verdict.ended.is_empty() && !verdict.is_locked
                 }

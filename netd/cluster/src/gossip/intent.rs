@@ -87,13 +87,9 @@ impl GossipNode {
         let changed_services: BTreeSet<&Name> = services.chain(placed).chain(left).collect();
         if !changed_services.is_empty() || !owners.is_empty() {
             // A confined (untrusted) worker's DNS aliases must not collide with the names of any service.
-            owners.extend(self.table.owners_in(None).filter(|id| after.is_confined(*id)));
+            owners.extend(self.table.owners_of_free_aliases().filter(|id| after.is_confined(*id)));
         }
-        owners.extend(
-            changed_services
-                .into_iter()
-                .flat_map(|name| self.table.owners_in(Some(name))),
-        );
+        owners.extend(changed_services.into_iter().flat_map(|name| self.table.owners_in(name)));
 
         owners.extend(changed_address_holders(before, after));
         owners

@@ -103,15 +103,19 @@ impl GossipNode {
     /// The first `verified` rows were checked before they were saved. Of those, only one signature for each owner
     /// is checked again, which shows that the owner's key is still the same.
     pub(super) fn restore(&mut self, now: Duration, rows: Vec<SignedRow>, verified: usize) {
-        if self.intent.revision == 0 {
+        let has_intent = self.intent.revision > 0;
+        if !has_intent {
             self.pending = rows;
             return;
         }
 
         for (position, row) in rows.into_iter().enumerate() {
             let owner = row.row().owner;
+            // The table has a row of this owner only if one has passed the check. Naming the owner as the sender
+            // skips the check for the others.
             let is_proven = position < verified && self.table.newest(owner) > 0;
-            self.merge(now, row, is_proven.then_some(owner));
+            let trusted_sender = is_proven.then_some(owner);
+            self.merge(now, row, trusted_sender);
         }
     }
 

@@ -209,6 +209,7 @@ impl GossipNode {
         };
 
         node.on_intent(now, intent);
+        // The saved rows are only a cache. If they are damaged, comparisons with peers bring them back.
         node.restore(now, decode_all(&saved.rows).unwrap_or_default(), saved.verified);
         node.membership.apply(now, &saved.members);
 

@@ -263,12 +263,13 @@ impl Membership {
             .filter(|member| (self.is_removed)(member.id().node))
             .map(|member| foca::Member::new(*member.id(), member.incarnation(), State::Down))
             .collect();
+        let broadcast = true;
         // Fails only when a member cannot be encoded, and the codec writes into a growing buffer.
-        let _ = self.foca.apply_many(gone.into_iter(), true, &mut self.runtime);
+        let _ = self.foca.apply_many(gone.into_iter(), broadcast, &mut self.runtime);
     }
 
-    /// Advances the clock. Discounts a stall longer than [`STALL_THRESHOLD`], so that it uses up no timer. The first event after a
-    /// stall is usually a datagram, not a tick.
+    /// Advances the clock. Discounts a stall longer than [`STALL_THRESHOLD`], so that it uses up no timer.
+    /// The first event after a stall is usually a datagram, not a tick.
     fn advance_clock(&mut self, now: Duration) {
         let late = self.overdue(now);
         if late > STALL_THRESHOLD {
@@ -306,8 +307,8 @@ impl Membership {
     /// Returns when [`Membership::tick`] is due, or `None` if no timer runs.
     pub fn next_timer(&self) -> Option<Duration> {
         // With nothing to gossip, that timer needs no wake-up. It runs with the next timer, or once there is an update.
-        let quiet = self.foca.updates_backlog() == 0;
-        self.earliest_timer(|timer| !(quiet && matches!(timer, Timer::PeriodicGossip(_))))
+        let has_updates = self.foca.updates_backlog() > 0;
+        self.earliest_timer(|timer| has_updates || !matches!(timer, Timer::PeriodicGossip(_)))
     }
 
     fn earliest_timer(&self, filter: impl Fn(&Timer<Member>) -> bool) -> Option<Duration> {
@@ -411,6 +412,7 @@ impl Membership {
     /// Introduces this node to a member and asks for others. Only the node id in `to` must be correct.
     pub fn announce(&mut self, now: Duration, to: Member) {
         self.advance_clock(now);
+        // A failure equals a lost datagram, which the periodic announcements make up for.
         let _ = self.foca.announce(to, &mut self.runtime);
     }
 
@@ -445,6 +447,7 @@ impl Membership {
         );
 
         let broadcast = changed.len() <= CATCH_UP_THRESHOLD;
+        // After a failure the members' digests still differ, so the next comparison brings these states again.
         let _ = self
             .foca
             .apply_many(changed.into_iter().map(Into::into), broadcast, &mut self.runtime);
@@ -469,6 +472,7 @@ impl Membership {
     /// Tells some members that this node goes for good.
     pub fn leave(&mut self, now: Duration) {
         self.advance_clock(now);
+        // Without this notice, the members find out through their probes.
         let _ = self.foca.leave_cluster(&mut self.runtime);
     }
 }

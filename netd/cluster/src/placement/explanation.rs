@@ -42,6 +42,7 @@ pub fn describe_problem(plan: &PlacementPlan, request: &PlacementRequest<'_>) ->
 /// excluded. So the filters that run after the check of needs take precedence.
 fn main_obstacle(plan: &PlacementPlan, request: &PlacementRequest<'_>) -> Option<Filter> {
     let (filter, _) = plan.excluded.iter().rev().max_by_key(|(filter, nodes)| {
+        // Filters compare in the order in which they run, and this bound lies behind every need.
         let runs_after_needs = !request.needs.is_empty() && *filter > Filter::Need(usize::MAX);
         (runs_after_needs, *nodes)
     })?;

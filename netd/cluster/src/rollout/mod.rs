@@ -294,6 +294,23 @@ impl RolloutMemory {
         moves
     }
 
+    /// Like [`SlotNode::is_ready`], but a task may lack optional ports once its deadline has passed.
+    fn counts_as_ready(&self, now: Duration, service: &Service, replica: &SlotNode) -> bool {
+        let Some(task) = replica.current_task(service) else {
+            return false;
+        };
+        if !replica.alive || task.state != TaskState::Running {
+            return false;
+        }
+        let may_lack_ports = service.spec.ports_optional
+            && self
+                .watched
+                .get(&replica.slot)
+                .is_some_and(|watch| watch.is_overdue(now));
+        task.ready || (task.fit && may_lack_ports)
+    }
+
+    /// Advances the watch of one slot, records its first failure, and returns its status.
     fn observe_slot(
         &mut self,
         now: Duration,
@@ -305,13 +322,8 @@ impl RolloutMemory {
     ) -> SlotStatus {
         let slot = replica.slot;
         let pending = rollout.is_pending(slot);
+        let is_ready_here = self.counts_as_ready(now, service, replica);
         let current = replica.current_task(service);
-        // Optional ports are waited for only until the task's deadline.
-        let may_lack_ports =
-            service.spec.ports_optional && self.watched.get(&slot).is_some_and(|watch| watch.is_overdue(now));
-        let is_ready_here = replica.alive
-            && current
-                .is_some_and(|task| task.state == TaskState::Running && (task.ready || (task.fit && may_lack_ports)));
 
         let mut status = SlotStatus {
             slot,

@@ -75,25 +75,14 @@ pub(super) fn plan(
     }
 
     step.next = next_deadline(memory, now, service, monitoring_periods(service, rollout));
-    if has_batch_passed {
-        memory.idle_since.get_or_insert(now);
-    } else {
-        memory.idle_since = None;
-    }
-
-    // The configured delay separates batches, so the first one does not wait for it.
-    let mut is_due = has_batch_passed || fault_injection::on(Mutant::RollAll);
-    let delay_ends = memory.idle_since.unwrap_or(now) + Duration::from_millis(rules.delay_ms);
-    if is_due && memory.has_started_batch && now < delay_ends {
-        step.next = Some(step.next.map_or(delay_ends, |at| at.min(delay_ends)));
-        is_due = false;
-    }
+    let is_due = schedule_batch(memory, now, rules, has_batch_passed, step);
 
     let batch_size = match rules.parallelism {
         0 => replicas,
         limit => usize::try_from(limit).unwrap_or(usize::MAX),
     };
-    // Stack files monitor for minutes, and expect no extra task meanwhile.
+    // Once all slots are updated, only the monitoring remains. Stack files set that to minutes, so the surge slots
+    // are removed without waiting for it.
     let only_monitors = service.spec.monitor_overlaps
         && failed == 0
         && regular_slots(slots).all(|status| !status.pending && status.settled);
@@ -120,6 +109,33 @@ pub(super) fn plan(
             surge,
         });
     }
+}
+
+/// Returns whether the next batch may start. Records when the last one passed, and wakes the caller through `step`
+/// when the delay between the two ends.
+fn schedule_batch(
+    memory: &mut RolloutMemory,
+    now: Duration,
+    rules: &RollingUpdate,
+    has_batch_passed: bool,
+    step: &mut RolloutStep,
+) -> bool {
+    if has_batch_passed {
+        memory.idle_since.get_or_insert(now);
+    } else {
+        memory.idle_since = None;
+        if !fault_injection::on(Mutant::RollAll) {
+            return false;
+        }
+    }
+
+    // The configured delay separates batches, so the first one does not wait for it.
+    let delay_ends = memory.idle_since.unwrap_or(now) + Duration::from_millis(rules.delay_ms);
+    if memory.has_started_batch && now < delay_ends {
+        step.next = Some(step.next.map_or(delay_ends, |at| at.min(delay_ends)));
+        return false;
+    }
+    true
 }
 
 /// Returns how the rollout ends if more slots have `failed` than its rules tolerate.
@@ -172,15 +188,7 @@ fn next_batch(slots: &[SlotStatus], mode: Mode, rules: &RollingUpdate, no_room: 
     // If surge slots were tried in vain, the rollout goes on stop-first.
     let start_first = rules.order == Order::StartFirst && (has_useful_surge || !has_tried_surge);
     if start_first && !has_useful_surge {
-        // Slots wait for the surge slots, unless they have ended. But a global service's surge slot from an abandoned
-        // rollout stays until the regular slots serve again, so the unready ones cannot wait for a new one.
-        let has_old_surge = mode == Mode::Global && slots.iter().any(|status| status.surge && status.ready);
-        return regular_slots(slots)
-            .filter(|status| status.pending && status.alive)
-            .filter(|status| status.ended || (has_old_surge && !status.ready))
-            .map(|status| status.slot)
-            .take(batch_size)
-            .collect();
+        return batch_before_surge(slots, mode, batch_size);
     }
 
     // Keep the desired number of tasks ready, minus tolerated failures.
@@ -217,7 +225,24 @@ fn next_batch(slots: &[SlotStatus], mode: Mode, rules: &RollingUpdate, no_room: 
     batch
 }
 
-/// The surge slots that should exist now.
+/// The slots that a start-first update replaces before it has a surge slot: normally only those that have ended.
+///
+/// A global service's surge slot from an abandoned rollout stays until the regular slots serve again, and blocks a
+/// new one on its node. So the unready slots cannot wait either.
+fn batch_before_surge(slots: &[SlotStatus], mode: Mode, batch_size: usize) -> Vec<u32> {
+    let has_old_surge = mode == Mode::Global && slots.iter().any(|status| status.surge && status.ready);
+    regular_slots(slots)
+        .filter(|status| status.pending && status.alive)
+        .filter(|status| status.ended || (has_old_surge && !status.ready))
+        .map(|status| status.slot)
+        .take(batch_size)
+        .collect()
+}
+
+/// Returns the surge slots that should exist now, and records in `memory` whether it asks for new ones.
+///
+/// The state machine silently omits a surge slot that fits on no node. So one that is still missing at the next step
+/// sets `memory.no_room` for the rest of the rollout, and none may be requested that could fail for another reason.
 fn plan_surge(
     memory: &mut RolloutMemory,
     service: &Service,

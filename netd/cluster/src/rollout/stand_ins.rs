@@ -113,6 +113,7 @@ fn is_still_needed(surge: &SlotStatus, by_slot: &BTreeMap<u32, &SlotStatus>, all
     if is_abandoned {
         surge.ready && !regular.ready
     } else {
-        regular.pending || !(regular.settled || regular.failed)
+        let is_replacement_done = regular.settled || regular.failed;
+        regular.pending || !is_replacement_done
     }
 }

@@ -20,6 +20,7 @@ const MAX_BATCH_BYTES: usize = 512 << 10;
 
 /// Whether the sender may have left out rows for lack of room.
 pub(crate) fn is_full_batch(rows: &[u8]) -> bool {
+    // A batch ends when the next row does not fit. With its length and signature, a row is below twice `MAX_ROW`.
     rows.len() + 2 * MAX_ROW > MAX_BATCH_BYTES
 }
 

@@ -184,9 +184,14 @@ impl RowTable {
         self.owners.keys().copied()
     }
 
-    /// Owners of a service's endpoints. With `None`, of those whose names depend on all services.
-    pub(crate) fn owners_in(&self, service: Option<&Name>) -> impl Iterator<Item = NodeId> {
-        self.services.owners(service)
+    /// The nodes that have an endpoint of `service`.
+    pub(crate) fn owners_in(&self, service: &Name) -> impl Iterator<Item = NodeId> {
+        self.services.owners(Some(service))
+    }
+
+    /// The nodes that announce DNS names for an endpoint without a slot. Any service may collide with such a name.
+    pub(crate) fn owners_of_free_aliases(&self) -> impl Iterator<Item = NodeId> {
+        self.services.owners(None)
     }
 
     /// Rows of an owner, tombstones included.

@@ -392,7 +392,7 @@ impl Command {
     }
 
     /// Whether the command is too new for release 0.1, whose managers stop when they meet it in the log.
-    pub(crate) fn is_newer(&self) -> bool {
+    pub(crate) fn is_too_new_for_0_1(&self) -> bool {
         if self.names().any(Name::is_newer) {
             return true;
         }

@@ -14,7 +14,7 @@ use model::{
 
 use super::{Command, CommandRefusal, State};
 use crate::{
-    files::{Files, TaskContext, is_simple_setting, template::is_simple},
+    files::{Files, GoTemplates, TaskContext, is_simple_setting, template::is_simple},
     placement::{constraint::ENGINE_LABELS, uses_engines},
 };
 
@@ -80,7 +80,7 @@ pub(super) fn needed_by_service(
     };
     let has_templates = check_settings(&task)?;
     if files.has_go_templates(spec) {
-        files.build_task_files(&task, true)?;
+        files.build_task_files(&task, GoTemplates::Run)?;
     }
 
     if reduced(spec) == *spec {

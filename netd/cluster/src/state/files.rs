@@ -11,7 +11,7 @@ use model::{
 };
 
 use super::{Applied, Cause, Command, CommandRefusal, Resource, State, annotations, listed};
-use crate::files::{self, Files, StoredFile, TaskContext, go_template, template};
+use crate::files::{self, Files, GoTemplates, StoredFile, TaskContext, go_template, template};
 
 /// The maximum size of all secrets and configs with their labels. A backup with them must fit into one response.
 const MAX_TOTAL_BYTES: usize = 32 << 20;
@@ -151,6 +151,7 @@ impl State {
     pub(super) fn check_references(&self, service: &Name, spec: &ServiceSpec) -> Result<(), CommandRefusal> {
         check_targets(spec)?;
 
+        // A sample task reveals missing files, bad substitutions and an excessive size.
         let task = TaskContext {
             intent: &self.intent,
             service,
@@ -159,7 +160,7 @@ impl State {
             node: NodeId(1),
             run: None,
         };
-        self.files.build_task_files(&task, false)?;
+        self.files.build_task_files(&task, GoTemplates::Skip)?;
         Ok(())
     }
 }
@@ -203,6 +204,15 @@ fn is_invalid_component(part: &str) -> bool {
     ["", ".", ".."].contains(&part) || part.len() > MAX_COMPONENT_BYTES || part.contains('\0')
 }
 
+/// Whether a file at `path` would collide with another file, or take the place of a mount or of its parent
+/// directory. It may lie inside a mount, whereas nothing can lie inside a file.
+fn has_path_conflict(path: &str, other_files: &BTreeSet<String>, spec: &ServiceSpec) -> bool {
+    other_files
+        .iter()
+        .any(|other| is_within(other, path) || is_within(path, other))
+        || spec.run().mounts.iter().any(|mount| is_within(&mount.target, path))
+}
+
 /// Checks the path, mode and owner with which each of a service's files appears in its tasks.
 fn check_targets(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
     let mut paths = BTreeSet::<String>::new();
@@ -214,11 +224,7 @@ fn check_targets(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
             format!("exceeds the limit of {MAX_REFERENCES} files for a service")
         } else if path.len() > MAX_PATH_BYTES || path.split('/').skip(1).any(is_invalid_component) {
             format!("has the target {path:.80}, which is not the plain path of a file")
-        } else if paths
-            .iter()
-            .any(|other| is_within(other, &path) || is_within(&path, other))
-            || spec.run().mounts.iter().any(|mount| is_within(&mount.target, &path))
-        {
+        } else if has_path_conflict(&path, &paths, spec) {
             format!("has the target {path}, which conflicts with another file or mount")
         } else if let Some(mode) = reference.mode.filter(|mode| *mode > 0o777) {
             format!("has the mode {mode:o}, which exceeds 777 in octal")

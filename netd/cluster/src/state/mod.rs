@@ -292,7 +292,7 @@ impl State {
     /// Runs one command. Wrappers such as [`Command::IfMatch`] call this again for their inner command.
     fn execute(&mut self, index: u64, command: &Command) -> Result<Applied, CommandRefusal> {
         // Even a refused command stays in the log, where a manager of an older release would stop at it.
-        self.newer_commands |= command.is_newer();
+        self.newer_commands |= command.is_too_new_for_0_1();
         let release = command.requirement().map(|needed| needed.release);
         self.fields_release = self.fields_release.max(release);
 

@@ -279,12 +279,15 @@ impl State {
             let Ok(number) = u16::try_from(number) else {
                 return false;
             };
+            // A single port blocks its number for all protocols, a range only for its own. Logs record no chosen
+            // number, so they replay alike only while this rule stays.
             let is_published = [Proto::Tcp, Proto::Udp, Proto::Sctp]
                 .into_iter()
                 .any(|proto| self.ports.contains_key(&(number, proto)));
             let is_requested = spec.publish.iter().any(|port| port.published == number);
             let is_in_range = ranges.iter().any(|range| range.has(proto, number));
-            !(self.busy.contains(&number) || is_published || is_requested || is_in_range)
+            let is_taken = self.busy.contains(&number) || is_published || is_requested || is_in_range;
+            !is_taken
         })?;
         u16::try_from(number).ok()
     }

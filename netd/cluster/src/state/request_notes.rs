@@ -110,6 +110,7 @@ fn normalized(spec: &ServiceSpec) -> ServiceSpec {
 
 /// Whether an existing network is as `spec` asks. A subnet or VNI that `spec` leaves to netd may have any value.
 fn matches_spec(network: &Network, spec: &NetworkSpec) -> bool {
+    // The ignored parts travel in the command's wrappers, which the caller compares.
     let NetworkSpec {
         subnet,
         ipv6,

@@ -15,7 +15,7 @@ use model::{
 
 use super::{Applied, CommandRefusal, State};
 use crate::{
-    recovery::{EPOCH, MAX_LOST, Survivor, is_report_trusted},
+    recovery::{EPOCH, MAX_LOST_SENTENCES, MAX_SENTENCE_CHARS, Survivor, is_report_trusted},
     volumes::{self, Group},
 };
 
@@ -218,10 +218,14 @@ impl State {
 
 /// Bounds a node's descriptions of lost changes, and strips their control characters.
 fn sanitize_lost_changes(descriptions: &[String]) -> Vec<String> {
-    let (max_count, max_chars) = MAX_LOST;
     descriptions
         .iter()
-        .take(max_count)
-        .map(|text| text.chars().filter(|c| !c.is_control()).take(max_chars).collect())
+        .take(MAX_LOST_SENTENCES)
+        .map(|text| {
+            text.chars()
+                .filter(|c| !c.is_control())
+                .take(MAX_SENTENCE_CHARS)
+                .collect()
+        })
         .collect()
 }

@@ -42,6 +42,7 @@ impl State {
         Ok(())
     }
 
+    /// Records one reported volume. Skips a late or implausible report, so that the others still count.
     fn record_unnamed(
         &mut self,
         index: u64,
@@ -185,9 +186,11 @@ impl State {
         for mount in &spec.run().mounts {
             // An external volume lacks the label, and needs no record: the Compose file names it.
             if is_random_name(&mount.source) && mount.labels.contains_key(STACK_LABEL) {
-                let volume = UnnamedVolume::new(mount.source.clone(), true);
+                let is_of_image = true;
+                let volume = UnnamedVolume::new(mount.source.clone(), is_of_image);
                 // netctl takes such a volume over only for a single replica.
-                self.set_unnamed(index, service, 1, &normalize_target(&mount.target), volume);
+                let only_slot = 1;
+                self.set_unnamed(index, service, only_slot, &normalize_target(&mount.target), volume);
             }
         }
     }

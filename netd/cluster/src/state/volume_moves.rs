@@ -23,11 +23,18 @@ use crate::{
 const MAX_FAILURE_CHARS: usize = 1000;
 
 impl State {
+    /// Returns the name of the move that is copying `volume`, if any. Failed moves stay listed, but do not count.
+    pub(super) fn running_move_of(&self, volume: &str) -> Option<&str> {
+        let mut moves = self.intent.register().moves.iter();
+        let (name, _) =
+            moves.find(|(_, volume_move)| volume_move.failure.is_none() && volume_move.volumes.contains(volume))?;
+        Some(name.as_str())
+    }
+
     /// Refuses a change of a volume that is part of a running move.
     pub(super) fn refuse_while_moving(&self, volume: &str) -> Result<(), CommandRefusal> {
-        let mut moves = self.intent.register().moves.iter();
-        match moves.find(|(_, volume_move)| volume_move.failure.is_none() && volume_move.volumes.contains(volume)) {
-            Some((move_name, _)) => Err(CommandRefusal::conflict(
+        match self.running_move_of(volume) {
+            Some(move_name) => Err(CommandRefusal::conflict(
                 Cause::new("wrong_state", "volume", volume),
                 format!("the volume {volume} is being moved"),
                 format!("wait for that, or end it: netctl volume move {move_name} --cancel"),
@@ -59,17 +66,7 @@ impl State {
         }
 
         for volume in group_volumes {
-            self.refuse_while_moving(volume)?;
-            let source = volumes::find_copy(&self.intent, volume, from);
-            let is_stale = source.is_some_and(|copy| matches!(copy.state, CopyState::Incoming | CopyState::Outdated));
-            if from == to || is_stale {
-                let message = format!("that copy of {volume} is not the current one");
-                return Err(CommandRefusal::conflict(
-                    Cause::new("wrong_state", "volume", volume),
-                    message,
-                    "netctl volume ls",
-                ));
-            }
+            self.check_source_copy(volume, from, to)?;
         }
         for name in group.slots.keys() {
             self.check_movable(name, volume, from)?;
@@ -97,6 +94,22 @@ impl State {
             volume.to_owned(),
             VolumeMove::new(from, to, group_volumes.clone(), index),
         );
+        Ok(())
+    }
+
+    /// Refuses to move a copy that is moving already, that lacks the current data, or onto itself.
+    fn check_source_copy(&self, volume: &str, from: NodeId, to: NodeId) -> Result<(), CommandRefusal> {
+        self.refuse_while_moving(volume)?;
+        let source = volumes::find_copy(&self.intent, volume, from);
+        let is_stale = source.is_some_and(|copy| matches!(copy.state, CopyState::Incoming | CopyState::Outdated));
+        if from == to || is_stale {
+            let message = format!("that copy of {volume} is not the current one");
+            return Err(CommandRefusal::conflict(
+                Cause::new("wrong_state", "volume", volume),
+                message,
+                "netctl volume ls",
+            ));
+        }
         Ok(())
     }
 
@@ -153,6 +166,7 @@ impl State {
         };
         let VolumeMove { from, to, .. } = volume_move;
 
+        // A volume that has joined the group during the move was not copied, so its tasks would lose it.
         let group = Group::around(&self.intent, volume_move.volumes.clone(), from);
         let has_grown = group
             .volumes

@@ -23,19 +23,7 @@ impl State {
         match change {
             VolumeChange::Used { node, uses, unbound } => self.record_uses(index, *node, uses, unbound)?,
             VolumeChange::Found { node, volumes } => self.record_found(index, *node, volumes)?,
-            VolumeChange::Missing { node, volumes, seen } => {
-                for volume in volumes {
-                    // The node's answer is stale if the record has changed since the question. A repeated move may
-                    // leave the record's revision as it was.
-                    let is_unchanged = before
-                        .volumes
-                        .get(volume)
-                        .is_some_and(|record| record.revision <= *seen);
-                    if is_unchanged && self.refuse_while_moving(volume).is_ok() {
-                        self.remove_copy(index, volume, *node);
-                    }
-                }
-            }
+            VolumeChange::Missing { node, volumes, seen } => self.record_missing(index, *node, volumes, *seen, &before),
             VolumeChange::Forget { volume, node } => {
                 self.refuse_while_moving(volume)?;
                 self.remove_copy(index, volume, *node);
@@ -126,6 +114,7 @@ impl State {
     /// Lists the named volumes whose copies on `node` would come into use if the operator chose that of `volume`.
     pub fn chosen_with(&self, volume: &str, node: NodeId) -> BTreeSet<String> {
         let mut all = BTreeSet::from([volume.to_owned()]);
+        // An ambiguous choice takes nothing along: `choose_copy` refuses it.
         for (name, slots) in self.slots_for_copy(volume, node).unwrap_or_default() {
             let names = slots
                 .iter()
@@ -140,6 +129,28 @@ impl State {
 
     pub(super) fn register_mut(&mut self, index: u64) -> &mut Register {
         &mut self.intent_mut(index).fields.cluster.register
+    }
+
+    /// Removes the copies that `node` did not find when the leader asked at the revision `asked_at`.
+    fn record_missing(
+        &mut self,
+        index: u64,
+        node: NodeId,
+        missing: &BTreeSet<String>,
+        asked_at: u64,
+        register: &Register,
+    ) {
+        for volume in missing {
+            // The node's answer is stale if the record has changed since the question. A repeated move may leave the
+            // record's revision as it was, so moves need a check of their own.
+            let is_unchanged = register
+                .volumes
+                .get(volume)
+                .is_some_and(|record| record.revision <= asked_at);
+            if is_unchanged && self.running_move_of(volume).is_none() {
+                self.remove_copy(index, volume, node);
+            }
+        }
     }
 
     fn remove_copy(&mut self, index: u64, volume: &str, node: NodeId) {
@@ -294,20 +305,27 @@ impl State {
             record.copies.entry(node).or_default().state = CopyState::Current
         });
         for used in uses {
-            self.inherit_copy(index, &used.volume, node);
-            let intent = self.intent();
-            self.edit_volume(index, &used.volume, |record| {
-                assign(record, &used, node);
-                // The operator has confirmed that this host's copy is the one that it had under its former id.
-                record.copies.retain(|id, copy| {
-                    intent.nodes.contains_key(id) || copy.hostname != hostname || !copy.users.is_empty()
-                });
-            });
+            self.assign_chosen_copy(index, &used, node, &hostname);
         }
 
         // A slot may be on another node although its record has not changed yet.
         self.place_all(index, services);
         Ok(())
+    }
+
+    /// Makes the copy on `node` the slot's. The operator thereby confirms that it is the copy which this host had under
+    /// a former node id, so the unused entries of such ids go.
+    fn assign_chosen_copy(&mut self, index: u64, used: &Use, node: NodeId, hostname: &str) {
+        self.inherit_copy(index, &used.volume, node);
+        let intent = self.intent();
+        self.edit_volume(index, &used.volume, |record| {
+            assign(record, used, node);
+            record.copies.retain(|id, copy| {
+                let is_of_former_id = !intent.nodes.contains_key(id) && copy.hostname == hostname;
+                let is_obsolete = is_of_former_id && copy.users.is_empty();
+                !is_obsolete
+            });
+        });
     }
 
     /// Adds the other services' slots that only read the copy which these slots use.
@@ -430,7 +448,8 @@ impl State {
 
         let placed = self.placed_slots(name);
         for (used, node) in uses {
-            // An earlier service of this name may have left other homes.
+            // An earlier service of this name may have left other homes. `changes_register` would keep those until the
+            // slot runs on `node`, so a slot that is not placed yet is assigned regardless.
             let is_usable = volumes::find_copy(&self.intent, &used.volume, node)
                 .is_none_or(|copy| copy.state == CopyState::Current);
             if used.changes_register(&self.intent, node) || (is_usable && !placed.contains(used.slot)) {

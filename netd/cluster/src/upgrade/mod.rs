@@ -39,13 +39,11 @@ pub fn check_command(state: &State, facts: &Facts, command: &Command) -> Result<
     let needed = command.requirement();
     let intent = state.intent();
 
-    // This manager may have skipped a release. Before the log first gets a command of a newer kind, check that no
-    // member is too old to read it.
-    let is_first_of_its_release = match needed {
-        Some(_) => state.fields_release().is_none(),
-        None => !state.has_newer_commands() && command.is_newer(),
-    };
-    if is_first_of_its_release && let Some(refusal) = refused_nodes(&intent, facts).next() {
+    // The format cannot protect members of 0.1 and 0.2, which may remain if this manager has skipped a release.
+    let is_too_new_for_0_2 = needed.is_some();
+    if locks_out_early_release(state, command, is_too_new_for_0_2)
+        && let Some(refusal) = refused_nodes(&intent, facts).next()
+    {
         return Err(refusal);
     }
 
@@ -58,6 +56,15 @@ pub fn check_command(state: &State, facts: &Facts, command: &Command) -> Result<
         return Err(format::upgrade_unfinished_error(&what, needed.release, format));
     }
     Ok(())
+}
+
+/// Whether this is the log's first command that release 0.2 cannot decode, or its first that 0.1 cannot.
+fn locks_out_early_release(state: &State, command: &Command, is_too_new_for_0_2: bool) -> bool {
+    if is_too_new_for_0_2 {
+        state.fields_release().is_none()
+    } else {
+        command.is_too_new_for_0_1() && !state.has_newer_commands()
+    }
 }
 
 /// The format that `cluster init` or `cluster upgrade --finish` sets. The other fields of that command may need it.

@@ -23,6 +23,8 @@ use crate::{job::can_complete, view::EndpointFact};
 /// A node counts as failed after this many rounds without a sign of life, over at least [`MIN_SILENCE`].
 const MIN_FAILED_ROUNDS: u32 = 3;
 const MIN_SILENCE: Duration = Duration::from_secs(4);
+/// For how many rounds a node counts as locked after it has said so. The next answers may be lost.
+const LOCK_NOTICE_ROUNDS: u32 = 3;
 /// Unanswered questions to netd-run before the tasks themselves are disturbed.
 const KNOCK_AFTER: u32 = 2;
 /// Maximum tasks to connect to in one round.
@@ -142,22 +144,7 @@ impl Inquiry {
     /// Records the results of a round. `report` is `None` if netd-run did not answer.
     pub(super) fn end_round(&mut self, report: Option<RunnerReport>, knocks: BTreeMap<EndpointId, KnockResult>) {
         self.locked_rounds_left = self.locked_rounds_left.saturating_sub(1);
-        self.knocks = knocks;
-        for (task, knock) in &mut self.knocks {
-            match *knock {
-                KnockResult::Blocked => {
-                    self.blocked_by_policy.insert(task.clone());
-                }
-                KnockResult::Unanswered if self.blocked_by_policy.contains(task) => *knock = KnockResult::Blocked,
-                KnockResult::Answered => {
-                    self.blocked_by_policy.remove(task);
-                }
-                KnockResult::Unanswered | KnockResult::Refused => {}
-            }
-        }
-
-        let answered = self.knocks.iter().filter(|(_, knock)| **knock == KnockResult::Answered);
-        self.responsive_tasks.extend(answered.map(|(task, _)| task.clone()));
+        self.record_knocks(knocks);
 
         let has_tasks = report.as_ref().is_some_and(|report| report.has_tasks);
         match report {
@@ -179,9 +166,26 @@ impl Inquiry {
         }
     }
 
+    fn record_knocks(&mut self, knocks: BTreeMap<EndpointId, KnockResult>) {
+        self.knocks = knocks;
+        for (task, knock) in &mut self.knocks {
+            match *knock {
+                KnockResult::Blocked => {
+                    self.blocked_by_policy.insert(task.clone());
+                }
+                KnockResult::Unanswered if self.blocked_by_policy.contains(task) => *knock = KnockResult::Blocked,
+                KnockResult::Answered => {
+                    self.blocked_by_policy.remove(task);
+                    self.responsive_tasks.insert(task.clone());
+                }
+                KnockResult::Unanswered | KnockResult::Refused => {}
+            }
+        }
+    }
+
     /// The node's netd has said that it waits for its unlock key.
     pub(super) fn note_lock(&mut self) {
-        self.locked_rounds_left = MIN_FAILED_ROUNDS;
+        self.locked_rounds_left = LOCK_NOTICE_ROUNDS;
     }
 
     /// Clears the suspicion, because a task has shown a sign of life.
@@ -199,6 +203,7 @@ impl Inquiry {
         self.knocks.values().any(|result| *result == knock)
     }
 
+    /// Whether the endpoint's task is known to have ended. A conclusive knock overrides netd-run's report.
     fn has_ended(&self, intent: &Intent, endpoint: &EndpointFact<'_>) -> bool {
         let task = task_of(endpoint);
 
@@ -249,9 +254,12 @@ impl Inquiry {
         let have_all_ended = !may_have_completed && ended.len() == endpoints.len();
         let is_silent = has_failed_long_enough && self.misses_expected_answer(hangs);
 
-        let fault = if !endpoints.is_empty() && have_all_ended && (has_failed_long_enough || self.was_down) {
+        // A node that was down gets no grace: it stays down until one of its tasks shows a sign of life.
+        let has_tasks = !endpoints.is_empty();
+        let is_still_down = self.was_down && has_tasks;
+        let fault = if has_tasks && have_all_ended && (has_failed_long_enough || is_still_down) {
             Some(Fault::TasksGone)
-        } else if is_silent || (self.was_down && !endpoints.is_empty()) {
+        } else if is_silent || is_still_down {
             Some(if hangs { Fault::Hung } else { Fault::Silent })
         } else {
             None

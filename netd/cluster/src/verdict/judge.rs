@@ -38,8 +38,14 @@ use crate::{
 pub const TICK: Duration = Duration::from_millis(500);
 /// Interval between routine probes; a little less than four ticks.
 const ROUTINE_INTERVAL: Duration = Duration::from_millis(1900);
-/// Most routine probes at a time. Also the most other probes, and the most inquiries, in one tick.
+/// The most routine probes in one tick. Urgent probes have a batch of their own.
 pub(super) const BATCH_SIZE: usize = 16;
+/// The most inquiries that begin a round in one tick.
+const INQUIRIES_PER_TICK: usize = 16;
+/// The most nodes that one answer to a probe vouches for.
+const MAX_VOUCHED: usize = 16;
+/// With this many broken tunnels, a node suspects that it is the one cut off.
+const MANY_BROKEN_TUNNELS: usize = 16;
 /// In a larger cluster only managers knock and follow conditions, or a node would get thousands of questions a second.
 const SMALL_CLUSTER: usize = 32;
 /// How long a peer's answer counts as evidence of isolation, and how long a worker in a large cluster keeps it.
@@ -178,8 +184,8 @@ impl Judge {
         self.update_own_vitals(now, observed);
         self.update_verdicts(now, observed);
 
-        let mut questions = self.due_inquiries(now, observed);
-        questions.extend(self.due_probes(now, observed));
+        let mut questions = self.start_due_inquiries(now, observed);
+        questions.extend(self.start_due_probes(now, observed));
         questions
     }
 
@@ -187,17 +193,7 @@ impl Judge {
     pub fn handle_probed(&mut self, now: Duration, intent: &Intent, node: NodeId, outcome: ProbeOutcome) {
         self.in_flight.remove(&node);
         if let ProbeOutcome::Answered { vitals, .. } = &outcome {
-            if !intent.is_confined(node) {
-                self.view.compare(now, vitals);
-            }
-            // Any peer may speak for a node. None may speak against one.
-            for vouched in &vitals.vouches_for {
-                if let Some(inquiry) = self.inquiries.get_mut(vouched)
-                    && (!intent.is_confined(node) || inquiry.lacks_own_evidence())
-                {
-                    inquiry.record_sign_of_life();
-                }
-            }
+            self.learn_from_vitals(now, intent, node, vitals);
         }
 
         match (&outcome, self.flaps.get_mut(&node)) {
@@ -209,15 +205,35 @@ impl Judge {
         let pair = self.pairs.entry(node).or_default();
         let before = pair.inbound;
         pair.handle(now, self.extra_wait, outcome);
+        // An encrypted tunnel is judged by the probes through WireGuard instead.
         if !is_unencrypted(intent) {
             pair.forget_tunnel();
         }
 
+        // The peer learns only from this node what arrives here, and both ends must avoid a one-way tunnel.
         if pair.inbound != before {
             self.unnotified.insert(node);
         }
         if pair.is_unsettled() || self.flaps.get(&node).is_some_and(|flaps| !flaps.is_long_outage()) {
             self.urgent.entry(node).or_insert(now);
+        }
+    }
+
+    /// Uses what `peer` says about the cluster: how recent its intent is, and whose tasks have answered it.
+    fn learn_from_vitals(&mut self, now: Duration, intent: &Intent, peer: NodeId, vitals: &Vitals) {
+        let is_trusted = !intent.is_confined(peer);
+        if is_trusted {
+            self.view.compare(now, vitals);
+        }
+
+        // A peer may speak for a silent node, but never against one. A confined worker's word counts only where this
+        // node cannot find out for itself.
+        for vouched in &vitals.vouches_for {
+            if let Some(inquiry) = self.inquiries.get_mut(vouched)
+                && (is_trusted || inquiry.lacks_own_evidence())
+            {
+                inquiry.record_sign_of_life();
+            }
         }
     }
 
@@ -231,7 +247,7 @@ impl Judge {
         self.in_flight.remove(&node);
         // With more inquiries than fit a tick, each runs so rarely that this node may miss netd-run's notice that it
         // stops. Its later silence must then prove nothing.
-        let is_crowded = self.inquiries.len() > BATCH_SIZE;
+        let is_crowded = self.inquiries.len() > INQUIRIES_PER_TICK;
         let report = report.map(|report| RunnerReport {
             is_last: report.is_last || is_crowded,
             ..report
@@ -299,24 +315,32 @@ impl Judge {
                     }
                     self.inquiries.insert(*id, Inquiry::of_dead_node());
                 }
-                Silence::Refuses | Silence::Hangs => {
-                    let pair = self.pairs.entry(*id).or_default();
-                    pair.reset_streak();
-                    let promised = pair.vitals.take().map(|(_, vitals)| vitals.has_witness);
-                    let inquiry = self.inquiries.entry(*id).or_default();
-                    inquiry.is_witness_promised = promised.or(inquiry.is_witness_promised);
-
-                    // This node started too late to get the peer's vitals. But a netd that hangs was not stopped on
-                    // purpose, so a netd-run with tasks there should still answer.
-                    if inquiry.is_witness_promised.is_none()
-                        && *silence == Silence::Hangs
-                        && answers_probes(observed.facts, *id)
-                        && endpoints_of(observed.facts, *id).any(|endpoint| is_witnessed(observed.intent, &endpoint))
-                    {
-                        inquiry.is_witness_promised = Some(true);
-                    }
-                }
+                Silence::Refuses | Silence::Hangs => self.open_inquiry(*id, *silence, observed),
             }
+        }
+    }
+
+    /// Opens or continues the inquiry into a node whose host is up, and decides whether its netd-run must answer.
+    fn open_inquiry(&mut self, node: NodeId, silence: Silence, observed: Observed<'_>) {
+        // The silent netd explains the lost probes, so they do not count against the tunnel.
+        let pair = self.pairs.entry(node).or_default();
+        pair.reset_streak();
+
+        let inquiry = self.inquiries.entry(node).or_default();
+        if let Some((_, vitals)) = pair.vitals.take() {
+            inquiry.is_witness_promised = Some(vitals.has_witness);
+        }
+        if inquiry.is_witness_promised.is_some() {
+            return;
+        }
+
+        // This node started too late to get the peer's vitals. But a netd that hangs was not stopped on purpose, so a
+        // netd-run with tasks there should still answer.
+        if silence == Silence::Hangs
+            && answers_probes(observed.facts, node)
+            && endpoints_of(observed.facts, node).any(|endpoint| is_witnessed(observed.intent, &endpoint))
+        {
+            inquiry.is_witness_promised = Some(true);
         }
     }
 
@@ -340,7 +364,7 @@ impl Judge {
             has_manager: observed.own.has_manager,
             revision: observed.intent.revision,
             conditions: conditions.iter().map(|condition| 1 << *condition as u32).sum(),
-            vouches_for: answering.map(|(id, _)| *id).take(BATCH_SIZE).collect(),
+            vouches_for: answering.map(|(id, _)| *id).take(MAX_VOUCHED).collect(),
         };
 
         let concerns_managers = vitals.has_witness != self.vitals.has_witness
@@ -368,6 +392,7 @@ impl Judge {
         }
 
         let has_working_tunnel = others.iter().any(|(_, pair)| !pair.is_unsettled());
+        // A release before 0.4 answers no probes, so the tunnel to such a node may well work.
         let is_untested = |id: &NodeId| !observed.silent.contains_key(id) && !answers_probes(observed.facts, *id);
         !has_working_tunnel && !observed.intent.nodes.keys().any(is_untested)
     }
@@ -411,7 +436,8 @@ impl Judge {
         self.verdicts = verdicts;
     }
 
-    fn due_inquiries(&mut self, now: Duration, observed: Observed<'_>) -> Vec<Question> {
+    /// Begins the rounds that are due, the longest overdue first, and marks their nodes as in flight.
+    fn start_due_inquiries(&mut self, now: Duration, observed: Observed<'_>) -> Vec<Question> {
         let mut due = Vec::from_iter(self.inquiries.iter_mut().filter(|(id, inquiry)| {
             let has_host = matches!(observed.silent.get(id), Some(Silence::Refuses | Silence::Hangs));
             has_host && inquiry.due_at() <= now && !self.in_flight.contains(id)
@@ -430,7 +456,7 @@ impl Judge {
         };
 
         let mut questions = Vec::new();
-        for (&node, inquiry) in due.into_iter().take(BATCH_SIZE) {
+        for (&node, inquiry) in due.into_iter().take(INQUIRIES_PER_TICK) {
             self.in_flight.insert(node);
             let endpoints = Vec::from_iter(endpoints_of(observed.facts, node));
             let knocks = inquiry.begin_round(now, &endpoints, &knock_networks);
@@ -439,7 +465,8 @@ impl Judge {
         questions
     }
 
-    fn due_probes(&mut self, now: Duration, observed: Observed<'_>) -> Vec<Question> {
+    /// Picks this tick's routine and urgent probes, and marks their nodes as in flight.
+    fn start_due_probes(&mut self, now: Duration, observed: Observed<'_>) -> Vec<Question> {
         let mut due = BTreeSet::new();
         if now >= self.next_routine {
             self.next_routine = now + ROUTINE_INTERVAL;
@@ -516,7 +543,7 @@ impl Judge {
         let turns = observed.intent.nodes.len().div_ceil(SMALL_CLUSTER).max(1) as u64;
         let is_its_turn = (now.as_secs() / 2 + self.me.0).is_multiple_of(turns);
         let has_own_problem = self.view.is_suspect() || self.vitals.conditions != 0;
-        let may_be_cut_off = !observed.own.has_manager || broken_tunnels >= BATCH_SIZE;
+        let may_be_cut_off = !observed.own.has_manager || broken_tunnels >= MANY_BROKEN_TUNNELS;
         if has_own_problem || (is_its_turn && may_be_cut_off) {
             watched.extend(managers(observed.intent));
         }

@@ -62,6 +62,29 @@ enum RenameLikelihood {
     Unrelated,
 }
 
+/// The order in which slots are placed. Those that stay where they are go first: one that comes to a node must not
+/// push out one that runs there.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum SlotPriority {
+    RunsOnItsData,
+    RunsWithoutData,
+    GoesToItsData,
+    New,
+}
+
+/// Orders the copies that a slot could adopt, field by field. The lowest is the best, and `false` sorts first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct AdoptionRank {
+    is_unconfirmed: bool,
+    is_unused: bool,
+    /// Unrelated services share single mounts, such as certificates or a directory for backups. Only the node on
+    /// which this service ran under an earlier name has all of them.
+    mounts_on_node: Reverse<usize>,
+    rename_likelihood: Option<RenameLikelihood>,
+    is_bind: bool,
+    has_obstacle: bool,
+}
+
 /// Builds the [`Seeded`] placement of one service, slot by slot.
 struct Seeder<'a> {
     intent: &'a Intent,
@@ -111,12 +134,11 @@ pub(crate) fn place_by_data(
     };
 
     let mut queue = Vec::from_iter(wanted.iter().map(|slot| (slot, seeder.own_copy(slot))));
-    // Slots that stay where they are go first: one that comes to a node must not push out one that runs there.
     queue.sort_by_key(|(slot, location)| match (location, slot.current_node) {
-        (Some(location), Some(node)) if location.node == node => 0,
-        (None, Some(_)) => 1,
-        (Some(_), _) => 2,
-        (None, None) => 3,
+        (Some(location), Some(node)) if location.node == node => SlotPriority::RunsOnItsData,
+        (None, Some(_)) => SlotPriority::RunsWithoutData,
+        (Some(_), _) => SlotPriority::GoesToItsData,
+        (None, None) => SlotPriority::New,
     });
     for (slot, location) in queue {
         seeder.place_slot(slot, location);
@@ -209,7 +231,8 @@ impl<'a> Seeder<'a> {
             return Err(crate::outage::describe_wait(self.intent, location.node, outage));
         }
 
-        // The slot must not come to rest on the other end of a move.
+        // A move leaves an unfinished or outdated copy on another node, where ordinary placement might put the slot.
+        // So it waits under every policy.
         let was_moved = self
             .copies_of(slot)
             .any(|other| other.copy.state == CopyState::Outdated || is_moving(self.intent, other.volume, other.node));
@@ -254,16 +277,7 @@ impl<'a> Seeder<'a> {
     /// container has made. The error says why the slot must wait.
     fn adopt_copy(&self, slot: &'a Slot) -> Result<NodeId, String> {
         let present = self.usable_current_node(slot);
-        // A task that runs on its volumes may have data there which the register lacks.
-        let current_mounts = slot_mounts(
-            self.intent,
-            self.name,
-            self.service.template(slot.number).0,
-            slot.number,
-        );
-        if present != NOWHERE
-            && (!current_mounts.is_empty() || self.copies_of(slot).any(|location| location.node == present))
-        {
+        if present != NOWHERE && self.may_have_data_on(slot, present) {
             return Ok(present);
         }
 
@@ -280,8 +294,9 @@ impl<'a> Seeder<'a> {
                 .hosts
                 .iter()
                 .all(|host| host.id == best.node || !self.check.is_within_constraints(host));
-        let is_unambiguous = !best.copy.users.is_empty() || alternatives.len() <= self.slots_sharing(slot, best.volume);
-        if !(is_confirmed && is_unambiguous) && stays(self.intent, &self.service.spec) {
+        let is_ambiguous = best.copy.users.is_empty() && alternatives.len() > self.slots_sharing(slot, best.volume);
+        let needs_choice = !is_confirmed || is_ambiguous;
+        if needs_choice && stays(self.intent, &self.service.spec) {
             let hosts = Vec::from_iter(
                 alternatives
                     .iter()
@@ -296,26 +311,33 @@ impl<'a> Seeder<'a> {
         }
     }
 
+    /// Whether a slot that runs on `node` may have data there. If its task mounts volumes already, the register may
+    /// just not have recorded them yet.
+    fn may_have_data_on(&self, slot: &'a Slot, node: NodeId) -> bool {
+        let (running_spec, _generation) = self.service.template(slot.number);
+        let running_mounts = slot_mounts(self.intent, self.name, running_spec, slot.number);
+        !running_mounts.is_empty() || self.copies_of(slot).any(|location| location.node == node)
+    }
+
     /// Returns the copies that a slot without its own could adopt, the best one first.
     fn adoptable_copies(&self, slot: &'a Slot) -> Vec<DataLocation<'a>> {
         let mut adoptable = Vec::from_iter(self.copies_of(slot).filter(|location| self.is_adoptable(location)));
 
-        // The released policies must rank as they always have, because their logs are replayed.
+        // Release 0.4 has only `move` and `stay`, and ranks without `mounts_on_node` and `rename_likelihood`. Its logs
+        // must replay alike, so these two count only under `stay-all`.
         let is_stay_all = stays_with_all(self.intent, &self.service.spec);
         let copies_by_node = count_by_node(&adoptable);
 
-        // Unrelated services share single mounts, such as certificates or a directory for backups. Only the node on
-        // which this service ran under an earlier name has all of them. In the key, `false` sorts first.
         adoptable.sort_by_cached_key(|location| {
             let mounts_on_node = if is_stay_all { copies_by_node[&location.node] } else { 0 };
-            (
-                location.copy.state != CopyState::Current,
-                location.copy.users.is_empty(),
-                Reverse(mounts_on_node),
-                is_stay_all.then(|| self.rename_likelihood(location)),
-                is_bind(location.volume),
-                self.obstacle(location.node).is_some(),
-            )
+            AdoptionRank {
+                is_unconfirmed: location.copy.state != CopyState::Current,
+                is_unused: location.copy.users.is_empty(),
+                mounts_on_node: Reverse(mounts_on_node),
+                rename_likelihood: is_stay_all.then(|| self.rename_likelihood(location)),
+                is_bind: is_bind(location.volume),
+                has_obstacle: self.obstacle(location.node).is_some(),
+            }
         });
         adoptable
     }
@@ -514,6 +536,22 @@ fn count_by_node(locations: &[DataLocation<'_>]) -> BTreeMap<NodeId, usize> {
     counts
 }
 
+/// The data mounts of the regular slot that `surge_slot` covers for, without its unnamed volumes.
+///
+/// A name such as `data-{{.Task.Slot}}` is new for an additional slot, so only the regular slot's volume shows
+/// whether that mount holds data. Unless the additional slot stands in for a particular one, the lowest is taken.
+fn mounts_of_regular_slot(intent: &Intent, name: &Name, service: &Service, surge_slot: u32) -> Vec<DataMount> {
+    let regular = SlotSet::stands_for(surge_slot)
+        .or_else(|| intent.placements.get(name)?.values().flat_map(SlotSet::iter).min())
+        .unwrap_or(surge_slot);
+    let unnamed = unnamed_of_slot(intent, name, regular).into_iter().flatten();
+    let unnamed = Vec::from_iter(unnamed.map(|(_, volume)| &volume.name));
+
+    let mut mounts = slot_mounts(intent, name, &service.spec, regular);
+    mounts.retain(|mount| !unnamed.contains(&&mount.source));
+    mounts
+}
+
 /// Whether the additional task of a start-first update would find the service's data on `node`. With `stay` it
 /// must not be a second writer of that data either.
 pub(crate) fn has_data_for_surge(intent: &Intent, name: &Name, service: &Service, slot: u32, node: NodeId) -> bool {
@@ -527,14 +565,7 @@ pub(crate) fn has_data_for_surge(intent: &Intent, name: &Name, service: &Service
     }
 
     let is_used = |copy: &VolumeCopy| copy.users.contains_key(name);
-    let regular =
-        SlotSet::stands_for(slot).or_else(|| intent.placements.get(name)?.values().flat_map(SlotSet::iter).min());
-    // A name with the slot's number is new for an additional slot, and stands for the regular slots' volumes.
-    let regular = regular.unwrap_or(slot);
-    let kept = unnamed_of_slot(intent, name, regular).into_iter().flatten();
-    let kept = Vec::from_iter(kept.map(|(_, volume)| &volume.name));
-    let mut regular_mounts = slot_mounts(intent, name, &service.spec, regular);
-    regular_mounts.retain(|mount| !kept.contains(&&mount.source));
+    let regular_mounts = mounts_of_regular_slot(intent, name, service, slot);
 
     for (mount, regular_mount) in slot_mounts(intent, name, &service.spec, slot)
         .iter()

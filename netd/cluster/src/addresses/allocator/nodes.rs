@@ -38,6 +38,7 @@ impl Allocator<'_> {
                 in_use,
             } => self.split_block(node, *block, *recalled, in_use),
             AddressRequest::Return(returned) => {
+                // A return names the revision of its grant, so a late one cannot undo a newer grant.
                 for (offset, since) in returned {
                     let grant = self.ledger.grants.get(offset);
                     if grant.is_some_and(|grant| grant.node == Some(node) && grant.since == *since) {
@@ -96,7 +97,8 @@ impl Allocator<'_> {
     /// Grants a specific address for an endpoint on `node`. A repeated claim renews the grant.
     fn claim_address(&mut self, node: NodeId, offset: u32) -> Result<(), ApiError> {
         let grant = self.ledger.grants.get(&offset);
-        if !grant.is_some_and(|grant| grant.node == Some(node) && grant.owner == Owner::Endpoint) {
+        let is_renewal = grant.is_some_and(|grant| grant.node == Some(node) && grant.owner == Owner::Endpoint);
+        if !is_renewal {
             self.check_free(offset)?;
         }
         self.grant(offset, Owner::Endpoint, Some(node));
@@ -116,7 +118,8 @@ impl Allocator<'_> {
         let owned = self.grants_where(|grant| grant.owner.task() == Some((service, slot)));
         if rule == SlotRule::Dynamic {
             match owned.into_iter().find(|(_, grant)| grant.node == Some(node)) {
-                // The node has begun to return it. A newer grant overrides that.
+                // A node asks for an address that it has only if it has begun to return it. Renewing the grant makes
+                // that return stale.
                 Some((offset, grant)) => self.grant(offset, grant.owner, Some(node)),
                 None => self.lend_addresses(node, Owner::Task(service.clone(), slot))?,
             }
@@ -164,6 +167,7 @@ impl Allocator<'_> {
         );
 
         let SlotRule::Listed(listed) = rule else {
+            // With `--ip keep`, the slots up to `replicas` keep their addresses even while they have no node.
             let replicas = self.intent.services.get(service).map_or(0, |known| known.spec.replicas);
             let spare = self
                 .ledger
@@ -174,9 +178,10 @@ impl Allocator<'_> {
         };
 
         // Prefer the address at the slot's own position in the list, then one whose position no existing slot has.
+        let reserved_slots = 0;
         let spare = (1..)
             .zip(listed)
-            .filter(|(_, offset)| self.is_spare(**offset, service, &existing, 0));
+            .filter(|(_, offset)| self.is_spare(**offset, service, &existing, reserved_slots));
         let best = spare.min_by_key(|(position, _)| (*position != slot, existing.contains(*position)));
         best.map(|(_, offset)| *offset).ok_or_else(|| {
             let message = format!("other tasks of {service} have all of its fixed addresses");

@@ -81,13 +81,13 @@ fn conditions_do_not_nest() {
 #[test]
 fn each_further_field_of_a_service_makes_its_command_newer() {
     use serde_json::json;
-    assert!(!service_from("web", json!({"replicas": 2})).is_newer());
+    assert!(!service_from("web", json!({"replicas": 2})).is_too_new_for_0_1());
     for spec in [
         json!({"limits": {"pids": 64}}),
         json!({"runner": "vm"}),
         json!({"names_before_ready": true}),
         json!({"job": {}}),
     ] {
-        assert!(service_from("web", spec.clone()).is_newer(), "{spec}");
+        assert!(service_from("web", spec.clone()).is_too_new_for_0_1(), "{spec}");
     }
 }
