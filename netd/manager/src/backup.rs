@@ -7,7 +7,7 @@
 //! The digest detects damage, and the check detects a wrong passphrase. Each piece authenticates its position and
 //! whether it is the last, so none can be dropped or moved. Numbers are little endian.
 
-use std::num::NonZeroU32;
+use std::{num::NonZeroU32, ops::Range};
 
 use model::{ApiError, Code, reasons::Problem};
 use ring::{
@@ -19,13 +19,21 @@ use serde::{Deserialize, Serialize};
 
 const MAGIC: &[u8; 8] = b"netdbkup";
 const FORMAT: u32 = 1;
+
+// The positions of the header's fields.
+const FORMAT_OFFSET: usize = 8;
+const ROUNDS_OFFSET: usize = 12;
+const SALT_BYTES: Range<usize> = 16..32;
+const CHECK_BYTES: Range<usize> = 32..48;
+const PLAIN_LEN_OFFSET: usize = 48;
 const HEADER_LEN: usize = 56;
+
 const PIECE_LEN: usize = 64 << 10;
 const TAG_LEN: usize = 16;
 const DIGEST_LEN: usize = 32;
 /// Rounds of PBKDF2-HMAC-SHA256: about a quarter of a second, as OWASP advises for 2023.
 const ROUNDS: u32 = 600_000;
-/// Most rounds that a file may ask for.
+/// The most rounds that a file may ask for, which bounds the time to open it.
 const MAX_ROUNDS: u32 = 10_000_000;
 /// Minimum length of a passphrase, in bytes.
 pub const MIN_SECRET: usize = 8;
@@ -105,6 +113,7 @@ fn nonce(piece: usize) -> Nonce {
     Nonce::assume_unique_for_key(n)
 }
 
+/// Builds a piece's associated data. Marking the last piece reveals a file that was cut between two pieces.
 fn aad(last: bool) -> Aad<[u8; 1]> {
     Aad::from([u8::from(last)])
 }
@@ -160,15 +169,17 @@ fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
 }
 
-/// Verifies and decrypts a backup file.
-pub fn open(file: &[u8], secret: &[u8]) -> Result<BackupContent, BackupError> {
-    if file.get(..8) != Some(MAGIC.as_slice()) {
+/// Checks all that needs no secret: the magic, the format and the digest.
+///
+/// Returns the file without its digest, which is at least [`HEADER_LEN`] bytes long.
+fn verify_framing(file: &[u8]) -> Result<&[u8], BackupError> {
+    if !file.starts_with(MAGIC) {
         return Err(BackupError::Foreign);
     }
     let short = || BackupError::Damaged("it is cut short");
-    match u32_at(file, 8).ok_or_else(short)? {
+    match u32_at(file, FORMAT_OFFSET).ok_or_else(short)? {
         FORMAT => {}
-        f => return Err(BackupError::Newer(f)),
+        format => return Err(BackupError::Newer(format)),
     }
 
     let body_end = file
@@ -180,20 +191,11 @@ pub fn open(file: &[u8], secret: &[u8]) -> Result<BackupContent, BackupError> {
     if digest(&SHA256, body).as_ref() != sum {
         return Err(BackupError::Damaged("its checksum does not match"));
     }
+    Ok(body)
+}
 
-    let rounds = u32_at(file, 12).filter(|r| (1..=MAX_ROUNDS).contains(r));
-    let rounds = rounds.ok_or(BackupError::Damaged("its header is invalid"))?;
-    let salt = body.get(16..32).ok_or_else(short)?;
-    let (key, check) = derive_key(secret, salt, rounds).ok_or(BackupError::Seal)?;
-    if body.get(32..48) != Some(check.as_slice()) {
-        return Err(BackupError::WrongSecret);
-    }
-
-    let declared_len = body
-        .get(48..)
-        .and_then(|b| b.first_chunk())
-        .map(|b| u64::from_le_bytes(*b));
-    let sealed = body.get(HEADER_LEN..).ok_or_else(short)?;
+/// Decrypts and joins the pieces that follow the header.
+fn decrypt_pieces(key: &LessSafeKey, sealed: &[u8]) -> Result<Vec<u8>, BackupError> {
     let pieces = sealed.chunks(PIECE_LEN + TAG_LEN).len();
     let mut plain = Vec::with_capacity(sealed.len());
     for (i, piece) in sealed.chunks(PIECE_LEN + TAG_LEN).enumerate() {
@@ -203,13 +205,30 @@ pub fn open(file: &[u8], secret: &[u8]) -> Result<BackupContent, BackupError> {
             .map_err(|_| BackupError::Damaged("a chunk failed authentication"))?;
         plain.extend_from_slice(opened);
     }
-    if declared_len != Some(plain.len() as u64) {
+    Ok(plain)
+}
+
+/// Verifies and decrypts a backup file.
+pub fn open(file: &[u8], secret: &[u8]) -> Result<BackupContent, BackupError> {
+    let (header, sealed) = verify_framing(file)?.split_at(HEADER_LEN);
+
+    let rounds = u32_at(header, ROUNDS_OFFSET)
+        .filter(|rounds| (1..=MAX_ROUNDS).contains(rounds))
+        .ok_or(BackupError::Damaged("its header is invalid"))?;
+    let (key, check) = derive_key(secret, &header[SALT_BYTES], rounds).ok_or(BackupError::Seal)?;
+    if header[CHECK_BYTES] != check {
+        return Err(BackupError::WrongSecret);
+    }
+
+    let plain = decrypt_pieces(&key, sealed)?;
+    if header[PLAIN_LEN_OFFSET..] != (plain.len() as u64).to_le_bytes() {
         return Err(BackupError::Damaged("its length does not match its header"));
     }
 
     let (content, rest) =
         postcard::take_from_bytes(&plain).map_err(|_| BackupError::Damaged("its content cannot be read"))?;
     Ok(BackupContent {
+        // A backup of a release before 0.4 ends after the content, so its time is unknown.
         made_ms: postcard::from_bytes(rest).unwrap_or_default(),
         ..content
     })

@@ -47,8 +47,8 @@ impl Manager {
     pub(crate) fn update_leader(&self, intent: &Intent) {
         let status = self.store.status();
         let other = || {
-            let (node, n) = find_by_raft_id(intent, status.leader?)?;
-            let addr = n.rpc.clone()?;
+            let (node, manager) = find_by_raft_id(intent, status.leader?)?;
+            let addr = manager.rpc.clone()?;
             Some(Leader::Other { node, addr })
         };
         let now = if status.leads {
@@ -83,16 +83,17 @@ impl Manager {
     }
 
     /// Transfers leadership to `to`, or to the most up-to-date manager. Returns the new leader.
+    ///
+    /// Call it on the leader. If `to` is this manager, there is nothing to do, and the call succeeds.
     pub async fn transfer(&self, intent: &Intent, to: Option<NodeId>) -> Result<NodeId, ApiError> {
-        let raft = match to {
-            Some(node) => Some(self.voter_raft_id(intent, node)?),
-            None => None,
-        };
-        if raft.is_some_and(|r| r == self.raft()) {
-            return to
-                .ok_or_else(|| ApiError::new(Code::Internal, "the leader cannot transfer leadership to itself", ""));
-        }
-        if raft.or_else(|| self.successor()).is_none() {
+        let mut target = None;
+        if let Some(node) = to {
+            let raft_id = self.voter_raft_id(intent, node)?;
+            if raft_id == self.raft() {
+                return Ok(node);
+            }
+            target = Some(raft_id);
+        } else if self.successor().is_none() {
             return Err(ApiError::new(
                 Code::Conflict,
                 "there is no other manager that could lead",
@@ -102,7 +103,7 @@ impl Manager {
             .about("cluster", "self"));
         }
 
-        if !self.hand_over(raft, Instant::now() + TRANSFER_TIMEOUT).await {
+        if !self.hand_over(target, Instant::now() + TRANSFER_TIMEOUT).await {
             return Err(ApiError::new(
                 Code::Unavailable,
                 format!("no other manager became leader within {} s", TRANSFER_TIMEOUT.as_secs()),

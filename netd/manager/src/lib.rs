@@ -124,10 +124,12 @@ pub struct Manager {
     /// Requests to the leader.
     pub leader_client: LeaderClient,
     pub image_gates: watch::Sender<ImageGates>,
+    /// The newest intent known on this node, which the node's other subsystems read.
     known: IntentWatch,
     pub(crate) clock: LogClock,
     wall_clock: Mutex<Option<wall_clock::ClockReading>>,
     tls: Arc<Tls>,
+    /// The leader's in-memory list of the cluster's current and past tasks.
     board: Mutex<ClusterTasks>,
     stuck: rollouts::StuckServices,
     failed_steps: failed_steps::FailedSteps,
@@ -140,6 +142,7 @@ pub struct Manager {
     address_lock: tokio::sync::Mutex<()>,
     annotation_quota: annotation_quota::AnnotationQuota,
     open_requests: request_id::OpenRequests,
+    /// The background tasks, which [`Manager::stop`] aborts.
     running: Mutex<JoinSet<()>>,
 }
 
@@ -219,17 +222,28 @@ impl Manager {
         });
         manager.update_leader(&reach.borrow().clone());
 
-        let weak = Arc::downgrade(&manager);
-        let dispatcher = manager.dispatcher.clone();
-        dispatcher.restore_held_slots(held_slots_file::load(&node.state_dir));
+        manager
+            .dispatcher
+            .restore_held_slots(held_slots_file::load(&node.state_dir));
+        manager.spawn_tasks(listener, reach);
+        manager
+    }
 
-        let mut running = manager.running();
+    /// Spawns the server and the control loops. They hold the manager only weakly, since it owns them.
+    fn spawn_tasks(self: &Arc<Self>, listener: TcpListener, reach: watch::Receiver<Arc<Intent>>) {
+        let weak = Arc::downgrade(self);
+        let dispatcher = self.dispatcher.clone();
+        let known = self.known.clone();
+        let tls = self.tls.clone();
+
+        let mut running = self.running();
         running.spawn(netd_sync::boxed(held_slots_file::save_on_change(
-            node.state_dir.clone(),
+            self.node.state_dir.clone(),
             dispatcher.clone(),
             known.watch(),
-            manager.held_slots_problem.clone(),
+            self.held_slots_problem.clone(),
         )));
+
         running.spawn(netd_sync::boxed(watch_task("the managers' port", async move {
             dispatcher.serve(listener, tls).await
         })));
@@ -237,6 +251,7 @@ impl Manager {
             "the tracking of the leader",
             leadership::follow(weak.clone(), reach),
         )));
+
         running.spawn(netd_sync::boxed(watch_controller(
             "the node monitor",
             node_monitor::run(weak.clone()),
@@ -253,12 +268,11 @@ impl Manager {
             "the rotation of keys",
             key_rotation::run(weak),
         )));
+
         running.spawn(netd_sync::boxed(watch_task(
             "the notices of the intent",
-            intent_notices::run(manager.store.intent(), known),
+            intent_notices::run(self.store.intent(), known),
         )));
-        drop(running);
-        manager
     }
 
     fn running(&self) -> MutexGuard<'_, JoinSet<()>> {
@@ -298,6 +312,8 @@ impl Manager {
     }
 
     /// Like [`Manager::propose`], under this id or a random one.
+    ///
+    /// The log applies each id only once, so an attempt with an unknown outcome is safely repeated.
     async fn propose_as(&self, request: Option<u128>, command: Command) -> Result<(u64, Applied), ApiError> {
         let request = match request {
             Some(id) => id,
@@ -330,6 +346,8 @@ impl Manager {
         }
     }
 
+    /// Sends a command to the leader `node`. Every failure but a final refusal counts as
+    /// [`ProposeError::Unknown`], which makes the caller retry.
     async fn forward_to_leader(
         &self,
         node: NodeId,
@@ -363,6 +381,7 @@ impl Manager {
 
     /// Waits until this manager has applied `revision`, so that clients read their own writes.
     async fn wait_until_applied(&self, revision: u64) {
+        // The command is committed, so a timeout here must not turn it into a failure.
         let _ = tokio::time::timeout(PROPOSE_TIMEOUT, self.store.reached(revision)).await;
         self.catch_up();
     }
@@ -387,7 +406,6 @@ impl Manager {
             .iter()
             .map(|(id, node)| {
                 let report = reports.get(id);
-                let health = facts.health.get(id).copied().unwrap_or(NodeHealth::Unknown);
 
                 let mut problems = report
                     .map(|received| received.report.problems.clone())
@@ -400,17 +418,10 @@ impl Manager {
                     .extend(seen_as.and_then(|from| cluster::verdict::undeclared_nat(intent, facts, *id, from.ip())));
                 problems.extend_from_slice(&seen_by_leader);
 
-                // While gossip has no opinion on a node, its open stream shows that it lives.
-                let is_living = match health {
-                    _ if *id == me => true,
-                    NodeHealth::Ready => !cluster::view::is_stuck(facts, *id),
-                    NodeHealth::Unknown => report.is_some_and(|received| received.connected),
-                    _ => false,
-                };
                 NodeProgress {
                     id: *id,
                     hostname: node.hostname.clone(),
-                    living: is_living,
+                    living: *id == me || is_living(facts, *id, report.is_some_and(|received| received.connected)),
                     applied: report.map_or(0, |received| received.report.applied),
                     problems,
                     seen_by_leader,
@@ -527,5 +538,15 @@ impl Manager {
             }
         }
         Ok(out)
+    }
+}
+
+/// Whether another node can be expected to apply changes and answer queries, so that callers should wait for it.
+fn is_living(facts: &Facts, node: NodeId, has_stream: bool) -> bool {
+    match facts.health.get(&node) {
+        Some(NodeHealth::Ready) => !cluster::view::is_stuck(facts, node),
+        // While gossip has no opinion on a node, its open stream shows that it lives.
+        Some(NodeHealth::Unknown) | None => has_stream,
+        Some(_) => false,
     }
 }

@@ -27,25 +27,10 @@ pub(crate) fn find_stranded_slots(
     timers: &OutageTimers,
     now: Duration,
 ) -> StrandedSlots {
-    let mut found = StrandedSlots::new();
-    manager.dispatcher.each(|node, report| {
-        for (id, status) in report
-            .tasks
-            .iter()
-            .filter(|(_, status)| status.reason.is_some() || !status.message.is_empty())
-        {
-            let past = report.past.get(id).map_or(&[][..], Vec::as_slice);
-            if is_rejected(intent, node, id, status, past)
-                && let Some((name, slot)) = id.slot()
-            {
-                found
-                    .entry((name, node))
-                    .or_default()
-                    .insert(slot, status.message.clone());
-            }
-        }
-    });
-    if found.is_empty() && facts.verdicts.is_empty() && timers.overdue(now).is_empty() {
+    let mut found = find_rejected_slots(manager, intent);
+    // The usual round finds nothing. Only a node with a verdict of gossip or an overdue outage can add slots.
+    let has_troubled_nodes = !facts.verdicts.is_empty() || !timers.overdue(now).is_empty();
+    if found.is_empty() && !has_troubled_nodes {
         return found;
     }
 
@@ -60,6 +45,31 @@ pub(crate) fn find_stranded_slots(
             .insert(slot, "the node can start no task".to_owned());
     }
     found
+}
+
+/// Returns the slots that their nodes have rejected, each with the message of its task.
+fn find_rejected_slots(manager: &Manager, intent: &Intent) -> StrandedSlots {
+    let mut rejected = StrandedSlots::new();
+    manager.dispatcher.each(|node, report| {
+        for (id, status) in &report.tasks {
+            // A node of release 0.4 sends no typed reason, only a message.
+            let gives_cause = status.reason.is_some() || !status.message.is_empty();
+            if !gives_cause {
+                continue;
+            }
+
+            let past = report.past.get(id).map_or(&[][..], Vec::as_slice);
+            if is_rejected(intent, node, id, status, past)
+                && let Some((name, slot)) = id.slot()
+            {
+                rejected
+                    .entry((name, node))
+                    .or_default()
+                    .insert(slot, status.message.clone());
+            }
+        }
+    });
+    rejected
 }
 
 /// Lets only the lowest slot of a service move while none of its tasks runs. If all slots moved, a fault that affects

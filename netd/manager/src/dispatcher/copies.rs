@@ -32,7 +32,9 @@ impl Dispatcher {
     /// stream replaces the old one. `instance` is 0 for releases that send none.
     pub(super) async fn refuse_copy(&self, node: NodeId, instance: u64, from: SocketAddr) -> Result<(), ApiError> {
         let known = self.lock().copies.instances.get(&node).copied();
-        if instance == 0 || known.is_none_or(|known| known == instance) || !self.still_answers(node).await {
+        let is_another_run = instance != 0 && known.is_some_and(|known| known != instance);
+        let is_copy = is_another_run && self.still_answers(node).await;
+        if !is_copy {
             self.lock().copies.instances.insert(node, instance);
             return Ok(());
         }

@@ -131,7 +131,7 @@ impl Dispatcher {
         let rounds = broadcast::start(&backend, {
             let state = state.clone();
             let changed = changed.clone();
-            move |intent| retain(&state, &changed, intent)
+            move |intent| follow_intent(&state, &changed, intent)
         });
         Dispatcher {
             backend,
@@ -193,7 +193,10 @@ impl Dispatcher {
         self.changed.subscribe()
     }
 
-    /// Sends a query to a node and waits for its answer.
+    /// Sends a query to a node and waits up to `timeout` for its answer.
+    ///
+    /// The query is repeated if the node reconnects meanwhile, so it must be safe to run twice. The wait for a
+    /// stream comes on top of `timeout`.
     pub async fn ask(&self, node: NodeId, ask: NodeQuery, timeout: Duration) -> Result<NodeAnswer, AskError> {
         let id = {
             let mut state = self.lock();
@@ -208,7 +211,7 @@ impl Dispatcher {
             self.lock().pending_queries.insert(id, (node, tx));
             // A disconnected node retries only every few seconds, so allow it twice the time to connect.
             let remaining = deadline.saturating_duration_since(Instant::now());
-            let Ok(Some(to)) = tokio::time::timeout(remaining, self.session(node)).await else {
+            let Ok(Some(to)) = tokio::time::timeout(remaining, self.wait_for_stream(node)).await else {
                 break Err(AskError::NotConnected(node));
             };
 
@@ -227,7 +230,7 @@ impl Dispatcher {
     }
 
     /// Waits for a node's stream. After a leader change, all nodes reconnect quickly.
-    async fn session(&self, node: NodeId) -> Option<mpsc::Sender<ToNode>> {
+    async fn wait_for_stream(&self, node: NodeId) -> Option<mpsc::Sender<ToNode>> {
         let mut changed = self.changed.subscribe();
         loop {
             let to = self.lock().sessions.get(&node).map(|session| session.to.clone());
@@ -297,7 +300,7 @@ impl Dispatcher {
     }
 
     /// Stores a node's report, and wakes the sessions of the nodes whose rows it acknowledges.
-    pub(crate) fn report(&self, node: NodeId, mut report: NodeReport) {
+    pub(crate) fn store_report(&self, node: NodeId, mut report: NodeReport) {
         let now = Instant::now();
         let mut state = self.lock();
         let DispatcherState {
@@ -308,6 +311,7 @@ impl Dispatcher {
             ..
         } = &mut *state;
         let Some(entry) = nodes.get_mut(&node).map(Arc::make_mut) else {
+            // `open` has made the entry, so the node was removed from the cluster since.
             return;
         };
 
@@ -318,9 +322,8 @@ impl Dispatcher {
         }
 
         for (id, next) in &mut report.tasks {
-            // Ignore impossible state changes. After a final state, the report is of a new task whose start was missed.
             if let Some(before) = entry.report.tasks.get(id)
-                && (!next.state.is_told_by_nodes() || (!before.state.is_end() && !is_valid_transition(before, next)))
+                && !may_follow(before, next)
             {
                 next.clone_from(before);
             }
@@ -333,7 +336,7 @@ impl Dispatcher {
     }
 
     /// Hands a node's answer to the caller of [`Self::ask`].
-    pub(crate) fn answered(&self, node: NodeId, id: u64, answer: NodeAnswer) {
+    pub(crate) fn deliver_answer(&self, node: NodeId, id: u64, answer: NodeAnswer) {
         let mut state = self.lock();
         // Another node's answer to this question does not count.
         if state
@@ -346,8 +349,9 @@ impl Dispatcher {
         }
     }
 
-    /// The version of a node's rows that all living nodes hold, and the newest that any holds.
-    pub(crate) fn held(&self, owner: NodeId, intent: &Intent) -> (Option<u64>, u64) {
+    /// Returns the version of `owner`'s gossip rows that all living nodes have acknowledged, and the newest
+    /// that any has.
+    pub(crate) fn acknowledged_versions(&self, owner: NodeId, intent: &Intent) -> (Option<u64>, u64) {
         let living = intent.nodes.keys().copied();
         // Collected first, so that the backend is not called under the dispatcher's lock.
         let living = Vec::from_iter(living.filter(|n| self.backend.health(*n) == NodeHealth::Ready));
@@ -355,9 +359,9 @@ impl Dispatcher {
         (acks.by_all(owner, living.into_iter()), acks.newest(owner))
     }
 
-    /// Forgets nodes that the intent no longer has.
-    pub(crate) fn retain(&self, intent: &Intent) {
-        retain(&self.state, &self.changed, intent);
+    /// Applies `intent` to the stored reports without waiting for its broadcast; see [`follow_intent`].
+    pub(crate) fn follow_intent(&self, intent: &Intent) {
+        follow_intent(&self.state, &self.changed, intent);
     }
 
     /// Encodes the increment from `from` to a round once for all streams, and keeps it for nodes that reconnect.
@@ -368,7 +372,7 @@ impl Dispatcher {
     }
 
     /// The increments since `revision`, and the resulting intent. Returns `None` if the history is too short.
-    pub(crate) fn missed(&self, revision: u64) -> Option<DeltaPath> {
+    pub(crate) fn deltas_since(&self, revision: u64) -> Option<DeltaPath> {
         self.lock().recent.since(revision)
     }
 
@@ -407,6 +411,16 @@ impl LocalDispatcher for Dispatcher {
     }
 }
 
+/// Whether a node that has reported `before` for a task may report `next`. If not, the earlier status stays.
+fn may_follow(before: &TaskStatus, next: &TaskStatus) -> bool {
+    if !next.state.is_told_by_nodes() {
+        // Only managers set this state.
+        return false;
+    }
+    // A replacement has the same id. So after a final state, `next` is of a new task whose start was missed.
+    before.state.is_end() || is_valid_transition(before, next)
+}
+
 fn lock(state: &Mutex<DispatcherState>) -> MutexGuard<'_, DispatcherState> {
     // A panic under the lock would leave the maps consistent.
     state.lock().ignore_poison()
@@ -417,7 +431,7 @@ fn notify_changed(changed: &watch::Sender<u64>) {
 }
 
 /// Forgets the nodes that `intent` lacks, and filters the stored reports again by its placements.
-fn retain(state: &Mutex<DispatcherState>, changed: &watch::Sender<u64>, intent: &Intent) {
+fn follow_intent(state: &Mutex<DispatcherState>, changed: &watch::Sender<u64>, intent: &Intent) {
     let mut state = lock(state);
     let gone = Vec::from_iter(state.nodes.extract_if(.., |id, _| !intent.nodes.contains_key(id)));
     for (node, _) in &gone {

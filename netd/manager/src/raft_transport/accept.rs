@@ -44,7 +44,7 @@ impl RaftTransport {
         let shared = &self.0.shared;
         let (mut reader, mut writer) = tokio::io::split(stream);
 
-        let refusal = match shared.is_manager(&peer, from) {
+        let refusal = match shared.require_manager(&peer, from) {
             Err(e) => Some(e.into()),
             Ok(()) if to != shared.raft => Some(ApiError::new(
                 model::Code::Conflict,
@@ -56,8 +56,10 @@ impl RaftTransport {
         if let Some(e) = refusal {
             return refuse(shared, &mut writer, &e).await;
         }
+
         let (tx, mut ended) = oneshot::channel();
         shared.accepted.lock().ignore_poison().insert(from, tx);
+
         let mut out = Vec::new();
         let mut partial_snapshot = None;
         loop {
@@ -67,7 +69,7 @@ impl RaftTransport {
             };
 
             // Check every message: the peer may have been demoted or removed since the last one.
-            if let Err(e) = shared.is_manager(&peer, from) {
+            if let Err(e) = shared.require_manager(&peer, from) {
                 return refuse(shared, &mut writer, &e.into()).await;
             }
             handle_frame(
@@ -113,6 +115,7 @@ pub(super) fn handle_frame(
         Frame::Ping(sent) => Frame::pong(sent, inbox.standing()).put(out)?,
         Frame::Message(bytes) => {
             let message = Message::decode(&bytes).map_err(Error::other)?;
+            // A snapshot must come as `Frame::Snapshot` and its pieces.
             if message.from != from || message.to != raft || message.snapshot.is_some() {
                 return invalid_data("a Raft message has the wrong sender or recipient");
             }
@@ -121,11 +124,12 @@ pub(super) fn handle_frame(
         }
         Frame::Snapshot { message, octets } => {
             let message = Message::decode(&message).map_err(Error::other)?;
-            let empty = message
+            // This frame only announces the snapshot. All of its data follows in pieces.
+            let is_announcement = message
                 .snapshot
                 .as_ref()
                 .is_some_and(|snapshot| snapshot.data.is_empty());
-            if message.from != from || message.to != raft || !empty || octets > MAX_SNAPSHOT {
+            if message.from != from || message.to != raft || !is_announcement || octets > MAX_SNAPSHOT {
                 return invalid_data("an invalid snapshot");
             }
 
@@ -161,20 +165,16 @@ fn deliver_if_complete(
     partial_snapshot: &mut Option<SnapshotReceive>,
     out: &mut Vec<u8>,
 ) -> Result<()> {
-    if partial_snapshot
-        .as_ref()
-        .is_none_or(|transfer| (transfer.data.len() as u64) < transfer.octets)
-    {
+    let Some(mut transfer) = partial_snapshot.take_if(|transfer| transfer.data.len() as u64 >= transfer.octets) else {
         return Ok(());
+    };
+
+    if let Some(snapshot) = &mut transfer.message.snapshot {
+        snapshot.data = transfer.data;
     }
-    if let Some(mut transfer) = partial_snapshot.take() {
-        if let Some(snapshot) = &mut transfer.message.snapshot {
-            snapshot.data = transfer.data;
-        }
-        if !inbox.message(transfer.message) {
-            return Err(Error::other("cannot queue the snapshot"));
-        }
-        Frame::Arrived.put(out)?;
+    // Unlike a message, a snapshot is not dropped silently. Ending the stream tells its sender that it has failed.
+    if !inbox.message(transfer.message) {
+        return Err(Error::other("cannot queue the snapshot"));
     }
-    Ok(())
+    Frame::Arrived.put(out)
 }

@@ -42,39 +42,43 @@ const PONG_TIMEOUT: Duration = Duration::from_secs(5);
 /// Snapshot pieces in flight. Few, because data in the kernel's buffers delays heartbeats.
 const MAX_PIECES_IN_FLIGHT: usize = 4;
 
+/// Connects to `peer` again and again, until the task is aborted.
 pub(super) async fn run(shared: Arc<TransportShared>, peer: Arc<OtherManager>) {
     let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
     loop {
-        let ended = connect_and_serve(&shared, &peer, &mut backoff).await;
-        if ended.is_ok() {
+        let Err(error) = connect_and_serve(&shared, &peer, &mut backoff).await else {
             // Reconnect with the new certificate before the old one expires.
             continue;
-        }
-        let why = ended
-            .err()
-            .map_or_else(|| "the stream ended".to_owned(), |e| e.to_string());
-        tracing::debug!(manager = %peer.node, addr = %peer.addr, "no stream to a manager: {why}");
-
-        let was_reached = {
-            let mut view = peer.view();
-            view.problem = Some(why);
-            std::mem::take(&mut view.reached)
         };
-        let dropped = peer.queue().clear_after_failure(Instant::now());
-        if was_reached {
-            shared.changed.send_modify(|n| *n += 1);
-        }
-        if dropped.is_some() || was_reached {
-            shared.lost(peer.raft, dropped.unwrap_or(Dropped { snapshot: false }));
-        }
+        record_failure(&shared, &peer, error.to_string());
+
         // Jitter keeps two managers from missing each other repeatedly.
         sleep(backoff.next_delay().mul_f64(0.5 + rand::random::<f64>() / 2.0)).await;
     }
 }
 
+/// Marks `peer` as unreachable, and tells Raft if messages to it may have been lost.
+fn record_failure(shared: &TransportShared, peer: &OtherManager, why: String) {
+    tracing::debug!(manager = %peer.node, addr = %peer.addr, "no stream to a manager: {why}");
+    let was_reached = {
+        let mut view = peer.view();
+        view.problem = Some(why);
+        std::mem::take(&mut view.reached)
+    };
+
+    let dropped = peer.queue().clear_after_failure(Instant::now());
+    if was_reached {
+        shared.changed.send_modify(|n| *n += 1);
+    }
+    // A stream that was working may have had messages in flight, even if the queue has dropped none.
+    if dropped.is_some() || was_reached {
+        shared.report_dropped(peer.raft, dropped.unwrap_or(Dropped { snapshot: false }));
+    }
+}
+
 /// Runs one stream. Returns `Ok` if it ended because this node's certificate was renewed.
 async fn connect_and_serve(shared: &TransportShared, peer: &OtherManager, backoff: &mut Backoff) -> Result<()> {
-    let replaced = shared.tls.watch_replacements();
+    let cert_renewals = shared.tls.watch_replacements();
     let connected = timeout(CONNECT_TIMEOUT, async {
         let tcp = TcpStream::connect(peer.addr).await?;
         tcp.set_nodelay(true)?;
@@ -85,7 +89,7 @@ async fn connect_and_serve(shared: &TransportShared, peer: &OtherManager, backof
                 got: identity.node,
             }));
         }
-        shared.is_manager(&identity, peer.raft).map_err(Error::other)?;
+        shared.require_manager(&identity, peer.raft).map_err(Error::other)?;
 
         let hello = ToManager::Raft {
             from: shared.raft,
@@ -104,7 +108,7 @@ async fn connect_and_serve(shared: &TransportShared, peer: &OtherManager, backof
         begun: Instant::now(),
         sending: None,
     }
-    .serve(stream, replaced, backoff)
+    .serve(stream, cert_renewals, backoff)
     .await
 }
 
@@ -140,7 +144,7 @@ impl Link<'_> {
     async fn serve(
         &mut self,
         stream: impl AsyncRead + AsyncWrite + Send + 'static,
-        mut replaced: watch::Receiver<u64>,
+        mut cert_renewals: watch::Receiver<u64>,
         backoff: &mut Backoff,
     ) -> Result<()> {
         let (reader, writer) = tokio::io::split(stream);
@@ -156,13 +160,14 @@ impl Link<'_> {
                 timeout(IDLE_TIMEOUT, poll_fn(|cx| self.peer.out().poll(cx))).await??;
                 continue;
             }
-            if self.sending.is_none() && replaced.has_changed().unwrap_or(false) {
+            // A renewed certificate waits for a snapshot in progress, which a new stream could not resume.
+            if self.sending.is_none() && cert_renewals.has_changed().unwrap_or(false) {
                 return Ok(());
             }
 
             tokio::select! {
                 () = self.peer.wake.notified() => {}
-                _ = replaced.changed(), if self.sending.is_none() => return Ok(()),
+                _ = cert_renewals.changed(), if self.sending.is_none() => return Ok(()),
                 frame = frames.recv() => {
                     let frame = frame.unwrap_or(Err(ErrorKind::UnexpectedEof.into()))?;
                     if let Frame::Pong { .. } = frame {

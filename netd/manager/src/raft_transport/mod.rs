@@ -197,7 +197,7 @@ impl RaftTransport {
             None => Some(queue::Dropped { snapshot }),
         };
         if let Some(dropped) = dropped {
-            self.0.shared.lost(to, dropped);
+            self.0.shared.report_dropped(to, dropped);
         }
     }
 
@@ -288,15 +288,15 @@ impl TransportShared {
     }
 
     /// Tells Raft that messages to the manager `raft` were dropped.
-    fn lost(&self, raft: u64, dropped: queue::Dropped) {
+    fn report_dropped(&self, raft: u64, dropped: queue::Dropped) {
         self.inbox.unreachable(raft);
         if dropped.snapshot {
             self.inbox.snapshot_sent(raft, false);
         }
     }
 
-    /// Whether the peer of a stream is, now, the manager with this id in Raft.
-    fn is_manager(&self, peer: &PeerId, raft: u64) -> Result<(), IdentityError> {
+    /// Fails unless the current intent lists the peer of a stream as the manager with this id in Raft.
+    fn require_manager(&self, peer: &PeerId, raft: u64) -> Result<(), IdentityError> {
         let intent = self.intent.borrow();
         admit_manager(&intent, peer)?;
         if intent.nodes.get(&peer.node).and_then(|n| n.raft) != Some(raft) {

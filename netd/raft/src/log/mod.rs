@@ -91,9 +91,6 @@ pub enum LogError {
     TooLong(usize),
 }
 
-/// Creating a file, the only operation that needs new disk space.
-const CREATE_OPERATION: &str = "make";
-
 #[derive(Debug)]
 struct Segment {
     epoch: u64,
@@ -111,8 +108,8 @@ pub struct Log<D> {
     segments: VecDeque<Segment>,
     /// Indices of the snapshots on disk, oldest first.
     snapshots: Vec<u64>,
-    /// Offset of the next record.
-    at: u64,
+    /// Offset of the next record in the last segment.
+    write_offset: u64,
     /// Sequence number of the next record. It continues across segments.
     seq: u64,
     /// The newest hard state. A change of only the commit index may not be written yet.
@@ -175,29 +172,21 @@ impl<D: Disk> Log<D> {
         }
 
         let mut fold = Fold::default();
+        // Only the last segment may end in a torn write, so its count is the total.
         let mut cut = 0;
-        for (i, epoch) in epochs.iter().enumerate() {
-            let last = i + 1 == epochs.len();
-            cut = log.read_segment(*epoch, i == 0, last, &mut fold)?;
+        for (position, epoch) in epochs.iter().enumerate() {
+            let is_last = position + 1 == epochs.len();
+            cut = log.recover_segment(*epoch, is_last, &mut fold)?;
         }
-
-        let name = segment::name(epochs[0]);
-        let newest = match log.snapshots.last() {
-            Some(index) => {
-                let name = snapshot::name(*index);
-                let bytes = log.disk.read(&name).map_err(io_error("read", &name))?;
-                Some(Arc::new(snapshot::decode(&name, &bytes, &log.sealer)?))
-            }
-            None => None,
-        };
+        let newest = log.read_newest_snapshot()?;
 
         log.hard = fold.hard;
         let torn_install = newest
             .as_ref()
-            .filter(|s| s.index > fold.last_index())
-            .map(|s| (s.index, s.term));
+            .filter(|snapshot| snapshot.index > fold.last_index())
+            .map(|snapshot| (snapshot.index, snapshot.term));
         let start = fold.finish(newest).map_err(|why| LogError::Damaged {
-            name,
+            name: segment::name(epochs[0]),
             at: segment::HEAD,
             why,
         })?;
@@ -211,6 +200,15 @@ impl<D: Disk> Log<D> {
         Ok(Some((log, Recovered { start, cut, owner })))
     }
 
+    fn read_newest_snapshot(&self) -> Result<Option<Arc<Snapshot>>, LogError> {
+        let Some(index) = self.snapshots.last() else {
+            return Ok(None);
+        };
+        let name = snapshot::name(*index);
+        let bytes = self.disk.read(&name).map_err(io_error("read", &name))?;
+        Ok(Some(Arc::new(snapshot::decode(&name, &bytes, &self.sealer)?)))
+    }
+
     fn new(disk: D, key: &[u8; 32], seed: [u8; 32], options: Options) -> Result<Log<D>, LogError> {
         let sealer = Sealer::new(key, seed).ok_or(LogError::WrongKey { name: "the log".into() })?;
         Ok(Log {
@@ -219,7 +217,7 @@ impl<D: Disk> Log<D> {
             options,
             segments: VecDeque::new(),
             snapshots: Vec::new(),
-            at: 0,
+            write_offset: 0,
             seq: 0,
             hard: HardState::default(),
             broken: false,
@@ -252,8 +250,7 @@ impl<D: Disk> Log<D> {
 
         let bytes = snapshot::encode(snapshot, &mut self.sealer).ok_or(LogError::TooLong(snapshot.data.len()))?;
         let name = snapshot::name(snapshot.index);
-        let created = self.disk.create(&name, &bytes, bytes.len() as u64);
-        self.check_io(CREATE_OPERATION, &name, created)?;
+        self.create_file(&name, &bytes, bytes.len() as u64)?;
         self.snapshots.retain(|i| *i != snapshot.index);
         self.snapshots.push(snapshot.index);
         self.snapshots.sort_unstable();
@@ -262,7 +259,7 @@ impl<D: Disk> Log<D> {
         for index in self.snapshots.drain(..surplus).collect::<Vec<_>>() {
             let name = snapshot::name(index);
             let removed = self.disk.remove(&name);
-            self.check_io("delete", &name, removed)?;
+            self.break_on_error("delete", &name, removed)?;
         }
         Ok(())
     }
@@ -297,7 +294,7 @@ impl<D: Disk> Log<D> {
         {
             let name = segment::name(oldest.epoch);
             let removed = self.disk.remove(&name);
-            self.check_io("delete", &name, removed)?;
+            self.break_on_error("delete", &name, removed)?;
             self.segments.pop_front();
         }
         Ok(())
@@ -328,20 +325,20 @@ impl<D: Disk> Log<D> {
         let segment_len = active.len;
 
         let mut bytes = self.encode_record(epoch, record)?;
-        if self.at + bytes.len() as u64 > segment_len {
+        if self.write_offset + bytes.len() as u64 > segment_len {
             // The seal is bound to the segment, so seal the record again for the next one.
             epoch += 1;
             bytes = self.encode_record(epoch, record)?;
             self.rotate(bytes)?;
         } else {
             let name = segment::name(epoch);
-            let written = self.disk.write(&name, self.at, &bytes);
-            self.check_io("write", &name, written)?;
+            let written = self.disk.write(&name, self.write_offset, &bytes);
+            self.break_on_error("write", &name, written)?;
             if !fault_injection::on(Mutant::SkipFsync) {
                 let synced = self.disk.sync(&name);
-                self.check_io("make durable", &name, synced)?;
+                self.break_on_error("make durable", &name, synced)?;
             }
-            self.at += bytes.len() as u64;
+            self.write_offset += bytes.len() as u64;
         }
 
         if let Some(active) = self.segments.back_mut() {
@@ -364,8 +361,7 @@ impl<D: Disk> Log<D> {
 
         let len = self.options.segment.max(MIN_SEGMENT_LEN).max(bytes.len() as u64);
         let name = segment::name(epoch);
-        let created = self.disk.create(&name, &bytes, len);
-        self.check_io(CREATE_OPERATION, &name, created)?;
+        self.create_file(&name, &bytes, len)?;
 
         self.sealer.renew();
         self.segments.push_back(Segment {
@@ -373,26 +369,35 @@ impl<D: Disk> Log<D> {
             len,
             last_index: 0,
         });
-        self.at = bytes.len() as u64;
+        self.write_offset = bytes.len() as u64;
         Ok(())
     }
 
-    /// Converts a disk result. An error other than a full disk breaks the log permanently.
-    fn check_io<T>(&mut self, what: &'static str, name: &str, result: io::Result<T>) -> Result<T, LogError> {
-        result.map_err(|e| match e.kind() {
-            // Safe to retry: creation is atomic, and other writes go to preallocated space.
-            ErrorKind::StorageFull | ErrorKind::QuotaExceeded if what == CREATE_OPERATION => {
-                LogError::Full { name: name.into() }
+    /// Creates a file of `len` bytes that starts with `content`.
+    ///
+    /// A full disk does not break the log: creation is atomic, so the caller may retry. No other operation needs
+    /// new space, because records go to preallocated segments.
+    fn create_file(&mut self, name: &str, content: &[u8], len: u64) -> Result<(), LogError> {
+        match self.disk.create(name, content, len) {
+            Err(e) if matches!(e.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
+                Err(LogError::Full { name: name.into() })
             }
-            _ => {
-                self.broken = true;
-                io_error(what, name)(e)
-            }
+            created => self.break_on_error("make", name, created),
+        }
+    }
+
+    /// Converts a disk result. An error leaves the disk's content unknown, so it breaks the log permanently.
+    fn break_on_error<T>(&mut self, what: &'static str, name: &str, result: io::Result<T>) -> Result<T, LogError> {
+        result.map_err(|e| {
+            self.broken = true;
+            io_error(what, name)(e)
         })
     }
 
-    /// Reads a segment's records into `fold`. Returns the number of bytes discarded.
-    fn read_segment(&mut self, epoch: u64, is_first: bool, is_last: bool, fold: &mut Fold) -> Result<u64, LogError> {
+    /// Replays a segment's records into `fold`, and makes it the active segment. Call it for each, oldest first.
+    ///
+    /// Erases a torn write at the end of the last segment, and returns the number of bytes erased.
+    fn recover_segment(&mut self, epoch: u64, is_last: bool, fold: &mut Fold) -> Result<u64, LogError> {
         let name = segment::name(epoch);
         let damaged = |at, why| LogError::Damaged {
             name: name.clone(),
@@ -411,7 +416,8 @@ impl<D: Disk> Log<D> {
         if head.epoch != epoch {
             return Err(damaged(0, "its segment number does not match its file name"));
         }
-        if is_first {
+        if self.segments.is_empty() {
+            // Compaction may have deleted earlier segments, so the oldest one may begin at any sequence number.
             self.seq = head.first_seq;
             self.options.owner = head.owner;
         } else if head.owner != self.options.owner {
@@ -442,10 +448,10 @@ impl<D: Disk> Log<D> {
         }
 
         let used_len = segment::used_len(&bytes).max(at);
-        if used_len > at && !is_last {
-            return Err(damaged(at, "a record is torn, but later segments exist"));
-        }
         if used_len > at {
+            if !is_last {
+                return Err(damaged(at, "a record is torn, but later segments exist"));
+            }
             self.erase_torn_record(&name, at, used_len)?;
         }
 
@@ -454,7 +460,7 @@ impl<D: Disk> Log<D> {
             len: bytes.len() as u64,
             last_index,
         });
-        self.at = at as u64;
+        self.write_offset = at as u64;
         Ok((used_len - at) as u64)
     }
 
@@ -464,9 +470,9 @@ impl<D: Disk> Log<D> {
         let body_start = (start + segment::RECORD_HEAD).min(end);
         for range in [body_start..end, start..body_start] {
             let written = self.disk.write(name, range.start as u64, &vec![0; range.len()]);
-            self.check_io("cut", name, written)?;
+            self.break_on_error("cut", name, written)?;
             let synced = self.disk.sync(name);
-            self.check_io("make durable", name, synced)?;
+            self.break_on_error("make durable", name, synced)?;
         }
         Ok(())
     }

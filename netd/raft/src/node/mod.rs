@@ -142,8 +142,8 @@ impl<D: Disk> RaftNode<D> {
         RaftNode::start(now, log, start, seed, options.limits, id)
     }
 
-    /// Creates a sole manager from a backup or a survivor's state; see [`State::alone`]. The directory must be empty,
-    /// and `id` unused.
+    /// Creates a sole manager from a backup or a survivor's state; see [`State::recover_as_only_manager`]. The
+    /// directory must be empty, and `id` unused.
     pub fn restore(
         now: Duration,
         disk: D,
@@ -226,6 +226,7 @@ impl<D: Disk> RaftNode<D> {
         };
 
         let alone = start.conf.voters == [id] && start.conf.outgoing.is_empty();
+        // Inverting the seed gives the ticks another random sequence than the election timeouts.
         let mut pace = Pace::new(!options.seed);
         let mut manager = RaftNode {
             peer: RaftPeer::new(&options, start)?,
@@ -318,6 +319,7 @@ impl<D: Disk> RaftNode<D> {
                 }
                 Ok(())
             }
+            // During a stall the peer still awaits its write, and would refuse the report as busy.
             Input::Unreachable { .. } if self.is_stalled() => Ok(()),
             Input::Unreachable { id } => self.peer.unreachable(id),
             Input::SnapshotSent { id, arrived } => self.snapshot_sent(id, arrived),
@@ -342,8 +344,13 @@ impl<D: Disk> RaftNode<D> {
 
     /// Advances Raft's clock if a tick is due. Between ticks, sends the leader's heartbeats.
     fn tick(&mut self, now: Duration) -> Result<(), RaftError> {
-        let due = now >= self.next_tick;
-        if due {
+        let is_tick_due = now >= self.next_tick;
+        let is_heartbeat_due = now >= self.next_heartbeat;
+        if !is_tick_due && !is_heartbeat_due {
+            return Ok(());
+        }
+
+        if is_tick_due {
             // Do not catch up on ticks lost to a slow disk: they would look like a silent leader.
             let tick = if self.leads_alone() {
                 MAX_TICK
@@ -351,8 +358,6 @@ impl<D: Disk> RaftNode<D> {
                 self.pace.jittered_tick()
             };
             self.next_tick = now + tick;
-        } else if now < self.next_heartbeat {
-            return Ok(());
         }
         self.next_heartbeat = now + HEARTBEAT;
         if self.is_stalled() {
@@ -360,7 +365,11 @@ impl<D: Disk> RaftNode<D> {
         }
 
         self.settle_snapshots(now)?;
-        if due { self.peer.tick() } else { self.peer.ping() }
+        if is_tick_due {
+            self.peer.tick()
+        } else {
+            self.peer.ping()
+        }
     }
 
     fn handle_message(&mut self, now: Duration, from: u64, message: &peer::Message) -> Result<(), RaftError> {

@@ -21,7 +21,9 @@ impl RaftPeer {
             return Err("it is addressed to another node");
         }
         // The library treats a message without a term as local, and cannot forward a request that has one.
-        if (message.term == 0) != matches!(message.kind, MessageKind::ReadIndex | MessageKind::TransferLeader) {
+        let is_forwardable = matches!(message.kind, MessageKind::ReadIndex | MessageKind::TransferLeader);
+        let lacks_term = message.term == 0;
+        if lacks_term != is_forwardable {
             return Err("its term is missing, or set on a message type that has none");
         }
 
@@ -54,38 +56,25 @@ impl RaftPeer {
             return Ok(());
         }
 
-        let log = &self.node.raft.raft_log;
-        let leads = self.node.raft.state == StateRole::Leader && message.term == self.node.raft.term;
+        let last_index = self.node.raft.raft_log.last_index();
+        let leads_that_term = self.node.raft.state == StateRole::Leader && message.term == self.node.raft.term;
         match message.kind {
-            MessageKind::Append | MessageKind::Heartbeat | MessageKind::Snapshot if leads => {
-                return Err("two leaders in one term");
+            MessageKind::Append | MessageKind::Heartbeat | MessageKind::Snapshot if leads_that_term => {
+                Err("two leaders in one term")
             }
-            // Without a term the library would take a missing entry for a match.
-            MessageKind::Append
-                if (message.index == 0) != (message.log_term == 0) || message.log_term > message.term =>
-            {
-                return Err("its log position is inconsistent");
-            }
-            MessageKind::Append => self.check_entries(message)?,
-            MessageKind::Heartbeat if message.commit > log.last_index() => {
-                return Err("it commits entries that this node does not have");
+            MessageKind::Append if !has_sound_position(message) => Err("its log position is inconsistent"),
+            MessageKind::Append => self.check_entries(message),
+            MessageKind::Heartbeat if message.commit > last_index => {
+                Err("it commits entries that this node does not have")
             }
             MessageKind::AppendReply | MessageKind::HeartbeatReply
-                if leads && (message.index.max(message.commit) > log.last_index()) =>
+                if leads_that_term && message.index.max(message.commit) > last_index =>
             {
-                return Err("it acknowledges entries that were never sent");
+                Err("it acknowledges entries that were never sent")
             }
-            MessageKind::Snapshot => {
-                let sound = message.snapshot.as_ref().is_some_and(|snapshot| {
-                    snapshot.index > 0 && snapshot.term > 0 && snapshot.term <= message.term && snapshot.conf.is_sound()
-                });
-                if !sound {
-                    return Err("its snapshot is inconsistent");
-                }
-            }
-            _ => {}
+            MessageKind::Snapshot if !has_sound_snapshot(message) => Err("its snapshot is inconsistent"),
+            _ => Ok(()),
         }
-        Ok(())
     }
 
     /// Checks that the entries of an append are consecutive, and overwrite nothing that is committed.
@@ -112,4 +101,22 @@ impl RaftPeer {
         }
         Ok(())
     }
+}
+
+/// Whether the index and term of the entry that precedes an append are possible.
+///
+/// Only the start of the log has term 0. The library also reports that term for an entry that it lacks, so it
+/// would take a missing entry for a match.
+fn has_sound_position(append: &Message) -> bool {
+    match append.index {
+        0 => append.log_term == 0,
+        _ => (1..=append.term).contains(&append.log_term),
+    }
+}
+
+/// Whether the snapshot ends at an entry that its sender could have, and lists a consistent membership.
+fn has_sound_snapshot(message: &Message) -> bool {
+    message.snapshot.as_ref().is_some_and(|snapshot| {
+        snapshot.index > 0 && (1..=message.term).contains(&snapshot.term) && snapshot.conf.is_sound()
+    })
 }

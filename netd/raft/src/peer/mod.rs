@@ -3,6 +3,8 @@
 //!
 //! The caller ticks it, delivers messages, writes what `RaftPeer::ready` returns, and confirms with
 //! `RaftPeer::persisted`.
+//!
+//! Each `fault_injection::on` guards a deliberate bug, which the simulator turns on to prove that it finds it.
 
 mod convert;
 mod memory_log;
@@ -184,7 +186,8 @@ impl RaftPeer {
         Ok(peer)
     }
 
-    /// Advances Raft's clock by one tick.
+    /// Advances Raft's clock by one tick. A follower with unwritten entries skips it, since a tick may start an
+    /// election; see `has_unwritten`.
     pub fn tick(&mut self) -> Result<(), RaftError> {
         self.ensure_not_writing()?;
         if !self.has_unwritten() {
@@ -268,8 +271,11 @@ impl RaftPeer {
         self.ensure_leader()?;
         self.ensure_not_transferring()?;
 
-        // The library would silently replace it with an empty entry.
-        if self.has_pending_conf_change() || (self.conf().outgoing.is_empty() == change.steps.is_empty()) {
+        // A joint configuration can only be left, and no other can be left. The library would silently replace a
+        // change that does not fit, or that overlaps with another, with an empty entry.
+        let is_joint = !self.conf().outgoing.is_empty();
+        let leaves_joint = change.steps.is_empty();
+        if self.has_pending_conf_change() || is_joint != leaves_joint {
             return Err(RaftError::Refused("another change of the managers is under way".into()));
         }
 
@@ -354,12 +360,12 @@ impl RaftPeer {
             None => None,
         };
         let out = Ready {
-            messages: messages(ready.take_messages().into_iter().chain(early).collect()),
+            messages: convert_messages(ready.take_messages().into_iter().chain(early).collect()),
             snapshot: convert::snapshot_from_pb(ready.snapshot().clone()),
-            entries: entries(ready.entries().clone())?,
+            entries: convert_entries(ready.entries().clone())?,
             hard,
             must_sync: ready.must_sync(),
-            committed: entries(ready.take_committed_entries())?,
+            committed: convert_entries(ready.take_committed_entries())?,
             reads: ready
                 .take_read_states()
                 .into_iter()
@@ -375,7 +381,7 @@ impl RaftPeer {
         let Some(mut ready) = self.writing.take() else {
             return Ok(After::default());
         };
-        let late = messages(ready.take_persisted_messages());
+        let mut messages = convert_messages(ready.take_persisted_messages());
 
         let memory = self.node.mut_store();
         let mut restored = None;
@@ -397,12 +403,9 @@ impl RaftPeer {
             self.node.advance_apply_to(index);
         }
 
-        let mut out = After {
-            messages: late,
-            committed: entries(light.take_committed_entries())?,
-        };
-        out.messages.extend(messages(light.take_messages()));
-        Ok(out)
+        let committed = convert_entries(light.take_committed_entries())?;
+        messages.extend(convert_messages(light.take_messages()));
+        Ok(After { messages, committed })
     }
 
     /// Confirms that the state machine has applied `index`.
@@ -512,11 +515,12 @@ impl RaftPeer {
     }
 }
 
-fn messages(all: Vec<raft::eraftpb::Message>) -> Vec<Message> {
+/// Converts the library's messages, and leaves out the kinds that are never sent to another node.
+fn convert_messages(all: Vec<raft::eraftpb::Message>) -> Vec<Message> {
     all.into_iter().filter_map(convert::message_from_pb).collect()
 }
 
-fn entries(all: Vec<raft::eraftpb::Entry>) -> Result<Vec<Entry>, RaftError> {
+fn convert_entries(all: Vec<raft::eraftpb::Entry>) -> Result<Vec<Entry>, RaftError> {
     convert::entries_from_pb(all).ok_or_else(|| RaftError::BadStart("an entry was not written by netd".into()))
 }
 

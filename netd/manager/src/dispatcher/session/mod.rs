@@ -57,14 +57,8 @@ where
         Err(e) => Err(Error::other(e)),
         Ok(()) => {
             let known = intent.borrow().clone();
-            if let Some(member) = known.nodes.get(&node)
-                && let Err(refusal) = upgrade::admit(&known, &member.hostname, Some(&version))
-            {
-                let _ = timeout(
-                    HANDSHAKE_TIMEOUT,
-                    frame::write(&mut writer, &ToNode::Refused(refusal.clone())),
-                )
-                .await;
+            if let Err(refusal) = check_release(&known, node, &version) {
+                send_refusal(&mut writer, refusal.clone()).await;
                 return Err(Error::other(refusal));
             }
             drop(known);
@@ -89,16 +83,30 @@ where
     // The stream of a removed node can end before the broadcast that drops its report.
     let newest = intent.borrow().clone();
     if !newest.nodes.contains_key(&node) {
-        dispatcher.retain(&newest);
+        dispatcher.follow_intent(&newest);
     }
 
+    // Tell the node if its identity was refused, whether at the start or during the session.
     if let Err(e) = &result
         && let Some(why) = e.get_ref().and_then(|e| e.downcast_ref::<IdentityError>())
     {
         let refusal = ApiError::new(Code::Forbidden, why.to_string(), "");
-        let _ = timeout(HANDSHAKE_TIMEOUT, frame::write(&mut writer, &ToNode::Refused(refusal))).await;
+        send_refusal(&mut writer, refusal).await;
     }
     result
+}
+
+/// Fails if `node` is a member whose release of netd the cluster does not admit. Does not check membership.
+fn check_release(intent: &Intent, node: NodeId, version: &str) -> std::result::Result<(), ApiError> {
+    match intent.nodes.get(&node) {
+        Some(member) => upgrade::admit(intent, &member.hostname, Some(version)),
+        None => Ok(()),
+    }
+}
+
+/// Tells the node why its stream ends. A failed write is ignored, since the stream is closed either way.
+async fn send_refusal(writer: &mut (impl AsyncWrite + Unpin), refusal: ApiError) {
+    let _ = timeout(HANDSHAKE_TIMEOUT, frame::write(writer, &ToNode::Refused(refusal))).await;
 }
 
 /// The I/O around one [`SessionMachine`].
@@ -124,7 +132,7 @@ impl<W: AsyncWrite + Unpin> NodeSession<'_, W> {
         let mut broadcasts = self.dispatcher.rounds();
         let first = broadcasts.wait_for(|b| b.intent.revision >= newest).await;
         let first = first.map_err(Error::other)?.clone();
-        let event = SessionEvent::Opened(self.with_keys(first), self.dispatcher.missed(revision));
+        let event = SessionEvent::Opened(self.with_keys(first), self.dispatcher.deltas_since(revision));
         self.step(event).await?;
 
         let mut messages = frame::read_all(reader, MAX_MESSAGE_TO_MANAGER, self.intent.clone());
@@ -193,13 +201,14 @@ impl<W: AsyncWrite + Unpin> NodeSession<'_, W> {
             SessionAction::SendFrame(bytes) => frame::send(writer, &bytes).await?,
             SessionAction::SendDelta { from, to } => {
                 let mut bytes = dispatcher.encode_delta(&from, &to)?;
-                if from.revision > 0 && bytes.len() > COMPACT_ABOVE {
+                let is_whole_intent = from.revision == 0;
+                if !is_whole_intent && bytes.len() > COMPACT_ABOVE {
                     bytes = to.compact_frame(&from)?;
                 }
                 frame::send(writer, &bytes).await?;
             }
-            SessionAction::StoreReport(report) => dispatcher.report(self.node, *report),
-            SessionAction::DeliverAnswer(id, answer) => dispatcher.answered(self.node, id, answer),
+            SessionAction::StoreReport(report) => dispatcher.store_report(self.node, *report),
+            SessionAction::DeliverAnswer(id, answer) => dispatcher.deliver_answer(self.node, id, answer),
             SessionAction::Execute(id, request) => {
                 if let Err(busy) = self.requests.start(dispatcher, self.node, id, request) {
                     return Ok(Some(SessionEvent::Executed(id, Err(busy))));
@@ -207,7 +216,7 @@ impl<W: AsyncWrite + Unpin> NodeSession<'_, W> {
             }
             SessionAction::CountAcks => {
                 let intent = self.intent.borrow().clone();
-                let (by_all, newest) = dispatcher.held(self.node, &intent);
+                let (by_all, newest) = dispatcher.acknowledged_versions(self.node, &intent);
                 return Ok(Some(SessionEvent::AcksCounted { by_all, newest }));
             }
             SessionAction::Close(error) => return Err(error),

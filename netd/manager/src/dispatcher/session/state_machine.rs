@@ -197,12 +197,13 @@ impl SessionMachine {
                 }
             }
             SessionEvent::AcksCounted { by_all, newest } => self.acks_counted(now.time, by_all, newest),
-            SessionEvent::Timer => self.timer(now),
+            SessionEvent::Timer => self.handle_timer(now),
         }
     }
 
+    /// Starts to serve, and brings the node up to date: by the stored deltas if possible, else by the whole intent.
     fn open(&mut self, now: &SessionNow, update: IntentUpdate, missed: Option<DeltaPath>) {
-        if !self.admit(now) || !self.send_keys(update.keys) {
+        if !self.enforce_membership(now) || !self.send_keys(update.keys) {
             return;
         }
 
@@ -220,8 +221,9 @@ impl SessionMachine {
         self.send_intent(update.broadcast);
     }
 
+    /// Sends a new intent at once, or batches it if the node is a manager.
     fn broadcast(&mut self, now: &SessionNow, update: IntentUpdate) {
-        if !self.admit(now) || !self.send_keys(update.keys) {
+        if !self.enforce_membership(now) || !self.send_keys(update.keys) {
             return;
         }
 
@@ -230,7 +232,13 @@ impl SessionMachine {
             heartbeat.configure(now.time, intent);
         }
 
-        let is_manager = |i: &Intent| i.nodes.get(&self.node).is_some_and(|n| n.role == Role::Manager);
+        // A promotion or demotion is never delayed, so the node must be a manager in both intents.
+        let is_manager = |intent: &Intent| {
+            intent
+                .nodes
+                .get(&self.node)
+                .is_some_and(|node| node.role == Role::Manager)
+        };
         let batch = self.batch.take();
         if is_manager(intent) && is_manager(&self.sent_intent) {
             let at = batch.map_or(now.time + MANAGER_BATCH, |(at, _)| at);
@@ -242,11 +250,12 @@ impl SessionMachine {
 
     fn receive(&mut self, now: &SessionNow, message: ToManager) {
         // The node may have been removed since its last message.
-        if !self.admit(now) {
+        if !self.enforce_membership(now) {
             return;
         }
         self.actions.push(match message {
             ToManager::Report(mut report) => {
+                // The typed reasons travel beside the statuses, because released readers refuse unknown keys in those.
                 std::mem::take(&mut report.reasons).restore(&mut report.tasks, &mut report.past);
                 SessionAction::StoreReport(report)
             }
@@ -259,12 +268,12 @@ impl SessionMachine {
         });
     }
 
-    fn timer(&mut self, now: &SessionNow) {
+    fn handle_timer(&mut self, now: &SessionNow) {
         if let SessionPhase::Serving(heartbeat) = &mut self.phase
             && heartbeat.tick(now.time)
         {
             // A certificate can expire on an idle stream.
-            if !self.admit(now) {
+            if !self.enforce_membership(now) {
                 return;
             }
             self.send(ToNode::Ping);
@@ -296,6 +305,7 @@ impl SessionMachine {
         }
     }
 
+    /// Passes on replies to a removed node, and closes after the one that confirms its leave, or after a timeout.
     fn finish_leave(&mut self, now: Instant, event: SessionEvent) {
         let SessionPhase::Leaving { until, .. } = &mut self.phase else {
             return;
@@ -319,7 +329,7 @@ impl SessionMachine {
     }
 
     /// Returns whether the node is still a member with a valid certificate. If not, the session stops serving.
-    fn admit(&mut self, now: &SessionNow) -> bool {
+    fn enforce_membership(&mut self, now: &SessionNow) -> bool {
         let Some(Err(refusal)) = self.peer.as_ref().map(|p| admit_node_at(&now.intent, p, now.wall)) else {
             return true;
         };
