@@ -25,29 +25,11 @@ use tokio::time::{Instant, timeout_at};
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Checks a new network against the hosts, and returns the command that creates it.
+///
+/// This may delete a removed network that is in the way; see [`clear_removed_networks`].
 pub async fn prepare_creation(member: &ClusterMember, name: &Name, mut spec: NetworkSpec) -> Result<Command, ApiError> {
-    // The log stores some options beside the specification, so move them into a patch of fields.
-    let mut fields = NetworkFields::default();
-    let modes = policy::labels::of_network(&spec.labels)?;
-    // A repeated request must not undo a later change of the modes.
-    if !member.intent().networks.contains_key(name) || member.intent().fields.is_removed(name) {
-        fields.policy_in = modes.policy_in;
-        fields.policy_out = modes.policy_out;
-    }
-
-    fields.docker_network = spec.docker_network.take();
-    fields.encrypted = std::mem::take(&mut spec.encrypted);
-    if fields.encrypted {
-        refuse_existing_unencrypted(&member.intent(), name)?;
-    }
-
     let requested: Vec<IpNet> = spec.subnets().collect();
-    fields.further_subnets = std::mem::take(&mut spec.further_subnets);
-    check_subnet_count(name, &fields.further_subnets).map_err(ApiError::from)?;
-    fields.ipam = std::mem::take(&mut spec.ipam);
-    fields.small_subnet = spec
-        .subnet
-        .is_some_and(|subnet| subnet.prefix_len() > LONGEST_WITH_POOLS);
+    let fields = take_fields(member, name, &mut spec)?;
     let fields = ObjectPatch::Network(name.clone(), Patch::between(&NetworkFields::default(), &fields));
 
     clear_removed_networks(member, name, &requested, spec.vni).await?;
@@ -60,6 +42,34 @@ pub async fn prepare_creation(member: &ClusterMember, name: &Name, mut spec: Net
     }
     .with_fields(fields)
     .annotated(BTreeMap::new()))
+}
+
+/// Validates the options that the log stores beside a network's specification, and moves them out of `spec`.
+fn take_fields(member: &ClusterMember, name: &Name, spec: &mut NetworkSpec) -> Result<NetworkFields, ApiError> {
+    let mut fields = NetworkFields::default();
+
+    // The labels give only the initial modes of policy. A repeated request must not undo a later change of them.
+    let modes = policy::labels::of_network(&spec.labels)?;
+    let exists = member.intent().networks.contains_key(name) && !member.intent().fields.is_removed(name);
+    if !exists {
+        fields.policy_in = modes.policy_in;
+        fields.policy_out = modes.policy_out;
+    }
+
+    fields.encrypted = std::mem::take(&mut spec.encrypted);
+    if fields.encrypted {
+        refuse_existing_unencrypted(&member.intent(), name)?;
+    }
+
+    fields.further_subnets = std::mem::take(&mut spec.further_subnets);
+    check_subnet_count(name, &fields.further_subnets).map_err(ApiError::from)?;
+
+    fields.docker_network = spec.docker_network.take();
+    fields.ipam = std::mem::take(&mut spec.ipam);
+    fields.small_subnet = spec
+        .subnet
+        .is_some_and(|subnet| subnet.prefix_len() > LONGEST_WITH_POOLS);
+    Ok(fields)
 }
 
 /// Refuses a request for an encrypted network if an unencrypted one has that name.
@@ -128,7 +138,8 @@ pub async fn clear_removed_networks(
         let shares_subnet = network
             .subnets()
             .any(|existing| requested.iter().any(|subnet| overlaps(subnet, &existing)));
-        if removed != name && !shares_subnet && vni != Some(network.vni) {
+        let is_in_the_way = removed == name || shares_subnet || vni == Some(network.vni);
+        if !is_in_the_way {
             continue;
         }
 

@@ -22,6 +22,14 @@ const RECORD_OVERHEAD: usize = 256;
 /// The version of objects whose newest value always replaces the previous one.
 pub(super) const UNVERSIONED: u64 = 0;
 
+/// Returns the version of a task's object.
+///
+/// After a restart or an election, the leader shows a task as `assigned` or `accepted` until its runner reports it
+/// again. The lower version keeps that placeholder from replacing the reported state that watchers already have.
+pub(super) fn task_version(is_reported: bool) -> u64 {
+    u64::from(is_reported)
+}
+
 /// An object as watchers receive it, with the labels that they filter by.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Object {
@@ -43,6 +51,11 @@ impl Object {
             version,
             incarnation: 0,
         })
+    }
+
+    /// Whether this is an earlier version of the same incarnation as `other`.
+    fn is_older_than(&self, other: &Object) -> bool {
+        self.incarnation == other.incarnation && self.version < other.version
     }
 }
 
@@ -115,6 +128,8 @@ impl ChangeLog {
     ///
     /// Replaying the result on the previous log gives the same positions, which the journal relies on.
     pub(super) fn apply(&mut self, mut batch: Batch) -> Batch {
+        // Spell out the removals that a complete batch implies. The result omits the unchanged objects, so it must
+        // not count as complete when it is replayed.
         if std::mem::take(&mut batch.complete) {
             let kept: BTreeSet<&String> = batch.changes.iter().map(|(key, _)| key).collect();
             let gone = self.objects.keys().filter(|key| !kept.contains(key));
@@ -129,11 +144,7 @@ impl ChangeLog {
         }
 
         batch.changes.retain(|(key, object)| {
-            let former = self.objects.get(key);
-            let is_outdated = former
-                .zip(object.as_ref())
-                .is_some_and(|(former, new)| new.incarnation == former.incarnation && new.version < former.version);
-            if is_outdated || former == object.as_ref() {
+            if !self.is_changed_by(key, object.as_ref()) {
                 return false;
             }
 
@@ -147,6 +158,14 @@ impl ChangeLog {
             true
         });
         batch
+    }
+
+    /// Whether setting `key` to `new` has an effect. A repeated or outdated object has none.
+    fn is_changed_by(&self, key: &str, new: Option<&Shared<Object>>) -> bool {
+        match (self.objects.get(key), new) {
+            (Some(former), Some(new)) if new.is_older_than(former) => false,
+            (former, new) => former != new,
+        }
     }
 
     /// Appends a change to the history, and evicts the oldest ones beyond the size limit.

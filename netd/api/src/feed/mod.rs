@@ -114,14 +114,28 @@ impl Resource {
         }
     }
 
+    /// Returns the kind under which the intent stores this resource's metadata, or `None` if it stores none.
+    fn record_kind(self) -> Option<&'static str> {
+        match self {
+            Self::Services => Some("service"),
+            Self::Networks => Some("network"),
+            Self::Nodes => Some("node"),
+            Self::Secrets => Some("secret"),
+            Self::Configs => Some("config"),
+            Self::Tasks | Self::TaskHistory | Self::Jobs | Self::Endpoints | Self::Events => None,
+        }
+    }
+
     /// Returns `true` if a cheap comparison proves that no object has changed. `false` proves nothing.
     fn unchanged(self, before: &Sources, now: &Sources) -> bool {
-        let kind = self.name().trim_end_matches('s');
-        if before.intent.changed_records(&now.intent, kind).next().is_some() {
+        if let Some(kind) = self.record_kind()
+            && before.intent.changed_records(&now.intent, kind).next().is_some()
+        {
             return false;
         }
 
         match self {
+            // Watchers see only the metadata of these.
             Self::Secrets | Self::Configs => true,
             Self::Nodes if before.leader != now.leader => false,
             Self::Services => before.intent.services.same(&now.intent.services),
@@ -172,8 +186,11 @@ impl Feed {
         log
     }
 
-    /// Takes the writer once this node's intent is at least as new as the log.
-    async fn writer(&self, member: &ClusterMember) -> Result<WriterGuard, ApiError> {
+    /// Locks the writer once this node's intent is at least as new as the log. The first call loads the journal.
+    ///
+    /// After a restart the journal may be ahead of the intent, and an update would take watchers back in time.
+    async fn lock_writer(&self, member: &ClusterMember) -> Result<WriterGuard, ApiError> {
+        // Loading needs the cluster's id, which the empty intent of revision 0 lacks.
         let mut revision = 1;
         loop {
             catch_up(member, revision).await?;
@@ -193,7 +210,7 @@ impl Feed {
 
     /// Makes the log's positions survive a restart from here on.
     async fn start_journal(&self, member: &ClusterMember) -> Result<(), ApiError> {
-        let writer = self.writer(member).await?;
+        let writer = self.lock_writer(member).await?;
         if !writer.journaled {
             run_blocking(writer, Writer::start_journal).await?;
         }
@@ -228,17 +245,17 @@ impl Feeds {
 
     /// Brings a feed up to date. Returns the view that it now reflects, and its position.
     async fn refresh(&self, member: &ClusterMember, resource: Resource) -> Result<(Sources, Position), ApiError> {
-        let mut writer = self.get(resource).writer(member).await?;
+        let mut writer = self.get(resource).lock_writer(member).await?;
         let now = Sources::of(member);
         if resource.follows_reports() {
             writer = self.refresh_tasks(member, resource, writer, now.clone()).await?;
-        } else if !matches!(&writer.baseline, Baseline::Local(before) if resource.unchanged(before, &now)) {
-            let now = now.clone();
-            writer = run_blocking(writer, |writer| writer.advance(now)).await?;
-        } else {
-            // Keeps the next comparison short.
+        } else if matches!(&writer.baseline, Baseline::Local(before) if resource.unchanged(before, &now)) {
+            // There is nothing to write, but a newer baseline keeps the next comparison short.
             writer.baseline = Baseline::Local(now.clone());
             writer.reached = now.intent.revision;
+        } else {
+            let now = now.clone();
+            writer = run_blocking(writer, |writer| writer.advance(now)).await?;
         }
 
         self.get(resource)
@@ -279,7 +296,7 @@ impl Feeds {
                     ..Batch::default()
                 })
             };
-            run_blocking(self.get(Resource::Events).writer(member).await?, step).await?;
+            run_blocking(self.get(Resource::Events).lock_writer(member).await?, step).await?;
         }
         Ok(writer)
     }

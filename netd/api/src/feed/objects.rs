@@ -15,15 +15,15 @@ use cluster::{
     view::{changed_node_rows, each_difference, for_each_changed_row, node_row, service_of},
 };
 use model::{
-    EndpointId, Intent, Name, NodeId, Row, RowKey,
+    EndpointId, Intent, Name, NodeId, Row, RowKey, Shared,
     api::{FileInfo, FileKind, NetworkInfo, NodeHealth, NodeInfo, ServiceInfo, TaskInfo, TaskState, TaskStatus},
-    intent::{ObjectKey, Service},
+    intent::{ObjectKey, Service, SlotSet},
 };
 use netd_lifecycle::ClusterMember;
 use netd_manager::ReceivedReport;
 
 use super::{
-    change_log::{Change, Object, UNVERSIONED},
+    change_log::{Change, Object, UNVERSIONED, task_version},
     endpoint_info::describe_endpoint,
 };
 use crate::http::labels;
@@ -221,6 +221,7 @@ pub(super) fn endpoints(before: &Sources, now: &Sources) -> Vec<Change> {
         if let RowKey::Endpoint(id) = key {
             let labels = labels::of_service(&now.intent, row.and_then(service_of));
             let info = row.and_then(|row| describe_endpoint(node, key, row));
+            // A node's id prints as `@2`, so the key is like `web.1@2`. Tasks have the same form of key.
             changes.push((
                 format!("{id}{node}"),
                 info.map(|info| Object::encode(&info, labels, info.version)),
@@ -249,21 +250,19 @@ pub(super) fn tasks(before: &Sources, now: &Sources) -> Vec<Change> {
     }
 
     let changes = changed.into_iter().map(|(id, node)| {
-        let object = describe_task(now, &id, node).map(|info| {
-            // After a restart or an election, a task is `assigned` or `accepted` until its runner reports it again.
-            // The lower version keeps that state from replacing a reported one.
-            let version = u64::from(info.state > TaskState::Accepted || info.generation > 0);
-            let mut object = Object::encode(&info, labels::of_service(&now.intent, Some(&info.service)), version);
-            object.incarnation = now
-                .intent
-                .services
-                .get(&info.service)
-                .map_or(0, |service| service.index);
-            object
-        });
+        let object = describe_task(now, &id, node).map(|info| encode_task(&now.intent, &info));
         (format!("{id}{node}"), object)
     });
     changes.collect()
+}
+
+fn encode_task(intent: &Intent, task: &TaskInfo) -> Shared<Object> {
+    let is_reported = task.state > TaskState::Accepted || task.generation > 0;
+    let labels = labels::of_service(intent, Some(&task.service));
+    let mut object = Object::encode(task, labels, task_version(is_reported));
+    // A new service of the same name reuses the keys, and its unreported tasks must replace the old ones.
+    object.incarnation = intent.services.get(&task.service).map_or(0, |service| service.index);
+    object
 }
 
 /// The tasks whose placement or labels differ.
@@ -278,17 +277,17 @@ pub(super) fn moved_tasks(before: &Intent, now: &Intent) -> BTreeSet<(EndpointId
         for (name, old, new) in old.diff(new).chain(relabelled) {
             let [old, new] = [old, new].map(|placed| placed.map_or(&empty, |placed| &**placed));
             each_difference(old, new, |node, old, new| {
-                for slot in old.into_iter().chain(new).flat_map(|slots| slots.iter()) {
-                    let was_here = old.is_some_and(|slots| slots.contains(slot));
-                    let is_here = new.is_some_and(|slots| slots.contains(slot));
-                    if was_here != is_here {
-                        tasks.insert((EndpointId::task(name, slot), *node));
-                    }
-                }
+                tasks.extend(differing_slots(old, new).map(|slot| (EndpointId::task(name, slot), *node)));
             });
         }
     }
     tasks
+}
+
+/// Returns the slots that are in exactly one of the two sets.
+fn differing_slots<'a>(old: Option<&'a SlotSet>, new: Option<&'a SlotSet>) -> impl Iterator<Item = u32> {
+    let all = old.into_iter().chain(new).flat_map(|slots| slots.iter());
+    all.filter(move |&slot| old.is_some_and(|old| old.contains(slot)) != new.is_some_and(|new| new.contains(slot)))
 }
 
 /// Combines a task's placement with its last report. Returns `None` unless it is placed on `node` or leaving it.

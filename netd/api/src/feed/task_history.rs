@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cluster::view::each_difference;
 use model::{
-    EndpointId, NodeId, Shared,
+    EndpointId, Intent, Name, NodeId, Shared,
     api::{JobInfo, TaskHistory, TaskState, TaskStatus},
     intent::{ObjectKey, Service},
 };
 
 use super::{
-    change_log::{Change, Object, UNVERSIONED},
+    change_log::{Change, Object, UNVERSIONED, task_version},
     objects::{Sources, moved_tasks, replaced_entries},
 };
 
@@ -59,12 +59,9 @@ pub(super) fn histories(before: &Sources, now: &Sources) -> Vec<Change> {
         });
     }
 
-    // A silent node's last report goes on naming a service that is gone.
-    let services = before.intent.services.diff(&now.intent.services);
-    let gone = services.filter(|(_, old, new)| {
-        old.is_some_and(|old| has_image(old) && new.is_none_or(|new| new.index != old.index || !has_image(new)))
-    });
-    let gone: BTreeSet<_> = gone.map(|(name, _, _)| name).collect();
+    // A connected node drops the tasks of a removed service from its next report, which the comparison above
+    // finds. A disconnected node sends none, so its last report must be searched for them.
+    let gone = ended_container_services(&before.intent, &now.intent);
     if !gone.is_empty() {
         for (node, _) in now.reports.iter().filter(|(_, received)| !received.connected) {
             let outdated =
@@ -77,6 +74,19 @@ pub(super) fn histories(before: &Sources, now: &Sources) -> Vec<Change> {
         .iter()
         .map(|(id, node)| (format!("{id}{node}"), encode_history(now, id, *node)));
     changes.collect()
+}
+
+/// Returns the services that ran containers, and were removed, created anew or changed to run processes.
+fn ended_container_services<'a>(before: &'a Intent, now: &'a Intent) -> BTreeSet<&'a Name> {
+    let mut ended = BTreeSet::new();
+    for (name, old, new) in before.services.diff(&now.services) {
+        let Some(old) = old else { continue };
+        let goes_on = new.is_some_and(|new| new.index == old.index && has_image(new));
+        if has_image(old) && !goes_on {
+            ended.insert(name);
+        }
+    }
+    ended
 }
 
 /// Lists the tasks of which `node` has reported a current or a past run.
@@ -106,12 +116,15 @@ fn encode_history(now: &Sources, id: &EndpointId, node: NodeId) -> Option<Shared
         .filter(is_of_service)
         .cloned();
     if intent.holds(&name, node, slot) {
+        // The task belongs on this node, so it is listed even before the node reports it.
         current.get_or_insert_with(|| TaskStatus::of(TaskState::Assigned));
     } else {
+        // The slot has left this node. Its status remains part of the history only if it describes a run.
         current.take_if(|status| status.run.is_none());
     }
 
     let desired = intent.slots(&name, node).is_some_and(|slots| slots.contains(slot));
+    // A dead node cannot report the end of a task whose slot was taken from it.
     let is_lost = intent.nodes.get(&node)?.down && !desired;
     if is_lost
         && let Some(status) = &mut current
@@ -122,21 +135,15 @@ fn encode_history(now: &Sources, id: &EndpointId, node: NodeId) -> Option<Shared
     }
 
     let mut runs = Vec::from_iter(current);
-    let run_id = |status: &TaskStatus| status.run.as_ref().map(|run| run.id.clone());
-    let past = report.and_then(|received| received.past.get(id)).into_iter().flatten();
-    let mut listed_ids: BTreeSet<_> = runs.iter().filter_map(run_id).collect();
-    for status in past.filter(is_of_service) {
-        if run_id(status).is_some_and(|id| listed_ids.insert(id)) {
-            runs.push(status.clone());
-        }
-    }
+    let past = report.and_then(|report| report.past.get(id)).into_iter().flatten();
+    append_distinct_runs(&mut runs, past.filter(is_of_service));
     let limit = usize::try_from(intent.settings.task_history_limit).unwrap_or(usize::MAX);
     runs.truncate(limit.max(1));
 
-    // After a restart or an election, the former object stays until the runner has reported again.
-    let first = runs.first()?;
-    let is_reported = first.generation > 0 || (runs.len() > 1 && first.state != TaskState::Accepted);
-    let version = u64::from(is_reported);
+    let newest = runs.first()?;
+    let has_past_runs = runs.len() > 1;
+    let is_reported = newest.generation > 0 || (has_past_runs && newest.state != TaskState::Accepted);
+    let version = task_version(is_reported);
 
     let history = TaskHistory {
         id: id.clone(),
@@ -151,4 +158,15 @@ fn encode_history(now: &Sources, id: &EndpointId, node: NodeId) -> Option<Shared
     let mut object = Object::encode(&history, &service.spec.labels, version);
     object.incarnation = service.index;
     Some(object)
+}
+
+/// Appends those of the `past` statuses that describe a run which `runs` does not list yet.
+fn append_distinct_runs<'a>(runs: &mut Vec<TaskStatus>, past: impl Iterator<Item = &'a TaskStatus>) {
+    let run_id = |status: &TaskStatus| status.run.as_ref().map(|run| run.id.clone());
+    let mut listed_ids: BTreeSet<_> = runs.iter().filter_map(run_id).collect();
+    for status in past {
+        if run_id(status).is_some_and(|id| listed_ids.insert(id)) {
+            runs.push(status.clone());
+        }
+    }
 }

@@ -14,7 +14,8 @@ use model::{
     intent::Role,
 };
 use netd_lifecycle::{ClusterMember, discover};
-use netd_manager::Manager;
+use netd_manager::{Manager, raft_transport::PeerView};
+use netd_raft::{node::Status, peer::Conf};
 use serde::Deserialize;
 
 use crate::{
@@ -132,22 +133,20 @@ pub(crate) async fn unlock(
     Ok(Answer(Done {}))
 }
 
+/// Returns the key that unlocks a restarted manager.
 pub(crate) async fn unlock_key(State(daemon): State<ApiState>) -> Result<Answer<UnlockKeyAnswer>, Fail> {
-    unlock_key_of(&daemon, false).await
-}
-
-pub(crate) async fn rotate_unlock_key(State(daemon): State<ApiState>) -> Result<Answer<UnlockKeyAnswer>, Fail> {
-    unlock_key_of(&daemon, true).await
-}
-
-/// Returns the key that unlocks a restarted manager. With `rotate`, first replaces it and reseals this
-/// manager's files.
-async fn unlock_key_of(daemon: &ApiState, rotate: bool) -> Result<Answer<UnlockKeyAnswer>, Fail> {
     let member = daemon.cluster()?;
+    let rotate = false;
     let key = member.manager()?.unlock_key(&member.intent(), rotate).await?;
-    if rotate {
-        daemon.seal(&member, Some(key.clone())).await?;
-    }
+    Ok(Answer(UnlockKeyAnswer { key: key.reveal() }))
+}
+
+/// Replaces the unlock key, and reseals this manager's files with the new one before returning it.
+pub(crate) async fn rotate_unlock_key(State(daemon): State<ApiState>) -> Result<Answer<UnlockKeyAnswer>, Fail> {
+    let member = daemon.cluster()?;
+    let rotate = true;
+    let key = member.manager()?.unlock_key(&member.intent(), rotate).await?;
+    daemon.seal(&member, Some(key.clone())).await?;
     Ok(Answer(UnlockKeyAnswer { key: key.reveal() }))
 }
 
@@ -195,34 +194,48 @@ pub(crate) fn member_views(member: &ClusterMember) -> Vec<MemberView> {
         };
 
         if let (Some((status, peers)), Some(raft_id)) = (&raft, node.raft) {
-            view.vote = Some(if status.conf.voters.contains(&raft_id) {
-                Vote::Voter
-            } else if status.conf.learners.contains(&raft_id) {
-                Vote::Learner
-            } else {
-                Vote::None
-            });
-
+            view.vote = Some(vote_of(&status.conf, raft_id));
             if is_me {
-                view.log_index = Some(status.last_index);
-                view.applied = Some(status.applied);
-                view.term = Some(status.term);
-                view.reachable = Some(true);
-                view.problem = view.problem.or(status.disk_full.then(|| DISK_FULL.to_owned()));
+                add_own_raft_status(&mut view, status);
             } else if let Some(peer) = peers.get(&raft_id) {
-                view.log_index = peer.standing.map(|standing| standing.last_index);
-                view.applied = peer.standing.map(|standing| standing.applied);
-                view.term = peer.standing.map(|standing| standing.term);
-                view.reachable = Some(peer.reached);
-                if peer.reached {
-                    view.round_trip_us = peer.round_trip.and_then(|time| u64::try_from(time.as_micros()).ok());
-                }
-                view.problem = peer.problem.clone();
+                add_peer_raft_status(&mut view, peer);
             }
         }
         view
     });
     views.collect()
+}
+
+fn vote_of(conf: &Conf, raft_id: u64) -> Vote {
+    if conf.voters.contains(&raft_id) {
+        Vote::Voter
+    } else if conf.learners.contains(&raft_id) {
+        Vote::Learner
+    } else {
+        Vote::None
+    }
+}
+
+fn add_own_raft_status(view: &mut MemberView, status: &Status) {
+    view.log_index = Some(status.last_index);
+    view.applied = Some(status.applied);
+    view.term = Some(status.term);
+    view.reachable = Some(true);
+    if status.disk_full && view.problem.is_none() {
+        view.problem = Some(DISK_FULL.to_owned());
+    }
+}
+
+/// Fills in what another manager has said in its last answer to a ping, and the state of the link to it.
+fn add_peer_raft_status(view: &mut MemberView, peer: &PeerView) {
+    view.log_index = peer.standing.map(|standing| standing.last_index);
+    view.applied = peer.standing.map(|standing| standing.applied);
+    view.term = peer.standing.map(|standing| standing.term);
+    view.reachable = Some(peer.reached);
+    if peer.reached {
+        view.round_trip_us = peer.round_trip.and_then(|time| u64::try_from(time.as_micros()).ok());
+    }
+    view.problem = peer.problem.clone();
 }
 
 /// The message for a manager whose disk is full.

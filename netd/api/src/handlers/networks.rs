@@ -40,6 +40,8 @@ use crate::{
 
 /// How long to wait for tasks of removed services to leave a network. Shorter than the clients' timeout.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(25);
+/// The most endpoints that a refused removal names.
+const MAX_NAMED_ENDPOINTS: usize = 3;
 
 /// A network as clients see it.
 pub(crate) fn network_view(member: &ClusterMember, intent: &Intent, name: &Name, network: &Network) -> NetworkView {
@@ -146,7 +148,7 @@ pub(crate) async fn create(
 ) -> Result<Answer<ChangeAnswer>, Fail> {
     let name: Name = parse_segment(path)?;
     let member = daemon.cluster()?;
-    // A worker must not wait for the DNS query below.
+    // Fail at once on a worker. `commit` would fail too, but the `join!` below would still await the DNS query.
     member.manager()?;
 
     let further: String = spec
@@ -222,15 +224,22 @@ async fn prepare_removal(member: &ClusterMember, name: &Name, grace: Option<Dura
         _ => false,
     };
 
-    let patch = ObjectPatch::removed(name, true);
+    let mark_removed = ObjectPatch::removed(name, true);
     if has_stopping_tasks {
-        return Ok(Command::SetFields { patch, command: None });
+        return Ok(Command::SetFields {
+            patch: mark_removed,
+            command: None,
+        });
     }
 
     // The state machine removes the network `default` only together with the mark.
     let remove = Command::RemoveNetwork { name: name.clone() };
     let is_default = name.as_str() == "default" && intent.networks.contains_key(name);
-    Ok(if is_default { remove.with_fields(patch) } else { remove })
+    Ok(if is_default {
+        remove.with_fields(mark_removed)
+    } else {
+        remove
+    })
 }
 
 /// Waits while the HTTPS proxy is the only service on the network.
@@ -245,6 +254,7 @@ async fn wait_for_proxy(member: &ClusterMember, name: &Name) {
 }
 
 fn is_used_by_proxy_alone(intent: &Intent, name: &Name) -> bool {
+    // The proxy never leaves its own network by an update, and a user's service of its name is not the proxy.
     if name.as_str() == PROXY || netd_https::proxy::find(intent).is_none() {
         return false;
     }
@@ -273,29 +283,12 @@ async fn wait_for_tasks(
         let intent = member.intent();
         let current_facts = facts.borrow_and_update().clone();
         let on_network = view::endpoints(&intent, &current_facts).filter(|endpoint| endpoint.row.vni == vni);
-        let (ending, staying): (Vec<_>, Vec<_>) =
-            on_network.partition(|endpoint| match (&endpoint.row.service, endpoint.row.slot) {
-                // No service is on the network any more, so a task of the proxy is being replaced.
-                (Some(service), Some(slot)) => !intent.holds(service, endpoint.node, slot) || service.as_str() == PROXY,
-                _ => false,
-            });
+        let (ending, staying): (Vec<_>, Vec<_>) = on_network.partition(|endpoint| is_ending_task(&intent, endpoint));
         if !staying.is_empty() {
-            let staying: Vec<String> = staying
-                .iter()
-                .take(3)
-                .map(|endpoint| format!("{} on {}", endpoint.id, endpoint.node))
-                .collect();
-            return Err(Fail(
-                ApiError::new(
-                    Code::Conflict,
-                    format!("network {name} is in use by endpoints: {}", staying.join(", ")),
-                    format!("netctl service ls --filter networks={name}\non that node: netctl endpoint ls"),
-                )
-                .because("in_use")
-                .about("network", name),
-            ));
+            return Err(endpoints_in_use_error(name, &staying).into());
         }
 
+        // A node that is away cannot announce the end of its tasks, so they do not delay the removal.
         let is_reachable =
             |node: NodeId| node == member.me || current_facts.health.get(&node) == Some(&NodeHealth::Ready);
         let Some(task) = ending.iter().find(|endpoint| is_reachable(endpoint.node)) else {
@@ -313,4 +306,29 @@ async fn wait_for_tasks(
             return Err(refusal.because("in_use").about("network", name).into());
         }
     }
+}
+
+/// Whether an endpoint on a network that no service uses any more will go away by itself.
+fn is_ending_task(intent: &Intent, endpoint: &view::EndpointFact<'_>) -> bool {
+    match (&endpoint.row.service, endpoint.row.slot) {
+        // A task of the proxy keeps its slot, but is being replaced by one without this network.
+        (Some(service), Some(slot)) => !intent.holds(service, endpoint.node, slot) || service.as_str() == PROXY,
+        // This is no task, so it stays until its owner detaches it.
+        _ => false,
+    }
+}
+
+fn endpoints_in_use_error(name: &Name, endpoints: &[view::EndpointFact<'_>]) -> ApiError {
+    let named: Vec<String> = endpoints
+        .iter()
+        .take(MAX_NAMED_ENDPOINTS)
+        .map(|endpoint| format!("{} on {}", endpoint.id, endpoint.node))
+        .collect();
+    ApiError::new(
+        Code::Conflict,
+        format!("network {name} is in use by endpoints: {}", named.join(", ")),
+        format!("netctl service ls --filter networks={name}\non that node: netctl endpoint ls"),
+    )
+    .because("in_use")
+    .about("network", name)
 }

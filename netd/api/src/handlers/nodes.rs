@@ -46,7 +46,7 @@ use crate::{
 
 /// Lists every node. Fills in manager-only fields if a manager answers.
 pub(crate) async fn views(member: &ClusterMember) -> Vec<NodeView> {
-    views_with(member, fetch_progress(member, 0).await)
+    views_with(member, fetch_reports(member).await)
 }
 
 /// Lists every node, with the leader's reports that the caller has already fetched.
@@ -77,7 +77,6 @@ fn views_of(
             let row = cluster::view::node_row(&facts, *id);
             let report = reported.get(id);
             let load = loads.get(id).copied().unwrap_or_default();
-            let capacity = node.machine.capacity;
             let mut problems = report.map(|report| report.problems.clone()).unwrap_or_default();
             add_observed_problems(&intent, &facts, *id, &mut problems);
 
@@ -107,19 +106,12 @@ fn views_of(
                 },
                 version: row.map(|row| row.version.clone()),
                 applied: report.map(|report| report.applied),
-                // Count the tasks that run, which can differ from those that are placed while some are stopping.
-                tasks: u32::try_from(load.tasks)
-                    .unwrap_or(u32::MAX)
-                    .saturating_add(count_ending_tasks(&intent, &facts, *id))
-                    .saturating_sub(count_stopped_tasks(&intent, &facts, *id)),
+                tasks: count_running_tasks(&intent, &facts, *id, load),
                 labels: node.labels.clone(),
                 max_tasks: node.max_tasks,
                 machine: node.machine.clone(),
                 reserved: load.reserved,
-                free: (capacity != Resources::default()).then(|| Resources {
-                    cpu_milli: capacity.cpu_milli.saturating_sub(load.reserved.cpu_milli),
-                    memory: capacity.memory.saturating_sub(load.reserved.memory),
-                }),
+                free: free_resources(node.machine.capacity, load.reserved),
                 problems,
             }
         })
@@ -135,6 +127,25 @@ fn add_observed_problems(intent: &Intent, facts: &Facts, node: NodeId, problems:
             problems.push(problem);
         }
     }
+}
+
+/// Returns what tasks can still reserve, or `None` if the node has not reported its capacity.
+fn free_resources(capacity: Resources, reserved: Resources) -> Option<Resources> {
+    if capacity == Resources::default() {
+        return None;
+    }
+    Some(Resources {
+        cpu_milli: capacity.cpu_milli.saturating_sub(reserved.cpu_milli),
+        memory: capacity.memory.saturating_sub(reserved.memory),
+    })
+}
+
+/// Counts the tasks that run on a node. While some are stopping, that differs from the placed ones in `load`.
+fn count_running_tasks(intent: &Intent, facts: &Facts, node: NodeId, load: NodeLoad) -> u32 {
+    u32::try_from(load.tasks)
+        .unwrap_or(u32::MAX)
+        .saturating_add(count_ending_tasks(intent, facts, node))
+        .saturating_sub(count_stopped_tasks(intent, facts, node))
 }
 
 /// Counts tasks that are no longer placed on a node but still have endpoints there.
@@ -200,7 +211,7 @@ pub(crate) async fn list(
             .map(|(id, _)| (id.0, *id)),
     );
     let ids = page.into_iter().map(|(_, id)| id).collect();
-    let items = views_of(&member, sources, ids, fetch_progress(&member, 0).await);
+    let items = views_of(&member, sources, ids, fetch_reports(&member).await);
     Ok(Page { items, next, position })
 }
 
@@ -326,6 +337,12 @@ pub(crate) async fn set_role(
         Err(e) => return Err(e.into()),
     };
     Ok(role_answer(&member, id, &hostname, becomes, revision).into())
+}
+
+/// Asks the leader for each node's last report. Returns `None` without a leader.
+async fn fetch_reports(member: &ClusterMember) -> Option<Convergence> {
+    // The revision only decides `converged`, which the callers do not read.
+    fetch_progress(member, 0).await
 }
 
 /// Asks the leader how far each node is in applying `revision`. Returns `None` without a leader.

@@ -92,7 +92,8 @@ pub(crate) async fn update(
         summary.push("annotations".to_owned());
     }
 
-    // A cluster in the oldest format stores `worker-access` apart from the other settings.
+    // Release 0.3 keeps `worker-access` among the managers' secrets, which the ETag does not cover. A cluster
+    // whose upgrade from it is unfinished has no `format` yet, and must still store the setting there.
     let older_access = match before.fields.cluster.format {
         None => change.fields.worker_access.take(),
         Some(_) => None,

@@ -78,8 +78,8 @@ impl WatchPosition {
         }
     }
 
-    /// Returns the next line if anything has changed.
-    fn line(&mut self, member: Option<&ClusterMember>, assigned: &AssignmentWatch) -> Option<Vec<u8>> {
+    /// Returns the next line if anything has changed, and counts it as sent.
+    fn advance(&mut self, member: Option<&ClusterMember>, assigned: &AssignmentWatch) -> Option<Vec<u8>> {
         match self {
             WatchPosition::Assignments(runner) => runner.line(member, assigned),
             WatchPosition::Nodes(last) => {
@@ -171,7 +171,8 @@ async fn next_line(daemon: &ApiState, position: &mut WatchPosition) -> Option<By
         membership.mark_unchanged();
         let member = daemon.cluster_now();
         if daemon.is_stopping() {
-            // The end of the stream says nothing about tasks, nodes or endpoints. An empty list would.
+            // A client takes an empty list to mean that all tasks, nodes or endpoints are gone. So end the stream
+            // instead, which only makes it reconnect.
             return None;
         }
 
@@ -191,10 +192,11 @@ async fn next_line(daemon: &ApiState, position: &mut WatchPosition) -> Option<By
             membership.changed().await.ok()?;
             continue;
         } else if membership.has_changed().unwrap_or_default() {
+            // The membership has changed since `member` was read, so its absence may be outdated.
             continue;
         }
 
-        if let Some(mut line) = position.line(member.as_deref(), &daemon.assigned) {
+        if let Some(mut line) = position.advance(member.as_deref(), &daemon.assigned) {
             line.push(b'\n');
             return Some(Bytes::from(line));
         }

@@ -48,10 +48,16 @@ pub(crate) fn truncate(text: &str) -> String {
 /// Chooses the file for a request's entry. Returns `None` if it needs none, like a permitted read of nothing
 /// secret.
 pub(crate) fn file_for(access: Access, caller: &Caller) -> Option<AuditFile> {
+    if !caller.may(access.role) {
+        return Some(AuditFile::Denied);
+    }
+    if access.role == CallerRole::Read || !access.on_socket {
+        return None;
+    }
+
+    // `path` is the pattern in the route table, not the client's text.
     match access.path {
-        _ if !caller.may(access.role) => Some(AuditFile::Denied),
-        _ if access.role == CallerRole::Read || !access.on_socket => None,
-        // The handler writes the entry that root has sent.
+        // The handler writes the entry that root has sent, and refuses everyone else.
         "/v1/audit" if caller.is_root() => None,
         "/v1/audit" => Some(AuditFile::Denied),
         "/v1/nodes/{id}/stream" | "/v1/trace/steps" | "/v1/volumes/search" | "/v1/volumes/search/local" => {
@@ -198,6 +204,8 @@ impl<'a> AuditEntry<'a> {
     pub(crate) async fn write(mut self, status: u16) {
         if let Some(mut fields) = self.fields.take() {
             fields.status = Some(status);
+            // 421 is the status of `Code::NotManager`, with which `worker-access` refuses a request. A stream may need
+            // a higher role than its route, so its 403 comes only after `file_for` has chosen the file.
             let denied = status == StatusCode::MISDIRECTED_REQUEST
                 || (status == StatusCode::FORBIDDEN && self.file == AuditFile::Streams);
             let file = if denied { AuditFile::Denied } else { self.file };

@@ -22,7 +22,7 @@ use crate::http::{
 };
 
 /// Longest value of `If-Match`, in bytes. Its tags enter the log.
-const MAX_TAGS: usize = 512;
+const MAX_IF_MATCH_BYTES: usize = 512;
 
 /// An entity tag and its object.
 pub(crate) struct Tagged<T>(pub(crate) String, pub(crate) T);
@@ -93,7 +93,7 @@ fn parse_condition(headers: &HeaderMap, name: &HeaderName) -> Result<Condition, 
 /// Parses a list of entity tags, or returns `None` if it is invalid. Quotes are optional, as shells often
 /// remove them.
 fn parse_tags(value: &HeaderValue) -> Option<Vec<String>> {
-    let list = value.to_str().ok().filter(|list| list.len() <= MAX_TAGS)?;
+    let list = value.to_str().ok().filter(|list| list.len() <= MAX_IF_MATCH_BYTES)?;
     let valid = |tag: &str| !tag.is_empty() && tag.bytes().all(|b| b.is_ascii_graphic() && b != b'"');
     let tags = list.split(',').map(|tag| tag.trim().trim_matches('"'));
     tags.map(|tag| valid(tag).then(|| tag.to_owned())).collect()
@@ -118,22 +118,24 @@ pub(crate) async fn check<F: Future<Output = Response>>(
     };
 
     let condition = parse_condition(req.headers(), &name)?;
-    let failure = match condition {
+    // The `reason` of the error by which the log says that the client's own condition has failed.
+    let failure_reason = match condition {
         Condition::Tags(_) => Some("changed"),
         Condition::Strict if name == IF_NONE_MATCH => Some("exists"),
         _ => None,
     };
 
-    // `create` and `rm` of netctl 0.1 rely on 409 and 404 for their exit codes.
-    if condition == Condition::None && crate::compat::older_client::release(req.headers()) == Some(model::Release(0, 1))
-    {
+    // Release 0.1 refused to create an object that exists, or to remove a missing one, and its netctl relies on
+    // those 409 and 404 for its exit codes. Adding `*` gives it that behaviour.
+    let is_netctl_0_1 = crate::compat::older_client::release(req.headers()) == Some(model::Release(0, 1));
+    if condition == Condition::None && is_netctl_0_1 {
         req.headers_mut().insert(name, HeaderValue::from_static("*"));
     }
-    set_conflict_status(next(req).await, failure).await
+    set_conflict_status(next(req).await, failure_reason).await
 }
 
-/// Gives a conflict the status 412 if its reason is the `failure` of the client's own condition, else 409.
-async fn set_conflict_status(response: Response, failure: Option<&str>) -> Result<Response, Fail> {
+/// Gives a conflict the status 412 if its reason is `failure_reason`, and 409 otherwise.
+async fn set_conflict_status(response: Response, failure_reason: Option<&str>) -> Result<Response, Fail> {
     if ![StatusCode::CONFLICT, StatusCode::PRECONDITION_FAILED].contains(&response.status()) {
         return Ok(response);
     }
@@ -142,7 +144,7 @@ async fn set_conflict_status(response: Response, failure: Option<&str>) -> Resul
     let body = axum::body::to_bytes(body, MAX_BODY).await;
     let body = body.map_err(|e| ApiError::internal("reading a refusal", e))?;
     head.status = match serde_json::from_slice::<ApiError>(&body) {
-        Ok(e) if Some(e.reason.as_str()) == failure => StatusCode::PRECONDITION_FAILED,
+        Ok(e) if Some(e.reason.as_str()) == failure_reason => StatusCode::PRECONDITION_FAILED,
         _ => StatusCode::CONFLICT,
     };
     Ok(Response::from_parts(head, body.into()))

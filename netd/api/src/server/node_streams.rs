@@ -81,7 +81,7 @@ async fn open_audited(
     }
     request.caller.node = Some(request.from);
 
-    // Every value of `worker-access` allows reads, so they need no majority.
+    // Before a worker's cap is applied, a majority confirms that it is current. Every cap allows reads.
     let is_read = matches!(request.socket, LocalSocket::Api(CallerRole::Read));
     let settled = if from_worker && !is_read {
         worker_access::confirm(member).await
@@ -89,18 +89,22 @@ async fn open_audited(
         Ok(())
     };
 
+    // A program is told the caller's role, and a worker could claim any. So limit it to that worker's cap.
     let to_program = matches!(request.socket, LocalSocket::Program(_));
     if to_program && !trusts_peer {
         request.caller.role = request.caller.role.min(worker_access::local_cap(member, peer.node));
     }
 
+    let authorised = settled.and_then(|()| authorise(member, peer, &request));
+
+    // Reads need no entry. A call of this node's API gets one from the guard of its route.
     let to_own_api = matches!(request.socket, LocalSocket::Api(_)) && request.to == member.me;
-    let (file, opened) = match settled.and_then(|()| authorise(member, peer, &request)) {
-        // The route's guard audits a call on its last node.
-        Ok(()) if is_read || to_own_api => {
-            let stream = NodeStream::open(member, &request).await?;
-            return Ok((request, stream));
-        }
+    if authorised.is_ok() && (is_read || to_own_api) {
+        let stream = NodeStream::open(member, &request).await?;
+        return Ok((request, stream));
+    }
+
+    let (file, opened) = match authorised {
         Ok(()) if to_program => (AuditFile::Streams, NodeStream::open(member, &request).await),
         Ok(()) => (AuditFile::Changes, NodeStream::open(member, &request).await),
         Err(e) => (AuditFile::Denied, Err(e)),
@@ -119,10 +123,12 @@ fn authorise(member: &ClusterMember, peer: &PeerId, request: &StreamRequest) -> 
     let intent = member.intent();
     admit_node(&intent, peer)?;
 
-    if request.to != member.me || admit_manager(&intent, peer).is_err() {
+    // A manager that delivers a stream to its destination has applied `worker-access` already, where needed.
+    let is_delivered_by_manager = request.to == member.me && admit_manager(&intent, peer).is_ok();
+    if !is_delivered_by_manager {
         let mut needs = request.socket.role(intent.nodes.get(&request.to));
         if let (LocalSocket::Program(_), Some(granted)) = (&request.socket, request.caller.role) {
-            // The last node may have relied on this role.
+            // The destination is told this role and may rely on it, so the stream must end if the cap falls below it.
             needs = needs.max(granted);
         }
         worker_access::check(member, Some(peer.node), needs)?;

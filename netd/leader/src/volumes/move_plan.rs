@@ -166,26 +166,32 @@ impl<'a> Source<'a> {
 
         let mut to_copy = BTreeMap::new();
         for volume in &group.volumes {
-            // Any other volume of the group is skipped if it is absent, or not on the node's disk.
+            // The named volume must move, and so must each one that the log has recorded on this node. Any other
+            // volume of the group is skipped if it is absent, or not on the node's disk.
             let is_required = volume == name || volumes::find_copy(&intent, volume, from).is_some();
-            match data.volume(volume).zip(is_docker_volume(&data, volume)?) {
-                Some((store, of_docker)) if is_required || !is_unbound(store) => {
-                    let (facts, _) = leader
-                        .request_action(from, volume, of_docker, VolumeAction::Examine)
-                        .await?;
-                    let examined = SourceVolume {
-                        of_docker,
-                        bytes: store.bytes.unwrap_or(0),
-                        facts,
-                    };
-                    to_copy.insert(volume.clone(), examined);
-                }
-                None if is_required => {
+            let Some((store, of_docker)) = data.volume(volume).zip(is_docker_volume(&data, volume)?) else {
+                if is_required {
                     let message = format!("{host} has no volume {volume}");
                     return Err(ApiError::new(Code::NotFound, message, "netctl volume ls"));
                 }
-                _ => {}
+                continue;
+            };
+            if !is_required && is_unbound(store) {
+                continue;
             }
+
+            let (facts, _) = leader
+                .request_action(from, volume, of_docker, VolumeAction::Examine)
+                .await?;
+            let bytes = store.bytes.unwrap_or(0);
+            to_copy.insert(
+                volume.clone(),
+                SourceVolume {
+                    of_docker,
+                    bytes,
+                    facts,
+                },
+            );
         }
 
         Ok(Source {
@@ -234,7 +240,8 @@ impl<'a> Source<'a> {
         let names = BTreeSet::from_iter(self.volumes.keys().cloned());
         leader.dry_run(&self.begin_command(to)).await?;
 
-        let data = leader.data_on(to, &search_for(&(&names | &self.binds))).await?;
+        let sources = &names | &self.binds;
+        let data = leader.data_on(to, &search_for(&sources)).await?;
         if let Some(path) = self.binds.iter().find(|path| !data.paths.contains_key(*path)) {
             let message = format!("the tasks of {} also mount {path}, which {host} lacks", self.name);
             return Err(ApiError::new(Code::Conflict, message, bind_hint(self.name)));

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use cluster::volumes::{self, UnnamedUse, Use, VolumeChange, is_bind, is_surge};
 use model::{
     ApiError, Code, EndpointId, Intent, Name, NodeId, ServiceSpec,
-    api::{KeptVolumes, RunnerRequest},
+    api::{KeptVolumes, NodeData, RunnerRequest},
     format,
     intent::Service,
     register::Users,
@@ -25,6 +25,8 @@ use super::{
 
 /// The number of tasks whose data fits into one search and one command of the log.
 const BATCH_SIZE: usize = 100;
+/// The pattern of a search that matches every volume.
+const ALL_VOLUMES: &str = "*";
 
 /// What a node is asked about one of its tasks.
 #[derive(Clone)]
@@ -94,22 +96,9 @@ pub(super) async fn record_task_data(leader: &Leader, node: NodeId, tasks: &[Tas
         let data = leader.data_on(node, &search_for(&sources)).await?;
         let unbound = sources
             .into_iter()
-            .filter(|source| match data.paths.get(source) {
-                Some(store) => store.external,
-                None => data.volume(source).is_some_and(is_unbound),
-            })
+            .filter(|source| is_independent_of_node(&data, source))
             .collect();
-
-        let mut binds = Vec::new();
-        for task in tasks {
-            let existing = task.binds.iter().filter(|path| data.paths.contains_key(*path));
-            binds.extend(existing.map(|path| Use {
-                service: task.service.clone(),
-                slot: task.slot,
-                volume: path.clone(),
-                writes: true,
-            }));
-        }
+        let binds = existing_binds(tasks, &data);
 
         tracing::debug!(%node, ?unnamed, ?binds, ?unbound, "recording the data of tasks");
         let change = VolumeChange::Inventory {
@@ -121,6 +110,29 @@ pub(super) async fn record_task_data(leader: &Leader, node: NodeId, tasks: &[Tas
         leader.record(change).await?;
     }
     Ok(())
+}
+
+/// Whether a host path or volume is not on the node's own disk, so that it ties no task to that node.
+fn is_independent_of_node(data: &NodeData, source: &str) -> bool {
+    match data.paths.get(source) {
+        Some(store) => store.external,
+        None => data.volume(source).is_some_and(is_unbound),
+    }
+}
+
+/// Lists the binds of `tasks` whose paths the node has found.
+fn existing_binds(tasks: &[TaskQuery], data: &NodeData) -> Vec<Use> {
+    let mut binds = Vec::new();
+    for task in tasks {
+        let existing = task.binds.iter().filter(|path| data.paths.contains_key(*path));
+        binds.extend(existing.map(|path| Use {
+            service: task.service.clone(),
+            slot: task.slot,
+            volume: path.clone(),
+            writes: true,
+        }));
+    }
+    binds
 }
 
 /// Tells the node's netd-run to keep the unnamed volumes of `tasks`, and returns those volumes.
@@ -157,6 +169,7 @@ async fn keep_unnamed(leader: &Leader, node: NodeId, tasks: &[TaskQuery]) -> Res
 /// Returns a refusal for each volume with files that netd cannot keep.
 pub async fn keep_before_stop(leader: &Leader, node: NodeId, slots: &Users) -> Result<Vec<ApiError>, ApiError> {
     let intent = leader.intent();
+    // Until an upgrade from 0.4 is finished, the log's format has no place for unnamed volumes.
     let can_record = format::of(&intent) >= task_data::RELEASE;
 
     let mut queries = Vec::new();
@@ -176,6 +189,7 @@ pub async fn keep_before_stop(leader: &Leader, node: NodeId, slots: &Users) -> R
                     binds: Vec::new(),
                 });
             } else if service.spec.runner.is_none() && !unprotected.contains(&name) {
+                // Only netd-run can be asked whether files would be lost, so services of other runners are left out.
                 unprotected.push(name);
             }
         }
@@ -201,24 +215,31 @@ async fn find_endangered_volumes(
     }
 
     let host = leader.hostname(node);
-    let data = leader.data_on(node, &search_for(&["*".to_owned()].into())).await?;
+    let data = leader
+        .data_on(node, &search_for(&[ALL_VOLUMES.to_owned()].into()))
+        .await?;
     let mut refusals = Vec::new();
     for (name, spec) in specs {
         for target in task_data::unnamed_targets_with_files(name, spec, &data) {
-            refusals.push(if spec.mode == Mode::Replicated && spec.replicas > volumes::MAX_SLOTS {
-                let message = format!(
-                    "{name} has files in an unnamed volume at {target} on {host}, and netd keeps none for more than {} replicas",
-                    volumes::MAX_SLOTS
-                );
-                ApiError::new(Code::Conflict, message, "if they may be lost, mount a tmpfs there")
-            } else {
-                task_data::unrecordable_volume_error(name, &target, &host)
-            });
+            refusals.push(cannot_keep_error(name, spec, &target, &host));
         }
     }
     Ok(refusals)
 }
 
+/// Explains why netd cannot keep the unnamed volume that the service `name` mounts at `target`.
+fn cannot_keep_error(name: &Name, spec: &ServiceSpec, target: &str, host: &str) -> ApiError {
+    if spec.mode == Mode::Replicated && spec.replicas > volumes::MAX_SLOTS {
+        let message = format!(
+            "{name} has files in an unnamed volume at {target} on {host}, and netd keeps none for more than {} replicas",
+            volumes::MAX_SLOTS
+        );
+        return ApiError::new(Code::Conflict, message, "if they may be lost, mount a tmpfs there");
+    }
+    task_data::unrecordable_volume_error(name, target, host)
+}
+
+/// Whether a task may have unnamed volumes. Any image may declare some, which the specification does not show.
 fn may_have_unnamed_volumes(spec: &ServiceSpec) -> bool {
     spec.run().image.is_some() || spec.run().mounts.iter().any(task_data::is_unnamed_volume)
 }

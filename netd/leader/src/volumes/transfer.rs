@@ -160,11 +160,8 @@ impl Transfer {
         }
     }
 
-    /// Repeats a step while tasks are stopping, or a node does not answer yet.
-    async fn with_retries<T, F: Future<Output = Result<T, ApiError>>>(
-        &self,
-        step: impl Fn() -> F,
-    ) -> Result<T, ApiError> {
+    /// Returns how long the tasks that use the volumes may take to stop, by the slowest of their services.
+    fn stop_timeout(&self) -> Duration {
         let intent = self.leader.intent();
         let services = Group::around(&intent, self.entry.volumes.clone(), self.entry.from).slots;
         let grace_ms = services
@@ -172,8 +169,17 @@ impl Transfer {
             .filter_map(|name| intent.services.get(name))
             .map(|service| service.spec.fields.drain_delay_ms + service.spec.stop_grace_ms)
             .max();
-        let stop_timeout = STOP_TIMEOUT + Duration::from_millis(grace_ms.unwrap_or(0));
+        STOP_TIMEOUT + Duration::from_millis(grace_ms.unwrap_or(0))
+    }
 
+    /// Repeats a step while a volume is in use by stopping tasks, or a node does not answer yet.
+    ///
+    /// The pause is a quarter of the time waited so far, so it adds little to the tasks' downtime.
+    async fn with_retries<T, F: Future<Output = Result<T, ApiError>>>(
+        &self,
+        step: impl Fn() -> F,
+    ) -> Result<T, ApiError> {
+        let stop_timeout = self.stop_timeout();
         let began = Instant::now();
         loop {
             match step().await {
@@ -223,6 +229,7 @@ impl Transfer {
                 self.update_progress(|progress| progress.sent += length as u64);
             }
 
+            // From here on, the target's response alone decides the outcome, so this branch never completes.
             let _ = to_target.shutdown().await;
             self.begin_step(format!("verifying {name}"));
             std::future::pending().await
@@ -242,6 +249,8 @@ impl Transfer {
     async fn monitor_nodes(&self, name: &str) -> ApiError {
         let Transfer { leader, entry } = self;
         sleep(MONITOR_INTERVAL).await;
+
+        // The size is only for display, so a failed search does not end the move.
         let search = DataSearch {
             sizes: true,
             ..search_for(&[name.to_owned()].into())

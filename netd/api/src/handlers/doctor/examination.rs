@@ -32,6 +32,13 @@ const HOST_TIMEOUT: Duration = Duration::from_secs(20);
 /// Directed links, each as its sender and receiver.
 type Pairs = BTreeSet<(NodeId, NodeId)>;
 
+/// A round of probes. A thorough one repeats each probe, so that chance loss is not taken for a fault.
+#[derive(Clone, Copy, PartialEq)]
+enum Round {
+    Quick,
+    Thorough,
+}
+
 /// An examination in progress. The nodes listen for probes until it is dropped.
 pub(crate) struct Examination {
     daemon: ApiState,
@@ -75,9 +82,9 @@ impl Examination {
         let facts = cluster_member.facts();
         for (id, answer) in answers {
             let Some(node) = intent.nodes.get(&id) else { continue };
-            examination
-                .clocks
-                .extend(answer.iter().map(|(_, offset)| (id, *offset)));
+            if let Ok((_, offset)) = &answer {
+                examination.clocks.insert(id, *offset);
+            }
             let member = Member {
                 id,
                 name: node.hostname.clone(),
@@ -147,11 +154,11 @@ impl Examination {
     /// `adjust` edits each link's observations before they are judged.
     async fn check_links(&self, adjust: fn(&mut Link)) -> Vec<Finding> {
         let mut links = Links::new();
-        let mut failures = self.probe(self.pairs(), false, &mut links).await;
+        let mut failures = self.probe(self.pairs(), Round::Quick, &mut links).await;
         links.values_mut().for_each(adjust);
 
         let suspects = self.take_suspects(&mut links);
-        failures.extend(self.probe(suspects, true, &mut links).await);
+        failures.extend(self.probe(suspects, Round::Thorough, &mut links).await);
         links.values_mut().for_each(adjust);
 
         let mut findings = links::judge(&self.members, &links);
@@ -190,7 +197,7 @@ impl Examination {
     }
 
     /// Adds the observations to `links`, and returns the nodes that failed a step.
-    async fn probe(&self, pairs: Pairs, thorough: bool, links: &mut Links) -> BTreeMap<NodeId, ApiError> {
+    async fn probe(&self, pairs: Pairs, round: Round, links: &mut Links) -> BTreeMap<NodeId, ApiError> {
         let run = self.run;
         let mut failures = BTreeMap::new();
         let mut peers: BTreeMap<NodeId, BTreeSet<NodeId>> = BTreeMap::new();
@@ -206,17 +213,19 @@ impl Examination {
             let call = self.call(&Step::Send {
                 run,
                 peers: peers[&from].clone(),
-                thorough,
+                thorough: round == Round::Thorough,
             });
             async move { call.on(from).await }
         };
         let collect = self.call(&Step::Collect { run });
         let senders = Vec::from_iter(peers.keys().copied());
+        // `fan_out` takes only the timeout from `collect`, which is the same for both steps.
         let sent = index_by_peer::<Sent>(collect.fan_out(senders, send).await, &mut failures);
         let received = index_by_peer::<Received>(collect.on_each(Vec::from_iter(receivers)).await, &mut failures);
 
         for (from, to) in pairs {
             if let Some(sent) = sent.get(&from).and_then(|peers| peers.get(&to)).cloned() {
+                // `None` means that the receiver has not reported. An empty value means that no probe has reached it.
                 let received = received
                     .get(&to)
                     .map(|peers| peers.get(&from).cloned().unwrap_or_default());

@@ -58,12 +58,11 @@ pub(super) async fn examine(daemon: ApiState) -> Result<Vec<Finding>, ApiError> 
 fn examine_standalone(daemon: &Daemon, why: &ApiError) -> Vec<Finding> {
     let config = &daemon.config;
     let mut findings = host::examine(config, None, 1);
-    findings.push(match why.code {
-        Code::NoCluster => Check::NETD.ok("netd answers, and is in no cluster"),
-        _ => Check::NETD.failed(&why.message, &why.hint),
-    });
     if why.code == Code::NoCluster {
+        findings.push(Check::NETD.ok("netd answers, and is in no cluster"));
         findings.push(check_required_ports(config));
+    } else {
+        findings.push(Check::NETD.failed(&why.message, &why.hint));
     }
 
     let addresses = local_addresses().unwrap_or_default();
@@ -105,15 +104,7 @@ fn examine_member(daemon: &Daemon, member: &ClusterMember) -> Vec<Finding> {
         intent.nodes.len(),
     );
 
-    let addresses = member.addresses();
-    match &addresses.problem {
-        Some(lost) => findings.push(Check::ADDRESS.problem(lost)),
-        None => findings.extend(
-            BTreeSet::from([addresses.advertise, addresses.source])
-                .into_iter()
-                .map(address::examine),
-        ),
-    }
+    findings.extend(check_own_addresses(member));
     findings.extend(floating::examine(member));
 
     findings.push(listeners::no_conflict());
@@ -132,6 +123,7 @@ fn examine_member(daemon: &Daemon, member: &ClusterMember) -> Vec<Finding> {
     problems.retain(|text| !reconciled.obstacles.contains(text) && !runner_problems.contains(text));
     if let Some((status, view)) = reconciled.encryption.as_ref().zip(member.encryption()) {
         problems.retain(|text| !status.problems.contains(text) && !status.apart.contains(text));
+        // `apart` is about peers behind another NAT, which get only a warning.
         let apart = status.apart.iter().map(|text| model::hint::split(text));
         findings.extend(apart.map(|(reason, fix)| Check::ENCRYPTION.warning(reason, fix)));
         findings.extend(Check::ENCRYPTION.problems(&status.problems, Check::ENCRYPTION.ok(view.summary())));
@@ -154,6 +146,16 @@ fn examine_member(daemon: &Daemon, member: &ClusterMember) -> Vec<Finding> {
     };
     findings.extend(Check::RUNNER.problems(&runner_problems, if_no_problem));
     findings
+}
+
+/// Checks the address that this node advertises and the source address of its tunnel, which may be the same.
+fn check_own_addresses(member: &ClusterMember) -> Vec<Finding> {
+    let addresses = member.addresses();
+    if let Some(lost) = &addresses.problem {
+        return vec![Check::ADDRESS.problem(lost)];
+    }
+    let distinct = BTreeSet::from([addresses.advertise, addresses.source]);
+    distinct.into_iter().map(address::examine).collect()
 }
 
 /// Finds firewall rules that the eBPF data path bypasses, and checks the source address of its tunnel.

@@ -38,7 +38,7 @@ pub(crate) async fn prepare(
     let node = node_ref::find_node(&leader.member, &request.node)?;
 
     // In a task of their own, the checks' commands do not use the ids of the client's request.
-    let checks = netd_sync::spawn(check_node(leader, node, request.ignore_binds));
+    let checks = netd_sync::spawn(prepare_node(leader, node, request.ignore_binds));
     checks
         .await
         .map_err(|e| ApiError::internal("preparing the drain", e))??;
@@ -46,7 +46,9 @@ pub(crate) async fn prepare(
 }
 
 /// Collects every obstacle to moving the data of `node`, and fails with all of them at once.
-async fn check_node(leader: Leader, node: NodeId, ignore_binds: bool) -> Result<(), ApiError> {
+///
+/// First records the tasks' unnamed volumes in the log, so that they move too. A failure does not undo that.
+async fn prepare_node(leader: Leader, node: NodeId, ignore_binds: bool) -> Result<(), ApiError> {
     let mut slots = Users::new();
     for (name, _, slot) in leader.intent().tasks_on(node) {
         slots.entry(name.clone()).or_default().insert(slot);
@@ -134,16 +136,9 @@ async fn refuse_binds(
                 );
                 refusals.push(ApiError::new(Code::Conflict, message, hint));
             }
+            // `ignore_binds` accepts that files stay behind. It cannot free a task that is pinned.
             None if ignore_binds => {}
-            None => {
-                let mounts = intent
-                    .services
-                    .get(name)
-                    .into_iter()
-                    .flat_map(|service| &service.spec.run().mounts);
-                let written = mounts.filter(|mount| task_data::is_data_bind(mount));
-                binds.extend(written.map(|mount| (name, mount.source.clone())));
-            }
+            None => binds.extend(data_bind_paths(&intent, name).map(|path| (name, path))),
         }
     }
     if binds.is_empty() {
@@ -155,6 +150,18 @@ async fn refuse_binds(
     let with_files = binds.iter().filter(|(_, path)| task_data::has_local_files(&data, path));
     refusals.extend(with_files.map(|(name, path)| task_data::uncopied_bind_error(name, path, &host)));
     Ok(refusals)
+}
+
+/// Returns the host paths in which the tasks of a service may keep data.
+fn data_bind_paths(intent: &Intent, name: &Name) -> impl Iterator<Item = String> {
+    let mounts = intent
+        .services
+        .get(name)
+        .into_iter()
+        .flat_map(|service| &service.spec.run().mounts);
+    mounts
+        .filter(|mount| task_data::is_data_bind(mount))
+        .map(|mount| mount.source.clone())
 }
 
 /// A bind for which one of these slots would wait for `node`.

@@ -9,7 +9,7 @@ use axum::extract::{Path, State};
 use cluster::volumes::{self, Group, VolumeChange};
 use model::{
     ApiError, Code, EndpointId, Intent, NodeId,
-    api::{ChangeAnswer, MoveView, MoveVolume, check_volume_name},
+    api::{ChangeAnswer, MoveView, MoveVolume, NodeData, check_volume_name},
     register::{
         CopyState::{Current, Outdated},
         Users, VolumeMove,
@@ -91,7 +91,9 @@ pub(crate) async fn begin(
         && !is_moving
     {
         leader.require_copy(to, &name).await?;
-        return Ok(describe_move(&leader, VolumeMove::new(from, to, Default::default(), 0)));
+        // A move without volumes tells the client that nothing is left to do. It is not logged, so it has no revision.
+        let finished = VolumeMove::new(from, to, BTreeSet::new(), 0);
+        return Ok(describe_move(&leader, finished));
     }
 
     // In a task of its own, this step's commands do not use the ids of the client's request.
@@ -120,25 +122,41 @@ async fn keep_unnamed_of_group(leader: Leader, name: String, from: NodeId) -> Re
     let intent = leader.intent();
     let named = BTreeSet::from([name.clone()]);
 
-    // If `name` is itself an unnamed volume, only the node may know its task.
     let data = leader.data_on(from, &search_for(&named)).await?;
-    let users = data.volume(&name).into_iter().flat_map(|store| &store.users);
-    let mut owners = Users::new();
-    for user in users.filter(|user| user.running && !user.nested && user.service.is_some()) {
-        let task = user.name.parse::<EndpointId>().ok().and_then(|id| id.slot());
-        if let Some((service, slot)) = task.filter(|(service, slot)| intent.holds(service, from, *slot)) {
-            owners.entry(service).or_default().insert(slot);
-        }
-    }
-
     let outcome = format!("the volume {name} cannot move, so no task was stopped");
+
+    // If the log lacks `name`, it may itself be an unnamed volume, whose task only the node knows. Record that
+    // first, because the group is derived from the log.
     if volumes::find_copy(&intent, &name, from).is_none() {
+        let owners = reported_users(&intent, &data, &name, from);
         let refusals = task_inventory::keep_before_stop(&leader, from, &owners).await?;
         task_data::refuse_all(&outcome, &refusals)?;
     }
 
-    let intent = leader.intent();
-    let mut slots = Group::around(&intent, named, from).slots;
+    let slots = slots_to_stop(&leader.intent(), named, from);
+    let refusals = task_inventory::keep_before_stop(&leader, from, &slots).await?;
+    task_data::refuse_all(&outcome, &refusals)
+}
+
+/// Returns the slots whose running tasks use `volume`, as `node` reports in `data`. Only slots that the log has on
+/// that node count.
+fn reported_users(intent: &Intent, data: &NodeData, volume: &str, node: NodeId) -> Users {
+    let users = data.volume(volume).into_iter().flat_map(|store| &store.users);
+    let mut slots = Users::new();
+    for user in users.filter(|user| user.running && !user.nested && user.service.is_some()) {
+        let task = user.name.parse::<EndpointId>().ok().and_then(|id| id.slot());
+        if let Some((service, slot)) = task
+            && intent.holds(&service, node, slot)
+        {
+            slots.entry(service).or_default().insert(slot);
+        }
+    }
+    slots
+}
+
+/// Returns the slots on `from` whose tasks a move of `volumes` stops.
+fn slots_to_stop(intent: &Intent, volumes: BTreeSet<String>, from: NodeId) -> Users {
+    let mut slots = Group::around(intent, volumes, from).slots;
     // A service of a Compose project moves with the project, also if no volume of it is known yet.
     for (service, service_slots) in slots.iter_mut().filter(|(_, service_slots)| service_slots.is_empty()) {
         service_slots.extend(intent.slots(service, from).into_iter().flat_map(|placed| placed.iter()));
@@ -147,9 +165,7 @@ async fn keep_unnamed_of_group(leader: Leader, name: String, from: NodeId) -> Re
         service_slots.retain(|slot| intent.holds(service, from, *slot));
         !service_slots.is_empty()
     });
-
-    let refusals = task_inventory::keep_before_stop(&leader, from, &slots).await?;
-    task_data::refuse_all(&outcome, &refusals)
+    slots
 }
 
 pub(crate) async fn show(State(daemon): State<ApiState>, Path(name): Path<String>) -> Result<Answer<MoveView>, Fail> {
