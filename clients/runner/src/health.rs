@@ -49,6 +49,8 @@ const MAX_STATUS_LINE: usize = 1024;
 const OUTPUT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long to wait for a command after SIGKILL.
 const KILL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Sixteen reads of 4 KiB empty a pipe of the default capacity.
+const MAX_READS_PER_POLL: usize = 16;
 
 /// The target of a probe.
 #[derive(Debug, Clone)]
@@ -213,20 +215,7 @@ fn probe_command(words: &[String], task: &CheckedTask, limit: Duration) -> Resul
     let mut command = command_in_task(order, &leader, words).map_err(|e| format_error(e.as_ref()))?;
     let mut process = Process::spawn(command.stdout(output()?).stderr(output()?)).map_err(|e| format_error(&e))?;
 
-    let deadline = Instant::now() + limit;
-    let in_time = loop {
-        captured.read_available();
-        let remaining = deadline.saturating_duration_since(Instant::now());
-        if process
-            .ended(remaining.min(OUTPUT_POLL_INTERVAL))
-            .map_err(|e| format_error(&e))?
-        {
-            break true;
-        }
-        if remaining.is_zero() {
-            break false;
-        }
-    };
+    let in_time = wait_and_capture(&process, &mut captured, limit)?;
 
     // Also kill background children, so that they do not pile up. The pid cannot be reused before it is reaped.
     process.signal(Signal::SIGKILL).map_err(|e| format_error(&e))?;
@@ -244,6 +233,22 @@ fn probe_command(words: &[String], task: &CheckedTask, limit: Duration) -> Resul
         (true, _) => Ok(()),
         (false, captured) if captured.is_empty() => Err(end.description),
         (false, captured) => Err(v0_4::append_check_output(&end.description, &captured)),
+    }
+}
+
+/// Waits for `process` to exit, and reads its output so that it cannot block on a full pipe. Returns `false` if it
+/// still runs after `limit`.
+fn wait_and_capture(process: &Process, output: &mut CommandOutput, limit: Duration) -> Result<bool, String> {
+    let deadline = Instant::now() + limit;
+    loop {
+        output.read_available();
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let has_ended = process
+            .ended(remaining.min(OUTPUT_POLL_INTERVAL))
+            .map_err(|e| format_error(&e))?;
+        if has_ended || remaining.is_zero() {
+            return Ok(has_ended);
+        }
     }
 }
 
@@ -272,8 +277,8 @@ impl CommandOutput {
     /// Reads the available output.
     fn read_available(&mut self) {
         let mut buffer = [0; 4096];
-        // Stop after a pipe's capacity, 64 KiB, so that a fast writer cannot hold us here.
-        for _ in 0..16 {
+        // The reads are bounded, so that a fast writer cannot hold us here.
+        for _ in 0..MAX_READS_PER_POLL {
             match self.pipe.read(&mut buffer) {
                 Ok(n) if n > 0 => self.tail.extend_from_slice(buffer.get(..n).unwrap_or_default()),
                 _ => break,

@@ -102,11 +102,7 @@ impl SecretFiles {
             return Ok(cached);
         }
 
-        let (fetched, run) = match self.fetch(task, None).await {
-            Ok(files) if files.per_run => (self.fetch(task, run.as_deref()).await, run),
-            fetched => (fetched, None),
-        };
-        let files = fetched.map_err(|e| PrepareError {
+        let (files, run) = self.fetch_for_run(task, run).await.map_err(|e| PrepareError {
             why: format!("cannot fetch its secrets and configs: {e}"),
             retryable: e.retryable,
         })?;
@@ -127,6 +123,21 @@ impl SecretFiles {
         let cached: PreparedFiles = serde_json::from_slice(&manifest).ok()?;
         let is_complete = cached.mounts.iter().all(|mount| Path::new(&mount.source).is_file());
         (is_complete && cached.origin == origin(task)).then_some(cached)
+    }
+
+    /// Fetches the task's files. Also returns `run` if they are valid for that run only.
+    ///
+    /// The first request names no run. Its response says whether a template needs the run's id.
+    async fn fetch_for_run(
+        &self,
+        task: &Assignment,
+        run: Option<String>,
+    ) -> Result<(TaskFiles, Option<String>), ApiError> {
+        let files = self.fetch(task, None).await?;
+        if !files.per_run {
+            return Ok((files, None));
+        }
+        Ok((self.fetch(task, run.as_deref()).await?, run))
     }
 
     async fn fetch(&self, task: &Assignment, run: Option<&str>) -> Result<TaskFiles, ApiError> {

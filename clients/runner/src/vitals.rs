@@ -25,8 +25,8 @@ use crate::{
     record::{RecordStore, TaskRecord},
 };
 
-/// The interval between pings of Docker, and the timeout of each.
 const PING_INTERVAL: Duration = Duration::from_secs(3);
+const PING_TIMEOUT: Duration = Duration::from_secs(3);
 /// Docker counts as silent after this many failed pings in a row, which outlast a restart of dockerd.
 const MAX_FAILED_PINGS: u32 = 3;
 
@@ -83,11 +83,11 @@ async fn ping_docker(docker: Docker, is_silent: watch::Sender<bool>) {
     let mut failures: Option<u32> = None;
     loop {
         let next = Instant::now() + PING_INTERVAL;
-        failures = match with_timeout(PING_INTERVAL, docker.stream(Method::GET, "/_ping", &[])).await {
+        failures = match with_timeout(PING_TIMEOUT, docker.stream(Method::GET, "/_ping", &[])).await {
             Err(DockerError::Unreachable(_)) => failures.map(|count| count.saturating_add(1)),
             _ => Some(0),
         };
-        is_silent.send_replace(failures >= Some(MAX_FAILED_PINGS));
+        is_silent.send_replace(failures.is_some_and(|count| count >= MAX_FAILED_PINGS));
         sleep_until(next).await;
     }
 }
@@ -103,6 +103,7 @@ fn describe_tasks(store: &RecordStore) -> Answer {
 
     let (running, ended): (Vec<_>, Vec<_>) = records.iter().partition(|record| is_running(record));
     Answer {
+        // An ended task counts too, while its result waits for netd.
         has_tasks: !running.is_empty() || ended.iter().any(|record| record.done.is_some()),
         is_last: false,
         ended: ended.iter().map(|record| wire::digest(&record.order.task.id)).collect(),

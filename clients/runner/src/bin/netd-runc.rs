@@ -31,6 +31,9 @@ const SHIM_PATH: &str = "netd-bin";
 const RUNTIME_FILE: &str = "netd-runtime";
 /// netd-run's file beside the link to the namespace: `writable` or `readonly`, by the target of a bind.
 const SUBMOUNTS_FILE: &str = "submounts";
+/// The runtime's `argv` for a container that release 0.2 started. That release wrote no [`RUNTIME_FILE`], because it
+/// put its link into the shim's PATH only to add this flag.
+const ARGV_OF_RELEASE_0_2: &str = "runc\n--systemd-cgroup";
 
 fn main() -> ExitCode {
     let mut args = env::args_os();
@@ -51,7 +54,7 @@ fn main() -> ExitCode {
     };
     eprintln!("{message}");
 
-    // runc's caller reads the reason only from this file.
+    // runc's caller reads the reason only from the file of `--log`. If that cannot be written, stderr must do.
     if let Some(Ok(mut log)) =
         path_option(&args, "--log").map(|path| fs::File::options().append(true).create(true).open(path))
     {
@@ -74,7 +77,7 @@ fn prepare_as_runtime(args: &[OsString]) -> anyhow::Result<Command> {
         return Ok(runtime_command(&argv));
     }
 
-    // The shim keeps the runtime's log in the bundle.
+    // Later calls do not name the bundle, but their log is in it. Without a stored `argv`, plain runc is used.
     let file = path_option(args, "--log").map(|log| log.with_file_name(RUNTIME_FILE));
     let argv = file.and_then(|file| fs::read_to_string(file).ok());
     Ok(runtime_command(&argv.unwrap_or_default()))
@@ -122,8 +125,7 @@ fn runc_for_shim() -> anyhow::Result<Command> {
     let (own, others): (Vec<_>, Vec<_>) = search_path().into_iter().partition(|f| f.ends_with(SHIM_PATH));
     let folder = own.first().context("it must not be installed under the name runc")?;
     let argv = match fs::read_to_string(folder.with_file_name(RUNTIME_FILE)) {
-        // Release 0.2 stood in for this reason only.
-        Err(e) if e.kind() == io::ErrorKind::NotFound => "runc\n--systemd-cgroup".to_owned(),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => ARGV_OF_RELEASE_0_2.to_owned(),
         argv => argv?,
     };
 
@@ -161,6 +163,9 @@ fn rewrite_config(bundle: &Path) -> anyhow::Result<(Value, String)> {
 
 /// Makes read-only binds read-only throughout. dockerd does so only from release 25 on, and only for runtimes that its
 /// configuration lists.
+///
+/// If the runtime cannot do that, the submounts stay writable. That is an error only for a bind whose service has
+/// explicitly `chosen` read-only submounts.
 fn protect_submounts(
     config: &mut Value,
     chosen: &BTreeMap<PathBuf, String>,
@@ -240,10 +245,24 @@ fn join_namespace(config: &mut Value) -> anyhow::Result<(PathBuf, String)> {
     let has_docker_networks = env.iter().any(|entry| entry == DOCKER_NETWORKS_VARIABLE);
     env.retain(|entry| path(entry).is_none() && entry != DOCKER_NETWORKS_VARIABLE);
 
+    set_namespace_paths(config, netns)?;
+
+    // Engine 20.10 sets up its networks in this hook, which would also switch IPv6 off in the namespace. So it runs
+    // only for a container that has such networks.
+    if !has_docker_networks && let Ok(hooks) = array_at(config, "/hooks/prestart") {
+        hooks.retain(|hook| hook["args"][0] != "libnetwork-setkey");
+    }
+    Ok((netns.into(), argv.to_owned()))
+}
+
+/// Makes the container join the network namespace at `netns`, instead of getting a new one.
+fn set_namespace_paths(config: &mut Value, netns: &str) -> anyhow::Result<()> {
     let namespaces = array_at(config, "/linux/namespaces")?;
     namespaces.retain(|namespace| namespace["type"] != "network");
     namespaces.push(json!({"type": "network", "path": netns}));
 
+    // With `userns-remap`, a container has rights only in a network namespace that its user namespace owns.
+    // netd-run has created that owner beside the network namespace.
     if let Some(user) = namespaces.iter_mut().find(|namespace| namespace["type"] == "user") {
         let owner = fs::canonicalize(netns)?.with_extension("userns");
         ensure!(
@@ -252,12 +271,7 @@ fn join_namespace(config: &mut Value) -> anyhow::Result<(PathBuf, String)> {
         );
         user["path"] = json!(owner.to_string_lossy());
     }
-
-    // This hook of engine 20.10 would switch IPv6 off in the namespace.
-    if let Ok(hooks) = array_at(config, "/hooks/prestart") {
-        hooks.retain(|hook| has_docker_networks || hook["args"][0] != "libnetwork-setkey");
-    }
-    Ok((netns.into(), argv.to_owned()))
+    Ok(())
 }
 
 fn array_at<'a>(config: &'a mut Value, pointer: &str) -> anyhow::Result<&'a mut Vec<Value>> {

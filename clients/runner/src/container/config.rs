@@ -50,6 +50,7 @@ impl ContainerStart {
         let name = match &task.hostname {
             Some(name) => name.clone(),
             None if task.swarm_containers => return None,
+            // 52 characters leave room for the hyphen and any slot number in a DNS label of 63.
             None => format!("{:.52}-{}", task.service.as_str(), task.slot),
         };
         let name = name.replace(|c: char| !c.is_ascii_alphanumeric() && !"._".contains(c), "-");
@@ -76,8 +77,9 @@ impl ContainerStart {
         let run = &task.run;
         let mut env = self.order.environment();
         if !run.host_network {
-            // netd-runc reads and removes this variable. The runtime's command shares it, because an image could
-            // supply a separate variable wherever an older netd-run does not set that.
+            // netd-runc reads and removes this variable. Its first line is the namespace, and further lines are the
+            // runtime's command. A separate variable for the command would be unsafe: an older netd-run does not set
+            // it, so an image could supply it, and choose a program for the host to execute.
             let netns = own_files::netns_link(folder).display().to_string();
             let runtime = info.command_of(task.details.host_access.runtime.as_deref());
             let lines = [vec![netns.as_str()], runtime.unwrap_or_default()].concat();
@@ -103,6 +105,7 @@ impl ContainerStart {
         labels.insert(OWNER_LABEL.into(), owner.into());
         labels.insert("netd.service".into(), task.service.to_string());
         labels.insert("netd.task".into(), task.id.to_string());
+        // This label keeps an ended container for inspection. The service's own labels must not decide that.
         labels.remove(HISTORY_LABEL);
         if task.swarm_containers {
             labels.insert(HISTORY_LABEL.into(), String::new());
@@ -153,6 +156,7 @@ impl ContainerStart {
         let task = &self.order.task;
         let run = &task.run;
         config["NetworkDisabled"] = json!(false);
+        // Only an explicit host name replaces the host's; the default `SERVICE-SLOT` does not.
         config["Hostname"] = json!(task.hostname.as_ref().and(self.chosen_hostname()));
         let hosts = run
             .hosts
@@ -238,6 +242,7 @@ impl ContainerStart {
         }
     }
 
+    /// Builds `HostConfig.Mounts`: the service's mounts, and the files in `/etc` that it does not mount itself.
     fn mounts(&self, etc: EtcFiles<'_>) -> Vec<Value> {
         let run = &self.order.task.run;
         let mut mounts: Vec<Value> = run
@@ -248,6 +253,11 @@ impl ContainerStart {
             .collect();
         bind_options::add_to_mounts(&self.order.task, &mut mounts);
 
+        // On the host's network, Docker supplies these files.
+        if run.host_network {
+            return mounts;
+        }
+
         let read_only = run.read_only;
         let files = [
             (etc.resolv_conf(), "/etc/resolv.conf"),
@@ -255,12 +265,11 @@ impl ContainerStart {
             (etc.hosts(), "/etc/hosts"),
         ];
         for (source, target) in files {
-            if !run.host_network
-                && !run
-                    .mounts
-                    .iter()
-                    .any(|mount| Path::new(&mount.target) == Path::new(target))
-            {
+            let is_mounted = run
+                .mounts
+                .iter()
+                .any(|mount| Path::new(&mount.target) == Path::new(target));
+            if !is_mounted {
                 let source = source.to_string_lossy();
                 mounts.push(json!({"Type": "bind", "Source": source, "Target": target, "ReadOnly": read_only}));
             }

@@ -26,6 +26,7 @@ use crate::docker::with_timeout;
 
 /// The same interval as Swarm's. `GET /info` is costly, since dockerd executes several programs for it.
 const REPORT_INTERVAL: Duration = Duration::from_secs(20);
+const INFO_TIMEOUT: Duration = Duration::from_secs(20);
 /// Pause while dockerd or netd is away.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -79,7 +80,7 @@ impl Engine {
         if !self.docker.is_installed() {
             return None;
         }
-        let info = with_timeout(REPORT_INTERVAL, self.docker.get::<Info>("/info"))
+        let info = with_timeout(INFO_TIMEOUT, self.docker.get::<Info>("/info"))
             .await
             .ok()?;
         spawn_blocking(|| info.into_description()).await.ok()
@@ -107,6 +108,7 @@ impl Engine {
                 _ => RETRY_DELAY,
             };
 
+            // A change of the host's devices cuts the pause short.
             let _ = timeout(pause, devices.changed()).await;
         }
     }

@@ -31,6 +31,7 @@ impl HostGpus {
         let driver_uuids = list_directory(NVIDIA_DRIVER)
             .map(|gpu| fs::read_to_string(gpu.path().join("information")).unwrap_or_default())
             .filter(|text| read_field(text, "GPU Excluded:").as_deref() != Some("Yes"))
+            // Until a GPU is initialised, the driver prints question marks in place of its UUID.
             .map(|text| read_field(&text, "GPU UUID:").filter(|uuid| !uuid.contains('?')));
         HostGpus {
             driver_uuids: driver_uuids.collect(),
@@ -73,6 +74,7 @@ impl HostGpus {
         if names.is_empty() {
             return;
         }
+        // The UUIDs are reported only if all are known.
         engine.gpu_uuids = self.driver_uuids.into_iter().collect::<Option<_>>().unwrap_or_default();
         engine.gpu_uuids.sort();
 
@@ -85,13 +87,18 @@ impl HostGpus {
     ///
     /// NVIDIA's hook does that too, but engine 29.2 prefers CDI, which does not.
     pub(super) fn expand_id<'a>(&'a self, id: &'a str) -> &'a str {
+        // A UUID starts as in `GPU-`. An id without a hyphen is an index, and `1` must not become `10`.
+        if !id.contains('-') {
+            return id;
+        }
+
         let known = self
             .driver_uuids
             .iter()
             .flatten()
             .map(String::as_str)
             .chain(self.cdi_names(NVIDIA_CDI));
-        let matching: BTreeSet<&str> = known.filter(|uuid| id.contains('-') && uuid.starts_with(id)).collect();
+        let matching: BTreeSet<&str> = known.filter(|uuid| uuid.starts_with(id)).collect();
         match matching.first() {
             Some(uuid) if matching.len() == 1 => uuid,
             _ => id,

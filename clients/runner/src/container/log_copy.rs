@@ -28,6 +28,13 @@ const FINAL_COPY_TIMEOUT: Duration = Duration::from_secs(5);
 /// A cursor's file is padded to a multiple of this many bytes.
 const CURSOR_BLOCK: usize = 4096;
 
+/// Where a copy ends.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CopyUntil {
+    ContainerExits,
+    EndOfStoredOutput,
+}
+
 /// The progress of the copy, as a file in the container's folder.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Cursor {
@@ -96,7 +103,8 @@ impl Engine {
     /// Copies the output until this future is dropped, reconnecting to Docker as needed.
     pub(crate) async fn follow_log(&self, name: &str) -> Infallible {
         loop {
-            if let Err(e) = self.copy_log(name, true).await
+            // A failure of Docker is only retried. One to write the log also becomes a problem of the node.
+            if let Err(e) = self.copy_log(name, CopyUntil::ContainerExits).await
                 && !e.is::<DockerError>()
             {
                 self.set_problem(name, Some(format!("{e:#}")));
@@ -107,17 +115,20 @@ impl Engine {
 
     /// Copies the rest of the output. After a success, further calls do nothing.
     pub(crate) async fn finish_log(&self, name: &str) {
-        if let Ok(Ok(())) = timeout(FINAL_COPY_TIMEOUT, self.copy_log(name, false)).await {
+        if let Ok(Ok(())) = timeout(FINAL_COPY_TIMEOUT, self.copy_log(name, CopyUntil::EndOfStoredOutput)).await {
+            // A cursor that stays is harmless, since it points at the end of the output.
             let _ = fs::remove_file(self.cursor_path(name));
         }
     }
 
-    async fn copy_log(&self, name: &str, follow: bool) -> anyhow::Result<()> {
+    /// Copies the output after the cursor. Without a cursor, the copy has finished or never began.
+    async fn copy_log(&self, name: &str, until: CopyUntil) -> anyhow::Result<()> {
         let path = self.cursor_path(name);
         let Some(mut cursor) = Cursor::load(&path) else {
             return Ok(());
         };
 
+        let follow = until == CopyUntil::ContainerExits;
         let since = cursor.position.since();
         let query = format!("/containers/{name}/logs?stdout=1&stderr=1&timestamps=1&follow={follow}&since={since}");
         let mut stream = match self.docker.stream(Method::GET, &query, &[]).await {

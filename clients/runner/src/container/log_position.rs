@@ -86,35 +86,40 @@ impl LogDecoder {
         output
     }
 
-    /// Returns a message's text if it is new.
+    /// Advances the position past `message`, and returns its text without the timestamp. Returns `None` if an earlier
+    /// stream has delivered it.
     fn accept<'a>(&mut self, stream: u8, message: &'a [u8]) -> Option<&'a [u8]> {
-        let stream = usize::from(stream == STDERR);
-        let stamp = message.split(|b| *b == b' ').next()?;
-        let stamped = str::from_utf8(stamp).ok().and_then(parse_time);
+        let index = usize::from(stream == STDERR);
+        let (last_time, last_number) = self.last_read[index];
 
-        let (last, number) = self.last_read[stream];
-        let time = stamped.unwrap_or(last);
-        let id = (time, if time == last { number.saturating_add(1) } else { 0 });
-        self.last_read[stream] = id;
+        // A message without a timestamp is kept whole, and gets the time of the one before it.
+        let first_word = message.split(|byte| *byte == b' ').next()?;
+        let (time, text_start) = match str::from_utf8(first_word).ok().and_then(parse_time) {
+            Some(time) => (time, first_word.len() + 1),
+            None => (last_time, 0),
+        };
+        let number = if time == last_time {
+            last_number.saturating_add(1)
+        } else {
+            0
+        };
+        let id = (time, number);
+        self.last_read[index] = id;
 
-        self.caught_up[stream] |= id > self.position.0[stream];
-        if !self.caught_up[stream] {
+        self.caught_up[index] |= id > self.position.0[index];
+        if !self.caught_up[index] {
             return None;
         }
-        self.position.0[stream] = id;
-        message.get(stamped.map_or(0, |_| stamp.len() + 1)..)
+        self.position.0[index] = id;
+        message.get(text_start..)
     }
 }
 
 /// Takes one complete message off the front of a terminal's output, which has no frames.
 fn split_line<'a>(bytes: &mut &'a [u8]) -> Option<(u8, &'a [u8])> {
-    let longest = bytes
-        .iter()
-        .take(MAX_TIMESTAMP_BYTES)
-        .position(|b| *b == b' ')
-        .unwrap_or(0)
-        + 1
-        + MAX_MESSAGE_BYTES;
+    let timestamp_length = bytes.iter().take(MAX_TIMESTAMP_BYTES).position(|byte| *byte == b' ');
+    // A message ends with a newline, or where Docker has split a long line.
+    let longest = timestamp_length.unwrap_or(0) + 1 + MAX_MESSAGE_BYTES;
     let newline = bytes.iter().take(longest).position(|b| *b == b'\n');
     Some((STDOUT, bytes.split_off(..newline.map_or(longest, |at| at + 1))?))
 }

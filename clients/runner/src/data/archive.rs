@@ -26,6 +26,9 @@ const HEADER_BYTES: usize = size_of::<u32>();
 const MAX_TAR_MESSAGE: u64 = 1000;
 /// How often a side with nothing to send shows that it is alive.
 pub(super) const HEARTBEAT: Duration = Duration::from_secs(5);
+/// How long [`discard`] waits for the end of the input.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
+const PIPE_BYTES: i32 = 1 << 20;
 
 fn tar_command() -> Command {
     let mut tar = Command::new("tar");
@@ -82,9 +85,9 @@ async fn wait_for_tar(mut tar: Child) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A pipe of the default size works too, but switches between the processes more often.
+/// Enlarges a pipe to tar, to save context switches. A failure is ignored, since the default size works too.
 fn enlarge_pipe(pipe: impl AsFd) {
-    let _ = fcntl(pipe, FcntlArg::F_SETPIPE_SZ(1 << 20));
+    let _ = fcntl(pipe, FcntlArg::F_SETPIPE_SZ(PIPE_BYTES));
 }
 
 /// Writes `folder` as frames, and returns its digest. The caller writes [`END`], which it can do after a failure
@@ -189,5 +192,5 @@ pub(crate) async fn read_frame(frames: &mut (impl AsyncBufRead + Unpin), buffer:
 /// Reads and drops the remaining input, for a limited time. Closing a socket with unread bytes could lose the
 /// last response.
 pub(super) async fn discard(frames: &mut (impl AsyncBufRead + Unpin)) {
-    let _ = timeout(HEARTBEAT, copy(frames, &mut sink())).await;
+    let _ = timeout(DISCARD_TIMEOUT, copy(frames, &mut sink())).await;
 }

@@ -96,11 +96,7 @@ fn find_on_disk(
     let is_asked = |name: &str| search.volumes.iter().any(|pattern| DataSearch::matches(pattern, name));
     let mut data = NodeData::default();
     for volume in contents.volumes {
-        let is_of_project = search.project.is_some()
-            && mounts
-                .iter()
-                .any(|mount| mount.volume.as_ref() == Some(&volume.name) && mount.user.project == search.project);
-        if is_asked(&volume.name) || is_of_project {
+        if is_asked(&volume.name) || is_used_by_searched_project(&volume.name, search, &mounts) {
             let mut store = examine_docker_volume(&volume)?;
             add_users(&mut store, Some(&volume.name), &mounts);
             data.volumes.insert(volume.name, store);
@@ -134,6 +130,15 @@ fn find_on_disk(
     Ok(data)
 }
 
+/// Whether `search` names a Compose project, and one of its containers mounts `volume`.
+fn is_used_by_searched_project(volume: &str, search: &DataSearch, mounts: &[MountUse]) -> bool {
+    search.project.is_some()
+        && mounts
+            .iter()
+            .any(|mount| mount.volume.as_deref() == Some(volume) && mount.user.project == search.project)
+}
+
+/// Describes a volume of Docker. A tmpfs, or a volume whose directory is missing, counts as empty.
 fn examine_docker_volume(volume: &engine::Volume) -> anyhow::Result<DataStore> {
     let mut store = match volume.folder() {
         Some(folder) => disk::examine(folder)?.unwrap_or_default(),
@@ -145,6 +150,7 @@ fn examine_docker_volume(volume: &engine::Volume) -> anyhow::Result<DataStore> {
     Ok(store)
 }
 
+/// Lists the named volumes of process tasks. Directories that start with a dot are netd-run's own.
 fn list_process_volumes(folder: &Path) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     if folder.try_exists()? {
@@ -170,7 +176,8 @@ fn mounts_of_processes(records: &RecordStore, volume_folder: &Path) -> anyhow::R
         for (position, mount) in task.run.mounts.iter().enumerate() {
             let path = match mount.kind {
                 MountKind::Tmpfs => continue,
-                // Only the disk tells whether netd has kept this volume since the task started.
+                // An anonymous volume ends with its task, and is not reported. If netd has asked to keep it, its
+                // directory has been renamed to the derived name. The record does not show that; only the disk does.
                 MountKind::Volume if anonymous_volume(volume_folder, &task.id, position).exists() => continue,
                 MountKind::Volume if mount.source.is_empty() => {
                     volume_folder.join(crate::unnamed_volumes::derived_name(task, &mount.target))
@@ -201,8 +208,11 @@ fn mounts_of_processes(records: &RecordStore, volume_folder: &Path) -> anyhow::R
 fn add_users(store: &mut DataStore, volume: Option<&str>, mounts: &[MountUse]) {
     for mount in mounts {
         let paths = store.path.as_deref().map(Path::new).zip(mount.path.as_deref());
-        let is_same = (volume.is_some() && mount.volume.as_deref() == volume) || paths.is_some_and(|(a, b)| a == b);
-        if is_same || paths.is_some_and(|(a, b)| a.starts_with(b) || b.starts_with(a)) {
+        let is_same_volume = volume.is_some() && mount.volume.as_deref() == volume;
+        let is_same = is_same_volume || paths.is_some_and(|(stored, mounted)| stored == mounted);
+        let overlaps =
+            paths.is_some_and(|(stored, mounted)| stored.starts_with(mounted) || mounted.starts_with(stored));
+        if is_same || overlaps {
             store.users.push(DataUser {
                 nested: !is_same,
                 ..mount.user.clone()

@@ -61,7 +61,7 @@ pub(crate) async fn receive(engine: &Engine, name: &str, stream: BufReader<UnixS
         reply(&mut answers, Ok(base.layers)).await?;
 
         if !base.is_whole {
-            // containerd's store keeps the tag of an image whose layers it has refused.
+            // Loading under `name` would be unsafe: containerd's store keeps the tag even if it refuses the layers.
             let temporary_tag = format!("{}incoming:{}", pushed_image::PREFIX, RandomState::new().hash_one(name));
             let loaded = with_keepalive(&mut answers, async {
                 let bytes = load(engine.docker(), &config, base, &temporary_tag, &mut from).await?;
@@ -80,7 +80,7 @@ pub(crate) async fn receive(engine: &Engine, name: &str, stream: BufReader<UnixS
     reply(&mut answers, result).await
 }
 
-/// Finds the local image that shares the most leading layers with `config`.
+/// Determines which layers of the image `name` need not be sent, and exports them if Docker needs their files.
 async fn find_base(docker: &Docker, name: &str, config: &Config, is_classic: bool) -> anyhow::Result<Base> {
     if inspect(docker, name)
         .await?
@@ -93,32 +93,16 @@ async fn find_base(docker: &Docker, name: &str, config: &Config, is_classic: boo
         });
     }
 
-    let mut layers = 0;
-    let mut best = None;
-    for ListedImage { id, repo_tags } in docker.get::<Vec<ListedImage>>("/images/json").await? {
-        let is_temporary = repo_tags
-            .iter()
-            .flatten()
-            .any(|tag| tag.starts_with(pushed_image::PREFIX) && pushed_image::digest(tag).is_none());
-        let shared = match inspect(docker, &id).await {
-            Ok(Some(image)) if !is_temporary => config.count_shared_layers(&image.root.layers),
-            _ => 0,
-        };
-        if shared > layers {
-            layers = shared;
-            best = Some(id);
-        }
+    let Some((id, layers)) = find_closest_image(docker, config).await? else {
+        return Ok(Base::default());
+    };
+    if is_classic {
+        return Ok(Base {
+            layers,
+            ..Base::default()
+        });
     }
 
-    let id = match best {
-        Some(id) if !is_classic => id,
-        _ => {
-            return Ok(Base {
-                layers,
-                ..Base::default()
-            });
-        }
-    };
     Ok(match export_image(docker, &id).await {
         Ok(archive) => Base {
             layers: config.count_shared_layers(&archive.config.layers),
@@ -130,6 +114,29 @@ async fn find_base(docker: &Docker, name: &str, config: &Config, is_classic: boo
             Base::default()
         }
     })
+}
+
+/// Returns the id of the local image that shares the most leading layers with `config`, and their number.
+async fn find_closest_image(docker: &Docker, config: &Config) -> anyhow::Result<Option<(String, usize)>> {
+    let mut most_layers = 0;
+    let mut closest = None;
+    for ListedImage { id, repo_tags } in docker.get::<Vec<ListedImage>>("/images/json").await? {
+        let is_unverified = repo_tags.iter().flatten().any(|tag| is_temporary_tag(tag));
+        let shared = match inspect(docker, &id).await {
+            Ok(Some(image)) if !is_unverified => config.count_shared_layers(&image.root.layers),
+            // Skipping an image that cannot be inspected only makes the transfer longer.
+            _ => 0,
+        };
+        if shared > most_layers {
+            most_layers = shared;
+            closest = Some((id, shared));
+        }
+    }
+    Ok(closest)
+}
+
+fn is_temporary_tag(tag: &str) -> bool {
+    tag.starts_with(pushed_image::PREFIX) && pushed_image::digest(tag).is_none()
 }
 
 /// Streams an archive of the received and the local layers into Docker, which compares each layer with the digest
@@ -166,12 +173,12 @@ async fn load(
         early = &mut loaded => return early.and(Err(anyhow::anyhow!("Docker has not read the whole archive"))),
     };
 
-    // A broken pipe means that Docker has given up, and its answer says why.
-    if written
-        .as_ref()
-        .err()
-        .is_none_or(|e| e.kind() == io::ErrorKind::BrokenPipe)
-    {
+    let needs_verdict = match &written {
+        Ok(_) => true,
+        // A broken pipe means that Docker has given up, and its answer says why.
+        Err(e) => e.kind() == io::ErrorKind::BrokenPipe,
+    };
+    if needs_verdict {
         timeout(DOCKER_IDLE_TIMEOUT, loaded)
             .await
             .context("Docker does not finish loading it")??;

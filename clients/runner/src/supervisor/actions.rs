@@ -36,9 +36,9 @@ impl Supervisor {
             TaskAction::CheckData => self.check_data(id, Inspection::default()),
             TaskAction::Start { order, restarts } => self.start(id.clone(), *order, restarts),
             TaskAction::Drain { timeout_ms } => self.drain(id, timeout_ms),
-            TaskAction::Terminate if slot.container.is_some() => slot.signal_container(&self.engine, None),
-            TaskAction::Kill if slot.container.is_some() => slot.signal_container(&self.engine, Some("SIGKILL")),
+            TaskAction::Terminate if slot.container.is_some() => slot.terminate_container(&self.engine),
             TaskAction::Terminate => slot.terminate_processes(),
+            TaskAction::Kill if slot.container.is_some() => slot.stop_container(&self.engine, "SIGKILL"),
             TaskAction::Kill => slot.kill_processes(),
             TaskAction::Detach => self.detach(id.clone()),
             TaskAction::Report(status) => self.report(id, status),
@@ -67,7 +67,7 @@ impl Supervisor {
             return;
         };
 
-        // A slot without a record is detached first, so its processes are gone by now.
+        // A task whose record was unreadable is detached before it attaches again, which has killed its processes.
         slot.has_unreadable_record = false;
         if slot.order.is_none()
             && let Err(e) = self.store.note_attach(&id)
@@ -80,12 +80,13 @@ impl Supervisor {
         let netd = self.netd.clone();
         let endpoint_lock = slot.endpoint_lock.clone();
         let engine = self.engine.clone();
-        let run = slot
+        // `None` for a process, and for a container on the host's network, which Docker sets up by itself.
+        let container_spec = slot
             .task
             .current_run()
             .filter(|run| run.image.is_some() && !run.host_network)
             .cloned();
-        let awaits_container = run.is_some() && slot.container.is_none();
+        let awaits_container = container_spec.is_some() && slot.container.is_none();
         netd_sync::spawn(async move {
             if awaits_container && let Err(e) = engine.prepare_namespaces(&netd, endpoint_lock.clone(), &id).await {
                 let failure = AttachFailure::local(format!("{e:#}"));
@@ -94,8 +95,8 @@ impl Supervisor {
 
             body.netns = engine.own_netns(&id);
             let mut answer = netd.attach(endpoint_lock, &id, &body).await;
-            if let (Ok(view), Some(run)) = (&mut answer, run)
-                && let Err(e) = engine.apply_dns(&netd, &id, &run, view).await
+            if let (Ok(view), Some(container_spec)) = (&mut answer, container_spec)
+                && let Err(e) = engine.apply_dns(&netd, &id, &container_spec, view).await
             {
                 answer = Err(e);
             }
@@ -168,11 +169,12 @@ impl Supervisor {
             tracing::info!(task = %id, "{id}: {}", status.message);
         }
 
-        slot.add_run_to_report(&mut status);
+        slot.update_run_and_add_to(&mut status);
         if let (TaskState::Shutdown, Some(problem)) = (status.state, &self.handover_problem) {
             status.message.clone_from(problem);
         }
         status.log = Some(self.logs.path(id).display().to_string());
+        // A time of 0 means that the status has not been stamped yet.
         if status.at == 0 {
             status.at = slot.enter_state(status.state, status.restarts);
         }
@@ -214,13 +216,14 @@ impl Supervisor {
         }));
     }
 
+    /// Begins a start: records the task, and fetches its files. [`Self::launch`] continues when they are there.
     fn start(&mut self, id: EndpointId, order: TaskOrder, restarts: u32) {
         let Some(slot) = self.slots.get_mut(&id) else {
             return;
         };
 
-        if let Some(sweep) = slot.leftover_watch.take() {
-            sweep.abort();
+        if let Some(watch) = slot.leftover_watch.take() {
+            watch.abort();
         }
         slot.name_container(&self.engine, &order);
         slot.order = Some(order.clone());
@@ -278,11 +281,11 @@ impl Supervisor {
     /// fault of the task, so it does not count against the restart policy.
     pub(super) fn on_prepare_failed(&mut self, id: EndpointId, error: PrepareError) {
         let PrepareError { why, retryable } = error;
-        let waiting = self
-            .slots
-            .get(&id)
-            .filter(|slot| retryable && !slot.task.is_wait_obsolete());
-        let Some(order) = waiting.and_then(|slot| slot.order.clone()) else {
+        let order_to_retry = match self.slots.get(&id) {
+            Some(slot) if retryable && !slot.task.is_wait_obsolete() => slot.order.clone(),
+            _ => None,
+        };
+        let Some(order) = order_to_retry else {
             return self.feed(&id, TaskEvent::NotStarted(why));
         };
         self.feed(
@@ -314,6 +317,7 @@ impl Supervisor {
             Err(error) => return self.on_prepare_failed(id, error),
         };
         if !self.claim_resources(&id, &order.task) {
+            // A stopping task still has them. `claim_resources` has scheduled another try.
             return;
         }
 

@@ -50,6 +50,29 @@ impl TaskSlot {
     }
 }
 
+/// Rebuilds a task's state machine. `pid` is `None` if the task no longer runs.
+fn restore_task(record: &TaskRecord, now: Duration, pid: Option<u32>, has_netns: bool) -> Task {
+    let adopted = AdoptedTask {
+        order: record.order.clone(),
+        pid,
+        restarts: record.restarts,
+        recent: record.recent,
+        attached: has_netns,
+        health: record.health,
+        draining: record.draining,
+        image_check: record.container.as_ref().and_then(|container| container.image_check()),
+        done: if pid.is_none() { record.done.clone() } else { None },
+    };
+    let mut task = Task::adopt(now, adopted);
+
+    // The loss of a recorded process counts as a failure, unless a reboot has taken the namespace too.
+    let has_lost_process = record.process.is_some() && pid.is_none();
+    if has_lost_process && has_netns {
+        task.note_unseen_exit();
+    }
+    task
+}
+
 impl Supervisor {
     /// Returns what identifies `process` in a record.
     pub(super) fn identify_process(&self, process: &Process) -> ProcessIdentity {
@@ -65,7 +88,7 @@ impl Supervisor {
         let id = record.order.task.id.clone();
         let is_container = record.order.task.run.image.is_some();
         let running_process = match &record.process {
-            // The next start finds the container by its name.
+            // The previous netd-run did not see a container start. The next start finds any by its name.
             None if is_container => None,
             identity => process::find_main_process(identity.as_ref(), &record.netns, &id),
         };
@@ -76,23 +99,7 @@ impl Supervisor {
         };
 
         let netns_id = Netns::open(&record.netns).ok().map(|netns| netns.id());
-        let adopted = AdoptedTask {
-            order: record.order.clone(),
-            pid,
-            restarts: record.restarts,
-            recent: record.recent,
-            attached: netns_id.is_some(),
-            health: record.health,
-            draining: record.draining,
-            image_check: record.container.as_ref().and_then(|container| container.image_check()),
-            done: if pid.is_none() { record.done.clone() } else { None },
-        };
-        let mut slot = TaskSlot::new(Task::adopt(self.now(), adopted));
-        // A recorded process is gone. That counts as a failure, unless a reboot has taken the namespace too.
-        if pid.is_none() && record.process.is_some() && netns_id.is_some() {
-            slot.task.note_unseen_exit();
-        }
-
+        let mut slot = TaskSlot::new(restore_task(&record, self.now(), pid, netns_id.is_some()));
         slot.restore_from(&record);
         slot.netns_id = netns_id;
         slot.order = Some(record.order);
@@ -145,6 +152,7 @@ impl Supervisor {
         }
     }
 
+    /// Writes a task's record. A task that is forgotten, or has never been started, has nothing to record.
     pub(super) fn try_save_record(&self, id: &EndpointId, process: Option<ProcessIdentity>) -> io::Result<()> {
         let Some(slot) = self.slots.get(id) else {
             return Ok(());
@@ -184,6 +192,7 @@ pub(super) async fn kill_unrecorded_processes(netd: &Client, id: &EndpointId) ->
         endpoint => endpoint?,
     };
     let Ok(netns) = Netns::open(Path::new(&endpoint.netns)) else {
+        // The processes are found by their namespace, so without it there are none to find.
         return Ok(());
     };
 

@@ -26,7 +26,7 @@ use crate::{
 const DELAY_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 impl TaskSlot {
-    /// Chooses the container for a start. A start that the previous run began keeps its container.
+    /// Claims the name of the container for a start. A start that the previous netd-run began keeps its container.
     pub(super) fn name_container(&mut self, engine: &Engine, order: &TaskOrder) {
         let name = self.run.as_ref().map(|run| run.container_name(&order.task));
         if self.container.as_ref().map(|container| &container.record.name) != name.as_ref() {
@@ -34,15 +34,22 @@ impl TaskSlot {
         }
     }
 
-    /// Sends `signal`, by default the container's stop signal.
-    pub(super) fn signal_container(&self, engine: &Engine, signal: Option<&str>) {
+    /// Stops the container with its own stop signal, by default SIGTERM.
+    pub(super) fn terminate_container(&self, engine: &Engine) {
+        if let Some(container) = &self.container {
+            self.stop_container(engine, container.record.stop_signal.as_deref().unwrap_or("SIGTERM"));
+        }
+    }
+
+    /// Ends any wait for Docker, and sends `signal` to the container. If the task is interrupted before Docker has
+    /// confirmed the start, the container is killed instead.
+    pub(super) fn stop_container(&self, engine: &Engine, signal: &str) {
         let Some(Container { record, stop, .. }) = &self.container else {
             return;
         };
         stop.send_replace(true);
         if let Some(process) = &self.process {
-            let signal = signal.or(record.stop_signal.as_deref());
-            engine.signal(&record.name, process, signal.unwrap_or("SIGTERM"));
+            engine.signal(&record.name, process, signal);
         } else if self.task.is_interrupted() {
             self.kill_unconfirmed(engine, &record.name);
         }
@@ -68,6 +75,7 @@ impl TaskSlot {
 }
 
 impl Supervisor {
+    /// Launches the container that [`TaskSlot::name_container`] has named. The result arrives as `Launched`.
     pub(super) fn start_container(
         &self,
         id: EndpointId,
@@ -104,6 +112,7 @@ impl Supervisor {
         let engine = self.engine.clone();
         let sender = self.sender.clone();
         netd_sync::spawn(async move {
+            // `track_for_service` logs its own failures, none of which should prevent the start.
             let _ = netd_sync::spawn_blocking(move || logs.track_for_service(&task, &identity)).await;
             engine.use_host_gateway(&mut start.order.task).await;
             let (delay, delays) = watch::channel(Delay::default());
@@ -138,6 +147,7 @@ impl Supervisor {
             }
         };
 
+        // The container may have exited already, which `TaskEvent::Started` expresses as pid 0.
         let pid = process.as_ref().map_or(0, Process::pid);
         let check = record.image_check();
         tracing::info!(task = %id, pid, container = record.name, "{id}: started");

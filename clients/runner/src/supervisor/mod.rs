@@ -329,16 +329,7 @@ impl Supervisor {
         let v6 = view.v6.map(IpAddr::V6);
         slot.addresses = v4.into_iter().chain(v6).collect();
 
-        // A task on the host's network or on another task's is meant to be outside its endpoint's namespace.
-        let uses_other_network = slot
-            .order
-            .as_ref()
-            .is_some_and(|order| order.task.run.host_network || order.task.details.joins.network.is_some());
-        let same_netns = uses_other_network
-            || slot
-                .process
-                .as_ref()
-                .is_none_or(|main| !process::is_outside_netns(main.pid(), &slot.netns));
+        let same_netns = is_in_expected_netns(slot);
 
         let text = files::merge_resolv_conf(&view.resolv_conf, &slot.file_settings().run);
         // A container may have edited its resolv.conf, so that is not overwritten.
@@ -367,6 +358,7 @@ impl Supervisor {
 
         let actions = slot.task.handle(now, event);
         slot.publish_health(&self.engine, probed);
+        // Cancel a wait for Docker whose result the task no longer needs, such as the pull of a replaced image.
         if let Some(container) = &slot.container
             && slot.task.is_wait_obsolete()
         {
@@ -375,5 +367,19 @@ impl Supervisor {
         for action in actions {
             self.execute(id, action);
         }
+    }
+}
+
+/// Returns `false` only if the task's process should be in its endpoint's namespace, and is seen in another.
+fn is_in_expected_netns(slot: &TaskSlot) -> bool {
+    // A task on the host's network or on another task's is meant to be outside its endpoint's namespace.
+    if let Some(order) = &slot.order
+        && (order.task.run.host_network || order.task.details.joins.network.is_some())
+    {
+        return true;
+    }
+    match &slot.process {
+        Some(main) => !process::is_outside_netns(main.pid(), &slot.netns),
+        None => true,
     }
 }

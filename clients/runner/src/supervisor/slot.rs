@@ -147,16 +147,22 @@ impl TaskSlot {
         self.state_entry.at
     }
 
-    /// Adds a container's identity to a report.
-    pub(super) fn add_run_to_report(&mut self, status: &mut TaskStatus) {
-        // A start that the previous netd-run began keeps its container, and so its id.
+    /// Whether the slot already has a container for `generation`, from a start that the previous netd-run began.
+    fn resumes_start(&self, generation: u64) -> bool {
         let is_same_generation = self
             .order
             .as_ref()
-            .is_some_and(|order| order.task.generation == status.generation);
-        let resumed = is_same_generation && self.container.is_some() && self.run.is_some();
-        let has_restarted = self.reported_restarts.replace(status.restarts) != Some(status.restarts);
-        if has_restarted && !resumed {
+            .is_some_and(|order| order.task.generation == generation);
+        is_same_generation && self.container.is_some() && self.run.is_some()
+    }
+
+    /// Updates the slot's [`Run`], the identity of one start of its container, and adds it to `status`.
+    ///
+    /// The first report after a restart begins a new run. A resumed start keeps its container, and so its run.
+    pub(super) fn update_run_and_add_to(&mut self, status: &mut TaskStatus) {
+        let has_restarted = self.reported_restarts != Some(status.restarts);
+        self.reported_restarts = Some(status.restarts);
+        if has_restarted && !self.resumes_start(status.generation) {
             self.run = self.task.current().and_then(|order| Run::begin(&order.task));
         }
 
@@ -164,6 +170,7 @@ impl TaskSlot {
             run.enter_state(status.state);
             run.details.stopping = self.task.is_stopping();
             let is_up = status.state == TaskState::Running && self.task.is_up();
+            // `came_up` says that the run was up at some time, so it never returns to false.
             run.details.came_up = Some(is_up || run.details.came_up == Some(true));
             status.run = Some(Box::new(run.details.clone()));
         }

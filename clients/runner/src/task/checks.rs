@@ -49,9 +49,11 @@ impl Checks {
         let rules = rules.into();
         let interval = Duration::from_millis(rules.health.interval_ms);
         let start_period = Duration::from_millis(rules.health.start_period_ms);
-        let first_delay = match rules.start_interval_ms {
-            ms if ms > 0 && !start_period.is_zero() && !healthy => Duration::from_millis(ms),
-            _ => FIRST_PROBE_DELAY,
+        let is_in_start_period = !healthy && !start_period.is_zero();
+        let first_delay = if is_in_start_period && rules.start_interval_ms > 0 {
+            Duration::from_millis(rules.start_interval_ms)
+        } else {
+            FIRST_PROBE_DELAY
         };
 
         Checks {
@@ -69,7 +71,8 @@ impl Checks {
 
     /// New checks that run alongside `other`, with distinct probe numbers.
     pub(super) fn alongside(other: Option<&Checks>, rules: CheckRules, now: Duration) -> Checks {
-        // The two count in opposite halves of the number space.
+        // A result names its probe only by number. So these checks count in the half of the number space that
+        // `other` does not use.
         const TOP_BIT: u32 = 1 << 31;
         Checks {
             number: other.map_or(TOP_BIT, |other| !other.number & TOP_BIT),
@@ -129,15 +132,7 @@ impl Checks {
             self.counts_from = now + interval;
         }
 
-        // Probe a starting task often. A healthy one keeps the normal interval, even after a failure.
-        let backoff_delay = self.backoff.next_delay();
-        let pause = match self.rules.start_interval_ms {
-            _ if self.healthy => interval,
-            _ if now >= self.starting_until => backoff_delay,
-            0 => backoff_delay.min(START_INTERVAL),
-            ms => Duration::from_millis(ms),
-        };
-        self.due = Some(now + pause);
+        self.due = Some(now + self.next_delay_after_failure(now));
 
         if self.failures >= self.rules.health.retries {
             return Some(CheckResult::Unhealthy(why));
@@ -147,6 +142,22 @@ impl Checks {
             true => CheckResult::Healthy(Some(why)),
             false => CheckResult::NotYet(why),
         })
+    }
+
+    /// Advances the backoff, and returns the time until the next probe. Only a task that has never been healthy is
+    /// probed outside the normal interval.
+    fn next_delay_after_failure(&mut self, now: Duration) -> Duration {
+        let backoff_delay = self.backoff.next_delay();
+        if self.healthy {
+            return Duration::from_millis(self.rules.health.interval_ms);
+        }
+        if now >= self.starting_until {
+            return backoff_delay;
+        }
+        match self.rules.start_interval_ms {
+            0 => backoff_delay.min(START_INTERVAL),
+            ms => Duration::from_millis(ms),
+        }
     }
 }
 

@@ -97,8 +97,8 @@ enum Phase {
     /// The stop signal has been sent.
     Stopping {
         kill_at: Duration,
-        /// The error and the run time, if a failed health check caused the stop. A restart then follows.
-        unhealthy: Option<(String, Duration)>,
+        /// Set if a failed health check caused the stop. The restart policy then decides what follows.
+        unhealthy: Option<HealthFailure>,
     },
     Detaching,
     /// Waiting to retry a failed detach.
@@ -107,6 +107,14 @@ enum Phase {
     },
     /// Ended, and not started again here.
     Done,
+}
+
+/// The failed health check for which a task is being stopped.
+#[derive(Debug, Clone)]
+struct HealthFailure {
+    description: String,
+    /// How long the task had run by then.
+    ran: Duration,
 }
 
 /// A task of this node.
@@ -216,7 +224,9 @@ impl Task {
         let (Some(current), Some(wanted)) = (&self.current, &self.wanted) else {
             return true;
         };
-        self.is_interrupted() || !(current.is_same_task(wanted) || current.can_update_to(wanted))
+        // Unlike in `is_outdated`, an update in place is good enough: `on_started` will apply it.
+        let is_still_wanted = current.is_same_task(wanted) || current.can_update_to(wanted);
+        self.is_interrupted() || !is_still_wanted
     }
 
     /// Handles an event. Returns the actions to execute, in order.
@@ -248,6 +258,7 @@ impl Task {
             let old = &current.task.restart;
             let new = &order.task.restart;
             let is_exhausted = self.final_status.as_ref().is_some_and(|status| status.exhausted);
+            // A new condition can revive any ended task. New limits matter only if the old ones were used up.
             policy_changed = old.condition != new.condition || (is_exhausted && old != new);
             // Changed lifecycle settings need no restart.
             current.clone_from(&order);
@@ -266,6 +277,7 @@ impl Task {
     fn is_outdated(&self) -> bool {
         match (&self.current, &self.wanted) {
             (Some(current), Some(wanted)) => {
+                // Only a running task can be updated in place.
                 let is_running = matches!(self.phase, Phase::Running { .. });
                 let fits = current.is_same_task(wanted) || (is_running && current.can_update_to(wanted));
                 self.found_draining || !fits
@@ -322,6 +334,7 @@ impl Task {
     fn on_reconnected(&mut self, now: Duration, out: &mut Vec<TaskAction>) {
         out.extend(self.last_report.clone().map(TaskAction::Report));
 
+        // A task that was found dead has paused only to learn whether it is still wanted. netd has answered that.
         if std::mem::take(&mut self.awaits_netd)
             && let Phase::Pause { until } = &mut self.phase
         {
@@ -338,16 +351,7 @@ impl Task {
     fn tick(&mut self, now: Duration, out: &mut Vec<TaskAction>) {
         match &mut self.phase {
             Phase::AttachPause { until } if *until <= now => self.attach_or_forget(now, out),
-            Phase::Pause { until } if *until <= now => {
-                if let Some(end) = self.unseen_end.take() {
-                    self.awaits_netd = false;
-                    self.on_ended(now, TaskState::Failed, &end, Duration::ZERO, out);
-                } else if self.attached {
-                    self.start(now, out);
-                } else {
-                    self.attach_or_forget(now, out);
-                }
-            }
+            Phase::Pause { until } if *until <= now => self.end_pause(now, out),
             Phase::DetachPause { until } if *until <= now => self.detach(out),
             Phase::AwaitingData { check_at: Some(at) } if *at <= now => self.check_data(out),
             Phase::Running {
@@ -374,6 +378,18 @@ impl Task {
                 out.push(TaskAction::Kill);
             }
             _ => {}
+        }
+    }
+
+    /// Starts the task again. If it died while netd-run was away, the restart policy must judge that end first.
+    fn end_pause(&mut self, now: Duration, out: &mut Vec<TaskAction>) {
+        if let Some(end) = self.unseen_end.take() {
+            self.awaits_netd = false;
+            self.on_ended(now, TaskState::Failed, &end, Duration::ZERO, out);
+        } else if self.attached {
+            self.start(now, out);
+        } else {
+            self.attach_or_forget(now, out);
         }
     }
 
@@ -439,12 +455,15 @@ impl Task {
 
     /// Counts a new attempt to run the task, unless one is still open. Each but the first is a restart.
     fn open_attempt(&mut self) {
-        if std::mem::replace(&mut self.is_attempt_open, true) {
+        if self.is_attempt_open {
             return;
         }
-        if std::mem::replace(&mut self.has_attempted, true) {
+
+        if self.has_attempted {
             self.restarts = self.restarts.saturating_add(1);
         }
+        self.has_attempted = true;
+        self.is_attempt_open = true;
         self.health = None;
     }
 
@@ -477,7 +496,7 @@ impl Task {
     }
 
     /// Sends the stop signal, and schedules SIGKILL for the end of the grace period.
-    fn stop(&mut self, now: Duration, unhealthy: Option<(String, Duration)>, out: &mut Vec<TaskAction>) {
+    fn stop(&mut self, now: Duration, unhealthy: Option<HealthFailure>, out: &mut Vec<TaskAction>) {
         self.phase = Phase::Stopping {
             kill_at: now + self.stop_grace(),
             unhealthy,

@@ -11,7 +11,7 @@ use model::{
 };
 
 use super::{
-    CheckRules, KILL_INTERVAL, Phase, ProcessEnd, Task, TaskAction, TaskEvent,
+    CheckRules, HealthFailure, KILL_INTERVAL, Phase, ProcessEnd, Task, TaskAction, TaskEvent,
     checks::{CheckResult, Checks},
     policy::{self, RestartDecision},
 };
@@ -52,6 +52,7 @@ impl Task {
             }
             (Phase::Starting, TaskEvent::ImageCheck(check)) => self.image_check = check.map(|check| *check),
             (Phase::Starting, TaskEvent::Started { pid }) => self.on_started(now, pid, out),
+            // An interruption, such as the end of a lease, is no fault of the task. It bypasses the restart policy.
             (Phase::Starting, TaskEvent::NotStarted(_)) | (Phase::Stopping { .. }, TaskEvent::NoProcessLeft)
                 if self.interruption.is_some() =>
             {
@@ -83,6 +84,7 @@ impl Task {
                 out.push(TaskAction::Kill);
             }
 
+            // A frozen container cannot answer, so its probes must not count as failures.
             (Phase::Running { checks, trial, .. }, TaskEvent::Probed { number, .. }) if self.paused => {
                 let trial_checks = trial.as_mut().map(|trial| &mut trial.checks);
                 for checks in checks.iter_mut().chain(trial_checks) {
@@ -98,8 +100,14 @@ impl Task {
                 let ran = *ran;
                 self.on_ended(now, TaskState::Failed, &end, ran, out);
             }
-            (Phase::Stopping { unhealthy, .. }, TaskEvent::NoProcessLeft) if unhealthy.is_some() => {
-                let (description, ran) = unhealthy.take().unwrap_or_default();
+            (
+                Phase::Stopping {
+                    unhealthy: Some(failure),
+                    ..
+                },
+                TaskEvent::NoProcessLeft,
+            ) => {
+                let HealthFailure { description, ran } = failure.clone();
                 let end = ProcessEnd {
                     description,
                     code: None,
@@ -139,7 +147,7 @@ impl Task {
         let order = self.current.as_ref();
         let rules = order.and_then(|order| CheckRules::of_task(&order.task, self.image_check.as_ref()));
         if rules.is_some() && order.is_some_and(|order| order.task.health.is_none()) {
-            // netd knows of no check, so it would take a missing result for a good one.
+            // The check comes from the image. netd knows of none, so it would take a missing result for a good one.
             self.health = Some(false);
         }
 
@@ -197,7 +205,7 @@ impl Task {
                 self.health = Some(false);
                 self.report_with_reason(TaskState::Running, &why, Some(TaskReason::Unhealthy), Some(pid), out);
                 // Skip the drain, since the task does not respond.
-                self.stop(now, Some((why, ran)), out);
+                self.stop(now, Some(HealthFailure { description: why, ran }), out);
             }
         }
     }
@@ -232,18 +240,7 @@ impl Task {
             next => next,
         };
 
-        let description = &end.description;
-        let (state, message) = match next {
-            RestartDecision::RestartAfter(pause) if pause.is_zero() => {
-                (failure, format!("{description}, tried again at once"))
-            }
-            RestartDecision::RestartAfter(pause) => {
-                (failure, format!("{description}, next try in {} s", pause.as_secs_f64()))
-            }
-            RestartDecision::NoRestart if end.succeeded() => (TaskState::Complete, String::new()),
-            RestartDecision::NoRestart => (failure, format!("{description}, not restarted")),
-            RestartDecision::Exhausted => (failure, format!("{description}, restarts on this node are used up")),
-        };
+        let (state, message) = describe_end(end, failure, next);
         let mut status = self.status(state, &message, None);
         if state != TaskState::Complete {
             status.reason = end.reason;
@@ -264,4 +261,16 @@ impl Task {
         });
         self.detach(out);
     }
+}
+
+/// Returns the state and the message to report for `end`. The state is `failure`, unless the task is complete.
+fn describe_end(end: &ProcessEnd, failure: TaskState, next: RestartDecision) -> (TaskState, String) {
+    let consequence = match next {
+        RestartDecision::RestartAfter(pause) if pause.is_zero() => "tried again at once".to_owned(),
+        RestartDecision::RestartAfter(pause) => format!("next try in {} s", pause.as_secs_f64()),
+        RestartDecision::NoRestart if end.succeeded() => return (TaskState::Complete, String::new()),
+        RestartDecision::NoRestart => "not restarted".to_owned(),
+        RestartDecision::Exhausted => "restarts on this node are used up".to_owned(),
+    };
+    (failure, format!("{}, {consequence}", end.description))
 }
