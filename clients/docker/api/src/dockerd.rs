@@ -124,13 +124,16 @@ impl Dockerd {
             )
         })?;
 
-        // A response with another version shows that dockerd has been replaced, so the cache is wrong.
-        let newest = response.headers.get("Api-Version").and_then(Version::parse);
-        let mut known = self.versions.lock().ignore_poison();
-        known
-            .last
-            .take_if(|last| newest.is_some_and(|newest| newest != *last.end()));
+        if let Some(newest) = response.headers.get("Api-Version").and_then(Version::parse) {
+            self.forget_versions_unless_newest_is(newest);
+        }
         Ok(response)
+    }
+
+    /// Clears the cache if a response has named another newest version, which shows that dockerd has been replaced.
+    fn forget_versions_unless_newest_is(&self, newest: Version) {
+        let mut known = self.versions.lock().ignore_poison();
+        known.last.take_if(|versions| *versions.end() != newest);
     }
 }
 

@@ -260,10 +260,12 @@ fn netd_with_long_timeout(api: &Api) -> Client {
     api.netd.clone().with_timeout(CHANGE_TIMEOUT)
 }
 
+/// Asks netd whether this node is in a cluster. Fails only if netd cannot be reached.
 async fn is_in_cluster(api: &Api) -> Result<bool> {
     match api.netd.get::<IgnoredAny>("/v1/cluster").await {
         Err(e) if e.code == Code::NoCluster => Ok(false),
         Err(e) if e.code == Code::Unreachable => Err(e.into()),
+        // Any other refusal, such as that of a locked manager, comes from a member.
         _ => Ok(true),
     }
 }
@@ -281,6 +283,7 @@ fn shows_role(cluster: &Cluster, role: Role) -> bool {
     cluster.is_member() && (role == Role::Worker || has_manager_address)
 }
 
+/// Converts netd's refusal of an init or a join to the error that Docker's clients expect.
 fn translate_error(e: ApiError) -> Error {
     match e.code {
         // The docker command adds its advice to these words.

@@ -77,17 +77,58 @@ fn substitute(template: &str, variables: &Variables) -> Result<String> {
     last_result.map(|_| text.into_owned())
 }
 
+/// What an operator yields if its variable is unset.
+enum IfUnset {
+    UseOperand,
+    Fail,
+}
+
+/// An operator between a variable's name and an operand.
+struct Operator {
+    symbol: &'static str,
+    empty_is_unset: bool,
+    if_unset: IfUnset,
+}
+
+/// In the order in which they are searched for. Each form with a colon precedes the one that it contains.
+const OPERATORS: [Operator; 4] = [
+    Operator {
+        symbol: ":-",
+        empty_is_unset: true,
+        if_unset: IfUnset::UseOperand,
+    },
+    Operator {
+        symbol: "-",
+        empty_is_unset: false,
+        if_unset: IfUnset::UseOperand,
+    },
+    Operator {
+        symbol: ":?",
+        empty_is_unset: true,
+        if_unset: IfUnset::Fail,
+    },
+    Operator {
+        symbol: "?",
+        empty_is_unset: false,
+        if_unset: IfUnset::Fail,
+    },
+];
+
 /// Evaluates `NAME`, `NAME-default` or `NAME?error`. With a colon before the operator, an empty variable
 /// counts as unset.
 fn evaluate(expression: &str, variables: &Variables) -> Result<String> {
-    for operator in [":-", "-", ":?", "?"] {
-        let Some((name, operand)) = expression.split_once(operator) else {
+    for operator in OPERATORS {
+        let Some((name, operand)) = expression.split_once(operator.symbol) else {
             continue;
         };
-        return match variables.get(name) {
-            Some(value) if !(value.is_empty() && operator.starts_with(':')) => Ok(value.clone()),
-            _ if operator.ends_with('-') => Ok(operand.to_owned()),
-            _ => Err(Error::new(format!(
+        let value = match variables.get(name) {
+            Some(value) if value.is_empty() && operator.empty_is_unset => None,
+            value => value,
+        };
+        return match (value, operator.if_unset) {
+            (Some(value), _) => Ok(value.clone()),
+            (None, IfUnset::UseOperand) => Ok(operand.to_owned()),
+            (None, IfUnset::Fail) => Err(Error::new(format!(
                 "required variable {name} is missing a value: {operand}"
             ))),
         };
@@ -107,6 +148,7 @@ fn cast(text: &str, path: &[&str]) -> Result<Value> {
 
 fn cast_in_service(text: &str, key: &[&str]) -> Result<Value> {
     match key {
+        // The guard keeps a label that happens to be named `parallelism` a string.
         ["configs" | "secrets", "[]", "mode"]
         | ["deploy", "replicas"]
         | ["deploy", _, "parallelism" | "max_attempts" | "max_replicas_per_node"]

@@ -40,7 +40,8 @@ fn split_sections(spec: &str) -> Vec<&str> {
     let mut sections = Vec::new();
     let mut start = 0;
     for (colon, _) in spec.match_indices(':') {
-        if colon != start + 1 || !is_windows_path(&spec[start..]) {
+        let ends_drive_letter = colon == start + 1 && is_windows_path(&spec[start..]);
+        if !ends_drive_letter {
             sections.push(&spec[start..colon]);
             start = colon + 1;
         }
@@ -64,10 +65,13 @@ fn check_mount(kind: &str, mount: &Value) -> Result<()> {
         _ => refuse!("volume type must be volume, bind, tmpfs, npipe, or cluster"),
     };
 
-    match (kind, is_empty(&mount["source"])) {
-        ("tmpfs", false) => refuse!("invalid tmpfs source, source must be empty"),
-        ("volume" | "tmpfs", _) | (_, false) => {}
-        _ => refuse!("invalid {kind} source, source cannot be empty"),
+    let has_source = !is_empty(&mount["source"]);
+    match kind {
+        "tmpfs" if has_source => refuse!("invalid tmpfs source, source must be empty"),
+        // A volume without a source is anonymous.
+        "tmpfs" | "volume" => {}
+        _ if !has_source => refuse!("invalid {kind} source, source cannot be empty"),
+        _ => {}
     }
 
     match incompatible_options.iter().find(|key| mount.get(key).is_some()) {
@@ -98,6 +102,7 @@ pub(crate) fn build_mount(namespace: Namespace, mount: &Value) -> Result<Value> 
         body["Source"] = name.into();
         body["VolumeOptions"] = volume_options(namespace, &mount["volume"], volume);
     } else if kind == "cluster" && !source.starts_with("group:") {
+        // `group:NAME` stands for any volume of a group. Only a single volume is declared in the file.
         let (name, _) = namespace.find("volume", source)?;
         body["Source"] = name.into();
     }

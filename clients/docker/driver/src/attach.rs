@@ -43,6 +43,7 @@ pub(crate) async fn begin(driver: &Arc<Driver>, id: String, sandbox: PathBuf) ->
     }
 
     let attached = with_retries(|| attach(driver, &id, &endpoint)).await;
+    // dockerd gets the error and gives up the start, so a failed endpoint is removed instead of retried.
     let stage = if attached.is_ok() {
         Stage::Joined
     } else {
@@ -54,6 +55,7 @@ pub(crate) async fn begin(driver: &Arc<Driver>, id: String, sandbox: PathBuf) ->
 
 /// Continues the starts that an earlier driver left unfinished, and so releases the containers that it held.
 pub(crate) fn resume(driver: &Arc<Driver>) {
+    // `attach_at_start` returns at once for an endpoint that is not joining.
     for id in driver.store.read(|state| state.endpoints.clone()).into_keys() {
         tokio::spawn(attach_at_start(driver.clone(), id));
     }
@@ -75,10 +77,12 @@ async fn attach_at_start(driver: Arc<Driver>, id: String) {
     sandbox.hold().await;
     let attached = with_retries(|| attach(&driver, &id, &endpoint)).await;
 
-    // No await from here on, or two networks of one container could each leave the release to the other.
+    // A container has one such task for each of its networks, and the last one to finish releases it. The runtime has
+    // one thread, so without an await before `finish`, two tasks cannot each leave the release to the other.
     if !is_other_endpoint_joining(&driver, &id, &endpoint.sandbox) {
         sandbox.release();
     }
+    // `Join` has already succeeded, so the endpoint counts as joined even after a failure, and is retried.
     if let Err(e) = finish(&driver, &id, Stage::Joined).and(attached) {
         tracing::warn!(
             "endpoint {id} was not ready when its container started: {}",

@@ -14,8 +14,12 @@ use crate::{Error, Result, time};
 const ANNOTATION: &str = "docker.spec";
 const NANOS_PER_MS: u64 = 1_000_000;
 const MIN_CERT_EXPIRY_MS: u64 = 3_600_000;
-/// The default of `--dispatcher-heartbeat`. netd also takes about so long to confirm a death.
+/// About how long netd takes to confirm a node's death.
+const DEATH_CONFIRMATION_MS: u64 = 5000;
+/// The default of `--dispatcher-heartbeat`.
 const DEFAULT_HEARTBEAT_MS: u64 = 5000;
+/// Swarm moves a node's tasks after it has missed this many heartbeats.
+const MISSED_HEARTBEATS: u64 = 3;
 /// The limit of netd's own `dispatcher-heartbeat`.
 const MAX_HEARTBEAT_MS: u64 = 60_000;
 /// The task history limit that stands in for Swarm's "keep every task".
@@ -127,15 +131,18 @@ fn non_zero(number: u64) -> Option<u64> {
 
 /// Returns the setting `node-grace` that gives the same delay as this heartbeat does in Swarm.
 ///
-/// Swarm moves a node's tasks after three missed heartbeats, and its users lengthen the heartbeat to delay that.
+/// Swarm's users lengthen the heartbeat to delay the move of a silent node's tasks. The time that netd takes to confirm
+/// a death is subtracted, since the grace comes on top of it.
 fn grace_ms(heartbeat_ms: u64) -> u64 {
-    3 * heartbeat_ms.max(DEFAULT_HEARTBEAT_MS) - DEFAULT_HEARTBEAT_MS
+    MISSED_HEARTBEATS * heartbeat_ms.max(DEFAULT_HEARTBEAT_MS) - DEATH_CONFIRMATION_MS
 }
 
 /// Returns the heartbeat that a client has set. One above netd's limit is recovered by inverting [`grace_ms`].
 fn heartbeat_ms(view: &ClusterView) -> u64 {
     match view.settings.dispatcher_heartbeat_ms {
-        MAX_HEARTBEAT_MS => MAX_HEARTBEAT_MS.max((view.settings.node_grace_ms + DEFAULT_HEARTBEAT_MS) / 3),
+        MAX_HEARTBEAT_MS => {
+            MAX_HEARTBEAT_MS.max((view.settings.node_grace_ms + DEATH_CONFIRMATION_MS) / MISSED_HEARTBEATS)
+        }
         shorter => shorter,
     }
 }

@@ -128,9 +128,14 @@ impl<'a> Matches<'a> {
             failures,
         } = self;
         let is_read = method == "GET";
-        // The client may mean a container on a node that did not answer. A removal, or a change by a short prefix,
-        // must rule that out. Other changes trust an exact name, because some nodes never answer.
-        let needs_all_nodes = method == "DELETE" || (!is_read && by_name.is_empty());
+        // The client may mean a container on a node that did not answer.
+        let needs_all_nodes = match method {
+            "GET" => false,
+            // A removal must rule that out.
+            "DELETE" => true,
+            // Other changes trust an exact name, because some nodes never answer. They do not trust a short prefix.
+            _ => by_name.is_empty(),
+        };
 
         let mut found = if by_name.is_empty() { by_prefix } else { by_name };
         if found.len() > 1 {

@@ -66,9 +66,14 @@ impl Mirror {
     /// It asks netd again before it fails, since the node may just have joined.
     pub(crate) async fn member(&self) -> Result<Arc<Cluster>> {
         let mut cluster = self.last();
-        if !cluster.is_member() && self.sync(&[Kind::Nodes]).await.follows(Kind::Services) {
-            cluster = self.sync(&Kind::ON_MEMBERS).await;
+        if !cluster.is_member() {
+            // The other watches open only while that of the nodes works.
+            let with_nodes = self.sync(&[Kind::Nodes]).await;
+            if with_nodes.is_current(Kind::Nodes) {
+                cluster = self.sync(&Kind::ON_MEMBERS).await;
+            }
         }
+
         if cluster.is_member() {
             Ok(cluster)
         } else {
@@ -81,11 +86,12 @@ impl Mirror {
     /// Without a leader, the tasks are the last known ones.
     pub(crate) async fn manager(&self) -> Result<Arc<Cluster>> {
         let mut cluster = self.member().await?;
+        // The node may just have been promoted, so catch up before refusing.
         if !cluster.is_manager() && !self.sync(&[Kind::Nodes]).await.is_manager() {
             return Err(Error::worker());
         }
 
-        // A client must not read the state from before its own change.
+        // After a `sync` has timed out, the mirror may lack a write. A client must not read the state from before it.
         if self.is_behind(&WRITABLE_KINDS) {
             return Err(Error::new(
                 503,
@@ -106,9 +112,8 @@ impl Mirror {
     /// Whether the tasks may be outdated, because their watch is down or behind, or there is no leader.
     pub(crate) fn has_stale_tasks(&self) -> bool {
         let cluster = self.last();
-        (cluster.has(Kind::Tasks) && !cluster.is_current(Kind::Tasks))
-            || self.is_behind(&[Kind::Tasks])
-            || !cluster.managers().any(|node| node.leader)
+        let is_watch_down = cluster.has(Kind::Tasks) && !cluster.is_current(Kind::Tasks);
+        is_watch_down || self.is_behind(&[Kind::Tasks]) || !cluster.managers().any(|node| node.leader)
     }
 
     fn is_behind(&self, kinds: &[Kind]) -> bool {

@@ -113,7 +113,8 @@ async fn add_overlays(api: &Api, containers: &mut [Value]) -> Result<()> {
         for settings in networks.values_mut() {
             replace_twin_id(&cluster, &twins, settings);
         }
-        // dockerd's entry for a network with a local driver wins.
+        // dockerd lists a task's container on `none` if only netd connects it. A network with a local driver is
+        // known to both, and dockerd's entry wins.
         for (name, settings) in task_networks.into_iter().flatten() {
             networks.remove("none");
             networks.entry(name).or_insert(settings);
@@ -122,10 +123,12 @@ async fn add_overlays(api: &Api, containers: &mut [Value]) -> Result<()> {
     Ok(())
 }
 
+/// If `settings` are those of a container on a twin, makes them refer to the overlay instead.
 fn replace_twin_id(cluster: &Cluster, twins: &[Value], settings: &mut Value) {
     let twin = twins.iter().find(|twin| twin["Id"] == settings["NetworkID"]);
     if let Some(info) = twin.and_then(|twin| overlay_twins::overlay_of(cluster, twin)) {
         settings["NetworkID"] = network::id(info).into();
+        // An address that the user has chosen is already in `IPAMConfig`. Show an assigned one there too.
         if !fixed_address::is_marked(settings) {
             settings["IPAMConfig"] = json!({"IPv4Address": settings["IPAddress"]});
         }

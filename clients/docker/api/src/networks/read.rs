@@ -24,31 +24,36 @@ const FILTERS: &[&str] = &["dangling", "driver", "id", "label", "name", "scope",
 pub(crate) async fn list(api: &Api, request: Request) -> Answer {
     let filters = Filters::parse(request.query.text("filters"), FILTERS)?;
     let cluster = lookup::cluster(api).await;
+
+    // While netd is down, a mixed list still shows dockerd's networks. An empty list of overlays would mislead.
     let only_overlays = filters.values("scope") == ["swarm"] || filters.values("driver") == ["overlay"];
     if only_overlays && let Some(outage) = cluster.why_networks_unknown() {
         return Err(outage.into());
     }
+    // The cache does not notice which networks services use, so it cannot serve the filter `dangling`.
     if filters.values("scope") == ["swarm"] && filters.values("dangling").is_empty() {
         return list_overlays_cached(api, cluster, filters);
     }
 
     let mut networks = render_overlays(&cluster, &filters)?;
     if filters.exact("scope", "local") || filters.exact("scope", "global") {
-        match with_timeout(DOCKERD_TIMEOUT, api.dockerd.forward(request)).await {
-            Ok(answer) => {
-                let local: Vec<Value> = serde_json::from_value(answer.into_json().await?).unwrap_or_default();
-                networks.extend(
-                    local
-                        .into_iter()
-                        .filter(|local| !overlay_twins::is_hidden(&cluster, local)),
-                );
-            }
-            // A manager without dockerd still deploys stacks.
-            Err(_) if cluster.is_member() => {}
-            Err(e) => return Err(e),
-        }
+        networks.extend(list_local(api, &cluster, request).await?);
     }
     Ok(Response::ok(&networks))
+}
+
+/// Lists dockerd's networks, without those that are hidden from clients.
+async fn list_local(api: &Api, cluster: &Cluster, request: Request) -> Result<Vec<Value>> {
+    let response = match with_timeout(DOCKERD_TIMEOUT, api.dockerd.forward(request)).await {
+        Ok(response) => response,
+        // `docker stack deploy` lists the networks, and must work on a manager without dockerd.
+        Err(_) if cluster.is_member() => return Ok(Vec::new()),
+        Err(e) => return Err(e),
+    };
+
+    let mut networks: Vec<Value> = serde_json::from_value(response.into_json().await?).unwrap_or_default();
+    networks.retain(|network| !overlay_twins::is_hidden(cluster, network));
+    Ok(networks)
 }
 
 /// Lists only the overlays, and reuses the last response if nothing has changed. Traefik asks for this at each poll.
@@ -72,7 +77,8 @@ fn render_overlays(cluster: &Cluster, filters: &Filters) -> Result<Vec<Value>> {
         "false" | "0" => Some(false),
         other => return Err(Error::invalid(format!("invalid filter 'dangling={other}'"))),
     };
-    if !(filters.exact("scope", "swarm") && filters.exact("type", "custom")) {
+    let admits_overlays = filters.exact("scope", "swarm") && filters.exact("type", "custom");
+    if !admits_overlays {
         return Ok(Vec::new());
     }
 
@@ -112,6 +118,7 @@ async fn inspect_in(api: &Api, cluster: &Cluster, request: Request, reference: &
     let overlay = if scope == "swarm" || [network::HOST_ID, network::BRIDGE_ID].contains(&reference) {
         let target = network::find(cluster.networks.values(), reference)?;
         if target.info().is_none() {
+            // Swarm's predefined `host` or `bridge`, which has no details.
             return Ok(Response::ok(&target.to_docker()));
         }
         target.info()
@@ -135,6 +142,7 @@ async fn inspect_in(api: &Api, cluster: &Cluster, request: Request, reference: &
 
 async fn render_details(api: &Api, cluster: &Cluster, info: &NetworkInfo, verbose: bool) -> Value {
     let mut answer = endpoints::render_with_peers(cluster, info);
+    // An overlay exists without dockerd. If that does not answer, the overlay is shown without containers.
     let members = with_timeout(DOCKERD_TIMEOUT, containers::members(api, info)).await;
     answer["Containers"] = members.unwrap_or_default().into();
     if verbose {

@@ -10,6 +10,7 @@ use super::containers::names_overlay;
 use crate::{
     api::Api,
     http::{Answer, Request, Response, escape},
+    mirror::Cluster,
     task_label::TASK_LABEL,
 };
 
@@ -52,14 +53,8 @@ async fn with_traffic(api: &Api, name: &str, line: &[u8]) -> Option<Bytes> {
 
     // netd's interfaces are recognised by their prefix, or by the name that the service has chosen for them.
     let cluster = api.mirror.last();
+    let prefix = interface_prefix(&cluster, &container)?;
     let labels = &container["Config"]["Labels"];
-    let is_task = labels[TASK_LABEL].is_string();
-    let prefix = match container["HostConfig"]["NetworkMode"].as_str()? {
-        "none" if is_task => "eth",
-        "host" => return None,
-        _ if is_task || names_overlay(&cluster, &container) => "netd",
-        _ => return None,
-    };
     let service = labels["netd.service"]
         .as_str()
         .and_then(|name| cluster.services.get(name));
@@ -75,6 +70,19 @@ async fn with_traffic(api: &Api, name: &str, line: &[u8]) -> Option<Bytes> {
         }
     }
     Some(format!("{sample}\n").into())
+}
+
+/// Returns how the names of netd's interfaces in `container` begin, or `None` if it has none.
+fn interface_prefix(cluster: &Cluster, container: &Value) -> Option<&'static str> {
+    let is_task = container["Config"]["Labels"][TASK_LABEL].is_string();
+    match container["HostConfig"]["NetworkMode"].as_str()? {
+        // dockerd gives this task no interfaces, so netd's have the usual names.
+        "none" if is_task => Some("eth"),
+        "host" => None,
+        // Here the names `ethN` belong to dockerd.
+        _ if is_task || names_overlay(cluster, container) => Some("netd"),
+        _ => None,
+    }
 }
 
 fn parse_interface_line(line: &str) -> Option<(&str, Map<String, Value>)> {

@@ -18,12 +18,7 @@ pub(super) fn rewrite(key: &str, service: &mut Value, is_job: bool, notes: &mut 
         deploy["replicas"] = service["scale"].clone();
     }
 
-    // Compose never kills a container for its health, so a first start may take any time.
-    if deploy["labels"][SLOW_START_LABEL].is_null() {
-        // A service with a `failure_action` is the exception: with a slow start, its update could never fail.
-        let is_slow = deploy["update_config"]["failure_action"].is_null().to_string();
-        deploy["labels"][SLOW_START_LABEL] = text_or(&service["labels"][SLOW_START_LABEL], &is_slow).into();
-    }
+    default_to_slow_start(service, &mut deploy);
 
     if is_job {
         let mode = text_or(&deploy["mode"], "replicated").trim_end_matches("-job");
@@ -49,6 +44,23 @@ pub(super) fn rewrite(key: &str, service: &mut Value, is_job: bool, notes: &mut 
     Ok(())
 }
 
+/// Sets the label that lets a task fail its health check until its first success, unless the file sets it.
+///
+/// Compose never kills a container for its health, so a first start may take any time. A service with a
+/// `failure_action` is the exception: with a slow start, its update could never fail.
+fn default_to_slow_start(service: &Value, deploy: &mut Value) {
+    if deploy["labels"][SLOW_START_LABEL].is_null() {
+        let default = if deploy["update_config"]["failure_action"].is_null() {
+            "true"
+        } else {
+            "false"
+        };
+        deploy["labels"][SLOW_START_LABEL] = text_or(&service["labels"][SLOW_START_LABEL], default).into();
+    }
+}
+
+/// Covers the values of `restart` that mean something else in a stack file, where both `no` and an absent key give
+/// Swarm's default of always restarting.
 fn rewrite_restart_policy(service: &Value, deploy: &mut Value, is_job: bool) {
     if deploy["restart_policy"].is_null() {
         match (text(&service["restart"]), is_job) {
@@ -92,8 +104,10 @@ fn rewrite_resources(service: &Value, resources: &mut Value) -> Result<()> {
         ("reservations", "memory", &service["mem_reservation"]),
     ] {
         let amount = resources[kind].get(key).unwrap_or(fallback).clone();
+        if amount.is_null() {
+            continue;
+        }
         resources[kind][key] = match (key, scalar_to_string(&amount)) {
-            _ if amount.is_null() => continue,
             // A negative amount means no limit.
             (_, number) if number.starts_with('-') => Value::Null,
             ("cpus", number) => format!("{:.3}", units::parse_float(&number).map_err(|e| e.context(key))?).into(),

@@ -8,16 +8,26 @@ use super::dialect::Dialect;
 use crate::error::{Result, refuse};
 use crate::tree::{entries, integer, items, scalar_to_string, text, text_or};
 
+/// Whether a request for GPUs has `count: 0`.
+fn requests_nothing(request: &Value, dialect: Dialect) -> bool {
+    if !items(&request["device_ids"]).is_empty() {
+        return false;
+    }
+    match integer(&request["count"]) {
+        Some(count) => count == 0,
+        // Compose omits a count of 0. Some releases also omit the default, all GPUs, which is then assumed.
+        None => !dialect.has_all_gpus,
+    }
+}
+
 /// Removes the requests with `count: 0`. Returns whether there was one.
 pub(super) fn remove_empty_requests(service: &mut Value, dialect: Dialect) -> bool {
-    let requests_nothing = |request: &mut Value| {
-        items(&request["device_ids"]).is_empty()
-            && integer(&request["count"]).map_or(!dialect.has_all_gpus, |count| count == 0)
-    };
     let mut removed = 0;
     for pointer in ["/gpus", "/deploy/resources/reservations/devices"] {
         if let Some(Value::Array(requests)) = service.pointer_mut(pointer) {
-            removed += requests.extract_if(.., requests_nothing).count();
+            removed += requests
+                .extract_if(.., |request| requests_nothing(request, dialect))
+                .count();
         }
     }
     removed > 0
@@ -57,7 +67,9 @@ fn set_label(service: &mut Value, key: &str, value: String) {
 /// The value of `--device`.
 fn format_device(device: &Value) -> String {
     let source = text_or(device, text(&device["source"]));
-    if device.is_string() || !source.starts_with('/') {
+    // A source that is no path names a CDI device, such as `nvidia.com/gpu=0`, which has no target.
+    let is_cdi_name = !source.starts_with('/');
+    if device.is_string() || is_cdi_name {
         return source.to_owned();
     }
     let target = text_or(&device["target"], source);

@@ -14,6 +14,9 @@ use crate::namespace::{Namespace, is_predefined};
 use crate::ports::unbracket;
 use crate::tree::{entries, entries_mut, is_empty, items, items_mut, push, scalar_to_string, text};
 
+/// The smallest range for automatic addresses has four of them.
+const MAX_RANGE_PREFIX_LEN: u8 = 30;
+
 /// Rewrites the networks, and each service's use of them, into the form of a stack file.
 pub(super) fn rewrite(document: &mut Value, notes: &mut Vec<String>) -> Result<()> {
     let original = document.clone();
@@ -98,7 +101,7 @@ fn exclude_fixed_addresses(pool: &mut Value, fixed: &[Ipv4Addr]) {
     };
     let is_free = |range: &Ipv4Net| !fixed.iter().any(|address| range.contains(address));
     if is_empty(&pool["ip_range"]) && !is_free(&subnet) {
-        let mut ranges = (subnet.prefix_len()..=30)
+        let mut ranges = (subnet.prefix_len()..=MAX_RANGE_PREFIX_LEN)
             .flat_map(|length| subnet.subnets(length))
             .flatten();
         pool["ip_range"] = ranges.find(is_free).map(|range| range.to_string()).into();
@@ -131,6 +134,7 @@ fn label_fixed_addresses(networks: &Value, service: &mut Value) -> Result<()> {
     for (key, attachment) in entries(&service["networks"]) {
         let pools = items(&networks[key]["ipam"]["config"]).iter();
         let subnets: Vec<IpNet> = pools.filter_map(|pool| text(&pool["subnet"]).parse().ok()).collect();
+        // The file does not list the subnets of an external network, so its addresses cannot be checked here.
         let fits = |ip: IpAddr| networks[key]["external"] == true || subnets.iter().any(|net| net.contains(&ip));
         for address in ["ipv4_address", "ipv6_address"]
             .iter()
@@ -149,6 +153,7 @@ fn label_fixed_addresses(networks: &Value, service: &mut Value) -> Result<()> {
     Ok(())
 }
 
+/// Replaces the service's networks with one that stands for its `network_mode`, and adds that to `networks`.
 fn rewrite_network_mode(networks: &mut Value, key: &str, service: &mut Value, notes: &mut Vec<String>) -> Result<()> {
     let mode = scalar_to_string(&service["network_mode"]);
     let definition = match mode.as_str() {
@@ -158,11 +163,14 @@ fn rewrite_network_mode(networks: &mut Value, key: &str, service: &mut Value, no
         "default" => json!({"name": "bridge", "external": true}),
         name => json!({"name": name, "external": true}),
     };
-    if matches!(mode.as_str(), "host" | "none") && !is_empty(&service["ports"].take()) {
-        notes.push(format!("services.{key}.ports has no effect with network_mode: {mode}"));
+    if matches!(mode.as_str(), "host" | "none") {
+        let removed_ports = service["ports"].take();
+        if !is_empty(&removed_ports) {
+            notes.push(format!("services.{key}.ports has no effect with network_mode: {mode}"));
+        }
     }
 
-    // No file can refer to a key with a space.
+    // The space keeps this key apart from the networks that a file can refer to.
     let network = format!("of {key}");
     service["networks"] = json!({&network: null});
     networks[network] = definition;

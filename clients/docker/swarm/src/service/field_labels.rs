@@ -16,6 +16,9 @@ use model::{
 use super::labels::{find_label, joined_service, unquoted};
 use crate::{Error, Result};
 
+const VOLUMES: &str = "netd.volumes";
+const ALLOW_FROM: &str = "netd.allow-from";
+const STOP_WHEN_CUT_OFF: &str = "netd.stop-when-cut-off";
 /// The prefix of the label that sets the owner of a tmpfs. The rest of the key is the mount's target.
 const TMPFS_OWNER: &str = "netd.tmpfs-owner.";
 
@@ -32,19 +35,12 @@ pub(super) fn apply_labels(spec: &mut ServiceSpec, stored: Option<&ServiceSpec>)
     let keys = old_and_new.flat_map(|spec| spec.labels.keys().chain(spec.run().container_labels.keys()));
     for key in BTreeSet::from_iter(keys.cloned()) {
         let wanted = find_label(spec, &[&key]);
-        // Release 0.3 stores any label and ignores it. One that protects data must not stay without effect.
-        let is_unapplied = match key.as_str() {
-            "netd.volumes" => spec.fields.volumes.is_none(),
-            "netd.allow-from" => spec.traffic.allow_from.is_empty(),
-            "netd.stop-when-cut-off" => spec.fields.stop_when_cut_off_ms.is_none(),
-            _ => false,
-        };
         let is_changed = wanted != stored.and_then(|stored| find_label(stored, &[&key]));
 
         let text = wanted.map(|(_, text)| text);
         if is_changed {
             apply_label(spec, &key, text)?;
-        } else if is_unapplied {
+        } else if is_unapplied_protection(spec, &key) {
             // A wrong value must not block other changes. `label_warnings` names it.
             let _ = apply_label(spec, &key, text);
         }
@@ -52,10 +48,24 @@ pub(super) fn apply_labels(spec: &mut ServiceSpec, stored: Option<&ServiceSpec>)
     Ok(())
 }
 
+/// Whether `key` is a label that protects data, and its field is unset.
+///
+/// Release 0.3 stored these labels without acting on them. After an upgrade they look unchanged, but must not stay
+/// without effect.
+fn is_unapplied_protection(spec: &ServiceSpec, key: &str) -> bool {
+    match key {
+        VOLUMES => spec.fields.volumes.is_none(),
+        ALLOW_FROM => spec.traffic.allow_from.is_empty(),
+        STOP_WHEN_CUT_OFF => spec.fields.stop_when_cut_off_ms.is_none(),
+        _ => false,
+    }
+}
+
 /// Applies one label. `text` is `None` if the label has been removed.
 fn apply_label(spec: &mut ServiceSpec, key: &str, text: Option<String>) -> Result<()> {
     let value = unquoted(text.as_deref().unwrap_or_default().trim());
-    if key == "netd.allow-from" {
+    // These two labels have error messages of their own. `set_field` ignores them.
+    if key == ALLOW_FROM {
         spec.traffic.allow_from = parse_subnets(if text.is_none() { "all" } else { value })?;
     } else if key == "netd.allow-link-local" {
         spec.fields.allow_link_local =
@@ -70,25 +80,28 @@ fn apply_label(spec: &mut ServiceSpec, key: &str, text: Option<String>) -> Resul
 
 /// Takes back the fields that [`apply_labels`] has set for unchanged labels, if a cluster in this `format` would refuse
 /// the whole update for them. Returns a warning for each.
+///
+/// `format` is the release whose data the cluster stores. It stays the old one until an upgrade is finished.
 pub(super) fn postpone_unchanged(spec: &mut ServiceSpec, stored: &ServiceSpec, format: Release) -> Vec<String> {
     let mut postponed = Vec::new();
     let is_unchanged = |spec: &ServiceSpec, key| find_label(spec, &[key]) == find_label(stored, &[key]);
 
+    // Both fields came with release 0.4, but the policy `stay-all` only with 0.5.
     let volumes_release = if spec.fields.stay_all {
         Release(0, 5)
     } else {
         Release(0, 4)
     };
-    if is_unchanged(spec, "netd.volumes") && spec.fields.volumes.is_some() && format < volumes_release {
+    if is_unchanged(spec, VOLUMES) && spec.fields.volumes.is_some() && format < volumes_release {
         spec.fields.volumes = None;
         spec.fields.stay_all = false;
-        postponed.push("netd.volumes");
+        postponed.push(VOLUMES);
     }
 
     let stops_when_cut_off = spec.fields.stop_when_cut_off_ms.is_some();
-    if is_unchanged(spec, "netd.stop-when-cut-off") && stops_when_cut_off && format < Release(0, 4) {
+    if is_unchanged(spec, STOP_WHEN_CUT_OFF) && stops_when_cut_off && format < Release(0, 4) {
         spec.fields.stop_when_cut_off_ms = None;
-        postponed.push("netd.stop-when-cut-off");
+        postponed.push(STOP_WHEN_CUT_OFF);
     }
 
     let warning = |key| format!("the label {key} has no effect until an update after `{FINISH_COMMAND}`");
@@ -99,7 +112,7 @@ pub(super) fn postpone_unchanged(spec: &mut ServiceSpec, stored: &ServiceSpec, f
 fn set_field(spec: &mut ServiceSpec, key: &str, text: &str) -> Result<(), &'static str> {
     let fields = &mut spec.fields;
     match (key, text.to_ascii_lowercase().as_str()) {
-        ("netd.volumes", text) => {
+        (VOLUMES, text) => {
             fields.volumes = match text {
                 "" => None,
                 "move" => Some(VolumePolicy::Move),
@@ -108,8 +121,8 @@ fn set_field(spec: &mut ServiceSpec, key: &str, text: &str) -> Result<(), &'stat
             };
             fields.stay_all = text == "stay-all";
         }
-        ("netd.stop-when-cut-off", "" | "never") => fields.stop_when_cut_off_ms = None,
-        ("netd.stop-when-cut-off", time) => {
+        (STOP_WHEN_CUT_OFF, "" | "never") => fields.stop_when_cut_off_ms = None,
+        (STOP_WHEN_CUT_OFF, time) => {
             fields.stop_when_cut_off_ms = Some(units::parse_time(time).ok_or("a time such as 30s, or never")?)
         }
         ("netd.slow-start", text) => fields.slow_start = parse_bool(text)?,

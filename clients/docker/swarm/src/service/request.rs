@@ -125,6 +125,7 @@ fn merge_update(
 
     let mut spec = merge(&stored.spec, &shown, wanted)?;
     if needs_new_tasks {
+        // Every release replaces the tasks when this variable changes.
         spec.env.insert(ServiceSpec::RESTART.into(), stored.changed.to_string());
     }
     Ok(spec)
@@ -143,23 +144,28 @@ fn set_newer_fields(spec: &mut ServiceSpec, swarm: &Spec, stored: Option<&Servic
     spec.fields.platforms = task.placement.as_ref().map(placement::platforms).unwrap_or_default();
 
     // Setting these fields replaces the tasks, which must not happen when a service from release 0.2 is only scaled.
-    if !stored.is_some_and(|stored| keeps_tasks(&stored.spec, spec, swarm)) {
+    // So they are set only when the service gets new tasks anyway.
+    let gets_new_tasks = stored.is_none_or(|stored| requires_new_tasks(&stored.spec, spec, swarm));
+    if gets_new_tasks {
         spec.fields.unset_env = unset_variables(swarm);
         Options::of(swarm).store(&mut spec.fields);
     }
 
+    // `swarm_placement` makes constraints ignore case, and keeps limits from excluding small nodes. A stored service
+    // keeps its rules of placement until the client changes one of those settings.
     if stored.is_none_or(|stored| changes_constraints_or_limits(&stored.spec, spec)) {
         let has_limits = spec.limits.cpu_milli != 0 || spec.limits.memory != 0;
         spec.fields.swarm_placement = has_limits || !spec.placement.constraints.is_empty();
     }
 }
 
-/// Whether the client has changed nothing that requires new tasks.
-fn keeps_tasks(old: &ServiceSpec, new: &ServiceSpec, swarm: &Spec) -> bool {
+/// Whether the client has changed something that requires new tasks.
+fn requires_new_tasks(old: &ServiceSpec, new: &ServiceSpec, swarm: &Spec) -> bool {
+    // `old` may lack the newer fields, so compare with what its client sent.
     let old_swarm = spec_annotation::restore_without_ranges("", old);
-    !old.replaces(new)
-        && unset_variables(&old_swarm) == unset_variables(swarm)
-        && Options::of(&old_swarm) == Options::of(swarm)
+    old.replaces(new)
+        || unset_variables(&old_swarm) != unset_variables(swarm)
+        || Options::of(&old_swarm) != Options::of(swarm)
 }
 
 fn unset_variables(swarm: &Spec) -> BTreeSet<String> {

@@ -140,7 +140,8 @@ impl<'a> Tasks<'a> {
         let node = self.node(history.node);
         let is_known = node.is_some() && history.service_id == info.meta.id;
         let runs = if is_known { &history.runs[..] } else { &[] };
-        // As in netd's balancing, a service keeps the tasks on a dead node while it has no others.
+        // netd keeps balancing to the tasks on a dead node while their service has no others. Likewise, they count as
+        // lost only once the service runs elsewhere.
         let lost = self.is_down(history.node) && info.service.spec.job.is_none() && self.runs_on_live_node(info);
 
         runs.iter().enumerate().map(move |(index, status)| Task {
@@ -172,13 +173,9 @@ impl<'a> Tasks<'a> {
             return Vec::new();
         };
 
-        // A service that is no job keeps its ended slots when only the rules for running tasks change, so its reports
-        // count in any generation.
-        let is_job = info.service.spec.job.is_some();
         let known: BTreeSet<u32> = reported
             .iter()
-            .filter(|task| !is_job || task.generation() == job.generation)
-            .filter(|task| task.current || task.status.state == TaskState::Complete || job.failed.contains(task.slot))
+            .filter(|task| represents_slot(task, job))
             .map(|task| task.slot)
             .collect();
 
@@ -222,10 +219,10 @@ impl<'a> Tasks<'a> {
             .map(|task| task.slot)
             .collect();
 
-        let unfinished = spec
-            .replicas
-            .saturating_sub(job.map_or(0, |job| job.completed.len() + job.failed.len()));
-        let wanted = unfinished.min(spec.job.and_then(|job| job.max_concurrent).map_or(u32::MAX, u32::from));
+        let ended = job.map_or(0, |job| job.completed.len() + job.failed.len());
+        let unfinished = spec.replicas.saturating_sub(ended);
+        let max_concurrent = spec.job.and_then(|job| job.max_concurrent).map_or(u32::MAX, u32::from);
+        let wanted = unfinished.min(max_concurrent);
         let missing = (wanted as usize).saturating_sub(placed.len()).min(MAX_PENDING);
 
         let free_slots = (1..=spec.replicas).filter(|slot| !placed.contains(slot) && !has_ended(job, *slot));
@@ -253,6 +250,19 @@ impl<'a> Tasks<'a> {
     fn node(self, id: NodeId) -> Option<&'a NodeInfo> {
         self.nodes.get(&id.0.to_string())
     }
+}
+
+/// Whether a reported task shows its slot's present state, so that none need be built from the record `job`.
+fn represents_slot(task: &Task<'_>, job: &JobInfo) -> bool {
+    // A job runs anew in each generation. Another service keeps its ended slots when only the rules for running tasks
+    // change, so its reports count in any generation.
+    let is_job = task.service.service.spec.job.is_some();
+    if is_job && task.generation() != job.generation {
+        return false;
+    }
+
+    // A failed attempt does not represent a slot that has completed later.
+    task.current || task.status.state == TaskState::Complete || job.failed.contains(task.slot)
 }
 
 fn has_ended(job: Option<&JobInfo>, slot: u32) -> bool {

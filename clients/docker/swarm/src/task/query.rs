@@ -105,6 +105,7 @@ impl<'a> Tasks<'a> {
     /// All runs of a slot share one log, so the writer is the newest run that started before the line's time.
     pub fn writer(self, info: &'a ServiceInfo, line: &LogLine) -> Option<Task<'a>> {
         let Some(history) = self.histories.get(&format!("{}{}", line.task, line.node)) else {
+            // The node no longer reports this slot. If it has ended there, the managers still have a record of it.
             let job = self.job(info)?;
             let (_, slot) = line.task.slot()?;
             let ran_there = job.ran_on.get(&line.node)?.contains(slot);
@@ -115,6 +116,7 @@ impl<'a> Tasks<'a> {
         let writer = self
             .runs(info, history)
             .find(|task| task.run().is_some_and(|run| run.created_ms < at_ms));
+        // A line from before the service's creation was written by an earlier service of this name.
         if writer.is_none() && at_ms >= info.meta.created_ms {
             return self.runs(info, history).last();
         }
