@@ -37,7 +37,7 @@ pub enum Profile {
     /// Unoptimised, with debug assertions.
     Debug,
     Release,
-    /// The fastest code, for packages and benchmarks.
+    /// Like `Release`, with the hot libraries optimised for speed. For packages and benchmarks.
     Dist,
 }
 
@@ -63,7 +63,7 @@ impl Profile {
     pub(crate) fn target_dir(self) -> anyhow::Result<PathBuf> {
         match self {
             // `target/dist` is the folder of the packages.
-            Profile::Dist => Ok(target_dir()?.join("lto")),
+            Profile::Dist => Ok(target_dir()?.join("shipped")),
             _ => target_dir(),
         }
     }
