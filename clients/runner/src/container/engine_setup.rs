@@ -12,6 +12,7 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
+use model::reasons::v0_4::DOCKER_DOES_NOT_ANSWER;
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -77,7 +78,7 @@ impl EngineSetup {
 
         if running.is_none() {
             println!(
-                "Docker does not answer at {}; it can run netd's tasks once it starts",
+                "Docker {DOCKER_DOES_NOT_ANSWER} at {}; it can run netd's tasks once it starts",
                 socket.display()
             );
             return Ok(());
