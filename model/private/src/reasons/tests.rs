@@ -12,6 +12,8 @@ const REWORDED: &str = "some other words";
 
 #[test]
 fn the_problem_of_a_public_name_begins_with_its_url() {
+    let written = v0_4::describe_public_name_problem("shop.example", "x");
+    assert_eq!(written, "https://shop.example: x");
     assert!(v0_4::is_about_public_name("https://shop.example: x"));
     assert!(!v0_4::is_about_public_name("cannot reach https://ca.example"));
 }

@@ -56,6 +56,7 @@ pub const ON_ANOTHER_LINK: &str = "it is on another link with the same subnet: t
 
 /// The TLS alert of a peer, as rustls prints it.
 const EXPIRED_ALERT: &str = "CertificateExpired";
+const PUBLIC_NAME_PREFIX: &str = "https://";
 const INSTEAD_OF: &str = " instead of ";
 const CHECK_OUTPUT_SEPARATOR: &str = ": ";
 const PENALTIES_PREFIX: &str = "it would serve only in part: ";
@@ -131,9 +132,14 @@ pub(crate) fn is_seen_by_leader(problem: &str) -> bool {
     problem.starts_with(SEEN_BY_LEADER)
 }
 
+/// Writes the entry of `Status::problems` that [`is_about_public_name`] recognises.
+pub fn describe_public_name_problem(name: &str, problem: &str) -> String {
+    format!("{PUBLIC_NAME_PREFIX}{name}: {problem}")
+}
+
 /// Whether one of `Status::problems` concerns a public name, and not the node. It then reads `https://NAME: PROBLEM`.
 pub fn is_about_public_name(problem: &str) -> bool {
-    problem.starts_with("https://")
+    problem.starts_with(PUBLIC_NAME_PREFIX)
 }
 
 /// Derives the reason from `ServiceView::failing`. A task's report begins with its id, `SERVICE.SLOT`.

@@ -10,6 +10,7 @@ use model::{
     ApiError, Code, Name, Release, ServiceSpec,
     api::{ChangeAnswer, HttpsView, ProxyView},
     https::{PROXY, follow_labels, has_dormant_labels, parse_name},
+    reasons::v0_4,
 };
 use netd_https::{OrderRecord, acme::AccountKey, check, proxy};
 use netd_leader::https::{controller, orders, stored::Stored};
@@ -77,7 +78,7 @@ pub(crate) fn problems(member: &ClusterMember, manager: &Manager) -> Vec<String>
         .routes()
         .views(unix_secs(), |_, _| false)
         .into_iter();
-    let of_names = views.filter_map(|view| Some(format!("https://{}: {}", view.name, view.problem?)));
+    let of_names = views.filter_map(|view| Some(v0_4::describe_public_name_problem(&view.name, &view.problem?)));
     controller::proxy_problem(member).into_iter().chain(of_names).collect()
 }
 
