@@ -271,8 +271,8 @@ impl RaftPeer {
         self.ensure_leader()?;
         self.ensure_not_transferring()?;
 
-        // A joint configuration can only be left, and no other can be left. The library would silently replace a
-        // change that does not fit, or that overlaps with another, with an empty entry.
+        // A joint configuration accepts only the change that leaves it, and no other accepts that change. The
+        // library would silently replace an unfitting or overlapping change with an empty entry.
         let is_joint = !self.conf().outgoing.is_empty();
         let leaves_joint = change.steps.is_empty();
         if self.has_pending_conf_change() || is_joint != leaves_joint {
