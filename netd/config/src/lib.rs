@@ -159,7 +159,7 @@ pub enum Mode {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct LogSection {
-    /// `error`, `warn`, `info`, `debug`, `trace`, or a list such as `info,netd::gossip=debug`. Default `info`.
+    /// `error`, `warn`, `info`, `debug`, `trace`, or a list such as `info,netd_agent::gossip=debug`. Default `info`.
     pub level: String,
     /// Default `text`.
     pub format: LogFormat,

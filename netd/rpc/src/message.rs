@@ -55,7 +55,7 @@ pub struct ReturnRequest {
     pub certificate: String,
     /// Certificate request, in PEM.
     pub csr: String,
-    /// This connection's TLS `binding`, signed with the node's key.
+    /// This connection's TLS `channel_binding`, signed with the node's key.
     pub proof: Vec<u8>,
 }
 

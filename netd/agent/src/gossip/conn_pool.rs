@@ -23,7 +23,7 @@ pub(super) struct Conn<S> {
     pub(super) addr: SocketAddr,
     /// On the same monotonic clock as [`PoolContext::time`].
     pub(super) opened_at: Duration,
-    /// The generation of this node's certificate at the handshake (`Tls::replaced`).
+    /// The generation of this node's certificate at the handshake (`Tls::watch_replacements`).
     pub(super) cert_generation: u64,
 }
 
