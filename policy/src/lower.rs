@@ -3,6 +3,9 @@
 //! An *endpoint* is a task's interface on one network, and its *guard* holds its modes. Endpoints that match the same
 //! rules share a *class*. The trie `rules` maps a class, direction, peer and port to the rule that allows the flow.
 //! Peers and rules are known by the hashes of [`identity`]. The reconciler writes the maps (docs/design/policy.md).
+//!
+//! A [`Party`] is an actual client or server, with its service, network and addresses. An [`End`] is a rule's pattern
+//! for its clients or its servers, such as a label or a range. One party may match many ends.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,6 +36,15 @@ pub const ROOM_FOR_RULES: usize = 200_000;
 
 /// Matches all traffic, by leaving the 8 bits of the protocol and the 16 bits of the port open.
 const ALL_PORTS: PortBlock = PortBlock { word: 0, free_bits: 24 };
+
+/// Identifies a local endpoint, as in [`Guard::endpoint`].
+type EndpointKey = u64;
+/// The hash that [`class_of`] computes.
+type ClassId = u64;
+/// The identity of a flow's other side, or a constant for a kind of peer, such as [`NODES`] or [`OUTSIDE`].
+type PeerId = u64;
+/// The identity of a user's rule, or one of [`NO_RULE`], [`PUBLISHED`] and [`ALWAYS`].
+type RuleId = u64;
 
 /// An endpoint of this node that has a mode.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,11 +82,11 @@ impl Local {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Tables {
     /// By [`Guard::endpoint`]. [`Guard::tag`] is left for the writer to fill in.
-    pub guards: BTreeMap<u64, Guard>,
+    pub guards: BTreeMap<EndpointKey, Guard>,
     /// The identity and the network of each range of addresses.
     pub ranges: BTreeMap<RangeKey, Range>,
     /// The identity of the allowing rule, or one of `NO_RULE`, `PUBLISHED` and `ALWAYS`.
-    pub rules: BTreeMap<RuleKey, u64>,
+    pub rules: BTreeMap<RuleKey, RuleId>,
     /// `rules` had no room for all entries.
     pub is_cut: bool,
 }
@@ -82,7 +94,7 @@ pub struct Tables {
 /// The entries of one class in one direction.
 #[derive(Clone, Copy)]
 struct Side {
-    class: u64,
+    class: ClassId,
     direction: u8,
 }
 
@@ -90,7 +102,7 @@ struct Side {
 struct RangeEntry {
     side: Side,
     ports: Option<Ports>,
-    rule: u64,
+    rule: RuleId,
 }
 
 /// [`Tables`] under construction.
@@ -102,7 +114,7 @@ struct Lowering<'a> {
 }
 
 /// Builds the maps for the local endpoints that have a mode. `locals` is keyed by [`Guard::endpoint`].
-pub fn build_tables(intent: &Intent, locals: &BTreeMap<u64, Local>) -> Tables {
+pub fn build_tables(intent: &Intent, locals: &BTreeMap<EndpointKey, Local>) -> Tables {
     // A node that has lost its last guard must equal one that never had any.
     if locals.is_empty() {
         return Tables::default();
@@ -142,12 +154,17 @@ pub fn build_tables(intent: &Intent, locals: &BTreeMap<u64, Local>) -> Tables {
 /// Hashes everything on which an endpoint's entries depend. `ends` are the ends of rules that match it.
 ///
 /// The hash covers `Debug` forms, so renaming [`End::Range`] or a field of [`Port`] changes keys in the kernel.
-fn class_of(local: &Local, ends: &BTreeSet<End>) -> u64 {
+fn class_of(local: &Local, ends: &BTreeSet<End>) -> ClassId {
     let ranges = Vec::from_iter(ends.iter().filter(|end| matches!(end, End::Range(_))));
     identity::of(format_args!(
         "{:?} {} {ranges:?} {:?}",
         local.service, local.network, local.mapped
     ))
+}
+
+/// The identity of a service's virtual addresses. Identities are even, which reserves the lowest bit for [`VIP`].
+fn vip_identity(service: &Name) -> PeerId {
+    identity::of(service) | VIP
 }
 
 fn encode_mode(mode: PolicyMode) -> u8 {
@@ -183,7 +200,7 @@ impl Lowering<'_> {
         for (name, service) in &set.intent.services {
             if local.service.as_ref() == Some(name) {
                 // A task may always call its own service, and the link-local addresses that the service has opened.
-                self.add_entries(side, identity::of(name) | VIP, None, ALWAYS);
+                self.add_entries(side, vip_identity(name), None, ALWAYS);
                 for address in &service.spec.fields.allow_link_local {
                     self.allow_peer(side, local, &End::Range(IpAddr::V4(*address).into()), None, ALWAYS);
                 }
@@ -224,12 +241,12 @@ impl Lowering<'_> {
                 .set
                 .find_rule(ends, &server_ends, target)
                 .map_or(NO_RULE, identity::of);
-            self.add_entries(side, identity::of(name) | VIP, published.narrowest_ports(), rule);
+            self.add_entries(side, vip_identity(name), published.narrowest_ports(), rule);
         }
     }
 
     /// Adds entries for each identity that `peer` matches.
-    fn allow_peer(&mut self, side: Side, local: &Local, peer: &End, ports: Option<Ports>, rule: u64) {
+    fn allow_peer(&mut self, side: Side, local: &Local, peer: &End, ports: Option<Ports>, rule: RuleId) {
         if self.tables.is_cut {
             return;
         }
@@ -270,7 +287,7 @@ impl Lowering<'_> {
     }
 
     /// Adds the entries that cover `ports` for one peer. `None` covers all traffic.
-    fn add_entries(&mut self, side: Side, peer: u64, ports: Option<Ports>, rule: u64) {
+    fn add_entries(&mut self, side: Side, peer: PeerId, ports: Option<Ports>, rule: RuleId) {
         match ports {
             None => self.add_entry(side, peer, ALL_PORTS, rule),
             Some(ports) => {
@@ -282,7 +299,7 @@ impl Lowering<'_> {
     }
 
     /// Adds one entry if there is room. The first entry for a key wins.
-    fn add_entry(&mut self, side: Side, peer: u64, block: PortBlock, rule: u64) {
+    fn add_entry(&mut self, side: Side, peer: PeerId, block: PortBlock, rule: RuleId) {
         // netd's own entries may also use the part of the map that is closed to users' rules.
         let capacity = match rule {
             NO_RULE | PUBLISHED | ALWAYS => MAX_RULE_ENTRIES,

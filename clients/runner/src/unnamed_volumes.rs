@@ -89,16 +89,25 @@ pub(crate) fn mark_path(mountpoint: &Path) -> PathBuf {
     mountpoint.with_file_name(MARK)
 }
 
-/// The volumes to remove one by one with a container, if Docker must not remove all its unnamed ones.
+/// Which of a container's unnamed volumes are removed with it.
+pub(crate) enum VolumeRemoval {
+    /// Docker removes them all by itself.
+    All,
+    /// These are removed one by one, and the others stay.
+    Only(Vec<String>),
+    KeepAll,
+}
+
+/// Chooses the unnamed volumes to remove with a container: those without the mark.
 ///
-/// `inspected` is Docker's description of the container. Returns `None` if none of its volumes has the mark.
-pub(crate) fn volumes_to_remove_singly(inspected: &Value) -> Option<Vec<String>> {
+/// `inspected` is Docker's description of the container.
+pub(crate) fn plan_removal(inspected: &Value) -> VolumeRemoval {
     let mounted_by_name = inspected["HostConfig"]["Mounts"].as_array().into_iter().flatten();
     let mounted_by_name = BTreeSet::from_iter(mounted_by_name.filter_map(|mount| mount["Source"].as_str()));
 
     let mut has_mark = false;
     let mut unmarked = Vec::new();
-    for mount in inspected["Mounts"].as_array()? {
+    for mount in inspected["Mounts"].as_array().into_iter().flatten() {
         let Some(name) = mount["Name"]
             .as_str()
             .filter(|name| is_random_name(name) && !mounted_by_name.contains(name))
@@ -113,7 +122,11 @@ pub(crate) fn volumes_to_remove_singly(inspected: &Value) -> Option<Vec<String>>
             unmarked.push(name.to_owned());
         }
     }
-    has_mark.then_some(unmarked)
+    if has_mark {
+        VolumeRemoval::Only(unmarked)
+    } else {
+        VolumeRemoval::All
+    }
 }
 
 #[cfg(test)]

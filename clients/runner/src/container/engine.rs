@@ -26,7 +26,10 @@ use tokio::{
 };
 
 use super::{forgotten, runtime::EngineInfo};
-use crate::docker::{Docker, DockerError};
+use crate::{
+    docker::{Docker, DockerError},
+    unnamed_volumes::{self, VolumeRemoval},
+};
 
 /// The label that marks this netd-run's containers. Its value is the state folder.
 pub(super) const OWNER_LABEL: &str = "netd.runner";
@@ -81,7 +84,8 @@ pub(super) struct EngineState {
     pub(super) unreachable_since: Option<Instant>,
     /// Names of the containers in use, each with its current problem.
     pub(super) claimed: BTreeMap<String, Option<String>>,
-    /// One lock for each image that is being pulled. It holds the start of the last pull.
+    /// One lock for each image that is being pulled. It holds the start of the last pull, so that a waiting task can
+    /// skip its own if one began after it asked. The reference is weak so that the lock goes with its last user.
     pub(super) pulls: BTreeMap<String, Weak<tokio::sync::Mutex<Option<Instant>>>>,
     /// When any pull last received or unpacked data.
     pub(super) last_transfer: Option<Instant>,
@@ -89,7 +93,8 @@ pub(super) struct EngineState {
     pub(super) history_limit: Option<u64>,
     /// The services that have only ended containers here.
     pub(super) dormant: BTreeSet<ServiceKey>,
-    /// Combinations of image, command and user that have passed their check.
+    /// Caches the successful checks that an image contains a task's program and accounts, since each check has to
+    /// create a container. An entry is the image's id followed by what was required of it.
     pub(super) passed_checks: BTreeSet<String>,
 }
 
@@ -195,18 +200,23 @@ impl Engine {
 
     /// Removes a container with its unnamed volumes, except those that netd keeps. A missing one is no error.
     pub(super) async fn remove(&self, name: &str) -> Result<(), DockerError> {
-        // With `None`, Docker may remove all unnamed volumes itself.
-        let volumes_to_remove = match self.docker.get(&format!("/containers/{name}/json")).await {
-            Ok(inspected) => {
-                forgotten::kill_processes(&inspected);
-                crate::unnamed_volumes::volumes_to_remove_singly(&inspected)
-            }
+        let inspected = match self.docker.get(&format!("/containers/{name}/json")).await {
+            Ok(inspected) => Some(inspected),
             Err(e @ DockerError::Unreachable(_)) => return Err(e),
-            // Any of its volumes may be one to keep.
-            Err(DockerError::Refused { .. }) => Some(Vec::new()),
+            Err(DockerError::Refused { .. }) => None,
         };
 
-        let with_volumes = u8::from(volumes_to_remove.is_none());
+        // A container may have processes although Docker believes that it never started.
+        if let Some(inspected) = &inspected {
+            forgotten::kill_processes(inspected);
+        }
+
+        let removal = match inspected {
+            Some(inspected) => unnamed_volumes::plan_removal(&inspected),
+            // Any of its volumes may be one to keep.
+            None => VolumeRemoval::KeepAll,
+        };
+        let with_volumes = u8::from(matches!(removal, VolumeRemoval::All));
         match self
             .docker
             .delete(&format!("/containers/{name}?force=1&v={with_volumes}"))
@@ -216,7 +226,10 @@ impl Engine {
             removed => removed?,
         }
 
-        for volume in volumes_to_remove.unwrap_or_default() {
+        let VolumeRemoval::Only(volumes) = removal else {
+            return Ok(());
+        };
+        for volume in volumes {
             if let Err(e) = self.docker.delete(&format!("/volumes/{volume}")).await {
                 tracing::warn!("the unnamed volume {volume} of {name} is not removed: {e}");
             }

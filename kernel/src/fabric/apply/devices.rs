@@ -15,6 +15,13 @@ use crate::{
     rtnl::request::{self, LinkChange, LinkRef, VethEnd},
 };
 
+/// A network's unencrypted tunnel has this ifindex, with the VNI in the low 24 bits. The high byte, ASCII "N",
+/// puts it far above those that the kernel assigns.
+const PLAIN_TUNNEL_BASE: u32 = 0x4e00_0000;
+/// The same for a network's encrypted tunnel. The range's first index, without a VNI, is that of the eBPF data path's
+/// device, which serves all networks.
+const ENCRYPTED_TUNNEL_BASE: u32 = ENCRYPTED_IFINDEX;
+
 /// Sets the alias that marks a device as netd's. The kernel ignores an alias when it creates a device, so
 /// this request follows in the same chain.
 pub(super) fn set_alias(name: &str, alias: &str) -> Request {
@@ -60,8 +67,6 @@ pub(super) fn create_veth(step: &OverlayStep, netns: &Netns) -> Vec<Request> {
 /// Creates the device in the underlay's namespace and moves it, in one chain that a kill cannot split. A reserved
 /// ifindex keeps the later requests from hitting a foreign device if creation fails.
 pub(super) fn create_tunnel(step: &OverlayStep, netns: &Netns) -> Vec<Request> {
-    /// Base ifindex, far above those that the kernel assigns: ASCII "N", with the VNI in the low bits.
-    const BASE_IFINDEX: u32 = 0x4e00_0000;
     let OverlayStep::CreateTunnel {
         socket_in,
         name,
@@ -75,10 +80,12 @@ pub(super) fn create_tunnel(step: &OverlayStep, netns: &Netns) -> Vec<Request> {
         return Vec::new();
     };
 
-    let base = if socket_in.is_some() {
-        ENCRYPTED_IFINDEX
+    // Only an encrypted tunnel has its socket outside the host's namespace, in that of WireGuard.
+    let is_encrypted = socket_in.is_some();
+    let base = if is_encrypted {
+        ENCRYPTED_TUNNEL_BASE
     } else {
-        BASE_IFINDEX
+        PLAIN_TUNNEL_BASE
     };
     let index = base | tunnel.vni.get();
     let change = LinkChange {

@@ -108,7 +108,7 @@ impl Candidate {
             serves: round.serves,
             hands_over: round.hands_over,
             fault: self.fault(round),
-            handicaps: penalties,
+            penalties,
             outdated_holder: outdated_holder.as_ref().map(|holder| holder.mac),
         };
 
@@ -165,7 +165,7 @@ impl Candidate {
             intent: round.intent,
             facts: round.facts,
             answering: round.answering,
-            handicaps: penalties,
+            penalties,
         };
         self.stopped_holder.update(round.now, self.address, &view)
     }

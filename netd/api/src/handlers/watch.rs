@@ -2,6 +2,9 @@
 //!
 //! Runners learn their tasks this way. The first line always has the whole state. The watches that can resume
 //! from a position, `/v1/watch/RESOURCE`, are in `feed`.
+//!
+//! Assignments follow the *intent*, the desired state that the managers replicate. Health and endpoints come from the
+//! *facts*, the observed state that the nodes gossip.
 
 use std::{collections::BTreeMap, convert::Infallible, sync::Arc};
 
@@ -10,13 +13,14 @@ use bytes::Bytes;
 use cluster::rows::Facts;
 use futures_util::stream;
 use model::{
-    Code, Name, NodeId, Shared,
+    Code, Intent, Name, NodeId, Shared,
     api::{EndpointKey, EndpointsUpdate, NodeHealth, NodesUpdate},
     row::RowKey,
 };
 use netd_agent::assignments::AssignmentWatch;
 use netd_lifecycle::ClusterMember;
 use netd_peer::Caller;
+use netd_sync::watch::Receiver;
 use serde::Deserialize;
 
 use super::assignments::RunnerWatch;
@@ -162,9 +166,36 @@ pub(crate) async fn watch(
     Ok(Lines(HttpBody::from_stream(lines).into_response().into()))
 }
 
+/// What wakes a stream, besides a change of this node's membership.
+enum Subscription {
+    /// Nothing, since the node is in no cluster.
+    NoCluster,
+    /// A change of the intent, or a slot that another runner hands over.
+    Assignments { intent: Receiver<Arc<Intent>> },
+    /// A change of the intent or of the facts.
+    NodesOrEndpoints {
+        intent: Receiver<Arc<Intent>>,
+        facts: Receiver<Arc<Facts>>,
+    },
+}
+
+impl Subscription {
+    /// Subscribes to the future changes that concern the stream at `position`.
+    fn new(member: &ClusterMember, position: &WatchPosition) -> Self {
+        let mut intent = member.intent_changes();
+        intent.mark_unchanged();
+        if matches!(position, WatchPosition::Assignments(_)) {
+            return Self::Assignments { intent };
+        }
+
+        let mut facts = member.facts_changes();
+        facts.mark_unchanged();
+        Self::NodesOrEndpoints { intent, facts }
+    }
+}
+
 /// Waits for the next change, and returns its line. `None` ends the stream.
 async fn next_line(daemon: &ApiState, position: &mut WatchPosition) -> Option<Bytes> {
-    let follows_facts = !matches!(position, WatchPosition::Assignments(_));
     loop {
         // Subscribe before reading, so that no change is missed.
         let mut membership = daemon.cluster_changes();
@@ -176,16 +207,12 @@ async fn next_line(daemon: &ApiState, position: &mut WatchPosition) -> Option<By
             return None;
         }
 
-        let mut intent = None;
-        let mut facts = None;
-        if let Some(member) = &member {
-            intent.insert(member.intent_changes()).mark_unchanged();
-            if follows_facts {
-                facts.insert(member.facts_changes()).mark_unchanged();
-            }
+        let mut subscription = if let Some(member) = &member {
+            Subscription::new(member, position)
         } else if daemon.is_suspended() {
-            // The assignments are unknown, not empty. End a stream that has sent some: its client reconnects, as
-            // after a restart, and reports its tasks to the new subsystems.
+            // The node is a member, but its agent is not running: it awaits its unlock key, or is about to start. So
+            // the assignments are unknown, not empty. End a stream that has sent some: its client reconnects, as
+            // after a restart, and reports its tasks to the agent that starts next.
             if matches!(position, WatchPosition::Assignments(runner) if runner.has_sent()) {
                 return None;
             }
@@ -194,25 +221,27 @@ async fn next_line(daemon: &ApiState, position: &mut WatchPosition) -> Option<By
         } else if membership.has_changed().unwrap_or_default() {
             // The membership has changed since `member` was read, so its absence may be outdated.
             continue;
-        }
+        } else {
+            Subscription::NoCluster
+        };
 
         if let Some(mut line) = position.advance(member.as_deref(), &daemon.assigned) {
             line.push(b'\n');
             return Some(Bytes::from(line));
         }
 
-        match (&mut intent, &mut facts) {
-            (Some(intent), Some(facts)) => tokio::select! {
+        match &mut subscription {
+            Subscription::NodesOrEndpoints { intent, facts } => tokio::select! {
                 changed = intent.changed() => changed.ok()?,
                 changed = facts.changed() => changed.ok()?,
                 changed = membership.changed() => changed.ok()?,
             },
-            (Some(intent), None) => tokio::select! {
+            Subscription::Assignments { intent } => tokio::select! {
                 () = position.handed_over(member.as_deref()) => {}
                 changed = intent.changed() => changed.ok()?,
                 changed = membership.changed() => changed.ok()?,
             },
-            (None, _) => membership.changed().await.ok()?,
+            Subscription::NoCluster => membership.changed().await.ok()?,
         }
     }
 }

@@ -26,5 +26,6 @@ pub use local::{Returned, is_lost};
 pub(crate) use pressure::next_step;
 pub use pressure::{Observed, Step};
 pub use refusals::{address_in_use, describe_holder, grow_hint};
+pub(crate) use refusals::{is_exhausted, is_in_use};
 pub use space::{AddressSpace, LONGEST_PREFIX, LONGEST_WITH_POOLS};
 pub use usage::usage;

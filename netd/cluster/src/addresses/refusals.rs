@@ -6,6 +6,20 @@ use model::{ApiError, Code, Intent, Name, NodeId, Vni, ledger::Owner};
 
 use super::space::AddressSpace;
 
+// Values of `ApiError::reason`. They are part of the API.
+pub(super) const REASON_IN_USE: &str = "in_use";
+const REASON_EXHAUSTED: &str = "exhausted";
+
+/// Whether a request was refused because its address is taken.
+pub(crate) fn is_in_use(refusal: &ApiError) -> bool {
+    refusal.reason == REASON_IN_USE
+}
+
+/// Whether a request was refused because the network has no free address.
+pub(crate) fn is_exhausted(refusal: &ApiError) -> bool {
+    refusal.reason == REASON_EXHAUSTED
+}
+
 /// The command that adds a subnet to a full network, for use as a hint.
 pub fn grow_hint(network: &Name) -> String {
     format!("netctl network update {network} --subnet-add CIDR")
@@ -46,7 +60,7 @@ pub fn address_in_use(space: &AddressSpace<'_>, offset: u32, holder: &str) -> Ap
     let address = space.network.v4(offset);
     let message = format!("{address} in the network {} belongs to {holder}", space.name);
     let error = ApiError::new(Code::Conflict, message, "choose another address, or remove its holder");
-    error.because("in_use").about("address", address)
+    error.because(REASON_IN_USE).about("address", address)
 }
 
 /// The error for an address in a block that `node` still holds.
@@ -71,5 +85,5 @@ pub(super) fn network_full(space: &AddressSpace<'_>, quarantined: usize, blocks:
     }
 
     let error = ApiError::new(Code::Conflict, message, grow_hint(space.name));
-    error.because("exhausted").about("network", space.name)
+    error.because(REASON_EXHAUSTED).about("network", space.name)
 }

@@ -84,7 +84,7 @@ pub struct LocalLink {
     pub hands_over: bool,
     /// Why the node cannot have the address, such as a missing carrier.
     pub fault: Option<String>,
-    pub handicaps: Penalties,
+    pub penalties: Penalties,
     /// A holder without a netd that no longer serves the address. See [`super::StoppedHolderWatch`].
     pub outdated_holder: Option<Mac>,
 }
@@ -244,7 +244,7 @@ impl HolderState {
         let has_better_standby = peers
             .standbys
             .iter()
-            .any(|other| local.handicaps.should_yield_to(other));
+            .any(|other| local.penalties.should_yield_to(other));
         let is_being_taken_over = self.leaving_since.is_some() && peers.is_held;
         if now >= self.next_offer && (has_better_standby || is_being_taken_over) {
             let since = *self.leaving_since.get_or_insert(now);
@@ -441,7 +441,7 @@ impl Election {
             term: self.term,
             obstacle: fault
                 .or_else(|| foreign_holder.map(describe_conflict))
-                .or_else(|| local.handicaps.obstacle()),
+                .or_else(|| local.penalties.obstacle()),
         }
     }
 

@@ -31,7 +31,7 @@ pub struct StandbyView<'a> {
     /// The members that SWIM does not suspect, with this node.
     pub answering: &'a BTreeSet<NodeId>,
     /// The ways in which this node itself would serve the address only in part.
-    pub handicaps: &'a Penalties,
+    pub penalties: &'a Penalties,
 }
 
 /// A stopped holder from which this node should take the address.
@@ -99,7 +99,7 @@ impl StoppedHolderWatch {
             .into_iter()
             .find(|(id, _)| *id == holder)?;
         let holder_penalties = v0_4::decode_penalties(row.obstacle.as_deref());
-        if !view.handicaps.all.is_subset(&holder_penalties) {
+        if !view.penalties.all.is_subset(&holder_penalties) {
             return None;
         }
 

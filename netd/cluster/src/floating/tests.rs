@@ -99,7 +99,7 @@ impl Link {
             intent: &Arc::new(self.intent.clone()),
             facts: &Arc::new(self.facts.clone()),
             answering: &answering,
-            handicaps: &Penalties::default(),
+            penalties: &Penalties::default(),
         };
         let outdated_holder = self.hosts[me].watch.update(self.now, ADDRESS, &view);
         let local = LocalLink {
@@ -109,7 +109,7 @@ impl Link {
             serves: holds && self.now >= self.hosts[me].serves_from,
             hands_over: false,
             fault: None,
-            handicaps: Penalties::default(),
+            penalties: Penalties::default(),
             outdated_holder: outdated_holder.map(|holder| holder.mac),
         };
         for action in self.hosts[me].election.tick(self.now, &local, &peers, heard) {
@@ -288,7 +288,7 @@ fn only_a_handover_delays_the_announcement_until_the_ports_are_served() {
         serves: false,
         hands_over: false,
         fault: None,
-        handicaps: Penalties::default(),
+        penalties: Penalties::default(),
         outdated_holder: None,
     };
     for (leaving, announces) in [(BTreeSet::new(), true), ([mac(0)].into(), false)] {

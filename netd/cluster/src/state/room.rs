@@ -1,8 +1,13 @@
 //! Finds out which addresses a command needs, so that the leader can free them before it proposes the command.
 //!
-//! A network's addresses may be in quarantine, or lie idle in nodes' blocks. The leader calls [`State::address_step`]
-//! repeatedly, and commits or awaits each [`Step`]. A network with only pools of VIPs and blocks first has to *open* a
-//! ledger of single addresses. See "Making room" in docs/design/addresses.md.
+//! An unused address may still be unavailable. It may be in *quarantine*, the wait between its release and its reuse.
+//! Or it may lie in a *block*, a range that one node manages by itself until the leader *recalls* it (asks for it
+//! back). A network with only pools of virtual addresses (VIPs) and blocks first has to *open* a *ledger*, which
+//! records the owner of each single address. See "Making room" in docs/design/addresses.md.
+//!
+//! A [`Want`] is what a node requests for one endpoint, and a [`Demand`] is what a service requires on one network.
+//! Both are reduced to [`Need`]s: addresses that must be free. The leader calls [`State::address_step`] repeatedly, and
+//! commits or awaits each [`Step`] towards them.
 //!
 //! The planning drops errors of validation: an invalid command gets no step, and the state machine then refuses it.
 
@@ -40,11 +45,11 @@ impl State {
         if let Some((vni, want)) = requested_address(command) {
             let refusal = self.address_refusal(command)?;
             let need = match want {
-                Want::At(offset) if refusal.reason == "in_use" => Need::At(*offset),
-                _ if refusal.reason == "exhausted" => Need::Any,
+                Want::At(offset) if addresses::is_in_use(&refusal) => Need::At(*offset),
+                _ if addresses::is_exhausted(&refusal) => Need::Any,
                 _ => return None,
             };
-            let allocator = self.allocator(self.applied + 1, vni).ok()?;
+            let allocator = self.allocator(self.next_log_index(), vni).ok()?;
             return self.resolve_step(vni, addresses::next_step(&allocator, &[need], observed));
         }
 
@@ -86,7 +91,7 @@ impl State {
             return None;
         }
 
-        let allocator = self.allocator(self.applied + 1, vni).ok()?;
+        let allocator = self.allocator(self.next_log_index(), vni).ok()?;
         let mut named = demand.listed;
         if let Some(Need::At(vip)) = demand.vip {
             named.insert(vip);
@@ -109,7 +114,7 @@ impl State {
         let Command::Addresses { vni, change } = command else {
             return None;
         };
-        let allocator = self.allocator(self.applied + 1, *vni);
+        let allocator = self.allocator(self.next_log_index(), *vni);
         allocator.and_then(|mut allocator| allocator.apply(change)).err()
     }
 
@@ -123,6 +128,8 @@ impl State {
             applied: self.intent.nodes.keys().map(|node| (*node, u64::MAX)).collect(),
         };
 
+        // Each round opens a ledger, releases blocks or borrowed addresses, or ends quarantines. The loop ends
+        // because a ledger opens once, no round gives anything to a node, and only a release starts a quarantine.
         while let Some((vni, Step::Propose(change))) = self.step_for_service(name, &spec, &observed) {
             if self.change_addresses(index, vni, &change).is_err() {
                 return;
@@ -141,7 +148,7 @@ impl State {
             if !self.has_ledger(vni) && !demand.needs_ledger() {
                 return (self.free_pooled_vips(vni) == 0).then_some((vni, Step::Propose(AddressChange::Open)));
             }
-            let mut allocator = self.allocator(self.applied + 1, vni).ok()?;
+            let mut allocator = self.allocator(self.next_log_index(), vni).ok()?;
             let needs = allocator.unmet_needs(name, &demand);
             self.resolve_step(vni, addresses::next_step(&allocator, &needs, observed))
         })
@@ -166,6 +173,11 @@ impl State {
             let lacks_vip = demand.vip.is_some() && old.is_none_or(|old| !old.vips.contains_key(network_name));
             (lacks_vip || demand.needs_ledger()).then_some((network.vni, demand))
         })
+    }
+
+    /// The earliest index at which a command proposed now can be applied. Predictions use it as the command's revision.
+    fn next_log_index(&self) -> u64 {
+        self.applied + 1
     }
 
     fn free_pooled_vips(&self, vni: Vni) -> u32 {
@@ -199,10 +211,13 @@ fn requested_address(command: &Command) -> Option<(Vni, &Want)> {
     }
 }
 
+/// Attaches a service that names no network to the network `default`.
 fn with_default_network(spec: &ServiceSpec) -> Cow<'_, ServiceSpec> {
     let mut spec = Cow::Borrowed(spec);
-    if spec.networks.is_empty() {
-        spec.to_mut().networks.extend("default".parse::<Name>());
+    if spec.networks.is_empty()
+        && let Ok(default_network) = "default".parse::<Name>()
+    {
+        spec.to_mut().networks.push(default_network);
     }
     spec
 }

@@ -3,6 +3,9 @@
 //! The cluster's [format](model::format) is the release whose commands and fields its Raft log may hold. A manager
 //! stops at a command that it cannot decode, even at one that the state machine would refuse. So the leader checks
 //! each command before it proposes it, and only the operator raises the format, once all nodes are upgraded.
+//!
+//! Finishing an upgrade also records the *older sharers*: services that may have shared their files before release 0.5.
+//! They are exempt from that release's rule which keeps two copies of one program off the same files.
 
 #[cfg(test)]
 mod tests;
@@ -40,6 +43,7 @@ pub fn check_command(state: &State, facts: &Facts, command: &Command) -> Result<
     let intent = state.intent();
 
     // The format cannot protect members of 0.1 and 0.2, which may remain if this manager has skipped a release.
+    // A command has a requirement exactly if it needs a release after 0.2.
     let is_too_new_for_0_2 = needed.is_some();
     if locks_out_early_release(state, command, is_too_new_for_0_2)
         && let Some(refusal) = refused_nodes(&intent, facts).next()
@@ -61,9 +65,11 @@ pub fn check_command(state: &State, facts: &Facts, command: &Command) -> Result<
 /// Whether this is the log's first command that release 0.2 cannot decode, or its first that 0.1 cannot.
 fn locks_out_early_release(state: &State, command: &Command, is_too_new_for_0_2: bool) -> bool {
     if is_too_new_for_0_2 {
+        // Release 0.2 knows nothing of `model::fields`, so it can read the log until that has held such a field.
         state.fields_release().is_none()
     } else {
-        command.is_too_new_for_0_1() && !state.has_newer_commands()
+        let log_is_readable_by_0_1 = !state.has_newer_commands();
+        command.is_too_new_for_0_1() && log_is_readable_by_0_1
     }
 }
 
@@ -92,9 +98,11 @@ pub fn admit(intent: &Intent, hostname: &str, version: Option<&str>) -> Result<(
     }
 
     let message = format!("{hostname} runs netd {version:.40}, and this cluster needs {needed} or newer");
-    // An upgrade must pass through every release. An unreadable version counts as 0.1.
-    let first_step = release.map_or(2, |Release(_, minor)| minor + 1);
-    let steps: Vec<String> = (first_step..=needed.1)
+    // An upgrade must pass through every release. All releases are 0.x, so the hint counts only minor numbers.
+    // An unreadable version counts as 0.1.
+    let Release(_, running_minor) = release.unwrap_or(Release(0, 1));
+    let Release(_, needed_minor) = needed;
+    let steps: Vec<String> = (running_minor + 1..=needed_minor)
         .map(|minor| Release(0, minor).to_string())
         .collect();
     let mut hint = format!("upgrade netd on {hostname} to {}", steps.join(", then "));

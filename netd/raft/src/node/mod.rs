@@ -75,7 +75,7 @@ pub struct RaftNode<D> {
     failed: bool,
     /// For a planted fault: the state before the last command.
     #[cfg(feature = "mutants")]
-    before: State,
+    state_before_last_command: State,
 }
 
 /// A snapshot under way to another manager.
@@ -247,7 +247,7 @@ impl<D: Disk> RaftNode<D> {
             retry_snapshot_at: None,
             failed: false,
             #[cfg(feature = "mutants")]
-            before: State::default(),
+            state_before_last_command: State::default(),
         };
 
         if alone {

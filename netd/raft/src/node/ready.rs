@@ -2,6 +2,9 @@
 //!
 //! For each `Ready`, it sends the messages that may precede the write, writes the log, sends the remaining messages,
 //! and applies the committed entries. Afterwards it takes a snapshot if one is due, and hands out the answers.
+//!
+//! A [`Mutant`] is a *planted fault*: a deliberate bug that the simulator switches on to prove that its checks find it.
+//! Without the feature `mutants`, [`fault_injection::on`] is always false, so none of these branches runs.
 
 use std::{sync::Arc, time::Duration};
 
@@ -43,7 +46,10 @@ impl<D: Disk> RaftNode<D> {
             let Some(mut ready) = ready else {
                 self.update_leadership(now);
                 self.leave_joint()?;
-                if !self.begin_round()? && !self.peer.has_ready() {
+
+                // Waiting reads need a round in which a quorum confirms this leader. That gives Raft more work.
+                let began_read_round = self.begin_round()?;
+                if !began_read_round && !self.peer.has_ready() {
                     break;
                 }
                 continue;
@@ -78,7 +84,7 @@ impl<D: Disk> RaftNode<D> {
         for (index, round) in &ready.reads {
             self.pending.confirm_round(*index, round);
         }
-        self.apply_uncommitted(now, &ready.entries)?;
+        self.inject_early_commit_faults(now, &ready.entries)?;
 
         let after = self.peer.persisted()?;
         self.send(now, after.messages, out);
@@ -113,6 +119,7 @@ impl<D: Disk> RaftNode<D> {
             self.log.install(snapshot, ready.hard)?;
             let mut shared = self.state.write().ignore_poison();
             if fault_injection::on(Mutant::KeepOldState) {
+                // Planted fault: takes the snapshot's index without its content.
                 shared.skip_entry(snapshot.index)
             } else {
                 *shared = state
@@ -139,8 +146,9 @@ impl<D: Disk> RaftNode<D> {
             match &entry.body {
                 EntryBody::Command(bytes) => {
                     let envelope = Envelope::decode(bytes)?;
+                    // Only the planted fault in `snapshot` reads this copy.
                     #[cfg(feature = "mutants")]
-                    self.before.clone_from(&state);
+                    self.state_before_last_command.clone_from(&state);
                     let outcome = state.apply(entry.index, &envelope);
                     self.pending.answer_applied(envelope.request, &outcome);
                     self.bytes_since_snapshot += bytes.len();
@@ -176,7 +184,7 @@ impl<D: Disk> RaftNode<D> {
     }
 
     /// Treats the leader's own write as committed, if the simulator has planted that fault. Does nothing in netd.
-    fn apply_uncommitted(&mut self, now: Duration, entries: &[Entry]) -> Result<(), RaftNodeError> {
+    fn inject_early_commit_faults(&mut self, now: Duration, entries: &[Entry]) -> Result<(), RaftNodeError> {
         let applies = fault_injection::on(Mutant::ApplyBeforeCommit);
         let answers = fault_injection::on(Mutant::AnswerBeforeCommit);
         if applies {
@@ -252,11 +260,12 @@ impl<D: Disk> RaftNode<D> {
             let state = self.read();
             (state.applied(), state.encode()?)
         };
+        // Planted fault: the snapshot claims `index`, but lacks the last command.
         #[cfg(feature = "mutants")]
         let data = match fault_injection::on(Mutant::SnapshotLosesLast) {
             true => {
-                self.before.skip_entry(index);
-                self.before.encode()?
+                self.state_before_last_command.skip_entry(index);
+                self.state_before_last_command.encode()?
             }
             false => data,
         };

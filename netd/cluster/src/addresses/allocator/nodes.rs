@@ -186,7 +186,7 @@ impl Allocator<'_> {
         best.map(|(_, offset)| *offset).ok_or_else(|| {
             let message = format!("other tasks of {service} have all of its fixed addresses");
             let error = ApiError::new(Code::Conflict, message, format!("netctl service ps {service}"));
-            error.because("in_use").about("service", service)
+            error.because(refusals::REASON_IN_USE).about("service", service)
         })
     }
 

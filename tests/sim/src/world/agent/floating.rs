@@ -59,7 +59,7 @@ impl World {
         let eligibility = Eligibility::new(&h.view, spec);
         let peers = Peers::new(me, ADDRESS, &h.view, &facts, &agent.gossip.answering(), &eligibility);
         let local = LocalLink {
-            handicaps: Default::default(),
+            penalties: Default::default(),
             mac: mac(host, 0),
             own: gossip_addr(host).ip(),
             holds: h.floating.holds,
