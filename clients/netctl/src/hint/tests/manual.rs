@@ -78,7 +78,9 @@ async fn refusal(words: &[String], is_whole: bool) -> Option<String> {
         }
     };
     let is_harmless = words.first().is_some_and(|noun| HARMLESS.contains(&noun.as_str()));
-    let reads_or_waits = |word: &String| ["--env-file", "-f", "--follow", "--watch"].contains(&word.as_str());
+    // `--build` and `--push` would call the Docker engine of the machine that runs this test.
+    let reads_or_waits =
+        |word: &String| ["--build", "--env-file", "-f", "--follow", "--push", "--watch"].contains(&word.as_str());
     if !is_whole || !is_harmless || words.iter().any(|word| is_placeholder(word) || reads_or_waits(word)) {
         return None;
     }
