@@ -12,16 +12,11 @@ use model::{
     spec::{Limits, ServiceFields, image::runs_on},
 };
 
-use super::{Need, PlacementRequest, constraint::ENGINE_LABELS, filter::Filters};
-
-/// The number of a service's tasks that fit into a node's generic resources.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct GenericRoom {
-    /// How many existing tasks may stay, given what the placed slots of other services reserve.
-    pub keeps: u32,
-    /// The limit for adding tasks. It also counts the slots of other services that are still leaving the node.
-    pub takes: u32,
-}
+use super::{
+    Need, PlacementRequest,
+    constraint::ENGINE_LABELS,
+    filter::{Filters, GenericRoom},
+};
 
 /// Whether a change of a node's engine can change the service's placement.
 pub fn uses_engines(spec: &ServiceSpec) -> bool {

@@ -9,8 +9,17 @@ use model::intent::{Availability, Node};
 use model::spec::{Resources, image::runs_on};
 use model::{NodeId, Outage};
 
-use super::{CandidateNode, GenericRoom, OtherService, PlacementRequest, constraint::Constraint};
+use super::{CandidateNode, OtherService, PlacementRequest, constraint::Constraint};
 use crate::fault_injection::{self, Mutant};
+
+/// The number of a service's tasks that fit into a node's generic resources.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct GenericRoom {
+    /// How many existing tasks may stay, given what the placed slots of other services reserve.
+    pub keeps: u32,
+    /// The limit for adding tasks. It also counts the slots of other services that are still leaving the node.
+    pub takes: u32,
+}
 
 /// Why a node is excluded, in evaluation order. The numbers index the request's lists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -55,10 +55,10 @@ use model::{
     spec::{Limits, Mode, PlacementSpec, Resources},
 };
 
-pub use engines::{GenericRoom, nodes_within_constraints, uses_engines};
+pub use engines::{nodes_within_constraints, uses_engines};
 pub use explanation::describe_problem;
-pub use filter::Filter;
 pub(crate) use filter::NodeCheck;
+pub use filter::{Filter, GenericRoom};
 pub use needs::Need;
 pub use rebalance::rebalance;
 pub use replace_lost_node::{NodeBoard, Refill};
