@@ -87,6 +87,7 @@ pub(crate) fn add_endpoints(
 
             let space = objects.tasks.entry(path.clone()).or_default();
             add_task_interface(space, attachment, mtu, abilities);
+            add_link_local_routes(space, attachment);
             for address in attachment.endpoint.addresses() {
                 add_task_address(space, attachment, address);
                 add_task_routes(space, node, attachment, address, defaults);
@@ -219,6 +220,19 @@ fn add_task_interface(space: &mut WantedNamespace, attachment: Attachment<'_>, m
         space
             .addresses
             .extend(IpNet::new(endpoint.link_local().into(), 64).map(|net| (name.clone(), net)));
+    }
+}
+
+/// Routes the link-local addresses of the network's other endpoints, to which the answers to IPv6 multicast go.
+///
+/// Through the gateway they need no neighbour entries, of which all namespaces share one limit.
+fn add_link_local_routes(space: &mut WantedNamespace, Attachment { endpoint, network, .. }: Attachment<'_>) {
+    if endpoint.v6.is_none() {
+        return;
+    }
+    for prefix in network.subnets().filter_map(names::link_local_prefix) {
+        let route = Route::unicast(&endpoint.interface, Some(names::GATEWAY6.into()), None);
+        space.routes.insert(RouteKey::main(prefix), route);
     }
 }
 

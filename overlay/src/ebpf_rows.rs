@@ -70,7 +70,7 @@ fn encode_ipv4(address: Ipv4Addr) -> u32 {
 }
 
 /// Stores a 32-bit value in a map whose keys or values have the size of an address.
-fn first_word(word: u32) -> Addr {
+pub(crate) fn first_word(word: u32) -> Addr {
     Addr { w: [word, 0, 0, 0] }
 }
 
@@ -79,7 +79,7 @@ fn encode_ipv6(address: Option<Ipv6Addr>) -> Addr {
 }
 
 /// The length of a prefix once it is mapped to IPv6.
-fn mapped_prefix_len(net: IpNet) -> u32 {
+pub(crate) fn mapped_prefix_len(net: IpNet) -> u32 {
     u32::from(net.prefix_len())
         + if net.addr().is_ipv4() {
             IPV4_MAPPED_PREFIX_LEN

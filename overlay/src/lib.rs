@@ -20,6 +20,7 @@ mod desired;
 mod ebpf;
 mod ebpf_rows;
 pub mod ipvs;
+pub mod multicast;
 pub mod names;
 mod objects;
 mod plan;

@@ -8,6 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use ipnet::IpNet;
 use model::{EndpointId, Mac, Vni};
 
 /// The VXLAN device of the eBPF data path. It is in external mode, and so serves all networks.
@@ -145,6 +146,16 @@ pub fn link_local(mac: Mac) -> Ipv6Addr {
     let [a, b, c, d, e, f] = mac.0;
     let first = a ^ UNIVERSAL_LOCAL_BIT;
     Ipv6Addr::from([0xfe, 0x80, 0, 0, 0, 0, 0, 0, first, b, c, 0xff, 0xfe, d, e, f])
+}
+
+/// The prefix of the link-local addresses of a subnet's endpoints, whose MACs end with their IPv4 addresses. Returns
+/// `None` for an IPv6 subnet.
+pub(crate) fn link_local_prefix(subnet: IpNet) -> Option<IpNet> {
+    let IpNet::V4(subnet) = subnet else { return None };
+    let [a, b, c, d] = subnet.network().octets();
+    // A subnet is at most a /8, so all its host bits lie behind the `ff:fe` in the middle of the address.
+    let host_bits = subnet.max_prefix_len() - subnet.prefix_len();
+    IpNet::new(link_local(Mac([0x02, 0x6e, a, b, c, d])).into(), 128 - host_bits).ok()
 }
 
 /// Whether a device with this alias belongs to netd.

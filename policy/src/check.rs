@@ -57,7 +57,9 @@ impl RuleSet<'_> {
             )));
         };
         let Judgement { client, server, .. } = best;
-        if server.network.is_none() && clients.iter().all(|client| self.is_on_internal_network(client)) {
+        let is_to_group = server.is_group_of(self.intent, client);
+        if !is_to_group && server.network.is_none() && clients.iter().all(|client| self.is_on_internal_network(client))
+        {
             return Ok(unreachable_answer(format!(
                 "{} is only on internal networks",
                 asked.from
@@ -65,6 +67,12 @@ impl RuleSet<'_> {
         }
 
         let mut answer = explain_judgements(best, &judgements);
+        if is_to_group && answer.passes {
+            answer.why = format!(
+                "{} may send to its whole network; each receiver's policy-in judges its own copy",
+                asked.from
+            );
+        }
         if let Some(guard) = frozen
             .iter()
             .find(|guard| guard.belongs_to(client) || guard.belongs_to(server))

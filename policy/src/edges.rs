@@ -141,7 +141,8 @@ impl Resolver<'_> {
                     Some(Permit::Rule(rule)) => edge.rule = Some(rule.to_string()),
                     Some(_) => edge.rule = Some(PUBLISHED_RULE.to_owned()),
                     // Propose no rule for an address without a known holder: it would admit the next holder.
-                    None if self.networks.contains_key(&key.peer) || is_removed => {}
+                    // A network without an address stands for multicast or broadcast.
+                    None if (self.networks.contains_key(&key.peer) && key.address != [0; 4]) || is_removed => {}
                     None => edge.missing = Some(verdict.needed.to_string()),
                 }
                 verdict.needed.ports

@@ -14,8 +14,8 @@ use std::{
 
 use ebpf_abi::{
     policy::{
-        self as abi, ALWAYS, FOREIGN, Guard, HERE, IN, MAX_RULE_ENTRIES, NO_RULE, NODES, OUT, OUTSIDE, PUBLISHED,
-        Range, RangeKey, RuleKey, VIP,
+        self as abi, ALWAYS, BROADCAST, FOREIGN, Guard, HERE, IN, MAX_RULE_ENTRIES, NO_RULE, NODES, OUT, OUTSIDE,
+        PUBLISHED, Range, RangeKey, RuleKey, VIP,
     },
     port_ranges::PortBlock,
 };
@@ -350,6 +350,21 @@ impl Lowering<'_> {
                 value,
             );
         }
+        self.add_broadcast_addresses();
         self.tables
+    }
+
+    /// Marks each subnet's broadcast address, which the program treats like a multicast group.
+    fn add_broadcast_addresses(&mut self) {
+        for (name, network) in &self.set.intent.networks {
+            for subnet in network.subnets().filter(|subnet| subnet.addr().is_ipv4()) {
+                let key = RangeKey {
+                    prefix_len: 128,
+                    address: identity::encode_address(subnet.broadcast()).w,
+                };
+                let zone = identity::of_network(name);
+                self.tables.ranges.insert(key, Range { id: BROADCAST, zone });
+            }
+        }
     }
 }

@@ -61,6 +61,12 @@ impl Party {
         }
     }
 
+    /// Whether it is a multicast or broadcast address by which `sender` reaches its whole network.
+    pub(crate) fn is_group_of(&self, intent: &Intent, sender: &Party) -> bool {
+        let is_in_reach = sender.network.is_some() && (self.network.is_none() || self.network == sender.network);
+        is_in_reach && self.addresses.iter().any(|address| is_group(intent, *address))
+    }
+
     /// Its policy modes. Both are off for a party outside the networks.
     pub fn modes(&self, intent: &Intent) -> Modes {
         self.network.as_ref().map_or(Modes::OFF, |network| {
@@ -82,6 +88,13 @@ impl Party {
             End::Outside
         }
     }
+}
+
+/// Whether `address` is a multicast or broadcast address.
+pub(crate) fn is_group(intent: &Intent, address: IpAddr) -> bool {
+    let mut subnets = intent.networks.values().flat_map(|network| network.subnets());
+    ebpf_abi::multicast::is_group(&crate::identity::encode_address(address).w)
+        || (address.is_ipv4() && subnets.any(|subnet| subnet.broadcast() == address))
 }
 
 fn service_with_vip(intent: &Intent, address: IpAddr) -> Option<&Name> {

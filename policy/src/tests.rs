@@ -400,3 +400,26 @@ fn a_frozen_guard_denies_the_new_tasks_that_it_knows_by_address() {
         );
     }
 }
+
+#[test]
+fn only_a_rule_for_the_whole_network_lets_a_packet_to_a_group_out() {
+    for (allowed, is_permitted) in [
+        ("network:app:5353/udp", true),
+        ("network:app:5354/udp", false),
+        ("db", false),
+        ("outside", false),
+        ("224.0.0.0/4", false),
+        ("10.1.0.128/25", false),
+    ] {
+        let mut intent = cluster();
+        add(&mut intent, "sender", &[("netd.allow.to", allowed)]);
+        let sender = Party::of_service(&name("sender"), &name("app"));
+
+        for group in ["224.0.0.251", "ff02::fb", "255.255.255.255", "10.1.0.255"] {
+            let to = Party::at(&intent, group.parse().unwrap(), None);
+            let verdict = RuleSet::new(&intent).judge(&sender, &to, Port::new(model::Proto::Udp, 5353));
+            assert_eq!(verdict.permit.is_some(), is_permitted, "{allowed} for {group}");
+            assert_eq!(verdict.needed.to_string(), "sender network:app:5353/udp");
+        }
+    }
+}

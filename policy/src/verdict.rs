@@ -56,6 +56,18 @@ impl Verdict {
 impl RuleSet<'_> {
     /// Judges a connection. `port` is the one on which the server listens, not a published one.
     pub fn judge(&self, from: &Party, to: &Party, port: Port) -> Verdict {
+        // A packet to a group needs a rule for the whole network to leave. Each receiver judges its own copy.
+        if to.is_group_of(self.intent, from) {
+            let everyone = Party {
+                network: from.network.clone(),
+                ..Party::default()
+            };
+            return Verdict {
+                inward: PolicyMode::Off,
+                ..self.judge(from, &everyone, port)
+            };
+        }
+
         Verdict {
             permit: self.find_permit(from, to, port),
             outward: from.modes(self.intent).outward,

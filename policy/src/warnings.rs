@@ -15,7 +15,7 @@ use model::{
 
 use crate::{
     admission, modes,
-    party::network_containing,
+    party::{is_group, network_containing},
     rule::{End, Rule},
     rule_set::{Origin, RuleSet},
     verdict::{published_targets, translated_ports},
@@ -26,6 +26,15 @@ impl RuleSet<'_> {
     pub fn problem(&self, rule: &Rule) -> Option<String> {
         if self.is_outside(&rule.from) && self.is_outside(&rule.to) {
             return Some("neither end is on a network".to_owned());
+        }
+
+        if let End::Range(range) = rule.to
+            && is_group(self.intent, range.network())
+        {
+            return Some(format!(
+                "{} is multicast or broadcast, which reaches a whole network; write network:NAME",
+                rule.to
+            ));
         }
 
         let from = self.networks_of(&rule.from);

@@ -71,6 +71,8 @@ mod managers;
 mod map_sizes;
 mod mesh;
 mod monitoring;
+mod multicast;
+mod multicast_mixed;
 mod nearest_task;
 mod netctl_lab;
 mod node_addresses;

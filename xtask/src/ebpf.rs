@@ -284,7 +284,7 @@ fn lock(root: &Path, objects: &Objects) -> anyhow::Result<String> {
     for package in programs
         .iter()
         .map(String::as_str)
-        .chain(["ebpf/abi", "ebpf/prog/packet"])
+        .chain(["ebpf/abi", "ebpf/prog/multicast", "ebpf/prog/packet"])
     {
         collect(root, &Path::new(package).join("src"), &mut files)?;
         manifests.push(format!("{package}/Cargo.toml"));

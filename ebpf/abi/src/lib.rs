@@ -19,6 +19,7 @@ pub mod flow_counters;
 pub mod flow_state;
 pub mod ipvs;
 pub mod migration;
+pub mod multicast;
 pub mod names;
 pub mod options;
 pub mod policy;

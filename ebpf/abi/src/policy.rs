@@ -25,6 +25,8 @@ pub const MAX_STREAMS: usize = 262_144;
 pub const MAX_EDGES: usize = 16_384;
 /// A flow other than TCP ends after this long without a packet.
 pub const DATAGRAM_IDLE: u32 = 560;
+/// For so long after a multicast or broadcast packet, unicast answers to it need no rule.
+pub const GROUP_ANSWER_TICKS: u32 = 10;
 
 /// Directions, as the task sees them.
 pub const IN: u8 = 0;
@@ -47,6 +49,8 @@ pub const NODES: u64 = 4;
 pub const OUTSIDE: u64 = 6;
 /// Stands for every peer that is not on the endpoint's network.
 pub const FOREIGN: u64 = 8;
+/// The [`Range::id`] of a subnet's broadcast address.
+pub const BROADCAST: u64 = 10;
 
 /// As a rule: ends the search without allowing the flow.
 pub const NO_RULE: u64 = 0;

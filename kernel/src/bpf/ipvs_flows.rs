@@ -8,7 +8,7 @@
 use std::{
     collections::BTreeMap,
     io,
-    net::IpAddr,
+    net::{IpAddr, Ipv4Addr},
     os::fd::{AsFd as _, FromRawFd as _, OwnedFd},
     path::Path,
 };
@@ -26,6 +26,7 @@ use super::{
     BpfError, MirroredMap, batch, bpffs,
     error::map_error,
     instruction,
+    multicast::{self, GroupMaps},
     pinned_program::PinnedProgram,
     sys::{self, Plain},
 };
@@ -47,6 +48,11 @@ static PINNED: PinnedProgram = PinnedProgram {
         TASKS,
         MEMBERS,
         FACTORS,
+        multicast::NETWORKS,
+        multicast::RECEIVERS,
+        multicast::OWNERS,
+        multicast::SENDERS,
+        multicast::COUNTERS,
         "transient",
         "streams",
         "datagrams",
@@ -70,6 +76,7 @@ pub struct FlowProgram {
     /// Keeps `id` valid, even if somebody removes the pin.
     _program: OwnedFd,
     id: u32,
+    pub groups: GroupMaps,
     targets: MirroredMap<TargetKey, u32>,
     ranges: MirroredMap<TargetRangeKey, u32>,
     tasks: MirroredMap<Addr, ShortcutTask>,
@@ -85,6 +92,7 @@ impl FlowProgram {
         Ok(FlowProgram {
             id: sys::program_id(program.as_fd()).map_err(|e| bpffs::path_error("examine the program in", dir, e))?,
             _program: program,
+            groups: GroupMaps::open(|name| PINNED.map(dir, name))?,
             targets: MirroredMap::open(TARGETS, PINNED.map(dir, TARGETS)?)?,
             ranges: MirroredMap::open(TARGET_RANGES, PINNED.map(dir, TARGET_RANGES)?)?,
             tasks: MirroredMap::open(TASKS, PINNED.map(dir, TASKS)?)?,
@@ -202,6 +210,11 @@ fn write_factors(dir: &Path) -> Result<(), BpfError> {
     let (cells, factors): (Vec<u32>, Vec<u32>) = (0..).zip(ebpf_abi::crc32c::factors()).take(CRC_FACTORS).unzip();
     let (_, written) = batch::update_all(PINNED.map(dir, FACTORS)?.as_fd(), &cells, &factors);
     written.map_err(map_error(FACTORS, "write"))
+}
+
+/// Like [`multicast::read_rate_drops`], for the flow program's pins in `dir`.
+pub fn read_multicast_rate_drops(dir: &Path) -> Result<BTreeMap<Ipv4Addr, u64>, BpfError> {
+    multicast::read_rate_drops_at(&PINNED.map_pin(dir, multicast::SENDERS))
 }
 
 /// Opens a loaded program by the kernel's id.

@@ -23,6 +23,7 @@ pub mod lookup;
 mod maglev_table;
 mod map_copy;
 mod mirrored_map;
+pub mod multicast;
 pub mod names;
 mod object;
 mod pinned_program;
@@ -107,6 +108,7 @@ pub struct DataPath {
     /// VIPs and published ports.
     pub services: MirroredMap<SvcKey, SvcVal>,
     pub balancing: Balancing,
+    pub groups: multicast::GroupMaps,
     /// Cells of backends; a cell of zeros is absent.
     pub backends: MirroredMap<u32, Backend>,
     /// Endpoints of this node by MAC.
@@ -172,6 +174,7 @@ impl DataPath {
             clsact: false,
             services: MirroredMap::open("services", open_map("services")?)?,
             balancing: Balancing::open(open_map)?,
+            groups: multicast::GroupMaps::open(open_map)?,
             backends: MirroredMap::open_array("backends", open_map("backends")?)?,
             ep_by_mac: MirroredMap::open("ep_by_mac", open_map("ep_by_mac")?)?,
             ep_by_addr: MirroredMap::open("ep_by_addr", open_map("ep_by_addr")?)?,

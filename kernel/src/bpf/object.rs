@@ -108,7 +108,9 @@ impl Build<'_> {
 
 /// Whether a map holds no state, so that each load has its own.
 fn is_transient(name: &str) -> bool {
-    matches!(name, "scratch" | "padded_values") || name.starts_with(".rodata") || name.starts_with("former_")
+    matches!(name, "scratch" | "group_job" | "padded_values")
+        || name.starts_with(".rodata")
+        || name.starts_with("former_")
 }
 
 pub(super) fn pin_programs(dir: &Path, bpf: &mut aya::Ebpf) -> Result<(), BpfError> {

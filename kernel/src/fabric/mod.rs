@@ -30,7 +30,7 @@ use std::{
 use overlay::{Abilities, DesiredOverlay, ObservedObjects, OverlayPlan, OverlayStep, WantedObjects};
 
 pub use self::{
-    apply::apply,
+    apply::{apply, tunnel_ifindex},
     cache::NamespaceCache,
     endpoints::{EndpointRound, reconcile_endpoints},
     observe::observe,

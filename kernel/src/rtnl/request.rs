@@ -318,6 +318,12 @@ pub fn add_address(address: &Address) -> Request {
         AddressHeaderFlags::empty()
     };
     message.attributes.push(AddressAttribute::Flags(flags));
+    // Programs ask their interface where to send broadcasts. A /31 or /32 has no such address (RFC 3021).
+    if let IpAddr::V4(broadcast) = address.net.broadcast()
+        && address.net.prefix_len() < 31
+    {
+        message.attributes.push(AddressAttribute::Broadcast(broadcast));
+    }
     request(Message::NewAddress(message), NLM_F_CREATE | NLM_F_REPLACE)
 }
 

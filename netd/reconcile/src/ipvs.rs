@@ -31,6 +31,7 @@ use crate::{
     desired::{self, MeshFollower, ViewInputs},
     error::KernelError,
     held_overlay::HeldOverlay,
+    multicast::GroupHandles,
     outcome::{PassOutcome, failed_steps},
     pass_inputs::PassInputs,
     rule_locations,
@@ -172,6 +173,13 @@ impl Ipvs {
             host: Some(rule_locations::ipvs_host(self.host.firewall.kind())),
             networks: self.networks.iter().map(locate_network).collect(),
         }
+    }
+
+    pub(crate) fn groups(&mut self) -> Option<GroupHandles<'_>> {
+        Some(GroupHandles {
+            shared_tunnel: None,
+            maps: &mut self.flows.as_mut()?.groups,
+        })
     }
 
     /// The non-zero IPVS counters of the current services.

@@ -9,7 +9,7 @@
 //! - `pass_loop` decides when a pass runs, woken by the agent and by `kernel_events`. `pass` runs it.
 //! - [`desired`] computes the wanted state without I/O.
 //! - `ebpf` and `ipvs` are the two data paths, of which a node uses one.
-//! - `encryption`, `guards` (network policy), `reserved_ports` and `foreign_chains` serve both.
+//! - `encryption`, `guards` (network policy), `multicast`, `reserved_ports` and `foreign_chains` serve both.
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 mod address_grace;
@@ -24,6 +24,7 @@ mod held_overlay;
 mod ipvs;
 mod kernel_events;
 mod map_growth;
+mod multicast;
 mod network_timeouts;
 mod outcome;
 mod pass;

@@ -34,6 +34,7 @@ use crate::{
     guards::Guards,
     ipvs::Ipvs,
     map_growth::MapGrowth,
+    multicast::{GroupHandles, Multicast},
     outcome::PassOutcome,
     pass_inputs::PassInputs,
     reserved_ports::{PublishedPortNumbers, ReservedPorts, TaskReservedPorts},
@@ -59,6 +60,7 @@ pub struct KernelHandles {
     datapath: DatapathHandles,
     encryption: Encryption,
     guards: Guards,
+    multicast: Multicast,
     foreign_chains: ForeignChains,
     address_grace: AddressGrace,
     unused_networks: UnusedNetworks,
@@ -80,6 +82,16 @@ struct DatapathDirs {
 enum DatapathHandles {
     Ebpf(Box<Ebpf>),
     Ipvs(Box<Ipvs>),
+}
+
+impl DatapathHandles {
+    /// Returns `None` while no program is loaded.
+    fn groups(&mut self) -> Option<GroupHandles<'_>> {
+        match self {
+            DatapathHandles::Ebpf(ebpf) => ebpf.groups(),
+            DatapathHandles::Ipvs(ipvs) => ipvs.groups(),
+        }
+    }
 }
 
 impl KernelHandles {
@@ -130,6 +142,7 @@ impl KernelHandles {
         Ok(KernelHandles {
             rtnl: Rtnl::open()?,
             guards: Guards::new(config, chosen.datapath, only_add),
+            multicast: Multicast::default(),
             reserved_ports: ReservedPorts::open(state),
             reserved_for: None,
             task_reserved_ports: TaskReservedPorts::open(state),
@@ -179,6 +192,7 @@ impl KernelHandles {
 
     /// Makes the next pass read the kernel instead of trusting its cached copy.
     pub fn invalidate_caches(&mut self) {
+        self.multicast.invalidate_caches();
         match &mut self.datapath {
             DatapathHandles::Ebpf(ebpf) => ebpf.invalidate_caches(),
             DatapathHandles::Ipvs(ipvs) => ipvs.invalidate_caches(),
@@ -252,10 +266,14 @@ impl KernelHandles {
 
     /// Counters of the data path that are not 0.
     pub fn counters(&mut self) -> Result<BTreeMap<String, u64>, KernelError> {
-        match &mut self.datapath {
-            DatapathHandles::Ebpf(ebpf) => ebpf.counters(),
-            DatapathHandles::Ipvs(ipvs) => ipvs.counters(),
+        let mut counters = match &mut self.datapath {
+            DatapathHandles::Ebpf(ebpf) => ebpf.counters()?,
+            DatapathHandles::Ipvs(ipvs) => ipvs.counters()?,
+        };
+        if let Some(groups) = self.datapath.groups() {
+            counters.extend(groups.maps.counters()?);
         }
+        Ok(counters)
     }
 
     /// Removes all of netd's kernel objects.
@@ -273,6 +291,7 @@ impl KernelHandles {
             DatapathHandles::Ipvs(ipvs) => ipvs.unload()?,
         }
         self.guards.unload()?;
+        self.multicast.invalidate_caches();
         self.foreign_chains.remove_rules()?;
         self.sysctl_restore.restore_unwanted(&BTreeMap::new())?;
         self.encryption.remove()?;
@@ -288,6 +307,9 @@ impl KernelHandles {
             DatapathHandles::Ipvs(ipvs) => ipvs.follow_backends(intent, facts, &mut outcome),
         };
         let policy_writes = self.guards.follow_rows(facts)?;
+        if is_done && let Some(groups) = self.datapath.groups() {
+            outcome.writes += self.multicast.follow_rows(groups, intent, facts)?;
+        }
         is_done.then_some(outcome.writes + policy_writes)
     }
 
@@ -374,6 +396,12 @@ impl KernelHandles {
             DatapathHandles::Ipvs(ipvs) => ipvs.pass(&mut pass, outcome),
         };
         self.guards.pass(intent, facts, endpoints, outcome);
+        // After the guards, so that a new endpoint gets no copy that its policy would deny.
+        if result.is_ok()
+            && let Some(groups) = self.datapath.groups()
+        {
+            self.multicast.pass(groups, &pass, outcome);
+        }
         // Reserve ports before the task is reported as attached and its command starts.
         outcome.writes +=
             self.task_reserved_ports

@@ -19,6 +19,7 @@ use netd_agent::Agent;
 use crate::{
     destination::{self, Lookup},
     explain::{Crossing, Observations, explain},
+    group,
     hop::{failed, reason},
     host_addresses, mtu,
     packet::{Filter, Probe},
@@ -56,7 +57,9 @@ pub async fn trace(agent: &Agent, nodes: &impl Nodes, request: &TraceRequest) ->
     let mut hops = Vec::from_iter(found.hop.take());
     hops.extend(lookup.resolve_floating(&mut found));
 
-    if let Some(address) = found.address {
+    if let Some(address) = found.address.filter(|address| group::is_group(view, *address)) {
+        hops.extend(group::trace(view, nodes, request, &source, address).await?);
+    } else if let Some(address) = found.address {
         destination::ensure_traceable(address, &source)?;
         let to = SocketAddr::new(address, lookup.port(address)?);
         let plan = coordinator.plan(source, to, found.node).await?;

@@ -7,6 +7,7 @@
 mod coordinator;
 mod destination;
 mod explain;
+mod group;
 mod hop;
 mod host_addresses;
 mod mtu;

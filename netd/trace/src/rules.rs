@@ -127,7 +127,7 @@ fn blame_frozen_guard(view: View<'_>, observations: &Observations, hops: &mut [H
 ///
 /// The released `HopKind` can get no new variant, so [`Hop::policy`] is the mark. netctl 0.4 does not know that
 /// field, and looks for [`POLICY_EVIDENCE`] instead.
-fn mark_as_policy(hop: Hop) -> Hop {
+pub(crate) fn mark_as_policy(hop: Hop) -> Hop {
     Hop {
         evidence: vec![POLICY_EVIDENCE.to_owned()],
         policy: true,

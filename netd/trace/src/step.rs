@@ -66,6 +66,10 @@ pub enum Step {
         proto: Proto,
         to: SocketAddr,
     },
+    /// Like `Bind`, for a multicast or broadcast address. Answer: `GroupSource`, or why there is no route.
+    BindToGroup { task: EndpointId, to: SocketAddr },
+    /// Sends a probe to such an address. Answer: nothing, or the socket's error.
+    SendToGroup { task: EndpointId, probe: Probe },
     /// Opens the taps.
     Watch(Watch),
     /// Sends the probe, and waits for its answer. Answer: `Response`.
@@ -122,6 +126,13 @@ pub(crate) enum Resolved {
     /// Empty if the name has no such record.
     Records(Vec<IpAddr>),
     Failed(String),
+}
+
+/// The address and the endpoint from which a task sends to a multicast or broadcast address.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct GroupSource {
+    pub from: SocketAddr,
+    pub endpoint: EndpointId,
 }
 
 /// What the client got.
@@ -197,6 +208,8 @@ pub(crate) struct Report {
     pub ways: BTreeMap<IpAddr, Entry<Forwarding>>,
     /// Sockets on the probe's port, where it arrived.
     pub listeners: Vec<Listener>,
+    /// The tasks that have not joined the probe's multicast group.
+    pub non_members: Vec<Place>,
     /// Drop counters that grew during the trace, by any traffic.
     pub drops: BTreeMap<String, u64>,
     /// Set if the node sends through WireGuard.

@@ -115,16 +115,16 @@ pub(super) fn tunnel_filters(desired: &DesiredOverlay, vni: Vni, network: &Overl
     filters
 }
 
-/// The name of the sending VXLAN device, and the filter that runs the shortcut there.
+/// The name of each receiving VXLAN device, and the filter that runs the shortcut and takes multicast there.
 ///
-/// Returns `None` if the filter of [`super::vpn_stamp`] has that priority. It then runs the shortcut too.
-pub(super) fn tunnel_shortcut(protection: &Protection, vni: Vni, program: u32) -> Option<(String, Classifier)> {
-    let kind = protection.sending();
-    if kind == TunnelKind::Plain && protection.stamping_device().is_some() {
-        return None;
-    }
+/// Leaves out a device on which the filter of [`super::vpn_stamp`] has that priority, and does both jobs too.
+pub(super) fn tunnel_shortcut(protection: &Protection, vni: Vni, program: u32) -> Vec<(String, Classifier)> {
     let filter = Classifier::program(FilterHook::Ingress, FIRST_PRIORITY, program, role::FROM_TUNNEL);
-    Some((kind.network_device(vni), filter))
+    let kinds = protection.receiving().iter();
+    kinds
+        .filter(|kind| **kind == TunnelKind::Encrypted || protection.stamping_device().is_none())
+        .map(|kind| (kind.network_device(vni), filter))
+        .collect()
 }
 
 /// The filters for packets to a task, at the sandbox's end of its veth.

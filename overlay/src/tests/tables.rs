@@ -53,6 +53,7 @@ fn an_endpoint_from_nothing() {
         "[/t] set neighbour fe80::1 dev eth0 mac 06:6e:00:00:00:01",
         "[/t] add route 0.0.0.0/0 via 169.254.1.1 dev eth0 src 10.77.16.5 table 254",
         "[/t] add route ::/0 via fe80::1 dev eth0 src fd00:77::1005 table 254",
+        "[/t] add route fe80::6e:aff:fe4d:0/112 via fe80::1 dev eth0 table 254",
         "[host] set neighbour 10.77.16.5 dev NV mac 02:6e:0a:00:10:05",
         "[host] set neighbour fd00:77::1005 dev NV mac 02:6e:0a:00:10:05",
         "[host] add route 10.77.16.5/32 dev NV table 254",

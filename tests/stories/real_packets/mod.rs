@@ -110,11 +110,12 @@ fn drops_are_named(scene: &Scene<'_>) -> anyhow::Result<()> {
     if by_ipvs() {
         return Ok(());
     }
+    // Multicast to DHCP's port is not carried.
     let multicast = "drop_multicast_or_local_destination";
     let before = counter(scene.n1, multicast)?;
     scene
         .n1
-        .sh_in(Some("task"), "lab-tool send --to 233.252.0.1:9 --hex 00 -n 3")?
+        .sh_in(Some("task"), "lab-tool send --to 233.252.0.1:67 --hex 00 -n 3")?
         .ok()?;
     grows(scene.n1, multicast, before, 3)?;
     let status = scene.n1.netctl("status")?.all().replace('_', " ");

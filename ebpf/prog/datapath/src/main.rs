@@ -49,6 +49,7 @@ mod direct_tunnel;
 mod fib;
 mod flow_counters;
 mod flow_map;
+mod groups;
 mod hooks;
 mod host_socket;
 mod icmp_answer;

@@ -54,6 +54,10 @@ pub fn netd_flows(ctx: TcContext) -> i32 {
 
     let mut headers = Headers::default();
     let content = packet.parse(&mut headers);
+    if multicast::may_concern(&headers.source, &headers.destination, headers.protocol) && admit_multicast(packet) {
+        return multicast::send::<false>(packet);
+    }
+
     let mut task = ShortcutTask::default();
     match role {
         role::FROM_VETH.. => return shortcut::from_task(packet, &headers, content),
@@ -78,6 +82,20 @@ pub fn netd_flows(ctx: TcContext) -> i32 {
         PASS if task.veth != 0 => shortcut::deliver(packet, &task),
         verdict => verdict,
     }
+}
+
+/// Whether [`multicast`] carries the packet. Only the first filter of a veth or a tunnel offers it one.
+#[inline(always)]
+fn admit_multicast(packet: Packet) -> bool {
+    /// The ifindex of a VXLAN device ends with its VNI.
+    const VNI_MASK: u32 = 0x00ff_ffff;
+
+    let vni = match packet.class_id() {
+        role::FROM_VETH.. => multicast::FROM_TASK,
+        role::FROM_TUNNEL | role::ONLY_STAMPED => packet.ifindex() & VNI_MASK,
+        _ => return false,
+    };
+    multicast::admit::<true>(packet, vni)
 }
 
 /// Tracks a packet on its way to a task, and gives it the client port that the task knows. Returns the

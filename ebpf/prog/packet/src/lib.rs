@@ -1,4 +1,4 @@
-//! Packet access and header parsing for the tc programs `ipvs` and `policy`.
+//! Packet access and header parsing for the tc programs `ipvs` and `policy`, and for `multicast`.
 //!
 //! [`Packet::parse`] fills a [`Headers`] and classifies the packet. Common headers are read in place, all
 //! else through the kernel's copy functions. Addresses and ports stay in network byte order, and IPv4
@@ -30,12 +30,13 @@ pub const TCP: u8 = 6;
 pub const UDP: u8 = 17;
 pub const SCTP: u8 = 132;
 pub const ICMP: u8 = 1;
+pub const IGMP: u8 = 2;
 pub const ICMPV6: u8 = 58;
 /// Extension headers of IPv6.
-const HOP_BY_HOP: u8 = 0;
-const ROUTING: u8 = 43;
-const FRAGMENT: u8 = 44;
-const DESTINATION: u8 = 60;
+pub const HOP_BY_HOP: u8 = 0;
+pub const ROUTING: u8 = 43;
+pub const FRAGMENT: u8 = 44;
+pub const DESTINATION: u8 = 60;
 const MAX_EXTENSIONS: u32 = 4;
 
 pub const FIN: u8 = 1;
@@ -80,7 +81,7 @@ pub struct Headers {
     pub protocol: u8,
     pub tcp_flags: u8,
     pub is_fragment: bool,
-    is_later_fragment: bool,
+    pub is_later_fragment: bool,
     /// The error comes from the destination of the packet that it quotes.
     pub quotes_own_sender: bool,
 }
@@ -363,8 +364,9 @@ impl Packet {
         Some(content)
     }
 
+    /// Reads the IP header at `offset`, and the first few extension headers of IPv6.
     #[inline(always)]
-    fn read_ip(self, offset: u32, is_v6: bool, headers: &mut Headers) -> Option<()> {
+    pub fn read_ip(self, offset: u32, is_v6: bool, headers: &mut Headers) -> Option<()> {
         if is_v6 {
             return self.read_ipv6(offset, headers);
         }

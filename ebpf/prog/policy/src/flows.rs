@@ -13,6 +13,7 @@ use ebpf_abi::{
 use packet::{ACK, FIN, RST, SYN, TCP};
 
 use crate::{
+    groups::answers_group,
     maps::{Current, DATAGRAMS, STATE, STREAMS, TRANSIENT, current, entry, generation, now},
     probes,
     rules::{Count, admits, has_rule},
@@ -171,6 +172,15 @@ fn track_packet(guard: &Guard, key: &FlowKey, direction: u8, position: Position,
 fn open_flow(guard: &Guard, key: &FlowKey, direction: u8, position: Position, tcp_flags: u8) -> Verdict {
     // netd is about to enter the older flows from the task's sockets, which know their directions.
     if guard.inward == OFF && guard.outward == OFF && position != Position::First {
+        return Verdict::Pass;
+    }
+
+    // An answer to a group gets no entry. It passes while the rules would allow the request as unicast.
+    if position != Position::First
+        && !is_stream(key)
+        && answers_group(direction.into()) != 0
+        && admits(guard, direction ^ 1, Count::Nothing)
+    {
         return Verdict::Pass;
     }
 

@@ -5,7 +5,7 @@
 //! configuration for one of them is its *guard*. See docs/design/policy.md.
 //!
 //! This module classifies the packet. [`flows`] tracks connections in the [`maps`], [`rules`] checks new
-//! ones, [`probes`] exempts netd's own, and [`refusal`] answers a denied packet.
+//! ones, [`probes`] exempts netd's own, [`groups`] handles multicast, and [`refusal`] answers a denied packet.
 
 #![no_std]
 #![no_main]
@@ -14,6 +14,7 @@
 #![allow(unreachable_pub, reason = "the macro makes entry points of its own")]
 
 mod flows;
+mod groups;
 mod maps;
 mod probes;
 mod refusal;
@@ -22,10 +23,11 @@ mod rules;
 use aya_ebpf::{macros::classifier, programs::TcContext};
 use ebpf_abi::{
     ipvs::FlowKey,
+    multicast::may_be_group,
     policy::{ENFORCE, Guard, IN, OUT},
 };
 use packet::{
-    ACK, Content, DROP, ETH_P_IP, ETH_P_IPV6, ETHERNET, Headers, ICMP, ICMPV6, NEXT, Packet, RST, SCTP, SYN, TCP,
+    ACK, Content, DROP, ETH_P_IP, ETH_P_IPV6, ETHERNET, Headers, ICMP, ICMPV6, IGMP, NEXT, Packet, RST, SCTP, SYN, TCP,
 };
 
 use crate::{
@@ -86,6 +88,14 @@ fn run(packet: Packet, cell: u32, direction: u8) -> i32 {
     }
     key.protocol |= guard.tag;
 
+    if headers.protocol != TCP && headers.icmp == 0 && may_be_group(&headers.destination) {
+        let is_to_group = groups::generalize_group(direction.into()) != 0;
+        // The task's kernel reports the groups that it joins, and no node forwards that.
+        if is_to_group && headers.protocol == IGMP {
+            return NEXT;
+        }
+    }
+
     // A first fragment may end before its flags, with padding in their place.
     let is_whole = !headers.is_fragment || headers.transport + DECIDING_BYTES <= headers.end;
 
@@ -97,7 +107,7 @@ fn run(packet: Packet, cell: u32, direction: u8) -> i32 {
         // Outgoing errors and fragments could carry data anywhere, so they must belong to a flow that has passed.
         Content::Error if is_for_quoted_sender(packet, headers) && flows::is_known(key) => return NEXT,
         Content::LaterFragment if has_first_fragment(key, guard, headers) => return NEXT,
-        Content::Other if packet.ethertype() == ETH_P_ARP || is_link_local_icmpv6(headers) => return NEXT,
+        Content::Other if packet.ethertype() == ETH_P_ARP || is_link_local_icmpv6(packet, headers) => return NEXT,
         // An IP packet without ports. Truncated errors are excluded, since `headers` has their quoted addresses.
         Content::Other if headers.icmp == 0 && matches!(packet.ethertype(), ETH_P_IP | ETH_P_IPV6) => {
             position_without_ports(packet, headers, key, direction)
@@ -122,6 +132,8 @@ fn run(packet: Packet, cell: u32, direction: u8) -> i32 {
         Verdict::PassIfEmpty if probes::has_no_data(packet, headers) => NEXT,
         // This program's own refusals reach the task as incoming resets.
         _ if is_reset && direction == IN => NEXT,
+        // An error cannot come from a group's address.
+        Verdict::Refuse if groups::is_any_group(&key.client) => DROP,
         Verdict::Refuse if direction == OUT && !is_reset && refusal::make(packet, headers) => {
             packet.redirect(packet.ifindex())
         }
@@ -171,11 +183,17 @@ fn position_without_ports(packet: Packet, headers: &Headers, key: &mut FlowKey, 
     if is_request { Position::First } else { Position::Later }
 }
 
-/// Whether the packet is neighbour discovery or the like, which no node forwards.
+/// Whether the packet is neighbour discovery or the like, which no node forwards. Pings do reach other tasks.
 #[inline(always)]
-fn is_link_local_icmpv6(headers: &Headers) -> bool {
+fn is_link_local_icmpv6(packet: Packet, headers: &Headers) -> bool {
     let is_local = |address: &[u32; 4]| matches!(u32::from_be(address[0]), LINK_LOCAL_UNICAST | LINK_LOCAL_MULTICAST);
-    headers.protocol == ICMPV6 && headers.icmp == 0 && (is_local(&headers.source) || is_local(&headers.destination))
+    headers.protocol == ICMPV6
+        && headers.icmp == 0
+        && (is_local(&headers.source) || is_local(&headers.destination))
+        && !matches!(
+            packet.read::<u8>(headers.transport).map(u16::from),
+            Some(ECHO_REQUEST_V6 | ECHO_REPLY_V6)
+        )
 }
 
 /// Whether an ICMP error goes to the sender of the packet that it quotes. Without this check, a task could

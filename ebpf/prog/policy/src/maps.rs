@@ -20,6 +20,8 @@ use ebpf_abi::{
 };
 
 const NO_PREALLOC: usize = BPF_F_NO_PREALLOC as usize;
+/// The prefix length with which a trie is searched for one address.
+pub(crate) const ADDRESS_BITS: u32 = 128;
 
 /// The packet at hand, kept in a per-CPU map.
 ///

@@ -8,14 +8,15 @@
 use aya_ebpf::{bindings::BPF_NOEXIST, btf_maps::lpm_trie::Key};
 use ebpf_abi::{
     ipvs::FlowKey,
+    multicast::resolve_link_local,
     policy::{ALWAYS, ENFORCE, EdgeCounts, EdgeKey, FOREIGN, Guard, IN, NO_RULE, OFF, RuleKey, VIP, state},
     port_ranges::PortBlock,
 };
 
-use crate::maps::{Current, HITS, MISSES, PEERS, RANGES, RULES, STATE, current, entry, increment, now};
-
-/// The prefix length with which a trie is searched for one address.
-const ADDRESS_BITS: u32 = 128;
+use crate::{
+    groups::is_any_group,
+    maps::{ADDRESS_BITS, Current, HITS, MISSES, PEERS, RANGES, RULES, STATE, current, entry, increment, now},
+};
 
 /// How a lookup is counted. It is passed to [`look_up_rule`] as a number.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -82,7 +83,14 @@ extern "C" fn look_up_rule(direction: u32, count: u32) -> u32 {
 /// `edge`.
 #[inline(always)]
 fn search_rules(guard: &Guard, key: &FlowKey, edge: &mut EdgeKey) -> Option<u64> {
-    if let Some(identity) = entry(PEERS.get_ptr_mut(&key.client)) {
+    // A packet to a group reaches the whole network, so only a rule for the whole network lets it out.
+    if edge.direction != IN && is_any_group(&key.client) {
+        edge.peer = guard.zone;
+        return find_entry(guard, edge, guard.zone);
+    }
+
+    let address = resolve_link_local(&key.client);
+    if let Some(identity) = entry(PEERS.get_ptr_mut(&address)) {
         edge.peer = *identity;
         // A virtual address has its service's identity plus the bit `VIP`. The service's rules apply to it too.
         if edge.peer & VIP != 0
@@ -95,10 +103,10 @@ fn search_rules(guard: &Guard, key: &FlowKey, edge: &mut EdgeKey) -> Option<u64>
         }
     }
 
-    let range = RANGES.get(&Key::new(ADDRESS_BITS, key.client))?;
+    let range = RANGES.get(&Key::new(ADDRESS_BITS, address))?;
     // A peer without an identity is counted by its zone and address.
     if edge.peer == 0 {
-        (edge.peer, edge.address) = (range.zone, key.client);
+        (edge.peer, edge.address) = (range.zone, address);
     }
     // `FOREIGN` stands for every peer that is not on the endpoint's network.
     if range.zone != guard.zone

@@ -7,7 +7,7 @@
 use std::os::fd::AsFd;
 
 use ebpf_abi::underlay::ENCRYPTED_IFINDEX;
-use overlay::{LinkUpdate, OverlayStep};
+use overlay::{LinkUpdate, OverlayStep, TunnelKind};
 
 use crate::{
     netlink::Request,
@@ -21,6 +21,14 @@ const PLAIN_TUNNEL_BASE: u32 = 0x4e00_0000;
 /// The same for a network's encrypted tunnel. The range's first index, without a VNI, is that of the eBPF data path's
 /// device, which serves all networks.
 const ENCRYPTED_TUNNEL_BASE: u32 = ENCRYPTED_IFINDEX;
+
+/// The fixed ifindex of a network's VXLAN device on the IPVS data path.
+pub fn tunnel_ifindex(kind: TunnelKind, vni: model::Vni) -> u32 {
+    match kind {
+        TunnelKind::Plain => PLAIN_TUNNEL_BASE | vni.get(),
+        TunnelKind::Encrypted => ENCRYPTED_TUNNEL_BASE | vni.get(),
+    }
+}
 
 /// Sets the alias that marks a device as netd's. The kernel ignores an alias when it creates a device, so
 /// this request follows in the same chain.
@@ -81,13 +89,12 @@ pub(super) fn create_tunnel(step: &OverlayStep, netns: &Netns) -> Vec<Request> {
     };
 
     // Only an encrypted tunnel has its socket outside the host's namespace, in that of WireGuard.
-    let is_encrypted = socket_in.is_some();
-    let base = if is_encrypted {
-        ENCRYPTED_TUNNEL_BASE
+    let kind = if socket_in.is_some() {
+        TunnelKind::Encrypted
     } else {
-        PLAIN_TUNNEL_BASE
+        TunnelKind::Plain
     };
-    let index = base | tunnel.vni.get();
+    let index = tunnel_ifindex(kind, tunnel.vni);
     let change = LinkChange {
         mtu: Some(*mtu),
         alias: Some(alias),

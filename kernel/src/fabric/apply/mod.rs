@@ -14,6 +14,7 @@ use std::path::Path;
 
 use overlay::{Ns, OverlayPlan, OverlayStep};
 
+pub use self::devices::tunnel_ifindex;
 use self::{
     broken::Broken,
     worker::{StepOutcome, apply_steps, fail_all},

@@ -29,6 +29,7 @@ use crate::{
     error::KernelError,
     held_overlay::HeldOverlay,
     map_growth::MapGrowth,
+    multicast::GroupHandles,
     network_timeouts::NetworkTimeouts,
     outcome::{PassOutcome, failed_steps},
     pass_inputs::PassInputs,
@@ -115,6 +116,14 @@ impl Ebpf {
     /// Whether a program has lost its attachment to a device.
     pub(crate) fn has_broken_link(&self) -> bool {
         self.datapath.as_ref().is_some_and(DataPath::has_broken_link)
+    }
+
+    pub(crate) fn groups(&mut self) -> Option<GroupHandles<'_>> {
+        let datapath = self.datapath.as_mut()?;
+        Some(GroupHandles {
+            shared_tunnel: Some(datapath.config().vxlan_ifindex),
+            maps: &mut datapath.groups,
+        })
     }
 
     /// Counters that are not 0.

@@ -3,6 +3,7 @@
 //! [`session`] captures packets between `Step::Watch` and `Step::Report`, [`resolve`] and [`send`] act as the client,
 //! and [`tables`] adds the kernel's forwarding state to the report.
 
+mod group;
 mod namespace;
 mod resolve;
 mod send;
@@ -40,6 +41,8 @@ pub async fn perform(agent: Arc<Agent>, step: Step) -> Result<Value, ApiError> {
         Step::Bind { task, proto, to } => {
             json!(send::choose_source(Namespace::of_client(&agent, task)?, proto, to).await?)
         }
+        Step::BindToGroup { task, to } => json!(group::connect(&agent, task, 0, to).await?.map(|(_, source)| source)),
+        Step::SendToGroup { task, probe } => json!(group::send_probe(&agent, task, probe).await?),
         Step::Watch(watch) => {
             session::open(agent, watch).await?;
             Value::Null
@@ -68,6 +71,9 @@ pub async fn perform(agent: Arc<Agent>, step: Step) -> Result<Value, ApiError> {
                 let mut report = session.sightings(&probe, &ports);
                 if !report.requests.is_empty() {
                     tables::read(&agent, &session, &probe, balancer == Some(agent.me), &mut report);
+                }
+                if probe.to.ip().is_multicast() {
+                    report.non_members = group::find_non_members(&agent, probe.to.ip(), &report);
                 }
                 Ok(report)
             });

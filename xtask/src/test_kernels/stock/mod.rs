@@ -67,7 +67,7 @@ const KERNEL: [(&str, &str, &str); 5] = [
 /// The default stories, run on each data path.
 const SMOKE: [&str; 4] = ["mesh", "dns", "policy", "walks"];
 /// Stories that need both data paths.
-const BOTH: [&str; 3] = ["datapath_switch", "policy_mixed", "two_datapaths"];
+const BOTH: [&str; 4] = ["datapath_switch", "multicast_mixed", "policy_mixed", "two_datapaths"];
 /// For each eBPF object, a test of `kernel` that loads all of its programs.
 const LOADS: [&str; 5] = [
     "kernel::bpf::policy::tests::odd_packets_leave_no_closed_task",

@@ -15,7 +15,7 @@ use crate::{
     affinity,
     balance::{Origin, Picked, find_published_port, find_vip_port, find_vip_wildcard, pick_backend},
     counters::{count, drop_packet},
-    deliver, flow_counters,
+    deliver, flow_counters, groups,
     hooks::forward,
     icmp_answer, icmp_error,
     maps::{EP_BY_ADDR, EP_CONFIG, EP_EXTRA as EXTRA, REVERSE, config},
@@ -67,6 +67,10 @@ pub(crate) fn run(skb: Skb) -> i32 {
             }
         }
         _ => {}
+    }
+
+    if let Some(verdict) = groups::carry(skb, &packet, multicast::FROM_TASK) {
+        return verdict;
     }
 
     if !has_own_source(skb, endpoint, &packet) {
@@ -209,6 +213,11 @@ fn drop_if_forbidden(skb: Skb, packet: &Packet, parsed: Parsed) -> Option<i32> {
         let has_zero_prefix = packet.flow.daddr.w[0] | packet.flow.daddr.w[1] | packet.flow.daddr.w[2] == 0;
         return (destination >> 24 == 0xff || destination >> 22 == 0xfe80 >> 6 || has_zero_prefix)
             .then(|| drop_packet(D_NOT_UNICAST));
+    }
+
+    // A task's kernel reports each group that it joins. No node needs that, and it is no loss to count.
+    if packet.proto() == packet::IGMP.into() {
+        return Some(SHOT);
     }
 
     let destination = u32::from_be(packet.flow.daddr.w[3]);

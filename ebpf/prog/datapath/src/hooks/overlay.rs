@@ -19,7 +19,7 @@ use crate::{
     affinity,
     balance::has_published_source,
     counters::{count, drop_packet},
-    deliver, fib, flow_counters, icmp_error,
+    deliver, fib, flow_counters, groups, icmp_error,
     maps::{EP_BY_ADDR, EP_BY_MAC, REVERSE, TARGETS, Target, config, scratch},
     member_check, nat,
     parse::{Packet, Parsed, addr_of_family, parse},
@@ -55,6 +55,9 @@ pub(super) fn handle_inner_packet(skb: Skb, cfg: &NodeCfg, vni: u32, vtep: u32, 
 
     let mut flags = REV_OUTSIDE;
     let target = if same_mac(&dst_mac, &cfg.mac) {
+        if let Some(verdict) = groups::carry(skb, packet, vni) {
+            return verdict;
+        }
         let endpoint = match to_this_node(skb, cfg, packet, parsed, vtep) {
             Ok(verdict) => return verdict,
             Err(endpoint) => endpoint,

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, net::IpAddr, path::PathBuf, sync::Arc};
 
 use cluster::view;
 use kernel::{
-    bpf::FlowCounters,
+    bpf::{self, FlowCounters},
     traffic::{self, TrafficError},
 };
 use model::{
@@ -53,6 +53,7 @@ fn read_kernel(member: &ClusterMember) -> Result<NodeFlows, TrafficError> {
     for (netns, key) in local_backends(member) {
         rows.insert(key, traffic::read_task_counters(&netns)?);
     }
+    add_multicast_drops(member, &mut rows)?;
     rows.retain(|_, counts| *counts != FlowCounts::default());
 
     Ok(NodeFlows {
@@ -61,6 +62,31 @@ fn read_kernel(member: &ClusterMember) -> Result<NodeFlows, TrafficError> {
         sampling,
         rows: rows.into_iter().map(|(key, counts)| FlowRow { key, counts }).collect(),
     })
+}
+
+/// Adds the packets that each local task has sent beyond the rate limit of multicast.
+fn add_multicast_drops(member: &ClusterMember, rows: &mut Rows) -> Result<(), TrafficError> {
+    let drops = match member.datapath().chosen().datapath {
+        Datapath::Ebpf => bpf::multicast::read_rate_drops(&member.config.node.bpffs_dir)?,
+        Datapath::Ipvs => bpf::ipvs_flows::read_multicast_rate_drops(&member.config.ipvs_pin_dir())?,
+    };
+
+    let intent = member.intent();
+    for (id, endpoint) in member.endpoints().all() {
+        if let Some((_, network)) = intent.network_by_vni(endpoint.vni)
+            && let Some(dropped) = drops.get(&network.v4(endpoint.offset))
+        {
+            let key = FlowKey {
+                service: endpoint.service.clone(),
+                backend: Some(id.clone()),
+                backend_node: Some(member.me),
+                ingress: None,
+            };
+            let counts = rows.entry(key).or_default();
+            counts.drops.insert("multicast_rate_limit".to_owned(), *dropped);
+        }
+    }
+    Ok(())
 }
 
 /// Lists the network namespaces in which IPVS balances, one for each network.

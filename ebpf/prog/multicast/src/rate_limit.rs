@@ -1,0 +1,49 @@
+//! Limits what each endpoint sends to groups.
+//!
+//! Each packet costs its sender a span of time, and a sender may be one second ahead of the clock. That equals a
+//! token bucket, but needs only one word, to which several CPUs can add.
+
+use aya_ebpf::helpers::generated::bpf_ktime_get_coarse_ns;
+use ebpf_abi::multicast::{counter, kind};
+
+use crate::maps::{SENDERS, add_atomically, count, entry, job_pointer};
+
+const BURST_NS: u64 = 1_000_000_000;
+
+/// Counts the job's packet, and returns 0 if it exceeds the limit. `segment_size` is 0 unless the packet stands for
+/// several datagrams (`UDP_SEGMENT`), each of which counts.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub(crate) extern "C" fn charge_group_packet(length: u32, segment_size: u32) -> u32 {
+    let Some(job) = entry(job_pointer()) else { return 0 };
+    if job.is_to_group == 0 {
+        return 1;
+    }
+    if job.sender.kind == kind::NODE {
+        count(counter::RECEIVED);
+        return 1;
+    }
+
+    let Some(sender) = entry(SENDERS.get_ptr_mut(&job.sender.id)) else {
+        return 0;
+    };
+    // SAFETY: the helper takes no arguments, and has no preconditions.
+    let now = unsafe { bpf_ktime_get_coarse_ns() };
+    if sender.spent_until_ns >= now + BURST_NS {
+        add_atomically(&mut sender.dropped, 1);
+        count(counter::RATE_LIMITED);
+        return 0;
+    }
+
+    // A race here forgets the charge of another CPU's packet, and only while the allowance is full.
+    if sender.spent_until_ns < now {
+        sender.spent_until_ns = now;
+    }
+    let datagrams = u64::from(length.checked_div(segment_size).unwrap_or(0)) + 1;
+    add_atomically(
+        &mut sender.spent_until_ns,
+        datagrams * u64::from(job.network.packet_cost_ns),
+    );
+    count(counter::SENT);
+    1
+}

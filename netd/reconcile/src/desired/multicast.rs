@@ -1,0 +1,128 @@
+//! Finds out who takes part in the multicast and broadcast of this node's networks.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, Ipv4Addr},
+};
+
+use cluster::{rows::Facts, view};
+use ipnet::IpNet;
+use model::{Intent, NodeId, Vni, intent::Network, row::Datapath};
+use netd_agent::endpoints::endpoint_mac;
+use overlay::multicast::{LocalEndpoint, OuterAddresses, PeerNode, RELEASE, Segment};
+
+use super::{ViewInputs, underlay};
+
+/// Describes each network with an attached endpoint on this node. `tunnel_of` gives the ifindex of the VXLAN device
+/// that sends for a network.
+pub(crate) fn segments(view: &ViewInputs, tunnel_of: impl Fn(Vni) -> u32) -> Vec<Segment> {
+    if model::format::of(&view.intent) < RELEASE {
+        return Vec::new();
+    }
+
+    let mut segments = BTreeMap::new();
+    for (id, endpoint) in &view.endpoints {
+        let Some(veth) = view.host.ifindex.get(id) else {
+            continue;
+        };
+        let Some((_, network)) = view.intent.network_by_vni(endpoint.vni) else {
+            continue;
+        };
+
+        let segment = segments.entry(network.vni).or_insert_with(|| Segment {
+            vni: network.vni,
+            subnets: network.subnets().collect(),
+            tunnel: tunnel_of(network.vni),
+            endpoints: Vec::new(),
+            peers: prefixes_by_node(&view.intent, network)
+                .into_iter()
+                .filter_map(|(node, prefixes)| Some((node, describe_peer(view, network.vni, node, prefixes)?)))
+                .collect(),
+        });
+        segment.endpoints.push(LocalEndpoint {
+            v4: network.v4(endpoint.offset),
+            v6: network.v6(endpoint.offset),
+            mac: endpoint_mac(network, endpoint.offset),
+            veth: *veth,
+        });
+    }
+    segments.into_values().collect()
+}
+
+/// Whether [`segments`] would certainly return the same for both views. `networks` are those of `before`'s segments.
+pub(crate) fn has_same_segments(before: &ViewInputs, now: &ViewInputs, networks: &BTreeSet<Vni>) -> bool {
+    if model::format::of(&before.intent) != model::format::of(&now.intent) || before.host.ifindex != now.host.ifindex {
+        return false;
+    }
+    if networks.is_empty() {
+        return true;
+    }
+
+    let mut endpoints = before.endpoints.diff(&now.endpoints);
+    let mut changed_nodes = before.facts.rows.diff(&now.facts.rows).map(|(node, ..)| *node);
+    now.has_same_topology(before)
+        && before.facts.health == now.facts.health
+        && endpoints.all(|(_, old, new)| {
+            old.map(|endpoint| (endpoint.vni, endpoint.offset)) == new.map(|endpoint| (endpoint.vni, endpoint.offset))
+        })
+        && changed_nodes.all(|node| {
+            networks
+                .iter()
+                .all(|vni| has_endpoint(&before.facts, node, *vni) == has_endpoint(&now.facts, node, *vni))
+        })
+}
+
+fn has_endpoint(facts: &Facts, node: NodeId, vni: Vni) -> bool {
+    view::endpoints_of(facts, node).any(|endpoint| endpoint.row.vni == vni)
+}
+
+/// The blocks and single addresses that the log gives to each node.
+fn prefixes_by_node(intent: &Intent, network: &Network) -> BTreeMap<NodeId, Vec<IpNet>> {
+    let mut prefixes: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (number, node) in intent.blocks.get(&network.vni).into_iter().flatten() {
+        let (v4, v6) = network.block(*number);
+        let held = prefixes.entry(*node).or_default();
+        held.push(IpNet::V4(v4));
+        held.extend(v6.map(IpNet::V6));
+    }
+
+    let ledger = intent.fields.ledgers.get(&network.vni);
+    for (offset, grant) in ledger.into_iter().flat_map(|ledger| &ledger.grants) {
+        let Some(node) = grant.node else { continue };
+        let held = prefixes.entry(node).or_default();
+        held.push(IpNet::V4(network.v4(*offset).into()));
+        held.extend(network.v6(*offset).map(|address| IpNet::V6(address.into())));
+    }
+    prefixes
+}
+
+/// Returns `None` for this node, and for one to which it has no tunnel.
+fn describe_peer(view: &ViewInputs, vni: Vni, node: NodeId, prefixes: Vec<IpNet>) -> Option<PeerNode> {
+    let ViewInputs {
+        intent, facts, host, ..
+    } = view;
+    if node == host.me || !intent.nodes.contains_key(&node) {
+        return None;
+    }
+    let row = view::node_row(facts, node)?;
+    let remote = underlay::tunnel_destination(intent, host, node, row).ok()?;
+
+    let outer = match host.datapath {
+        Datapath::Ipvs => None,
+        // WireGuard's namespace has only one address to send from.
+        Datapath::Ebpf if host.protection.phase.sends_encrypted() => Some(OuterAddresses {
+            local: IpAddr::V4(Ipv4Addr::UNSPECIFIED),
+            remote: overlay::inner_address(node).into(),
+        }),
+        Datapath::Ebpf => Some(OuterAddresses {
+            local: host.vtep,
+            remote,
+        }),
+    };
+    Some(PeerNode {
+        mac: row.mac,
+        prefixes,
+        receives: view::is_forwarding(facts, node) && has_endpoint(facts, node, vni),
+        outer,
+    })
+}

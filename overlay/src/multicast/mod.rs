@@ -1,0 +1,215 @@
+//! Computes the map entries for multicast and broadcast, which both data paths share (docs/design/multicast.md).
+//!
+//! A *group* is a multicast or broadcast address. A network's *receivers* get a copy of each packet to a group: its
+//! endpoints on this node, and the other nodes with an endpoint in it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+};
+
+pub use ebpf_abi::multicast::{COPIES_PER_SECOND, PACKETS_PER_SECOND, is_dhcp_port};
+use ebpf_abi::{
+    Addr, PoolKey,
+    multicast::{GroupNetwork, MAX_COPIES, Receiver, ReceiverKey, kind, tunnel_key},
+};
+use ipnet::{IpNet, Ipv4Net};
+use model::{Mac, NodeId, Release, Vni};
+
+use crate::ebpf_rows::{encode_address, first_word, mapped_prefix_len};
+
+/// The cluster's format from which groups are carried. An older node would drop the copies, or count them as forged.
+pub const RELEASE: Release = Release(0, 5);
+
+const NANOSECONDS_PER_SECOND: u32 = 1_000_000_000;
+
+/// A network in which this node has an endpoint.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Segment {
+    pub vni: Vni,
+    pub subnets: Vec<IpNet>,
+    /// The ifindex of the VXLAN device that sends.
+    pub tunnel: u32,
+    pub endpoints: Vec<LocalEndpoint>,
+    /// The other nodes that hold addresses of the network.
+    pub peers: BTreeMap<NodeId, PeerNode>,
+}
+
+/// An attached endpoint of this node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LocalEndpoint {
+    pub v4: Ipv4Addr,
+    pub v6: Option<Ipv6Addr>,
+    pub mac: Mac,
+    /// The ifindex of its veth's outer end.
+    pub veth: u32,
+}
+
+/// Another node in a [`Segment`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PeerNode {
+    pub mac: Mac,
+    /// Its blocks and single addresses, from which it may send.
+    pub prefixes: Vec<IpNet>,
+    /// Whether it is alive and has an endpoint in the network.
+    pub receives: bool,
+    /// `None` if the VXLAN device finds the node by its MAC.
+    pub outer: Option<OuterAddresses>,
+}
+
+/// The addresses of a tunnel packet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct OuterAddresses {
+    pub local: IpAddr,
+    pub remote: IpAddr,
+}
+
+/// The wanted contents of the maps `group_*`. The default carries nothing.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct GroupRows {
+    pub networks: BTreeMap<u32, GroupNetwork>,
+    pub receivers: BTreeMap<ReceiverKey, Receiver>,
+    pub owners: BTreeMap<PoolKey, ReceiverKey>,
+    /// The ids of the local endpoints.
+    pub senders: BTreeSet<u32>,
+    /// The networks with more than [`MAX_COPIES`] receivers. Their newest nodes get no copies.
+    pub crowded: BTreeSet<Vni>,
+}
+
+/// Whether `address` is a group in a network with these subnets.
+pub fn is_group(address: IpAddr, mut subnets: impl Iterator<Item = IpNet>) -> bool {
+    ebpf_abi::multicast::is_group(&encode_address(address).w)
+        || (address.is_ipv4() && subnets.any(|subnet| subnet.broadcast() == address))
+}
+
+/// The rows for the node with the MAC `node_mac`.
+pub fn wanted_rows(node_mac: Mac, segments: &[Segment]) -> GroupRows {
+    let mut rows = GroupRows::default();
+    for segment in segments {
+        let mut receivers = rows.add_endpoints(segment);
+        receivers.extend(rows.add_peers(segment));
+        rows.add_list(node_mac, segment, receivers);
+
+        for subnet in &segment.subnets {
+            if let IpNet::V4(subnet) = subnet {
+                let broadcast = Ipv4Net::from(subnet.broadcast());
+                rows.add_owner(broadcast.into(), segment.key(kind::EVERYONE, 0));
+            }
+        }
+    }
+    rows
+}
+
+impl Segment {
+    fn key(&self, kind: u32, id: u32) -> ReceiverKey {
+        let vni = self.vni.get();
+        ReceiverKey { vni, kind, id }
+    }
+}
+
+impl GroupRows {
+    fn add_owner(&mut self, prefix: IpNet, owner: ReceiverKey) {
+        let key = PoolKey {
+            prefix_len: mapped_prefix_len(prefix),
+            addr: encode_address(prefix.network()),
+        };
+        self.owners.insert(key, owner);
+    }
+
+    /// Lets the local endpoints send, and returns them as receivers.
+    fn add_endpoints(&mut self, segment: &Segment) -> BTreeMap<ReceiverKey, Receiver> {
+        let mut receivers = BTreeMap::new();
+        for endpoint in &segment.endpoints {
+            let key = segment.key(kind::ENDPOINT, endpoint.v4.to_bits());
+            self.senders.insert(key.id);
+            self.add_owner(IpAddr::V4(endpoint.v4).into(), key);
+            if let Some(address) = endpoint.v6 {
+                self.add_owner(IpAddr::V6(address).into(), key);
+            }
+
+            let receiver = Receiver {
+                device: endpoint.veth,
+                mac: ebpf_abi::mac(endpoint.mac.0),
+                ..Receiver::default()
+            };
+            receivers.insert(key, receiver);
+        }
+        receivers
+    }
+
+    /// Lets the other nodes send, and returns those that receive.
+    ///
+    /// A node may send before its first endpoint is known here, since a task's first packet can outrun gossip.
+    fn add_peers(&mut self, segment: &Segment) -> BTreeMap<ReceiverKey, Receiver> {
+        let mut receivers = BTreeMap::new();
+        for (id, peer) in &segment.peers {
+            let key = segment.key(kind::NODE, id.0 as u32);
+            for prefix in &peer.prefixes {
+                self.add_owner(*prefix, key);
+            }
+            if !peer.receives {
+                continue;
+            }
+
+            let mut receiver = Receiver {
+                device: segment.tunnel,
+                mac: ebpf_abi::mac(peer.mac.0),
+                ..Receiver::default()
+            };
+            if let Some(OuterAddresses { local, remote }) = peer.outer {
+                receiver.tunnel_key = if remote.is_ipv4() {
+                    tunnel_key::IPV4
+                } else {
+                    tunnel_key::IPV6
+                };
+                receiver.local = encode_for_tunnel_key(local);
+                receiver.remote = encode_for_tunnel_key(remote);
+            }
+            receivers.insert(key, receiver);
+        }
+        receivers
+    }
+
+    /// Links the receivers, each to the one before it. So one that comes or goes changes only its neighbour's entry.
+    fn add_list(&mut self, node_mac: Mac, segment: &Segment, receivers: BTreeMap<ReceiverKey, Receiver>) {
+        let count = receivers.len() as u32;
+        if count > MAX_COPIES {
+            self.crowded.insert(segment.vni);
+        }
+
+        // The sender gets no copy.
+        let copies = count.min(MAX_COPIES).saturating_sub(1);
+        let cost_of_copies = copies * (NANOSECONDS_PER_SECOND / COPIES_PER_SECOND);
+        let mut network = GroupNetwork {
+            packet_cost_ns: cost_of_copies.max(NANOSECONDS_PER_SECOND / PACKETS_PER_SECOND),
+            tunnel: segment.tunnel,
+            node_mac: ebpf_abi::mac(node_mac.0),
+            has_ipv6: segment.subnets.iter().any(|subnet| subnet.addr().is_ipv6()).into(),
+            ..GroupNetwork::default()
+        };
+
+        let mut next = segment.key(kind::NONE, 0);
+        for (position, (key, receiver)) in (0..).zip(receivers) {
+            // A receiver beyond the list's head still gets unicast to link-local addresses.
+            self.receivers.insert(key, Receiver { next, ..receiver });
+            next = key;
+            if position < MAX_COPIES {
+                network.first = key;
+                if key.kind == kind::ENDPOINT {
+                    network.first_endpoint = key;
+                }
+            }
+        }
+        self.networks.insert(segment.vni.get(), network);
+    }
+}
+
+fn encode_for_tunnel_key(address: IpAddr) -> Addr {
+    match address {
+        IpAddr::V4(address) => first_word(address.to_bits()),
+        IpAddr::V6(_) => encode_address(address),
+    }
+}
+
+#[cfg(test)]
+mod tests;

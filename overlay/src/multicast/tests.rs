@@ -1,0 +1,112 @@
+//! The lists of receivers, the price of a packet, and the forms of addresses.
+
+use ebpf_abi::multicast::{may_be_group, resolve_link_local};
+
+use super::*;
+use crate::names;
+
+const VNI: u32 = 4100;
+
+/// Two local endpoints, and the nodes 1 to `nodes`, of which the even ones have an endpoint.
+fn rows_with_nodes(nodes: u32) -> GroupRows {
+    let endpoints = [2, 3].map(|last| LocalEndpoint {
+        v4: Ipv4Addr::new(10, 1, 0, last),
+        v6: None,
+        mac: Mac([2; 6]),
+        veth: last.into(),
+    });
+    let peers = (1..=nodes).map(|id| {
+        let peer = PeerNode {
+            mac: Mac([6; 6]),
+            prefixes: vec![Ipv4Net::new((0x0a01_0000 + 16 * id).into(), 28).unwrap().into()],
+            receives: id % 2 == 0,
+            outer: None,
+        };
+        (NodeId(id.into()), peer)
+    });
+    let segment = Segment {
+        vni: VNI.try_into().unwrap(),
+        subnets: vec!["10.1.0.0/16".parse().unwrap()],
+        tunnel: 99,
+        endpoints: endpoints.into(),
+        peers: peers.collect(),
+    };
+    wanted_rows(Mac([6; 6]), &[segment])
+}
+
+fn devices_from(rows: &GroupRows, first: ReceiverKey) -> Vec<u32> {
+    std::iter::successors(rows.receivers.get(&first), |receiver| {
+        rows.receivers.get(&receiver.next)
+    })
+    .map(|receiver| receiver.device)
+    .collect()
+}
+
+#[test]
+fn only_nodes_with_an_endpoint_get_a_copy_and_only_from_a_task() {
+    let rows = rows_with_nodes(5);
+    let network = rows.networks[&VNI];
+    assert_eq!(devices_from(&rows, network.first), [99, 99, 3, 2]);
+    assert_eq!(devices_from(&rows, network.first_endpoint), [3, 2]);
+    assert_eq!(rows.owners.values().filter(|owner| owner.kind == kind::NODE).count(), 5);
+    assert!(rows.receivers.iter().all(|(key, receiver)| receiver.next < *key));
+}
+
+#[test]
+fn many_receivers_lower_the_rate_and_too_many_are_reported() {
+    for (nodes, rate, is_crowded) in [
+        (0, 1000, false),
+        (38, 1000, false),
+        (198, 200, false),
+        (1996, 20, false),
+        (1998, 20, true),
+    ] {
+        let rows = rows_with_nodes(nodes);
+        let network = rows.networks[&VNI];
+        assert_eq!(NANOSECONDS_PER_SECOND / network.packet_cost_ns, rate, "{nodes}");
+        assert_eq!(!rows.crowded.is_empty(), is_crowded, "{nodes}");
+
+        let devices = devices_from(&rows, network.first);
+        assert!(devices.len() <= MAX_COPIES as usize && devices.ends_with(&[3, 2]));
+    }
+}
+
+#[test]
+fn groups_are_recognised() {
+    let subnets: [IpNet; 2] = ["10.1.0.8/29", "fd00::/120"].map(|text| text.parse().unwrap());
+    for (text, expected) in [
+        ("224.0.0.251", true),
+        ("239.255.255.250", true),
+        ("255.255.255.255", true),
+        ("10.1.0.15", true),
+        ("ff02::fb", true),
+        ("10.1.0.7", false),
+        ("240.0.0.1", false),
+        ("fd00::ff", false),
+    ] {
+        let address = text.parse().unwrap();
+        assert_eq!(is_group(address, subnets.into_iter()), expected, "{text}");
+        assert!(!expected || may_be_group(&encode_address(address).w), "{text}");
+    }
+}
+
+#[test]
+fn a_link_local_address_names_its_endpoint_and_its_subnet() {
+    let address = IpAddr::V6(names::link_local(Mac([2, 0x6e, 10, 1, 2, 3])));
+    assert_eq!(
+        resolve_link_local(&encode_address(address).w),
+        Addr::v4([10, 1, 2, 3]).w
+    );
+    let gateway = encode_address(names::GATEWAY6.into()).w;
+    assert_eq!(resolve_link_local(&gateway), gateway);
+
+    for (subnet, expected) in [
+        ("10.0.0.0/8", true),
+        ("10.1.2.0/29", true),
+        ("10.1.2.8/29", false),
+        ("11.1.0.0/16", false),
+    ] {
+        let prefix = names::link_local_prefix(subnet.parse().unwrap()).unwrap();
+        assert_eq!(prefix.contains(&address), expected, "{subnet}");
+    }
+}
