@@ -17,6 +17,7 @@ use crate::{
     desired::{DesiredOverlay, OverlayEndpoint, OverlayNetwork, OverlayNode},
     names,
     objects::{Link, LinkKind, Ns, Route, RouteKey, Rule, Sysctl, WantedNamespace, WantedObjects},
+    on_link::{self, TaskAddress},
 };
 
 /// The host's MAC on tasks' veths while the tunnel is protected. Tasks send to the node's MAC, so the host drops each
@@ -81,6 +82,7 @@ pub(crate) fn add_endpoints(
         });
         let defaults = DefaultRoutes::choose(&attachments);
 
+        let mut addresses = Vec::new();
         for attachment in attachments {
             let mtu = network_mtu(attachment.network, node);
             add_near_side(objects, attachment.id, attachment.endpoint, mtu);
@@ -88,11 +90,15 @@ pub(crate) fn add_endpoints(
             let space = objects.tasks.entry(path.clone()).or_default();
             add_task_interface(space, attachment, mtu, abilities);
             add_link_local_routes(space, attachment);
+            if desired.gateways.local.contains(attachment.id) {
+                add_gateway_sysctls(space, attachment.endpoint);
+            }
             for address in attachment.endpoint.addresses() {
                 add_task_address(space, attachment, address);
-                add_task_routes(space, node, attachment, address, defaults);
+                addresses.push(add_task_routes(space, node, attachment, address, defaults));
             }
         }
+        on_link::add_routes_and_rules(objects.tasks.entry(path.clone()).or_default(), &addresses);
     }
 }
 
@@ -186,6 +192,7 @@ pub(crate) fn add_veth_to_endpoint(
         alias: names::endpoint_alias(id),
         mac: node.mac,
         mtu,
+        is_grouped: false,
     };
     space.links.insert(name, link);
 }
@@ -202,6 +209,7 @@ fn add_task_interface(space: &mut WantedNamespace, attachment: Attachment<'_>, m
             alias: names::endpoint_alias(id),
             mac: endpoint.mac,
             mtu,
+            is_grouped: false,
         },
     );
 
@@ -236,6 +244,19 @@ fn add_link_local_routes(space: &mut WantedNamespace, Attachment { endpoint, net
     }
 }
 
+/// Turns forwarding on in a gateway, whose container usually cannot write sysctls.
+fn add_gateway_sysctls(space: &mut WantedNamespace, endpoint: &OverlayEndpoint) {
+    set_device_sysctl(space, "ipv4", "all", "forwarding", Sysctl::is("1"));
+    if endpoint.v6.is_some() {
+        set_device_sysctl(space, "ipv6", "all", "forwarding", Sysctl::is("1"));
+    }
+
+    // A redirect would tell the clients to bypass the gateway. Either setting enables redirects.
+    for device in ["all", endpoint.interface.as_str()] {
+        set_device_sysctl(space, "ipv4", device, "send_redirects", Sysctl::is("0"));
+    }
+}
+
 /// Assigns `address` to the task's interface, with the prefix length of its subnet.
 fn add_task_address(space: &mut WantedNamespace, attachment: Attachment<'_>, address: IpAddr) {
     let subnet = attachment.network.subnets().find(|subnet| subnet.contains(&address));
@@ -252,7 +273,7 @@ fn add_task_routes(
     attachment: Attachment<'_>,
     address: IpAddr,
     defaults: DefaultRoutes,
-) {
+) -> TaskAddress {
     let Attachment { endpoint, network, .. } = attachment;
     let name = &endpoint.interface;
     let default_network = if address.is_ipv4() { defaults.v4 } else { defaults.v6 };
@@ -280,22 +301,26 @@ fn add_task_routes(
     if has_default_route {
         space.routes.insert(RouteKey::main(everything), via_gateway.clone());
     }
-    if !has_default_route || endpoint.shared {
-        // The task's requests to this network must use this interface, wherever the default route leads.
-        for subnet in network
-            .subnets()
-            .filter(|subnet| subnet.addr().is_ipv4() == address.is_ipv4())
-        {
-            space.routes.insert(RouteKey::main(subnet.trunc()), via_gateway.clone());
-        }
-    }
     if defaults.has_several_networks || endpoint.shared {
         // A reply leaves by the interface of its source address, even to a peer in another of the task's networks.
         let table = names::table(endpoint.vni);
-        space.routes.insert(RouteKey { table, to: everything }, via_gateway);
+        space
+            .routes
+            .insert(RouteKey { table, to: everything }, via_gateway.clone());
         space
             .rules
-            .insert(Rule::new(names::RULE_PRIORITY, address.into(), table));
+            .insert(Rule::new(names::TASK_RULE_PRIORITY, address.into(), table));
+    }
+
+    let subnets = network
+        .subnets()
+        .filter(|subnet| subnet.addr().is_ipv4() == address.is_ipv4());
+    TaskAddress {
+        address,
+        vni: endpoint.vni,
+        subnets: subnets.map(|subnet| subnet.trunc()).collect(),
+        via_node: via_gateway,
+        has_default_route,
     }
 }
 

@@ -24,6 +24,7 @@ pub struct DesiredOverlay {
     pub networks: BTreeMap<Vni, OverlayNetwork>,
     /// Endpoints of this node.
     pub endpoints: BTreeMap<EndpointId, OverlayEndpoint>,
+    pub gateways: Gateways,
     /// The other members.
     pub remotes: BTreeMap<NodeId, RemoteNode>,
     /// How the tunnel between the nodes is protected.
@@ -31,16 +32,32 @@ pub struct DesiredOverlay {
 }
 
 impl DesiredOverlay {
-    /// Whether all fields other than `remotes` are equal.
+    /// Whether all fields other than `remotes` are equal. It ignores `gateways`, on which no packet rule depends.
     pub fn differs_in_remotes_alone(&self, other: &DesiredOverlay) -> bool {
         let DesiredOverlay {
             node,
             networks,
             endpoints,
             protection,
+            gateways: _,
             remotes: _,
         } = self;
         (node, networks, endpoints, protection) == (&other.node, &other.networks, &other.endpoints, &other.protection)
+    }
+
+    /// The networks that have both a gateway and an endpoint of this node.
+    pub(crate) fn networks_with_gateways(&self) -> BTreeSet<Vni> {
+        let Gateways { local, by_network, .. } = &self.gateways;
+        self.endpoints
+            .iter()
+            .filter(|(id, endpoint)| by_network.contains_key(&endpoint.vni) || local.contains(*id))
+            .map(|(_, endpoint)| endpoint.vni)
+            .collect()
+    }
+
+    pub(crate) fn has_local_gateway(&self, vni: Vni) -> bool {
+        let mut local = self.gateways.local.iter().filter_map(|id| self.endpoints.get(id));
+        local.any(|endpoint| endpoint.vni == vni)
     }
 
     /// Strips IPv6, for a kernel that lacks it and would otherwise refuse whole endpoints.
@@ -149,6 +166,34 @@ impl OverlayEndpoint {
     pub fn link_local(&self) -> Ipv6Addr {
         crate::names::link_local(self.mac)
     }
+}
+
+/// The endpoints that forward for others. All is empty in a cluster without such a service.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Gateways {
+    /// The endpoints of this node that may send sources from outside the cluster.
+    pub local: BTreeSet<EndpointId>,
+    /// The gateways of all nodes that tasks can route through.
+    pub by_network: BTreeMap<Vni, Vec<Gateway>>,
+    /// The addresses by which the cluster knows its nodes, and all of this host. No gateway may send from them.
+    pub node_addresses: BTreeSet<IpAddr>,
+}
+
+impl Gateways {
+    pub(crate) fn of_network(&self, vni: Vni) -> impl Iterator<Item = &Gateway> {
+        self.by_network.get(&vni).into_iter().flatten()
+    }
+}
+
+/// An endpoint that forwards for others.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Gateway {
+    /// `None` for this node.
+    pub node: Option<NodeId>,
+    pub id: EndpointId,
+    pub mac: Mac,
+    /// The addresses that lead to it in a route: its own, and its service's VIPs if it is the chosen task.
+    pub next_hops: Vec<IpAddr>,
 }
 
 /// Another node of the cluster.

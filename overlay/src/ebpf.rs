@@ -83,6 +83,7 @@ fn add_vxlan_device(space: &mut WantedNamespace, name: &str, node: &OverlayNode,
         alias: names::VXLAN_ALIAS.to_owned(),
         mac: node.mac,
         mtu: VXLAN_MTU,
+        is_grouped: false,
     };
     space.links.insert(name.to_owned(), link);
 

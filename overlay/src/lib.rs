@@ -19,10 +19,12 @@ mod common;
 mod desired;
 mod ebpf;
 mod ebpf_rows;
+mod gateway_rows;
 pub mod ipvs;
 pub mod multicast;
 pub mod names;
 mod objects;
+mod on_link;
 mod plan;
 mod protection;
 mod step;
@@ -31,13 +33,14 @@ mod vpn_routes;
 pub mod wireguard;
 
 pub use common::Abilities;
-pub use desired::{DesiredOverlay, OverlayEndpoint, OverlayNetwork, OverlayNode, RemoteNode};
+pub use desired::{DesiredOverlay, Gateway, Gateways, OverlayEndpoint, OverlayNetwork, OverlayNode, RemoteNode};
 pub use ebpf::wanted_objects;
 pub use ebpf_rows::{OverlayRows, vip_route, vtep_in_maps, wanted_rows};
+pub use gateway_rows::{GatewayRows, gateway_rows};
 pub use objects::{
     Filter, FilterPosition, Link, LinkKind, Ns, ObservedLink, ObservedNamespace, ObservedObjects, ObservedSandbox,
-    PeerIn, Range, Route, RouteKey, RouteKind, Rule, Sandbox, Stray, Sysctl, Tunnel, WantedNamespace, WantedObjects,
-    merge_into_ranges,
+    PeerIn, Range, Route, RouteKey, RouteKind, Rule, Sandbox, Stray, Suppress, Sysctl, Tunnel, WantedNamespace,
+    WantedObjects, merge_into_ranges,
 };
 pub use plan::{ChangedEndpoints, Conflict, EndpointPart, OverlayPlan, plan, plan_growth};
 pub use protection::{Protection, TunnelKind, VpnState, inner_address};

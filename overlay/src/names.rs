@@ -25,12 +25,16 @@ pub const VETH_PREFIX: &str = "nv";
 pub const MARK: &str = "netd:";
 /// Alias of [`VXLAN`] and [`ENCRYPTED_VXLAN`].
 pub const VXLAN_ALIAS: &str = "netd:vxlan:nx0";
+/// The device group by which a task's policy rules recognise interfaces that its own routes may use.
+pub const DEVICE_GROUP: u32 = 110;
 /// A task's IPv4 gateway. It is link-local (RFC 3927), so it is in no network's subnet.
 pub const GATEWAY4: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
 /// A task's IPv6 gateway.
 pub const GATEWAY6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
 /// Priority of the rules of tasks with several networks: before `main` (32766), after `local` (0).
 pub const RULE_PRIORITY: u32 = 1100;
+/// Priority of a task's source rules: right before `main`.
+pub const TASK_RULE_PRIORITY: u32 = 32_765;
 /// Metric of a route that yields to those of other programs. The defaults are 0 for IPv4 and 1024 for IPv6.
 pub const FALLBACK_METRIC: u32 = 2048;
 /// Base of the routing tables in tasks with several networks. The low 24 bits hold the VNI.

@@ -49,6 +49,8 @@ pub struct Link {
     pub mac: Mac,
     /// In bytes.
     pub mtu: u32,
+    /// Whether it is in [`DEVICE_GROUP`](crate::names::DEVICE_GROUP).
+    pub is_grouped: bool,
 }
 
 /// The type of a device, with the settings that are fixed at its creation.
@@ -160,6 +162,7 @@ pub struct Rule {
     pub own: bool,
     /// Only UDP to this port.
     pub udp_port: Option<u16>,
+    pub suppress: Suppress,
     /// Drops the packets from this device instead. `table` is then 0.
     pub blackhole_iif: Option<String>,
     pub table: u32,
@@ -174,8 +177,27 @@ impl Rule {
             mark: None,
             own: false,
             udp_port: None,
+            suppress: Suppress::default(),
             blackhole_iif: None,
             table,
+        }
+    }
+}
+
+/// The routes that a rule ignores if its table yields them, so that the next rule decides.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub struct Suppress {
+    /// Routes with a prefix of this length, or a shorter one.
+    pub prefix_len: Option<u8>,
+    /// Routes whose device is in this group.
+    pub group: Option<u32>,
+}
+
+impl Suppress {
+    pub(crate) fn up_to(prefix_len: u8) -> Self {
+        Suppress {
+            prefix_len: Some(prefix_len),
+            group: None,
         }
     }
 }
@@ -319,6 +341,8 @@ pub struct ObservedLink {
     pub up: bool,
     /// The kernel makes IPv6 addresses for it.
     pub generates_addresses: bool,
+    /// Whether it is in [`DEVICE_GROUP`](crate::names::DEVICE_GROUP).
+    pub is_grouped: bool,
 }
 
 /// A namespace's contents. Includes addresses, neighbours, routes and rules only if they have netd's mark.

@@ -24,6 +24,8 @@ pub struct LinkUpdate {
     pub no_generated_addresses: bool,
     /// Makes a network's VXLAN device accept each member's MAC from that member's address alone.
     pub check_senders: bool,
+    /// Moves the device into netd's device group, or back into the default one.
+    pub is_grouped: Option<bool>,
     pub up: bool,
 }
 
@@ -263,6 +265,9 @@ impl fmt::Display for LinkUpdate {
         if self.no_generated_addresses {
             f.write_str(" addrgenmode none")?;
         }
+        if let Some(is_grouped) = self.is_grouped {
+            write!(f, " group {}", if is_grouped { crate::names::DEVICE_GROUP } else { 0 })?;
+        }
         if self.check_senders {
             f.write_str(" learning")?;
         }
@@ -302,6 +307,12 @@ impl fmt::Display for RuleText<'_> {
         write!(f, "{} from {}", rule.priority, rule.from)?;
         if rule.own {
             f.write_str(" iif lo")?;
+        }
+        if let Some(length) = rule.suppress.prefix_len {
+            write!(f, " suppress_prefixlength {length}")?;
+        }
+        if let Some(group) = rule.suppress.group {
+            write!(f, " suppress_ifgroup {group}")?;
         }
         if let Some(port) = rule.udp_port {
             write!(f, " ipproto udp dport {port}")?;

@@ -59,6 +59,7 @@ mod encryption;
 mod exec;
 mod external_signer;
 mod false_verdicts;
+mod gateways;
 mod global_services;
 mod half_alive;
 mod hung_managers;

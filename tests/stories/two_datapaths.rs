@@ -29,6 +29,12 @@ const LOAD: u16 = 2000;
 
 #[test]
 #[ignore = "needs a kernel with both data paths: cargo xtask test --lane kernel61 --e2e"]
+fn a_gateway_forwards_between_both() {
+    crate::gateways::cross_datapaths();
+}
+
+#[test]
+#[ignore = "needs a kernel with both data paths: cargo xtask test --lane kernel61 --e2e"]
 fn nodes_of_both_data_paths_carry_each_others_traffic() {
     in_lab("mixed", 3, |lab| {
         for (name, mode, _) in MODES {

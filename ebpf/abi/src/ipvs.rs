@@ -32,6 +32,12 @@ pub mod role {
     pub const STAMP: u32 = 8;
     /// Like [`FROM_TUNNEL`] at a plain VXLAN device, but drops packets without that stamp.
     pub const ONLY_STAMPED: u32 = 9;
+    /// At the ingress of a gateway's veth, for packets with [`super::mark::GATEWAY`].
+    pub const FROM_GATEWAY: u32 = 0x20;
+    /// At the ingress of the veth to the host, in a sandbox with a gateway.
+    pub const GATEWAY_REQUESTS: u32 = 0x21;
+    /// At the egress of that veth. Takes out the replies of VIPs that belong to a gateway.
+    pub const GATEWAY_REPLIES: u32 = 0x22;
     /// The lowest value of [`from_veth`].
     pub const FROM_VETH: u32 = 0x8000;
 
@@ -46,6 +52,8 @@ pub mod role {
 pub mod mark {
     /// The top byte gives the kind of mark.
     pub const KIND: u32 = 0xff00_0000;
+    /// A packet from a gateway's veth. The low bits hold the VNI.
+    pub const GATEWAY: u32 = 0x6700_0000;
     /// A task's packet that leaves the network with the task's own address as its source.
     pub const OWN_SOURCE: u32 = 0x6a00_0000;
     /// A packet that another member has brought in from outside. The low bits hold its node id.

@@ -17,6 +17,7 @@
 pub mod crc32c;
 pub mod flow_counters;
 pub mod flow_state;
+pub mod gateway;
 pub mod ipvs;
 pub mod migration;
 pub mod multicast;
@@ -530,6 +531,7 @@ counters! {
     C_RECYCLED = 21, "flows_recycled";
     C_EXPIRED = 22, "flows_expired";
     C_FLOW_ENTRIES = 23, "flow_entries_made";
+    C_GATEWAY = 28, "to_or_from_gateway";
     C_UNCOUNTED = 29, "flow_counters_full";
     D_NOT_MEMBER = 32, "drop_vxlan_from_stranger";
     D_SPOOF = 33, "drop_task_source_not_its_own";
@@ -550,6 +552,7 @@ counters! {
     D_FRAGMENT_ORDER = 55, "drop_fragment_before_first";
     D_NOT_UNICAST = 56, "drop_multicast_or_local_destination";
     D_NOT_IP = 57, "drop_not_ip";
+    D_NOT_GATEWAY = 61, "drop_next_hop_not_a_gateway";
 }
 
 /// Cells of the counter array.

@@ -15,11 +15,12 @@ use std::{
 
 use ebpf_abi::{
     Addr, Mac,
+    gateway::{GatewayKey, Place},
     ipvs::{CRC_FACTORS, ShortcutTask, TargetKey, TargetRangeKey},
     port_ranges::PortBlock,
 };
 use mesh::ipvs::{Target, TargetRange, rules::Transport};
-use overlay::ipvs::Shortcuts;
+use overlay::{GatewayRows, ipvs::Shortcuts};
 
 pub use super::pinned_program::remove;
 use super::{
@@ -34,6 +35,7 @@ use crate::rtnl::tc::FLOW_PROGRAM;
 
 const TARGETS: &str = "targets";
 const TARGET_RANGES: &str = "target_ranges";
+const GATEWAYS: &str = "gateways";
 const TASKS: &str = "tasks";
 const MEMBERS: &str = "members";
 const FACTORS: &str = "crc_factors";
@@ -45,6 +47,8 @@ static PINNED: PinnedProgram = PinnedProgram {
     maps: &[
         TARGETS,
         TARGET_RANGES,
+        GATEWAYS,
+        "gateway_clients",
         TASKS,
         MEMBERS,
         FACTORS,
@@ -79,6 +83,7 @@ pub struct FlowProgram {
     pub groups: GroupMaps,
     targets: MirroredMap<TargetKey, u32>,
     ranges: MirroredMap<TargetRangeKey, u32>,
+    gateways: MirroredMap<GatewayKey, Place>,
     tasks: MirroredMap<Addr, ShortcutTask>,
     members: MirroredMap<u32, Mac>,
     /// The maps must be reread before the next write.
@@ -95,6 +100,7 @@ impl FlowProgram {
             groups: GroupMaps::open(|name| PINNED.map(dir, name))?,
             targets: MirroredMap::open(TARGETS, PINNED.map(dir, TARGETS)?)?,
             ranges: MirroredMap::open(TARGET_RANGES, PINNED.map(dir, TARGET_RANGES)?)?,
+            gateways: MirroredMap::open(GATEWAYS, PINNED.map(dir, GATEWAYS)?)?,
             tasks: MirroredMap::open(TASKS, PINNED.map(dir, TASKS)?)?,
             members: MirroredMap::open_array(MEMBERS, PINNED.map(dir, MEMBERS)?)?,
             is_stale: false,
@@ -115,6 +121,7 @@ impl FlowProgram {
         if self.is_stale {
             self.targets.refresh()?;
             self.ranges.refresh()?;
+            self.gateways.refresh()?;
             self.tasks.refresh()?;
             self.members.refresh()?;
             self.is_stale = false;
@@ -153,6 +160,18 @@ impl FlowProgram {
     pub fn add_ranges(&mut self, ranges: &BTreeMap<TargetRange, u32>) -> Result<usize, BpfError> {
         self.refresh_if_stale()?;
         Ok(self.ranges.add(&range_keys(ranges))?.added)
+    }
+
+    /// Makes the ways to and from gateways equal to `rows`. Returns the number of writes.
+    pub fn set_gateways(&mut self, rows: &GatewayRows) -> Result<u64, BpfError> {
+        self.refresh_if_stale()?;
+        Ok(self.gateways.sync(rows)?.writes())
+    }
+
+    /// Like [`FlowProgram::set_gateways`], but leaves existing entries as they are.
+    pub fn add_gateways(&mut self, rows: &GatewayRows) -> Result<u64, BpfError> {
+        self.refresh_if_stale()?;
+        Ok(self.gateways.add(rows)?.writes())
     }
 
     /// Gives the shortcut exactly these tasks and members. Returns the number of writes.

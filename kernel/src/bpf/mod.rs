@@ -48,6 +48,7 @@ use aya::programs::SchedClassifier;
 use ebpf_abi::{
     ABI, Addr, AffVal, Backend, COUNTERS, EpAddrKey, EpAddrVal, EpCfg, EpExtraKey, EpMacKey, EpMacVal, Flow, FwdKey,
     FwdVal, MemberVal, NodeCfg, PoolKey, RevVal, RouteKey, RouteVal, SvcKey, SvcVal, TargetKey, TargetVal,
+    gateway::{GatewayKey, Place},
 };
 use mesh::ebpf::{PurgedBackend, Sizes};
 
@@ -119,6 +120,8 @@ pub struct DataPath {
     pub ep_config: MirroredMap<u32, EpCfg>,
     /// Further source addresses of interfaces.
     pub ep_extra: MirroredMap<EpExtraKey, u32>,
+    /// The ways to and from gateways.
+    pub gateways: MirroredMap<GatewayKey, Place>,
     /// The owner of each address range of a network.
     pub routes: MirroredMap<RouteKey, RouteVal>,
     /// Nodes that may send VXLAN here.
@@ -180,6 +183,7 @@ impl DataPath {
             ep_by_addr: MirroredMap::open("ep_by_addr", open_map("ep_by_addr")?)?,
             ep_config: MirroredMap::open("ep_config", open_map("ep_config")?)?,
             ep_extra: MirroredMap::open("ep_extra", open_map("ep_extra")?)?,
+            gateways: MirroredMap::open("gateways", open_map("gateways")?)?,
             routes: MirroredMap::open("routes", open_map("routes")?)?,
             members: MirroredMap::open("members", open_map("members")?)?,
             vtep_addrs: MirroredMap::open("vtep_addrs", open_map("vtep_addrs")?)?,

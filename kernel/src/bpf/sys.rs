@@ -66,6 +66,8 @@ plain!(
     u64,
     ebpf_abi::Addr,
     ebpf_abi::Mac,
+    ebpf_abi::gateway::GatewayKey,
+    ebpf_abi::gateway::Place,
     ebpf_abi::ipvs::ShortcutTask,
     ebpf_abi::ipvs::FlowKey,
     ebpf_abi::policy::EdgeCounts,

@@ -62,6 +62,7 @@ pub(super) fn to_observed_link(link: &Link) -> ObservedLink {
         mtu: link.mtu,
         up: link.up,
         generates_addresses: link.generates_addresses,
+        is_grouped: link.group == names::DEVICE_GROUP,
     }
 }
 
@@ -210,6 +211,7 @@ fn to_overlay_rule(rule: rtnl::PolicyRule) -> Rule {
         mark: (mask > 0).then_some(MaskedMark { value, mask }),
         own: rule.own,
         udp_port: rule.udp_port,
+        suppress: rule.suppress,
         blackhole_iif: rule.blackhole_iif,
         table: rule.table,
         priority: rule.priority,

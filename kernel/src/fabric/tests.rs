@@ -132,6 +132,7 @@ impl World {
             singles: Default::default(),
         };
         DesiredOverlay {
+            gateways: Default::default(),
             protection: Default::default(),
             node: Some(node),
             networks: [

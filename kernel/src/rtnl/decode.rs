@@ -59,6 +59,7 @@ pub(super) fn link(message: LinkMessage) -> Link {
             }
             LinkAttribute::Address(bytes) => link.mac = parse_mac(&bytes),
             LinkAttribute::Mtu(mtu) => link.mtu = mtu,
+            LinkAttribute::Group(group) => link.group = group,
             LinkAttribute::LinkInfo(infos) => infos.into_iter().for_each(|info| apply_link_info(&mut link, info)),
             LinkAttribute::AfSpecUnspec(specs) => {
                 let ipv6_specs = specs.iter().filter_map(|spec| {
@@ -292,6 +293,7 @@ pub(super) fn rule(message: RuleMessage) -> Option<PolicyRule> {
     let mut mask = 0;
     let mut iif = None;
     let mut is_udp = false;
+    let mut suppress = overlay::Suppress::default();
     let mut port = None;
     for attribute in message.attributes {
         match attribute {
@@ -300,6 +302,9 @@ pub(super) fn rule(message: RuleMessage) -> Option<PolicyRule> {
             RuleAttribute::Iifname(name) => iif = Some(name),
             RuleAttribute::IpProtocol(value) => is_udp = value == IpProtocol::Udp,
             RuleAttribute::DestinationPortRange(range) => port = Some(range.start),
+            // The kernel reports -1 for a rule without this attribute.
+            RuleAttribute::SuppressPrefixLen(length) => suppress.prefix_len = length.try_into().ok(),
+            RuleAttribute::SuppressIfGroup(group) => suppress.group = Some(group),
             RuleAttribute::Source(ip) => from = ip,
             RuleAttribute::Table(id) => table = id,
             RuleAttribute::Priority(value) => priority = value,
@@ -314,6 +319,7 @@ pub(super) fn rule(message: RuleMessage) -> Option<PolicyRule> {
         own: iif.as_deref() == Some("lo"),
         blackhole_iif: if is_blackhole { Some(iif?) } else { None },
         udp_port: if is_udp { port } else { None },
+        suppress,
         table,
         priority,
         protocol,

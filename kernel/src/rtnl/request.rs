@@ -209,6 +209,7 @@ pub struct LinkChange<'a> {
     pub alias: Option<&'a str>,
     /// Whether the kernel makes IPv6 addresses by itself.
     pub generates_addresses: Option<bool>,
+    pub group: Option<u32>,
     /// Index of the bridge to join; 0 leaves the bridge.
     pub master: Option<u32>,
 }
@@ -224,6 +225,7 @@ pub fn change_link(link: &LinkRef<'_>, change: &LinkChange<'_>) -> Request {
     attributes.extend(change.mtu.map(LinkAttribute::Mtu));
     attributes.extend(change.mac.map(|mac| LinkAttribute::Address(mac.0.to_vec())));
     attributes.extend(change.alias.map(|alias| LinkAttribute::IfAlias(alias.to_owned())));
+    attributes.extend(change.group.map(LinkAttribute::Group));
     attributes.extend(change.master.map(LinkAttribute::Controller));
     attributes.extend(change.generates_addresses.map(|generates| {
         let mode = if generates {
@@ -472,6 +474,12 @@ fn rule_message(rule: &PolicyRule) -> RuleMessage {
             .attributes
             .extend([RuleAttribute::FwMark(mark), RuleAttribute::FwMask(mask)]);
     }
+    if let Some(length) = rule.suppress.prefix_len {
+        message.attributes.push(RuleAttribute::SuppressPrefixLen(length.into()));
+    }
+    message
+        .attributes
+        .extend(rule.suppress.group.map(RuleAttribute::SuppressIfGroup));
     if let Some(port) = rule.udp_port {
         message.attributes.extend([
             RuleAttribute::IpProtocol(IpProtocol::Udp),

@@ -275,6 +275,7 @@ fn addresses_routes_neighbours_and_rules_come_back_as_they_were_given() {
             mark: (0x6e00_0000, 0xff00_0000),
             own: true,
             udp_port: Some(4789),
+            suppress: Default::default(),
             blackhole_iif: None,
             table: 0x6e00_1000,
             priority: 1100,

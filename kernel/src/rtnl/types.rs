@@ -44,6 +44,8 @@ pub struct Link {
     pub loopback: bool,
     /// IPv6 addresses are made by the kernel (`addrgenmode` is not `none`).
     pub generates_addresses: bool,
+    /// Its device group; 0 by default.
+    pub group: u32,
     pub vxlan: Option<Vxlan>,
 }
 
@@ -149,6 +151,7 @@ pub struct PolicyRule {
     pub own: bool,
     /// Only UDP to this port.
     pub udp_port: Option<u16>,
+    pub suppress: overlay::Suppress,
     /// Drops the packets from this device instead. `table` is then 0.
     pub blackhole_iif: Option<String>,
     pub table: u32,

@@ -306,7 +306,10 @@ impl Ipvs {
         self.open_flow_program_if_needed(&desired)?;
 
         outcome.writes += self.guard_first_tasks(&desired, extent)?;
+        // The program must answer ARP for a subnet before a task has its on-link route. That needs no device.
+        outcome.writes += self.write_gateways(&desired, &Default::default(), Extent::Additions)?;
         let round = pass.apply_objects(self.overlay_kind().want(&desired), outcome)?;
+        outcome.writes += self.write_gateways(&desired, &round.survey.observed, extent)?;
         if let Some(flows) = &mut self.flows {
             let shortcuts = overlay::ipvs::shortcuts(&desired, &round.survey.observed, &self.netns_dir);
             let written = match extent {
@@ -344,6 +347,21 @@ impl Ipvs {
             HeldOverlay::new(desired, round.survey.observed, outcome.gone.clone()),
             sandboxes_present,
         ))
+    }
+
+    /// Writes the subnets and the gateways to the flow program, if that is loaded. Returns the number of writes.
+    fn write_gateways(
+        &mut self,
+        desired: &DesiredOverlay,
+        devices: &overlay::ObservedObjects,
+        extent: Extent,
+    ) -> Result<u64, KernelError> {
+        let Some(flows) = &mut self.flows else { return Ok(0) };
+        let rows = overlay::ipvs::gateway_rows(desired, devices, &self.netns_dir);
+        Ok(match extent {
+            Extent::All => flows.set_gateways(&rows)?,
+            Extent::Additions => flows.add_gateways(&rows)?,
+        })
     }
 
     /// Loads the flow program once a device needs it, or adopts the one that an earlier run has pinned.

@@ -368,6 +368,7 @@ impl PassLoop {
         };
         is_same_apart_from_placements(applied, intent)
             && view::differ_in_remote_endpoints_alone(&self.facts, facts, self.inputs.me)
+            && !view::gateways::may_differ((applied, &self.facts), (intent, facts))
             && self
                 .inputs
                 .endpoints

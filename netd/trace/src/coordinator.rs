@@ -22,8 +22,9 @@ use crate::{
     group,
     hop::{failed, reason},
     host_addresses, mtu,
+    next_hop::{self, Detour},
     packet::{Filter, Probe},
-    plan::Plan,
+    plan::{Plan, vip_owner},
     source::{Source, View},
     step::{ANSWER_WAIT, MAX_WAIT, Nodes, Report, Response, Step, Watch},
 };
@@ -167,7 +168,7 @@ impl<'a, N: Nodes> Coordinator<'a, N> {
     }
 
     /// Opens the taps, sends or awaits the probe, and turns the reports into hops.
-    async fn run_probe(&self, plan: Plan, to: SocketAddr) -> Result<Vec<Hop>, ApiError> {
+    async fn run_probe(&self, mut plan: Plan, to: SocketAddr) -> Result<Vec<Hop>, ApiError> {
         let sender = plan.source.node().or(plan.entry).unwrap_or(self.view.me);
         let name = self.view.hostname(sender);
         let proto = self.proto;
@@ -180,6 +181,11 @@ impl<'a, N: Nodes> Coordinator<'a, N> {
             },
             Err(why) => return Ok(vec![no_route(&plan, &name, to, &why)]),
         };
+
+        plan.detour = self.find_detour(&plan.source, probe).await;
+        if let Some(node) = plan.gateway().map(|gateway| gateway.node) {
+            plan.nodes.insert(node, self.view.hostname(node));
+        }
 
         let watch = Step::Watch(self.watch_request(&plan, probe).await);
         let watching = self.nodes.ask_each(plan.nodes.keys().copied().collect(), watch).await;
@@ -237,6 +243,28 @@ impl<'a, N: Nodes> Coordinator<'a, N> {
         self.nodes.ask(sender, step).await
     }
 
+    /// Finds out whether a task's routes give the probe a foreign source, or another task as its next hop.
+    async fn find_detour(&self, source: &Source, probe: Probe) -> Option<Detour> {
+        let view = self.view;
+        let from = probe.from.ip();
+        let to = probe.to.ip();
+        // Within a network, nodes ignore the next hop.
+        if let Some(client) = next_hop::endpoint_towards(view, source, to) {
+            return next_hop::check_source(view, client, from);
+        }
+
+        let task = source.task()?;
+        let via: Option<IpAddr> = self
+            .nodes
+            .ask(source.node()?, Step::NextHop { task, from, to })
+            .await
+            .ok()?;
+        let via = via?;
+        let client = next_hop::endpoint_towards(view, source, via)?;
+        let vip_of = vip_owner(view.intent, via).map(|(name, _)| name);
+        next_hop::check_source(view, client, from).or_else(|| Some(next_hop::resolve(view, client, via, vip_of)))
+    }
+
     /// Describes which packets the nodes must capture, and in which namespaces.
     async fn watch_request(&self, plan: &Plan, probe: Probe) -> Watch {
         let ipv6 = probe.to.is_ipv6();
@@ -274,6 +302,7 @@ impl<'a, N: Nodes> Coordinator<'a, N> {
             );
         }
         tasks.extend(plan.source.node().zip(plan.source.task()));
+        tasks.extend(plan.gateway().map(|gateway| (gateway.node, gateway.id.clone())));
         Watch {
             id: self.id,
             filter,

@@ -11,6 +11,7 @@ mod group;
 mod hop;
 mod host_addresses;
 mod mtu;
+mod next_hop;
 mod node;
 pub mod packet;
 mod plan;

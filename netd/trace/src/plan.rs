@@ -16,7 +16,10 @@ use model::{
     spec::{Lb, Locality, Traffic},
 };
 
-use crate::source::{Source, View, address_of};
+use crate::{
+    next_hop::{Detour, Gateway},
+    source::{Source, View, address_of},
+};
 
 /// An endpoint that may get the probe.
 #[derive(Debug, Clone)]
@@ -70,6 +73,8 @@ pub(crate) struct Plan {
     pub kept_for: Option<String>,
     pub service: Option<TargetService>,
     pub candidates: Vec<Candidate>,
+    /// Depends on the client's routes, so the coordinator sets it later.
+    pub detour: Option<Detour>,
     /// Host names of all nodes above.
     pub nodes: BTreeMap<NodeId, String>,
     /// The networks that the probe may cross.
@@ -128,6 +133,15 @@ impl Plan {
             entry,
             network: network.map(|(name, network)| (name.clone(), network.subnets().collect())),
             candidates,
+            detour: None,
+        }
+    }
+
+    /// The gateway via which the client routes the probe.
+    pub(crate) fn gateway(&self) -> Option<&Gateway> {
+        match &self.detour {
+            Some(Detour::Gateway(gateway)) => Some(gateway),
+            _ => None,
         }
     }
 

@@ -85,7 +85,9 @@ fn judge_inward(view: View<'_>, observations: &Observations, rules: &RuleSet) ->
     }
 
     let client = party_at(view, packet.from.ip());
-    let server = party_at(view, packet.to.ip());
+    // A gateway's guard takes what it forwards for a connection to the gateway itself.
+    let gateway = observations.plan.gateway();
+    let server = party_at(view, gateway.map_or(packet.to.ip(), |gateway| gateway.address));
     Some(rules.judge(&client, &server, Port::new(observations.probe.proto, packet.to.port())))
 }
 

@@ -70,6 +70,8 @@ pub enum Step {
     BindToGroup { task: EndpointId, to: SocketAddr },
     /// Sends a probe to such an address. Answer: nothing, or the socket's error.
     SendToGroup { task: EndpointId, probe: Probe },
+    /// Looks up a task's route. Answer: its next hop, or null. Release 0.4 does not know this step.
+    NextHop { task: EndpointId, from: IpAddr, to: IpAddr },
     /// Opens the taps.
     Watch(Watch),
     /// Sends the probe, and waits for its answer. Answer: `Response`.

@@ -56,11 +56,9 @@ const DROP_REST: u16 = FIRST_PRIORITY + 9;
 // Priorities at a veth's ingress, which sees packets from the task.
 /// Ahead of all other filters, except those of release 0.1.
 const SHORTCUT: u16 = FIRST_PRIORITY + 0xd;
-/// Replaces [`PASS_TO_NETWORK`] while the tunnel is protected. The veth then has a MAC to which no task sends, so
-/// only accepted frames are routed. With their own priorities, these filters can stay until the MAC changes back.
+/// Release 0.4 has filters that only pass at `VETH_BASE`, unless the tunnel is protected.
 const ACCEPT_TO_NETWORK: PriorityPair = PriorityPair(FIRST_PRIORITY + 0xe);
 const VETH_BASE: u16 = FIRST_PRIORITY + 0x10;
-const PASS_TO_NETWORK: PriorityPair = PriorityPair(VETH_BASE);
 const TAG_OWN_SOURCE: PriorityPair = PriorityPair(VETH_BASE + 2);
 const MARK_REPLY: u16 = VETH_BASE + 4;
 // Each kind of tunnel has its own priorities, so that a switch adds the new filters before it deletes the old.
@@ -175,19 +173,19 @@ pub(super) fn from_task_filters(
         shortcut_role,
     )];
 
-    // With a protected tunnel the sandbox routes only the frames that a filter accepts: these, or the flow program.
-    let (priorities, action) = if protection.is_wanted() {
-        (ACCEPT_TO_NETWORK, FilterAction::Accept)
-    } else {
-        (PASS_TO_NETWORK, FilterAction::Pass)
-    };
+    // The sandbox routes a frame to another MAC than the veth's only if a filter accepts it. That concerns frames that
+    // have followed the on-link route, and all frames while the tunnel is protected.
     for subnet in network.subnets() {
         let to_subnet = Match::Frame {
             mac: None,
             source: None,
             destination: Some(subnet.trunc()),
         };
-        filters.push(Classifier::ingress(priorities.for_family_of(subnet), to_subnet, action));
+        filters.push(Classifier::ingress(
+            ACCEPT_TO_NETWORK.for_family_of(subnet),
+            to_subnet,
+            FilterAction::Accept,
+        ));
     }
 
     for address in endpoint.all_addresses().map(IpNet::from) {

@@ -17,6 +17,7 @@
 //! returns replies to the ingress node.
 
 mod filters;
+mod gateways;
 pub mod marks;
 mod rules;
 mod shortcut;
@@ -30,6 +31,7 @@ use std::{
 use ipnet::IpNet;
 use model::{EndpointId, Mac, Vni};
 
+pub use self::gateways::gateway_rows;
 pub use self::shortcut::{Shortcuts, shortcuts, shortcuts_of_part};
 use crate::{
     common::{self, Abilities, IPV6_MIN_MTU, default_prefix, set_device_sysctl},
@@ -115,6 +117,9 @@ pub fn wanted_objects(desired: &DesiredOverlay, options: &RoutedOptions<'_>) -> 
             }
         },
     );
+    if let Some(program) = options.program {
+        gateways::add_objects(&mut objects, desired, options.folder, program);
+    }
     objects
 }
 
@@ -214,6 +219,7 @@ fn add_veth_to_sandbox(
         alias: names::sandbox_alias(vni),
         mac: host_mac,
         mtu,
+        is_grouped: false,
     };
     space.links.insert(name.clone(), link);
 
@@ -260,6 +266,7 @@ fn sandbox_objects(
         alias: names::sandbox_alias(vni),
         mac: sandbox_mac,
         mtu,
+        is_grouped: false,
     };
     space.links.insert(to_host.clone(), end);
     space.addresses.insert((to_host.clone(), link_local(SANDBOX_END)));
@@ -345,6 +352,7 @@ fn add_tunnel_device(
         alias: names::tunnel_alias(vni),
         mac: node.mac,
         mtu,
+        is_grouped: false,
     };
     space.links.insert(name.clone(), device);
 

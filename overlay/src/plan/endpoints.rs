@@ -10,7 +10,7 @@ use model::EndpointId;
 
 use super::{OverlayPlan, plan};
 use crate::{
-    desired::{DesiredOverlay, OverlayEndpoint, OverlayNetwork},
+    desired::{DesiredOverlay, Gateways, OverlayEndpoint, OverlayNetwork},
     names,
     objects::{Ns, ObservedObjects, WantedNamespace, WantedObjects},
     step::{OverlayStep, device_of_sysctl},
@@ -212,6 +212,10 @@ fn subset_in_same_namespaces(applied: &DesiredOverlay, affected: &[&OverlayEndpo
         networks,
         endpoints,
         remotes: BTreeMap::new(),
+        gateways: Gateways {
+            local: applied.gateways.local.clone(),
+            ..Gateways::default()
+        },
         protection: applied.protection.clone(),
     }
 }

@@ -45,7 +45,7 @@ fn differing_part(overlay: &DesiredOverlay, other: &DesiredOverlay) -> DesiredOv
     // One endpoint of each network shows whether the objects of endpoints change.
     let mut networks = BTreeSet::new();
     part.endpoints
-        .retain(|_, endpoint| networks.insert((endpoint.vni, endpoint.via_host)));
+        .retain(|id, endpoint| networks.insert((endpoint.vni, endpoint.via_host, overlay.gateways.local.contains(id))));
 
     part.remotes.retain(|id, remote| other.remotes.get(id) != Some(remote));
     for (vni, network) in &mut part.networks {

@@ -436,7 +436,12 @@ impl Planner<'_> {
     ///
     /// `alias` is for the far side of a veth. Every other device gets its alias from the step that creates it.
     fn finish_new(&mut self, stage: Stage, ns: &Ns, name: &str, mtu: u32, alias: Option<&str>) {
+        let wanted = match ns {
+            Ns::Task(path) => self.wanted.tasks.get(path).and_then(|task| task.links.get(name)),
+            Ns::Host | Ns::Sandbox(_) => None,
+        };
         let change = LinkUpdate {
+            is_grouped: wanted.is_some_and(|link| link.is_grouped).then_some(true),
             alias: alias.map(str::to_owned),
             // Below that MTU a device has no IPv6, and the kernel would refuse the whole change.
             no_generated_addresses: mtu >= IPV6_MIN_MTU,
@@ -461,6 +466,7 @@ impl Planner<'_> {
             alias: (observed.alias.as_ref() != Some(&link.alias)).then(|| link.alias.clone()),
             no_generated_addresses: observed.generates_addresses && link.mtu >= IPV6_MIN_MTU,
             check_senders: observed.trusts_senders,
+            is_grouped: (observed.is_grouped != link.is_grouped).then_some(link.is_grouped),
             up: !observed.up,
         };
         if change.mac.is_some() {

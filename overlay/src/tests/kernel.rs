@@ -309,6 +309,7 @@ impl Kernel {
                 link.mtu = change.mtu.unwrap_or(link.mtu);
                 link.alias = change.alias.or(link.alias.take());
                 link.up |= change.up;
+                link.is_grouped = change.is_grouped.unwrap_or(link.is_grouped);
                 link.generates_addresses &= !change.no_generated_addresses;
                 Ok(())
             }

@@ -1,3 +1,4 @@
+mod gateways;
 pub(crate) mod kernel;
 mod properties;
 mod tables;
@@ -52,6 +53,7 @@ pub(crate) fn cluster() -> DesiredOverlay {
         singles: [(vni(4096), ip("10.77.99.9"))].into(),
     };
     DesiredOverlay {
+        gateways: Default::default(),
         protection: Default::default(),
         node: Some(node),
         networks: [

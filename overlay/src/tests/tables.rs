@@ -52,8 +52,15 @@ fn an_endpoint_from_nothing() {
         "[/t] set neighbour 169.254.1.1 dev eth0 mac 06:6e:00:00:00:01",
         "[/t] set neighbour fe80::1 dev eth0 mac 06:6e:00:00:00:01",
         "[/t] add route 0.0.0.0/0 via 169.254.1.1 dev eth0 src 10.77.16.5 table 254",
+        "[/t] add route 10.77.0.0/16 dev eth0 src 10.77.16.5 table 254",
+        "[/t] add route 10.77.0.0/17 via 169.254.1.1 dev eth0 src 10.77.16.5 table 254",
+        "[/t] add route 10.77.128.0/17 via 169.254.1.1 dev eth0 src 10.77.16.5 table 254",
         "[/t] add route ::/0 via fe80::1 dev eth0 src fd00:77::1005 table 254",
+        "[/t] add route fd00:77::/64 dev eth0 src fd00:77::1005 table 254",
         "[/t] add route fe80::6e:aff:fe4d:0/112 via fe80::1 dev eth0 table 254",
+        "[/t] add route fd00:77::/64 via fe80::1 dev eth0 src fd00:77::1005 table 1845493760",
+        "[/t] add rule 32761 from ::/0 iif lo suppress_prefixlength 64 table 254",
+        "[/t] add rule 32762 from ::/0 iif lo table 1845493760",
         "[host] set neighbour 10.77.16.5 dev NV mac 02:6e:0a:00:10:05",
         "[host] set neighbour fd00:77::1005 dev NV mac 02:6e:0a:00:10:05",
         "[host] add route 10.77.16.5/32 dev NV table 254",
@@ -118,9 +125,15 @@ fn a_second_network_answers_where_it_was_asked() {
         routes,
         [
             "0.0.0.0/0 eth0 Some(10.77.16.5) fe",
+            "10.77.0.0/16 eth0 Some(10.77.16.5) fe",
+            "10.77.0.0/17 eth0 Some(10.77.16.5) fe",
+            "10.77.128.0/17 eth0 Some(10.77.16.5) fe",
             "10.78.0.0/16 eth1 Some(10.78.16.6) fe",
+            "10.78.0.0/17 eth1 Some(10.78.16.6) fe",
+            "10.78.128.0/17 eth1 Some(10.78.16.6) fe",
             "0.0.0.0/0 eth0 Some(10.77.16.5) 6e001000",
-            "0.0.0.0/0 eth1 Some(10.78.16.6) 6e001001"
+            "0.0.0.0/0 eth1 Some(10.78.16.6) 6e001001",
+            "10.77.0.0/16 eth1 Some(10.78.16.6) 6e001001"
         ]
     );
     let rules: Vec<_> = w.tasks[&PathBuf::from("/t")]
@@ -132,7 +145,12 @@ fn a_second_network_answers_where_it_was_asked() {
     let of = |a: &str, table| (a.to_owned(), table);
     assert_eq!(
         rules,
-        [of("10.77.16.5/32", 0x6e00_1000), of("10.78.16.6/32", 0x6e00_1001)],
+        [
+            of("10.78.16.6/32", 0x6e00_1001),
+            of("10.78.16.6/32", 254),
+            of("10.77.16.5/32", 0x6e00_1000),
+            of("10.78.16.6/32", 0x6e00_1001)
+        ],
         "also from the first: a peer's address may lie in the second network"
     );
 }

@@ -2,6 +2,7 @@
 //!
 //! `NETD_OLD_BIN_DIR` names the folder of the old programs. `cargo xtask test --old-release REV` builds and sets it.
 
+mod gateways;
 mod way_back;
 
 use std::collections::BTreeSet;

@@ -49,6 +49,7 @@ mod direct_tunnel;
 mod fib;
 mod flow_counters;
 mod flow_map;
+mod gateway;
 mod groups;
 mod hooks;
 mod host_socket;
@@ -102,6 +103,7 @@ pub fn from_overlay(ctx: TcContext) -> i32 {
 
 /// Ingress of an endpoint's host side veth.
 #[classifier]
+#[inline(always)]
 pub fn from_ep(ctx: TcContext) -> i32 {
     hooks::endpoint::run(Skb::new(ctx.skb.skb))
 }

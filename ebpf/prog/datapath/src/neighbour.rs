@@ -1,14 +1,15 @@
-//! Answers an endpoint's ARP (RFC 826) and neighbour discovery (RFC 4861). Every address but its own resolves to the
-//! node's MAC.
+//! Answers an endpoint's ARP (RFC 826) and neighbour discovery (RFC 4861). An address of an overlay resolves to
+//! a MAC that names it as a next hop, and every other one to the node's MAC. The endpoint's own get no answer.
 
 use aya_ebpf::helpers::generated::{bpf_csum_diff, bpf_skb_change_tail};
-use ebpf_abi::{Addr, C_NEIGHBOUR, EpCfg, NodeCfg};
+use ebpf_abi::{Addr, C_NEIGHBOUR, EpCfg, Mac, NodeCfg, gateway::next_hop_mac};
 
 use crate::{
     counters::count,
     maps::scratch,
     nat::fold16,
     parse::{ICMPV6, IPV4, Packet, same_addr},
+    routes::in_pools,
     skb::{SHOT, Skb},
     wire,
 };
@@ -48,7 +49,19 @@ const TARGET_IP: usize = 19;
 /// An ARP packet with its Ethernet header, as half words.
 type Arp = [u16; 21];
 
-/// Answers an ARP request with the node's MAC; everything else is dropped.
+/// fe80::1, the source of advertisements. Policy lets neighbour discovery pass by its link-local source.
+const ROUTER: [u32; 4] = [0xfe80_0000_u32.to_be(), 0, 0, 1_u32.to_be()];
+
+#[inline(always)]
+fn resolve(cfg: &NodeCfg, target: &Addr) -> Mac {
+    if in_pools(target) {
+        next_hop_mac(target)
+    } else {
+        cfg.mac
+    }
+}
+
+/// Answers an ARP request; everything else is dropped.
 #[inline(never)]
 pub(crate) fn arp(skb: Skb, cfg: &NodeCfg, endpoint: &EpCfg) -> i32 {
     let mut frame: Arp = [0; 21];
@@ -60,8 +73,8 @@ pub(crate) fn arp(skb: Skb, cfg: &NodeCfg, endpoint: &EpCfg) -> i32 {
         return SHOT;
     }
     let target = u32::from(frame[TARGET_IP]) | u32::from(frame[TARGET_IP + 1]) << 16;
-    // A probe for the endpoint's own address (RFC 5227) must stay unanswered.
-    if target == endpoint.addr4 {
+    // An answer to a probe (RFC 5227), which has no sender, would report a duplicate address.
+    if target == endpoint.addr4 || frame[SENDER_IP] | frame[SENDER_IP + 1] == 0 {
         return SHOT;
     }
 
@@ -71,7 +84,7 @@ pub(crate) fn arp(skb: Skb, cfg: &NodeCfg, endpoint: &EpCfg) -> i32 {
     [frame[0], frame[1], frame[2]] = sender_mac;
     [frame[3], frame[4], frame[5]] = cfg.mac;
     frame[OPERATION] = REPLY;
-    [frame[SENDER_MAC], frame[SENDER_MAC + 1], frame[SENDER_MAC + 2]] = cfg.mac;
+    [frame[SENDER_MAC], frame[SENDER_MAC + 1], frame[SENDER_MAC + 2]] = resolve(cfg, &Addr::v4_word(target));
     [frame[SENDER_IP], frame[SENDER_IP + 1]] = [frame[TARGET_IP], frame[TARGET_IP + 1]];
     [frame[TARGET_MAC], frame[TARGET_MAC + 1], frame[TARGET_MAC + 2]] = sender_mac;
     [frame[TARGET_IP], frame[TARGET_IP + 1]] = sender_ip;
@@ -86,7 +99,7 @@ pub(crate) fn arp(skb: Skb, cfg: &NodeCfg, endpoint: &EpCfg) -> i32 {
 /// Bytes of an advertisement: Ethernet, IPv6, ICMPv6, target, link-layer address option.
 const ADVERTISEMENT_FRAME_LEN: u32 = wire::ETH_LEN + wire::IPV6_LEN + ADVERTISEMENT_LEN;
 
-/// Handles ICMPv6 types 133-137. Answers a solicitation for another address with the node's MAC. Drops router messages,
+/// Handles ICMPv6 types 133-137. Answers a solicitation for another address. Drops router messages,
 /// redirects and duplicate address detection.
 #[inline(never)]
 pub(crate) fn discovery(skb: Skb, cfg: &NodeCfg, endpoint: &EpCfg, packet: &Packet, icmp_type: u8) -> i32 {
@@ -112,15 +125,16 @@ pub(crate) fn discovery(skb: Skb, cfg: &NodeCfg, endpoint: &EpCfg, packet: &Pack
     words[wire::PSEUDO_PROTOCOL_WORD] = ICMPV6.to_be();
     let mut i = 0;
     while i < wire::IPV6_ADDRESS_WORDS {
-        words[wire::IPV6_SOURCE_WORD + i] = target.w[i];
+        words[wire::IPV6_SOURCE_WORD + i] = ROUTER[i];
         words[wire::IPV6_DESTINATION_WORD + i] = packet.flow.saddr.w[i];
         words[TARGET_WORD + i] = target.w[i];
         i += 1;
     }
     words[TYPE_AND_CHECKSUM_WORD] = ADVERTISEMENT.to_be();
     words[FLAGS_WORD] = SOLICITED_OVERRIDE.to_be();
-    words[OPTION_WORD] = u32::from(TARGET_MAC_OPTION.to_be()) | u32::from(cfg.mac[0]) << 16;
-    words[OPTION_WORD + 1] = u32::from(cfg.mac[1]) | u32::from(cfg.mac[2]) << 16;
+    let mac = resolve(cfg, &target);
+    words[OPTION_WORD] = u32::from(TARGET_MAC_OPTION.to_be()) | u32::from(mac[0]) << 16;
+    words[OPTION_WORD + 1] = u32::from(mac[1]) | u32::from(mac[2]) << 16;
 
     // SAFETY: the helper reads the `CHECKSUMMED_LEN` bytes that were just written. The null buffer has length 0.
     let sum = unsafe { bpf_csum_diff(core::ptr::null_mut(), 0, words.as_mut_ptr(), CHECKSUMMED_LEN, 0) } as u32;

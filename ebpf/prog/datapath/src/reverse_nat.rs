@@ -20,7 +20,7 @@ use crate::{
     budget::Account,
     clock::now,
     counters::count,
-    flow_counters,
+    flow_counters, gateway,
     maps::{FORWARD, REVERSE, Scratch, scratch},
     options,
     parse::{Packet, TCP, same_addr},
@@ -185,6 +185,7 @@ fn resume_rewritten_flow(packet: &Packet, scratch: &mut Scratch) -> Step {
 fn claim_port(scratch: &mut Scratch) -> Step {
     if scratch.reverse.vtep != 0
         && !may_open_flow(&scratch.arrived.flow, scratch.reply_flow.vni(), scratch.reverse.vtep)
+        && !gateway::admits_flow_to_vip(&scratch.arrived.flow, scratch.reply_flow.vni(), &scratch.reverse.cmac)
     {
         count(D_SPOOF_MEMBER);
         return Step::Dropped;

@@ -25,6 +25,8 @@ const PORT_COUNT: u32 = 32_768 - FIRST_PORT;
 const PORT_ATTEMPTS: u32 = 16;
 /// Seconds for which a TCP connection that is not established keeps its port. The task's TIME-WAIT lasts 60.
 const TRANSIENT_TCP_S: u32 = 64;
+/// Seconds after which an idle flow yields its port to a gateway's flow: the default timeout of TCP.
+const GATEWAY_IDLE_S: u32 = 7440;
 
 /// The result of tracking a client's packet.
 pub(crate) enum Admission {
@@ -155,14 +157,14 @@ pub(crate) fn find_by_ingress(key: &mut FlowKey, ingress: u32) -> Lookup {
 pub(crate) fn track_request(key: &mut FlowKey, ingress: u32, tcp_flags: u8) -> Admission {
     let Lookup { flow, established } = find_by_ingress(key, ingress);
     let Some(flow) = flow else {
-        return match idle_timeout(key) {
+        return match idle_timeout(key, ingress) {
             Some(idle_s) => claim_port(key, ingress, idle_s),
             None => Admission::NoTarget,
         };
     };
 
     if tcp_flags & SYN != 0 {
-        if idle_timeout(key).is_none() {
+        if idle_timeout(key, ingress).is_none() {
             return Admission::NoTarget;
         }
         flow.answered = 0;
@@ -218,10 +220,10 @@ fn close(key: &FlowKey, flow: &mut Flow, established: bool, tcp_flags: u8) {
     }
 }
 
-/// Returns the idle timeout of the key's task and port in seconds, or `None` if no published port leads
-/// there.
+/// Returns the idle timeout of the key's task and port in seconds, or `None` if neither a published port nor a
+/// gateway of node `ingress` leads there.
 #[inline(always)]
-fn idle_timeout(key: &FlowKey) -> Option<u32> {
+fn idle_timeout(key: &FlowKey, ingress: u32) -> Option<u32> {
     let mut target = TargetKey {
         address: key.task,
         port: key.task_port,
@@ -234,6 +236,10 @@ fn idle_timeout(key: &FlowKey) -> Option<u32> {
     let range = TargetRangeKey::new(&key.task, PortBlock::single(key.protocol as u8, key.task_port));
     if let Some(seconds) = TARGET_RANGES.get(&Key::new(range.prefix_len, range.data)) {
         return Some(*seconds);
+    }
+
+    if crate::gateway::admits_balanced_flow(key, ingress) {
+        return Some(GATEWAY_IDLE_S);
     }
 
     // Until netd has written all targets, every port is admitted.

@@ -12,7 +12,9 @@
 #![allow(unreachable_pub, reason = "the macro makes entry points of its own")]
 
 mod flows;
+mod gateway;
 mod maps;
+mod neighbour;
 mod rewrite;
 mod shortcut;
 
@@ -49,6 +51,7 @@ pub fn netd_flows(ctx: TcContext) -> i32 {
         }
         role::ONLY_STAMPED if !packet.is_stamped() => return DROP,
         role::FROM_TUNNEL | role::ONLY_STAMPED | role::FROM_VETH.. => HERE,
+        role::FROM_GATEWAY..=role::GATEWAY_REPLIES => HERE,
         _ => return NEXT,
     };
 
@@ -60,9 +63,14 @@ pub fn netd_flows(ctx: TcContext) -> i32 {
 
     let mut task = ShortcutTask::default();
     match role {
+        role::FROM_VETH.. if content == Content::Other => return neighbour::answer(packet, &headers),
         role::FROM_VETH.. => return shortcut::from_task(packet, &headers, content),
         role::FROM_TASK => {
             let verdict = from_task(packet, &headers, content);
+            // A reply in a known flow has lost this mark. It returns the way that it came, whatever its next hop.
+            if verdict == NEXT && packet.mark() == mark::OWN_SOURCE && gateway::has_next_hop(packet) {
+                return gateway::send_to_next_hop(packet);
+            }
             // With a protected tunnel, the kernel routes only accepted frames. A reply for another node is not
             // accepted, so it leaves by the next filter's redirect into the tunnel, or not at all.
             if packet.mark() & mark::KIND != mark::LEAD_BACK {
@@ -72,8 +80,14 @@ pub fn netd_flows(ctx: TcContext) -> i32 {
         }
         role::FROM_TUNNEL | role::ONLY_STAMPED => match shortcut::find_ingress(packet, &headers, content, &mut task) {
             Some(member) => ingress = member,
+            None if gateway::is_gateway_frame(packet) => {
+                return gateway::receive_from_tunnel(packet, &headers, content);
+            }
             None => return NEXT,
         },
+        role::FROM_GATEWAY => return gateway::receive_from_gateway(packet, &headers, content),
+        role::GATEWAY_REQUESTS => return gateway::watch_from_host(packet, &headers, content),
+        role::GATEWAY_REPLIES => return gateway::return_reply(packet, &headers, content),
         _ => {}
     }
 

@@ -143,6 +143,9 @@ pub(super) fn update_link(name: &str, change: &LinkUpdate) -> Vec<Request> {
         mac: change.mac,
         alias: change.alias.as_deref(),
         generates_addresses: change.no_generated_addresses.then_some(false),
+        group: change
+            .is_grouped
+            .map(|is_grouped| if is_grouped { overlay::names::DEVICE_GROUP } else { 0 }),
         ..LinkChange::default()
     };
     let up = LinkChange {

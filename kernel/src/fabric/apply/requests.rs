@@ -195,6 +195,7 @@ fn to_rule(rule: &Rule) -> rtnl::PolicyRule {
         mark: rule.mark.map_or((0, 0), |mark| (mark.value, mark.mask)),
         own: rule.own,
         udp_port: rule.udp_port,
+        suppress: rule.suppress,
         blackhole_iif: rule.blackhole_iif.clone(),
         table: rule.table,
         priority: rule.priority,

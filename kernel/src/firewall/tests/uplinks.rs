@@ -44,6 +44,7 @@ fn a_reply_leaves_by_the_uplink_that_was_asked() {
                 mark: (MARK, u32::MAX),
                 own: false,
                 udp_port: None,
+                suppress: Default::default(),
                 blackhole_iif: None,
                 table: TABLE,
                 priority: 1100,

@@ -239,6 +239,10 @@ json! {
         /// held by a bind of a socket, a system path or shared storage. It implies that `volumes` is `stay`.
         #[since(0, 5)]
         pub stay_all: bool,
+        /// Whether the tasks forward for others: tasks may route through them, and they may send from addresses outside
+        /// the cluster.
+        #[since(0, 5)]
+        pub gateway: bool,
     }
 }
 

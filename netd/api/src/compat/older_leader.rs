@@ -39,13 +39,18 @@ pub(crate) fn check(member: &ClusterMember, req: &Repeatable) -> Result<(), ApiE
     if req.path == "/v1/cluster/update" && sets_stay_all(&req.body) {
         upgrade::require(&intent, model::task_data::RELEASE, "the policy stay-all")?;
     }
-    if req.path.starts_with("/v1/services/") {
+    if let Some(rest) = req.path.strip_prefix("/v1/services/") {
         let body: Value = serde_json::from_slice(&req.body).unwrap_or_default();
         let spec = body.get("spec").unwrap_or(&body);
         for (key, _) in spec.as_object().into_iter().flatten() {
             if let Some(since) = ServiceFields::since(key) {
                 upgrade::require(&intent, since, &format!("the field {key}"))?;
             }
+        }
+        if let Some(Ok(name)) = rest.split(['/', '?']).next().map(str::parse)
+            && let Ok(spec) = serde_json::from_value(spec.clone())
+        {
+            super::gateway_mark::check(&intent, &name, &spec)?;
         }
     }
     Ok(())

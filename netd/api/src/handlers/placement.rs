@@ -54,6 +54,7 @@ pub(crate) async fn preview(
     let proposal = match req {
         Preview::Spec(mut spec) => {
             netd_leader::volumes::stay_all::preview(&daemon.cluster()?.intent(), &name, &mut spec)?;
+            crate::compat::gateway_mark::check(&daemon.cluster()?.intent(), &name, &spec)?;
             policy::admission::admit_service(&daemon.cluster()?.intent(), &name, &mut spec)?;
             crate::handlers::https::preview(&*daemon.cluster()?.manager()?, &name, &mut spec).await?;
             task_check::check_new_host_access(&*daemon.cluster()?, &name, &spec)?;

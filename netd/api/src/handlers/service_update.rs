@@ -174,6 +174,7 @@ async fn prepare_replacement(
 ) -> Result<Command, Fail> {
     let member = &daemon.cluster()?;
     stay_all::complete_policy(&mut spec, Some(&stored.spec));
+    crate::compat::gateway_mark::check(&member.intent(), name, &spec)?;
     policy::admission::admit_service(&member.intent(), name, &mut spec)?;
     crate::handlers::https::admit(&*member.manager()?, name, &mut spec).await?;
     task_check::before_update(member, name, &mut spec, &stored.spec, query).await?;

@@ -258,6 +258,7 @@ pub(crate) async fn create(
             .map(|stored| stored.spec.clone());
 
         stay_all::complete_policy(&mut spec, None);
+        crate::compat::gateway_mark::check(&member.intent(), &name, &spec)?;
         policy::admission::admit_service(&member.intent(), &name, &mut spec)?;
         https::admit(&manager, &name, &mut spec).await?;
         task_check::before_create(&member, &name, &mut spec, stored.as_ref(), query).await?;

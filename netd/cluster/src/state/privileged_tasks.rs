@@ -11,7 +11,7 @@ const KEY: &str = "privileged-tasks";
 
 /// Refuses a service that asks for privileges while they are denied.
 pub(super) fn check_service(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Result<(), CommandRefusal> {
-    match spec.fields.host_access.privilege() {
+    match privilege_of(spec) {
         Some(flag) if intent.fields.cluster.deny_privileged_tasks => Err(CommandRefusal::conflict(
             Cause::new("privileges_denied", "service", name),
             format!("{name} asks for {flag}, but the cluster has {KEY}=deny"),
@@ -49,5 +49,11 @@ pub(super) fn check_cluster(intent: &Intent) -> Result<(), CommandRefusal> {
 fn privilege_in_use(service: &Service) -> Option<&'static str> {
     let older = service.rollout.iter().flat_map(|rollout| &rollout.pending);
     let mut specs = [&service.spec].into_iter().chain(older.map(|pending| &*pending.spec));
-    specs.find_map(|spec| spec.fields.host_access.privilege())
+    specs.find_map(privilege_of)
+}
+
+/// A gateway counts, because it can pose as any client outside the cluster.
+fn privilege_of(spec: &ServiceSpec) -> Option<&'static str> {
+    let gateway = spec.fields.gateway.then_some("--gateway");
+    spec.fields.host_access.privilege().or(gateway)
 }

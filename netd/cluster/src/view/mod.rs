@@ -5,6 +5,7 @@
 //! these functions, so they agree.
 
 mod changes;
+pub mod gateways;
 mod locality;
 
 use std::{

@@ -7,6 +7,7 @@
 mod balancing;
 mod changes;
 pub(crate) mod encryption;
+mod gateways;
 pub(crate) mod multicast;
 mod network;
 mod packet_rules;

@@ -15,7 +15,7 @@ use ipnet::IpNet;
 use model::{EndpointId, Intent, Map, Name, NodeId, Vni, intent::Network};
 use netd_agent::endpoints::{Endpoint, endpoint_mac, node_mac};
 
-use super::{HostFacts, underlay};
+use super::{HostFacts, gateways::desired_gateways, underlay};
 
 /// Every IPv4 host must accept packets of this size (RFC 791).
 const IPV4_MIN_MTU: u32 = 576;
@@ -86,6 +86,7 @@ pub fn desired_overlay(
         }),
         networks,
         endpoints: local.collect(),
+        gateways: desired_gateways(intent, facts, host, endpoints),
         remotes: remotes.collect(),
         protection: host.protection.clone(),
     }

@@ -171,6 +171,7 @@ mod tests {
             vips: Default::default(),
         };
         overlay::DesiredOverlay {
+            gateways: Default::default(),
             networks: [(Vni::try_from(4097).unwrap(), network)].into(),
             ..overlay::DesiredOverlay::default()
         }

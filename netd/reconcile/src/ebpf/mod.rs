@@ -293,6 +293,7 @@ fn reread_maps(datapath: &mut DataPath) -> Result<bool, BpfError> {
         datapath.l3_devices.refresh()?,
         datapath.ep_config.refresh()?,
         datapath.ep_extra.refresh()?,
+        datapath.gateways.refresh()?,
         datapath.ep_by_addr.refresh()?,
         datapath.ep_by_mac.refresh()?,
         datapath.routes.refresh()?,

@@ -139,6 +139,10 @@ pub(super) fn follow_objects(
     } else {
         outcome.writes += replace_endpoint_rows(datapath, &before, &after).ok()?;
         outcome.writes += sync_vip_routes(datapath, &last.intent, pass.intent).ok()?;
+        if !changed.is_empty() {
+            let gateways = overlay::gateway_rows(&overlay.desired, &overlay.devices);
+            outcome.writes += write_count(datapath.gateways.sync(&gateways).ok()?);
+        }
     }
 
     let removed_veths = before
@@ -198,6 +202,13 @@ fn write_maps(
     }
 
     outcome.writes += write_overlay_rows(datapath, &rows, pass.inputs.only_add)?;
+
+    let gateways = overlay::gateway_rows(desired, observed);
+    outcome.writes += write_count(if pass.inputs.only_add {
+        datapath.gateways.add(&gateways)?
+    } else {
+        datapath.gateways.sync(&gateways)?
+    });
     Ok(rows)
 }
 

@@ -53,6 +53,7 @@ impl Ipvs {
             self.follow_endpoints(&mut last.overlay, &changed, pass, outcome)?;
         }
 
+        let has_changed = rebuilt.is_some() || !changed.is_empty();
         let mut desired = last.overlay.desired.clone();
         if let Some(rebuilt) = rebuilt {
             let plan = overlay::plan_growth(&desired, &rebuilt, |part| self.overlay_kind().want(part))?;
@@ -65,6 +66,9 @@ impl Ipvs {
                 outcome.writes += flows.set_shortcuts(&shortcuts).ok()? as u64;
             }
             desired = Arc::new(rebuilt);
+        }
+        if has_changed {
+            outcome.writes += self.write_gateways(&desired, &last.overlay.devices, Extent::All).ok()?;
         }
 
         Some(HeldOverlay {

@@ -7,6 +7,7 @@
 mod balancer;
 mod client;
 mod delivery;
+mod gateway;
 #[cfg(test)]
 mod tests;
 mod tunnel;
@@ -25,6 +26,7 @@ use overlay::TunnelKind;
 
 use crate::{
     hop::unknown,
+    next_hop::Detour,
     packet::Probe,
     plan::Plan,
     step::{Report, Response, Sighting},
@@ -77,6 +79,13 @@ struct Walk<'a> {
 impl<'a> Walk<'a> {
     fn run(&mut self) -> Next {
         self.explain_source()?;
+        match &self.plan.detour {
+            Some(Detour::Gateway(gateway)) => return self.explain_gateway(gateway),
+            // An answer shows that the task's own rules have translated or rerouted the probe.
+            Some(Detour::Dropped(hop)) if !self.was_answered() => return self.add_hop(Hop::clone(hop)),
+            _ => {}
+        }
+
         if self.plan.entry != self.plan.source.node() {
             self.explain_egress()?;
             self.explain_ingress()?;

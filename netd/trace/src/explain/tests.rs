@@ -32,6 +32,7 @@ fn plan() -> Plan {
     Plan {
         source: Client::Task(of("@1"), of("t1")),
         internal: false,
+        detour: None,
         kept_for: None,
         entry: Some(of("@1")),
         network: Some((of("app"), vec![of("10.0.0.0/16")])),

@@ -43,6 +43,9 @@ pub async fn perform(agent: Arc<Agent>, step: Step) -> Result<Value, ApiError> {
         }
         Step::BindToGroup { task, to } => json!(group::connect(&agent, task, 0, to).await?.map(|(_, source)| source)),
         Step::SendToGroup { task, probe } => json!(group::send_probe(&agent, task, probe).await?),
+        Step::NextHop { task, from, to } => {
+            json!(send::find_next_hop(Namespace::of_client(&agent, Some(task))?, from, to).await?)
+        }
         Step::Watch(watch) => {
             session::open(agent, watch).await?;
             Value::Null

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kernel::socket_option::set_initial_sequence;
+use kernel::{rtnl::Rtnl, socket_option::set_initial_sequence};
 use model::{ApiError, Proto};
 use tokio::{
     net::{TcpSocket, TcpStream},
@@ -49,6 +49,15 @@ pub(super) async fn choose_source(
     namespace
         .socket(move || Ok(choose().map_err(|e: io::Error| e.to_string())))
         .await
+}
+
+/// The next hop of the route that the probe will take, or `None` if the destination is on the link.
+pub(super) async fn find_next_hop(namespace: Namespace, from: IpAddr, to: IpAddr) -> Result<Option<IpAddr>, ApiError> {
+    let look_up = move || {
+        let route = Rtnl::open().and_then(|mut rtnl| rtnl.route_from(Some(from), to));
+        Ok(route.map_err(io::Error::other)?.via)
+    };
+    namespace.socket(look_up).await
 }
 
 fn bind_tcp(from: SocketAddr) -> io::Result<TcpSocket> {

@@ -128,6 +128,7 @@ fn set_field(spec: &mut ServiceSpec, key: &str, text: &str) -> Result<(), &'stat
         ("netd.slow-start", text) => fields.slow_start = parse_bool(text)?,
         // Nodes read this label themselves, so only its value is checked.
         (SHARE_LABEL, text) => _ = parse_bool(text)?,
+        ("netd.gateway", text) => fields.gateway = parse_bool(text)?,
         ("netd.read-metrics", text) => fields.read_metrics = parse_bool(text)?,
         ("netd.drain-delay", "") => fields.drain_delay_ms = 0,
         ("netd.drain-delay", text) => fields.drain_delay_ms = parse_duration_ms(text)?,
@@ -256,6 +257,7 @@ mod tests {
             "volumes",
             "stop-when-cut-off",
             "slow-start",
+            "gateway",
             "read-metrics",
             "share-data",
             "drain-delay",

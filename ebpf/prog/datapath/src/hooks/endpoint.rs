@@ -9,13 +9,14 @@ use ebpf_abi::{
     C_EP_OUTSIDE, C_EP_REPLY, C_EP_ROUTED, C_EP_SERVICE, CFG_EARLY, D_CHECKSUM, D_INTERNAL, D_MALFORMED, D_METADATA,
     D_NO_ENDPOINT, D_NO_ROUTE, D_NO_TARGET, D_NOT_IP, D_NOT_UNICAST, D_SPOOF, EP_BACKEND, EP_EXTRA, EP_INTERNAL,
     EXTRA_DESTINATION, EpAddrKey, EpCfg, EpExtraKey, NodeCfg, ROUTE_LOCAL, ROUTE_NODE, ROUTE_VIP, RouteVal,
+    gateway::kind,
 };
 
 use crate::{
     affinity,
     balance::{Origin, Picked, find_published_port, find_vip_port, find_vip_wildcard, pick_backend},
     counters::{count, drop_packet},
-    deliver, flow_counters, groups,
+    deliver, flow_counters, gateway, groups,
     hooks::forward,
     icmp_answer, icmp_error,
     maps::{EP_BY_ADDR, EP_CONFIG, EP_EXTRA as EXTRA, REVERSE, config},
@@ -74,7 +75,12 @@ pub(crate) fn run(skb: Skb) -> i32 {
     }
 
     if !has_own_source(skb, endpoint, &packet) {
-        return drop_foreign_source(endpoint, &packet);
+        match gateway::route_foreign_source(skb, &packet) {
+            // A gateway's packet to a VIP is balanced like any other.
+            Some(to) if to.kind == kind::SUBNET => gateway::remember_client(skb, &packet),
+            Some(to) => return gateway::send(skb, cfg, &packet, to),
+            None => return drop_foreign_source(endpoint, &packet),
+        }
     }
     if let Some(verdict) = drop_if_forbidden(skb, &packet, parsed) {
         return verdict;
@@ -122,6 +128,7 @@ pub(crate) fn run(skb: Skb) -> i32 {
             }
         }
         Some(route) => return forward_in_network(skb, cfg, endpoint, &packet, parsed, route),
+        None if gateway::has_next_hop(skb) => return gateway::send_to_next_hop(skb, cfg, &packet),
         None => {
             if endpoint.flags & EP_INTERNAL != 0 {
                 return drop_packet(D_INTERNAL);

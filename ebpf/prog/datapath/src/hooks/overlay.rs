@@ -6,20 +6,21 @@
 //!   service's address, which this node translates (*late* translation).
 //! - This node's MAC marks traffic between tasks, a reply to one of this node's clients, or a request that a
 //!   node with IPVS has translated already (*early* translation).
+//! - Two further kinds of MACs mark packets to and from a [`gateway`].
 //!
 //! `vtep` is the tunnel address of the sending node. An `i32` result is a tc verdict.
 
 use ebpf_abi::{
     Addr, C_EARLY_RETURN, C_OVERLAY_EARLY, C_OVERLAY_PLAIN, C_OVERLAY_RETURN, C_OVERLAY_SERVICE, CFG_EARLY, D_CHECKSUM,
-    D_MALFORMED, D_NO_ENDPOINT, D_NO_TARGET, D_SPOOF_MEMBER, EpAddrKey, EpAddrVal, EpMacKey, EpMacVal, Flow, NodeCfg,
-    REV_HOST, REV_OUTSIDE, ROUTE_NODE, ROUTE_VIP, RevVal, TARGET_EARLY, TargetKey, TargetVal, options::MASQUERADE,
+    D_MALFORMED, D_NO_TARGET, D_SPOOF_MEMBER, EpAddrKey, EpAddrVal, EpMacKey, EpMacVal, Flow, NodeCfg, REV_HOST,
+    REV_OUTSIDE, ROUTE_NODE, ROUTE_VIP, RevVal, TARGET_EARLY, TargetKey, TargetVal, options::MASQUERADE,
 };
 
 use crate::{
     affinity,
     balance::has_published_source,
     counters::{count, drop_packet},
-    deliver, fib, flow_counters, groups, icmp_error,
+    deliver, fib, flow_counters, gateway, groups, icmp_error,
     maps::{EP_BY_ADDR, EP_BY_MAC, REVERSE, TARGETS, Target, config, scratch},
     member_check, nat,
     parse::{Packet, Parsed, addr_of_family, parse},
@@ -63,7 +64,8 @@ pub(super) fn handle_inner_packet(skb: Skb, cfg: &NodeCfg, vni: u32, vtep: u32, 
             Err(endpoint) => endpoint,
         };
         match parsed {
-            Parsed::Ports if accepts_translated_requests(packet) => {}
+            Parsed::Ports if accepts_translated_requests(packet) || gateway::admits_translated_request(skb, packet) => {
+            }
             Parsed::Icmp => return handle_early_error(skb, cfg, packet, vtep, endpoint),
             _ => return drop_packet(packet.no_ports_drop_reason()),
         }
@@ -81,7 +83,7 @@ pub(super) fn handle_inner_packet(skb: Skb, cfg: &NodeCfg, vni: u32, vtep: u32, 
             mac: dst_mac,
             pad: 0,
         }) else {
-            return drop_packet(D_NO_ENDPOINT);
+            return gateway::receive_from_tunnel(skb, cfg, packet);
         };
         // SAFETY: the kernel frees a removed map entry only after an RCU grace period, so it outlives this run.
         let endpoint = unsafe { &*endpoint };
@@ -171,7 +173,7 @@ fn to_this_node(
     }
 
     if !is_from_published_port(skb, cfg, packet, parsed, vtep) {
-        return Ok(drop_packet(D_NO_ENDPOINT));
+        return Ok(gateway::return_reply(skb, cfg, packet, parsed, vtep));
     }
     Ok(deliver_to_client(skb, cfg, packet))
 }

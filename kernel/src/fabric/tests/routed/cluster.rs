@@ -185,6 +185,7 @@ impl Cluster {
             (format!("{task}.{net}").parse().unwrap(), ep)
         });
         DesiredOverlay {
+            gateways: Default::default(),
             protection: Default::default(),
             node: Some(OverlayNode {
                 vtep: self.underlay.vtep(host),

@@ -227,6 +227,8 @@ fn no_slot_has_privileges_while_they_are_denied() {
                 .contains("=deny")
         );
     }
+    let refusal = log.no(container("vpn", json!({"gateway": true})));
+    assert!(refusal.message.contains("asks for --gateway"));
     log.ok(container(
         "db",
         json!({"host_access": {"shm_size": 1024, "ipc": "private"}}),

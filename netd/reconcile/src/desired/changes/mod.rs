@@ -11,7 +11,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use cluster::{
     rows::Facts,
-    view::{changed_node_rows, changed_services, service_of},
+    view::{changed_node_rows, changed_services, gateways, service_of},
 };
 use model::{EndpointId, Intent, Map, Name, RowKey, Shared};
 use netd_agent::endpoints::Endpoint;
@@ -68,7 +68,16 @@ impl ViewInputs {
 
     /// Whether the host, the networks and what services allow their endpoints are unchanged.
     pub(crate) fn has_same_devices(&self, before: &ViewInputs) -> bool {
-        self.has_same_host(before) && self.opens_same_link_local(before)
+        self.has_same_host(before) && self.opens_same_link_local(before) && self.has_same_gateways(before)
+    }
+
+    /// Whether the gateways are unchanged, and the floating addresses, from which they may not send.
+    fn has_same_gateways(&self, before: &ViewInputs) -> bool {
+        let changes = before.endpoints.diff(&self.endpoints);
+        let mut changed = changes.flat_map(|(_, old, new)| old.into_iter().chain(new));
+        !changed.any(|endpoint| gateways::is_gateway_service(&self.intent, endpoint.service.as_ref()))
+            && !gateways::may_differ((&before.intent, &before.facts), (&self.intent, &self.facts))
+            && before.intent.fields.cluster.addresses == self.intent.fields.cluster.addresses
     }
 
     /// Whether each service allows its tasks the same link-local addresses as before.

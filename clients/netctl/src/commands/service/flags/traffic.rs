@@ -36,6 +36,10 @@ pub(super) struct TrafficFlags {
     /// default: none.
     #[arg(long, value_name = "IP|none")]
     allow_link_local: Vec<String>,
+    /// Let other tasks route through these tasks or their VIP, and let these send from addresses outside the cluster,
+    /// as a VPN or a router does.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    gateway: Option<bool>,
     /// How long idle connections are tracked: tcp=TIME (default 2h4m), tcp-fin=TIME (after the first FIN; 2m) or
     /// udp=TIME (5m); =usual restores a default.
     ///
@@ -164,6 +168,7 @@ impl FromStr for Timeout {
 impl TrafficFlags {
     pub(super) fn apply(&self, spec: &mut ServiceSpec) -> Result<(), ApiError> {
         spec.traffic.lb = self.lb.unwrap_or(spec.traffic.lb);
+        spec.fields.gateway = self.gateway.unwrap_or(spec.fields.gateway);
         if !self.allow_link_local.is_empty() {
             spec.fields.allow_link_local =
                 model::link_local::parse(&self.allow_link_local.join(",")).map_err(|why| {

@@ -1,0 +1,83 @@
+//! Explains a probe that its client routes via a gateway, a task that forwards for others.
+
+use model::{
+    Proto,
+    api::{
+        Hop,
+        HopKind::{Device, Forward, Reply},
+    },
+};
+
+use super::{Next, Walk, with_sighting};
+use crate::{
+    hop::{failed, passed, unknown},
+    next_hop::Gateway,
+    step::{Place, Response, Sighting},
+};
+
+impl Walk<'_> {
+    /// Adds all hops after the client's.
+    pub(super) fn explain_gateway(&mut self, gateway: &Gateway) -> Next {
+        let Gateway { node, ref id, .. } = *gateway;
+        let name = self.hostname(node);
+        let place = Place::Task(id.clone());
+
+        match self.find_request(node, |sighting| sighting.place == place && !sighting.outgoing) {
+            Some(arrival) => {
+                let hop = Hop {
+                    endpoint: Some(id.clone()),
+                    ..passed(Device, name, format!("the gateway {id} gets the probe"))
+                };
+                self.add_hop(with_sighting(arrival, hop))?;
+                self.explain_forwarding(gateway, arrival)?;
+            }
+            None if self.is_tapped(node, &place) => {
+                let detail = format!("the probe does not reach the gateway {id}, and the trace cannot tell why");
+                self.add_inferred_failure(node, failed(Device, name, "dropped", detail, "netctl doctor"))?;
+            }
+            None => self.add_unobserved(Device, node)?,
+        }
+        self.explain_external_host()
+    }
+
+    /// Adds what the gateway does with the probe.
+    fn explain_forwarding(&mut self, gateway: &Gateway, arrival: &Sighting) -> Next {
+        let Gateway { node, ref id, .. } = *gateway;
+        let name = self.hostname(node);
+        let probe = self.observations.probe;
+        let to = probe.to.ip();
+        let has_response = matches!(self.observations.response, Response::Answer(_) | Response::Refused);
+
+        if !has_response && self.plan.entry.is_some() {
+            let detail = format!("{to} is an address of the cluster, so the gateway {id} may not pass its replies on");
+            let hint = "exempt that address from the route via the gateway, or give both services a common network";
+            return self.add_hop(failed(Reply, name, "gateway_source", detail, hint));
+        }
+
+        let departure = self.find_request(node, |sighting| sighting.place == arrival.place && sighting.outgoing);
+        let hop = match departure {
+            Some(sighting) if sighting.device == arrival.device && sighting.packet.from.ip() == probe.from.ip() => {
+                let detail =
+                    format!("{id} sends the probe back into the network with the client's address, which {name} drops");
+                let hint = format!("let {id} masquerade what it forwards by {}", sighting.device);
+                failed(Forward, name, "gateway_source", detail, hint)
+            }
+            Some(sighting) => {
+                let detail = format!("{id} forwards it by {} as {}", sighting.device, sighting.packet.from);
+                with_sighting(sighting, passed(Forward, name, detail))
+            }
+            // The gateway may have that address itself.
+            None if has_response || probe.proto == Proto::Udp => {
+                unknown(Forward, name, format!("the probe was not seen to leave {id}"))
+            }
+            None => {
+                let detail = format!(
+                    "{id} does not forward the probe: its rules drop it, its forwarding is off, or it has no way to {to}"
+                );
+                let hint = format!("netctl exec {id} -- ip route get {to}");
+                failed(Forward, name, "not_forwarded", detail, hint)
+            }
+        };
+        self.add_hop(hop)
+    }
+}

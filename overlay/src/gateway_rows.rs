@@ -1,0 +1,174 @@
+//! Computes the trie by which both data paths carry packets to and from gateways (docs/design/gateways.md).
+//!
+//! A *gateway* is an endpoint that forwards for others. [`ebpf_abi::gateway`] has the layouts and reads them.
+
+use std::{collections::BTreeMap, net::IpAddr};
+
+use ebpf_abi::gateway::{GatewayKey, Place, from_gateway_mac, kind, next_hop_mac, node_of_mac, to_gateway_mac};
+use ipnet::IpNet;
+use model::{Mac, NodeId, Vni};
+
+use crate::{
+    desired::{DesiredOverlay, OverlayNode, RemoteNode},
+    ebpf_rows::{encode_address, mapped_prefix_len, vtep_in_maps},
+    names,
+    objects::{ObservedNamespace, ObservedObjects},
+};
+
+/// The wanted contents of the trie `gateways`.
+pub type GatewayRows = BTreeMap<GatewayKey, Place>;
+
+/// The rows of the eBPF data path. There are none unless a local endpoint shares a network with a gateway.
+pub fn gateway_rows(desired: &DesiredOverlay, observed: &ObservedObjects) -> GatewayRows {
+    if desired.networks_with_gateways().is_empty() {
+        return GatewayRows::new();
+    }
+    build_rows(desired, |_| Some(&observed.host))
+}
+
+/// Builds the rows of all subnets, and those of gateways. `devices_of` returns the namespace with a network's veths.
+pub(crate) fn build_rows<'a>(
+    desired: &DesiredOverlay,
+    devices_of: impl Fn(Vni) -> Option<&'a ObservedNamespace>,
+) -> GatewayRows {
+    let mut rows = GatewayRows::new();
+    let Some(node) = &desired.node else { return rows };
+
+    for (vni, network) in &desired.networks {
+        let place = Place {
+            kind: kind::SUBNET,
+            vni: vni.get(),
+            ..Place::default()
+        };
+        rows.extend(network.subnets().map(|subnet| (prefix_key(subnet), place)));
+    }
+
+    let networks = desired.networks_with_gateways();
+    if !networks.is_empty() {
+        add_host_addresses(&mut rows, desired);
+    }
+    for vni in networks {
+        let Some(devices) = devices_of(vni) else { continue };
+        let network = NetworkRows {
+            desired,
+            node,
+            vni,
+            devices,
+        };
+        network.add_addresses(&mut rows);
+        network.add_gateways(&mut rows);
+    }
+    rows
+}
+
+fn prefix_key(prefix: IpNet) -> GatewayKey {
+    GatewayKey::prefix(&encode_address(prefix.network()), mapped_prefix_len(prefix))
+}
+
+fn add_host_addresses(rows: &mut GatewayRows, desired: &DesiredOverlay) {
+    let subnets = Vec::from_iter(desired.networks.values().flat_map(|network| network.subnets()));
+    // A subnet's row bars its addresses already, and a longer prefix would hide the endpoint that has one.
+    let is_outside_subnets = |address: &&IpAddr| !subnets.iter().any(|subnet| subnet.contains(*address));
+
+    let place = Place {
+        kind: kind::HOST,
+        ..Place::default()
+    };
+    for address in desired.gateways.node_addresses.iter().filter(is_outside_subnets) {
+        rows.insert(prefix_key(IpNet::from(*address)), place);
+    }
+}
+
+/// The inputs for the rows of one network that has gateways.
+struct NetworkRows<'a> {
+    desired: &'a DesiredOverlay,
+    node: &'a OverlayNode,
+    vni: Vni,
+    devices: &'a ObservedNamespace,
+}
+
+impl NetworkRows<'_> {
+    /// A place behind `device`. Its ifindex is 0 if the device is missing, and the kernel then drops the packet.
+    fn place(&self, kind: u32, device: &str, destination: Mac) -> Place {
+        Place {
+            kind,
+            vni: self.vni.get(),
+            ifindex: self.devices.links.get(device).map_or(0, |link| link.index),
+            vtep: 0,
+            destination_mac: ebpf_abi::mac(destination.0),
+            source_mac: ebpf_abi::mac(self.node.mac.0),
+        }
+    }
+
+    fn remote_place(&self, id: NodeId, remote: &RemoteNode, destination_mac: ebpf_abi::Mac) -> Place {
+        let tunnel = self.desired.protection.sending().network_device(self.vni);
+        Place {
+            vtep: u32::from_ne_bytes(vtep_in_maps(id, remote.vtep).octets()),
+            destination_mac,
+            ..self.place(kind::REMOTE, &tunnel, remote.mac)
+        }
+    }
+
+    /// Adds the owners of the network's addresses.
+    fn add_addresses(&self, rows: &mut GatewayRows) {
+        for (id, endpoint) in &self.desired.endpoints {
+            if endpoint.vni != self.vni {
+                continue;
+            }
+            let place = self.place(kind::LOCAL, &names::veth(id), endpoint.mac);
+            rows.extend(
+                endpoint
+                    .all_addresses()
+                    .map(|address| (prefix_key(address.into()), place)),
+            );
+            if self.desired.gateways.local.contains(id) {
+                rows.insert(GatewayKey::device(self.vni.get(), place.ifindex), place);
+            }
+        }
+
+        // Only a gateway's own node routes to other nodes' addresses, and receives packets from them.
+        if !self.desired.has_local_gateway(self.vni) {
+            return;
+        }
+        for (id, remote) in &self.desired.remotes {
+            let place = self.remote_place(*id, remote, from_gateway_mac(ebpf_abi::mac(remote.mac.0)));
+            rows.extend(remote.prefixes_in(self.vni).map(|prefix| (prefix_key(prefix), place)));
+        }
+
+        // With IPVS, packets for VIPs enter the network's namespace as if they came from the host.
+        if let Some(mac) = self.devices.links.get(names::SANDBOX_END).and_then(|link| link.mac)
+            && let Some(network) = self.desired.networks.get(&self.vni)
+        {
+            let place = self.place(kind::SUBNET, names::SANDBOX_END, mac);
+            rows.extend(network.subnets().map(|subnet| (prefix_key(subnet), place)));
+        }
+    }
+
+    /// Adds the next hops, and the nodes that may send external sources.
+    fn add_gateways(&self, rows: &mut GatewayRows) {
+        let vni = self.vni.get();
+        for gateway in self.desired.gateways.of_network(self.vni) {
+            let tunnel_mac = to_gateway_mac(ebpf_abi::mac(gateway.mac.0));
+            let place = match gateway.node {
+                Some(id) => {
+                    let Some(remote) = self.desired.remotes.get(&id) else {
+                        continue;
+                    };
+                    let place = self.remote_place(id, remote, tunnel_mac);
+                    rows.insert(GatewayKey::node(vni, node_of_mac(&ebpf_abi::mac(remote.mac.0))), place);
+                    place
+                }
+                None => {
+                    let place = self.place(kind::LOCAL, &names::veth(&gateway.id), gateway.mac);
+                    rows.insert(GatewayKey::next_hop(vni, &tunnel_mac), place);
+                    place
+                }
+            };
+
+            for address in &gateway.next_hops {
+                let mac = next_hop_mac(&encode_address(*address));
+                rows.insert(GatewayKey::next_hop(vni, &mac), place);
+            }
+        }
+    }
+}
