@@ -2,6 +2,7 @@
 //!
 //! They need root. A step that fails ends its story with the last lines of every daemon's log.
 
+pub mod behaviours;
 pub mod containers;
 mod dns;
 pub mod docker_api;

@@ -1,5 +1,6 @@
 //! Two emulated hosts as users have them: Debian's kernel, systemd, cgroup v2 and Docker. One form adds AppArmor
 //! and ufw, another SELinux, firewalld and NetworkManager. In the third, one guest installs the other.
+//! The fourth has no netd: it records what Swarm does with IPVS and on overlays with IPv6.
 //!
 //! The steps are the numbered scripts in `tests/host`. They run on the lab's client, and reach the guests by ssh.
 
@@ -91,11 +92,27 @@ fn node_add_installs_a_host_over_ssh() {
     });
 }
 
+#[test]
+#[ignore = "lane host"]
+fn swarm_balances_as_stored() {
+    let form = Form {
+        name: "swarm",
+        steps: "swarm",
+        memory_mib: ["2048", "2048"],
+        kernel_options: "",
+    };
+    in_lab("swarm", 0, |lab| {
+        boot_guests(lab, &form)?;
+        run_steps(lab, &form)?;
+        tests::behaviours::record_swarm(lab, "balanced,ipv6")
+    });
+}
+
 fn boot_guests(lab: &Lab, form: &Form) -> Result<()> {
     let inputs = form.inputs();
     ensure!(
-        Path::new(&inputs).join("netd.deb").is_file(),
-        "{inputs} has no package; try: cargo xtask test --lane host {}",
+        Path::new(&inputs).join("image").is_dir(),
+        "{inputs} has no image; try: cargo xtask test --lane host {}",
         form.name
     );
     for (number, memory) in ["1", "2"].into_iter().zip(form.memory_mib) {

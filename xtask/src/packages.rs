@@ -245,6 +245,8 @@ pub const HOST: &[Package] = &[
     CURL,
     MMDEBSTRAP,
     TCPDUMP,
+    PYTHON,
+    IPTABLES,
     Package {
         name: "e2fsprogs",
         program: "mke2fs",

@@ -18,9 +18,9 @@ pub(super) const PACKAGE_DIR: &str = "NETD_PACKAGE_DIR";
 pub(super) fn run(filter: Option<&str>, report: &Report) -> anyhow::Result<()> {
     let form = match filter {
         None => "apparmor",
-        Some(form @ ("apparmor" | "selinux" | "ssh")) => form,
+        Some(form @ ("apparmor" | "selinux" | "ssh" | "swarm")) => form,
         Some(other) => {
-            bail!("the lane host has no form `{other}`; try: apparmor, which is the default, selinux or ssh")
+            bail!("the lane host has no form `{other}`; try: apparmor, which is the default, selinux, ssh or swarm")
         }
     };
     ensure!(cfg!(target_arch = "x86_64"), "the lane's guests are for x86-64 alone");
@@ -33,11 +33,14 @@ pub(super) fn run(filter: Option<&str>, report: &Report) -> anyhow::Result<()> {
     })?;
     let image = report.prepare("image", || {
         let script = build::root().join("tests/host/make-image");
-        let system = if form == "ssh" { "apparmor" } else { form };
+        let system = if form == "selinux" { form } else { "apparmor" };
         output(Command::new(script).arg(system).stderr(Stdio::inherit()))
     })?;
     std::os::unix::fs::symlink(image.trim(), inputs.join("image"))?;
-    report.prepare("package", || copy_packages(&inputs))?;
+    // That form records real Swarm, and installs no netd.
+    if form != "swarm" {
+        report.prepare("package", || copy_packages(&inputs))?;
+    }
     let mut story = suite::named("stock_host", &report.prepare("build", suite::stories)?)?;
     story.tests.retain(|test| test.name.contains(form));
     story.include_ignored = true;

@@ -77,7 +77,7 @@ impl LongLane {
 }
 
 /// These compare with answers of Swarm 28, and install that engine themselves.
-const ALWAYS_28: &[&str] = &["docker_recordings", "docker_scenarios"];
+const ALWAYS_28: &[&str] = &["docker_behaviours", "docker_recordings", "docker_scenarios"];
 
 /// Runs the stories `docker_*` on each engine and image store. `NETD_LAB_DOCKER` limits the run to one.
 pub(super) fn docker(filter: Option<&str>, report: &Report) -> anyhow::Result<()> {

@@ -200,8 +200,10 @@ fn other_stories_and_guests(all: &[Suite], args: &Args, report: &Report) -> anyh
         .collect();
     report.check("other stories", || run_stories(&others, &stories, args, report));
     if HAS_GUESTS {
+        let mut on_ipvs = stories.clone();
+        on_ipvs.retain(schedule::runs_on_ipvs);
         report.check("IPVS in User-Mode Linux", || {
-            test_kernels::check_ipvs(all, args.guests())
+            test_kernels::check_ipvs(all, &on_ipvs, args.guests())
         });
         let (default, imitation) = (
             suite::named(DEFAULT_DATAPATH, all)?,
@@ -245,6 +247,13 @@ fn selected_run(args: &Args, report: &Report) -> anyhow::Result<()> {
             packages::ensure(packages::REGISTRIES)?;
         }
         report.check("stories", || run_stories(&chosen, &stories, args, report));
+        let mut on_ipvs = chosen.clone();
+        on_ipvs.retain(schedule::runs_on_ipvs);
+        if HAS_GUESTS && !on_ipvs.is_empty() {
+            report.check("stories on IPVS", || {
+                test_kernels::run_stories_on_ipvs(&on_ipvs, args.guests())
+            });
+        }
         for story in &in_guest {
             check_default_datapath(story, report);
         }

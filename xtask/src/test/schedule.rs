@@ -28,6 +28,8 @@ const ALONE: &[&str] = &["node_failures", "mesh", "page", "docker_under_load", "
 const LOADED: &[&str] = &["rolling_updates", "global_services"];
 /// The tests of these stories share files that they make once, so they share a process.
 const UNDIVIDED: &[&str] = &["package", "page"];
+/// `--long` also runs these on IPVS, in User-Mode Linux with the debug programs. The guest has no Docker.
+const ON_IPVS: &[&str] = &["behaviours", "gateways", "multicast"];
 
 /// The usual seconds of each test, from the root of the repository. They only decide the order.
 pub(super) const SECONDS_FILE: &str = "tests/stories/seconds.txt";
@@ -41,9 +43,13 @@ pub(super) fn is_main(story: &Suite) -> bool {
     MAIN.contains(&story.name.as_str())
 }
 
+pub(super) fn runs_on_ipvs(story: &Suite) -> bool {
+    ON_IPVS.contains(&story.name.as_str())
+}
+
 /// The names in this file's lists that are no story.
 pub(super) fn unknown_stories(all: &[Suite]) -> Vec<&'static str> {
-    let mut listed = [MAIN, ALONE, LOADED, UNDIVIDED].concat();
+    let mut listed = [MAIN, ALONE, LOADED, UNDIVIDED, ON_IPVS].concat();
     listed.retain(|name| !all.iter().any(|story| story.name == *name));
     listed
 }

@@ -42,8 +42,13 @@ pub(crate) fn run(lane: Lane, part: Part, filter: Option<&str>, guests: Option<u
 }
 
 /// The short form of the lane `ipvs`, with test programs that are built already.
-pub(crate) fn check_ipvs(built: &[Suite], guests: Option<usize>) -> anyhow::Result<()> {
-    ipvs::check(built, guests.unwrap_or_else(cpus))
+pub(crate) fn check_ipvs(built: &[Suite], stories: &[Suite], guests: Option<usize>) -> anyhow::Result<()> {
+    ipvs::check(built, stories, guests.unwrap_or_else(cpus))
+}
+
+/// Runs stories in User-Mode Linux with the debug programs, which must be built already.
+pub(crate) fn run_stories_on_ipvs(stories: &[Suite], guests: Option<usize>) -> anyhow::Result<()> {
+    ipvs::run_debug_stories(stories, guests.unwrap_or_else(cpus))
 }
 
 fn cpus() -> usize {

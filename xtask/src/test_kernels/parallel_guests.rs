@@ -27,6 +27,7 @@ impl Work {
         let mut options = options.to_owned();
         // Their long tests need what only a guest may have: IPVS, SCTP, WireGuard, netem.
         if [
+            "behaviours",
             "cluster_address",
             "encryption",
             "false_verdicts",

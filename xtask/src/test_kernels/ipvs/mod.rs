@@ -74,10 +74,18 @@ pub(super) fn run(part: Part, filter: Option<&str>, guests: usize) -> anyhow::Re
     run_in_guests(work, guests)
 }
 
-/// Runs the unit tests of the lane, without the check of the benchmark's contenders.
-pub(super) fn check(built: &[Suite], guests: usize) -> anyhow::Result<()> {
+/// Runs `stories` with the debug programs, and the lane's unit tests without the check of the benchmark's contenders.
+pub(super) fn check(built: &[Suite], stories: &[Suite], guests: usize) -> anyhow::Result<()> {
     self_test(&suite::named("xtask", built)?)?;
-    run_in_guests(kernel_tests(&suite::named("kernel", built)?, ""), guests)
+
+    let mut work = story_tests(stories, "", &Profile::Debug.output()?);
+    work.extend(kernel_tests(&suite::named("kernel", built)?, ""));
+    run_in_guests(work, guests)
+}
+
+pub(super) fn run_debug_stories(stories: &[Suite], guests: usize) -> anyhow::Result<()> {
+    packages::ensure(packages::IPVS)?;
+    run_in_guests(story_tests(stories, "", &Profile::Debug.output()?), guests)
 }
 
 /// Runs a story that needs the programs of an older release, which are in the folder `old`.
@@ -109,17 +117,23 @@ fn kernel_tests(kernel: &Suite, wanted: &str) -> Vec<Work> {
 }
 
 fn stories(wanted: &str) -> anyhow::Result<Vec<Work>> {
-    // A debug build is too slow for the guest's single CPU.
-    let environment = program::environment(&build::programs(Profile::Release, build::ALL)?);
+    // For the stories with a load, a debug build is too slow on the guest's single CPU.
+    let programs = build::programs(Profile::Release, build::ALL)?;
+    Ok(story_tests(&suite::stories_alone()?, wanted, &programs))
+}
+
+/// Selects the tests that have `wanted` in their names and that this kernel can run.
+fn story_tests(stories: &[Suite], wanted: &str, programs: &Path) -> Vec<Work> {
+    let environment = program::environment(programs);
     let mut sieve = Sieve::new(LACKING);
     let mut work = Vec::new();
-    for story in suite::stories_alone()?.iter().filter(|story| !story.needs_docker()) {
+    for story in stories.iter().filter(|story| !story.needs_docker()) {
         if let Some(chosen) = story.select(|test| test.contains(wanted) && sieve.admits(test)) {
             work.extend(guest_for_each_test(&chosen, "", &environment));
         }
     }
     print!("{}", sieve.reasons());
-    Ok(work)
+    work
 }
 
 fn run_in_guests(work: Vec<Work>, guests: usize) -> anyhow::Result<()> {

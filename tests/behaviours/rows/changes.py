@@ -1,0 +1,90 @@
+"""What clients notice when networks and services change."""
+
+import scene
+from places import UDP, holds_within, wait_for
+from probe import DUAL_STACK_PORT
+from scene import HOST_PORT, INGRESS_PORT, INGRESS_PORT_OF_PAIR, app, n1, n2, near, outside, pair, web
+from steps import SETTLING_SECONDS, kept_sockets_reach_new_task
+from table import balanced_row, each, outcome, row
+
+
+@row("the administrator's `SNAT` rule decides a task's source address, also after a new network")
+def _():
+    address = "198.18.0.77"
+    rule = f"POSTROUTING -d {outside.address} -p tcp --dport {DUAL_STACK_PORT} -j SNAT --to-source {address}"
+    n1.add("address", f"{address}/32 dev lo")
+    n1.change(f"iptables -t nat -I {rule}", undo=f"iptables -t nat -D {rule}")
+    before = app.ask(outside.address)
+
+    scene.runtime.create_network("later --subnet 10.77.5.0/24")
+    return each({"before": before, "after": app.ask(outside.address)}, lambda reply: reply.client == address)
+
+
+@row("a UDP socket to a host-mode port reaches the new task after an update")
+def _():
+    client = outside.connect(n1.address, HOST_PORT, UDP)
+    return kept_sockets_reach_new_task(near, [client])(client)
+
+
+@row("a UDP socket is still served after its host-mode port was unpublished")
+def _():
+    client = outside.connect(n1.address, HOST_PORT, UDP)
+    client.ask()
+    scene.runtime.unpublish_udp(near, HOST_PORT)
+    wait_for("the port to close", lambda: outcome(outside.ask, n1.address, HOST_PORT, UDP) != "yes")
+    return not holds_within(SETTLING_SECONDS, lambda: outcome(client.ask) != "yes")
+
+
+@balanced_row("a UDP socket to a VIP or an ingress port reaches the new task after an update")
+def _():
+    clients = {
+        "VIP": app.connect(app.resolve("web")[0], kind=UDP),
+        "ingress": outside.connect(n2.address, INGRESS_PORT, UDP),
+    }
+    return each(clients, kept_sockets_reach_new_task(web, clients.values()))
+
+
+def twenty_in_a_row(expected, client, *destination):
+    return holds_within(SETTLING_SECONDS, lambda: all(outcome(client.ask, *destination) == expected for _ in range(20)))
+
+
+def scale_pair(replicas):
+    def running():
+        return int(n2.shell("grep -las 'probe[.]py.pair' /proc/[0-9]*/cmdline | wc -l"))
+
+    n1.shell(f"{scene.runtime.command} service scale --detach pair={replicas}")
+    wait_for("the tasks to end", lambda: running() == replicas)
+    wait_for("their names to go", lambda: count_of_pair() == replicas)
+
+
+def count_of_pair():
+    try:
+        return len(app.resolve("tasks.pair"))
+    except OSError:
+        return 0
+
+
+@balanced_row("a VIP answers 20 connections after one of its two tasks has gone")
+def _():
+    [vip] = app.resolve("pair")
+    scale_pair(1)
+    return twenty_in_a_row("yes", app, vip)
+
+
+@balanced_row("the VIP of a service without tasks refuses 20 connections in a row")
+def _():
+    [vip] = app.resolve("pair")
+    scale_pair(0)
+    return twenty_in_a_row("refused", app, vip)
+
+
+@balanced_row("the ingress port of a service without tasks refuses 20 connections in a row")
+def _():
+    scale_pair(0)
+    return twenty_in_a_row("refused", outside, n1.address, INGRESS_PORT_OF_PAIR)
+
+
+@balanced_row("the name of a service without tasks resolves")
+def _():
+    scale_pair(0)
+    return each({"NAME": "pair", "tasks.NAME": "tasks.pair"}, app.resolve)

@@ -1,0 +1,206 @@
+"""The resolver, as the C library and as programs with a DNS client of their own see it."""
+
+import socket
+import time
+
+import resolver
+from places import TCP, UDP
+from resolver import AAAA, MX, SRV, TXT, A
+from scene import OWN_RESOLVER, app, app6, far, far6, isolated, near, stranger, vpn
+from table import each, ipv6_row, outcome, row, tcp_and_udp
+
+
+def query(task, name, record_type=A, kind=UDP, edns_size=None):
+    message = resolver.encode_query(name, record_type, edns_size)
+    client = task.connect("127.0.0.11", 53, kind)
+    if kind == UDP:
+        client.send(message)
+        return resolver.decode_response(client.recv(65535))
+
+    client.sendall(resolver.with_length(message))
+    length = int.from_bytes(client.recv(2), "big")
+    response = b""
+    while len(response) < length and (more := client.recv(length)):
+        response += more
+    return resolver.decode_response(response)
+
+
+def summary(response):
+    return "truncated" if response.flags & resolver.TRUNCATED else f"{response.code}, {response.records} records"
+
+
+def resolv_conf(task):
+    lines = task.read("/etc/resolv.conf").splitlines()
+    return ", ".join(sorted(line for line in lines if line and not line.startswith("#")))
+
+
+@row("`/etc/resolv.conf`")
+def _():
+    return resolv_conf(app)
+
+
+@row("`/etc/resolv.conf` with `--dns`, `--dns-search` and `--dns-option`")
+def _():
+    return resolv_conf(vpn)
+
+
+@row("the forms of a service's name give its address on the shared network")
+def _():
+    names = ["far", "far.", "FAR", "tasks.far", "far.front", "tasks.far.front"]
+    return each({name: name for name in names}, lambda name: app.resolve(name) == [far.address])
+
+
+@row("a task's own host name gives its address")
+def _():
+    return app.resolve(app.call("library", "gethostname")) == [app.address]
+
+
+@row("a peer's host name gives its address")
+def _():
+    return app.resolve("far-host") == [far.address]
+
+
+@row("a peer's reverse name resolves to its address again")
+def _():
+    name, _, _ = app.call("library", "gethostbyaddr", far.address)
+    return app.resolve(name) == [far.address]
+
+
+@row("the reverse name of an unused address")
+def _():
+    return app.call("library", "gethostbyaddr", "10.77.1.222")
+
+
+@ipv6_row("a service on an IPv6 network has both addresses")
+def _():
+    return app6.resolve("far6", socket.AF_UNSPEC) == [far6.address, far6.address6]
+
+
+@row("a query for a service")
+def _():
+    return tcp_and_udp(lambda kind: summary(query(app, "near", A, kind)))
+
+
+@row("an AAAA or MX query for a service on an IPv4 network")
+def _():
+    return each({"AAAA": AAAA, "MX": MX}, lambda record_type: summary(query(app, "near", record_type)))
+
+
+@row("a TXT query for a service")
+def _():
+    return summary(query(app, "near", TXT))
+
+
+@row("TTL of a service's record")
+def _():
+    return query(app, "near").first_ttl
+
+
+@row("a response repeats the question's case, and offers recursion")
+def _():
+    def is_proper(name):
+        response = query(app, name)
+        return response.question == name and response.flags & resolver.RECURSION_AVAILABLE != 0
+
+    return each({"service": "nEaR", "outside": "cAsE.known.test"}, is_proper)
+
+
+@row("the name of a service on another network")
+def _():
+    return app.resolve("stranger")
+
+
+@row("the host's resolver is asked for a service on another network")
+def _():
+    query(app, "isolated")
+    return "isolated" in resolver.asked
+
+
+@row("an unknown name")
+def _():
+    return each({"with a dot": "nothing.test", "without a dot": "nothing"}, app.resolve)
+
+
+@row("a name without a dot that the host's resolver knows")
+def _():
+    return app.resolve("nas")
+
+
+@row("`host.docker.internal`")
+def _():
+    return app.resolve("host.docker.internal")
+
+
+@row("outside records of the types A, AAAA, MX, SRV and TXT")
+def _():
+    types = {"A": A, "AAAA": AAAA, "MX": MX, "SRV": SRV, "TXT": TXT}
+    return each(types, lambda record_type: summary(query(app, "www.known.test", record_type)))
+
+
+@row("TTL of an outside record of 300 s")
+def _():
+    return query(app, "ttl.known.test").first_ttl
+
+
+@row("the search list completes a short name")
+def _():
+    return vpn.resolve("wiki")
+
+
+@row("a service resolves in spite of a search list and `ndots:2`")
+def _():
+    return vpn.resolve("near") == [near.address]
+
+
+@row("only the `--dns` server gets a query")
+def _():
+    vpn.resolve("own.known.test")
+    return resolver.asked["own.known.test"] == {OWN_RESOLVER}
+
+
+@row("the host's resolver answers SERVFAIL")
+def _():
+    return query(app, "broken.test").code
+
+
+@row("the host's resolver answers REFUSED")
+def _():
+    return query(app, "refused.test").code
+
+
+@row("60 outside records over plain UDP")
+def _():
+    return summary(query(app, "many-plain.known.test"))
+
+
+@row("60 outside records with EDNS or over TCP")
+def _():
+    ways = {"EDNS": ("many-edns.known.test", A, UDP, 4096), "TCP": ("many-tcp.known.test", A, TCP)}
+    return each(ways, lambda way: summary(query(app, *way)))
+
+
+@row("addresses that `getaddrinfo` returns of 60")
+def _():
+    return len(app.resolve("many.known.test"))
+
+
+@row("an outside name on an internal network")
+def _():
+    return isolated.resolve("secret.known.test")
+
+
+@row("the host's resolver is asked from an internal network")
+def _():
+    query(isolated, "leak.known.test")
+    return "leak.known.test" in resolver.asked
+
+
+@row("a dead first resolver delays every new name")
+def _():
+    outcome(stranger.resolve, "first.known.test")
+    for number in range(3):
+        start = time.monotonic()
+        stranger.resolve(f"later{number}.known.test")
+        if time.monotonic() - start < 0.9:
+            return False
+    return True

@@ -1,0 +1,85 @@
+"""Tasks with NET_ADMIN: VPN clients, routers, and Docker in Docker."""
+
+import time
+
+import resolver
+from places import UDP, CommandFailed
+from scene import OWN_RESOLVER, app, gateway, outside, vpn
+from steps import ignore_icmp_outside
+from table import each, outcome, row
+
+REMOTE_SITE = "198.19.7.1"
+
+
+def reaches_site_behind(router, client):
+    router.add("address", f"{REMOTE_SITE}/32 dev lo")
+    try:
+        client.add("route", f"{REMOTE_SITE} via {router.address}")
+    except CommandFailed:
+        return "the route is refused"
+    return client.ask(REMOTE_SITE).client == client.address
+
+
+@row("a route through a task with the label `netd.gateway`")
+def _():
+    return reaches_site_behind(gateway, client=vpn)
+
+
+@row("a route through a task without that label")
+def _():
+    return reaches_site_behind(vpn, client=gateway)
+
+
+@row("a task sends from an address of the subnet that it has added itself")
+def _():
+    address = "10.77.1.201"
+    vpn.add("address", f"{address}/32 dev eth0")
+    return vpn.ask(app.address, source=(address, 0))
+
+
+@row("a download of 300 kB for an inner network with MTU 1500, from a server that ignores ICMP")
+def _():
+    # The task announces the segment size that a container inside it would announce.
+    way_out = vpn.route_to(outside.address)
+    vpn.add("route", f"{outside.address} via {way_out['gateway']} dev {way_out['dev']} onlink advmss 1460")
+    ignore_icmp_outside()
+
+    listener = outside.listen()
+    client = vpn.connect(outside.address, listener.port())
+    missing = 300_000
+    listener.accept().send_in_background(missing)
+    while missing and (data := client.recv(missing)):
+        missing -= len(data)
+    return missing == 0
+
+
+@row("a query reaches the `--dns` server although the task's routes forbid it")
+def _():
+    vpn.add("route", f"unreachable {OWN_RESOLVER}")
+    outcome(vpn.resolve, "forbidden.known.test.")
+    return "forbidden.known.test" in resolver.asked
+
+
+@row("a query reaches a `--dns` server that only the task's routes lead to")
+def _():
+    vpn.add("address", f"{OWN_RESOLVER}/32 dev lo")
+    server = vpn.bind(UDP, OWN_RESOLVER, 53)
+    vpn.connect("127.0.0.11", 53, UDP).send(resolver.encode_query("tunnel.known.test", resolver.A))
+    return b"tunnel" in server.recv(512).lower()
+
+
+@row("a task's changes of its routes, rules and devices last")
+def _():
+    # These are not undone, so no later row uses the two tasks.
+    vpn.shell("ip route del default; ip rule add priority 50 to 198.19.8.0/24 prohibit")
+    gateway.shell("ip route replace default dev lo; ip link set eth0 mtu 1300")
+
+    # No event tells that nothing was repaired. netd examines a changed namespace within 10 s.
+    time.sleep(12)
+    checks = {
+        "deleted default route": not vpn.ip("route show default"),
+        "own default route": gateway.route_to(outside.address)["dev"] == "lo",
+        "rule": vpn.ip("rule show priority 50"),
+        "MTU": gateway.ip("link show eth0")[0]["mtu"] == 1300,
+    }
+    return each(checks, bool)

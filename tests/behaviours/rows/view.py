@@ -1,0 +1,142 @@
+"""What a task sees of its network: devices, routes, neighbours and sysctls."""
+
+import socket
+
+from scene import app, app6, dual, far, front, isolated, near, outside
+from steps import IP_MTU, PEERS, ping, reaches
+from table import each, ipv6_row, row
+
+
+def device_names(task):
+    # Some kernels put idle tunnel devices, such as sit0, into every namespace.
+    return " ".join(sorted(device["ifname"] for device in task.ip("link") if "UP" in device["flags"]))
+
+
+def eth0_address(task, family):
+    return next(entry for entry in task.ip(f"{family} address show eth0")[0]["addr_info"] if entry["scope"] == "global")
+
+
+def sysctls(task, *names):
+    return ", ".join(" ".join(task.read(f"/proc/sys/net/{name}").split()) for name in names)
+
+
+@row("devices of a task on one network")
+def _():
+    return device_names(app)
+
+
+@row("devices of a task on an internal network")
+def _():
+    return device_names(isolated)
+
+
+@row("`eth0` has the overlay's address")
+def _():
+    return eth0_address(app, "-4")["local"] == app.address
+
+
+@row("kind, state and flags of `eth0`")
+def _():
+    device = app.ip("-details link show eth0")[0]
+    return " ".join([device["linkinfo"]["info_kind"], device["operstate"], *device["flags"]])
+
+
+@ipv6_row("prefix length of a task's address")
+def _():
+    return each({"IPv4": "-4", "IPv6": "-6"}, lambda family: eth0_address(app6, family)["prefixlen"])
+
+
+@row("broadcast address of `eth0`")
+def _():
+    return eth0_address(app, "-4").get("broadcast", "none")
+
+
+@row("MTU of `eth0`")
+def _():
+    return app.ip("link show eth0")[0]["mtu"]
+
+
+@row("MTU towards the outside")
+def _():
+    return app.connect(outside.address).getsockopt(socket.IPPROTO_IP, IP_MTU)
+
+
+@ipv6_row("the subnet has an on-link route")
+def _():
+    queries = {"IPv4": f"-4 route show {dual.subnet}", "IPv6": f"-6 route show {dual.subnet6}"}
+    return each(queries, lambda query: any("gateway" not in route for route in app6.ip(query)))
+
+
+@row("the subnet's route names the task's address as its source")
+def _():
+    return any(route.get("prefsrc") == app.address for route in app.ip(f"route show {front.subnet}"))
+
+
+@row("number of default routes on two networks")
+def _():
+    return len(far.ip("route show default"))
+
+
+@row("number of default routes on an internal network")
+def _():
+    return len(isolated.ip("route show default"))
+
+
+@row("a socket to the outside has the overlay's address")
+def _():
+    return app.connect(outside.address).getsockname()[0] == app.address
+
+
+@row("the default gateway answers ping")
+def _():
+    return ping(app, app.route_to(outside.address)["gateway"])
+
+
+@row("the default gateway leads to the host's servers")
+def _():
+    return app.ask(app.route_to(outside.address)["gateway"]).instance == app.node.call("instance")
+
+
+@row("the neighbour table has a peer's own MAC")
+def _():
+    def has_mac(peer):
+        app.ask(peer.address)
+        macs = [device.get("address") for device in peer.ip("link")]
+        return any(entry.get("lladdr") in macs for entry in app.ip(f"neighbour show {peer.address}"))
+
+    return each(PEERS, has_mac)
+
+
+@row("two tasks have different MACs")
+def _():
+    return app.ip("link show eth0")[0]["address"] != near.ip("link show eth0")[0]["address"]
+
+
+@row("IPv6 addresses of a task on an IPv4 network")
+def _():
+    return " ".join("link-local" if one.startswith("fe80") else one for one in app.addresses() if ":" in one)
+
+
+@ipv6_row("a task on an IPv6 network has a link-local address")
+def _():
+    return any(address.startswith("fe80") for address in app6.addresses())
+
+
+@row("a task reaches itself on loopback and at its address")
+def _():
+    return each({"IPv4": "127.0.0.1", "IPv6": "::1", "own": app.address}, lambda address: reaches(app, address))
+
+
+@row("`ip_unprivileged_port_start` and `ping_group_range`")
+def _():
+    return sysctls(app, "ipv4/ip_unprivileged_port_start", "ipv4/ping_group_range")
+
+
+@row("`ip_local_port_range`, `tcp_keepalive_time`, `ip_default_ttl` and `somaxconn`")
+def _():
+    return sysctls(app, "ipv4/ip_local_port_range", "ipv4/tcp_keepalive_time", "ipv4/ip_default_ttl", "core/somaxconn")
+
+
+@row("`disable_ipv6` of `eth0` on an IPv4 network")
+def _():
+    return sysctls(app, "ipv6/conf/eth0/disable_ipv6")

@@ -1,0 +1,189 @@
+"""The hosts, networks and services in which the rows run. Swarm and netd get the same flags."""
+
+import shlex
+from collections import namedtuple
+from pathlib import Path
+
+import probe
+import resolver
+from places import Host, Task, holds_within, wait_for
+
+n1 = Host("n1", "198.18.0.11")
+n2 = Host("n2", "198.18.0.12")
+# The lab's switch: the nodes' default gateway and resolver, and every machine beyond them.
+outside = Host("outside", "198.18.0.1")
+OWN_RESOLVER = "198.19.0.53"
+DEAD_RESOLVER = "198.19.0.54"
+
+Network = namedtuple("Network", "name subnet subnet6 flags", defaults=(None, ""))
+front = Network("front", "10.77.1.0/24")
+back = Network("back", "10.77.2.0/24")
+dual = Network("dual", "10.77.3.0/24", "fd77:3::/64")
+internal = Network("closed", "10.77.4.0/24", flags="--internal")
+NETWORKS = [back, internal, dual, front]
+
+# Published ports. They lead to a server on `[::]`, except for those of the server on `0.0.0.0`.
+HOST_PORT, HOST_PORT_OF_IPV4_SERVER = 8080, 8081
+DUAL_HOST_PORT, DUAL_HOST_PORT_OF_IPV4_SERVER = 8090, 8091
+INGRESS_PORT, SECOND_INGRESS_PORT, INGRESS_PORT_OF_PAIR = 9080, 9081, 9090
+
+
+def publish(mode, port, target=probe.DUAL_STACK_PORT):
+    return "".join(f" -p mode={mode},published={port},target={target},protocol={name}" for name in ("tcp", "udp"))
+
+
+def host_ports(port, port_of_ipv4_server):
+    return publish("host", port) + publish("host", port_of_ipv4_server, probe.IPV4_PORT)
+
+
+ROUTER = "--cap-add NET_ADMIN --sysctl net.ipv4.ip_forward=1"
+
+app = Task("app", n1, [front])
+near = Task("near", n1, [front], host_ports(HOST_PORT, HOST_PORT_OF_IPV4_SERVER))
+far = Task("far", n2, [front, back], "--hostname far-host")
+vpn = Task("vpn", n1, [front], f"{ROUTER} --dns {OWN_RESOLVER} --dns-search corp.test --dns-option ndots:2")
+gateway = Task("gateway", n2, [front], f"{ROUTER} --label netd.gateway=true")
+stranger = Task("stranger", n1, [back], f"--dns {DEAD_RESOLVER} --dns {OWN_RESOLVER}")
+isolated = Task("isolated", n1, [internal])
+app6 = Task("app6", n1, [dual])
+near6 = Task("near6", n1, [dual], host_ports(DUAL_HOST_PORT, DUAL_HOST_PORT_OF_IPV4_SERVER))
+far6 = Task("far6", n2, [dual])
+WEB_PORTS = publish("ingress", INGRESS_PORT) + publish("ingress", SECOND_INGRESS_PORT)
+web = Task("web", n1, [front, back], WEB_PORTS, has_vip=True)
+pair = Task("pair", n2, [front, internal], "--replicas 2" + publish("ingress", INGRESS_PORT_OF_PAIR), has_vip=True)
+
+# The services that the rows of each part use.
+SERVICES = {
+    "direct": [app, near, far, vpn, gateway, stranger, isolated],
+    "ipv6": [app6, near6, far6],
+    "balanced": [app, far, web, pair],
+}
+
+PROBE = f"/usr/bin/python3 -S {probe.DIRECTORY}/probe.py"
+
+
+class Containers:
+    """Runs services with the `docker` command, on Swarm or on netd."""
+
+    # Swarm tries to pull before each start. With this name, the node itself refuses that at once.
+    IMAGE = "localhost:1/probe:1"
+
+    def __init__(self, socket):
+        self.command = f"docker -H unix://{socket}"
+
+    def prepare(self, node):
+        # The image has no programs, since the containers mount their host's /usr.
+        node.shell(f"""
+            mkdir -p /run/probe-image/etc; cd /run/probe-image
+            for name in bin sbin lib lib64; do ln -s usr/$name $name; done
+            echo 'hosts: files dns' >etc/nsswitch.conf
+            tar -c --sort=name --mtime=@0 . | docker import - {self.IMAGE}""")
+
+    def create_network(self, flags):
+        n1.shell(f"{self.command} network create -d overlay {flags}")
+
+    def create_service(self, name, flags):
+        # `docker service update` sorts the mounts. In another order, scaling would replace the tasks.
+        mounts = f"--mount type=bind,src={probe.DIRECTORY},dst={probe.DIRECTORY}"
+        mounts += " --mount type=bind,src=/usr,dst=/usr,readonly"
+        flags += f" --name {name} --no-resolve-image {mounts}"
+        n1.shell(f"{self.command} service create --detach {flags} {self.IMAGE} {PROBE} {name}")
+
+    def unpublish_udp(self, task, port):
+        update(task, f"--publish-rm mode=host,published={port},target={probe.DUAL_STACK_PORT},protocol=udp")
+
+
+class Processes:
+    """Runs netd's services as processes in namespaces, for a guest without Docker."""
+
+    command = "netctl"
+
+    def prepare(self, node):
+        """Processes need no image."""
+
+    def create_network(self, flags):
+        n1.shell(f"netctl network create {flags}")
+
+    def create_service(self, name, flags):
+        # What Docker gives a container by itself.
+        flags += " --cap-drop ALL --cap-add NET_RAW --sysctl 'net.ipv4.ping_group_range=0 2147483647'"
+        if "--hostname" not in flags:
+            flags += f" --hostname {name}-host"
+        n1.shell(f"netctl service create {name} --detach --behaviour swarm {flags} -- {PROBE} {name}")
+
+    def unpublish_udp(self, task, port):
+        update(task, f"--publish-rm {port}/udp")
+
+
+# One of the two classes above, once `prepare_hosts` has run.
+runtime = None
+
+
+def prepare_hosts(chosen_runtime):
+    global runtime
+    runtime = chosen_runtime
+
+    outside.shell(f"ip address add {OWN_RESOLVER} dev lo; ip address add {DEAD_RESOLVER} dev lo")
+    resolver.start(outside.address)
+    resolver.start(OWN_RESOLVER)
+    resolver.start(DEAD_RESOLVER, is_dead=True)
+
+    source = shlex.quote(Path(probe.__file__).read_text())
+    for node in n1, n2:
+        wait_for(f"the probe of {node.name}", lambda: node.call("instance"))
+        node.shell(f"mkdir -p {probe.DIRECTORY}; printf %s {source} >{probe.DIRECTORY}/probe.py")
+        runtime.prepare(node)
+
+
+def start_services(parts):
+    tasks = list(dict.fromkeys(task for part in parts for task in SERVICES[part]))
+    for network in NETWORKS:
+        if any(network in task.networks for task in tasks):
+            ipv6 = f"--ipv6 --subnet {network.subnet6}" if network.subnet6 else ""
+            runtime.create_network(f"{network.name} --subnet {network.subnet} {ipv6} {network.flags}")
+
+    for task in tasks:
+        flags = f"--constraint node.hostname=={task.node.name} --endpoint-mode {'vip' if task.has_vip else 'dnsrr'}"
+        # Docker's client sorts the networks, and netctl does not.
+        flags += "".join(f" --network {network.name}" for network in sorted(task.networks))
+        runtime.create_service(task.name, f"{flags} {task.flags}")
+
+    for task in tasks:
+        if not holds_within(30, lambda: task.call("instance")):
+            print(n1.shell(f"{runtime.command} service ps {task.name}"), flush=True)
+            wait_for(f"the task of {task.name}", lambda: task.call("instance"))
+    for task in tasks:
+        wait_until_served(task)
+
+
+def wait_until_served(task):
+    """Waits until the tasks of both nodes reach a service by its name, and outside clients by its port."""
+    replicas = 2 if task is pair else 1
+    for client in app, far, app6, far6:
+        if client.networks[0] in task.networks:
+            wait_for(f"the name {task.name}", lambda: len(client.resolve(f"tasks.{task.name}")) == replicas)
+            wait_for(f"{task.name} to answer", lambda: client.ask(client.resolve(task.name)[0]))
+
+    port = {near: HOST_PORT, near6: DUAL_HOST_PORT, web: INGRESS_PORT, pair: INGRESS_PORT_OF_PAIR}.get(task)
+    if port:
+        for node in [n1, n2] if task.has_vip else [task.node]:
+            wait_for(f"port {port} of {node.name}", lambda: outside.ask(node.address, port))
+
+
+def update(task, flags):
+    n1.shell(f"{runtime.command} service update {task.name} --detach {flags}")
+
+
+def replace(task, meanwhile):
+    """Updates a service, and calls `meanwhile` until the new task runs. Returns that task's instance."""
+    old = task.call("instance")
+    update(task, "--force")
+
+    def is_replaced():
+        meanwhile()
+        return task.call("instance") != old
+
+    wait_for(f"a new task of {task.name}", is_replaced)
+    task.forget_addresses()
+    wait_until_served(task)
+    return task.call("instance")
