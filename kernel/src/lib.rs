@@ -7,7 +7,7 @@
 //! | Purpose | Modules |
 //! |---|---|
 //! | Building the overlay network | [`fabric`], on top of [`rtnl`], [`netns`] and [`sysctl`] |
-//! | Balancing, filtering and encrypting traffic | [`bpf`], [`ipvs`], [`firewall`], [`wireguard`] |
+//! | Balancing, filtering and encrypting traffic | [`bpf`], [`ipvs`], [`firewall`], [`conntrack`], [`wireguard`] |
 //! | Finding out what the host supports | [`features`], [`modules`], [`rights`], [`xfrm`] |
 //! | Observing sockets and packets | [`sockdiag`], [`tap`], [`traffic`], [`underlay`] |
 //! | Running processes | [`isolation`], [`cgroup`], [`pty`], [`lab_host`] |
@@ -18,6 +18,7 @@
 
 pub mod bpf;
 pub mod cgroup;
+pub mod conntrack;
 pub mod datagrams;
 pub mod fabric;
 pub mod features;

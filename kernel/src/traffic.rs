@@ -28,7 +28,10 @@ const TASK_DROPS: Reasons = &[
 
 /// IPVS does not count refusals (`ip_vs_leave`), so its ICMP answers stand for them.
 const SANDBOX_DROPS: Reasons = &[
-    ("unreachable", &["IcmpOutDestUnreachs", "Icmp6OutDestUnreachs"]),
+    (
+        "unreachable",
+        &["IcmpOutDestUnreachs", "Icmp6OutDestUnreachs", "TcpOutRsts"],
+    ),
     ("too_big_for_tunnel", &["Icmp6OutPktTooBigs"]),
     ("task_source_not_its_own", &["TcpExtIPReversePathFilter"]),
     ("malformed", &["IpInHdrErrors", "Ip6InHdrErrors"]),
@@ -99,6 +102,9 @@ pub fn read_sandbox_counters(sandboxes: &[PathBuf]) -> Result<FlowCounters, Traf
 /// Adds the counters of the calling thread's namespace.
 fn add_sandbox(totals: &mut FlowCounters) -> Result<(), TrafficError> {
     for (address, counted) in Ipvs::open()?.counters_by_backend()? {
+        if mesh::ipvs::is_refusing_address(address) {
+            continue;
+        }
         let counts = totals.backends.entry(address).or_default();
         counts.connections += counted.flows;
         counts.bytes_in += counted.octets_in;

@@ -86,7 +86,7 @@ pub struct MeshService {
     pub vips: BTreeMap<Vni, Vip>,
     /// Index of the mark of each VIP, for the ports that are not published; unique in its network.
     pub vip_marks: BTreeMap<Vni, u32>,
-    /// A second such index for UDP, if the service prefers near backends.
+    /// A second such index for UDP, whose flows can then leave a backend that keeps its TCP connections.
     pub udp_marks: BTreeMap<Vni, u32>,
     /// The user's balancing options, such as the scheduler and the allowed sources.
     pub traffic: Traffic,
@@ -100,6 +100,11 @@ pub struct MeshService {
     /// Published ports whose target a backend does not listen on. It gets no new flows through them; established ones
     /// continue.
     pub silent: BTreeMap<BackendId, BTreeSet<MeshPort>>,
+    /// Backends that take no new flows, but keep those of UDP. Other such backends lose them to one that takes new flows.
+    pub keeps_udp_flows: BTreeSet<BackendId>,
+    /// No task that may still have connections is missing from `backends`. So without an active backend, IPVS may
+    /// reset the connections that it does not know.
+    pub may_reset: bool,
     pub distances: Distances,
 }
 

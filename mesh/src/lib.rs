@@ -6,6 +6,8 @@
 //! - [`ebpf`] plans writes to the BPF maps, and uses [`maglev`] for consistent hashing.
 //! - [`ipvs`] plans IPVS services, and the nf_tables or iptables rules that lead packets to them.
 //!
+//! [`stale`] finds the flows that a change has left with a wrong destination.
+//!
 //! The crate uses no clocks, sockets or randomness. Equal input gives an equal plan on every node.
 
 pub mod desired;
@@ -13,6 +15,7 @@ mod distances;
 mod family;
 pub mod lower;
 pub mod maglev;
+pub mod stale;
 
 pub use desired::{
     Backend, BackendId, BackendLocation, BackendState, DesiredMesh, MeshNode, MeshPort, MeshProblem, MeshRange,

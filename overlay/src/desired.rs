@@ -89,7 +89,7 @@ pub struct OverlayNode {
     pub mtu: u16,
     /// Its MAC on every network, and that of every task's gateway.
     pub mac: Mac,
-    /// The source address that a task sees when it reaches itself through its service's VIP.
+    /// With eBPF, the source address that a task sees when it reaches itself through a published port.
     pub hairpin4: Ipv4Addr,
     /// The same for IPv6.
     pub hairpin6: Ipv6Addr,

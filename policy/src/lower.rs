@@ -181,6 +181,10 @@ impl Lowering<'_> {
         let set = self.set;
         // A node always reaches its own tasks, for example with health checks.
         self.add_entries(side, HERE, None, ALWAYS);
+        // With eBPF, a task that reaches itself through its VIP has that VIP as its source.
+        if let Some(service) = &local.service {
+            self.add_entries(side, vip_identity(service), None, ALWAYS);
+        }
 
         // A published port hides its client's identity, so its target is open to all peers outside the network.
         let service = local.service.as_ref().and_then(|name| set.intent.services.get(name));

@@ -105,6 +105,7 @@ mod several_networks;
 mod several_subnets;
 mod slow_nodes;
 mod socket_access;
+mod stale_flows;
 mod stock_host;
 mod stolen_worker;
 mod stopped_holder;

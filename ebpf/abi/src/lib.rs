@@ -116,7 +116,7 @@ pub struct NodeCfg {
     pub mtu: u16,
     /// `CFG_*`.
     pub flags: u32,
-    /// Address that hairpin flows (a task that reaches itself through its VIP) come from, IPv4, as on the wire.
+    /// The source that a task sees when it reaches itself through a published port, IPv4, as on the wire.
     pub hairpin4: u32,
     /// The same for IPv6.
     pub hairpin6: Addr,

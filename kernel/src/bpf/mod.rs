@@ -30,6 +30,7 @@ mod pinned_program;
 pub mod policy;
 pub mod probe;
 pub mod socket_events;
+mod stale_flows;
 mod sys;
 mod tc_filter;
 #[cfg(test)]

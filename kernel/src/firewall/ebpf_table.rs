@@ -16,7 +16,7 @@
 //!     oifname "nv*" ct state & (established | related) == 0 drop
 //!     oifname "nv*" accept; iifname "nv*" ip daddr @pools4 drop; iifname "nv*" ip6 daddr @pools6 drop
 //!     iifname "nv*" udp dport PORT drop }
-//!   chain outside { type nat    hook postrouting priority srcnat; # tasks reach the outside by their node's address
+//!   chain outside { type nat    hook postrouting priority 300;    # tasks reach the outside by their node's address
 //!     oifname "nv*" accept; ip saddr @outside4 masquerade; ip6 saddr @outside6 masquerade }
 //! }
 //! ```

@@ -22,6 +22,7 @@ pub fn backend_of(proto: Proto, flows: &[(SocketAddr, SocketAddr)]) -> io::Resul
     for line in BufReader::new(File::open("/proc/thread-self/net/ip_vs_conn")?).lines() {
         if let Some(connection) = parse_connection(&line?)
             && connection.proto == proto
+            && !mesh::ipvs::is_refusing_address(connection.backend.ip())
             && flows.contains(&(connection.client, connection.destination))
         {
             return Ok(Some(connection.backend));

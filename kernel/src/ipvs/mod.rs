@@ -16,6 +16,7 @@ mod read;
 
 use std::collections::BTreeMap;
 
+pub use mesh::ipvs::is_refusing_address;
 use mesh::ipvs::{Dest, DestKey, IpvsStep, IpvsTable, Scheduler, ServiceKey};
 use nix::errno::Errno;
 

@@ -216,9 +216,25 @@ impl Socket {
 
     /// Returns `None` if a concurrent change has interrupted the dump.
     fn dump_once(&mut self, request: &Request) -> Result<Option<Vec<Answer>>, NetlinkError> {
+        let mut answers = Vec::new();
+        let is_consistent = self.dump_each(request, |kind, body| {
+            answers.push(Answer {
+                kind,
+                body: body.to_vec(),
+            })
+        })?;
+        Ok(is_consistent.then_some(answers))
+    }
+
+    /// Passes the type and body of each message of a dump to `on_message`, so that a large table needs no memory.
+    /// Returns `false` if a concurrent change has interrupted the dump.
+    pub(crate) fn dump_each(
+        &mut self,
+        request: &Request,
+        mut on_message: impl FnMut(u16, &[u8]),
+    ) -> Result<bool, NetlinkError> {
         let sequence = self.send(std::slice::from_ref(request), NLM_F_REQUEST | NLM_F_DUMP)?;
 
-        let mut answers = Vec::new();
         let mut done = false;
         let mut interrupted = false;
         let mut refused = None;
@@ -238,10 +254,7 @@ impl Socket {
                         done = true;
                         refused = error::parse_ack(header.flags, body)?.err();
                     }
-                    kind => answers.push(Answer {
-                        kind,
-                        body: body.to_vec(),
-                    }),
+                    kind => on_message(kind, body),
                 }
                 Ok(())
             })?;
@@ -249,8 +262,7 @@ impl Socket {
 
         match refused {
             Some(refusal) => Err(NetlinkError::Refused(refusal)),
-            None if interrupted => Ok(None),
-            None => Ok(Some(answers)),
+            None => Ok(!interrupted),
         }
     }
 

@@ -9,6 +9,7 @@ mod incremental;
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
     path::{Path, PathBuf},
+    time::Instant,
 };
 
 use kernel::{
@@ -21,6 +22,7 @@ use kernel::{
 use mesh::{
     MeshProblem,
     ipvs::{Family, IpvsTable, Lowered, Sandbox, Scheduler, lower, rules},
+    stale::ForwardedPorts,
 };
 use model::{Vni, error::chain};
 use netd_agent::datapath::RuleLocations;
@@ -35,6 +37,7 @@ use crate::{
     outcome::{PassOutcome, failed_steps},
     pass_inputs::PassInputs,
     rule_locations,
+    stale::LeavingBackends,
 };
 
 /// Kernel handles of the IPVS data path.
@@ -81,6 +84,7 @@ struct SandboxHandles {
     ipvs: ipvs::Ipvs,
     /// The cached IPVS table; `None` forces a read.
     table: Option<IpvsTable>,
+    leaving: LeavingBackends,
     filter: NamespaceFirewall<rules::SandboxRules>,
 }
 
@@ -89,6 +93,8 @@ struct NamespaceFirewall<T> {
     firewall: Firewall,
     /// The input of the installed rules; `None` forces a resync.
     installed: Option<T>,
+    /// Set at the start and by each write, until [`Ipvs::take_changed_ports`] clears it.
+    has_changed: bool,
 }
 
 impl Ipvs {
@@ -153,6 +159,31 @@ impl Ipvs {
             changed |= network.filter.invalidate_if_changed();
         }
         changed
+    }
+
+    /// Returns the ports that the host forwards, if its rules have changed since the last call.
+    pub(crate) fn take_changed_ports(&mut self) -> Option<ForwardedPorts> {
+        let rules = self.host.installed.as_ref()?;
+        std::mem::take(&mut self.host.has_changed).then(|| ForwardedPorts::new(&rules.published, &rules.ranges))
+    }
+
+    /// Removes the backends that are due to lose their UDP flows. Returns whether that failed, so that a pass is due.
+    pub(crate) fn move_udp_flows(&mut self) -> bool {
+        let mut has_failed = false;
+        for (vni, network) in &mut self.networks {
+            let Some(table) = &mut network.table else { continue };
+            let steps = network.leaving.take_due(table, Instant::now());
+            for step in &steps {
+                tracing::debug!("network {vni}, moving UDP flows: {step:?}");
+            }
+
+            if let Some((step, e)) = network.ipvs.apply(&steps).failed.first() {
+                tracing::warn!("network {vni}, {step:?}: {}", chain(e));
+                network.table = None;
+                has_failed = true;
+            }
+        }
+        has_failed
     }
 
     /// Whether our host rules are in chains shared with other programs.
@@ -507,6 +538,7 @@ impl Ipvs {
                     id: netns.id(),
                     ipvs: netns::run_in(&netns, ipvs::Ipvs::open)??,
                     table: None,
+                    leaving: LeavingBackends::default(),
                     filter: NamespaceFirewall::open(&netns)?,
                 })
             }
@@ -516,7 +548,7 @@ impl Ipvs {
             Some(observed) => observed,
             None => network.ipvs.observe()?,
         };
-        let table = sandbox.table_after(&observed);
+        let table = network.leaving.plan_table(sandbox, &observed, Instant::now());
         if table == observed || network.apply_table(vni, &observed, &table, extent, outcome) {
             network.table = Some(table);
         }
@@ -558,6 +590,7 @@ impl<T: PartialEq> NamespaceFirewall<T> {
         Ok(NamespaceFirewall {
             firewall: Firewall::open(netns)?,
             installed: None,
+            has_changed: true,
         })
     }
 
@@ -576,6 +609,7 @@ impl<T: PartialEq> NamespaceFirewall<T> {
             None => self.firewall.apply(&rules(&wanted))?,
         };
         self.installed = Some(wanted);
+        self.has_changed |= wrote;
         Ok(u64::from(wrote))
     }
 

@@ -10,6 +10,7 @@
 //! - [`desired`] computes the wanted state without I/O.
 //! - `ebpf` and `ipvs` are the two data paths, of which a node uses one.
 //! - `encryption`, `guards` (network policy), `multicast`, `reserved_ports` and `foreign_chains` serve both.
+//! - `stale` makes the kernel forget the flows that a change has outdated.
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 mod address_grace;
@@ -33,6 +34,7 @@ mod pass_loop;
 mod problem_names;
 mod reserved_ports;
 mod rule_locations;
+mod stale;
 mod sysctl_restore;
 mod unused_networks;
 mod veth_events;

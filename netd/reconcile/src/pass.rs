@@ -38,6 +38,7 @@ use crate::{
     outcome::PassOutcome,
     pass_inputs::PassInputs,
     reserved_ports::{PublishedPortNumbers, ReservedPorts, TaskReservedPorts},
+    stale::ConntrackSweep,
     sysctl_restore::SysctlRestore,
     unused_networks::UnusedNetworks,
 };
@@ -63,6 +64,7 @@ pub struct KernelHandles {
     multicast: Multicast,
     foreign_chains: ForeignChains,
     address_grace: AddressGrace,
+    conntrack: ConntrackSweep,
     unused_networks: UnusedNetworks,
     namespaces: NamespaceCache,
     /// The host as last read, with its data-path address. Each change of it raises an event, and so a resync.
@@ -90,6 +92,17 @@ impl DatapathHandles {
         match self {
             DatapathHandles::Ebpf(ebpf) => ebpf.groups(),
             DatapathHandles::Ipvs(ipvs) => ipvs.groups(),
+        }
+    }
+}
+
+impl DatapathHandles {
+    /// Tells the sweep which ports the host's rules forward, if these rules have changed.
+    fn report_changed_ports(&mut self, sweep: &mut ConntrackSweep) {
+        if let DatapathHandles::Ipvs(ipvs) = self
+            && let Some(ports) = ipvs.take_changed_ports()
+        {
+            sweep.note_ports(ports);
         }
     }
 }
@@ -155,6 +168,7 @@ impl KernelHandles {
             encryption: Encryption::open(config),
             foreign_chains: ForeignChains::default(),
             address_grace: AddressGrace::default(),
+            conntrack: ConntrackSweep::default(),
             unused_networks: UnusedNetworks::default(),
             namespaces: NamespaceCache::default(),
             cached_host: None,
@@ -239,6 +253,7 @@ impl KernelHandles {
     pub fn needs_polling(&self) -> bool {
         self.polls_own_rules()
             || self.encryption.needs_polling()
+            || self.conntrack.is_pending()
             || self.foreign_chains.needs_polling()
             || matches!(&self.datapath, DatapathHandles::Ebpf(ebpf) if ebpf.needs_polling())
     }
@@ -251,7 +266,17 @@ impl KernelHandles {
             DatapathHandles::Ebpf(ebpf) => ebpf.is_pass_due(),
             DatapathHandles::Ipvs(ipvs) => ipvs.invalidate_if_changed(),
         };
-        self.encryption.poll() || datapath_changed || foreign_changed
+        let sweep_needs_pass = self.sweep_stale_flows();
+        self.encryption.poll() || datapath_changed || foreign_changed || sweep_needs_pass
+    }
+
+    /// Makes the kernel forget the flows that recent passes have outdated. Returns whether a pass is due.
+    fn sweep_stale_flows(&mut self) -> bool {
+        let needs_pass = match &mut self.datapath {
+            DatapathHandles::Ebpf(ebpf) => ebpf.move_udp_flows(),
+            DatapathHandles::Ipvs(ipvs) => ipvs.move_udp_flows(),
+        };
+        self.conntrack.sweep_if_due() || needs_pass
     }
 
     /// The flag to set when another program changes its packet filter.
@@ -290,6 +315,7 @@ impl KernelHandles {
             DatapathHandles::Ebpf(ebpf) => ebpf.unload()?,
             DatapathHandles::Ipvs(ipvs) => ipvs.unload()?,
         }
+        self.conntrack.release_all();
         self.guards.unload()?;
         self.multicast.invalidate_caches();
         self.foreign_chains.remove_rules()?;
@@ -306,6 +332,7 @@ impl KernelHandles {
             DatapathHandles::Ebpf(ebpf) => ebpf.follow_backends(intent, facts, &mut outcome),
             DatapathHandles::Ipvs(ipvs) => ipvs.follow_backends(intent, facts, &mut outcome),
         };
+        self.datapath.report_changed_ports(&mut self.conntrack);
         let policy_writes = self.guards.follow_rows(facts)?;
         if is_done && let Some(groups) = self.datapath.groups() {
             outcome.writes += self.multicast.follow_rows(groups, intent, facts)?;
@@ -395,6 +422,13 @@ impl KernelHandles {
             DatapathHandles::Ebpf(ebpf) => ebpf.pass(&mut pass, outcome),
             DatapathHandles::Ipvs(ipvs) => ipvs.pass(&mut pass, outcome),
         };
+        // A sweep needs the rules that the kernel really has, and a view that is not outdated.
+        if result.is_ok() && !inputs.only_add {
+            self.datapath.report_changed_ports(&mut self.conntrack);
+            self.conntrack.note_view(&pass.view());
+        }
+        outcome.warnings.extend(self.conntrack.warning());
+
         self.guards.pass(intent, facts, endpoints, outcome);
         // After the guards, so that a new endpoint gets no copy that its policy would deny.
         if result.is_ok()

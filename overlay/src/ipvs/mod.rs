@@ -28,7 +28,7 @@ use std::{
     path::Path,
 };
 
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use model::{EndpointId, Mac, Vni};
 
 pub use self::gateways::gateway_rows;
@@ -121,6 +121,15 @@ pub fn wanted_objects(desired: &DesiredOverlay, options: &RoutedOptions<'_>) -> 
         gateways::add_objects(&mut objects, desired, options.folder, program);
     }
     objects
+}
+
+/// The source addresses that a task sees when IPVS leads it back to itself, for a network with these first subnets.
+///
+/// No endpoint or VIP ever has them. Linux treats the lowest IPv4 address of a subnet as unicast since 5.14. In IPv6
+/// the lowest one belongs to every task that forwards (RFC 4291 2.6.1), so the highest one serves.
+pub fn hairpin_sources(subnet: Ipv4Net, subnet6: Option<Ipv6Net>) -> impl Iterator<Item = IpAddr> {
+    let v6 = subnet6.map(|subnet| IpAddr::V6(subnet.broadcast()));
+    std::iter::once(IpAddr::V4(subnet.network())).chain(v6)
 }
 
 /// Adds the host's sysctls, routes and policy rules that belong to no single network.
@@ -272,7 +281,8 @@ fn sandbox_objects(
     space.addresses.insert((to_host.clone(), link_local(SANDBOX_END)));
     space.neighbours.insert((to_host, HOST_END.into()), host_mac);
 
-    // The gateway that tasks resolve by ARP, and the source of ICMP errors to them.
+    // The gateway that tasks resolve by ARP, and the source of ICMP errors to them. IPVS also leads the
+    // connections that it must refuse to these two addresses.
     space
         .addresses
         .insert(("lo".to_owned(), IpAddr::V4(names::GATEWAY4).into()));
@@ -307,6 +317,12 @@ fn add_sandbox_routes(space: &mut WantedNamespace, desired: &DesiredOverlay, vni
             RouteKey::main(subnet.trunc()),
             Route::on_loopback(RouteKind::Unreachable),
         );
+    }
+
+    // The host gives hairpin traffic these sources, and must see the replies.
+    for source in hairpin_sources(network.subnet, network.subnet6) {
+        let via_host = Route::unicast(names::SANDBOX_END, Some(HOST_END.into()), None);
+        routes.insert(RouteKey::main(source.into()), via_host);
     }
 
     for vip in &network.vips {
@@ -391,6 +407,10 @@ fn add_sandbox_sysctls(space: &mut WantedNamespace, tunnel: &str, options: &Rout
     }
     // No local socket receives this traffic. The setting covers both families.
     write("ipv4/ip_early_demux", "0");
+    // A service without backends refuses every datagram. These are the kernel's default sets of rate-limited ICMP
+    // types, less "destination unreachable".
+    write("ipv4/icmp_ratemask", "6160");
+    write("ipv6/icmp/ratemask", "0,3-127");
 
     if options.ipvs {
         // No conntrack entries for IPVS flows. Removing a backend ends its flows. Replies are already routed and need

@@ -7,10 +7,10 @@ use ebpf_abi::{Addr, D_CHECKSUM, Flow, Mac, NodeCfg, REV_HAIRPIN, REV_HOST, REV_
 
 use crate::{
     counters::drop_packet,
-    fib,
+    fib, hairpin,
     maps::Target,
     nat,
-    parse::{Packet, addr_of_family, same_addr},
+    parse::{Packet, same_addr},
     reverse_nat::{self, Client},
     skb::{SHOT, Skb},
     tunnel_send,
@@ -24,7 +24,7 @@ pub(crate) fn translate(
     cfg: &NodeCfg,
     packet: &Packet,
     target: &Target,
-    mut visible_client: Addr,
+    visible_client: Addr,
     mut client: Client,
 ) -> Result<(), i32> {
     let Some(mac) = skb.src_mac() else { return Err(SHOT) };
@@ -35,12 +35,6 @@ pub(crate) fn translate(
     } else {
         target.port
     };
-    if same_addr(&visible_client, &target.addr) {
-        // A task that reaches itself: with its own address as the source the reply would never leave it.
-        visible_client = addr_of_family(packet.v6, cfg.hairpin4, &cfg.hairpin6);
-        client.flags |= REV_HAIRPIN;
-    }
-
     let mut reply_flow = Flow {
         saddr: target.addr,
         daddr: visible_client,
@@ -48,6 +42,11 @@ pub(crate) fn translate(
         dport: packet.flow.sport,
         net_proto: ebpf_abi::net_proto(target.vni, packet.proto()),
     };
+    if same_addr(&visible_client, &target.addr) {
+        hairpin::choose_source(cfg, packet, &mut reply_flow);
+        client.flags |= REV_HAIRPIN;
+    }
+
     if !reverse_nat::track_request(packet, &mut reply_flow, &client) {
         return Err(SHOT);
     }

@@ -51,6 +51,7 @@ mod flow_counters;
 mod flow_map;
 mod gateway;
 mod groups;
+mod hairpin;
 mod hooks;
 mod host_socket;
 mod icmp_answer;

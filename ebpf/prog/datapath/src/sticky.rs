@@ -22,25 +22,39 @@ use crate::{
 const PROTO_MASK: u32 = 0xff;
 
 /// Builds the client's key: its flow without the source port. As in IPVS, all unpublished ports of a VIP
-/// share an entry.
+/// share an entry, and so do all published ranges of one service.
 ///
 /// The key overwrites the scratch's `reply_flow`.
 #[inline(always)]
-fn key(packet: &Packet, service: &SvcVal) -> Option<&'static Flow> {
+fn key(packet: &Packet, service: &SvcVal) -> Option<&'static mut Flow> {
     let key = &mut scratch()?.reply_flow;
     *key = packet.flow;
     key.sport = 0;
-    // Only a VIP's entry for its unpublished ports has no target port.
+    // The entries without a target port are those of ranges, and that of a VIP's unpublished ports.
     if service.tport == 0 {
         key.dport = 0;
         key.net_proto &= !PROTO_MASK;
+        // Several services may have ranges on one address of the node, so the service takes the ports' place.
+        if key.vni() == 0 {
+            key.sport = (service.id >> 16) as u16;
+            key.dport = service.id as u16;
+        }
     }
     Some(key)
 }
 
 #[inline(always)]
 fn entry(packet: &Packet, service: &SvcVal) -> Option<&'static mut AffVal> {
-    STICKY.get(key(packet, service)?)
+    let key = key(packet, service)?;
+    let found = STICKY.get(key);
+    if found.is_some() || service.tport != 0 {
+        return found;
+    }
+
+    // Release 0.4 kept one entry for the ranges of all services. `recall` checks whose backend it names.
+    key.sport = 0;
+    key.dport = 0;
+    STICKY.get(key)
 }
 
 /// Returns the cell of the client's last backend, or [`NO_BACKEND`] if the entry has expired or that backend takes

@@ -61,7 +61,7 @@ fn ways(lab: &Lab<'_>) -> Vec<Way> {
         }
         for (last, reaches) in [(11, "a1"), (12, "b1")] {
             for from in ["a1", "a2", "b1"] {
-                let sees = if from == reaches { hairpin } else { of(from, v6) };
+                let sees = if from == reaches { vip(last) } else { of(from, v6) };
                 for port in [80, TARGET] {
                     ways.push(Way {
                         from,

@@ -250,8 +250,8 @@ fn a_task_reaches_itself_through_its_vip() {
     isolated(|w| {
         let b = bench(w);
         for (own, vip, hairpin) in [
-            ("10.77.1.2:41000", "10.77.0.10:80", "10.77.0.1"),
-            ("[fd00::1:2]:41000", "[fd00::10]:80", "fd00::1"),
+            ("10.77.1.2:41000", "10.77.0.10:80", "10.77.0.10"),
+            ("[fd00::1:2]:41000", "[fd00::10]:80", "fd00::10"),
         ] {
             for proto in [TCP, UDP] {
                 let p = Spec {

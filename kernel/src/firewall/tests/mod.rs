@@ -103,6 +103,7 @@ fn host(ports: impl IntoIterator<Item = Published>) -> HostRules {
         members: [ip("198.18.0.10")].into(),
         prefix: "nvh".into(),
         networks: BTreeSet::from([HostNetwork {
+            hairpin_sources: Vec::new(),
             device: "nvh100".into(),
             pools: nets(&["10.128.0.0/16", "fd00:80::/64"]).into_iter().collect(),
             outside: true,

@@ -90,6 +90,8 @@ pub struct Sandbox {
     pub near: BTreeMap<(IpAddr, Proto, u16), Mark>,
     /// VIPs with a range of SCTP ports. Their other ports are marked for SCTP too.
     pub sctp_vips: BTreeSet<IpAddr>,
+    /// The addresses of the backends in [`MeshService::keeps_udp_flows`].
+    pub keeps_udp_flows: BTreeSet<IpAddr>,
 }
 
 impl Sandbox {
@@ -110,6 +112,19 @@ impl Sandbox {
         });
         let all = of_vips.chain(self.near.iter().map(|(at, mark)| (*at, *mark)));
         all.map(|((address, proto, port), mark)| (Target { address, proto, port }, mark))
+    }
+
+    /// The keys of the services that get only UDP, including those that may exist by address.
+    pub fn udp_services(&self) -> BTreeSet<ServiceKey> {
+        let mut keys = BTreeSet::new();
+        for (to, mark) in self.destinations().filter(|(to, _)| to.proto == Proto::Udp) {
+            keys.insert(ServiceKey::by_mark(mark, Family::of(to.address)));
+            keys.insert(ServiceKey::by_address(to));
+        }
+        for (vip, marks) in &self.vips {
+            keys.extend(marks.other_udp.map(|mark| ServiceKey::by_mark(mark, Family::of(*vip))));
+        }
+        keys
     }
 
     /// The mark that packets to each published port get.
@@ -195,6 +210,7 @@ pub struct PublishedTarget {
 pub fn lower(wanted: &DesiredMesh) -> Lowered {
     let mut lowering = Lowering::default();
     for (index, service) in &wanted.services {
+        lowering.may_reset = service.may_reset;
         let backends = lowering.usable_backends(service);
         lowering.add_vips(*index, service, &backends);
 
@@ -203,6 +219,12 @@ pub fn lower(wanted: &DesiredMesh) -> Lowered {
             lowering.publish_port(wanted, *index, service, port, &by_family);
         }
         lowering.publish_ranges(service, &by_family);
+
+        for backend in service.keeps_udp_flows.iter().filter_map(|id| service.backends.get(id)) {
+            if let Some(sandbox) = lowering.networks.get_mut(&backend.vni) {
+                sandbox.keeps_udp_flows.extend(backend.addresses());
+            }
+        }
     }
 
     for (vni, sandbox) in &mut lowering.networks {
@@ -314,6 +336,8 @@ struct Lowering {
     holders: BTreeMap<(Proto, u16), Vec<PortHolder>>,
     ranges: BTreeSet<PublishedRange>,
     problems: BTreeSet<MeshProblem>,
+    /// [`MeshService::may_reset`] of the service that is being added.
+    may_reset: bool,
 }
 
 impl Lowering {
@@ -373,10 +397,22 @@ impl Lowering {
                     self.add_port_service(vni, mark, family, port, ipvs_service);
                 }
                 if let Some(mark) = other {
-                    self.add_service(vni, mark, family, build_service(service, &candidates, None, Proto::Tcp));
+                    self.add_service(
+                        vni,
+                        mark,
+                        family,
+                        Proto::Tcp,
+                        build_service(service, &candidates, None, Proto::Tcp),
+                    );
                 }
                 if let Some(mark) = other_udp {
-                    self.add_service(vni, mark, family, build_service(service, &candidates, None, Proto::Udp));
+                    self.add_service(
+                        vni,
+                        mark,
+                        family,
+                        Proto::Udp,
+                        build_service(service, &candidates, None, Proto::Udp),
+                    );
                 }
                 self.networks.entry(vni).or_default().vips.insert(address, marks);
             }
@@ -393,10 +429,16 @@ impl Lowering {
                 .or_default()
                 .insert(ServiceKey::by_mark(mark, family));
         }
-        self.add_service(vni, mark, family, service);
+        self.add_service(vni, mark, family, port.proto, service);
     }
 
-    fn add_service(&mut self, vni: Vni, mark: Mark, family: Family, service: IpvsService) {
+    fn add_service(&mut self, vni: Vni, mark: Mark, family: Family, proto: Proto, mut service: IpvsService) {
+        // The sandbox's own ICMPv6 error would not reach the client, whereas that of IPVS does.
+        let needs_icmpv6 = family == Family::V6 && proto == Proto::Udp;
+        if self.may_reset && !needs_icmpv6 {
+            service.refuse_without_backend(family);
+        }
+
         let key = ServiceKey::by_mark(mark, family);
         self.networks
             .entry(vni)

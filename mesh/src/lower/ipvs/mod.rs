@@ -8,6 +8,7 @@
 
 mod lower;
 mod plan;
+mod refusal;
 pub mod rules;
 mod scheduler;
 mod table;
@@ -16,6 +17,7 @@ mod tests;
 
 pub use lower::{Lowered, PublishedKey, PublishedTarget, Sandbox, VIP_MARKS, VipMarks, lower};
 pub use plan::{IpvsStep, plan, plan_additions};
+pub use refusal::is_refusing_address;
 pub use scheduler::{SchedFlags, Scheduler};
 pub use table::{
     BY_ADDRESS, Dest, DestKey, Family, Forward, IpvsService, IpvsTable, IpvsTimeouts, MARK_BASE, MARK_COUNT, Mark,

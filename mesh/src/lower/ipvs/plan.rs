@@ -4,6 +4,7 @@
 //! keeps its flows, but gets no new ones. The Maglev scheduler `mh` rebuilds its table at every change of a backend.
 
 use super::{
+    refusal::is_refusing_address,
     scheduler::Scheduler,
     table::{Dest, DestKey, IpvsService, IpvsTable, IpvsTimeouts, ServiceKey, Settings},
 };
@@ -85,7 +86,8 @@ pub fn plan(observed: &IpvsTable, wanted: &IpvsTable) -> Vec<IpvsStep> {
 ///
 /// It is recreated for that, because taking the scheduler from an existing service waits for an RCU grace period.
 fn is_faster_to_recreate(old: &IpvsService, new: &IpvsService) -> bool {
-    old.dests.is_empty() && old.scheduler == Scheduler::Mh && new.dests.len() >= RECREATE_MIN_BACKENDS
+    let is_empty = old.dests.keys().all(|dest| is_refusing_address(dest.address));
+    is_empty && old.scheduler == Scheduler::Mh && new.dests.len() >= RECREATE_MIN_BACKENDS
 }
 
 /// Like [`plan`], but keeps every backend and setting. Use it when `wanted` may be older than the kernel's table.
@@ -99,6 +101,9 @@ pub fn plan_additions(observed: &IpvsTable, wanted: &IpvsTable) -> Vec<IpvsStep>
         }
         for (dest, value) in &new.dests {
             service.dests.entry(*dest).or_insert(*value);
+        }
+        if service.has_active_backend() {
+            service.dests.retain(|dest, _| !is_refusing_address(dest.address));
         }
     }
     plan(observed, &merged)

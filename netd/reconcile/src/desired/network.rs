@@ -20,8 +20,8 @@ use super::{HostFacts, gateways::desired_gateways, underlay};
 /// Every IPv4 host must accept packets of this size (RFC 791).
 const IPV4_MIN_MTU: u32 = 576;
 const IPV6_MIN_MTU: u16 = 1280;
-/// Source address when a task reaches itself through its VIP: the dummy address of RFC 7600. 169.254.0.0/16 would not
-/// work, because the programs block it for tasks.
+/// Source address when a task reaches itself through a published port, with eBPF: the dummy address of RFC 7600.
+/// 169.254.0.0/16 would not work, because the programs block it for tasks.
 pub(super) const HAIRPIN4: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
 /// The same for IPv6, from the discard prefix (RFC 6666).
 pub(super) const HAIRPIN6: Ipv6Addr = Ipv6Addr::new(0x100, 0, 0, 0, 0x6e, 0x6574, 0x64, 2);

@@ -20,6 +20,7 @@ pub(crate) fn host_rules(desired: &overlay::DesiredOverlay, lowered: &Lowered, h
         device: names::host_end(*vni),
         pools: network.subnets().map(|subnet| subnet.trunc()).collect(),
         outside: !network.internal,
+        hairpin_sources: overlay::ipvs::hairpin_sources(network.subnet, network.subnet6).collect(),
     });
     let open_link_local = desired.endpoints.values().flat_map(|endpoint| {
         endpoint
@@ -73,7 +74,7 @@ fn masquerading_addresses(lowered: &Lowered, host: &HostFacts) -> BTreeSet<IpAdd
         .collect()
 }
 
-/// A substitute address for a host without IPv4, from the reserved range (RFC 1112 4). Hairpin connections and those to
+/// A substitute address for a host without IPv4, from the reserved range (RFC 1112 4). Flows between networks and to
 /// 127.0.0.1 need a source whose replies pass through the host. It differs per node, so that backends can distinguish
 /// clients with the same port.
 fn substitute_ipv4(me: NodeId) -> Ipv4Addr {

@@ -43,6 +43,11 @@ pub(crate) fn all_identities(
             .chain([HAIRPIN4.into(), HAIRPIN6.into(), GATEWAY4.into(), GATEWAY6.into()]);
     peers.extend(local_addresses.map(|address| (encode_address(address), HERE)));
 
+    for network in networks.iter().filter_map(|name| intent.networks.get(name)) {
+        let sources = overlay::ipvs::hairpin_sources(network.subnet, network.subnet6);
+        peers.extend(sources.map(|address| (encode_address(address), HERE)));
+    }
+
     for (name, service) in &intent.services {
         for (_, vip) in service.vips.iter().filter(|(network, _)| networks.contains(*network)) {
             let addresses = [vip.v4.into()].into_iter().chain(vip.v6.map(IpAddr::V6));

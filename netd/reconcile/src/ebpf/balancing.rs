@@ -17,6 +17,7 @@ use crate::{
     error::KernelError,
     map_growth::MapGrowth,
     outcome::PassOutcome,
+    stale::AffinitySweep,
 };
 
 /// A purge walks all flows. The pause between two grows by this much with each backend, up to the limit.
@@ -38,6 +39,7 @@ impl BalancingMaps {
         datapath: &mut DataPath,
         growth: &mut MapGrowth,
         view: ViewInputs,
+        sweep: &mut AffinitySweep,
         only_add: bool,
         outcome: &mut PassOutcome,
     ) -> Result<Option<BalancingMaps>, KernelError> {
@@ -45,13 +47,16 @@ impl BalancingMaps {
         let mesh = MeshFollower::new(view);
         let wanted = mesh.whole();
         let observed = apply_balancing(datapath, growth, &wanted, only_add, outcome)?;
-        if only_add || outcome.problems.len() != earlier_problems {
+        if only_add {
             return Ok(None);
         }
 
-        Ok(Some(BalancingMaps {
+        let is_complete = outcome.problems.len() == earlier_problems;
+        let applied = is_complete.then(|| AppliedMaps::new(&wanted, observed));
+        sweep.note_change(None, wanted);
+        Ok(applied.map(|applied| BalancingMaps {
             mesh,
-            applied: AppliedMaps::new(&wanted, observed),
+            applied,
             retired: PurgeQueue::default(),
             next_purge: Instant::now(),
         }))
@@ -66,6 +71,7 @@ impl BalancingMaps {
         mut self,
         datapath: &mut DataPath,
         now: &ViewInputs,
+        sweep: &mut AffinitySweep,
         outcome: &mut PassOutcome,
     ) -> Result<Option<BalancingMaps>, BpfError> {
         let local_endpoints_changed = now.host.ifindex != self.view().host.ifindex;
@@ -79,11 +85,13 @@ impl BalancingMaps {
             self.purge(datapath, outcome)?;
         }
 
-        let Some(mut steps) = change.and_then(|change| self.applied.plan(&change.before, &change.after)) else {
+        let Some(change) = change else { return Ok(None) };
+        let Some(mut steps) = self.applied.plan(&change.before, &change.after) else {
             return Ok(None);
         };
         self.retired.defer(&mut steps);
         self.apply(datapath, &steps, outcome)?;
+        sweep.note_change(Some(&change.before), change.after);
 
         // A new local endpoint may reuse a removed backend's address, and must not receive its flows even if it is no
         // backend itself.

@@ -34,6 +34,7 @@ use crate::{
     outcome::{PassOutcome, failed_steps},
     pass_inputs::PassInputs,
     rule_locations,
+    stale::AffinitySweep,
 };
 
 /// Kernel handles of the eBPF data path.
@@ -51,6 +52,7 @@ pub(crate) struct Ebpf {
     last_clean: Option<CleanPass>,
     /// `None` makes the next pass plan all services.
     balancing: Option<BalancingMaps>,
+    stale_flows: AffinitySweep,
     /// Forces the next pass to resync all objects.
     resync_due: bool,
 }
@@ -76,6 +78,7 @@ impl Ebpf {
             timeouts: NetworkTimeouts::default(),
             last_clean: None,
             balancing: None,
+            stale_flows: AffinitySweep::default(),
             resync_due: true,
         })
     }
@@ -89,6 +92,7 @@ impl Ebpf {
     /// Whether [`Self::is_pass_due`] must be polled.
     pub(crate) fn needs_polling(&self) -> bool {
         self.purge_due().is_some()
+            || self.stale_flows.is_pending()
             || self
                 .datapath
                 .as_ref()
@@ -102,6 +106,13 @@ impl Ebpf {
                 .datapath
                 .as_ref()
                 .is_some_and(|datapath| self.growth.is_due(datapath))
+    }
+
+    /// Deletes the stale UDP flows of changed services. Returns whether a pass must update the status.
+    pub(crate) fn move_udp_flows(&mut self) -> bool {
+        self.datapath
+            .as_ref()
+            .is_some_and(|datapath| self.stale_flows.sweep(datapath))
     }
 
     fn purge_due(&self) -> Option<Instant> {
@@ -233,14 +244,22 @@ impl Ebpf {
         let now = pass.view();
         let services_removed = may_have_removed_services(self.balancing.as_ref(), &now.intent);
         if let Some(balancing) = self.balancing.take() {
-            self.balancing = balancing.follow(datapath, &now, outcome)?;
+            self.balancing = balancing.follow(datapath, &now, &mut self.stale_flows, outcome)?;
         }
         if self.balancing.is_none() {
-            self.balancing = BalancingMaps::write(datapath, &mut self.growth, now.clone(), only_add, outcome)?;
+            self.balancing = BalancingMaps::write(
+                datapath,
+                &mut self.growth,
+                now.clone(),
+                &mut self.stale_flows,
+                only_add,
+                outcome,
+            )?;
         }
         outcome
             .warnings
             .extend(self.balancing.as_ref().and_then(BalancingMaps::warning));
+        outcome.warnings.extend(self.stale_flows.warning());
         if services_removed {
             // Counters are keyed by a service's index, which a new service may reuse.
             datapath.sweep_flow_counters()?;
@@ -269,7 +288,9 @@ impl Ebpf {
         {
             let now = balancing.view().with(intent, facts);
             // The error can be dropped: the pass that follows repeats the write, and reports its failure.
-            self.balancing = balancing.follow(datapath, &now, outcome).unwrap_or_default();
+            self.balancing = balancing
+                .follow(datapath, &now, &mut self.stale_flows, outcome)
+                .unwrap_or_default();
         }
         self.balancing.is_some()
     }

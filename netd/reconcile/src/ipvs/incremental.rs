@@ -4,7 +4,7 @@
 //! gives up if the change is too broad or a write fails. The caller then does a full pass, which repeats the write
 //! and reports the error. A sandbox is the namespace that holds one network's IPVS table and rules.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
 use cluster::rows::Facts;
 use kernel::fabric::{self, Extent};
@@ -195,11 +195,23 @@ impl Ipvs {
                 continue;
             };
 
-            let [old, new] = [&mut before, &mut after].map(|part| IpvsTable {
+            // The installed destinations differ from the lowered ones where `plan_table` has changed them.
+            let replaced = before.networks.remove(&vni).unwrap_or_default().table_after(&cached);
+            let installed = replaced
+                .services
+                .into_keys()
+                .filter_map(|key| Some((key, cached.services.get(&key)?.clone())));
+            let old = IpvsTable {
+                services: installed.collect(),
+                timeouts: cached.timeouts,
+            };
+
+            let sandbox = after.networks.remove(&vni).unwrap_or_default();
+            let new = IpvsTable {
                 // Timeouts depend on all services of the sandbox, so a partial update keeps them.
                 timeouts: cached.timeouts,
-                ..part.networks.remove(&vni).unwrap_or_default().table_after(&cached)
-            });
+                ..network.leaving.plan_table(sandbox, &cached, Instant::now())
+            };
             if network.apply_table(vni, &old, &new, Extent::All, outcome) {
                 for key in old.services.keys() {
                     cached.services.remove(key);

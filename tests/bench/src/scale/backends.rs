@@ -34,7 +34,7 @@ impl Backends {
                 service
                     .dests
                     .iter()
-                    .filter(|(_, dest)| dest.weight > 0)
+                    .filter(|(at, dest)| dest.weight > 0 && !kernel::ipvs::is_refusing_address(at.address))
                     .map(|(at, _)| (at.address, key)),
             );
         }

@@ -263,6 +263,7 @@ fn each_ingress_node_has_its_own_flow() {
         members: [ip("198.18.0.2"), ip("198.18.0.3")].into(),
         prefix: "nvh".to_owned(),
         networks: [HostNetwork {
+            hairpin_sources: vec![ip("10.77.0.0")],
             device: "nvh4096".to_owned(),
             pools: vec!["10.77.0.0/16".parse().unwrap()],
             outside: true,
@@ -281,7 +282,7 @@ fn each_ingress_node_has_its_own_flow() {
     own.send_to(&[40], "10.77.0.1:80").unwrap();
     let mut heard = [0; 8];
     let (n, from) = hear(&server, &mut heard).unwrap();
-    assert_eq!((&heard[..n], from.ip()), (&[40][..], ip("198.18.0.1")));
+    assert_eq!((&heard[..n], from.ip()), (&[40][..], ip("10.77.0.0")));
     server.send_to(&[140], from).unwrap();
     let (n, from) = hear(&own, &mut heard).unwrap();
     assert_eq!((&heard[..n], from), (&[140][..], "10.77.0.1:80".parse().unwrap()));

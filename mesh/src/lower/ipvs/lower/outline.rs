@@ -80,6 +80,7 @@ impl Sandbox {
             vips: self.vips.clone(),
             near: self.near.clone(),
             sctp_vips: self.sctp_vips.clone(),
+            keeps_udp_flows: BTreeSet::new(),
         }
     }
 

@@ -32,7 +32,7 @@ pub struct HostRules {
     pub prefix: String,
     /// Networks of this node.
     pub networks: BTreeSet<HostNetwork>,
-    /// The node's source address for traffic into a network from 127.0.0.0/8, from hairpins and from other networks.
+    /// The node's source address for traffic into a network from 127.0.0.0/8 and from other networks.
     /// With `None`, this family has no such traffic.
     pub v4: Option<Ipv4Addr>,
     /// The same for IPv6. A client of `[::1]` needs none, because it is refused.
@@ -57,6 +57,8 @@ pub struct HostNetwork {
     pub pools: Vec<IpNet>,
     /// Whether its tasks may reach the outside, masqueraded as the node.
     pub outside: bool,
+    /// For each family, the source that a task sees when IPVS leads it back to itself.
+    pub hairpin_sources: Vec<IpAddr>,
 }
 
 /// The sources that may reach a published port.
@@ -376,16 +378,27 @@ impl HostRules {
             let from_loopback = [From(LOOPBACK.into()), Out(self.network_devices())];
             rules.add(Nat, Postrouting, from_loopback, Action::Source(v4.into()));
         }
-        // From a network into a network: a hairpin through a service, or another network's published port.
+        // From a network into a network, through a published port.
         for address in self.default_sources() {
-            let between_networks = [In(self.network_devices()), Out(self.network_devices())];
+            let between_networks = [In(self.network_devices()), Out(self.network_devices()), Translated];
             rules.add(Nat, Postrouting, between_networks, Action::Source(address));
         }
         self.masquerade_published_ports(rules);
 
         let with_outside_access = self.networks.iter().filter(|network| network.outside);
         rules.lists.insert(OUTSIDE, subnet_list(with_outside_access));
-        rules.add(Nat, Postrouting, [Out(self.network_devices())], Action::Return);
+        let from_outside = [Out(self.network_devices()), NotIn(self.network_devices())];
+        rules.add(Nat, Postrouting, from_outside, Action::Return);
+        for network in &self.networks {
+            for source in &network.hairpin_sources {
+                rules.add(
+                    Nat,
+                    Postrouting,
+                    [Out(Device::named(&network.device))],
+                    Action::Source(*source),
+                );
+            }
+        }
         rules.add(Nat, Postrouting, [Listed(OUTSIDE)], Action::Masquerade);
     }
 
@@ -456,7 +469,11 @@ impl HostRules {
         );
         for network in &self.networks {
             let itself = Device::named(&network.device);
-            rules.add(Filter, Forward, [In(itself.clone()), Out(itself)], Action::Accept);
+            // Only replies may go to a hairpin's source. Another packet would circle between host and sandbox.
+            for source in &network.hairpin_sources {
+                let hairpin = [In(itself.clone()), Out(itself.clone()), NotTo((*source).into())];
+                rules.add(Filter, Forward, hairpin, Action::Accept);
+            }
         }
         rules.add(Filter, Forward, [Out(self.network_devices())], Action::Drop);
 

@@ -34,7 +34,7 @@ impl Transport {
         }
     }
 
-    pub(super) fn from_number(number: u8) -> Option<Self> {
+    pub fn from_number(number: u8) -> Option<Self> {
         [Transport::Tcp, Transport::Udp, Transport::Sctp]
             .into_iter()
             .find(|transport| transport.number() == number)

@@ -60,6 +60,10 @@ pub(super) struct Draft {
     service: mesh::MeshService,
     /// The backends that listen on no port at all.
     not_listening: BTreeSet<BackendId>,
+    /// The backends of a sticky service that listen on a TCP port.
+    sticky_over_tcp: BTreeSet<BackendId>,
+    /// The endpoints that listen but are no backends, for example because their node does not answer.
+    withheld: BTreeSet<BackendId>,
     prefer: Vec<Locality>,
 }
 
@@ -73,6 +77,9 @@ impl Draft {
         self.service.others.remove(id);
         self.service.silent.remove(id);
         self.not_listening.remove(id);
+        self.withheld.remove(id);
+        self.service.keeps_udp_flows.remove(id);
+        self.sticky_over_tcp.remove(id);
     }
 
     /// Applies the rules that depend on the whole set of backends.
@@ -80,6 +87,12 @@ impl Draft {
         let mut service = self.service;
         drain_not_listening(&mut service, &self.not_listening);
         open_ports_without_listener(&mut service);
+        service.may_reset = self.withheld.is_empty();
+
+        // IPVS remembers a sticky client for each mark. Its TCP and UDP must reach the same task, so they share one.
+        if !self.sticky_over_tcp.is_empty() && self.prefer.is_empty() {
+            service.udp_marks.clear();
+        }
         if !self.prefer.is_empty() {
             let nodes = service.backends.keys().map(|id| id.node);
             service.distances = nodes
@@ -141,9 +154,7 @@ impl<'a> MeshInputs<'a> {
             if let Some(offset) = network.offset(vip.v4) {
                 wanted.vip_marks.insert(network.vni, offset);
             }
-            if !service.spec.fields.prefer.is_empty()
-                && let Some(mark) = udp_mark(network, *vip)
-            {
+            if let Some(mark) = udp_mark(network, *vip, &wanted.ports) {
                 wanted.udp_marks.insert(network.vni, mark);
             }
         }
@@ -151,6 +162,8 @@ impl<'a> MeshInputs<'a> {
         Draft {
             service: wanted,
             not_listening: BTreeSet::new(),
+            withheld: BTreeSet::new(),
+            sticky_over_tcp: BTreeSet::new(),
             prefer: service.spec.fields.prefer.clone(),
         }
     }
@@ -173,14 +186,19 @@ impl<'a> MeshInputs<'a> {
         // Without local clients, only a published port can lead to the backend.
         let is_published = !draft.service.ports.is_empty() || !draft.service.ranges.is_empty();
         let is_needed = is_published || !host.unused_networks.contains(&endpoint.row.vni);
-        if !is_needed || !is_usable(facts, endpoint) {
+        if !is_needed {
             return;
         }
 
-        let Some(state) = self.backend_state(endpoint) else {
-            return;
+        let id = BackendId {
+            node: endpoint.node,
+            endpoint: endpoint.id.clone(),
         };
-        let Some(location) = backend_location(intent, facts, host, endpoint) else {
+        let state = self.backend_state(endpoint).filter(|_| is_usable(facts, endpoint));
+        let Some((state, location)) = state.zip(backend_location(intent, facts, host, endpoint)) else {
+            if !endpoint.row.listening.is_empty() {
+                draft.withheld.insert(id);
+            }
             return;
         };
 
@@ -194,10 +212,6 @@ impl<'a> MeshInputs<'a> {
             state,
             weight: node_weight(intent, endpoint.node),
             endpoint_weight: endpoint.row.extras.weight.get(),
-        };
-        let id = BackendId {
-            node: endpoint.node,
-            endpoint: endpoint.id.clone(),
         };
 
         // For this node's endpoints, `add_local_endpoint` takes the ports from local state instead.
@@ -214,6 +228,13 @@ impl<'a> MeshInputs<'a> {
             if endpoint.row.listening.is_empty() {
                 draft.not_listening.insert(id.clone());
             }
+        }
+
+        if keeps_udp_flows(service, endpoint) {
+            draft.service.keeps_udp_flows.insert(id.clone());
+        }
+        if service.spec.traffic.sticky.is_some() && has_listener(endpoint, Proto::Tcp) {
+            draft.sticky_over_tcp.insert(id.clone());
         }
         draft.service.backends.insert(id, backend);
     }
@@ -307,11 +328,43 @@ impl<'a> MeshInputs<'a> {
     }
 }
 
-/// Chooses a second IPVS mark for a VIP's UDP traffic, counting down from the last mark of VIPs. Returns `None` in
-/// a network so large that another VIP may have that mark.
-fn udp_mark(network: &Network, vip: Vip) -> Option<u32> {
+/// Whether a backend that takes no new flows keeps those of UDP, because the user wants it to go on serving: it has
+/// weight 0, or it drains with `--drain-delay`.
+fn keeps_udp_flows(service: &Service, endpoint: EndpointFact<'_>) -> bool {
+    let is_meant_to_serve = match endpoint.row.state {
+        EndpointState::Ready => endpoint.row.extras.weight.get() == 0,
+        EndpointState::Draining => service.spec.fields.drain_delay_ms > 0,
+        EndpointState::Starting => false,
+    };
+    is_meant_to_serve && endpoint.row.extras.healthy != Some(false) && has_listener(endpoint, Proto::Udp)
+}
+
+fn has_listener(endpoint: EndpointFact<'_>, proto: Proto) -> bool {
+    endpoint.row.listening.iter().any(|(listening, _)| *listening == proto)
+}
+
+/// Chooses a second IPVS mark for the UDP traffic to a VIP's unpublished ports. Returns `None` in a network so large
+/// that another VIP may have that mark.
+///
+/// Usually it counts down from the last mark of VIPs. But when `53:5353/udp` is published, the flows to port 53 of the
+/// VIP must move to 5353, and IPVS forgets them only with their service. So the newest such port gives the VIP
+/// another mark, from the second quarter of the range.
+fn udp_mark(network: &Network, vip: Vip, ports: &BTreeSet<MeshPort>) -> Option<u32> {
+    const QUARTER: u32 = mesh::ipvs::VIP_MARKS / 4;
+    let blocks = network.block_numbers().end;
+
+    let translating = ports
+        .iter()
+        .filter(|port| port.proto == Proto::Udp && !port.host && port.published != port.target);
+    if let Some(newest) = translating.map(|port| port.mark).max()
+        && newest < QUARTER
+        && blocks <= QUARTER / BLOCK
+    {
+        return Some(QUARTER + newest);
+    }
+
     let mark = (mesh::ipvs::VIP_MARKS - 1).checked_sub(network.offset(vip.v4)?)?;
-    (mark / BLOCK >= network.block_numbers().end).then_some(mark)
+    (mark / BLOCK >= blocks).then_some(mark)
 }
 
 /// A node's balancing weight, from its label.

@@ -1,7 +1,8 @@
 //! Renders rules for iptables-legacy: one atomic `iptables-legacy-restore --noflush` per table and family.
 //!
-//! netd's rules are in chains `NETD-*`, reached by one jump at the top of a built-in chain. The last rule of each chain
-//! has the chain's hash as a comment. That distinguishes netd's chains from foreign ones, and old versions from new.
+//! netd's rules are in chains `NETD-*`, reached by one jump at the top of a built-in chain, or at the end of
+//! `POSTROUTING`. The last rule of each chain has the chain's hash as a comment. That distinguishes netd's chains
+//! from foreign ones, and old versions from new.
 //! Lines match the output of `iptables-save` 1.8.
 
 mod saved;

@@ -10,6 +10,9 @@ use super::{
     CHAIN_PREFIX, Chains, JUMP_COMMENT, jump_rule,
 };
 
+/// The chain in which netd's jump comes last, so that a user's SNAT rule wins over netd's masquerading.
+const YIELDING_CHAIN: &str = "POSTROUTING";
+
 /// The tables of one address family, as `iptables-save` printed them.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Saved {
@@ -135,7 +138,9 @@ impl SavedTable {
     fn has_jumps_of(&self, wanted: &Chains) -> bool {
         let observed: Vec<(&str, &str)> = self.jumps().collect();
         let wanted: Vec<(&str, &str)> = wanted.jumps.iter().map(|(name, to)| (*name, to.as_str())).collect();
-        observed == wanted
+
+        let mut before_last = self.chains.get(YIELDING_CHAIN).into_iter().flatten().rev().skip(1);
+        observed == wanted && before_last.all(|rule| own_jump_target(rule).is_none())
     }
 
     /// The chains that have netd's prefix but no rule with its comment, each with its first rule.
@@ -277,7 +282,10 @@ fn restore_input(table: TableName, observed: &SavedTable, wanted: &Chains) -> Op
             let _ = writeln!(input, "-D {from} {}", jump_rule(to));
         }
         for (from, to) in &wanted.jumps {
-            let _ = writeln!(input, "-I {from} 1 {}", jump_rule(to));
+            let _ = match *from {
+                YIELDING_CHAIN => writeln!(input, "-A {from} {}", jump_rule(to)),
+                _ => writeln!(input, "-I {from} 1 {}", jump_rule(to)),
+            };
         }
     }
     for (name, rules) in changed {

@@ -80,7 +80,8 @@ impl NftChain {
         let priority = match (table, hook) {
             (TableName::Raw, _) => -300,
             (TableName::Mangle, _) => -150,
-            (TableName::Nat, Hook::Postrouting) => 100,
+            // The first chain that translates a flow wins, and that must be the user's. iptables has 100, firewalld 110.
+            (TableName::Nat, Hook::Postrouting) => 300,
             // Run before iptables' -100. At equal priority the newer chain comes first, which may be Docker's
             // with the same port.
             (TableName::Nat, _) => -101,

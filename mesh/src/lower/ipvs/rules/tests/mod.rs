@@ -36,6 +36,7 @@ fn host() -> HostRules {
     let network = |device: &str, pools: &[&str], outside| HostNetwork {
         device: device.to_owned(),
         pools: nets(pools).into_iter().collect(),
+        hairpin_sources: nets(pools).iter().map(|pool| pool.network()).collect(),
         outside,
     };
     HostRules {
@@ -273,7 +274,7 @@ fn a_flush_is_mended_and_others_rules_are_not_in_the_way() {
     assert!(
         runs[0]
             .input
-            .contains("-I POSTROUTING 1 -m comment --comment netd -j NETD-POSTROUTING\n")
+            .contains("-A POSTROUTING -m comment --comment netd -j NETD-POSTROUTING\n")
     );
 
     // Others' rules, before and after ours, in the kernel's chains.

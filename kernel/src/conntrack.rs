@@ -1,0 +1,137 @@
+//! Deletes entries of the kernel's connection tracking, over netlink.
+//!
+//! The numbers are those of linux/netfilter/nfnetlink_conntrack.h.
+
+use std::net::{IpAddr, SocketAddr};
+
+use mesh::{
+    ipvs::rules::Transport,
+    stale::{Ends, TrackedFlow},
+};
+use netlink_sys::protocols::NETLINK_NETFILTER;
+use nix::errno::Errno;
+
+use crate::netlink::{Attrs, NetlinkError, Request, Socket, Writer};
+
+const NFNL_SUBSYS_CTNETLINK: u16 = 1 << 8;
+const IPCTNL_MSG_CT_GET: u16 = NFNL_SUBSYS_CTNETLINK | 1;
+const IPCTNL_MSG_CT_DELETE: u16 = NFNL_SUBSYS_CTNETLINK | 2;
+/// The size of `struct nfgenmsg`. It begins with the address family, where 0 selects all.
+const NFGENMSG_LEN: usize = 4;
+
+const CTA_TUPLE_ORIG: u16 = 1;
+const CTA_TUPLE_REPLY: u16 = 2;
+const CTA_STATUS: u16 = 3;
+const CTA_ID: u16 = 12;
+const CTA_ZONE: u16 = 18;
+
+const CTA_TUPLE_IP: u16 = 1;
+const CTA_TUPLE_PROTO: u16 = 2;
+const CTA_IP_V4_SRC: u16 = 1;
+const CTA_IP_V4_DST: u16 = 2;
+const CTA_IP_V6_SRC: u16 = 3;
+const CTA_IP_V6_DST: u16 = 4;
+const CTA_PROTO_NUM: u16 = 1;
+const CTA_PROTO_SRC_PORT: u16 = 2;
+const CTA_PROTO_DST_PORT: u16 = 3;
+
+const IPS_SEEN_REPLY: u32 = 1 << 1;
+
+/// The table of connections could not be read or changed.
+#[derive(Debug, thiserror::Error)]
+pub enum ConntrackError {
+    #[error("{}", model::hint::inline(
+        "this kernel has no netlink interface to conntrack",
+        &crate::modules::advice("nf_conntrack_netlink", "CONFIG_NF_CT_NETLINK"),
+    ))]
+    Missing,
+    #[error("cannot delete entries of conntrack")]
+    Netlink(#[from] NetlinkError),
+}
+
+/// Deletes the flows of TCP, UDP and SCTP that `should_delete` picks, in the calling thread's namespace. Returns their
+/// number. It reads the whole table.
+pub fn delete_flows(mut should_delete: impl FnMut(&TrackedFlow) -> bool) -> Result<usize, ConntrackError> {
+    let mut socket = Socket::open(NETLINK_NETFILTER)?;
+    let list_all = Request {
+        kind: IPCTNL_MSG_CT_GET,
+        flags: 0,
+        body: vec![0; NFGENMSG_LEN],
+    };
+
+    let mut deletions = Vec::new();
+    let listed = socket.dump_each(&list_all, |_, body| {
+        if let Some((header, attrs)) = body.split_first_chunk::<NFGENMSG_LEN>()
+            && let Some(flow) = parse_flow(Attrs(attrs))
+            && should_delete(&flow)
+        {
+            deletions.extend(encode_deletion(header[0], Attrs(attrs)));
+        }
+    });
+    match listed {
+        // nfnetlink answers so for a subsystem that it cannot load.
+        Err(e) if e.is(Errno::EINVAL) => return Err(ConntrackError::Missing),
+        other => other?,
+    };
+
+    let mut deleted = 0;
+    for result in socket.execute(&deletions)? {
+        match result {
+            Ok(()) => deleted += 1,
+            Err(refusal) if refusal.is_absent() => {}
+            Err(refusal) => return Err(NetlinkError::Refused(refusal).into()),
+        }
+    }
+    Ok(deleted)
+}
+
+/// Builds the request that deletes a listed entry. Its id protects a newer entry with the same addresses and ports.
+fn encode_deletion(family: u8, entry: Attrs<'_>) -> Option<Request> {
+    // A request without a tuple would flush the whole table.
+    let tuple = entry.get(CTA_TUPLE_ORIG)?;
+    let mut writer = Writer(vec![family, 0, 0, 0]);
+    writer.nest(CTA_TUPLE_ORIG, |nested| nested.0.extend_from_slice(tuple));
+    for (kind, value) in entry.filter(|(kind, _)| matches!(*kind, CTA_ID | CTA_ZONE)) {
+        writer.bytes(kind, value);
+    }
+
+    Some(Request {
+        kind: IPCTNL_MSG_CT_DELETE,
+        flags: 0,
+        body: writer.0,
+    })
+}
+
+/// Returns `None` for another protocol.
+fn parse_flow(entry: Attrs<'_>) -> Option<TrackedFlow> {
+    let (transport, request) = parse_tuple(Attrs(entry.get(CTA_TUPLE_ORIG)?))?;
+    let (_, reply) = parse_tuple(Attrs(entry.get(CTA_TUPLE_REPLY)?))?;
+    Some(TrackedFlow {
+        transport,
+        request,
+        reply,
+        is_answered: entry.be32(CTA_STATUS)? & IPS_SEEN_REPLY != 0,
+    })
+}
+
+fn parse_tuple(tuple: Attrs<'_>) -> Option<(Transport, Ends)> {
+    let addresses = Attrs(tuple.get(CTA_TUPLE_IP)?);
+    let protocol = Attrs(tuple.get(CTA_TUPLE_PROTO)?);
+    let transport = Transport::from_number(*protocol.get(CTA_PROTO_NUM)?.first()?)?;
+
+    let source = addresses.get(CTA_IP_V4_SRC).or_else(|| addresses.get(CTA_IP_V6_SRC))?;
+    let destination = addresses.get(CTA_IP_V4_DST).or_else(|| addresses.get(CTA_IP_V6_DST))?;
+    let ends = Ends {
+        from: parse_end(source, protocol.get(CTA_PROTO_SRC_PORT)?)?,
+        to: parse_end(destination, protocol.get(CTA_PROTO_DST_PORT)?)?,
+    };
+    Some((transport, ends))
+}
+
+fn parse_end(address: &[u8], port: &[u8]) -> Option<SocketAddr> {
+    let address = match address.first_chunk::<16>() {
+        Some(v6) => IpAddr::from(*v6),
+        None => IpAddr::from(*address.first_chunk::<4>()?),
+    };
+    Some(SocketAddr::new(address, u16::from_be_bytes(*port.first_chunk()?)))
+}

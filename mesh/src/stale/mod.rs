@@ -1,0 +1,10 @@
+//! Recognises the flows that the kernel still leads to where a port led before a change.
+//!
+//! The kernel chooses a flow's destination at its first packet. A UDP flow has no end, so a client that keeps its
+//! socket would keep that destination for ever (docs/design/stale-flows.md).
+
+mod balanced;
+mod tracked;
+
+pub use balanced::{UdpServices, may_strand_udp_flows};
+pub use tracked::{AddressHolder, Ends, ForwardedPorts, HostTranslations, StaleReason, TrackedFlow};
