@@ -4,7 +4,16 @@
 use std::{fmt::Write as _, fs, path::Path, process::exit};
 
 const LOCK: &str = "ebpf/objects.lock";
-const PROGRAMS: [&str; 7] = ["datapath", "ipvs", "multicast", "names", "packet", "policy", "sockets"];
+const PROGRAMS: [&str; 8] = [
+    "datapath",
+    "ipvs",
+    "multicast",
+    "names",
+    "nat64",
+    "packet",
+    "policy",
+    "sockets",
+];
 
 fn main() {
     let manifest_dir = std::env::var("CARGO_MANIFEST_DIR").expect("cargo sets CARGO_MANIFEST_DIR");

@@ -4,6 +4,8 @@
 //! (virtual IP address) on each of its networks, and at the *published ports* on the node's own addresses. A
 //! *backend* is one task's interface on one network. On IPVS, a firewall *mark* leads a packet to its service.
 
+mod nat64;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
@@ -11,6 +13,7 @@ use std::{
 
 use model::{EndpointId, Mac, NodeId, Proto, Vni, intent::Vip, row::Datapath, spec::Traffic};
 
+pub use self::nat64::Nat64;
 use crate::{distances::Distances, family::Family};
 
 /// All services that one node should balance.
@@ -106,6 +109,8 @@ pub struct MeshService {
     /// reset the connections that it does not know.
     pub may_reset: bool,
     pub distances: Distances,
+    /// Set if this node translates for IPv6 clients.
+    pub nat64: Option<Nat64>,
 }
 
 impl MeshService {

@@ -104,6 +104,9 @@ field_set! {
         #[since(0, 5)]
         #[cfg_attr(feature = "schema", schemars(with = "serde_json::Value"))]
         pub unnamed_volumes: Map<Name, UnnamedVolumes>,
+        /// The setting `nat64`. A cluster from before release 0.5 has none, which counts as off.
+        #[since(0, 5)]
+        pub nat64: Option<bool>,
     }
 }
 

@@ -29,6 +29,8 @@ pub struct DesiredOverlay {
     pub remotes: BTreeMap<NodeId, RemoteNode>,
     /// How the tunnel between the nodes is protected.
     pub protection: Protection,
+    /// Whether this node translates for IPv6 clients of published ports.
+    pub nat64: bool,
 }
 
 impl DesiredOverlay {
@@ -40,9 +42,11 @@ impl DesiredOverlay {
             endpoints,
             protection,
             gateways: _,
+            nat64,
             remotes: _,
         } = self;
         (node, networks, endpoints, protection) == (&other.node, &other.networks, &other.endpoints, &other.protection)
+            && *nat64 == other.nat64
     }
 
     /// The networks that have both a gateway and an endpoint of this node.

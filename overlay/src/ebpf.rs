@@ -11,7 +11,7 @@ use model::EndpointId;
 use crate::{
     common::{self, Abilities, CLOSED_VETH_MAC, IPV6_MIN_MTU, enable_forwarding, set_device_sysctl},
     desired::{DesiredOverlay, OverlayEndpoint, OverlayNetwork, OverlayNode},
-    names,
+    names, nat64,
     objects::{Filter, Link, LinkKind, RouteKey, Sysctl, WantedNamespace, WantedObjects, merge_into_ranges},
     protection::TunnelKind,
     vpn_routes,
@@ -34,6 +34,10 @@ pub fn wanted_objects(desired: &DesiredOverlay, abilities: Abilities) -> WantedO
     let Some(node) = &desired.node else { return objects };
 
     add_host_sysctls(&mut objects.host, node, abilities);
+    if desired.nat64 {
+        nat64::add_translator(&mut objects.host, abilities);
+        crate::ipvs::route_marked_replies(&mut objects.host, node);
+    }
     vpn_routes::add_routes(&mut objects.host, node, &desired.protection);
     for kind in desired.protection.receiving() {
         let name = kind.node_device();
@@ -66,6 +70,7 @@ fn packet_filter(desired: &DesiredOverlay, node: &OverlayNode) -> Filter {
         outside: merge_into_ranges(with_outside_access.flat_map(OverlayNetwork::subnets)),
         tunnel: Some((node.vtep, node.vxlan_port)),
         tunnel_device: desired.protection.device.clone(),
+        nat64: desired.nat64,
     }
 }
 

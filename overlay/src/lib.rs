@@ -23,6 +23,7 @@ mod gateway_rows;
 pub mod ipvs;
 pub mod multicast;
 pub mod names;
+mod nat64;
 mod objects;
 mod on_link;
 mod plan;

@@ -8,6 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+pub use ebpf_abi::nat64::{CLIENTS as NAT64_CLIENTS, extract as extract_nat64_address};
 use ipnet::IpNet;
 use model::{EndpointId, Mac, Vni};
 
@@ -21,6 +22,11 @@ pub const WIREGUARD: &str = "nw0";
 pub const WIREGUARD_ALIAS: &str = "netd:wireguard";
 /// Prefix of the endpoints' host side veths. The packet filter recognises tasks' devices by it.
 pub const VETH_PREFIX: &str = "nv";
+/// The veth into which the host routes packets for translation between IPv6 and IPv4. It has [`VETH_PREFIX`], so that
+/// other programs' firewalls treat it like a task's.
+pub const NAT64: &str = "nv64";
+/// The other end of [`NAT64`], where the translator runs.
+pub const NAT64_PEER: &str = "nv46";
 /// Prefix of netd's aliases.
 pub const MARK: &str = "netd:";
 /// Alias of [`VXLAN`] and [`ENCRYPTED_VXLAN`].

@@ -251,6 +251,8 @@ pub struct Filter {
     pub tunnel: Option<(IpAddr, u16)>,
     /// The only device that carries packets for that port.
     pub tunnel_device: Option<String>,
+    /// Whether new flows may enter the translator, whose own table judges them.
+    pub nat64: bool,
 }
 
 /// Merges overlapping and adjacent subnets into ranges, as an nftables interval set needs them.

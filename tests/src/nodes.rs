@@ -79,10 +79,13 @@ pub fn attached(host: &Host) -> anyhow::Result<(Vec<String>, usize)> {
     for network in networks {
         links += &host.sh(&format!("nsenter --net={network} ip -o link"))?.ok()?.stdout;
     }
-    // `nvh` and `nvup`: between the host and a network.
+    // `nvh` and `nvup`: between the host and a network. `nv64` and `nv46`: the translator.
     let of = |name: &str| links.matches(&format!(": nv{name}")).count();
     let veths = if by_ipvs() { of("") - of("h") - of("up") } else { of("") };
-    Ok((own.into_iter().map(str::to_owned).collect(), veths))
+    Ok((
+        own.into_iter().map(str::to_owned).collect(),
+        veths - of("64@") - of("46@"),
+    ))
 }
 
 /// Kills netd and starts it with these lines in `[datapath]`.

@@ -66,6 +66,7 @@ mod global_services;
 mod half_alive;
 mod hung_managers;
 mod identity;
+mod ipv6_clients;
 mod ipv6_underlay;
 mod ipvs;
 mod join_and_leave;

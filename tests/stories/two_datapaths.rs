@@ -83,6 +83,21 @@ fn nodes_of_both_data_paths_carry_each_others_traffic() {
     });
 }
 
+#[test]
+#[ignore = "needs a kernel with both data paths: cargo xtask test --lane kernel61 --e2e"]
+fn translated_clients_cross_between_the_data_paths() {
+    for (modes, flags) in [(["ipvs", "ebpf"], ""), (["ebpf", "ipvs"], "--set encryption=on")] {
+        in_lab("mixed-nat64", 2, |lab| {
+            for (node, mode) in lab.nodes().iter().zip(modes) {
+                node.use_data_path(mode)?;
+            }
+            lab.form_cluster_with(flags)?;
+            crate::ipv6_clients::publish_on_ipv4_network(lab)?;
+            crate::ipv6_clients::large_packets_pass(lab)
+        });
+    }
+}
+
 type Tasks<'a> = [(&'a Host, String, Attached)];
 
 /// Direct traffic between all tasks: both families and protocols, with payload checks.

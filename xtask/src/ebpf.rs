@@ -25,7 +25,7 @@ struct Program {
     has_global_functions: bool,
 }
 
-const PROGRAMS: [Program; 5] = [
+const PROGRAMS: [Program; 6] = [
     Program {
         folder: "datapath",
         package: "netd-bpf",
@@ -39,6 +39,11 @@ const PROGRAMS: [Program; 5] = [
     Program {
         folder: "names",
         package: "netd-bpf-names",
+        has_global_functions: false,
+    },
+    Program {
+        folder: "nat64",
+        package: "netd-bpf-nat64",
         has_global_functions: false,
     },
     Program {

@@ -123,6 +123,7 @@ pub(super) fn endpoint(net: u32, service: &str, slot: Option<u32>, host: u8, sta
         state,
         listening: vec![],
         ipv4_only: false,
+        ipv4_ports: Default::default(),
         awaits_ack: false,
         probe_key: None,
         extras: Default::default(),

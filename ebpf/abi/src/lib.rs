@@ -22,6 +22,7 @@ pub mod ipvs;
 pub mod migration;
 pub mod multicast;
 pub mod names;
+pub mod nat64;
 pub mod options;
 pub mod policy;
 pub mod port_ranges;

@@ -25,6 +25,7 @@ mod map_copy;
 mod mirrored_map;
 pub mod multicast;
 pub mod names;
+pub mod nat64;
 mod object;
 mod pinned_program;
 pub mod policy;

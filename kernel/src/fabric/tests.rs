@@ -133,6 +133,7 @@ impl World {
         };
         DesiredOverlay {
             gateways: Default::default(),
+            nat64: false,
             protection: Default::default(),
             node: Some(node),
             networks: [

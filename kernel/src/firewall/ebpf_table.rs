@@ -30,7 +30,10 @@ use mesh::lower::ipvs::rules::{
         change,
     },
 };
-use overlay::{Filter, Range, names::VETH_PREFIX};
+use overlay::{
+    Filter, Range,
+    names::{NAT64, VETH_PREFIX},
+};
 
 use super::{
     FirewallError,
@@ -150,6 +153,14 @@ fn guard_rules(filter: &Filter) -> Vec<NftRule> {
         drop_stray("iifname nv* ip6 daddr @pools6 drop", Field::V6, "pools6"),
     ];
 
+    if filter.nat64 {
+        // The final zero keeps the name from matching as a prefix.
+        let to_translator = meta_is(MetaKey::Out, format!("{NAT64}\0").as_bytes());
+        rules.insert(
+            0,
+            rule(&format!("oifname {NAT64} accept"), &[&to_translator, &[ACCEPT]]),
+        );
+    }
     if let Some((_, port)) = filter.tunnel {
         // Masqueraded, it would pass as this node's VXLAN, at any address of another member.
         let text = format!("iifname nv* udp dport {port} drop");

@@ -17,6 +17,7 @@ pub(crate) mod ebpf_table;
 mod error;
 pub mod foreign_chains;
 mod iptables;
+mod nat64_table;
 mod nat_bypass;
 mod nft;
 #[cfg(test)]
@@ -30,6 +31,7 @@ use mesh::lower::ipvs::rules::{Rules, nft::build_table};
 pub use self::{
     error::FirewallError,
     nat_bypass::NatBypass,
+    nat64_table::Nat64Table,
     watch::{ChangedRules, NftEvents},
 };
 use self::{nft::read::Unmarked, watch::FirewallWatch};

@@ -214,17 +214,20 @@ pub struct ListeningPorts {
     pub loopback: BTreeSet<(Proto, u16)>,
     /// Whether some ports are reachable, and none of them over IPv6.
     pub ipv4_only: bool,
+    /// The reachable ports that accept IPv6.
+    pub ipv6: BTreeSet<(Proto, u16)>,
 }
 
 /// Lists the listening ports of the calling thread's namespace, which should be an endpoint's. Skips the
 /// sockets on `resolver`, which are netd's or Docker's.
 pub fn listening_ports(resolver: Ipv4Addr) -> Result<ListeningPorts, SockDiagError> {
     let mut ports = ListeningPorts::default();
-    let mut accepts_ipv6 = false;
     for listener in listeners()?.iter().filter(|socket| socket.at.ip() != resolver) {
         // Java binds 127.0.0.1 as a mapped address.
         let address = listener.at.ip().to_canonical();
-        accepts_ipv6 |= address.is_ipv6() && !address.is_loopback();
+        if address.is_ipv6() && !address.is_loopback() {
+            ports.ipv6.insert((listener.proto, listener.at.port()));
+        }
         let group = if address.is_loopback() {
             &mut ports.loopback
         } else {
@@ -234,7 +237,7 @@ pub fn listening_ports(resolver: Ipv4Addr) -> Result<ListeningPorts, SockDiagErr
     }
 
     ports.loopback.retain(|port| !ports.reachable.contains(port));
-    ports.ipv4_only = !accepts_ipv6 && !ports.reachable.is_empty();
+    ports.ipv4_only = ports.ipv6.is_empty() && !ports.reachable.is_empty();
     Ok(ports)
 }
 

@@ -5,6 +5,7 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
+use ebpf_abi::nat64;
 use model::{Proto, Vni};
 
 use crate::{
@@ -24,7 +25,9 @@ pub fn may_strand_udp_flows(before: Option<&MeshService>, after: &MeshService) -
     let mut backends = after.backends.values();
     let has_draining = backends.any(|backend| backend.state == BackendState::Draining);
     let has_silent = after.silent.values().flatten().any(|port| port.proto == Proto::Udp);
-    !same_ports || !same_ranges || has_host_mode || has_draining || has_silent
+    let families_changed =
+        udp_ports(after).next().is_some() && before.is_some_and(|before| before.nat64 != after.nat64);
+    !same_ports || families_changed || !same_ranges || has_host_mode || has_draining || has_silent
 }
 
 fn udp_ports(service: &MeshService) -> impl Iterator<Item = &MeshPort> {
@@ -78,14 +81,16 @@ impl<'a> UdpServices<'a> {
     /// Whether a flow to `to`, a port of this node, must leave the backend at `current`.
     pub fn is_stale_at_node(&self, to: SocketAddr, current: IpAddr) -> bool {
         for (service, port) in self.ports.get(&to.port()).into_iter().flatten() {
-            if port.on.as_ref().is_none_or(|on| on.contains(&to.ip())) {
+            let is_translated = to.ip() == nat64::port_address(port.mark);
+            if is_translated || port.on.as_ref().is_none_or(|on| on.contains(&to.ip())) {
                 return must_leave(service, Some(port), current, |backend| !port.host || backend.is_local());
             }
         }
 
         for (service, range) in &self.ranges {
             let has_port = (range.first..=range.last).contains(&to.port());
-            if has_port && range.on.as_ref().is_none_or(|on| on.contains(&to.ip())) {
+            let is_translated = nat64::is_range_address(to.ip()) && range.on.iter().flatten().any(IpAddr::is_ipv6);
+            if has_port && (is_translated || range.on.as_ref().is_none_or(|on| on.contains(&to.ip()))) {
                 return must_leave(service, None, current, |backend| !range.host || backend.is_local());
             }
         }
@@ -101,13 +106,13 @@ fn must_leave(
     is_in_reach: impl Fn(&Backend) -> bool,
 ) -> bool {
     let mut is_backend = false;
-    let mut has_successor = false;
+    let mut has_successor = current.is_ipv6() && port.is_some_and(|port| service.translates_port(port));
     for (id, backend) in service.backends.iter().filter(|(_, backend)| is_in_reach(backend)) {
         let Some(address) = backend.address(Family::of(current)) else {
             continue;
         };
         let takes_new_flows = match port {
-            Some(port) => service.takes_new_flows(id, backend, port),
+            Some(port) => service.takes_new_flows_in(Family::of(current), id, backend, port),
             None => backend.state == BackendState::Active,
         };
 

@@ -9,6 +9,7 @@ use std::{
     ops::RangeInclusive,
 };
 
+use ebpf_abi::nat64;
 use ipnet::IpNet;
 
 use crate::{
@@ -133,7 +134,10 @@ impl HostTranslations {
         let has_dnat = server != request.to;
         let has_snat = reply.to != request.from;
 
-        let has_released_end = self.released.contains(&request.from.ip()) || self.released.contains(&server.ip());
+        // The translator leads an IPv6 client on to an IPv4 address.
+        let behind_translator = nat64::extract(server.ip());
+        let server_address = behind_translator.map_or(server.ip(), IpAddr::V4);
+        let has_released_end = self.released.contains(&request.from.ip()) || self.released.contains(&server_address);
         if (has_dnat || has_snat) && has_released_end {
             return Some(StaleReason::AddressReleased);
         }
@@ -152,7 +156,8 @@ impl HostTranslations {
         }
 
         if has_dnat {
-            let was_published = self.is_local(request.to.ip()) && self.is_in_network(server.ip());
+            let was_published =
+                self.is_local(request.to.ip()) && (behind_translator.is_some() || self.is_in_network(server.ip()));
             return was_published.then_some(StaleReason::PortUnpublished);
         }
         self.hides_port(flow).then_some(StaleReason::HidesPort)
@@ -182,6 +187,9 @@ impl HostTranslations {
     /// A service on several networks has a VIP on each, and its ports may switch between them during an update.
     /// That is no reason to move a flow.
     fn is_same_destination(&self, one: IpAddr, other: IpAddr) -> bool {
+        if let (Some(one), Some(other)) = (nat64::extract(one), nat64::extract(other)) {
+            return self.is_same_destination(one.into(), other.into());
+        }
         let holder = self.holders.get(&one);
         one == other || (matches!(holder, Some(AddressHolder::Vip { .. })) && holder == self.holders.get(&other))
     }

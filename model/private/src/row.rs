@@ -4,6 +4,8 @@
 //! that owns a row writes it. These types extend those of `released_model`, which cannot gain fields. On the
 //! wire, the additions are tagged values, so that older nodes can skip them.
 
+mod ipv4_ports;
+
 use std::{
     collections::BTreeSet,
     net::{Ipv4Addr, Ipv6Addr},
@@ -12,12 +14,14 @@ use std::{
 use released_model::{Mac, Name, NodeId, Proto, Vni, floating::AddressRow};
 use serde::{Deserialize, Serialize};
 
+pub use ipv4_ports::Ipv4Ports;
 pub use released_model::row::*;
 
 // These continue the numbering of the tags of `EndpointExtras`.
 const TAG_IPV4_ONLY: u16 = 5;
 const TAG_AWAITS_ACK: u16 = 6;
 const TAG_PROBE_KEY: u16 = 7;
+const TAG_IPV4_PORTS: u16 = 12;
 
 /// One version of a record.
 ///
@@ -70,6 +74,9 @@ impl From<RowBody> for PackedBody {
                 if let Some(key) = row.probe_key {
                     fields.push((TAG_PROBE_KEY, key.0.to_vec()));
                 }
+                if !row.ipv4_ports.is_empty() {
+                    fields.push((TAG_IPV4_PORTS, row.ipv4_ports.encode()));
+                }
                 PackedBody::ExtendedEndpoint(row, fields)
             }
             RowBody::Tombstone => PackedBody::Tombstone,
@@ -89,6 +96,11 @@ impl TryFrom<PackedBody> for RowBody {
             PackedBody::ExtendedEndpoint(row, fields) => RowBody::Endpoint(EndpointRow {
                 extras: EndpointExtras::decode(&fields)?,
                 ipv4_only: fields.iter().any(|(tag, _)| *tag == TAG_IPV4_ONLY),
+                ipv4_ports: fields
+                    .iter()
+                    .find(|(tag, _)| *tag == TAG_IPV4_PORTS)
+                    .map(|(_, bytes)| Ipv4Ports::decode(bytes))
+                    .unwrap_or_default(),
                 awaits_ack: fields.iter().any(|(tag, _)| *tag == TAG_AWAITS_ACK),
                 probe_key: fields
                     .iter()
@@ -120,6 +132,9 @@ pub struct EndpointRow {
     /// It has an IPv6 address and listeners, but none of them accepts IPv6. Encoded by [`RowBody`].
     #[serde(skip)]
     pub ipv4_only: bool,
+    /// The targets of published ports that accept no IPv6, unless `ipv4_only` says so of all. Encoded by [`RowBody`].
+    #[serde(skip)]
+    pub ipv4_ports: Ipv4Ports,
     /// Its task starts once all nodes have acknowledged this row. Encoded by [`RowBody`].
     #[serde(skip)]
     pub awaits_ack: bool,
@@ -149,7 +164,20 @@ impl std::fmt::Debug for ProbeKey {
 
 impl EndpointRow {
     fn has_tagged_fields(&self) -> bool {
-        !self.extras.is_empty() || self.ipv4_only || self.awaits_ack || self.probe_key.is_some()
+        !self.extras.is_empty()
+            || self.ipv4_only
+            || !self.ipv4_ports.is_empty()
+            || self.awaits_ack
+            || self.probe_key.is_some()
+    }
+
+    /// The ports at which the endpoint's IPv6 address is known to refuse clients that IPv4 would serve.
+    pub fn ports_without_ipv6(&self) -> Ipv4Ports {
+        if self.ipv4_only {
+            Ipv4Ports::all()
+        } else {
+            self.ipv4_ports.clone()
+        }
     }
 
     /// Most listening ports in a row.

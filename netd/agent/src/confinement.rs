@@ -41,6 +41,7 @@ pub(crate) fn check_aliases(
         state: EndpointState::Ready,
         listening: Vec::new(),
         ipv4_only: false,
+        ipv4_ports: Default::default(),
         awaits_ack: false,
         probe_key: None,
         extras: EndpointExtras {

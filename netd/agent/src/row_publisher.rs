@@ -122,6 +122,11 @@ impl RowPublisher<'_> {
             state: endpoint.state(&intent),
             listening: EndpointRow::list(&endpoint.listening, &endpoint.expected_ports(&intent)),
             ipv4_only: endpoint.ipv4_only && v6.is_some(),
+            ipv4_ports: if v6.is_some() && !endpoint.ipv4_only {
+                endpoint.ports_without_ipv6(&intent)
+            } else {
+                Default::default()
+            },
             awaits_ack: endpoint.awaits_ack,
             probe_key: (modes.inward != PolicyMode::Off).then(|| self.key.probe_key()),
             extras: self.row_extras(endpoint),

@@ -38,6 +38,7 @@ pub mod key_rotation;
 pub mod membership;
 pub mod moves;
 pub mod nat;
+pub mod nat64;
 pub mod node_monitor;
 pub mod outage;
 pub mod placement;

@@ -248,6 +248,7 @@ fn cluster_settings_differ(local: &Intent, restored: &Intent) -> bool {
     let old = &restored.fields.cluster;
     let access_differs = local.confines_workers() != restored.confines_workers()
         || new.worker_access != old.worker_access
+        || new.nat64 != old.nat64
         || new.deny_privileged_tasks != old.deny_privileged_tasks;
     let volume_policy_differs = new.volumes != old.volumes || new.stay_all != old.stay_all;
     local.settings != restored.settings || access_differs || volume_policy_differs

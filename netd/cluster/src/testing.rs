@@ -190,6 +190,7 @@ impl ChangingView {
                 Vec::new()
             },
             ipv4_only: false,
+            ipv4_ports: Default::default(),
             awaits_ack: false,
             probe_key: None,
             extras: Default::default(),

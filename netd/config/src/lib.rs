@@ -258,6 +258,11 @@ impl Config {
         self.beside_bpffs_dir("-ipvs")
     }
 
+    /// Directory of the pin of the program that translates between IPv6 and IPv4.
+    pub fn nat64_pin_dir(&self) -> PathBuf {
+        self.beside_bpffs_dir("-nat64")
+    }
+
     /// Directory of the policy program's pins.
     pub fn policy_pin_dir(&self) -> PathBuf {
         self.beside_bpffs_dir("-policy")

@@ -23,6 +23,7 @@ impl Check {
     pub const MTU: Check = Check("mtu");
     pub const ENCRYPTION: Check = Check("encryption");
     pub const LISTENERS: Check = Check("listeners");
+    pub const NAT64: Check = Check("nat64");
     pub const CLOCK: Check = Check("clock");
     pub const NEIGHBOURS: Check = Check("neighbours");
     pub const CONNTRACK: Check = Check("conntrack");
@@ -38,7 +39,7 @@ impl Check {
     pub const STATUS: Check = Check("status");
 
     /// The order of a report, in which causes come before their usual effects.
-    const ORDER: [Check; 21] = [
+    const ORDER: [Check; 22] = [
         Check::NETD,
         Check::KERNEL,
         Check::ADDRESS,
@@ -47,6 +48,7 @@ impl Check {
         Check::MTU,
         Check::ENCRYPTION,
         Check::LISTENERS,
+        Check::NAT64,
         Check::CLOCK,
         Check::NEIGHBOURS,
         Check::CONNTRACK,

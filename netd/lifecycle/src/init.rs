@@ -89,6 +89,7 @@ impl Daemon {
         let mut defaults = ClusterFields::default();
         defaults.format = initial_format(request.settings.remove("format"))?;
         defaults.worker_access = Some(worker_access::DEFAULT);
+        defaults.nat64 = (defaults.format >= Some(Release(0, 5))).then_some(true);
         let SettingsChange {
             changes, mut fields, ..
         } = SettingsChange::parse(request.settings, &defaults)?;

@@ -26,6 +26,7 @@ mod ipvs;
 mod kernel_events;
 mod map_growth;
 mod multicast;
+mod nat64;
 mod network_timeouts;
 mod outcome;
 mod pass;

@@ -35,6 +35,7 @@ use crate::{
     ipvs::Ipvs,
     map_growth::MapGrowth,
     multicast::{GroupHandles, Multicast},
+    nat64::Nat64Program,
     outcome::PassOutcome,
     pass_inputs::PassInputs,
     reserved_ports::{PublishedPortNumbers, ReservedPorts, TaskReservedPorts},
@@ -62,6 +63,7 @@ pub struct KernelHandles {
     encryption: Encryption,
     guards: Guards,
     multicast: Multicast,
+    nat64: Nat64Program,
     foreign_chains: ForeignChains,
     address_grace: AddressGrace,
     conntrack: ConntrackSweep,
@@ -99,9 +101,11 @@ impl DatapathHandles {
 impl DatapathHandles {
     /// Tells the sweep which ports the host's rules forward, if these rules have changed.
     fn report_changed_ports(&mut self, sweep: &mut ConntrackSweep) {
-        if let DatapathHandles::Ipvs(ipvs) = self
-            && let Some(ports) = ipvs.take_changed_ports()
-        {
+        let changed = match self {
+            DatapathHandles::Ebpf(ebpf) => ebpf.take_changed_ports(),
+            DatapathHandles::Ipvs(ipvs) => ipvs.take_changed_ports(),
+        };
+        if let Some(ports) = changed {
             sweep.note_ports(ports);
         }
     }
@@ -156,6 +160,7 @@ impl KernelHandles {
             rtnl: Rtnl::open()?,
             guards: Guards::new(config, chosen.datapath, only_add),
             multicast: Multicast::default(),
+            nat64: Nat64Program::new(config.nat64_pin_dir()),
             reserved_ports: ReservedPorts::open(state),
             reserved_for: None,
             task_reserved_ports: TaskReservedPorts::open(state),
@@ -217,6 +222,7 @@ impl KernelHandles {
     pub fn request_resync(&mut self) {
         self.namespaces.forget_host();
         self.cached_host = None;
+        self.nat64.request_resync();
         self.reserved_for = None;
         self.encryption.request_resync();
         match &mut self.datapath {
@@ -318,6 +324,7 @@ impl KernelHandles {
         self.conntrack.release_all();
         self.guards.unload()?;
         self.multicast.invalidate_caches();
+        self.nat64.unload()?;
         self.foreign_chains.remove_rules()?;
         self.sysctl_restore.restore_unwanted(&BTreeMap::new())?;
         self.encryption.remove()?;
@@ -429,6 +436,8 @@ impl KernelHandles {
         }
         outcome.warnings.extend(self.conntrack.warning());
 
+        self.nat64
+            .pass(&mut self.rtnl, desired::nat64::is_active(intent, &pass.host), outcome);
         self.guards.pass(intent, facts, endpoints, outcome);
         // After the guards, so that a new endpoint gets no copy that its policy would deny.
         if result.is_ok()
@@ -541,6 +550,16 @@ impl KernelHandles {
                     let floating = observed_host.floating.values().flatten();
                     let all = addresses.iter().chain(floating).copied().collect();
                     host::source_route_tables(&mut self.rtnl, &all)?
+                }
+                Datapath::Ebpf if cluster::nat64::is_on(intent) => {
+                    let floating = observed_host.floating.values().flatten();
+                    let ipv6 = addresses
+                        .iter()
+                        .chain(floating)
+                        .copied()
+                        .filter(IpAddr::is_ipv6)
+                        .collect();
+                    host::source_route_tables(&mut self.rtnl, &ipv6)?
                 }
                 Datapath::Ebpf => BTreeMap::new(),
             },

@@ -268,9 +268,11 @@ impl<'a, N: Nodes> Coordinator<'a, N> {
     /// Describes which packets the nodes must capture, and in which namespaces.
     async fn watch_request(&self, plan: &Plan, probe: Probe) -> Watch {
         let ipv6 = probe.to.is_ipv6();
+        let translated = plan.nat64 == crate::plan::Nat64::Translates;
         let mut filter = Filter {
             proto: self.proto,
             ipv6,
+            translated,
             tag: probe.tag,
             ports: vec![probe.from.port()],
             hosts: Vec::new(),
@@ -287,7 +289,7 @@ impl<'a, N: Nodes> Coordinator<'a, N> {
                 let same_family = entry_addresses
                     .into_iter()
                     .map(|(_, address)| address)
-                    .filter(|address| address.is_ipv6() == ipv6);
+                    .filter(|address| address.is_ipv6() == (ipv6 && !translated));
                 filter.hosts.extend(same_family.take(MAX_MASQUERADE_ADDRESSES));
             }
         }

@@ -196,6 +196,9 @@ impl Probe {
 pub(crate) struct Filter {
     pub proto: Proto,
     pub ipv6: bool,
+    /// The entry node translates the probe from IPv6 to IPv4.
+    #[serde(default)]
+    pub translated: bool,
     pub tag: u32,
     pub ports: Vec<u16>,
     /// Empty: any host.
@@ -210,15 +213,18 @@ impl Filter {
             All(vec![
                 outer,
                 Half(udp + DESTINATION_PORT, vxlan_port),
-                self.match_at(udp + VXLAN_HEADERS_LEN),
+                self.match_at(udp + VXLAN_HEADERS_LEN, self.ipv6 && !self.translated),
             ])
         };
-        Any(vec![self.match_at(0), tunnelled(false), tunnelled(true)])
+        let mut forms = vec![self.match_at(0, self.ipv6)];
+        forms.extend(self.translated.then(|| self.match_at(0, false)));
+        forms.extend([tunnelled(false), tunnelled(true)]);
+        Any(forms)
     }
 
     /// Matches a packet whose IP header begins at the offset `start`.
-    fn match_at(&self, start: u32) -> Match {
-        let (header, transport) = ip_header(start, self.ipv6, self.proto);
+    fn match_at(&self, start: u32, ipv6: bool) -> Match {
+        let (header, transport) = ip_header(start, ipv6, self.proto);
         let ports = self.ports.iter().flat_map(|port| {
             [
                 Half(transport + SOURCE_PORT, *port),
@@ -226,14 +232,22 @@ impl Filter {
             ]
         });
         // The last word of an address is selective enough.
-        let hosts = self.hosts.iter().flat_map(|host| match host {
-            IpAddr::V4(host) => [IPV4_SOURCE, IPV4_DESTINATION].map(|offset| Word(start + offset, host.to_bits())),
-            IpAddr::V6(host) => [IPV6_SOURCE, IPV6_DESTINATION]
-                .map(|offset| Word(start + offset + IPV6_LAST_WORD, host.to_bits() as u32)),
-        });
+        let hosts = self
+            .hosts
+            .iter()
+            .filter(|host| host.is_ipv6() == ipv6)
+            .flat_map(|host| match host {
+                IpAddr::V4(host) => [IPV4_SOURCE, IPV4_DESTINATION].map(|offset| Word(start + offset, host.to_bits())),
+                IpAddr::V6(host) => [IPV6_SOURCE, IPV6_DESTINATION]
+                    .map(|offset| Word(start + offset + IPV6_LAST_WORD, host.to_bits() as u32)),
+            });
         let mut flow = vec![Any(ports.collect())];
         if !self.hosts.is_empty() {
-            flow.push(Any(hosts.collect()));
+            let mut hosts = Vec::from_iter(hosts);
+            if self.translated {
+                hosts.extend(match_translated_clients(start, ipv6));
+            }
+            flow.push(Any(hosts));
         }
 
         if self.proto == Proto::Udp {
@@ -247,6 +261,17 @@ impl Filter {
         let answer = Word(transport + TCP_ACKNOWLEDGEMENT, self.tag.wrapping_add(1));
         All(vec![header, handshake, Any(vec![All(flow), syn, answer])])
     }
+}
+
+/// Matches the sources and the destinations that may stand for a translated client, since the kernel chooses which.
+fn match_translated_clients(start: u32, ipv6: bool) -> [Match; 2] {
+    let offsets = if ipv6 {
+        [IPV6_SOURCE + IPV6_LAST_WORD, IPV6_DESTINATION + IPV6_LAST_WORD]
+    } else {
+        [IPV4_SOURCE, IPV4_DESTINATION]
+    };
+    let [first_byte, ..] = overlay::names::NAT64_CLIENTS.octets();
+    offsets.map(|offset| Byte(start + offset, u8::MAX, first_byte))
 }
 
 /// Matches an IP header without options, and returns the offset of its end.

@@ -59,6 +59,15 @@ pub(crate) struct TargetService {
     pub problem: Option<String>,
 }
 
+/// Whether the entry node must translate an IPv6 probe, because the tasks behind a published port have only IPv4.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Nat64 {
+    NotNeeded,
+    Translates,
+    /// It would have to, but the cluster's setting is off.
+    Off,
+}
+
 /// The expected path of a probe.
 #[derive(Debug, Clone)]
 pub(crate) struct Plan {
@@ -73,6 +82,7 @@ pub(crate) struct Plan {
     pub kept_for: Option<String>,
     pub service: Option<TargetService>,
     pub candidates: Vec<Candidate>,
+    pub nat64: Nat64,
     /// Depends on the client's routes, so the coordinator sets it later.
     pub detour: Option<Detour>,
     /// Host names of all nodes above.
@@ -105,7 +115,13 @@ impl Plan {
             None if is_host_port => entry == Some(endpoint.node),
             None => true,
         });
-        let candidates = find_candidates(view, endpoints, service, proto, to);
+        let endpoints = Vec::from_iter(endpoints);
+        let nat64 = match service {
+            Some(service) if network.is_none() && to.is_ipv6() => plan_nat64(view, &endpoints, service, proto, to),
+            _ => Nat64::NotNeeded,
+        };
+        let arrives_as_ipv6 = to.is_ipv6() && nat64 != Nat64::Translates;
+        let candidates = find_candidates(view, endpoints.into_iter(), service, proto, to, arrives_as_ipv6);
 
         let nodes = candidates
             .iter()
@@ -133,6 +149,7 @@ impl Plan {
             entry,
             network: network.map(|(name, network)| (name.clone(), network.subnets().collect())),
             candidates,
+            nat64,
             detour: None,
         }
     }
@@ -177,6 +194,35 @@ impl TargetService {
     }
 }
 
+/// Decides how an IPv6 probe for a published port reaches the service's tasks among `endpoints`.
+fn plan_nat64(
+    view: View<'_>,
+    endpoints: &[EndpointFact<'_>],
+    (name, service): (&Name, &Service),
+    proto: Proto,
+    to: SocketAddr,
+) -> Nat64 {
+    let usable = endpoints
+        .iter()
+        .filter(|endpoint| view::is_usable(view.facts, **endpoint));
+    let rows = Vec::from_iter(
+        usable
+            .map(|endpoint| endpoint.row)
+            .filter(|row| row.service.as_ref() == Some(name)),
+    );
+    let published = service.published();
+    let mut places = published.places().filter(|place| place.has(proto, to.port()));
+
+    // Without a task, the family is not the reason for a failure.
+    if rows.is_empty() || !places.any(|place| cluster::nat64::is_needed(service, &place, &rows)) {
+        Nat64::NotNeeded
+    } else if cluster::nat64::is_on(view.intent) {
+        Nat64::Translates
+    } else {
+        Nat64::Off
+    }
+}
+
 /// Selects from `endpoints` the backends of `service` or, without a service, those with the address of `to`.
 fn find_candidates<'a>(
     view: View<'a>,
@@ -184,6 +230,7 @@ fn find_candidates<'a>(
     service: Option<(&Name, &Service)>,
     proto: Proto,
     to: SocketAddr,
+    ipv6: bool,
 ) -> Vec<Candidate> {
     let published_port = service.and_then(|(_, service)| {
         let port = service.ports.values().find(|port| has_number(port, proto, to))?;
@@ -192,7 +239,7 @@ fn find_candidates<'a>(
 
     let mut candidates = Vec::new();
     for endpoint in endpoints {
-        let Some(address) = address_of(&endpoint, to.is_ipv6()) else {
+        let Some(address) = address_of(&endpoint, ipv6) else {
             continue;
         };
         let is_target = match service {
@@ -223,6 +270,11 @@ impl PendingCandidate {
             address.set_port(target);
             if !listens(&endpoint.row.listening, (proto, target)) {
                 missing_listener = view::describe_unreachable_ports(endpoint.row, [(proto, target)]);
+            } else if address.is_ipv6()
+                && cluster::nat64::is_on(view.intent)
+                && endpoint.row.ports_without_ipv6().covers(proto, target..=target)
+            {
+                exclusion.get_or_insert_with(|| format!("listens on {target}/{proto} only for IPv4"));
             }
         }
 

@@ -36,7 +36,7 @@ pub use self::shortcut::{Shortcuts, shortcuts, shortcuts_of_part};
 use crate::{
     common::{self, Abilities, IPV6_MIN_MTU, default_prefix, set_device_sysctl},
     desired::{DesiredOverlay, OverlayEndpoint, OverlayNetwork, OverlayNode},
-    names,
+    names, nat64,
     objects::{
         Link, LinkKind, Ns, Route, RouteKey, RouteKind, Rule, Sandbox, Sysctl, Tunnel, WantedNamespace, WantedObjects,
     },
@@ -142,6 +142,14 @@ fn add_host_routing(host: &mut WantedNamespace, desired: &DesiredOverlay, node: 
         set_device_sysctl(host, "ipv4", "all", "send_redirects", Sysctl::is("0"));
     }
 
+    if desired.nat64 {
+        nat64::add_translator(host, abilities);
+    }
+    route_marked_replies(host, node);
+}
+
+/// Adds the policy rules for the replies that the packet filter has marked with their routing table.
+pub(crate) fn route_marked_replies(host: &mut WantedNamespace, node: &OverlayNode) {
     for (address, table) in &node.answers {
         host.rules.insert(Rule {
             mark: Some(marks::exactly(marks::reply_by_table(*table))),

@@ -217,6 +217,7 @@ fn subset_in_same_namespaces(applied: &DesiredOverlay, affected: &[&OverlayEndpo
             ..Gateways::default()
         },
         protection: applied.protection.clone(),
+        nat64: applied.nat64,
     }
 }
 

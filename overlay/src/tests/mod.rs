@@ -54,6 +54,7 @@ pub(crate) fn cluster() -> DesiredOverlay {
     };
     DesiredOverlay {
         gateways: Default::default(),
+        nat64: false,
         protection: Default::default(),
         node: Some(node),
         networks: [

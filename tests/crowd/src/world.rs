@@ -188,6 +188,7 @@ fn add_endpoints(
                 state: EndpointState::Ready,
                 listening: vec![(Proto::Tcp, 80)],
                 ipv4_only: false,
+                ipv4_ports: Default::default(),
                 awaits_ack: false,
                 probe_key: None,
                 extras: Default::default(),

@@ -215,6 +215,9 @@ fn use_cluster(lab: &Lab, leading: &str, follower: &str) -> anyhow::Result<()> {
     let follower = lab.host(follower)?;
     create_and_publish(lab, follower)?;
     read_everywhere(lab, lab.host(leading)?)?;
+    // An old leader does not know the setting, and a new one waits for the format.
+    let refused = follower.netctl("cluster update nat64=on")?;
+    ensure!(!refused.success() && refused.stderr.contains("nat64"), "{refused:?}");
     diagnose_everywhere(lab)?;
     change_and_remove(lab, follower)?;
     ensure!(leader(lab, follower)?.name() == leading, "{leading} lost the lead");

@@ -8,6 +8,7 @@
 use ebpf_abi::{
     BACKEND_EARLY, Backend, D_NOT_ALLOWED, D_SPOOF_WIRE, Flow, ROUTE_NODE, RouteVal, SVC_NETWORKS, SVC_TARGETS, SvcKey,
     SvcVal, TARGET_HERE, TargetKey,
+    nat64::{self, SVC_NAT64},
     options::{SVC_ALLOW, SVC_IN_TURN, SVC_LEAST_LOADED, SVC_STICKY},
 };
 
@@ -166,6 +167,16 @@ pub(crate) fn pick_backend(packet: &Packet, service: &SvcVal, origin: Origin) ->
     if matches!(origin, Origin::Wire(_)) && in_pools(&packet.flow.saddr) {
         return drop_for_service(service, D_SPOOF_WIRE);
     }
+    if service.flags & SVC_NAT64 != 0 {
+        // The host's conntrack knows the translated connections, and its rules take the new flows.
+        if packet.v6 && (service.lut_len == 0 || is_midstream(packet)) {
+            return Picked::Verdict(NEXT);
+        }
+        // The translator's entry has no allow list, because the host has judged the IPv6 client.
+        if !packet.v6 && !matches!(origin, Origin::Wire(skb) if skb.mark() == nat64::MARK) {
+            return drop_for_service(service, D_NOT_ALLOWED);
+        }
+    }
     if let Origin::Wire(skb) | Origin::Host(skb) = origin
         && belongs_to_host(skb, packet, service)
     {
@@ -287,5 +298,9 @@ pub(crate) fn recorded_backend(flow: &Flow, v6: bool) -> Option<&'static Backend
 /// The likely backend of a flow without an entry. Records nothing, or an ICMP error could open an allow list.
 #[inline(always)]
 pub(crate) fn predict_backend(flow: &Flow, v6: bool, established: bool, service: &SvcVal) -> Option<&'static Backend> {
+    // The flow may be a translated one, which only the host knows.
+    if service.flags & SVC_NAT64 != 0 {
+        return None;
+    }
     BACKENDS.get(schedule::by_hash(flow, v6, established, service))
 }

@@ -62,6 +62,8 @@ impl Skb {
         len);
     field!(/// Device at whose hook the program runs.
         ifindex);
+    field!(/// The firewall mark.
+        mark);
     field!(/// Octets of payload per segment; 0 when it is one packet.
         gso_size);
     field!(/// Not 0: a VLAN tag travels beside the packet.

@@ -128,6 +128,10 @@ impl NamespaceWorker {
                 far: Ns::Sandbox(path) | Ns::Task(path),
                 ..
             } => self.execute_with_namespace(step, path, create_veth),
+            // Only the host has a veth to itself.
+            OverlayStep::CreateVeth { far: Ns::Host, .. } => {
+                self.execute_with_namespace(step, Path::new("/proc/thread-self/ns/net"), create_veth)
+            }
             OverlayStep::CreateVxlan {
                 socket_in: Some(origin),
                 ..

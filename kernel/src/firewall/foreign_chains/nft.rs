@@ -26,7 +26,7 @@ use crate::{
             batch::{open, transact},
             clause::{DESTINATION_PORT, equal, load},
             encode::{AcceptRule, delete_rule, insert_rule},
-            message::{TABLE, attrs, comment_of},
+            message::{NAT64_TABLE, TABLE, attrs, comment_of},
             read::{BaseChain, base_chains},
             uapi::*,
         },
@@ -101,7 +101,9 @@ fn filter_chains(hooks: [u32; 2]) -> Result<Option<(Socket, Vec<BaseChain>)>, Fi
         Err(FirewallError::Netlink { source, .. }) if source.refusal().is_some() => return Ok(None),
         other => other?,
     };
-    chains.retain(|chain| chain.table != TABLE && chain.kind == "filter" && hooks.contains(&chain.hook));
+    chains.retain(|chain| {
+        chain.table != TABLE && chain.table != NAT64_TABLE && chain.kind == "filter" && hooks.contains(&chain.hook)
+    });
     Ok(Some((socket, chains)))
 }
 

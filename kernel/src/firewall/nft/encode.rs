@@ -11,7 +11,7 @@ use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE};
 use super::{
     batch::Part,
     expression::{write_counter, write_expression, write_udp_match, write_value},
-    message::{TABLE, TABLE_COMMENT, comment, kind, request, request_of},
+    message::{TABLE_COMMENT, comment, kind, request, request_of},
     read::BaseChain,
     uapi::*,
 };
@@ -43,15 +43,23 @@ pub(in crate::firewall) fn delete_table(name: &str) -> Part {
 }
 
 /// Replaces the whole table. Creating it first lets the deletion succeed if there was none.
-pub(super) fn rebuild(table: &NftTable) -> Vec<Part> {
-    let mut parts = vec![new_table(TABLE), delete_table(TABLE), new_table(TABLE)];
+pub(super) fn rebuild(table_name: &str, table: &NftTable) -> Vec<Part> {
+    let mut parts = vec![new_table(table_name), delete_table(table_name), new_table(table_name)];
     for (id, (name, set)) in (1u32..).zip(&table.sets) {
-        parts.push(new_set(TABLE, name, id, set));
-        push_elements(kind::NEW_ELEMENT, NLM_F_CREATE, name, set, &set.elements, &mut parts);
+        parts.push(new_set(table_name, name, id, set));
+        push_elements(
+            table_name,
+            kind::NEW_ELEMENT,
+            NLM_F_CREATE,
+            name,
+            set,
+            &set.elements,
+            &mut parts,
+        );
     }
     for (name, chain) in &table.chains {
-        parts.push(new_chain(TABLE, name, chain));
-        parts.extend(chain.rules.iter().map(|rule| new_rule(TABLE, name, rule)));
+        parts.push(new_chain(table_name, name, chain));
+        parts.extend(chain.rules.iter().map(|rule| new_rule(table_name, name, rule)));
     }
     parts
 }
@@ -84,7 +92,7 @@ pub(in crate::firewall) fn plain_table(table: &str, replaces: bool, chains: &[(&
 }
 
 /// Changes only set elements.
-pub(super) fn elements(changes: &[SetChange], table: &NftTable) -> Vec<Part> {
+pub(super) fn elements(table_name: &str, changes: &[SetChange], table: &NftTable) -> Vec<Part> {
     let mut parts = Vec::new();
     for change in changes {
         let Some(set) = table.sets.get(&change.set) else {
@@ -97,13 +105,22 @@ pub(super) fn elements(changes: &[SetChange], table: &NftTable) -> Vec<Part> {
                 format!("set {}", change.set),
                 |writer| {
                     writer
-                        .string(NFTA_SET_ELEM_LIST_TABLE, TABLE)
+                        .string(NFTA_SET_ELEM_LIST_TABLE, table_name)
                         .string(NFTA_SET_ELEM_LIST_SET, &change.set);
                 },
             ));
         }
-        push_elements(kind::DEL_ELEMENT, 0, &change.set, set, &change.remove, &mut parts);
         push_elements(
+            table_name,
+            kind::DEL_ELEMENT,
+            0,
+            &change.set,
+            set,
+            &change.remove,
+            &mut parts,
+        );
+        push_elements(
+            table_name,
             kind::NEW_ELEMENT,
             NLM_F_CREATE,
             &change.set,
@@ -153,12 +170,20 @@ pub(super) fn new_set(table: &str, name: &str, id: u32, set: &NftSet) -> Part {
 }
 
 /// Appends the messages that add or delete `elements`, depending on `kind`.
-fn push_elements(kind: u16, flags: u16, name: &str, set: &NftSet, elements: &Elements, parts: &mut Vec<Part>) {
+fn push_elements(
+    table_name: &str,
+    kind: u16,
+    flags: u16,
+    name: &str,
+    set: &NftSet,
+    elements: &Elements,
+    parts: &mut Vec<Part>,
+) {
     let all: Vec<_> = elements.iter().collect();
     for chunk in all.chunks(ELEMENTS_PER_MESSAGE) {
         parts.push(new_part(kind, flags, format!("elements of set {name}"), |writer| {
             writer
-                .string(NFTA_SET_ELEM_LIST_TABLE, TABLE)
+                .string(NFTA_SET_ELEM_LIST_TABLE, table_name)
                 .string(NFTA_SET_ELEM_LIST_SET, name)
                 .nest(NFTA_SET_ELEM_LIST_ELEMENTS, |writer| {
                     chunk
@@ -244,9 +269,10 @@ pub(super) fn new_rule(table: &str, chain: &str, rule: &NftRule) -> Part {
 
     let needs = rule.expressions.iter().rev().find_map(|expression| match expression {
         Expression::Masquerade => Some(("CONFIG_NFT_MASQ", "nft_masq")),
-        Expression::Source(..) | Expression::Destination(..) | Expression::DestinationAddress(..) => {
-            Some(("CONFIG_NFT_NAT", "nft_nat"))
-        }
+        Expression::Source(..)
+        | Expression::SourceRange(..)
+        | Expression::Destination(..)
+        | Expression::DestinationAddress(..) => Some(("CONFIG_NFT_NAT", "nft_nat")),
         Expression::WayBack(_) | Expression::DestinationType(_) => Some(("CONFIG_NFT_FIB_INET", "nft_fib_inet")),
         Expression::NoTrack | Expression::Flow(..) => Some(("CONFIG_NFT_CT", "nft_ct")),
         Expression::Socket(..) => Some(("CONFIG_NFT_SOCKET", "nft_socket")),

@@ -160,6 +160,14 @@ pub(super) fn write_expression(writer: &mut Writer, expression: &Expression) {
                 .be32(NFTA_NAT_FAMILY, nfproto(*family))
                 .be32(NFTA_NAT_REG_ADDR_MIN, register(*address));
         }),
+        Expression::SourceRange(family, first, last) => write_named(writer, "nat", |writer| {
+            writer
+                .be32(NFTA_NAT_TYPE, NFT_NAT_SNAT)
+                .be32(NFTA_NAT_FAMILY, nfproto(*family))
+                .be32(NFTA_NAT_REG_ADDR_MIN, register(*first))
+                .be32(NFTA_NAT_REG_ADDR_MAX, register(*last))
+                .be32(NFTA_NAT_FLAGS, NF_NAT_RANGE_PERSISTENT);
+        }),
         Expression::Destination(family, address, port) => write_named(writer, "nat", |writer| {
             writer
                 .be32(NFTA_NAT_TYPE, NFT_NAT_DNAT)

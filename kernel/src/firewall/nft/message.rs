@@ -6,6 +6,8 @@ use super::uapi::NFTA_TABLE_NAME;
 use crate::netlink::{Answer, Attrs, Request, Writer};
 
 pub(in crate::firewall) const TABLE: &str = "netd";
+/// The table of translated ports on the eBPF data path.
+pub(in crate::firewall) const NAT64_TABLE: &str = "netd-nat64";
 /// Comment of the table, by which it is known as ours.
 pub(super) const TABLE_COMMENT: &str = "netd";
 /// `NFNL_SUBSYS_NFTABLES`.
@@ -98,7 +100,12 @@ pub(in crate::firewall) fn classify_event(kind: u16, body: &[u8]) -> MessageCont
 
     // Every other message names its table under the same attribute number.
     let table = Attrs(body.get(NFGENMSG_LEN..).unwrap_or_default()).string(NFTA_TABLE_NAME);
-    if body.first() == Some(&INET) && table.as_deref() == Some(TABLE) {
+    let is_ours = match table.as_deref() {
+        // Each published port changes the elements of this table, and must not cost a resync.
+        Some(NAT64_TABLE) => command <= kind::DEL_RULE,
+        other => other == Some(TABLE),
+    };
+    if body.first() == Some(&INET) && is_ours {
         MessageContext::Ours
     } else if command <= kind::DEL_RULE {
         // The commands for tables, chains and rules have the lowest numbers.

@@ -28,6 +28,7 @@ use crate::netlink::Socket;
 
 /// The table of one namespace.
 pub(super) struct Nft {
+    name: &'static str,
     socket: Socket,
     /// The table's contents at a generation. Saves a read while the generation is unchanged.
     cached: Option<(u32, NftTable)>,
@@ -37,7 +38,13 @@ pub(super) struct Nft {
 impl Nft {
     /// Opens a socket in the calling thread's namespace.
     pub(super) fn open(unmarked: Unmarked) -> Result<Self, FirewallError> {
+        Nft::open_named(TABLE, unmarked)
+    }
+
+    /// Like [`Nft::open`], for another table than `inet netd`.
+    pub(super) fn open_named(name: &'static str, unmarked: Unmarked) -> Result<Self, FirewallError> {
         Ok(Nft {
+            name,
             socket: batch::open()?,
             cached: None,
             unmarked,
@@ -57,13 +64,13 @@ impl Nft {
                 Some((cached_at, cached)) if *cached_at == generation => Some(cached.to_observed()),
                 _ => {
                     batch::wait_for_commit(socket, generation);
-                    read::table(socket, self.unmarked)?
+                    read::table(socket, self.name, self.unmarked)?
                 }
             };
             Ok(match change(observed.as_ref(), &table) {
                 Change::None => Vec::new(),
-                Change::Elements(sets) => encode::elements(&sets, &table),
-                Change::Rebuild => encode::rebuild(&table),
+                Change::Elements(sets) => encode::elements(self.name, &sets, &table),
+                Change::Rebuild => encode::rebuild(self.name, &table),
             })
         })?;
 
@@ -81,15 +88,15 @@ impl Nft {
     pub(super) fn observe(&mut self) -> Result<Option<ObservedNftTable>, FirewallError> {
         // On a kernel without nf_tables, this request yields the error that names the missing option.
         self.generation()?;
-        read::table(&mut self.socket, self.unmarked)
+        read::table(&mut self.socket, self.name, self.unmarked)
     }
 
     /// Removes the table. Returns `false` if there was none.
     pub(super) fn remove(&mut self) -> Result<bool, FirewallError> {
         self.cached = None;
         transact(&mut self.socket, |socket, _| {
-            let table = read::table(socket, self.unmarked)?;
-            Ok(table.map(|_| encode::delete_table(TABLE)).into_iter().collect())
+            let table = read::table(socket, self.name, self.unmarked)?;
+            Ok(table.map(|_| encode::delete_table(self.name)).into_iter().collect())
         })
     }
 

@@ -11,11 +11,11 @@ use mesh::lower::ipvs::{
 };
 use nix::errno::Errno;
 
-use super::message::{INET, TABLE, TABLE_COMMENT, attrs, comment_of, kind, request, request_of};
+use super::message::{INET, TABLE_COMMENT, attrs, comment_of, kind, request, request_of};
 use super::uapi::*;
 use crate::{
     firewall::FirewallError,
-    netlink::{Answer, Attrs, NetlinkError, Socket, Writer},
+    netlink::{Answer, Attrs, NetlinkError, Socket},
 };
 
 fn read_error(what: &'static str) -> impl Fn(NetlinkError) -> FirewallError {
@@ -24,10 +24,6 @@ fn read_error(what: &'static str) -> impl Fn(NetlinkError) -> FirewallError {
         what: what.to_owned(),
         source,
     }
-}
-
-fn name_table(writer: &mut Writer) {
-    writer.string(NFTA_TABLE_NAME, TABLE);
 }
 
 /// How to treat a table `inet netd` that lacks netd's comment.
@@ -84,16 +80,23 @@ pub(in crate::firewall) fn rule_comments(
     Ok(Some(rules.iter().map(comment).collect()))
 }
 
-/// Reads table `inet netd`, if it exists.
-pub(super) fn table(socket: &mut Socket, unmarked: Unmarked) -> Result<Option<ObservedNftTable>, FirewallError> {
-    let is_marked = match socket.get(&request(kind::GET_TABLE, 0, name_table)) {
+/// Reads one of netd's `inet` tables, if it exists.
+pub(super) fn table(
+    socket: &mut Socket,
+    table_name: &str,
+    unmarked: Unmarked,
+) -> Result<Option<ObservedNftTable>, FirewallError> {
+    let get = request(kind::GET_TABLE, 0, |writer| {
+        _ = writer.string(NFTA_TABLE_NAME, table_name)
+    });
+    let is_marked = match socket.get(&get) {
         Ok(table) => attrs(&table).get(NFTA_TABLE_USERDATA).and_then(comment_of) == Some(TABLE_COMMENT),
         Err(e) if e.is(Errno::ENOENT) || e.is(Errno::EAFNOSUPPORT) => return Ok(None),
         Err(e) => return Err(read_error("the table")(e)),
     };
 
     let mut shape = TableShape::default();
-    read_chains(socket, &mut shape)?;
+    read_chains(socket, table_name, &mut shape)?;
     if !is_marked && unmarked == Unmarked::Refuse && !is_of_an_older_release(&shape) {
         let chains: Vec<String> = shape.chains.keys().map(|chain| format!("chain {chain}")).collect();
         return Err(FirewallError::ForeignTable {
@@ -101,18 +104,18 @@ pub(super) fn table(socket: &mut Socket, unmarked: Unmarked) -> Result<Option<Ob
         });
     }
 
-    read_rules(socket, &mut shape)?;
-    read_sets(socket, &mut shape)?;
+    read_rules(socket, table_name, &mut shape)?;
+    read_sets(socket, table_name, &mut shape)?;
     let mut elements = BTreeMap::new();
     for (name, (_, _, flags)) in &shape.sets {
-        elements.insert(name.clone(), read_elements(socket, name, *flags)?);
+        elements.insert(name.clone(), read_elements(socket, table_name, name, *flags)?);
     }
     Ok(Some(ObservedNftTable { shape, elements }))
 }
 
 /// Adds the chains of netd's table to `shape`, without their rules.
-fn read_chains(socket: &mut Socket, shape: &mut TableShape) -> Result<(), FirewallError> {
-    for answer in list_own(socket, kind::GET_CHAIN, "chains")? {
+fn read_chains(socket: &mut Socket, table_name: &str, shape: &mut TableShape) -> Result<(), FirewallError> {
+    for answer in list_own(socket, table_name, kind::GET_CHAIN, "chains")? {
         let chain = attrs(&answer);
         if let Some(name) = chain.string(NFTA_CHAIN_NAME) {
             shape.chains.insert(name, parse_chain_shape(chain));
@@ -122,8 +125,8 @@ fn read_chains(socket: &mut Socket, shape: &mut TableShape) -> Result<(), Firewa
 }
 
 /// Adds each rule's comment to its chain in `shape`, in the kernel's order.
-fn read_rules(socket: &mut Socket, shape: &mut TableShape) -> Result<(), FirewallError> {
-    for answer in list_own(socket, kind::GET_RULE, "rules")? {
+fn read_rules(socket: &mut Socket, table_name: &str, shape: &mut TableShape) -> Result<(), FirewallError> {
+    for answer in list_own(socket, table_name, kind::GET_RULE, "rules")? {
         let rule = attrs(&answer);
         let comment = rule.get(NFTA_RULE_USERDATA).and_then(comment_of).unwrap_or_default();
         if let Some(chain) = rule
@@ -137,8 +140,8 @@ fn read_rules(socket: &mut Socket, shape: &mut TableShape) -> Result<(), Firewal
 }
 
 /// Adds the definitions of the sets of netd's table to `shape`.
-fn read_sets(socket: &mut Socket, shape: &mut TableShape) -> Result<(), FirewallError> {
-    for answer in list_own(socket, kind::GET_SET, "sets")? {
+fn read_sets(socket: &mut Socket, table_name: &str, shape: &mut TableShape) -> Result<(), FirewallError> {
+    for answer in list_own(socket, table_name, kind::GET_SET, "sets")? {
         let set = attrs(&answer);
         let Some(name) = set.string(NFTA_SET_NAME) else {
             continue;
@@ -152,10 +155,10 @@ fn read_sets(socket: &mut Socket, shape: &mut TableShape) -> Result<(), Firewall
 }
 
 /// Reads the elements of the set `name`, which has these `flags`.
-fn read_elements(socket: &mut Socket, name: &str, flags: u32) -> Result<Elements, FirewallError> {
+fn read_elements(socket: &mut Socket, table_name: &str, name: &str, flags: u32) -> Result<Elements, FirewallError> {
     let list = request(kind::GET_ELEMENT, 0, |writer| {
         writer
-            .string(NFTA_SET_ELEM_LIST_TABLE, TABLE)
+            .string(NFTA_SET_ELEM_LIST_TABLE, table_name)
             .string(NFTA_SET_ELEM_LIST_SET, name);
     });
     let answers = match socket.dump(&list) {
@@ -167,8 +170,13 @@ fn read_elements(socket: &mut Socket, name: &str, flags: u32) -> Result<Elements
 }
 
 /// Lists the chains, rules or sets of netd's table. `what` names them in an error.
-fn list_own(socket: &mut Socket, kind: u16, what: &'static str) -> Result<Vec<Answer>, FirewallError> {
-    match list_objects(socket, INET, kind, TABLE, None) {
+fn list_own(
+    socket: &mut Socket,
+    table_name: &str,
+    kind: u16,
+    what: &'static str,
+) -> Result<Vec<Answer>, FirewallError> {
+    match list_objects(socket, INET, kind, table_name, None) {
         // The table was deleted meanwhile; the transaction will notice.
         Err(e) if e.is(Errno::ENOENT) => Ok(Vec::new()),
         other => other.map_err(read_error(what)),

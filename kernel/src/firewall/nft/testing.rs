@@ -143,7 +143,7 @@ impl Nft {
     /// Sends a full rebuild whose last message fails.
     pub(in crate::firewall) fn cut_short(&mut self, rules: &Rules) -> Result<bool, FirewallError> {
         transact(&mut self.socket, |_, _| {
-            let mut parts = encode::rebuild(&mesh::lower::ipvs::rules::nft::build_table(rules));
+            let mut parts = encode::rebuild(TABLE, &mesh::lower::ipvs::rules::nft::build_table(rules));
             parts.push(probe::abort());
             Ok(parts)
         })
@@ -155,7 +155,7 @@ pub(in crate::firewall) fn read_stable_table() -> Option<ObservedNftTable> {
     let mut socket = open().unwrap();
     let before = batch::generation(&mut socket).unwrap();
     batch::wait_for_commit(&mut socket, before);
-    let table = read::table(&mut socket, Unmarked::Refuse).ok().flatten();
+    let table = read::table(&mut socket, TABLE, Unmarked::Refuse).ok().flatten();
     if batch::generation(&mut socket).unwrap() == before {
         table
     } else {

@@ -96,6 +96,7 @@ fn published(transport: Transport, port: u16) -> Published {
 
 fn host(ports: impl IntoIterator<Item = Published>) -> HostRules {
     HostRules {
+        nat64_device: None,
         open_link_local: Default::default(),
         addresses: Default::default(),
         tunnel: Some((ip("198.18.0.1"), 4789)),

@@ -6,6 +6,8 @@
 //! The backend's own node normally translates a packet's destination. An IPVS node cannot, so the sender must
 //! translate *early* for its backends, and its own packets arrive already translated.
 
+mod nat64;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
@@ -17,6 +19,7 @@ use ebpf_abi::{
 };
 use model::{Feature, NodeId, Proto, Vni, spec::Lb};
 
+pub use self::nat64::TranslatedPorts;
 use super::{
     cell_key::CellKey,
     options,
@@ -222,6 +225,7 @@ impl ServiceBuilder<'_> {
             for family in Family::ALL {
                 self.add_published(family);
             }
+            self.add_translator_entries();
         }
 
         // A port published on several node addresses needs only one entry per VIP.
@@ -271,10 +275,11 @@ impl ServiceBuilder<'_> {
             } else {
                 (all, all_set)
             };
-            if host_keeps_port(candidates, port.host, family) {
+            if host_keeps_port(candidates, port.host, family) || self.is_wholly_translated(port, candidates, family) {
                 continue;
             }
-            let mut entry = self.port_entry(port, candidates, set);
+            let mut entry = self.port_entry(port, candidates, set, family);
+            entry.flags |= self.nat64_flag(family);
             entry.flags |= flags | options::published_flags(self.service, port.host);
             for addr in published_keys::listen_addresses(self.wanted, port.on.as_ref(), family, vni) {
                 self.maps.add_entry(WirePort::of(port).service_key(addr, vni), entry);
@@ -288,6 +293,9 @@ impl ServiceBuilder<'_> {
                 (all, all_set)
             };
             if host_keeps_port(candidates, range.host, family) {
+                continue;
+            }
+            if family == Family::V6 && self.service.translates_range(range) {
                 continue;
             }
             let entry = ServiceEntry {
@@ -313,7 +321,7 @@ impl ServiceBuilder<'_> {
         let flags = options::vip_flags(self.service);
 
         for (wire_port, port) in ports {
-            let mut entry = self.port_entry(port, &candidates, set);
+            let mut entry = self.port_entry(port, &candidates, set, Family::of(address));
             entry.flags |= flags;
             self.maps.add_entry(wire_port.service_key(addr, vni.get()), entry);
         }
@@ -329,15 +337,21 @@ impl ServiceBuilder<'_> {
     }
 
     /// Builds the entry of a published port. `full_set` is the set of all `candidates`.
-    fn port_entry(&mut self, port: &MeshPort, candidates: &[Candidate<'_>], full_set: Option<usize>) -> ServiceEntry {
+    fn port_entry(
+        &mut self,
+        port: &MeshPort,
+        candidates: &[Candidate<'_>],
+        full_set: Option<usize>,
+        family: Family,
+    ) -> ServiceEntry {
         let service = self.service;
-        let set = if service.silent.is_empty() {
+        let set = if service.silent.is_empty() && self.nat64_flag(family) == 0 {
             full_set
         } else {
             let listening: Vec<_> = candidates
                 .iter()
                 .copied()
-                .filter(|(id, backend)| service.takes_new_flows(id, backend, port))
+                .filter(|(id, backend)| service.takes_new_flows_in(family, id, backend, port))
                 .collect();
             self.intern_set(&listening)
         };
@@ -497,7 +511,7 @@ fn encode_ipv4(address: Ipv4Addr) -> u32 {
 }
 
 /// Whether a published port gets no entry, so that the host refuses its clients. That is so without a local backend
-/// in host mode, and without an IPv6 backend. An IPv6 client then falls back to IPv4.
+/// in host mode, and without an IPv6 backend. The host may translate for an IPv6 client instead.
 fn host_keeps_port(candidates: &[Candidate<'_>], host_mode: bool, family: Family) -> bool {
     candidates.is_empty() && (host_mode || family == Family::V6)
 }

@@ -33,6 +33,7 @@ mod sizes;
 mod tests;
 
 pub use applied::AppliedMaps;
+pub use desired::TranslatedPorts;
 pub use maglev_rows::compute_demand;
 pub use maps::{MapStep, ObservedMaps, PurgedBackend};
 pub use plan::{MapPlan, plan};

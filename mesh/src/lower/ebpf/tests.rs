@@ -19,6 +19,7 @@ mod histories;
 mod incremental;
 mod ipvs_peers;
 mod limits;
+mod nat64;
 mod nearest;
 mod ports;
 

@@ -14,6 +14,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
+use ebpf_abi::nat64;
 use model::{
     Proto, Vni,
     intent::Vip,
@@ -197,7 +198,7 @@ pub struct PublishedKey {
 pub struct PublishedTarget {
     /// A VIP; for a port of mode host an endpoint of this node.
     pub v4: Option<Ipv4Addr>,
-    /// The same for IPv6.
+    /// The same for IPv6, or the address under which the translator leads to `v4`.
     pub v6: Option<Ipv6Addr>,
     /// The port at that address.
     pub port: u16,
@@ -495,6 +496,13 @@ impl Lowering {
         };
         for targets in by_family {
             let family = targets.family;
+            if family == Family::V6 && service.translates_port(port) {
+                // IPv4 has had its turn, so its destination is known.
+                entry.v6 = entry.v4.map(nat64::embed);
+                entry.allow = Allow::of_translated(service);
+                continue;
+            }
+
             let (address, marks) = if port.host {
                 // Without a local backend, the host keeps the port.
                 let Some(best) = targets.best_local(service, port) else {
@@ -601,9 +609,12 @@ impl<'w> PortTargets<'w> {
 
     /// The backend to which a port in host mode leads: one that takes new flows, if there is one.
     fn best_local(&self, service: &MeshService, port: &MeshPort) -> Option<&Candidate<'w>> {
-        self.local
-            .iter()
-            .min_by_key(|Candidate { id, backend, .. }| (!service.takes_new_flows(id, backend, port), backend.state))
+        self.local.iter().min_by_key(|Candidate { id, backend, .. }| {
+            (
+                !service.takes_new_flows_in(self.family, id, backend, port),
+                backend.state,
+            )
+        })
     }
 }
 
@@ -692,7 +703,7 @@ fn build_service(
 fn base_weight(service: &MeshService, candidate: &Candidate<'_>, port: Option<&MeshPort>) -> u32 {
     let Candidate { id, backend, .. } = candidate;
     let takes_new_flows = match port {
-        Some(port) => service.takes_new_flows(id, backend, port),
+        Some(port) => service.takes_new_flows_in(Family::of(candidate.address), id, backend, port),
         None => backend.state == BackendState::Active,
     };
     if takes_new_flows {

@@ -272,6 +272,7 @@ impl Agent {
             origin: TaskOrigin::now(&self.intent(), req.service.as_ref(), req.slot),
             listening: Default::default(),
             ipv4_only: false,
+            listeners_by_family: Default::default(),
             awaits_ack: false,
             served: false,
             loopback: Default::default(),

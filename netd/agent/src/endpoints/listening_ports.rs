@@ -14,10 +14,10 @@ use kernel::{
     netns::{self, Netns},
     sockdiag::{self, ListeningPorts},
 };
-use model::EndpointId;
+use model::{EndpointId, Intent, row::Ipv4Ports};
 use netd_util::IgnorePoison;
 
-use super::Endpoints;
+use super::{Endpoint, Endpoints};
 use crate::dns_address::ADDRESS;
 
 /// Stores each namespace's listening ports in its endpoints. Those of an unreadable namespace keep their last ports.
@@ -68,6 +68,40 @@ pub(crate) fn read_namespace(
     netns::visit(&Netns::open(path).ok()?, read).ok()?
 }
 
+impl Endpoint {
+    /// The targets of published and mapped ports on which it listens for IPv4 alone. Without any IPv6 listener that
+    /// is every port, since those that it opens later will hardly differ.
+    ///
+    /// A range counts as a whole, if it has listeners and none of them accepts IPv6.
+    pub fn ports_without_ipv6(&self, intent: &Intent) -> Ipv4Ports {
+        if are_all_ipv4(self.listeners_by_family.values()) {
+            return Ipv4Ports::all();
+        }
+
+        let mut targets = self.published(intent);
+        targets.extend(self.mapped_ports().map(|(_, port)| (port.proto, port.target)));
+        let ranges = self
+            .find_service(intent)
+            .into_iter()
+            .flat_map(|service| &service.spec.fields.port_ranges);
+        ranges
+            .map(|range| (range.proto, range.first..=range.last))
+            .chain(targets.into_iter().map(|(proto, port)| (proto, port..=port)))
+            .filter(|(proto, ports)| {
+                let listeners = self
+                    .listeners_by_family
+                    .range((*proto, *ports.start())..=(*proto, *ports.end()));
+                are_all_ipv4(listeners.map(|(_, accepts_ipv6)| accepts_ipv6))
+            })
+            .collect()
+    }
+}
+
+/// Whether there are listeners, and none of them accepts IPv6.
+fn are_all_ipv4<'a>(accept_ipv6: impl Iterator<Item = &'a bool>) -> bool {
+    accept_ipv6.max() == Some(&false)
+}
+
 impl Endpoints {
     /// Stores an endpoint's ports, and returns whether they have changed.
     pub(crate) fn set_listening(&mut self, id: &EndpointId, ports: &ListeningPorts) -> bool {
@@ -79,6 +113,16 @@ impl Endpoints {
             endpoint.ipv4_only = ports.ipv4_only;
             endpoint.listening = ports.reachable.clone();
             endpoint.loopback = ports.loopback.clone();
+
+            if !ports.reachable.is_empty() {
+                let by_family = ports
+                    .reachable
+                    .iter()
+                    .map(|port| (*port, ports.ipv6.contains(port)))
+                    .collect();
+                changed |= endpoint.listeners_by_family != by_family;
+                endpoint.listeners_by_family = by_family;
+            }
         });
         changed
     }

@@ -36,6 +36,9 @@ pub(crate) fn check(member: &ClusterMember, req: &Repeatable) -> Result<(), ApiE
     if uses_policy(req) {
         upgrade::require(&intent, policy::modes::RELEASE, "policy")?;
     }
+    if req.path == "/v1/cluster/update" && sets_nat64(&req.body) {
+        upgrade::require(&intent, Release(0, 5), "the setting nat64")?;
+    }
     if req.path == "/v1/cluster/update" && sets_stay_all(&req.body) {
         upgrade::require(&intent, model::task_data::RELEASE, "the policy stay-all")?;
     }
@@ -62,6 +65,11 @@ fn uses_policy(req: &Repeatable) -> bool {
         .strip_prefix("/v1/networks/")
         .and_then(|rest| rest.split('/').nth(1));
     req.path == "/v1/policy/rules" || network_action == Some("policy") || has_policy_label(req)
+}
+
+fn sets_nat64(body: &[u8]) -> bool {
+    let body: Value = serde_json::from_slice(body).unwrap_or_default();
+    body["set"].get("nat64").is_some()
 }
 
 /// Returns whether the body sets `volumes=stay-all`, which release 0.4 would call invalid.

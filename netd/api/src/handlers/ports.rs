@@ -338,6 +338,7 @@ mod tests {
                 state: EndpointState::Ready,
                 listening: ports.iter().map(|p| (Proto::Tcp, *p)).collect(),
                 ipv4_only: false,
+                ipv4_ports: Default::default(),
                 awaits_ack: false,
                 probe_key: None,
                 extras: Default::default(),

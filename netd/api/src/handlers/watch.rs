@@ -267,6 +267,7 @@ mod tests {
                 state: EndpointState::Ready,
                 listening: Vec::new(),
                 ipv4_only: false,
+                ipv4_ports: Default::default(),
                 awaits_ack: false,
                 probe_key: None,
                 extras: Default::default(),

@@ -55,6 +55,7 @@ impl Scene {
             state: EndpointState::Draining,
             listening: Vec::new(),
             ipv4_only: false,
+            ipv4_ports: Default::default(),
             awaits_ack: false,
             probe_key: None,
             extras: Default::default(),

@@ -84,6 +84,7 @@ pub(crate) fn endpoint() -> EndpointRow {
         state: EndpointState::Ready,
         listening: vec![(Proto::Tcp, 8080)],
         ipv4_only: false,
+        ipv4_ports: Default::default(),
         awaits_ack: false,
         probe_key: None,
         extras: Default::default(),
@@ -143,6 +144,7 @@ fn the_largest_row_fits_a_packet() {
     let body = EndpointRow {
         listening: ports,
         ipv4_only: true,
+        ipv4_ports: (1..100).step_by(2).map(|port| (Proto::Tcp, port..=port)).collect(),
         awaits_ack: true,
         probe_key: Some(model::row::ProbeKey([7; 16])),
         extras,

@@ -42,11 +42,7 @@ pub(super) const TABLE: &[Setting] = &[
         example: "on",
         help: "whether WireGuard encrypts the tunnel between nodes",
         set: |fields, value| {
-            fields.encryption = match value.to_ascii_lowercase().as_str() {
-                "on" | "true" | "yes" => true,
-                "off" | "false" | "no" => false,
-                _ => return None,
-            };
+            fields.encryption = parse_switch(value)?;
             Some(())
         },
         show: |fields| Some(if fields.encryption { "on" } else { "off" }.to_owned()),
@@ -65,6 +61,19 @@ pub(super) const TABLE: &[Setting] = &[
         },
         show: |fields| Some(fields.encryption_port.unwrap_or(DEFAULT_PORT).to_string()),
         check: check_encryption_port,
+    },
+    Setting {
+        key: "nat64",
+        range: "on or off",
+        default: "on",
+        example: "on",
+        help: "whether IPv6 clients reach the published ports of tasks that have only IPv4",
+        set: |fields, value| {
+            fields.nat64 = Some(parse_switch(value)?);
+            Some(())
+        },
+        show: |fields| Some(if fields.nat64 == Some(true) { "on" } else { "off" }.to_owned()),
+        check: |_, _| Ok(()),
     },
     Setting {
         key: "privileged-tasks",
@@ -205,6 +214,14 @@ pub(super) const TABLE: &[Setting] = &[
         check: |_, _| Ok(()),
     },
 ];
+
+fn parse_switch(value: &str) -> Option<bool> {
+    match value.to_ascii_lowercase().as_str() {
+        "on" | "true" | "yes" => Some(true),
+        "off" | "false" | "no" => Some(false),
+        _ => None,
+    }
+}
 
 fn is_mail_address(text: &str) -> bool {
     let Some((user, host)) = text.split_once('@') else {

@@ -16,6 +16,8 @@ fn settings_are_read_as_people_type_them() {
         ("encryption-port", "51820", Some("51820")),
         ("encryption-port", "80", None),
         ("encryption-port", "70000", None),
+        ("nat64", "On", Some("on")),
+        ("nat64", "auto", None),
         ("privileged-tasks", "Deny", Some("deny")),
         ("worker-access", "Read ", Some("read")),
         ("worker-access", "root", None),

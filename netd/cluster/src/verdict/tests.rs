@@ -72,6 +72,7 @@ impl World {
                 state: EndpointState::Ready,
                 listening: vec![(Proto::Tcp, 80)],
                 ipv4_only: false,
+                ipv4_ports: Default::default(),
                 awaits_ack: false,
                 probe_key: None,
                 extras: Default::default(),

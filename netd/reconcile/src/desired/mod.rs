@@ -9,6 +9,7 @@ mod changes;
 pub(crate) mod encryption;
 mod gateways;
 pub(crate) mod multicast;
+pub(crate) mod nat64;
 mod network;
 mod packet_rules;
 pub(crate) mod peers;
@@ -45,8 +46,8 @@ pub struct HostFacts {
     pub uplinks: BTreeSet<String>,
     /// All devices on which packets for tasks may arrive.
     pub ingress_devices: BTreeSet<String>,
-    /// Routing table for replies from each local address. IPVS only; the eBPF programs consult the policy rules
-    /// themselves.
+    /// Routing table for replies from each local address. With eBPF only translated replies need it, since the
+    /// programs consult the policy rules themselves.
     pub reply_tables: BTreeMap<IpAddr, u32>,
     /// The eBPF programs may encapsulate and decapsulate directly, because the host has no IPsec policies.
     pub direct_tunnel: bool,

@@ -89,6 +89,7 @@ pub fn desired_overlay(
         gateways: desired_gateways(intent, facts, host, endpoints),
         remotes: remotes.collect(),
         protection: host.protection.clone(),
+        nat64: super::nat64::is_active(intent, host),
     }
 }
 

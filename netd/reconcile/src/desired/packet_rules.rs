@@ -55,6 +55,7 @@ pub(crate) fn host_rules(desired: &overlay::DesiredOverlay, lowered: &Lowered, h
             .collect(),
         published: published.collect(),
         ranges: lowered.ranges.clone(),
+        nat64_device: desired.nat64.then(|| names::NAT64.to_owned()),
         open_link_local: open_link_local.collect(),
     }
 }

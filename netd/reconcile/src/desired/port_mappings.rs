@@ -9,7 +9,7 @@ use mesh::{Backend, BackendId, BackendLocation, BackendState, MeshPort, MeshServ
 use model::{EndpointId, Intent, Map, api::PortMapping, intent::Network};
 use netd_agent::endpoints::{Endpoint, attachment::answers_on, endpoint_mac};
 
-use super::HostFacts;
+use super::{HostFacts, nat64};
 
 /// The first index of such services. The log counts from 1 and the lower index wins a contested port, so a
 /// published port takes precedence over a mapping.
@@ -96,11 +96,15 @@ pub(super) fn add_services(
             node: host.me,
             endpoint: mapped.id.clone(),
         };
-        let service = MeshService {
+        let mut service = MeshService {
             ports,
-            backends: [(backend_id, mapped.to_backend())].into(),
+            backends: [(backend_id.clone(), mapped.to_backend())].into(),
+            nat64: nat64::for_service(intent, host, std::iter::once(mapped.network)),
             ..MeshService::default()
         };
+        if mapped.network.subnet6.is_some() {
+            nat64::record_ipv4_ports(&mut service, &backend_id, || mapped.endpoint.ports_without_ipv6(intent));
+        }
         services.insert(mapped.service_index, service);
     }
 }

@@ -16,6 +16,7 @@ use crate::{
     desired::{MeshFollower, ViewInputs},
     error::KernelError,
     map_growth::MapGrowth,
+    nat64::Nat64Rules,
     outcome::PassOutcome,
     stale::AffinitySweep,
 };
@@ -38,6 +39,7 @@ impl BalancingMaps {
     pub(super) fn write(
         datapath: &mut DataPath,
         growth: &mut MapGrowth,
+        nat64: &mut Nat64Rules,
         view: ViewInputs,
         sweep: &mut AffinitySweep,
         only_add: bool,
@@ -46,6 +48,7 @@ impl BalancingMaps {
         let earlier_problems = outcome.problems.len();
         let mesh = MeshFollower::new(view);
         let wanted = mesh.whole();
+        nat64.set_services(&wanted);
         let observed = apply_balancing(datapath, growth, &wanted, only_add, outcome)?;
         if only_add {
             return Ok(None);
@@ -70,12 +73,16 @@ impl BalancingMaps {
     pub(super) fn follow(
         mut self,
         datapath: &mut DataPath,
+        nat64: &mut Nat64Rules,
         now: &ViewInputs,
         sweep: &mut AffinitySweep,
         outcome: &mut PassOutcome,
     ) -> Result<Option<BalancingMaps>, BpfError> {
         let local_endpoints_changed = now.host.ifindex != self.view().host.ifindex;
         let change = self.mesh.follow(now);
+        if let Some(change) = &change {
+            nat64.replace_services(&change.before, &change.after);
+        }
         let must_purge_first = match &change {
             Some(change) => self.retired.conflicts_with(&change.after),
             // A full plan follows, and the queue is dropped with `self`.

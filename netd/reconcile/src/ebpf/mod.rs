@@ -30,6 +30,7 @@ use crate::{
     held_overlay::HeldOverlay,
     map_growth::MapGrowth,
     multicast::GroupHandles,
+    nat64::Nat64Rules,
     network_timeouts::NetworkTimeouts,
     outcome::{PassOutcome, failed_steps},
     pass_inputs::PassInputs,
@@ -48,6 +49,7 @@ pub(crate) struct Ebpf {
     /// Forces the next pass to reread the maps.
     caches_stale: bool,
     timeouts: NetworkTimeouts,
+    nat64: Nat64Rules,
     /// The last pass, if it had no problems.
     last_clean: Option<CleanPass>,
     /// `None` makes the next pass plan all services.
@@ -76,6 +78,7 @@ impl Ebpf {
             growth,
             caches_stale: false,
             timeouts: NetworkTimeouts::default(),
+            nat64: Nat64Rules::default(),
             last_clean: None,
             balancing: None,
             stale_flows: AffinitySweep::default(),
@@ -115,6 +118,11 @@ impl Ebpf {
             .is_some_and(|datapath| self.stale_flows.sweep(datapath))
     }
 
+    /// The ports that the host's rules forward to the translator, if those rules have changed since the last call.
+    pub(crate) fn take_changed_ports(&mut self) -> Option<mesh::stale::ForwardedPorts> {
+        self.nat64.take_changed_ports()
+    }
+
     fn purge_due(&self) -> Option<Instant> {
         self.balancing.as_ref()?.purge_due()
     }
@@ -122,6 +130,7 @@ impl Ebpf {
     /// Makes the next pass resync all objects.
     pub(crate) fn request_resync(&mut self) {
         self.resync_due = true;
+        self.nat64.request_resync();
     }
 
     /// Whether a program has lost its attachment to a device.
@@ -174,6 +183,7 @@ impl Ebpf {
     pub(crate) fn remove_leftovers(bpffs: &Path) -> Result<Vec<String>, KernelError> {
         // Remove programs first, while their targets still exist.
         bpf::remove(bpffs)?;
+        Nat64Rules::default().remove()?;
         Ok(failed_steps(&fabric::reconcile(&overlay::DesiredOverlay::default())?))
     }
 
@@ -181,6 +191,7 @@ impl Ebpf {
     pub(crate) fn unload(&mut self) -> Result<(), KernelError> {
         self.last_clean = None;
         self.balancing = None;
+        self.nat64.remove()?;
         let round = fabric::reconcile(&overlay::DesiredOverlay::default())?;
         for failure in failed_steps(&round) {
             tracing::warn!("{failure}");
@@ -244,12 +255,13 @@ impl Ebpf {
         let now = pass.view();
         let services_removed = may_have_removed_services(self.balancing.as_ref(), &now.intent);
         if let Some(balancing) = self.balancing.take() {
-            self.balancing = balancing.follow(datapath, &now, &mut self.stale_flows, outcome)?;
+            self.balancing = balancing.follow(datapath, &mut self.nat64, &now, &mut self.stale_flows, outcome)?;
         }
         if self.balancing.is_none() {
             self.balancing = BalancingMaps::write(
                 datapath,
                 &mut self.growth,
+                &mut self.nat64,
                 now.clone(),
                 &mut self.stale_flows,
                 only_add,
@@ -260,6 +272,7 @@ impl Ebpf {
             .warnings
             .extend(self.balancing.as_ref().and_then(BalancingMaps::warning));
         outcome.warnings.extend(self.stale_flows.warning());
+        self.nat64.apply(&now, only_add, outcome);
         if services_removed {
             // Counters are keyed by a service's index, which a new service may reuse.
             datapath.sweep_flow_counters()?;
@@ -289,10 +302,10 @@ impl Ebpf {
             let now = balancing.view().with(intent, facts);
             // The error can be dropped: the pass that follows repeats the write, and reports its failure.
             self.balancing = balancing
-                .follow(datapath, &now, &mut self.stale_flows, outcome)
+                .follow(datapath, &mut self.nat64, &now, &mut self.stale_flows, outcome)
                 .unwrap_or_default();
         }
-        self.balancing.is_some()
+        self.balancing.is_some() && self.nat64.is_applied()
     }
 }
 

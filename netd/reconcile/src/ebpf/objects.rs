@@ -308,6 +308,11 @@ fn attach_programs(
         wanted.extend(observed.host_index(device).map(|index| (Hook::Overlay, index)));
     }
     wanted.extend(observed_host.netdevs.iter().map(|index| (Hook::Netdev, *index)));
+    wanted.extend(
+        observed
+            .host_index(overlay::names::NAT64)
+            .map(|index| (Hook::Netdev, index)),
+    );
     wanted.push((Hook::Host, LOOPBACK_IFINDEX));
 
     for (hook, index) in datapath.attached() {

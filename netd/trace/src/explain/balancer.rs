@@ -24,6 +24,7 @@ const MAX_LISTED_BACKENDS: usize = 3;
 impl<'a> Walk<'a> {
     /// Adds the hops of the service and of the backend that `node` chose, and returns that backend.
     pub(super) fn explain_balancing(&mut self, node: NodeId, service: &TargetService) -> Next<&'a Candidate> {
+        self.explain_translation(node, service)?;
         let report = self.report(node);
 
         let entry = report.and_then(|report| report.backend.as_ref());
@@ -182,7 +183,12 @@ impl<'a> Walk<'a> {
 
     /// Returns the client's address if `--allow-from` excludes it. The list applies only to published ports, and not
     /// to clients on the node itself.
-    fn disallowed_client(&self, node: NodeId, service: &TargetService, report: &Report) -> Option<std::net::IpAddr> {
+    pub(super) fn disallowed_client(
+        &self,
+        node: NodeId,
+        service: &TargetService,
+        report: &Report,
+    ) -> Option<std::net::IpAddr> {
         let allowed = &service.traffic.allow_from;
         if allowed.is_empty() || self.service_kind() != HopKind::Port || self.plan.source.node() == Some(node) {
             return None;
@@ -211,7 +217,7 @@ impl<'a> Walk<'a> {
             .chain(service.problem.clone())
             .collect();
         if why.is_empty() {
-            let cause = if self.observations.probe.to.is_ipv6() {
+            let cause = if self.observations.probe.to.is_ipv6() && self.service_kind() == HopKind::Vip {
                 "no task has an IPv6 address"
             } else {
                 "no task runs"

@@ -8,6 +8,7 @@ mod balancer;
 mod client;
 mod delivery;
 mod gateway;
+mod nat64;
 #[cfg(test)]
 mod tests;
 mod tunnel;

@@ -171,6 +171,7 @@ fn watch_request<'a>(view: View<'_>, probe: Probe, sender: EndpointFact<'a>, rec
     Watch {
         id: rand::random(),
         filter: Filter {
+            translated: false,
             proto: probe.proto,
             ipv6: probe.to.is_ipv6(),
             tag: probe.tag,

@@ -96,6 +96,7 @@ fn sample_rows() -> Vec<Row> {
         state: EndpointState::Ready,
         listening: vec![(model::Proto::Tcp, 80), (model::Proto::Udp, 53)],
         ipv4_only: false,
+        ipv4_ports: Default::default(),
         awaits_ack: false,
         probe_key: None,
         extras: Default::default(),

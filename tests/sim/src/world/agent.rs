@@ -287,6 +287,7 @@ fn endpoint_row(host: usize, view: &Intent, service: &Name, slot: u32, e: SimEnd
         state: EndpointState::Ready,
         listening: vec![],
         ipv4_only: false,
+        ipv4_ports: Default::default(),
         awaits_ack: false,
         probe_key: None,
         extras: Default::default(),

@@ -69,7 +69,8 @@ const SMOKE: [&str; 4] = ["mesh", "dns", "policy", "walks"];
 /// Stories that need both data paths.
 const BOTH: [&str; 4] = ["datapath_switch", "multicast_mixed", "policy_mixed", "two_datapaths"];
 /// For each eBPF object, a test of `kernel` that loads all of its programs.
-const LOADS: [&str; 5] = [
+const LOADS: [&str; 6] = [
+    "kernel::bpf::nat64::tests::packets_are_translated_both_ways",
     "kernel::bpf::policy::tests::odd_packets_leave_no_closed_task",
     "kernel::bpf::socket_events::tests::the_verifier_takes_the_programs",
     "kernel::bpf::tests::programs::the_verifier_has_room_to_spare",

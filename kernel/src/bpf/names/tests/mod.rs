@@ -75,6 +75,7 @@ fn endpoint(n: usize, offset: u32, service: &str, slot: u32) -> EndpointRow {
         state: EndpointState::Ready,
         listening: vec![],
         ipv4_only: false,
+        ipv4_ports: Default::default(),
         awaits_ack: false,
         probe_key: None,
         extras: Default::default(),

@@ -186,6 +186,7 @@ impl Cluster {
         });
         DesiredOverlay {
             gateways: Default::default(),
+            nat64: false,
             protection: Default::default(),
             node: Some(OverlayNode {
                 vtep: self.underlay.vtep(host),

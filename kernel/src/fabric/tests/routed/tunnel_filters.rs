@@ -257,6 +257,7 @@ fn each_ingress_node_has_its_own_flow() {
 
     // Hairpin traffic passes through the host, which gives it another source.
     let host = HostRules {
+        nat64_device: None,
         open_link_local: Default::default(),
         tunnel: Some((ip("198.18.0.1"), 4789)),
         tunnel_device: None,

@@ -33,6 +33,7 @@ use crate::{
 fn filter(pools: &[&str], outside: &[&str]) -> Filter {
     let nets = |l: &[&str]| overlay::merge_into_ranges(l.iter().map(|n| n.parse::<IpNet>().unwrap()));
     Filter {
+        nat64: false,
         pools: nets(pools),
         tunnel: Some(("198.18.0.1".parse().unwrap(), 4789)),
         tunnel_device: None,

@@ -8,6 +8,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
+use ebpf_abi::nat64;
 use model::{Proto, Vni, spec::SourceIp};
 
 use super::{
@@ -23,7 +24,14 @@ impl Lowering {
     /// Publishes each range of `service` in the address families in which it has a destination.
     pub(super) fn publish_ranges(&mut self, service: &MeshService, by_family: &[PortTargets<'_>; 2]) {
         for range in &service.ranges {
-            for to in by_family.iter().filter_map(|targets| range_destination(range, targets)) {
+            let [v4, mut v6] = by_family.each_ref().map(|targets| range_destination(range, targets));
+            if let Some(IpAddr::V4(v4)) = v4
+                && service.translates_range(range)
+            {
+                v6 = Some(nat64::embed(v4).into());
+            }
+
+            for to in v4.into_iter().chain(v6) {
                 let backend_networks = service.backends.values().map(|backend| backend.vni);
                 self.ranges.insert(PublishedRange {
                     transport: range.proto.into(),

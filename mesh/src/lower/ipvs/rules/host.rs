@@ -4,6 +4,7 @@
 //! network's own namespace, where IPVS balances it. The rules also masquerade tasks' traffic to the outside, and
 //! protect the VXLAN tunnel, which only *members* (the cluster's nodes) may use.
 
+mod nat64;
 mod ranges;
 
 use std::{
@@ -44,6 +45,8 @@ pub struct HostRules {
     /// Published ports. No two are of one protocol, port and address.
     pub published: BTreeSet<Published>,
     pub ranges: BTreeSet<PublishedRange>,
+    /// The device that leads to the translator between IPv6 and IPv4, if this node has one.
+    pub nat64_device: Option<String>,
     /// A task's address, and a link-local address that it may reach.
     pub open_link_local: BTreeSet<(Ipv4Addr, Ipv4Addr)>,
 }
@@ -171,6 +174,7 @@ impl HostRules {
 
         self.enforce_allow_lists(&mut rules);
         self.mark_replies(&mut rules);
+        self.mark_translated_replies(&mut rules);
 
         self.guard_loopback(&mut rules);
         self.guard_tunnel_port(&mut rules);
@@ -399,6 +403,7 @@ impl HostRules {
                 );
             }
         }
+        self.map_translated_clients(rules);
         rules.add(Nat, Postrouting, [Listed(OUTSIDE)], Action::Masquerade);
     }
 
@@ -467,6 +472,7 @@ impl HostRules {
             [Out(self.network_devices()), Translated],
             Action::Accept,
         );
+        self.filter_translated(rules, Some(self.network_devices()));
         for network in &self.networks {
             let itself = Device::named(&network.device);
             // Only replies may go to a hairpin's source. Another packet would circle between host and sandbox.

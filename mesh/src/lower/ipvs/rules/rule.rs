@@ -198,6 +198,8 @@ pub enum Action {
     Translate(IpAddr),
     /// SNATs to this address.
     Source(IpAddr),
+    /// SNATs to an address of this subnet, chosen by a hash of the source address alone.
+    SourceIn(IpNet),
     /// SNATs to the output device's address.
     Masquerade,
 }
@@ -233,6 +235,9 @@ pub fn families_of(rule: &Rule) -> BTreeSet<Family> {
 
     if let Action::Source(address) | Action::Translate(address) = &rule.action {
         families.retain(|family| *family == Family::of(*address));
+    }
+    if let Action::SourceIn(subnet) = &rule.action {
+        families.retain(|family| *family == Family::of(subnet.addr()));
     }
     families
 }

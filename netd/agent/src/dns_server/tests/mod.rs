@@ -150,6 +150,7 @@ fn table(endpoints: u8) -> Arc<NameTable> {
             state: EndpointState::Ready,
             listening: vec![],
             ipv4_only: false,
+            ipv4_ports: Default::default(),
             awaits_ack: false,
             probe_key: None,
             extras: Default::default(),

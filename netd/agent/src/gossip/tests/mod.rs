@@ -180,6 +180,7 @@ fn endpoint(block: u32, state: EndpointState) -> RowBody {
         state,
         listening: Vec::new(),
         ipv4_only: false,
+        ipv4_ports: Default::default(),
         awaits_ack: false,
         probe_key: None,
         extras: Default::default(),

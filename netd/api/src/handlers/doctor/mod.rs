@@ -6,6 +6,7 @@
 
 mod examination;
 mod floating;
+mod nat64;
 mod networks;
 mod own_host;
 mod services;

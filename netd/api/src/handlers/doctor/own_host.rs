@@ -26,7 +26,7 @@ use netd_doctor::{
 use netd_lifecycle::{ClusterMember, Daemon};
 use netd_rpc::message::NodeAnswer;
 
-use super::{blocking, floating};
+use super::{blocking, floating, nat64};
 use crate::{ApiState, handlers::cluster::quorum_of};
 
 /// Addresses that a node in no cluster tests, since it has chosen none yet.
@@ -114,6 +114,7 @@ fn examine_member(daemon: &Daemon, member: &ClusterMember) -> Vec<Finding> {
         "data-path-port",
     ));
     findings.extend(check_published_ports(member));
+    findings.extend(nat64::examine(member));
     findings.extend(member.names().problems().iter().map(|text| Check::NAMES.problem(text)));
 
     // The check `status` gets the problems that no more specific check reports.

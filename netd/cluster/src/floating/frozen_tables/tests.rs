@@ -38,6 +38,7 @@ fn set_task(view: &mut ChangingView, service: &str, node: u8, state: Option<Endp
         state,
         listening: vec![(Proto::Tcp, 8080)],
         ipv4_only: false,
+        ipv4_ports: Default::default(),
         awaits_ack: false,
         probe_key: None,
         extras: Default::default(),

@@ -61,6 +61,7 @@ fn a_confined_worker_names_its_own_tasks_and_plain_containers() {
             state: EndpointState::Ready,
             listening: Vec::new(),
             ipv4_only: false,
+            ipv4_ports: Default::default(),
             awaits_ack: false,
             probe_key: None,
             extras: EndpointExtras {

@@ -25,7 +25,7 @@ use model::{
 };
 use netd_agent::endpoints::{Endpoint, endpoint_mac};
 
-use super::{HostFacts, port_mappings, routed_addresses, underlay};
+use super::{HostFacts, nat64, port_mappings, routed_addresses, underlay};
 
 /// The desired mesh. This node's endpoints (`own`) enter the maps as soon as they are attached, before their rows say
 /// ready. So the first packet from another node finds them.
@@ -76,6 +76,9 @@ impl Draft {
         self.service.backends.remove(id);
         self.service.others.remove(id);
         self.service.silent.remove(id);
+        if let Some(nat64) = &mut self.service.nat64 {
+            nat64.ipv4_ports.remove(id);
+        }
         self.not_listening.remove(id);
         self.withheld.remove(id);
         self.service.keeps_udp_flows.remove(id);
@@ -139,10 +142,12 @@ impl<'a> MeshInputs<'a> {
     /// Builds a draft with the service's VIPs and ports, but no backends.
     fn empty_draft(self, service: &Service) -> Draft {
         let ranges = &service.spec.fields.port_ranges;
+        let networks = service.networks().filter_map(|name| self.intent.networks.get(name));
         let mut wanted = mesh::MeshService {
             traffic: service.spec.traffic.clone(),
             ports: service.ports.values().map(|port| mesh_port(port, self.host)).collect(),
             ranges: ranges.iter().map(|range| mesh_range(range, self.host)).collect(),
+            nat64: nat64::for_service(self.intent, self.host, networks),
             ..mesh::MeshService::default()
         };
 
@@ -225,6 +230,7 @@ impl<'a> MeshInputs<'a> {
                 |port| remote_target_port(service, endpoint.row, port),
                 listens,
             );
+            nat64::record_ipv4_ports(&mut draft.service, &id, || endpoint.row.ports_without_ipv6());
             if endpoint.row.listening.is_empty() {
                 draft.not_listening.insert(id.clone());
             }
@@ -282,6 +288,9 @@ impl<'a> MeshInputs<'a> {
             |port| endpoint.target(service, port),
             listens,
         );
+        if network.subnet6.is_some() {
+            nat64::record_ipv4_ports(&mut draft.service, &key, || endpoint.ports_without_ipv6(intent));
+        }
         if endpoint.listening.is_empty() {
             draft.not_listening.insert(key.clone());
         }

@@ -101,6 +101,7 @@ impl ViewInputs {
         };
         (self.host.same(&before.host) || stripped(&self.host) == stripped(&before.host))
             && self.intent.networks == before.intent.networks
+            && self.intent.fields.cluster.nat64 == before.intent.fields.cluster.nat64
     }
 
     /// The services that differ in the log, or in this node's endpoints.
@@ -142,7 +143,9 @@ impl ViewInputs {
                     counterpart.offset != endpoint.offset || counterpart.attachment != endpoint.attachment;
                 let interface_changed = self.host.ifindex.get(id) != other.host.ifindex.get(id);
                 let service_changed = endpoint.service.as_ref().is_some_and(|name| changed.contains(name));
-                endpoint_changed || interface_changed || service_changed
+                let families_changed = counterpart.listeners_by_family != endpoint.listeners_by_family
+                    && counterpart.ports_without_ipv6(&other.intent) != endpoint.ports_without_ipv6(&self.intent);
+                endpoint_changed || families_changed || interface_changed || service_changed
             })
     }
 }

@@ -124,6 +124,11 @@ fn render_rule(rule: &Rule, rules: &Rules, family: Family, lines: &mut Vec<Strin
             Action::NoTrack => NO_TRACK.to_owned(),
             Action::Mark(mark) => set_mark(*mark),
             Action::Source(address) => format!("-j SNAT --to-source {address}"),
+            Action::SourceIn(subnet) => format!(
+                "-j SNAT --to-source {}-{} --persistent",
+                subnet.network(),
+                subnet.broadcast()
+            ),
             Action::Translate(address) => format!("-j DNAT --to-destination {address}"),
             Action::Masquerade => "-j MASQUERADE".to_owned(),
             Action::AcceptBy(name)

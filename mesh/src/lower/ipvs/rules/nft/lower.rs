@@ -565,6 +565,17 @@ impl RuleBuilder {
                 self.expressions.push(Load(REG0, octets(*address)));
                 self.expressions.push(Source(family, REG0));
             }
+            Action::SourceIn(subnet) => {
+                // A register holds four bytes, so this one follows an address of either family.
+                const LAST: Register = REG0 + 4;
+                self.check_family_explicitly();
+                self.push_text(format!("snat {} to {subnet} persistent", self.ip_keyword()));
+                self.expressions.extend([
+                    Load(REG0, octets(subnet.network())),
+                    Load(LAST, octets(subnet.broadcast())),
+                    Expression::SourceRange(Family::of(subnet.addr()), REG0, LAST),
+                ]);
+            }
             Action::Translate(address) => {
                 self.check_family_explicitly();
                 self.push_text(format!("dnat {} to {address}", self.ip_keyword()));

@@ -165,6 +165,8 @@ pub enum Expression {
     WayBack(Register),
     /// SNAT.
     Source(Family, Register),
+    /// SNAT to an address from the first to the second, always the same for one source address.
+    SourceRange(Family, Register, Register),
     /// DNAT to an address and port.
     Destination(Family, Register, Register),
     /// DNAT to an address alone.

@@ -40,6 +40,7 @@ fn host() -> HostRules {
         outside,
     };
     HostRules {
+        nat64_device: None,
         open_link_local: Default::default(),
         tunnel: Some((ip("198.18.0.1"), 4789)),
         tunnel_device: None,

@@ -1,0 +1,77 @@
+//! Decides which published ports translate their IPv6 clients to IPv4 (docs/design/nat64.md).
+//!
+//! Translation hides the client's address, so it is the last resort: while any backend takes IPv6 on a port, IPv6
+//! clients go to such backends alone.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
+};
+
+use ipnet::IpNet;
+use model::{Proto, row::Ipv4Ports};
+
+use super::{Backend, BackendId, MeshPort, MeshRange, MeshService};
+use crate::family::Family;
+
+/// The facts about a service on which translation depends.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Nat64 {
+    /// The backends that have an IPv6 address, but listen on some ports for IPv4 alone.
+    pub ipv4_ports: BTreeMap<BackendId, Ipv4Ports>,
+    /// The IPv6 subnets of the service's networks, to whose tasks no allow list applies.
+    pub own_subnets: BTreeSet<IpNet>,
+}
+
+impl MeshService {
+    /// Like [`MeshService::takes_new_flows`], for the flows of one family.
+    pub(crate) fn takes_new_flows_in(
+        &self,
+        family: Family,
+        id: &BackendId,
+        backend: &Backend,
+        port: &MeshPort,
+    ) -> bool {
+        self.takes_new_flows(id, backend, port) && (family == Family::V4 || !self.refuses_ipv6(id, port))
+    }
+
+    /// Whether a backend listens on the target of `port` for IPv4 alone.
+    pub(crate) fn refuses_ipv6(&self, id: &BackendId, port: &MeshPort) -> bool {
+        let target = self.target(id, port);
+        self.refuses_ipv6_on(id, port.proto, target..=target)
+    }
+
+    fn refuses_ipv6_on(&self, id: &BackendId, proto: Proto, ports: RangeInclusive<u16>) -> bool {
+        let ipv4_ports = self.nat64.as_ref().and_then(|nat64| nat64.ipv4_ports.get(id));
+        ipv4_ports.is_some_and(|ipv4_ports| ipv4_ports.covers(proto, ports))
+    }
+
+    /// Whether new IPv6 flows to `port` are translated.
+    pub(crate) fn translates_port(&self, port: &MeshPort) -> bool {
+        let mut backends = self.ipv6_backends(port.host);
+        self.lacks_ipv6(port.host, |id| self.refuses_ipv6(id, port))
+            && !backends.any(|(id, backend)| self.takes_new_flows_in(Family::V6, id, backend, port))
+    }
+
+    /// Whether new IPv6 flows to `range` are translated. A range leads to all backends, so one that refuses is enough.
+    pub(crate) fn translates_range(&self, range: &MeshRange) -> bool {
+        self.lacks_ipv6(range.host, |id| {
+            self.refuses_ipv6_on(id, range.proto, range.first..=range.last)
+        })
+    }
+
+    /// Whether translation is on, and either no backend in reach has an IPv6 address or one of them `refuses`.
+    fn lacks_ipv6(&self, host_mode: bool, refuses: impl Fn(&BackendId) -> bool) -> bool {
+        // Without a local backend, the host keeps a port in host mode.
+        if self.nat64.is_none() || (host_mode && !self.backends.values().any(Backend::is_local)) {
+            return false;
+        }
+        let mut backends = self.ipv6_backends(host_mode).peekable();
+        backends.peek().is_none() || backends.any(|(id, _)| refuses(id))
+    }
+
+    fn ipv6_backends(&self, host_mode: bool) -> impl Iterator<Item = (&BackendId, &Backend)> {
+        let backends = self.backends.iter();
+        backends.filter(move |(_, backend)| backend.v6.is_some() && (!host_mode || backend.is_local()))
+    }
+}

@@ -1,0 +1,65 @@
+//! Derives the inputs of the translation between IPv6 and IPv4 (docs/design/nat64.md).
+
+use mesh::{
+    BackendId, MeshService, Nat64,
+    ebpf::TranslatedPorts,
+    ipvs::rules::{HostRules, Rules},
+};
+use model::{Intent, intent::Network, row::Ipv4Ports};
+use overlay::{ipvs::marks::reply_by_table, names};
+
+use super::HostFacts;
+
+/// Whether this node has a translator: the setting is on, and IPv6 clients have an address to connect to.
+pub(crate) fn is_active(intent: &Intent, host: &HostFacts) -> bool {
+    let routed = host.local_routes.keys().map(|prefix| prefix.addr());
+    cluster::nat64::is_on(intent)
+        && host
+            .addresses
+            .iter()
+            .copied()
+            .chain(routed)
+            .any(|address| address.is_ipv6())
+}
+
+/// The value of [`MeshService::nat64`] for a service on these networks, before it has backends.
+pub(super) fn for_service<'a>(
+    intent: &Intent,
+    host: &HostFacts,
+    networks: impl Iterator<Item = &'a Network>,
+) -> Option<Nat64> {
+    is_active(intent, host).then(|| Nat64 {
+        own_subnets: networks.filter_map(|network| Some(network.subnet6?.into())).collect(),
+        ..Nat64::default()
+    })
+}
+
+/// Records the ports on which a backend of `service` refuses IPv6. `find_ports` runs only if they matter.
+pub(super) fn record_ipv4_ports(service: &mut MeshService, id: &BackendId, find_ports: impl FnOnce() -> Ipv4Ports) {
+    if let Some(nat64) = &mut service.nat64 {
+        let ports = find_ports();
+        if !ports.is_empty() {
+            nat64.ipv4_ports.insert(id.clone(), ports);
+        }
+    }
+}
+
+/// The host's rules for `translated` on the eBPF data path. A node without a translator has none.
+pub(crate) fn ebpf_rules(intent: &Intent, host: &HostFacts, translated: &TranslatedPorts) -> Rules {
+    if !is_active(intent, host) {
+        return Rules::default();
+    }
+
+    let tables = host.reply_tables.iter();
+    let input = HostRules {
+        tunnel: Some((host.vtep, host.vxlan_port)),
+        nat64_device: Some(names::NAT64.to_owned()),
+        answers: tables
+            .map(|(address, table)| (*address, reply_by_table(*table)))
+            .collect(),
+        published: translated.ports.clone(),
+        ranges: translated.ranges.clone(),
+        ..HostRules::default()
+    };
+    input.nat64_rules()
+}
