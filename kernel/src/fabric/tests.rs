@@ -347,10 +347,8 @@ fn a_task_on_two_networks_answers_where_it_was_asked() {
     w.settle(&w.with(&[("b", 4097, 6, "one", "eth1")]));
     assert_eq!(task.route_to("192.0.2.1".parse().unwrap()).unwrap().link.name, "eth1");
     assert!(
-        task.rules()
-            .unwrap()
-            .iter()
-            .all(|r| r.protocol != crate::rtnl::PROTOCOL)
+        task.rules().unwrap().iter().all(|r| r.from.prefix_len() == 0),
+        "a source rule is left"
     );
 }
 
