@@ -122,6 +122,8 @@ pub struct HostTranslations {
     /// The subnets of all networks.
     pub subnets: Vec<IpNet>,
     pub holders: BTreeMap<IpAddr, AddressHolder>,
+    /// Each service's VIPs on the network of its tasks' default route, from which their UDP replies come.
+    pub main_vips: BTreeSet<IpAddr>,
     /// The addresses that have lost or changed their holder since the entries were last judged.
     pub released: BTreeSet<IpAddr>,
 }
@@ -185,13 +187,13 @@ impl HostTranslations {
     }
 
     /// A service on several networks has a VIP on each, and its ports may switch between them during an update.
-    /// That is no reason to move a flow.
+    /// That is no reason to move a flow whose destination, `one`, is the main VIP.
     fn is_same_destination(&self, one: IpAddr, other: IpAddr) -> bool {
         if let (Some(one), Some(other)) = (nat64::extract(one), nat64::extract(other)) {
             return self.is_same_destination(one.into(), other.into());
         }
         let holder = self.holders.get(&one);
-        one == other || (matches!(holder, Some(AddressHolder::Vip { .. })) && holder == self.holders.get(&other))
+        one == other || (self.main_vips.contains(&one) && holder == self.holders.get(&other))
     }
 
     fn find_forwarding(&self, transport: Transport, at: SocketAddr) -> Option<&Forwarding> {
@@ -218,6 +220,7 @@ mod tests {
             "peer" => [198, 18, 0, 9],
             "vip" => [10, 0, 0, 1],
             "second-vip" => [10, 0, 1, 1],
+            "third-vip" => [10, 0, 2, 1],
             "task" => [10, 0, 0, 17],
             "released" => [10, 0, 0, 18],
             "unknown" => [10, 0, 0, 19],
@@ -263,8 +266,10 @@ mod tests {
             holders: BTreeMap::from([
                 (address_of("vip"), AddressHolder::Vip { service: 1 }),
                 (address_of("second-vip"), AddressHolder::Vip { service: 1 }),
+                (address_of("third-vip"), AddressHolder::Vip { service: 1 }),
                 (address_of("task"), AddressHolder::LocalEndpoint { service: Some(1) }),
             ]),
+            main_vips: [address_of("second-vip")].into(),
             released: [address_of("released")].into(),
         }
     }
@@ -280,6 +285,13 @@ mod tests {
             (Udp, true, "peer:7 node:60", "task:54 peer:7", Some(PortUnpublished)),
             (Udp, true, "peer:7 node:2000", "second-vip:2000 peer:7", None),
             (Udp, true, "peer:7 node:2000", "task:2000 peer:7", Some(PortChanged)),
+            (
+                Udp,
+                true,
+                "peer:7 node:2000",
+                "third-vip:2000 peer:7",
+                Some(PortChanged),
+            ),
             // Connections.
             (Tcp, true, "peer:7 node:53", "node:53 peer:7", None),
             (Tcp, true, "peer:7 node:60", "task:54 peer:7", None),

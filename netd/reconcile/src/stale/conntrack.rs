@@ -143,6 +143,14 @@ impl ConntrackSweep {
         };
 
         for service in intent.services.values() {
+            // The first network that is not internal has the default route.
+            let names = service.spec.networks.iter();
+            let main = names.min_by_key(|name| intent.networks.get(*name).is_none_or(|network| network.internal));
+            if let Some(vip) = main.and_then(|name| service.vips.get(name)) {
+                translations.main_vips.insert(vip.v4.into());
+                translations.main_vips.extend(vip.v6.map(IpAddr::V6));
+            }
+
             for address in service_addresses(Some(service)) {
                 translations
                     .holders

@@ -105,6 +105,7 @@ fn one_transaction_replaces_the_table_of_an_older_release_and_keeps_its_rules() 
         );
         let mut expected = before;
         for (old, reordered) in [
+            ("priority srcnat", "priority 300"),
             (
                 "ip saddr 198.18.0.1 udp dport 4789",
                 "udp dport 4789 ip saddr 198.18.0.1",
