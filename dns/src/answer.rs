@@ -21,6 +21,9 @@ pub enum QueryAction {
     Reply,
     /// Ask an upstream resolver; `out` is empty.
     Forward,
+    /// Ask an upstream resolver, but send the denial in `out` unless that resolver knows the name. A service may
+    /// take the name at any moment, so clients must not cache an upstream denial, which can last for a day.
+    ForwardOrReply,
     /// Not a query, and a reply might start a loop; `out` is empty.
     Drop,
 }
@@ -100,6 +103,7 @@ fn answer_client(
         };
     }
 
+    let is_forwarded = matches!(found, LookupResult::UnknownHost { .. }) && task_view.is_some() && table.forwards(view);
     let mut reply = Reply::new(&query, transport, out);
     let has_records = write_records(table, &query, &found, shuffle_seed, &mut reply);
     if !has_records {
@@ -107,11 +111,15 @@ fn answer_client(
         reply.add_record(Section::Authority, ROOT, rtype::SOA, TTL, &[SOA]);
     }
     let code = match found {
-        LookupResult::NxDomain => rcode::NXDOMAIN,
+        LookupResult::NxDomain | LookupResult::UnknownHost { is_network: false } => rcode::NXDOMAIN,
         _ => rcode::NOERROR,
     };
     reply.finish(code);
-    QueryAction::Reply
+    if is_forwarded {
+        QueryAction::ForwardOrReply
+    } else {
+        QueryAction::Reply
+    }
 }
 
 fn reply_with_error(query: &Query<'_>, transport: Transport, code: u8, out: &mut Vec<u8>) -> QueryAction {

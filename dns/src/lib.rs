@@ -10,7 +10,7 @@
 //!
 //! - `X`, `tasks.X`, `<slot>.X` and `_port._proto.X` of a service X, also with one of its networks as a suffix;
 //! - aliases of endpoints in the view;
-//! - A, AAAA and SRV for any other single-label name;
+//! - a single label that is an alias anywhere in the cluster, except for the types NS and SOA;
 //! - reverse names of addresses in our subnets.
 //!
 //! Queries for zone keys (DS, DNSKEY) are always forwarded.

@@ -31,6 +31,11 @@ use crate::{
 pub(crate) enum LookupResult<'t> {
     /// Not a cluster name: forward the query.
     Foreign,
+    /// A single label that no service or alias has. Upstream servers may know such a host.
+    UnknownHost {
+        /// Whether a network of the view has this name, which then exists even without records.
+        is_network: bool,
+    },
     /// The name does not exist.
     NxDomain,
     /// The name exists but has no records: a network's name, or part of a reverse name.
@@ -121,10 +126,25 @@ fn look_up_labels<'t>(table: &'t NameTable, view: &View, labels: &[&[u8]], qtype
     }
 
     match look_up_service(table, view, labels, qtype) {
-        missed @ (LookupResult::Foreign | LookupResult::NxDomain | LookupResult::NoData) => {
-            look_up_alias(table, view, labels).map_or(missed, LookupResult::Alias)
+        missed @ (LookupResult::Foreign | LookupResult::NxDomain | LookupResult::UnknownHost { .. }) => {
+            match look_up_alias(table, view, labels) {
+                Some(addresses) => LookupResult::Alias(addresses),
+                None => hide_alias(table, labels, qtype, missed),
+            }
         }
         found => found,
+    }
+}
+
+/// Keeps a single label from upstream servers if it is an alias outside the view, or one of an unready endpoint.
+/// A host of that name would otherwise get the connections that were meant for the task.
+fn hide_alias<'t>(table: &NameTable, labels: &[&[u8]], qtype: u16, missed: LookupResult<'t>) -> LookupResult<'t> {
+    // The label may also be a top-level domain, whose zone a resolver in the task must find.
+    let is_alias = matches!(labels, [label] if table.has_alias(label)) && !matches!(qtype, rtype::NS | rtype::SOA);
+    match missed {
+        _ if !is_alias => missed,
+        LookupResult::UnknownHost { is_network: true } => LookupResult::NoData,
+        _ => LookupResult::NxDomain,
     }
 }
 
@@ -215,11 +235,8 @@ fn look_up_service<'t>(table: &'t NameTable, view: &View, labels: &[&[u8]], qtyp
         return if is_visible { found } else { LookupResult::NxDomain };
     }
 
-    // A single label names no public host, so queries for a host are answered here. Other types are forwarded,
-    // because the label may be a top-level domain.
     match (rest, qtype) {
-        ([], rtype::A | rtype::AAAA | rtype::SRV) if is_visible => LookupResult::NoData,
-        ([], rtype::A | rtype::AAAA | rtype::SRV) => LookupResult::NxDomain,
+        ([], rtype::A | rtype::AAAA | rtype::SRV) => LookupResult::UnknownHost { is_network: is_visible },
         _ => LookupResult::Foreign,
     }
 }

@@ -78,6 +78,8 @@ pub struct NameTable {
     pub(crate) services: Map<Label, ServiceNames>,
     /// Names of single endpoints, with dots. An address appears once for each endpoint that claims it.
     pub(crate) aliases: Map<AliasKey, Addresses>,
+    /// How many endpoints that are not ready have each alias.
+    unready_aliases: Map<Label, usize>,
     /// The addresses in `aliases` that must not resolve as `ALIAS.NETWORK`. See [`NameTable::set_untrusted`].
     pub(crate) short_only: Map<AliasKey, Addresses>,
     /// The services that have each alias.
@@ -277,6 +279,15 @@ fn active_aliases(row: &EndpointRow) -> impl Iterator<Item = &String> {
     names.iter()
 }
 
+/// The aliases that an endpoint has, but that do not resolve to it now.
+fn unready_aliases(row: &EndpointRow) -> impl Iterator<Item = Label> {
+    let names = match row.state {
+        EndpointState::Ready => &[],
+        _ => row.extras.aliases.names(),
+    };
+    names.iter().map(|name| name.as_bytes().into())
+}
+
 /// The address in the AAAA records of an endpoint's aliases.
 fn advertised_v6(row: &EndpointRow) -> Option<Ipv6Addr> {
     if row.ipv4_only { None } else { row.v6 }
@@ -339,6 +350,9 @@ impl NameTable {
 
     /// Adds the aliases of an endpoint on a live node.
     pub fn add_aliases(&mut self, row: &EndpointRow) {
+        for alias in unready_aliases(row) {
+            *self.unready_aliases.or_default(alias) += 1;
+        }
         for key in active_aliases(row).map(|alias| alias_key(row.vni, alias)) {
             self.aliases.or_default(key).add_endpoint(row);
         }
@@ -347,6 +361,14 @@ impl NameTable {
 
     /// Undoes [`NameTable::add_aliases`] for the same row.
     pub fn remove_aliases(&mut self, row: &EndpointRow) {
+        for alias in unready_aliases(row) {
+            match self.unready_aliases.get_mut(&alias) {
+                Some(count) if *count > 1 => *count -= 1,
+                _ => {
+                    self.unready_aliases.remove(&alias);
+                }
+            }
+        }
         for key in active_aliases(row).map(|alias| alias_key(row.vni, alias)) {
             let addresses = self.aliases.or_default(key.clone());
             addresses.remove_endpoint(row);
@@ -583,6 +605,13 @@ impl NameTable {
             return Some(alias);
         }
         Some(first)
+    }
+
+    /// Whether any service or endpoint has this alias, on any network and in any state.
+    pub(crate) fn has_alias(&self, alias: &[u8]) -> bool {
+        let mut keys = self.by_vni.keys().map(|vni| NameBuffer::alias_key(*vni, &[alias]));
+        self.unready_aliases.contains_key(alias)
+            || keys.any(|key| self.aliases.contains_key(&*key) || self.service_aliases.contains_key(&*key))
     }
 
     /// Whether an address lies in one of the cluster's networks.

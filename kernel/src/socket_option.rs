@@ -28,3 +28,18 @@ pub fn set_initial_sequence(socket: impl AsFd, sequence: u32) -> io::Result<()> 
     set(&socket, libc::IPPROTO_TCP, libc::TCP_QUEUE_SEQ, &sequence)?;
     set(&socket, libc::IPPROTO_TCP, libc::TCP_REPAIR, &TCP_REPAIR_OFF)
 }
+
+/// Returns the cookie of the calling thread's network namespace. Unlike an inode, it is not reused before a reboot.
+pub(crate) fn netns_cookie() -> io::Result<u64> {
+    /// Of asm-generic/socket.h, since Linux 5.14.
+    const SO_NETNS_COOKIE: i32 = 71;
+
+    let socket = std::os::unix::net::UnixDatagram::unbound()?;
+    let mut cookie = 0u64;
+    let mut length = size_of::<u64>() as libc::socklen_t;
+    let fd = socket.as_raw_fd();
+    let value = std::ptr::from_mut(&mut cookie).cast();
+    // SAFETY: `value` is writable for `length` bytes, and both outlive the call.
+    nix::Error::result(unsafe { libc::getsockopt(fd, libc::SOL_SOCKET, SO_NETNS_COOKIE, value, &mut length) })?;
+    Ok(cookie)
+}

@@ -304,9 +304,12 @@ fn add_task_routes(
     if defaults.has_several_networks || endpoint.shared {
         // A reply leaves by the interface of its source address, even to a peer in another of the task's networks.
         let table = names::table(endpoint.vni);
-        space
-            .routes
-            .insert(RouteKey { table, to: everything }, via_gateway.clone());
+        // Where `main` leads to this interface anyway, a second default route would only outlast a kill switch.
+        if !has_default_route || endpoint.shared {
+            space
+                .routes
+                .insert(RouteKey { table, to: everything }, via_gateway.clone());
+        }
         space
             .rules
             .insert(Rule::new(names::TASK_RULE_PRIORITY, address.into(), table));

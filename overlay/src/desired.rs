@@ -153,6 +153,9 @@ pub struct OverlayEndpoint {
     pub via_host: bool,
     /// The addresses in 169.254.0.0/16 that it may reach.
     pub open_link_local: BTreeSet<Ipv4Addr>,
+    /// Its DNS servers in 169.254.0.0/16. It may reach their port 53 alone, since a cloud's metadata may share the
+    /// address.
+    pub link_local_resolvers: BTreeSet<Ipv4Addr>,
 }
 
 impl OverlayEndpoint {

@@ -310,6 +310,13 @@ impl OverlayRows {
             };
             self.ep_extra.insert(key, PRESENT);
         }
+        for resolver in &endpoint.link_local_resolvers {
+            let key = EpExtraKey {
+                addr: Addr::v4(resolver.octets()),
+                ifindex: ifindex | abi::EXTRA_DESTINATION | abi::EXTRA_DNS_ONLY,
+            };
+            self.ep_extra.insert(key, PRESENT);
+        }
         for source in &endpoint.extra {
             let addr = encode_address(*source);
             self.ep_extra.insert(EpExtraKey { addr, ifindex }, PRESENT);

@@ -20,6 +20,8 @@ mod desired;
 mod ebpf;
 mod ebpf_rows;
 mod gateway_rows;
+mod handover;
+mod impairment;
 pub mod ipvs;
 pub mod multicast;
 pub mod names;
@@ -38,10 +40,12 @@ pub use desired::{DesiredOverlay, Gateway, Gateways, OverlayEndpoint, OverlayNet
 pub use ebpf::wanted_objects;
 pub use ebpf_rows::{OverlayRows, vip_route, vtep_in_maps, wanted_rows};
 pub use gateway_rows::{GatewayRows, gateway_rows};
+pub use handover::Handover;
+pub use impairment::{Impairment, NamespaceFault, find_impairments};
 pub use objects::{
-    Filter, FilterPosition, Link, LinkKind, Ns, ObservedLink, ObservedNamespace, ObservedObjects, ObservedSandbox,
-    PeerIn, Range, Route, RouteKey, RouteKind, Rule, Sandbox, Stray, Suppress, Sysctl, Tunnel, WantedNamespace,
-    WantedObjects, merge_into_ranges,
+    Filter, FilterPosition, ForeignRoute, Link, LinkKind, Ns, ObservedLink, ObservedNamespace, ObservedObjects,
+    ObservedSandbox, PeerIn, Range, Route, RouteKey, RouteKind, Rule, Sandbox, Stray, Suppress, Sysctl, Tunnel,
+    WantedNamespace, WantedObjects, merge_into_ranges,
 };
 pub use plan::{ChangedEndpoints, Conflict, EndpointPart, OverlayPlan, plan, plan_growth};
 pub use protection::{Protection, TunnelKind, VpnState, inner_address};

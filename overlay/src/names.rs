@@ -37,10 +37,10 @@ pub const DEVICE_GROUP: u32 = 110;
 pub const GATEWAY4: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
 /// A task's IPv6 gateway.
 pub const GATEWAY6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
-/// Priority of the rules of tasks with several networks: before `main` (32766), after `local` (0).
+/// Priority of the host's rules for replies: before `main` (32766), after `local` (0).
 pub const RULE_PRIORITY: u32 = 1100;
-/// Priority of a task's source rules: right before `main`.
-pub const TASK_RULE_PRIORITY: u32 = 32_765;
+/// Priority of the rules of tasks with several networks. It is the last before `main`, so a task's own rules win.
+pub const TASK_RULE_PRIORITY: u32 = 32765;
 /// Metric of a route that yields to those of other programs. The defaults are 0 for IPv4 and 1024 for IPv6.
 pub const FALLBACK_METRIC: u32 = 2048;
 /// Base of the routing tables in tasks with several networks. The low 24 bits hold the VNI.

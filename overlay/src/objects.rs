@@ -15,7 +15,11 @@ use std::{
 use ipnet::IpNet;
 use model::{EndpointId, Mac, Vni};
 
-use crate::tc_filter::{Classifier, FilterHook, MaskedMark};
+use crate::{
+    handover::Handover,
+    names::FALLBACK_METRIC,
+    tc_filter::{Classifier, FilterHook, MaskedMark},
+};
 
 /// The kernel's `RT_TABLE_MAIN`.
 pub(crate) const MAIN_TABLE: u32 = 254;
@@ -123,7 +127,7 @@ pub struct Route {
     pub via: Option<IpAddr>,
     /// Preferred source.
     pub source: Option<IpAddr>,
-    /// Whether it yields to other programs' routes, by having [`FALLBACK_METRIC`](crate::names::FALLBACK_METRIC).
+    /// Whether it yields to other programs' routes, by having [`FALLBACK_METRIC`].
     pub fallback: bool,
 }
 
@@ -139,6 +143,17 @@ impl Route {
         }
     }
 
+    /// The metric that the kernel shows for this route.
+    pub(crate) fn metric(&self, key: &RouteKey) -> u32 {
+        const IP6_RT_PRIO_USER: u32 = 1024;
+
+        match key.to {
+            _ if self.fallback => FALLBACK_METRIC,
+            IpNet::V4(_) => 0,
+            IpNet::V6(_) => IP6_RT_PRIO_USER,
+        }
+    }
+
     /// A route that ends in the namespace itself.
     pub fn on_loopback(kind: RouteKind) -> Self {
         Route {
@@ -149,6 +164,15 @@ impl Route {
             fallback: false,
         }
     }
+}
+
+/// A route in a task's namespace that netd has not written.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ForeignRoute {
+    pub key: RouteKey,
+    /// `None` if the route rejects or discards its packets.
+    pub link: Option<String>,
+    pub metric: u32,
 }
 
 /// A policy rule: matching packets use `table`.
@@ -293,6 +317,8 @@ pub struct WantedObjects {
     pub socket_namespaces: BTreeMap<String, PathBuf>,
     /// Tasks' namespaces.
     pub tasks: BTreeMap<PathBuf, WantedNamespace>,
+    /// The records of those that belong to their tasks. A plan repairs only the others.
+    pub handovers: BTreeMap<PathBuf, Handover>,
     /// The packet filter.
     pub filter: Option<Filter>,
     /// `table inet netd` belongs to another plan: it is neither read nor changed.
@@ -368,6 +394,27 @@ pub struct ObservedNamespace {
     pub classifiers: BTreeMap<FilterPosition, Option<Classifier>>,
     /// Current values of the wanted sysctls. Keys that the kernel lacks are absent.
     pub sysctls: BTreeMap<String, String>,
+    /// In a task: the kernel's number for the namespace, which no other one gets until the next boot.
+    pub cookie: u64,
+    /// In a task: the addresses without netd's mark, each with its device.
+    pub foreign_addresses: Vec<(String, IpNet)>,
+    /// In a task: the routes without netd's mark. Of very many, only the widest are listed.
+    pub foreign_routes: Vec<ForeignRoute>,
+}
+
+impl ObservedNamespace {
+    /// Finds the interface that netd has created as `name`. The task may have changed either its name or its alias.
+    pub(crate) fn find_interface(&self, name: &str, link: &Link) -> Option<(&String, &ObservedLink)> {
+        let by_alias = self
+            .links
+            .iter()
+            .find(|(_, device)| device.alias.as_ref() == Some(&link.alias));
+        by_alias.or_else(|| {
+            self.links
+                .get_key_value(name)
+                .filter(|(_, device)| device.peer.is_some())
+        })
+    }
 }
 
 /// Where a filter stands in the kernel.

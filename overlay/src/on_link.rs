@@ -114,14 +114,14 @@ fn add_ipv6_rules(space: &mut WantedNamespace, addresses: &[TaskAddress]) {
 
 /// Keeps the later rules from sending a reply to a peer in another of the task's networks out of that interface.
 fn keep_replies_on_interface(space: &mut WantedNamespace, own: &TaskAddress, others: &[&TaskAddress]) {
-    let meets_later_rules = own.address.is_ipv6() || own.bypasses_main();
-    if others.is_empty() || !meets_later_rules {
-        return;
-    }
-
     let table = names::table(own.vni);
     for &to in others.iter().flat_map(|other| &other.subnets) {
         space.routes.insert(RouteKey { table, to }, own.via_node.clone());
+    }
+
+    let meets_later_rules = own.address.is_ipv6() || own.bypasses_main();
+    if others.is_empty() || !meets_later_rules {
+        return;
     }
     space.rules.insert(Rule {
         suppress: Suppress::up_to(0),

@@ -25,6 +25,7 @@ mod story;
 pub mod swarm;
 mod trace;
 mod traffic;
+pub mod vpn;
 
 pub use dns::*;
 pub use flows::*;

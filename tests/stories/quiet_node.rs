@@ -226,13 +226,10 @@ fn rests(host: &Host) -> Result<()> {
 }
 
 fn objects_are_repaired(host: &Host) -> Result<()> {
-    let mut in_tasks = vec![
-        ("ip -n t7 route flush default", "ip -n t7 route | grep default"),
-        (
-            "ip -n t8 neighbour flush nud permanent",
-            "ip -n t8 neighbour | grep PERMANENT",
-        ),
-    ];
+    let mut in_tasks = vec![(
+        "ip -n t8 neighbour flush nud permanent",
+        "ip -n t8 neighbour | grep PERMANENT",
+    )];
     let dns_rules = "ip netns exec t9 nft list table inet netd-dns";
     if host.sh(dns_rules)?.success() {
         in_tasks.push(("ip netns exec t9 nft flush ruleset", dns_rules));

@@ -4,7 +4,7 @@ use hickory_proto::rr::RecordType;
 use model::{EndpointRow, EndpointState};
 
 use super::{APP, DB, ask, endpoint, endpoints, intent, query, table, view};
-use crate::{NameTable, Transport};
+use crate::{NameTable, QueryAction, Transport, View};
 
 fn named(host: u8, state: EndpointState, names: &[&str]) -> EndpointRow {
     let mut row = endpoint(APP, "web", None, host, state);
@@ -102,4 +102,42 @@ fn a_star_in_an_alias_matches_only_itself() {
     let answer = |name| first_answer(&names, name, RecordType::A);
     assert_eq!(answer("*.example.test.").as_deref(), Some("10.77.0.2"));
     assert_eq!(answer("www.example.test."), None);
+}
+
+#[test]
+fn a_name_without_a_dot_is_forwarded_unless_the_cluster_has_it() {
+    let mut intent = intent();
+    let web = intent.services.get_mut(&"web".parse::<model::Name>().unwrap()).unwrap();
+    web.spec
+        .aliases
+        .entry("app".parse().unwrap())
+        .or_default()
+        .add("shop")
+        .unwrap();
+    let rows = [
+        named(201, EndpointState::Ready, &["pool"]),
+        named(202, EndpointState::Starting, &["late"]),
+    ];
+    let names = NameTable::new(&intent, &rows);
+    let shut_in = View {
+        is_shut_in: true,
+        ..view(&[APP])
+    };
+
+    for (view, name, expected) in [
+        (view(&[APP]), "nas.", QueryAction::ForwardOrReply),
+        (view(&[]), "nas.", QueryAction::ForwardOrReply),
+        (view(&[APP]), "app.", QueryAction::ForwardOrReply),
+        (shut_in, "nas.", QueryAction::Reply),
+        (view(&[APP]), "late.", QueryAction::Reply),
+        (view(&[]), "web.", QueryAction::Reply),
+        (view(&[]), "shop.", QueryAction::Reply),
+        (view(&[]), "POOL.", QueryAction::Reply),
+    ] {
+        let mut denial = Vec::new();
+        let query = query(name, RecordType::A, None);
+        let action = crate::answer(&names, &view, &query, Transport::Udp, 0, &mut denial);
+        assert_eq!(action, expected, "{name} in {view:?}");
+        assert!(super::parse(&denial).answers.is_empty(), "{name} in {view:?}");
+    }
 }

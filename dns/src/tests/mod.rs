@@ -167,11 +167,11 @@ pub(super) fn parse(message: &[u8]) -> Message {
     Message::from_bytes(message).unwrap_or_else(|e| panic!("hickory cannot read {message:02x?}: {e}"))
 }
 
-/// Returns the reply, or `None` if the query is forwarded.
+/// Returns the reply, or `None` if only an upstream server can give one.
 pub(super) fn ask(t: &NameTable, v: &View, query: &[u8], transport: Transport, spin: u32) -> Option<Message> {
     let mut out = vec![1, 2, 3];
     match answer(t, v, query, transport, spin, &mut out) {
-        QueryAction::Reply => Some(parse(&out)),
+        QueryAction::Reply | QueryAction::ForwardOrReply => Some(parse(&out)),
         QueryAction::Forward => {
             assert!(out.is_empty());
             None

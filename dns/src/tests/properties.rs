@@ -101,12 +101,12 @@ proptest! {
                 prop_assert_eq!(m.metadata.id.to_be_bytes(), [q[0], q[1]]);
                 prop_assert!(tr == Transport::Tcp || out.len() <= 1232);
             }
-            QueryAction::Forward => prop_assert!(UpstreamQuery::parse(&q, tr).is_some()),
+            QueryAction::Forward | QueryAction::ForwardOrReply => prop_assert!(UpstreamQuery::parse(&q, tr).is_some()),
             QueryAction::Drop => prop_assert!(out.is_empty()),
         }
     }
 
-    /// Never forwarded: service and task names, single-label addresses, reverse names of our subnets, and queries from
+    /// Never forwarded: service and task names, reverse names of our subnets, and queries from
     /// fully internal views.
     #[test]
     fn nothing_of_ours_is_forwarded(q in wellformed(), v in any_view()) {
@@ -117,7 +117,7 @@ proptest! {
         let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
         let host = matches!(m.queries[0].query_type(), RecordType::A | RecordType::AAAA | RecordType::SRV);
         let ours = host && match labels.as_slice() {
-            [_] | ["tasks" | "1" | "2", "web" | "pg"] => true,
+            ["web" | "pg"] | ["tasks" | "1" | "2", "web" | "pg"] => true,
             [.., "web", "app" | "db"] | [.., "pg", "db"] => labels.len() == 2 || ["tasks", "1", "2"].contains(&labels[0]) && labels.len() == 3,
             _ => false,
         };

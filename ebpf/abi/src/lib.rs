@@ -273,6 +273,8 @@ pub const EP_EXTRA: u16 = 4;
 
 /// In [`EpExtraKey::ifindex`]: the address is no source, but a link-local destination that the interface may reach.
 pub const EXTRA_DESTINATION: u32 = 1 << 31;
+/// With [`EXTRA_DESTINATION`]: only port 53 is open. It is part of the key, so that an older program opens nothing.
+pub const EXTRA_DNS_ONLY: u32 = 1 << 30;
 
 /// Key of map `ep_extra`: a further source address that an interface may use. Value: `u32` 1.
 #[repr(C)]

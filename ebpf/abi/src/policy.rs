@@ -82,6 +82,8 @@ pub mod probe {
     pub const ANNOUNCED: u8 = 1;
     /// The guard has let the SYN pass.
     pub const PASSED: u8 = 2;
+    /// No probe, but a DNS query that netd sends for the task. It may carry data.
+    pub const QUERY: u8 = 3;
     /// The entry of a probe is void after this many ticks.
     pub const LIFETIME: u32 = 30;
 }

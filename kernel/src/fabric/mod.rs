@@ -19,6 +19,7 @@ mod host_reading;
 mod observe;
 mod read_namespace;
 mod sandbox;
+mod task_watch;
 pub(crate) mod tc_probe;
 
 use std::{
@@ -30,10 +31,11 @@ use std::{
 use overlay::{Abilities, DesiredOverlay, ObservedObjects, OverlayPlan, OverlayStep, WantedObjects};
 
 pub use self::{
-    apply::{apply, tunnel_ifindex},
+    apply::{apply, remove_rules, tunnel_ifindex},
     cache::NamespaceCache,
     endpoints::{EndpointRound, reconcile_endpoints},
     observe::observe,
+    task_watch::{TaskEvents, TaskWatch},
 };
 use crate::modules::MissingFeature;
 use crate::{
@@ -79,6 +81,8 @@ pub enum StepError {
     Sysctl(#[from] SysctlError),
     #[error("the packet filter cannot be written")]
     Filter(#[from] FirewallError),
+    #[error("cannot identify the namespace")]
+    Cookie(#[source] io::Error),
     #[error("cannot open the flow program")]
     Program(#[source] io::Error),
     /// The step's device does not exist.

@@ -11,13 +11,14 @@ use super::{
     Observation, ObserveError, StepError,
     cache::{CachedTask, NamespaceCache, Subscription},
     host_reading::HostReading,
-    read_namespace::{read_objects, read_sysctls},
+    read_namespace::{read_sysctls, read_task_objects},
     sandbox,
 };
 use crate::{
     firewall::{FirewallError, ebpf_table::TableState},
     netns::{self, Netns},
     rtnl::Rtnl,
+    socket_option::netns_cookie,
 };
 
 /// Reads the host's (the calling thread's) namespace, the sandboxes, and the task namespaces in `wanted`.
@@ -118,7 +119,8 @@ pub(super) fn read_task(
         // Subscribe first, so that no change after the reading is missed. Without a subscription nothing would
         // invalidate the reading, so it is not cached.
         let subscribed = cache.and_then(|cache| Some((cache, Subscription::open(&netns)?)));
-        let mut namespace = read_objects(&mut Rtnl::open()?)?;
+        let mut namespace = read_task_objects(&mut Rtnl::open()?)?;
+        namespace.cookie = netns_cookie().map_err(StepError::Cookie)?;
         namespace.sysctls = read_sysctls(wanted, |device| !namespace.links.contains_key(device))?;
         if let Some((cache, subscription)) = subscribed {
             let task = CachedTask {

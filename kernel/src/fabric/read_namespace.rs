@@ -1,20 +1,23 @@
 //! Reads the links, addresses, routes, filters and sysctls of one namespace.
 //!
 //! All links are reported. Of the other objects only netd's are: a device's alias, or the protocol number
-//! of a route, neighbour or rule, marks them.
+//! of a route, neighbour or rule, marks them. In a task, the other addresses and routes are listed apart.
 
 use std::collections::BTreeMap;
 
 use ebpf_abi::ipvs::role;
 use overlay::{
-    FilterPosition, MaskedMark, Match, ObservedLink, ObservedNamespace, Route, RouteKey, RouteKind, Rule, Tunnel,
-    WantedNamespace, names,
+    FilterPosition, ForeignRoute, MaskedMark, Match, ObservedLink, ObservedNamespace, Route, RouteKey, RouteKind, Rule,
+    Tunnel, WantedNamespace, names,
 };
 
 use crate::{
     rtnl::{self, Link, PROTOCOL, Rtnl, RtnlError, tc::ObservedFilter},
     sysctl::{SysctlError, Sysctls},
 };
+
+/// Bounds the memory for a task that runs a routing daemon.
+const MAX_FOREIGN_ROUTES: usize = 256;
 
 /// Reads the current values of the wanted sysctls in the calling thread's namespace.
 pub(super) fn read_sysctls(
@@ -141,6 +144,45 @@ pub(super) fn read_host(rtnl: &mut Rtnl) -> Result<ObservedNamespace, RtnlError>
 
 /// Reads everything except sysctls and the objects specific to sandboxes.
 pub(super) fn read_objects(rtnl: &mut Rtnl) -> Result<ObservedNamespace, RtnlError> {
+    let addresses = rtnl.addresses()?;
+    let routes = rtnl.routes_of_any_kind()?;
+    read_marked_objects(rtnl, &addresses, &routes)
+}
+
+/// Like [`read_objects`], and also lists the addresses and routes that the task or its runtime has added.
+pub(super) fn read_task_objects(rtnl: &mut Rtnl) -> Result<ObservedNamespace, RtnlError> {
+    let addresses = rtnl.addresses()?;
+    let mut routes = rtnl.routes_of_any_kind()?;
+    let mut observed = read_marked_objects(rtnl, &addresses, &routes)?;
+    let link_names = BTreeMap::from_iter(observed.links.iter().map(|(name, link)| (link.index, name.clone())));
+
+    observed.foreign_addresses = addresses
+        .iter()
+        .filter_map(|address| Some((link_names.get(&address.index)?.clone(), address.net)))
+        .filter(|address| !observed.addresses.contains(address))
+        .collect();
+
+    routes.retain(|route| route.protocol != PROTOCOL && route.kind != rtnl::RouteKind::Local);
+    routes.sort_by_key(|route| route.to.prefix_len());
+    for route in routes.iter().take(MAX_FOREIGN_ROUTES) {
+        observed.foreign_routes.push(ForeignRoute {
+            key: RouteKey {
+                table: route.table,
+                to: route.to,
+            },
+            link: link_names.get(&route.index).cloned(),
+            metric: route.metric,
+        });
+    }
+    Ok(observed)
+}
+
+/// Picks netd's own from `addresses` and `routes`, and reads the links, neighbours and rules.
+fn read_marked_objects(
+    rtnl: &mut Rtnl,
+    addresses: &[rtnl::Address],
+    routes: &[rtnl::Route],
+) -> Result<ObservedNamespace, RtnlError> {
     let links = rtnl.links()?;
     let link_names: BTreeMap<u32, &str> = links.iter().map(|link| (link.index, link.name.as_str())).collect();
     let name_of = |index: u32| link_names.get(&index).map(|name| (*name).to_owned());
@@ -157,7 +199,7 @@ pub(super) fn read_objects(rtnl: &mut Rtnl) -> Result<ObservedNamespace, RtnlErr
         ..ObservedNamespace::default()
     };
 
-    for address in rtnl.addresses()?.into_iter().filter(|address| address.no_prefix_route) {
+    for address in addresses.iter().filter(|address| address.no_prefix_route) {
         if let Some(&link) = ours.get(&address.index) {
             observed.addresses.insert((link.to_owned(), address.net));
         }
@@ -172,11 +214,7 @@ pub(super) fn read_objects(rtnl: &mut Rtnl) -> Result<ObservedNamespace, RtnlErr
             .extend(name_of(neighbour.index).map(|link| ((link, neighbour.address), neighbour.mac)));
     }
 
-    for route in rtnl
-        .routes_of_any_kind()?
-        .into_iter()
-        .filter(|route| route.protocol == PROTOCOL)
-    {
+    for route in routes.iter().filter(|route| route.protocol == PROTOCOL) {
         let key = RouteKey {
             table: route.table,
             to: route.to,

@@ -150,6 +150,7 @@ impl World {
         for (id, net, n, task, interface) in ids {
             let ep = OverlayEndpoint {
                 open_link_local: Default::default(),
+                link_local_resolvers: Default::default(),
                 vni: vni(*net),
                 netns: self.path(task),
                 interface: (*interface).to_owned(),

@@ -59,12 +59,16 @@ pub fn watch() -> io::Result<Changes> {
 }
 
 /// Removes the rules from the calling thread's namespace, if it has them.
-pub fn remove() -> Result<(), FirewallError> {
-    let removed = batch::transact::<FirewallError>(&mut batch::open()?, |socket, _| {
+///
+/// Returns the socket that it has used. Closing that waits for an RCU grace period, which a caller in a hurry can
+/// leave to another thread.
+pub fn remove() -> Result<impl Send + 'static, FirewallError> {
+    let mut socket = batch::open()?;
+    let removed = batch::transact::<FirewallError>(&mut socket, |socket, _| {
         let existing = read::rule_comments(socket, TABLE)?;
         Ok(Vec::from_iter(existing.map(|_| encode::delete_table(TABLE))))
     });
-    removed.map(drop)
+    removed.map(|_| socket)
 }
 
 /// Builds the input chain for queries to `server`, and the output chain for its replies.

@@ -3,7 +3,10 @@
 //! Unlike [`Socket`](super::Socket) it allocates no receive buffer, so netd can afford one in the namespace
 //! of each task.
 
-use std::{io, os::fd::AsRawFd};
+use std::{
+    io,
+    os::fd::{AsFd, AsRawFd, BorrowedFd},
+};
 
 use nix::sys::socket::{MsgFlags, recv};
 
@@ -43,5 +46,11 @@ impl Changes {
                 Err(_) => return true,
             }
         }
+    }
+}
+
+impl AsFd for Changes {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
     }
 }

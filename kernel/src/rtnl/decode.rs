@@ -150,7 +150,7 @@ fn try_routes(message: RouteMessage) -> Option<Vec<Route>> {
     let kind = match message.header.kind {
         RouteType::Unicast => RouteKind::Unicast,
         RouteType::Local => RouteKind::Local,
-        RouteType::Unreachable => RouteKind::Unreachable,
+        RouteType::Unreachable | RouteType::BlackHole | RouteType::Prohibit => RouteKind::Unreachable,
         _ => return None,
     };
     let unspecified: IpAddr = match message.header.address_family {

@@ -94,7 +94,7 @@ pub enum RouteKind {
     #[default]
     Unicast,
     Local,
-    /// Answers "unreachable". It has no device; IPv6 shows `lo`.
+    /// Answers "unreachable". It has no device; IPv6 shows `lo`. `blackhole` and `prohibit` are read as this too.
     Unreachable,
 }
 

@@ -67,6 +67,8 @@ pub struct Reconciled {
     pub bypassed: Vec<model::api::PortGuard>,
     /// Problems by endpoint.
     pub endpoints: BTreeMap<EndpointId, String>,
+    /// The endpoints that changes in their own namespaces keep from answering. That is no problem of the node.
+    pub impaired: BTreeMap<EndpointId, overlay::Impairment>,
     /// Host-side interface index of each fully attached endpoint.
     pub attached: Map<EndpointId, u32>,
     /// The endpoints to which policy denies all outside destinations.

@@ -104,7 +104,8 @@ impl DatapathHandle {
     }
 }
 
-/// Watches [`Reconciled::attached`] and [`Reconciled::shut_in`] alone. Most passes leave them as they are.
+/// Watches [`Reconciled::attached`], [`Reconciled::impaired`] and [`Reconciled::shut_in`] alone. Most passes
+/// leave them as they are.
 pub(crate) struct AttachmentChanges {
     status: watch::Receiver<Arc<Reconciled>>,
     previous: Arc<Reconciled>,
@@ -120,7 +121,11 @@ impl AttachmentChanges {
     pub(crate) async fn changed(&mut self) -> Result<(), watch::error::RecvError> {
         let current = self
             .status
-            .wait_for(|current| current.attached != self.previous.attached || current.shut_in != self.previous.shut_in)
+            .wait_for(|current| {
+                current.attached != self.previous.attached
+                    || current.impaired != self.previous.impaired
+                    || current.shut_in != self.previous.shut_in
+            })
             .await?
             .clone();
         self.previous = current;

@@ -54,6 +54,7 @@ impl Agent {
                 .address_problem(&intent, self.me)
                 .map(|problem| problem.to_string())
                 .or_else(|| endpoint.problem.clone())
+                .or_else(|| endpoint.impairment.fault.map(describe_fault))
                 .or_else(|| self.names.namespace_problem(&endpoint.netns)),
             extras: EndpointExtras {
                 healthy: endpoint.health(),
@@ -142,4 +143,11 @@ impl Agent {
         }
         view.ok_or_else(|| not_found(id))
     }
+}
+
+fn describe_fault(fault: overlay::NamespaceFault) -> String {
+    model::hint::inline(
+        &fault.to_string(),
+        "undo that change in the namespace, or attach it anew",
+    )
 }

@@ -210,13 +210,17 @@ pub fn served_namespaces(
             address: if endpoint.docker { ADDRESS } else { address },
             servers: endpoint.dns.clone(),
             docker: endpoint.docker,
+            guards: Vec::new(),
             falls_back_to_host: !endpoint.follows_swarm,
         };
         let empty_view = dns::View {
             networks: Vec::new(),
             is_shut_in: true,
         };
-        let (_, view) = namespaces.entry(&endpoint.netns).or_insert((namespace, empty_view));
+        let (namespace, view) = namespaces.entry(&endpoint.netns).or_insert((namespace, empty_view));
+        if !namespace.servers.is_empty() {
+            namespace.guards.push(endpoint.guard_number(id));
+        }
         // A namespace is shut in only if all of its endpoints are.
         view.is_shut_in &= shut_in.contains(id);
 

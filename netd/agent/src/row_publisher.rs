@@ -108,7 +108,7 @@ impl RowPublisher<'_> {
         let intent = self.view.intent();
         let (_, network) = intent.network_by_vni(endpoint.vni)?;
         let v6 = match network.v6(endpoint.offset) {
-            Some(address) if has_ipv6() => Some(address),
+            Some(address) if has_ipv6() && !endpoint.impairment.lacks_ipv6 => Some(address),
             _ => None,
         };
         let modes = policy::modes::of_endpoint(&intent, endpoint.service.as_ref(), &endpoint.network, &[]);

@@ -97,9 +97,19 @@ impl HeldOverlay {
             return None;
         }
 
-        let part = EndpointPart::new(&self.desired, changed, |part| kind.want(part))?;
+        let mut part = EndpointPart::new(&self.desired, changed, |part| kind.want(part))?;
+        for endpoint in part.before.endpoints.values() {
+            if !part.wanted.tasks.contains_key(&endpoint.netns) {
+                pass.task_namespaces.release(&endpoint.netns, pass.endpoints);
+            }
+        }
+        pass.task_namespaces
+            .add_handovers(&mut part.wanted, pass.intent, pass.endpoints);
+
         let before = entries(self, &part.before);
         let round = fabric::reconcile_endpoints(&part, pass.namespaces)?;
+        pass.task_namespaces
+            .record_plan(&part.wanted, &round.plan, &round.report, pass.endpoints);
         outcome.writes += round.report.done as u64;
         for step in &round.plan.steps {
             tracing::debug!("overlay, for endpoints alone: {step}");

@@ -37,6 +37,7 @@ mod reserved_ports;
 mod rule_locations;
 mod stale;
 mod sysctl_restore;
+mod task_namespaces;
 mod unused_networks;
 mod veth_events;
 mod wake;
@@ -95,6 +96,7 @@ impl Reconciler {
 
         watch_rtnetlink(resync.clone(), status.clone())?;
         watch_ipsec_policies(resync.clone())?;
+        kernel.task_namespaces.watch_changes(resync.clone())?;
         // A data path that caches its rules polls them for changes itself.
         let resync_on_own_rules = !kernel.polls_own_rules();
         watch_nftables(resync.clone(), resync_on_own_rules, kernel.foreign_chains_changed())?;

@@ -60,6 +60,8 @@ pub struct PassOutcome {
     pub endpoints: BTreeMap<EndpointId, String>,
     /// Those of them whose namespace is gone.
     pub gone: BTreeSet<EndpointId>,
+    /// The endpoints that changes in their own namespaces keep from answering. That is no problem of the node.
+    pub impaired: BTreeMap<EndpointId, overlay::Impairment>,
     /// Host-side interface index of each fully attached endpoint.
     pub attached: Map<EndpointId, u32>,
     /// The endpoints that policy lets reach nothing outside.

@@ -41,6 +41,7 @@ use crate::{
     reserved_ports::{PublishedPortNumbers, ReservedPorts, TaskReservedPorts},
     stale::ConntrackSweep,
     sysctl_restore::SysctlRestore,
+    task_namespaces::TaskNamespaces,
     unused_networks::UnusedNetworks,
 };
 
@@ -69,6 +70,7 @@ pub struct KernelHandles {
     conntrack: ConntrackSweep,
     unused_networks: UnusedNetworks,
     namespaces: NamespaceCache,
+    pub(crate) task_namespaces: TaskNamespaces,
     /// The host as last read, with its data-path address. Each change of it raises an event, and so a resync.
     cached_host: Option<(IpAddr, host::Host)>,
 }
@@ -176,6 +178,7 @@ impl KernelHandles {
             conntrack: ConntrackSweep::default(),
             unused_networks: UnusedNetworks::default(),
             namespaces: NamespaceCache::default(),
+            task_namespaces: TaskNamespaces::open(config).map_err(KernelError::TaskWatch)?,
             cached_host: None,
         })
     }
@@ -310,6 +313,7 @@ impl KernelHandles {
     /// Removes all of netd's kernel objects.
     pub fn unload(&mut self) -> Result<(), KernelError> {
         self.namespaces = NamespaceCache::default();
+        self.task_namespaces.release_unwanted(&Default::default(), &Map::new());
         self.rtnl.remove_floating_addresses(|_| true)?;
         // Syncing with no ports releases all reservations.
         let no_ports = PortSet::default();
@@ -362,6 +366,7 @@ impl KernelHandles {
             outcome.problems.push(chain(&e));
         }
 
+        self.task_namespaces.report_impairments(intent, endpoints, &mut outcome);
         outcome.bypassed = self.foreign_chains.bypassed().to_vec();
         let mut tunnel = TunnelKind::Plain;
         let node_problem = outcome.node_problem().cloned();
@@ -422,6 +427,7 @@ impl KernelHandles {
             observed_host,
             sysctl_restore: &mut self.sysctl_restore,
             namespaces: &mut self.namespaces,
+            task_namespaces: &mut self.task_namespaces,
             host,
         };
         // The remaining steps run even if the data path fails.

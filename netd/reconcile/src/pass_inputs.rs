@@ -13,6 +13,7 @@ use crate::{
     error::KernelError,
     outcome::PassOutcome,
     sysctl_restore::SysctlRestore,
+    task_namespaces::TaskNamespaces,
 };
 
 /// The state of the cluster and the host for one pass, and the kernel caches that both data paths share.
@@ -26,6 +27,7 @@ pub(crate) struct PassInputs<'a> {
     pub(crate) observed_host: Host,
     pub(crate) sysctl_restore: &'a mut SysctlRestore,
     pub(crate) namespaces: &'a mut NamespaceCache,
+    pub(crate) task_namespaces: &'a mut TaskNamespaces,
     /// Host facts for the view. The data path adds its own findings.
     pub(crate) host: HostFacts,
 }
@@ -34,7 +36,7 @@ impl PassInputs<'_> {
     /// Makes devices, addresses, routes and sysctls match `wanted`. Returns what was observed, planned and done.
     pub(crate) fn apply_objects(
         &mut self,
-        wanted: WantedObjects,
+        mut wanted: WantedObjects,
         outcome: &mut PassOutcome,
     ) -> Result<Round, KernelError> {
         let extent = if self.inputs.only_add {
@@ -44,9 +46,18 @@ impl PassInputs<'_> {
         };
 
         self.sysctl_restore.record_originals(&wanted.host.sysctls)?;
+        if extent == Extent::All {
+            self.task_namespaces.release_unwanted(&wanted, self.endpoints);
+        }
+        self.task_namespaces
+            .add_handovers(&mut wanted, self.intent, self.endpoints);
+
         let round = fabric::reconcile_cached(wanted, self.namespaces, extent)?;
         outcome.record_round(&round, self.endpoints);
+        self.task_namespaces.find_impairments(&round);
         if extent == Extent::All {
+            self.task_namespaces
+                .record_plan(&round.wanted, &round.plan, &round.report, self.endpoints);
             outcome.writes += self.sysctl_restore.restore_unwanted(&round.wanted.host.sysctls)?;
         }
         Ok(round)

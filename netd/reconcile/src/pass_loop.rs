@@ -419,6 +419,8 @@ impl PassLoop {
         let reattached = before.attached.diff(&outcome.attached).map(|(id, ..)| id);
         let due = changed
             .chain(reattached)
+            .chain(before.impaired.keys())
+            .chain(outcome.impaired.keys())
             .chain(before.endpoints.keys())
             .chain(outcome.endpoints.keys());
 
@@ -426,9 +428,14 @@ impl PassLoop {
         for (id, endpoint) in due.filter_map(|id| self.endpoints.get_key_value(id)) {
             let attached = outcome.attached.contains_key(id);
             let problem = outcome.endpoints.get(id);
-            if endpoint.attached != attached || endpoint.problem.as_ref() != problem {
+            let impairment = outcome.impaired.get(id).copied().unwrap_or_default();
+            if endpoint.attached != attached
+                || endpoint.impairment != impairment
+                || endpoint.problem.as_ref() != problem
+            {
                 table.update_volatile(id, |endpoint| {
                     endpoint.attached = attached;
+                    endpoint.impairment = impairment;
                     endpoint.problem = problem.cloned();
                 });
                 // Visit it again next time: an endpoint recreated with this id could equal the old snapshot.
@@ -543,6 +550,7 @@ impl PassLoop {
             bypassed: outcome.bypassed,
             endpoints: outcome.endpoints,
             attached: outcome.attached,
+            impaired: outcome.impaired,
             shut_in: outcome.shut_in,
             policy_failure: outcome.policy_failure,
             unguarded: outcome.unguarded,

@@ -414,11 +414,15 @@ fn no_route(plan: &Plan, node: &str, to: SocketAddr, why: &str) -> Hop {
     } else {
         ("no_route", why)
     };
+    let hint = match plan.source.task() {
+        Some(task) if !plan.internal => format!("check the networks of {task}, and the routes that it has set itself"),
+        _ => "netctl network ls".to_owned(),
+    };
     failed(
         HopKind::Source,
         node,
         reason,
         format!("the client has no route to {}: {why}", to.ip()),
-        "netctl network ls",
+        hint,
     )
 }

@@ -8,6 +8,8 @@ use model::api::{Hop, HopKind, HopState};
 pub(crate) mod reason {
     /// The packet did not leave its sender.
     pub(crate) const NOT_SENT: &str = "not_sent";
+    /// A task's own routes or devices keep the packet from netd.
+    pub(crate) const TASK_ROUTE: &str = "task_route";
     /// The receiving node did not see the packet.
     pub(crate) const LOST: &str = "lost";
     /// The probe got no answer, and the receiving node could not be asked what it saw.

@@ -212,11 +212,24 @@ pub(crate) struct Report {
     pub listeners: Vec<Listener>,
     /// The tasks that have not joined the probe's multicast group.
     pub non_members: Vec<Place>,
+    /// The packets that tasks route past netd.
+    pub task_routes: Vec<TaskRoute>,
+    /// Why endpoints of this node cannot answer, after changes in their namespaces.
+    pub impaired: BTreeMap<EndpointId, String>,
     /// Drop counters that grew during the trace, by any traffic.
     pub drops: BTreeMap<String, u64>,
     /// Set if the node sends through WireGuard.
     pub encryption: Option<model::api::EncryptionView>,
     pub problems: Vec<String>,
+}
+
+/// A task's own route for the probe, or for its answer.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct TaskRoute {
+    pub task: EndpointId,
+    pub is_answer: bool,
+    /// Where it leads, such as `into wg0` or `nowhere`.
+    pub route: String,
 }
 
 /// A listening socket.

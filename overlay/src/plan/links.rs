@@ -372,6 +372,18 @@ impl Planner<'_> {
             self.blocked.extend([near_device, far_device]);
             return self.report_conflict(ns.clone(), name, &link.alias);
         }
+        if self.is_handed_over(far, peer) {
+            // The task may have renamed, moved or deleted its end, or have taken it down.
+            let far_end = far_space.find_interface(peer, wanted_peer);
+            if !far_end.is_some_and(|(name, device)| name == peer && device.up) {
+                self.unreadable.insert(far_device);
+            }
+            if let Some(near_end) = observed {
+                return self.update_link(near_stage, ns, name, link, near_end);
+            }
+            self.blocked.insert(near_device);
+            return;
+        }
         if let (Some(near_end), Some(far_end)) = (observed, observed_peer)
             && are_veth_pair((ns, near_end), (far, far_end))
         {

@@ -6,6 +6,7 @@
 
 mod endpoints;
 mod growth;
+mod handover;
 mod links;
 mod namespace;
 
@@ -16,6 +17,7 @@ use std::{
 };
 
 use crate::{
+    handover::Handover,
     objects::{Ns, ObservedNamespace, ObservedObjects, ObservedSandbox, WantedObjects},
     step::{OverlayStep, device_of_sysctl},
 };
@@ -60,6 +62,8 @@ pub struct OverlayPlan {
     pub conflicts: BTreeSet<Conflict>,
     /// Namespaces that endpoints want and that are gone.
     pub gone: BTreeSet<PathBuf>,
+    /// The successors of [`WantedObjects::handovers`], which hold once the steps have succeeded.
+    pub handovers: BTreeMap<PathBuf, Handover>,
 }
 
 impl OverlayPlan {
@@ -258,6 +262,7 @@ pub fn plan(wanted: &WantedObjects, observed: &ObservedObjects) -> OverlayPlan {
         .cloned()
         .collect();
 
+    planner.read_handovers();
     planner.plan_links();
     planner.plan_namespace(&Ns::Host, &wanted.host, &observed.host);
     for (path, sandbox) in &wanted.sandboxes {
@@ -270,7 +275,7 @@ pub fn plan(wanted: &WantedObjects, observed: &ObservedObjects) -> OverlayPlan {
     }
     for (path, space) in &wanted.tasks {
         if let Some(Some(current)) = observed.tasks.get(path) {
-            planner.plan_namespace(&Ns::Task(path.clone()), space, current);
+            planner.plan_task(path, space, current);
         }
     }
 
@@ -295,6 +300,9 @@ static EMPTY_NAMESPACE: ObservedNamespace = ObservedNamespace {
     clsact: BTreeSet::new(),
     classifiers: BTreeMap::new(),
     sysctls: BTreeMap::new(),
+    cookie: 0,
+    foreign_addresses: Vec::new(),
+    foreign_routes: Vec::new(),
 };
 
 /// A plan under construction. Devices are identified by their namespace and name.

@@ -71,6 +71,7 @@ pub(crate) fn cluster() -> DesiredOverlay {
 pub(crate) fn endpoint(net: u32, n: u8, netns: &str, interface: &str) -> OverlayEndpoint {
     OverlayEndpoint {
         open_link_local: Default::default(),
+        link_local_resolvers: Default::default(),
         vni: vni(net),
         netns: PathBuf::from(netns),
         interface: interface.to_owned(),

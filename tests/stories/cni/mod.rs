@@ -133,12 +133,11 @@ fn nothing_leaks_and_nothing_is_lost() {
         survives_kills(n1).context("kills")?;
         needs_no_del(n1).context("without DEL")?;
         ensure!(kept.call("ADD")?.stdout == first, "the result has changed");
-        // netd may repair it before CHECK looks.
-        eventually("CHECK to miss the address", LIMIT, || {
-            n1.sh("ip -n kept -4 address flush dev eth0")?.ok()?;
-            kept.fails("CHECK", 100, "lacks the address").map(|()| true)
-        })?;
-        eventually("the repair", LIMIT, || kept.call("CHECK").map(|_| true))?;
+        n1.sh("ip -n kept -4 address flush dev eth0")?.ok()?;
+        kept.fails("CHECK", 100, "lacks the address")?;
+        for command in ["DEL", "ADD", "CHECK"] {
+            kept.call(command)?;
+        }
         no_problems(n1, LIMIT)
     });
 }

@@ -29,7 +29,14 @@ const LOADED: &[&str] = &["rolling_updates", "global_services"];
 /// The tests of these stories share files that they make once, so they share a process.
 const UNDIVIDED: &[&str] = &["package", "page"];
 /// `--long` also runs these on IPVS, in User-Mode Linux with the debug programs. The guest has no Docker.
-const ON_IPVS: &[&str] = &["behaviours", "gateways", "ipv6_clients", "multicast", "stale_flows"];
+const ON_IPVS: &[&str] = &[
+    "behaviours",
+    "gateways",
+    "ipv6_clients",
+    "multicast",
+    "stale_flows",
+    "task_namespaces",
+];
 
 /// The usual seconds of each test, from the root of the repository. They only decide the order.
 pub(super) const SECONDS_FILE: &str = "tests/stories/seconds.txt";

@@ -41,6 +41,14 @@ struct Member {
 #[serde(rename_all = "PascalCase")]
 struct Container {
     network_settings: NetworkSettings,
+    #[serde(default)]
+    host_config: HostConfig,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct HostConfig {
+    dns: Option<Vec<String>>,
 }
 
 #[derive(Deserialize)]
@@ -127,12 +135,19 @@ async fn sync_endpoint(
 
     let is_new_or_renamed = endpoint.container.as_ref() != Some(&member.name);
     if endpoint.stage == Stage::Joined && is_new_or_renamed {
-        let container = get(docker, &format!("/containers/{container_id}/json")).await?;
+        let container: Option<Container> = get(docker, &format!("/containers/{container_id}/json")).await?;
+        let servers = container
+            .iter()
+            .flat_map(|container| &container.host_config.dns)
+            .flatten();
+        let dns = servers.filter_map(|server| server.parse().ok()).collect();
+
         // The container may have left since the network was fetched. The next round then deletes the endpoint.
         if let Some(aliases) = container.and_then(|container| collect_aliases(container, member)) {
             driver.store.update(id, |record| {
                 record.container = Some(member.name.clone());
                 record.aliases = aliases;
+                record.dns = dns;
             })?;
         }
         driver.sync_netd.notify_one();

@@ -9,7 +9,7 @@ use std::{
 
 use model::{
     ApiError,
-    api::{EndpointAliases, EndpointView},
+    api::{EndpointAliases, EndpointDns, EndpointView},
 };
 
 use crate::{
@@ -71,6 +71,13 @@ async fn sync_endpoint(driver: &Driver, id: &str, view: Option<EndpointView>) ->
                 None => attach(driver, id, &endpoint).await?,
             };
             if view.extras.aliases != endpoint.aliases {
+                // The servers are read together with the aliases, but netd's view does not show them. Without them,
+                // netd would ask the host's resolvers whenever Docker's resolver fails, as behind a kill switch.
+                if !endpoint.dns.is_empty() {
+                    let body = EndpointDns { servers: endpoint.dns };
+                    let _: EndpointView = driver.netd.put(&format!("/v1/endpoints/{id}/dns"), &body).await?;
+                }
+
                 let body = EndpointAliases {
                     aliases: endpoint.aliases,
                 };

@@ -145,6 +145,7 @@ pub(crate) async fn create_endpoint(driver: &Driver, request: CreateEndpoint) ->
         sandbox: PathBuf::new(),
         container: None,
         aliases: Aliases::default(),
+        dns: Vec::new(),
     };
     driver
         .store

@@ -66,6 +66,9 @@ pub(crate) struct Endpoint {
     /// The container's name when `aliases` were read.
     pub(crate) container: Option<String>,
     pub(crate) aliases: Aliases,
+    /// The container's `--dns` servers.
+    #[serde(default)]
+    pub(crate) dns: Vec<std::net::IpAddr>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

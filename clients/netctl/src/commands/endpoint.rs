@@ -65,6 +65,9 @@ pub(crate) enum Verb {
     Rm {
         /// Endpoint id.
         id: EndpointId,
+        /// Also remove the endpoint of a task, which then has no network.
+        #[arg(long)]
+        force: bool,
     },
 }
 
@@ -144,24 +147,32 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> CommandResult {
             cx.out
                 .print_result(&format!("endpoint {id} is not draining"), id.as_str(), &view)
         }
-        Verb::Rm { id } => remove(cx, &id).await,
+        Verb::Rm { id, force } => remove(cx, &id, force).await,
     }
 }
 
-async fn remove(cx: &Context, id: &EndpointId) -> CommandResult {
+async fn remove(cx: &Context, id: &EndpointId, force: bool) -> CommandResult {
     // Deletion is idempotent for orchestrators, so check first: a person wants to know that the id is wrong.
     let path = format!("/v1/endpoints/{id}");
     let endpoint: serde_json::Value = cx.client.get(&path).await?;
-    let answer: serde_json::Value = cx.client.delete(&path).await?;
 
     // The endpoint of a task has the id `SERVICE.SLOT`, and is a backend of that service.
     if let Some((service, _)) = id.slot()
         && endpoint["service"] == service.as_str()
     {
+        // An endpoint with a problem serves nobody, and the problem's hint may be this very command.
+        if !force && endpoint["problem"].is_null() {
+            let message =
+                format!("endpoint {id} belongs to a task of {service}, which would be left without a network");
+            let hint = format!("netctl service update {service} --force\nnetctl endpoint rm {id} --force");
+            return Err(ApiError::new(Code::Conflict, message, hint));
+        }
         stderr(&format!(
             "warning: if the task {id} still runs, it has no network now\ntry: netctl service update {service} --force\n"
         ));
     }
+
+    let answer: serde_json::Value = cx.client.delete(&path).await?;
     cx.out
         .print_result(&format!("endpoint {id} is removed"), id.as_str(), &answer)
 }

@@ -34,6 +34,14 @@ impl TaskOrder {
         env
     }
 
+    /// Whether the service has asked for the right to change the task's network namespace.
+    pub(super) fn configures_network(&self) -> bool {
+        let run = &self.task.run;
+        let mut added = run.cap_add.iter().map(|name| model::spec::linux::capability_name(name));
+        let has_net_admin = added.any(|name| name == "ALL" || name == "CAP_NET_ADMIN");
+        !run.host_network && (has_net_admin || self.task.details.host_access.privileged)
+    }
+
     /// Whether `new` asks for the same task as `self`: on the same node and networks, and of the same generation.
     pub(super) fn is_same_task(&self, new: &TaskOrder) -> bool {
         self.node == new.node && self.task.generation == new.task.generation && self.task.networks == new.task.networks

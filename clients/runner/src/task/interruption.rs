@@ -41,6 +41,6 @@ impl Task {
             recent: self.policy.recent_restarts(),
             done: None,
         });
-        self.start(now, out);
+        self.restart(now, out);
     }
 }

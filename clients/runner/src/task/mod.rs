@@ -143,6 +143,8 @@ pub(crate) struct Task {
     final_status: Option<TaskStatus>,
     /// The namespace is known and believed to be usable.
     attached: bool,
+    /// It is being detached only to restart in a new namespace, so its restart policy keeps counting.
+    renews_namespace: bool,
     /// Found dead after a restart: it waits a little for netd to say whether it is still wanted.
     awaits_netd: bool,
     /// Found amid a drain. It needs a new endpoint even if it is wanted again.
@@ -174,6 +176,7 @@ impl Task {
             paused: false,
             final_status: None,
             attached: false,
+            renews_namespace: false,
             awaits_netd: false,
             found_draining: false,
             unseen_end: None,
@@ -387,9 +390,20 @@ impl Task {
             self.awaits_netd = false;
             self.on_ended(now, TaskState::Failed, &end, Duration::ZERO, out);
         } else if self.attached {
-            self.start(now, out);
+            self.restart(now, out);
         } else {
             self.attach_or_forget(now, out);
+        }
+    }
+
+    /// Starts an attached task again. One that configures its own network gets a new namespace, as under Docker:
+    /// its script would fail on the devices and the kill switch of its last run.
+    fn restart(&mut self, now: Duration, out: &mut Vec<TaskAction>) {
+        if self.current.as_ref().is_some_and(TaskOrder::configures_network) {
+            self.renews_namespace = true;
+            self.detach(out);
+        } else {
+            self.start(now, out);
         }
     }
 

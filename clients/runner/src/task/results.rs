@@ -131,6 +131,9 @@ impl Task {
         self.found_draining = false;
         self.attached = false;
         self.attach_backoff.reset();
+        if std::mem::take(&mut self.renews_namespace) && !self.is_outdated() {
+            return self.attach_or_forget(now, out);
+        }
         if self.final_status.is_some() && !self.is_outdated() {
             self.phase = Phase::Done;
             return;

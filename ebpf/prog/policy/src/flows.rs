@@ -109,7 +109,7 @@ fn track_packet(guard: &Guard, key: &FlowKey, direction: u8, position: Position,
     // A first packet is always checked against the rules, even if an earlier connection with the same addresses
     // and ports has left an entry.
     let known = if position == Position::First {
-        None
+        probes::find_query(key)
     } else {
         established.or_else(|| entry(TRANSIENT.get_ptr_mut(key)))
     };
@@ -124,7 +124,7 @@ fn track_packet(guard: &Guard, key: &FlowKey, direction: u8, position: Position,
     };
 
     if flow.probe != probe::NONE {
-        return if direction == flow.direction {
+        return if direction == flow.direction && flow.probe != probe::QUERY {
             Verdict::PassIfEmpty
         } else {
             Verdict::Pass

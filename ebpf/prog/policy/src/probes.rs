@@ -39,6 +39,17 @@ pub(crate) fn has_no_data(packet: Packet, headers: &Headers) -> bool {
     ETHERNET + u32::from(u16::from_be(total_length)) == headers.transport + u32::from(data_offset >> 4) * 4
 }
 
+/// Returns the entry by which netd has announced a DNS query of its own.
+#[inline(always)]
+pub(crate) fn find_query(key: &FlowKey) -> Option<&'static mut Flow> {
+    const DNS_PORT: u16 = 53;
+
+    if key.client_port != DNS_PORT.to_be() {
+        return None;
+    }
+    entry(TRANSIENT.get_ptr_mut(key)).filter(|flow| flow.probe == probe::QUERY)
+}
+
 #[inline(always)]
 pub(crate) fn has_expired(flow: &Flow, now: u32) -> bool {
     flow.probe != probe::NONE && now > flow.last_seen.wrapping_add(probe::LIFETIME)

@@ -65,7 +65,15 @@ impl Veth {
             Some(path) => Netns::open(path)?.rtnl()?,
             None => Rtnl::open()?,
         };
-        let link = rtnl.link(name)?.ok_or_else(|| RtnlError::NoLink(name.clone()))?;
+        let mut link = rtnl.link(name)?;
+        if link.is_none() && direction == IN {
+            // The task may have renamed its interface.
+            link = rtnl.links()?.into_iter().find(|link| {
+                let endpoint = link.alias.as_deref().and_then(overlay::names::endpoint_of);
+                endpoint.is_some_and(|id| overlay::names::veth(&id) == self.outer_name)
+            });
+        }
+        let link = link.ok_or_else(|| RtnlError::NoLink(name.clone()))?;
         Ok(VethEnd {
             rtnl,
             index: link.index,

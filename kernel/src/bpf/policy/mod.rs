@@ -11,6 +11,7 @@ mod error;
 mod flows;
 mod pins;
 mod probes;
+mod queries;
 #[cfg(test)]
 mod tests;
 
@@ -33,6 +34,7 @@ pub use self::{
     counters::Counters,
     error::GuardError,
     probes::{GuardedProbe, Probe},
+    queries::admit_query,
 };
 use super::{BpfError, MirroredMap, bpffs, clock, pinned_program};
 

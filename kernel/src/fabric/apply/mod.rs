@@ -10,9 +10,9 @@ mod requests;
 mod veth_removal;
 mod worker;
 
-use std::path::Path;
+use std::{collections::BTreeSet, path::Path};
 
-use overlay::{Ns, OverlayPlan, OverlayStep};
+use overlay::{Ns, OverlayPlan, OverlayStep, Rule};
 
 pub use self::devices::tunnel_ifindex;
 use self::{
@@ -20,7 +20,10 @@ use self::{
     worker::{StepOutcome, apply_steps, fail_all},
 };
 use super::{Report, StepError, carrier};
-use crate::netns::{self, Netns};
+use crate::{
+    netns::{self, Netns},
+    rtnl::request::delete_rule,
+};
 
 /// Executes a plan, treating the calling thread's namespace as the host's. A failure skips only dependent steps. Waits
 /// until the devices that it brought up can send.
@@ -53,5 +56,19 @@ fn apply_in_namespace(path: &Path, group: &[OverlayStep], broken: &mut Broken) -
         Ok(outcome) => outcome,
         // The namespace has vanished, as the next observation will show.
         Err(e) => fail_all(group.len(), StepError::Netns(e), &path.display().to_string()),
+    }
+}
+
+/// Deletes policy rules from a namespace, which need not have a path. A missing rule is no error.
+pub fn remove_rules(netns: &Netns, rules: &BTreeSet<Rule>) -> Result<(), StepError> {
+    if rules.is_empty() {
+        return Ok(());
+    }
+
+    let deletions = Vec::from_iter(rules.iter().map(|rule| delete_rule(&requests::to_rule(rule))));
+    let mut refusals = netns.rtnl()?.execute(&deletions)?.into_iter().filter_map(Result::err);
+    match refusals.find(|refusal| !refusal.is_absent()) {
+        Some(refusal) => Err(StepError::Refused(refusal)),
+        None => Ok(()),
     }
 }

@@ -189,7 +189,7 @@ impl StepSocket {
     }
 }
 
-fn to_rule(rule: &Rule) -> rtnl::PolicyRule {
+pub(super) fn to_rule(rule: &Rule) -> rtnl::PolicyRule {
     rtnl::PolicyRule {
         from: rule.from,
         mark: rule.mark.map_or((0, 0), |mark| (mark.value, mark.mask)),

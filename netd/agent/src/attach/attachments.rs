@@ -113,7 +113,7 @@ impl Agent {
     }
 
     /// Returns an attachment after inspecting its namespace. A missing interface, address or route shows as
-    /// its `problem`, and triggers a repair.
+    /// its `problem`, and makes the reconciler read the namespace again.
     pub async fn check_attachment(&self, id: &EndpointId) -> Result<AttachmentView, ApiError> {
         let mut view = self.attachment(id)?;
         let checked = netd_sync::spawn_blocking(move || {

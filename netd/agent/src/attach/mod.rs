@@ -214,9 +214,14 @@ impl Agent {
         let prefix = if prepared.req.docker { "netd" } else { "eth" };
         let interfaces = self.free_interface_names(&prepared.netns, prefix, &chosen).await?;
 
+        // netd yields to the routes of a container runtime anyway, and its own namespaces begin empty.
+        let is_made_by_hand = !prepared.owns_netns && !prepared.req.docker && prepared.attachment.is_none();
+        let has_own_default_route = is_made_by_hand && has_foreign_default_route(prepared.netns.clone()).await?;
+
         let mut group = BTreeMap::new();
         for ((part, interface), address) in prepared.wanted.iter().zip(interfaces).zip(&prepared.addresses) {
             let mut endpoint = self.build_endpoint(prepared, part, interface, address);
+            endpoint.has_own_default_route = has_own_default_route;
             if let Some(attachment) = prepared.attachment {
                 self.complete_attachment(&mut endpoint, attachment).await?;
             }
@@ -278,6 +283,8 @@ impl Agent {
             loopback: Default::default(),
             names: Default::default(),
             follows_swarm: request::follows_swarm(&self.intent(), req),
+            has_own_default_route: false,
+            impairment: Default::default(),
             attached: false,
             problem: None,
         }
@@ -404,8 +411,14 @@ impl Agent {
     async fn wait_until_attached(&self, id: &EndpointId) -> Result<EndpointView, ApiError> {
         self.datapath.hurry();
         let mut status = self.reconcile_changes();
-        // A pass lists each endpoint either as attached, or under `endpoints` with its problem.
-        let wait = status.wait_for(|pass| pass.attached.contains_key(id) || pass.endpoints.contains_key(id));
+        // A pass lists each endpoint either as attached, or under `endpoints` with its problem. One whose task
+        // has deleted its interface is in neither.
+        let is_impaired = self
+            .endpoints()
+            .get(id)
+            .is_some_and(|endpoint| endpoint.impairment.fault.is_some());
+        let wait =
+            status.wait_for(|pass| is_impaired || pass.attached.contains_key(id) || pass.endpoints.contains_key(id));
         let nodes = self.intent().nodes.len() as u32;
         let limit = (KERNEL_TIMEOUT + KERNEL_TIMEOUT_PER_NODE * nodes).min(KERNEL_TIMEOUT_LIMIT);
 
@@ -504,9 +517,9 @@ impl Agent {
         self.datapath.hurry();
         let mut status = self.reconcile_changes();
         let gone = status.wait_for(|pass| {
-            removed
-                .keys()
-                .all(|id| !pass.attached.contains_key(id) && !pass.endpoints.contains_key(id))
+            removed.keys().all(|id| {
+                !pass.attached.contains_key(id) && !pass.impaired.contains_key(id) && !pass.endpoints.contains_key(id)
+            })
         });
         if tokio::time::timeout(KERNEL_TIMEOUT, gone).await.is_err() {
             // The next pass may find a new endpoint under the same id, and miss the removal.
@@ -524,6 +537,21 @@ impl Agent {
             netd_config::failures::record_result("remove the namespace of an endpoint", "", &removed);
         }
     }
+}
+
+/// Whether the namespace has a default route that netd has not written.
+async fn has_foreign_default_route(path: PathBuf) -> Result<bool, ApiError> {
+    let routes = netd_sync::spawn_blocking(move || {
+        let mut rtnl = Netns::open(&path)?.rtnl()?;
+        rtnl.routes_of_any_kind().map_err(netns::NetnsError::Rtnl)
+    });
+    let routes = routes
+        .await
+        .map_err(|e| ApiError::internal("the namespace", e))?
+        .map_err(|e| ApiError::internal("the namespace's routes", e))?;
+    Ok(routes
+        .iter()
+        .any(|route| route.is_default() && route.protocol != kernel::rtnl::PROTOCOL))
 }
 
 /// Lists the names of the interfaces in a namespace. Blocking.

@@ -31,6 +31,7 @@ use super::{
     own_servers::Resolver,
     resolv_conf::ResolvConf,
     resolvers::Resolvers,
+    silent_servers::SilentServers,
     stats::Counters,
 };
 
@@ -79,6 +80,8 @@ type Pending = Mutex<BTreeMap<UpstreamKey, PendingQuery>>;
 
 pub(super) struct DnsForwarder {
     resolvers: Resolvers,
+    /// The servers that do not respond to the host.
+    silent: SilentServers,
     retry_timeout: Duration,
     /// Selects the resolver to ask first (`options rotate`).
     rotation: AtomicUsize,
@@ -141,6 +144,7 @@ impl DnsForwarder {
     pub(super) fn new(config: ForwardConfig) -> Self {
         DnsForwarder {
             resolvers: Resolvers::new(config.resolv_conf),
+            silent: SilentServers::default(),
             retry_timeout: config.retry_timeout,
             rotation: AtomicUsize::new(0),
             permits: Semaphore::new(config.max_in_flight.min(Semaphore::MAX_PERMITS)),
@@ -156,7 +160,7 @@ impl DnsForwarder {
     }
 
     /// Whether the host's resolvers know this top-level domain. Returns `false` on timeout.
-    pub(super) async fn is_top_level(&self, name: &model::Name, stats: &Counters) -> bool {
+    pub(super) async fn is_top_level(self: &Arc<Self>, name: &model::Name, stats: &Counters) -> bool {
         let Some(query) = UpstreamQuery::top_level(name) else {
             return false;
         };
@@ -167,7 +171,7 @@ impl DnsForwarder {
     /// Writes the reply to a foreign query: from the cache, from a resolver, or SERVFAIL.
     /// `servers`, if any, replace the host's resolvers.
     pub(super) async fn resolve(
-        &self,
+        self: &Arc<Self>,
         mut query: UpstreamQuery,
         servers: &[Resolver],
         stats: &Counters,
@@ -175,8 +179,8 @@ impl DnsForwarder {
     ) {
         // Other servers may answer differently, so the servers are part of the cache key.
         query.scope_to(&Vec::from_iter(servers.iter().map(|server| server.address.ip())));
-        if let Some(netns) = servers.iter().find_map(|server| server.netns.as_ref()) {
-            query.scope_to_namespace(netns.id().inode);
+        if let Some(task) = servers.iter().find_map(|server| server.task.as_ref()) {
+            query.scope_to_namespace(task.cache_scope);
         }
 
         let now = Instant::now();
@@ -198,7 +202,7 @@ impl DnsForwarder {
     /// Joins an identical query in flight, or starts one and caches its answer. Returns `None` on failure, or
     /// if too many queries are in flight.
     async fn ask_shared(
-        &self,
+        self: &Arc<Self>,
         query: &UpstreamQuery,
         servers: &[Resolver],
         stats: &Counters,
@@ -214,7 +218,14 @@ impl DnsForwarder {
     }
 
     /// Tries each resolver in turn, and retries silent ones up to the `attempts` of resolv.conf(5).
-    async fn ask(&self, query: &UpstreamQuery, servers: &[Resolver], stats: &Counters) -> Option<UpstreamAnswer> {
+    ///
+    /// A resolver that has failed to respond to an earlier query is asked only if no other one responds.
+    async fn ask(
+        self: &Arc<Self>,
+        query: &UpstreamQuery,
+        servers: &[Resolver],
+        stats: &Counters,
+    ) -> Option<UpstreamAnswer> {
         let conf = self.resolvers.get(Instant::now());
         let mut servers = match servers {
             [] => conf.servers.iter().copied().map(Resolver::of_host).collect(),
@@ -225,12 +236,39 @@ impl DnsForwarder {
             servers.rotate_left(rotation);
         }
 
+        let (mut servers, suspects): (Vec<_>, Vec<_>) = servers
+            .into_iter()
+            .partition(|server| !self.silent_servers(server).contains(server.address));
+        for suspect in &suspects {
+            self.probe_in_background(query, suspect, &conf);
+        }
+        servers.extend(suspects.iter().cloned());
+
+        let mut has_response = false;
+        let mut failed: Vec<Resolver> = Vec::new();
         for attempts_left in (0..conf.attempts()).rev() {
             let mode = self.mode_for_attempt(query, &conf, attempts_left);
             let mut silent = Vec::new();
             for resolver in servers {
-                let result = self.ask_with_fallback(query, &resolver, mode, stats).await;
                 let server = resolver.address;
+                if has_response && suspects.iter().any(|suspect| suspect.address == server) {
+                    continue;
+                }
+
+                let result = self.ask_with_fallback(query, &resolver, mode, stats).await;
+                if result.is_ok() {
+                    // Only now is it clear that the others' silence is not due to this name, or to the network.
+                    for other in failed.drain(..) {
+                        self.silent_servers(&other).insert(other.address);
+                    }
+                    self.silent_servers(&resolver).remove(server);
+                    has_response = true;
+                } else if has_response {
+                    self.silent_servers(&resolver).insert(server);
+                } else {
+                    failed.push(resolver.clone());
+                }
+
                 match result {
                     Ok(Some(answer)) => return Some(answer),
                     Ok(None) => tracing::debug!(%server, "the resolver has no answer"),
@@ -244,6 +282,35 @@ impl DnsForwarder {
             servers = silent;
         }
         None
+    }
+
+    /// The record of silent servers for the namespace from which `server` is asked.
+    fn silent_servers<'a>(&'a self, server: &'a Resolver) -> &'a SilentServers {
+        server.task.as_ref().map_or(&self.silent, |task| &task.silent)
+    }
+
+    /// Sends a copy of the query to a silent server now and then. If that responds, it gets its place back.
+    fn probe_in_background(self: &Arc<Self>, query: &UpstreamQuery, server: &Resolver, conf: &ResolvConf) {
+        if !self.silent_servers(server).begin_probe(server.address) {
+            return;
+        }
+
+        // A server that needs longer than a first attempt would delay queries again.
+        let mode = self.mode_for_attempt(query, conf, conf.attempts().saturating_sub(1));
+        let forwarder = self.clone();
+        let query = query.clone();
+        let server = server.clone();
+        netd_sync::spawn(async move {
+            let uncounted = Counters::default();
+            if forwarder
+                .ask_with_fallback(&query, &server, mode, &uncounted)
+                .await
+                .is_ok()
+            {
+                tracing::debug!(server = %server.address, "the resolver responds again");
+                forwarder.silent_servers(&server).remove(server.address);
+            }
+        });
     }
 
     /// Chooses how to ask in the attempt after which `attempts_left` remain.
@@ -271,11 +338,12 @@ impl DnsForwarder {
         stats: &Counters,
     ) -> io::Result<Option<UpstreamAnswer>> {
         let result = self.ask_server(query, server, mode, stats).await;
-        let is_unreachable = result.as_ref().is_err_and(|e| e.kind() != io::ErrorKind::TimedOut);
-        match server.fallback() {
-            Some(from_host) if is_unreachable => self.ask_server(query, &from_host, mode, stats).await,
-            _ => result,
+        if let Err(error) = &result
+            && let Some(from_host) = server.fallback(error).await
+        {
+            return self.ask_server(query, &from_host, mode, stats).await;
         }
+        result
     }
 
     /// Makes one attempt, falling back to TCP if the answer is truncated. `Ok(None)` means that the server

@@ -21,6 +21,7 @@ mod prepared_table;
 mod resolv_conf;
 mod resolvers;
 mod serve;
+mod silent_servers;
 mod sockets;
 mod stats;
 #[cfg(test)]
@@ -51,7 +52,7 @@ use kernel_names::{KernelNames, Namespace, Namespaces, networks_of};
 use model::api::NamesStatus;
 use netd_config::Config;
 use netd_sync::watch;
-use own_servers::OwnServers;
+use own_servers::{OwnServers, ServerSettings};
 use serve::{Context, Listener, Upstreams};
 use sockets::Sockets;
 use stats::Stats;
@@ -76,8 +77,10 @@ pub struct EndpointNs {
     pub address: Ipv4Addr,
     /// Servers for foreign names. Empty means the host's.
     pub servers: Vec<IpAddr>,
-    /// Whether netd asks one of `servers` from the host if the namespace does not reach it.
+    /// Whether netd asks a server on loopback or in the cluster from the host, if it refuses the namespace.
     pub falls_back_to_host: bool,
+    /// The guard numbers of its endpoints, whose policy the queries to `servers` must pass.
+    pub guards: Vec<u64>,
     /// Docker's resolver claims `address` too.
     pub docker: bool,
 }
@@ -90,7 +93,16 @@ impl EndpointNs {
             address: ADDRESS,
             servers: Vec::new(),
             falls_back_to_host: true,
+            guards: Vec::new(),
             docker: false,
+        }
+    }
+
+    fn server_settings(&self) -> ServerSettings {
+        ServerSettings {
+            addresses: self.servers.clone(),
+            falls_back_to_host: self.falls_back_to_host,
+            guards: self.guards.clone(),
         }
     }
 }
@@ -133,6 +145,8 @@ pub struct DnsServer {
     /// Whether several paths lead to one of the namespaces. It changes under the lock of `listeners`.
     has_aliased_paths: AtomicBool,
     kernel: Option<KernelNamesDriver>,
+    /// The directory of the policy program's pins.
+    policy_pins: Option<PathBuf>,
     host_listener: watch::Sender<HostListener>,
     tasks: Mutex<JoinSet<()>>,
     /// Namespaces that cannot be served, with the reason.
@@ -147,6 +161,7 @@ impl DnsServer {
             ..ForwardConfig::default()
         };
         let mut server = DnsServer::new(table.clone(), forward);
+        server.policy_pins = Some(config.policy_pin_dir());
         let kernel = server.kernel.insert(KernelNamesDriver::new(config, table.clone()));
         server
             .tasks
@@ -173,6 +188,7 @@ impl DnsServer {
             listeners: Mutex::default(),
             has_aliased_paths: AtomicBool::new(false),
             kernel: None,
+            policy_pins: None,
             host_listener: watch::Sender::default(),
             tasks: Mutex::new(tasks),
             problems: watch::Sender::default(),
@@ -272,7 +288,8 @@ impl DnsServer {
             },
         };
 
-        let (sockets, upstreams) = blocking(move || open_sockets(netns, wanted))
+        let policy_pins = self.policy_pins.clone();
+        let (sockets, upstreams) = blocking(move || open_sockets(netns, wanted, policy_pins))
             .await
             .ok_or(DnsProblem::Stopping)??;
         let listener = Listener::start(self.context.clone(), Some(view), sockets, upstreams)
@@ -412,11 +429,14 @@ async fn close_stale_listeners(listeners: &mut Listeners, scope: &Scope, targets
             let Some(Target { wanted, .. }) = targets.get(key) else {
                 return true;
             };
-            !listener.forwards_to(&wanted.servers, wanted.docker) || listener.is_dead()
+            !listener.forwards_to(&wanted.server_settings(), wanted.docker) || listener.is_dead()
         })
         .collect();
-    for (_, (listener, _)) in stale {
-        listener.close().await;
+    for (key, (listener, _)) in stale {
+        let diversion = listener.close().await;
+        if let Some(diversion) = diversion.filter(|_| !targets.contains_key(&key)) {
+            blocking(move || diversion.remove()).await;
+        }
     }
 }
 
@@ -431,13 +451,14 @@ async fn restore_diversions(listeners: &mut Listeners) {
     }
 }
 
-fn open_sockets(netns: Arc<Netns>, wanted: EndpointNs) -> Result<(Sockets, Upstreams), DnsProblem> {
+fn open_sockets(
+    netns: Arc<Netns>,
+    wanted: EndpointNs,
+    policy_pins: Option<PathBuf>,
+) -> Result<(Sockets, Upstreams), DnsProblem> {
+    let settings = wanted.server_settings();
     let EndpointNs {
-        path,
-        address,
-        servers,
-        falls_back_to_host,
-        docker,
+        path, address, docker, ..
     } = wanted;
     let opened = visit(&netns, || {
         // `ip netns add` leaves `lo` down. If this fails, binding reports the problem.
@@ -452,7 +473,7 @@ fn open_sockets(netns: Arc<Netns>, wanted: EndpointNs) -> Result<(Sockets, Upstr
         sockets.bypass = Some(bypass.map_err(|e| DnsProblem::Bypass(Box::new(e)))?);
     }
 
-    let servers = OwnServers::new(servers, netns.clone(), address, falls_back_to_host);
+    let servers = OwnServers::new(settings, netns.clone(), address, policy_pins);
     let docker = docker.then(|| DockerResolver::new(netns, address));
     Ok((sockets, Upstreams { servers, docker }))
 }

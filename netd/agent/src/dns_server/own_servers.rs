@@ -1,67 +1,115 @@
 //! The DNS servers that a task has configured in place of the host's resolvers.
 //!
-//! Some of them can be reached only from inside the task's network namespace. This module decides from where
-//! netd queries each server, and opens the sockets there.
+//! netd queries them from inside the task's network namespace, so that the queries follow the task's routes and
+//! meet its firewall. This module opens the sockets there, and decides when the host may ask instead.
 
 use std::{
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
-    sync::Arc,
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
 };
 
 use dns::NameTable;
-use kernel::netns::{Netns, run_in};
+use kernel::{
+    bpf::policy::admit_query,
+    netns::{Netns, visit},
+    rtnl::{Rtnl, RtnlError},
+};
+use model::Proto;
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 
+use super::silent_servers::SilentServers;
 use crate::dns_address::DNS_PORT;
+
+/// Stands for the outside in a lookup of the task's routes (RFC 5737). Nothing is sent there.
+const OUTSIDE: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
+
+/// A namespace's settings for foreign names.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(super) struct ServerSettings {
+    /// Empty means the host's resolvers.
+    pub(super) addresses: Vec<IpAddr>,
+    /// Whether the host may ask a server on loopback or in the cluster that refuses the task.
+    pub(super) falls_back_to_host: bool,
+    /// The numbers by which the policy program knows the namespace's endpoints.
+    pub(super) guards: Vec<u64>,
+}
 
 #[derive(Default)]
 pub(super) struct OwnServers {
-    /// Empty means the host's resolvers.
-    pub(super) addresses: Vec<IpAddr>,
-    /// The task's namespace, and netd's address in it.
-    task: Option<(Arc<Netns>, Ipv4Addr)>,
-    /// Whether to retry from the host if a server cannot be reached from the task's namespace.
-    falls_back_to_host: bool,
+    pub(super) settings: ServerSettings,
+    /// `None` for the host's own listener.
+    task: Option<Arc<TaskSide>>,
+}
+
+/// The namespace from which a task's servers are queried.
+pub(super) struct TaskSide {
+    /// Sets the task's answers apart in the cache. An inode would not do, since the next namespace reuses it.
+    pub(super) cache_scope: u64,
+    pub(super) silent: SilentServers,
+    netns: Arc<Netns>,
+    listen_address: Ipv4Addr,
+    guards: Vec<u64>,
+    policy_pins: Option<PathBuf>,
 }
 
 impl OwnServers {
     pub(super) fn new(
-        addresses: Vec<IpAddr>,
+        settings: ServerSettings,
         netns: Arc<Netns>,
         listen_address: Ipv4Addr,
-        falls_back_to_host: bool,
+        policy_pins: Option<PathBuf>,
     ) -> Self {
+        static NEXT_SCOPE: AtomicU64 = AtomicU64::new(0);
+
+        let task = TaskSide {
+            cache_scope: NEXT_SCOPE.fetch_add(1, Relaxed),
+            silent: SilentServers::default(),
+            netns,
+            listen_address,
+            guards: settings.guards.clone(),
+            policy_pins,
+        };
         OwnServers {
-            addresses,
-            task: Some((netns, listen_address)),
-            falls_back_to_host,
+            settings,
+            task: Some(Arc::new(task)),
         }
     }
 
     /// Returns the servers, each with the namespace from which to query it.
     pub(super) fn locate(&self, table: &NameTable) -> Vec<Resolver> {
-        self.addresses
+        self.settings
+            .addresses
             .iter()
             .map(|&ip| Resolver {
                 address: SocketAddr::new(ip, DNS_PORT),
-                netns: self.namespace_for(ip, table),
-                falls_back_to_host: self.falls_back_to_host,
+                // At its own address in the task's namespace, netd would query itself.
+                task: self.task.clone().filter(|task| ip != task.listen_address),
+                falls_back_to_host: self.settings.falls_back_to_host && (ip.is_loopback() || table.is_inside(ip)),
             })
             .collect()
     }
+}
 
-    /// Returns the task's namespace if `server` is on its loopback device or on a network of the cluster.
-    ///
-    /// Any other server is queried from the host, whose address it would see either way.
-    fn namespace_for(&self, server: IpAddr, table: &NameTable) -> Option<Arc<Netns>> {
-        let (netns, listen_address) = self.task.as_ref()?;
-        // In the task's namespace, netd would query itself.
-        if server == *listen_address {
-            return None;
+impl TaskSide {
+    /// Runs `f` in the namespace, on a thread that may block.
+    async fn run<T: Send + 'static>(
+        self: Arc<Self>,
+        f: impl FnOnce(&TaskSide) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        netd_sync::spawn_blocking(move || visit(&self.netns, || f(&self)).map_err(io::Error::other)?).await?
+    }
+
+    /// Takes one query past the task's outward policy, which has no rule for it.
+    fn admit(&self, proto: Proto, from: SocketAddr, to: SocketAddr) -> io::Result<()> {
+        match &self.policy_pins {
+            Some(pins) => admit_query(pins, &self.guards, proto, from, to).map_err(io::Error::other),
+            None => Ok(()),
         }
-        let is_internal = server.is_loopback() || table.is_inside(server);
-        is_internal.then(|| netns.clone())
     }
 }
 
@@ -70,7 +118,7 @@ impl OwnServers {
 pub(super) struct Resolver {
     pub(super) address: SocketAddr,
     /// Where netd asks from; `None` means the host.
-    pub(super) netns: Option<Arc<Netns>>,
+    pub(super) task: Option<Arc<TaskSide>>,
     falls_back_to_host: bool,
 }
 
@@ -78,44 +126,105 @@ impl Resolver {
     pub(super) fn of_host(address: SocketAddr) -> Self {
         Resolver {
             address,
-            netns: None,
+            task: None,
             falls_back_to_host: false,
         }
     }
 
-    /// The resolver to ask if this one cannot be reached.
-    pub(super) fn fallback(&self) -> Option<Resolver> {
-        if self.falls_back_to_host && self.netns.is_some() {
-            Some(Resolver::of_host(self.address))
-        } else {
-            None
+    /// Returns the same server as the host reaches it, if the host may ask after the task's query has met `error`.
+    ///
+    /// It never may for a task that has closed or diverted its way out, because the query would leak.
+    pub(super) async fn fallback(&self, error: &io::Error) -> Option<Resolver> {
+        // A packet that the task's own firewall drops fails with EPERM.
+        if matches!(error.kind(), io::ErrorKind::TimedOut | io::ErrorKind::PermissionDenied) {
+            return None;
         }
+        let is_allowed = self.falls_back_to_host;
+        let needs_ipv6 = self.address.is_ipv6() && !self.address.ip().is_loopback();
+        if !is_allowed && !needs_ipv6 {
+            return None;
+        }
+
+        let task = self.task.clone()?;
+        let routing = task.run(|_| read_routing().map_err(io::Error::other)).await.ok()?;
+        let may_ask = routing.is_plain && (is_allowed || !routing.has_ipv6);
+        may_ask.then(|| Resolver::of_host(self.address))
     }
 
     pub(super) async fn connect_udp(&self) -> io::Result<UdpSocket> {
-        let wildcard: IpAddr = match self.address {
-            SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-            SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+        let server = self.address;
+        let Some(task) = self.task.clone() else {
+            return UdpSocket::from_std(open_udp(server)?);
         };
-        let socket = self.open(move || std::net::UdpSocket::bind((wildcard, 0))).await?;
-        socket.set_nonblocking(true)?;
-        socket.connect(self.address)?;
-        UdpSocket::from_std(socket)
+
+        let opened = task.run(move |task| {
+            let socket = open_udp(server)?;
+            task.admit(Proto::Udp, socket.local_addr()?, server)?;
+            Ok(socket)
+        });
+        UdpSocket::from_std(opened.await?)
     }
 
     pub(super) async fn connect_tcp(&self) -> io::Result<TcpStream> {
-        let socket = match self.address {
-            SocketAddr::V4(_) => self.open(TcpSocket::new_v4).await?,
-            SocketAddr::V6(_) => self.open(TcpSocket::new_v6).await?,
+        let server = self.address;
+        let Some(task) = self.task.clone() else {
+            return TcpStream::connect(server).await;
         };
-        socket.connect(self.address).await
-    }
 
-    /// Creates a socket in the namespace from which this resolver is queried.
-    async fn open<T: Send + 'static>(&self, open: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-        let Some(netns) = self.netns.clone() else {
-            return open();
-        };
-        netd_sync::spawn_blocking(move || run_in(&netns, open).map_err(io::Error::other)?).await?
+        let opened = task.run(move |task| {
+            let socket = match server {
+                SocketAddr::V4(_) => TcpSocket::new_v4()?,
+                SocketAddr::V6(_) => TcpSocket::new_v6()?,
+            };
+            // Policy must know the source before the SYN leaves. A connected UDP socket shows the kernel's choice.
+            socket.bind(wildcard_for(server))?;
+            let source = SocketAddr::new(open_udp(server)?.local_addr()?.ip(), socket.local_addr()?.port());
+            task.admit(Proto::Tcp, source, server)?;
+            Ok(socket)
+        });
+        opened.await?.connect(server).await
     }
+}
+
+fn wildcard_for(server: SocketAddr) -> SocketAddr {
+    match server {
+        SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
+        SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
+    }
+}
+
+fn open_udp(server: SocketAddr) -> io::Result<std::net::UdpSocket> {
+    let socket = std::net::UdpSocket::bind(wildcard_for(server))?;
+    socket.set_nonblocking(true)?;
+    socket.connect(server)?;
+    Ok(socket)
+}
+
+/// How a task reaches the outside.
+struct Routing {
+    /// Its packets go straight to the node, so a query from the host takes the same way from there on.
+    is_plain: bool,
+    has_ipv6: bool,
+}
+
+/// Reads the calling thread's namespace.
+fn read_routing() -> Result<Routing, RtnlError> {
+    let mut rtnl = Rtnl::open()?;
+    let route = rtnl.route_to(OUTSIDE)?;
+    let is_on_overlay = overlay::names::is_ours(route.link.alias.as_deref());
+    let mut routing = Routing {
+        is_plain: is_on_overlay || route.link.kind.as_deref() == Some("veth"),
+        has_ipv6: false,
+    };
+
+    for address in rtnl.addresses()? {
+        // A next hop in the overlay's subnet is another task.
+        if is_on_overlay && route.via.is_some_and(|via| address.net.contains(&via)) {
+            routing.is_plain = false;
+        }
+        if let IpAddr::V6(ip) = address.net.addr() {
+            routing.has_ipv6 |= !ip.is_loopback() && !ip.is_unicast_link_local();
+        }
+    }
+    Ok(routing)
 }

@@ -75,6 +75,19 @@ impl Diversion {
         Some(self.clone())
     }
 
+    /// Removes the rules from a namespace that netd no longer serves. Blocking.
+    pub(super) fn remove(self) {
+        let removed = match run_in(&self.netns, dns_port::remove) {
+            Ok(Ok(socket)) => {
+                netd_sync::spawn_blocking(move || drop(socket));
+                Ok(())
+            }
+            Ok(Err(e)) => Err(io::Error::other(e)),
+            Err(e) => Err(io::Error::other(e)),
+        };
+        netd_config::failures::record_result("remove the DNS rules from a detached namespace", "", &removed);
+    }
+
     /// Writes the rules again if the task has removed them, as `nft flush ruleset` does.
     pub(super) fn restore(&self) {
         let restored = run_in(&self.netns, || dns_port::divert(self.address));

@@ -29,7 +29,7 @@ use super::{
     docker::{DockerResolver, is_relayed, rcode_of},
     forward::DnsForwarder,
     framing::{read, write},
-    own_servers::{OwnServers, Resolver},
+    own_servers::{OwnServers, Resolver, ServerSettings},
     port_diversion::Diversion,
     prepared_table::PreparedTable,
     sockets::Sockets,
@@ -64,7 +64,7 @@ impl Upstreams {
     /// Returns the resolvers that must still be asked, or `None` if the table's `action` and `reply` are final.
     fn lookup(&self, table: &NameTable, source: IpAddr, action: QueryAction, reply: &[u8]) -> Option<Lookup> {
         let docker = if is_relayed(source) { None } else { self.docker.as_ref() };
-        if action == QueryAction::Forward {
+        if matches!(action, QueryAction::Forward | QueryAction::ForwardOrReply) {
             return Some(Lookup::Foreign {
                 servers: self.servers.locate(table),
                 docker: docker.cloned(),
@@ -95,7 +95,7 @@ pub(super) struct Context {
     table: watch::Receiver<Arc<NameTable>>,
     pub(super) prepared: Arc<PreparedTable>,
     udp_thread: UdpThread,
-    forwarder: DnsForwarder,
+    forwarder: Arc<DnsForwarder>,
     /// Advances with each query, to vary the order of addresses in answers.
     rotation: AtomicU32,
     pub(super) stats: Counters,
@@ -107,13 +107,13 @@ impl Context {
             table,
             prepared: Arc::new(PreparedTable::new()),
             udp_thread: UdpThread::default(),
-            forwarder,
+            forwarder: Arc::new(forwarder),
             rotation: AtomicU32::new(0),
             stats: Counters::default(),
         }
     }
 
-    pub(super) fn forwarder(&self) -> &DnsForwarder {
+    pub(super) fn forwarder(&self) -> &Arc<DnsForwarder> {
         &self.forwarder
     }
 
@@ -137,7 +137,7 @@ impl Context {
         };
         match action {
             QueryAction::Reply => self.stats.count_reply(out),
-            QueryAction::Forward => Counters::increment(&self.stats.foreign),
+            QueryAction::Forward | QueryAction::ForwardOrReply => Counters::increment(&self.stats.foreign),
             QueryAction::Drop => Counters::increment(&self.stats.dropped),
         }
         action
@@ -153,12 +153,18 @@ impl Context {
                 }
             }
             Lookup::Foreign { docker, servers } => {
+                // Only `QueryAction::ForwardOrReply` leaves a reply here.
+                let denial = std::mem::take(out);
                 if let Some(docker) = &docker
                     && let Some(reply) = docker.ask(query, transport, DOCKER_FOREIGN_TIMEOUT).await
                 {
                     *out = reply;
                 } else if let Some(query) = UpstreamQuery::parse(query, transport) {
                     self.forwarder.resolve(query, &servers, &self.stats, out).await;
+                }
+
+                if !denial.is_empty() && rcode_of(out) != Some(rcode::NOERROR) {
+                    *out = denial;
                 }
                 self.stats.count_reply(out);
             }
@@ -211,8 +217,8 @@ impl Listener {
         })
     }
 
-    pub(super) fn forwards_to(&self, servers: &[IpAddr], docker: bool) -> bool {
-        self.upstreams.servers.addresses == servers && self.upstreams.docker.is_some() == docker
+    pub(super) fn forwards_to(&self, servers: &ServerSettings, docker: bool) -> bool {
+        self.upstreams.servers.settings == *servers && self.upstreams.docker.is_some() == docker
     }
 
     /// See [`Diversion::begin_check`].
@@ -232,10 +238,11 @@ impl Listener {
         self.udp.has_panicked() || self.tcp.is_finished()
     }
 
-    /// Closes the sockets; afterwards the addresses are free.
-    pub(super) async fn close(mut self) {
+    /// Closes the sockets; afterwards the addresses are free. Returns the rules that have led to them.
+    pub(super) async fn close(mut self) -> Option<Diversion> {
         self.tcp.abort();
         let _ = (&mut self.tcp).await;
+        self.diversion.take()
     }
 }
 

@@ -89,6 +89,9 @@ pub struct Endpoint {
     /// Set if a container runtime attached it through netd-cni.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub attachment: Option<Box<attachment::Attachment>>,
+    /// Whether the namespace had a default route before it was attached. That route wins over netd's.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_own_default_route: bool,
     /// Its task's DNS servers for names outside the cluster.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub dns: Vec<IpAddr>,
@@ -137,6 +140,9 @@ pub struct Endpoint {
     /// Whether the kernel is fully programmed for it. Not persisted.
     #[serde(skip)]
     pub attached: bool,
+    /// What changes in its namespace have taken from it. Not persisted.
+    #[serde(skip)]
+    pub impairment: overlay::Impairment,
     /// Why the reconciler could not set it up. Not persisted.
     #[serde(skip)]
     pub problem: Option<String>,
@@ -555,7 +561,8 @@ impl Endpoint {
         if self.draining {
             return EndpointState::Draining;
         }
-        if self.attached && !self.ended && self.is_healthy(intent) && self.serves(intent) {
+        let is_connected = self.attached && self.impairment.fault.is_none();
+        if is_connected && !self.ended && self.is_healthy(intent) && self.serves(intent) {
             EndpointState::Ready
         } else {
             EndpointState::Starting

@@ -40,6 +40,8 @@ pub(super) fn endpoint(vni: Vni, offset: u32) -> Endpoint {
         loopback: Default::default(),
         names: Default::default(),
         follows_swarm: false,
+        has_own_default_route: false,
+        impairment: Default::default(),
         chosen_at: 0,
         attached: true,
         problem: None,

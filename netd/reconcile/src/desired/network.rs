@@ -196,6 +196,10 @@ pub(crate) fn desired_endpoint(
     }
 
     let service = endpoint.service.as_ref().and_then(|name| intent.services.get(name));
+    let link_local_resolvers = endpoint.dns.iter().filter_map(|server| match server {
+        IpAddr::V4(server) if server.is_link_local() && !network.internal => Some(*server),
+        _ => None,
+    });
     Some(overlay::OverlayEndpoint {
         vni: endpoint.vni,
         netns: endpoint.netns.clone(),
@@ -205,10 +209,11 @@ pub(crate) fn desired_endpoint(
         v6: network.v6(endpoint.offset),
         extra: BTreeSet::new(),
         backend: endpoint.service.is_some() || endpoint.mapped_ports().next().is_some(),
-        shared: endpoint.docker || endpoint.attachment.is_some(),
+        shared: endpoint.docker || endpoint.attachment.is_some() || endpoint.has_own_default_route,
         // Programs written for Swarm look for their host at the default gateway. Where Docker configures the
         // namespace too, its own default route wins.
         via_host: endpoint.follows_swarm && !endpoint.docker && underlay::holds_ipv4(host),
+        link_local_resolvers: link_local_resolvers.collect(),
         open_link_local: match service {
             Some(service) if !network.internal => service.spec.fields.allow_link_local.clone(),
             _ => Default::default(),

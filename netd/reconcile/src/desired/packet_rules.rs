@@ -28,6 +28,10 @@ pub(crate) fn host_rules(desired: &overlay::DesiredOverlay, lowered: &Lowered, h
             .iter()
             .filter_map(|to| Some((endpoint.v4?, *to)))
     });
+    let link_local_resolvers = desired.endpoints.values().flat_map(|endpoint| {
+        let resolvers = endpoint.link_local_resolvers.iter();
+        resolvers.filter_map(|to| Some((endpoint.v4?, *to)))
+    });
     let published = lowered.published.iter().map(|(key, entry)| rules::Published {
         transport: key.proto.into(),
         port: key.port,
@@ -57,6 +61,7 @@ pub(crate) fn host_rules(desired: &overlay::DesiredOverlay, lowered: &Lowered, h
         ranges: lowered.ranges.clone(),
         nat64_device: desired.nat64.then(|| names::NAT64.to_owned()),
         open_link_local: open_link_local.collect(),
+        link_local_resolvers: link_local_resolvers.collect(),
     }
 }
 

@@ -90,7 +90,7 @@ impl Ipvs {
             .iter()
             .filter_map(|(id, now)| now.as_ref().or(applied.desired.endpoints.get(id)));
         // An endpoint that may reach link-local addresses appears in the host's rules, which are not updated here.
-        if endpoints.any(|endpoint| !endpoint.open_link_local.is_empty()) {
+        if endpoints.any(|endpoint| !endpoint.open_link_local.is_empty() || !endpoint.link_local_resolvers.is_empty()) {
             return None;
         }
 

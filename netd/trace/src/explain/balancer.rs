@@ -200,9 +200,9 @@ impl<'a> Walk<'a> {
 
     /// Why `node` gives the endpoint no new connections.
     fn exclusion_reason(&self, node: NodeId, endpoint: &Candidate) -> Option<String> {
-        endpoint
-            .exclusion
-            .clone()
+        self.find_impairment(endpoint)
+            .or(endpoint.exclusion.as_ref())
+            .cloned()
             .or_else(|| self.unreachable_reason(node, endpoint.node))
     }
 

@@ -49,6 +49,7 @@ impl<'a> Walk<'a> {
     /// Adds the hops from the backend's veth on.
     pub(super) fn explain_delivery(&mut self, backend: &Candidate) -> Next {
         let Candidate { node, ref id, .. } = *backend;
+        self.explain_impairment(backend)?;
         let Some(arrival) = self.find_arrival(backend) else {
             self.explain_undelivered(backend)?;
             return self.end_with_client_result(node);
@@ -70,6 +71,7 @@ impl<'a> Walk<'a> {
             ..passed(Device, self.hostname(node), detail)
         };
         self.add_hop(with_sighting(arrival, hop))?;
+        self.explain_answer_detour(backend, arrival)?;
         self.explain_socket(node, &arrival.place, packet.to)
     }
 

@@ -9,6 +9,7 @@ mod client;
 mod delivery;
 mod gateway;
 mod nat64;
+mod task_routes;
 #[cfg(test)]
 mod tests;
 mod tunnel;
@@ -80,6 +81,7 @@ struct Walk<'a> {
 impl<'a> Walk<'a> {
     fn run(&mut self) -> Next {
         self.explain_source()?;
+        self.explain_client_detour()?;
         match &self.plan.detour {
             Some(Detour::Gateway(gateway)) => return self.explain_gateway(gateway),
             // An answer shows that the task's own rules have translated or rerouted the probe.

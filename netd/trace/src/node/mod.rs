@@ -9,6 +9,7 @@ mod resolve;
 mod send;
 mod session;
 mod tables;
+mod task_routes;
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -78,6 +79,7 @@ pub async fn perform(agent: Arc<Agent>, step: Step) -> Result<Value, ApiError> {
                 if probe.to.ip().is_multicast() {
                     report.non_members = group::find_non_members(&agent, probe.to.ip(), &report);
                 }
+                task_routes::read(&agent, &mut report);
                 Ok(report)
             });
             let report = report.await;

@@ -150,3 +150,30 @@ fn a_lost_exit_status_uses_up_an_attempt() {
     );
     assert_eq!(t.policy.recent_restarts(), 1);
 }
+
+#[test]
+fn a_task_with_net_admin_restarts_in_a_new_namespace_and_its_attempts_count() {
+    let mut order = with_restart(Restart {
+        max_attempts: Some(1),
+        ..Restart::default()
+    });
+    order.task.run.cap_add.push("NET_ADMIN".into());
+    let mut task = running(1);
+    task.current = Some(order.clone());
+    for event in [wanted(order), bad("exit status 1"), TaskEvent::NoProcessLeft] {
+        task.handle(ms(5), event);
+    }
+
+    play(
+        &mut task,
+        &[
+            (1000, TaskEvent::Tick, &["detach"]),
+            (1001, TaskEvent::Detached, &["Preparing", "attach"]),
+            (1002, TaskEvent::Attached { same_netns: true }, &["Starting", "start 1"]),
+            (1003, TaskEvent::Started { pid: 8 }, &["Running"]),
+            (1004, bad("exit status 1"), &["kill"]),
+        ],
+    );
+    task.handle(ms(1005), TaskEvent::NoProcessLeft);
+    assert!(task.final_status.is_some_and(|status| status.exhausted));
+}

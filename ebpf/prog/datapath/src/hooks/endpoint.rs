@@ -228,7 +228,7 @@ fn drop_if_forbidden(skb: Skb, packet: &Packet, parsed: Parsed) -> Option<i32> {
     }
 
     let destination = u32::from_be(packet.flow.daddr.w[3]);
-    if destination >> 16 == METADATA >> 16 && !is_opened_link_local(skb, packet) {
+    if destination >> 16 == METADATA >> 16 && !is_opened_link_local(skb, packet, parsed) {
         return Some(drop_packet(if destination == METADATA {
             D_METADATA
         } else {
@@ -242,14 +242,22 @@ fn drop_if_forbidden(skb: Skb, packet: &Packet, parsed: Parsed) -> Option<i32> {
         .then(|| drop_packet(D_NOT_UNICAST))
 }
 
-/// Whether the endpoint's service has opened the link-local destination.
+/// Whether the endpoint's service has opened the link-local destination, or the packet is a query to a DNS server
+/// of the endpoint.
 #[inline(never)]
-fn is_opened_link_local(skb: Skb, packet: &Packet) -> bool {
-    let key = EpExtraKey {
+fn is_opened_link_local(skb: Skb, packet: &Packet, parsed: Parsed) -> bool {
+    const DNS_PORT: u16 = 53;
+
+    let mut key = EpExtraKey {
         addr: packet.flow.daddr,
         ifindex: skb.ifindex() | EXTRA_DESTINATION,
     };
-    EXTRA.get_ptr(key).is_some()
+    if EXTRA.get_ptr(&key).is_some() {
+        return true;
+    }
+
+    key.ifindex |= ebpf_abi::EXTRA_DNS_ONLY;
+    parsed == Parsed::Ports && packet.flow.dport == DNS_PORT.to_be() && EXTRA.get_ptr(&key).is_some()
 }
 
 /// Forwards to an endpoint of the same network.

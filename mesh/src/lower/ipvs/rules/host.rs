@@ -49,6 +49,8 @@ pub struct HostRules {
     pub nat64_device: Option<String>,
     /// A task's address, and a link-local address that it may reach.
     pub open_link_local: BTreeSet<(Ipv4Addr, Ipv4Addr)>,
+    /// The same for the tasks' link-local DNS servers, of which only port 53 is open.
+    pub link_local_resolvers: BTreeSet<(Ipv4Addr, Ipv4Addr)>,
 }
 
 /// A network on a node.
@@ -147,6 +149,9 @@ const LINK_LOCAL: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(169, 254, 0, 0), 1
 
 /// List of the link-local addresses that single tasks may reach nevertheless.
 const OPENED: &str = "opened";
+/// List of the link-local DNS servers of single tasks.
+const RESOLVERS: &str = "resolvers";
+const DNS_PORT: u16 = 53;
 
 const SOURCE: ListKey = ListKey {
     from: true,
@@ -161,6 +166,18 @@ const PORT: ListKey = ListKey {
     port: true,
 };
 const ADDRESS_AND_PORT: ListKey = ListKey { to: true, ..PORT };
+
+/// Builds a list that matches packets by their source and destination.
+fn pair_list(pairs: &BTreeSet<(Ipv4Addr, Ipv4Addr)>) -> List {
+    let mut list = List::new(ListKey { to: true, ..SOURCE }, ValueKind::Nothing);
+    for &(task, to) in pairs {
+        let entry = ListEntry::new(Family::V4)
+            .with_source(IpAddr::from(task).into())
+            .with_destination(to.into());
+        list.entries.insert(entry, ListValue::Present);
+    }
+    list
+}
 
 impl HostRules {
     /// The whole rule set.
@@ -247,20 +264,20 @@ impl HostRules {
     fn guard_link_local(&self, rules: &mut Rules) {
         use {Hook::Prerouting, Match::*, TableName::Raw};
         if !self.open_link_local.is_empty() {
-            let mut opened = List::new(ListKey { to: true, ..SOURCE }, ValueKind::Nothing);
-            for &(task, to) in &self.open_link_local {
-                let entry = ListEntry::new(Family::V4)
-                    .with_source(IpAddr::from(task).into())
-                    .with_destination(to.into());
-                opened.entries.insert(entry, ListValue::Present);
-            }
-            rules.lists.insert(OPENED, opened);
+            rules.lists.insert(OPENED, pair_list(&self.open_link_local));
             rules.add(
                 Raw,
                 Prerouting,
                 [In(self.network_devices()), Listed(OPENED)],
                 Action::Return,
             );
+        }
+        if !self.link_local_resolvers.is_empty() {
+            rules.lists.insert(RESOLVERS, pair_list(&self.link_local_resolvers));
+            for transport in [Transport::Udp, Transport::Tcp] {
+                let query = [Port(transport, DNS_PORT), In(self.network_devices()), Listed(RESOLVERS)];
+                rules.add(Raw, Prerouting, query, Action::Return);
+            }
         }
         rules.add(
             Raw,

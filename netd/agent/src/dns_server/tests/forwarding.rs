@@ -121,9 +121,12 @@ fn foreign_names_are_asked_of_the_hosts_resolvers() {
         assert_eq!(udp(&task, "silent.example.com.").await, "ServFail");
         assert!(began.elapsed() >= Duration::from_secs(1));
         assert_eq!(server.stats().failed, 2);
+        // A name without a dot does not exist unless a resolver knows it.
+        assert_eq!(udp(&task, "nas.").await, "192.0.2.1");
+        assert_eq!(tcp(&task, &["printer.", "broken."]).await, ["192.0.2.1", "NXDomain"]);
         // Cluster names are never forwarded.
         log.lock().unwrap().clear();
-        for name in ["nobody.", "9.web.", "9.web.app.", "9.1.77.10.in-addr.arpa."] {
+        for name in ["9.web.", "9.web.app.", "9.1.77.10.in-addr.arpa."] {
             assert_eq!(udp(&task, name).await, "NXDomain", "{name}");
         }
         assert_eq!(*log.lock().unwrap(), Vec::<String>::new());
@@ -228,6 +231,15 @@ fn a_loopback_server_is_the_tasks_own() {
             let (n, from) = own.recv_from(&mut query).unwrap();
             own.send_to(&fake(&query[..n]).0.to_vec().unwrap(), from).unwrap();
         });
+        // The host asks only for a task whose default route leads to it.
+        for task in &tasks {
+            let script =
+                "ip link add eth0 up type veth peer name host; ip link set host up; ip route add default dev eth0";
+            let status = inside(task, move || {
+                std::process::Command::new("sh").args(["-ec", script]).status()
+            });
+            assert!(status.await.unwrap().success());
+        }
         let (server, _tables) = server(lab.file("resolv.conf", ""));
         let namespace = |(path, falls_back_to_host): (&PathBuf, bool)| EndpointNs {
             servers: vec![Ipv4Addr::LOCALHOST.into()],
@@ -239,6 +251,42 @@ fn a_loopback_server_is_the_tasks_own() {
         for (task, (answer, asked_host)) in tasks.iter().zip([("192.0.2.1", 0), ("ServFail", 0), ("192.0.2.1", 1)]) {
             assert_eq!(udp(task, "www.example.com.").await, answer);
             assert_eq!(host.lock().unwrap().len(), asked_host);
+        }
+
+        let changed = BTreeMap::from([(namespace((&tasks[2], false)), view(&[APP]))]);
+        assert!(server.sync(changed).await.is_empty());
+        assert_eq!(udp(&tasks[2], "www.example.com.").await, "ServFail");
+    });
+}
+
+#[test]
+fn a_dead_first_resolver_is_awaited_once_and_gets_its_place_back() {
+    let lab = Lab::new();
+    let task = lab.netns("task");
+    lab.host(|| async {
+        let second = resolver().await;
+        let dead = UdpSocket::bind("127.0.0.2:53").unwrap();
+        dead.set_nonblocking(true).unwrap();
+        let (server, _tables) = server(lab.file("resolv.conf", "nameserver 127.0.0.2\nnameserver 127.0.0.1\n"));
+        assert!(server.sync(wanted(&[(&task, &[APP])])).await.is_empty());
+
+        for n in 0..10 {
+            assert_eq!(udp(&task, &format!("n{n}.example.com.")).await, "192.0.2.1");
+            assert_eq!(udp(&task, "broken.example.com.").await, "ServFail");
+        }
+        let received = std::iter::from_fn(|| dead.recv(&mut [0; 512]).ok()).count();
+        assert!(received <= 4, "the first query and a few probes, not {received}");
+
+        drop(dead);
+        resolver_at("127.0.0.2").await;
+        for n in 0.. {
+            second.lock().unwrap().clear();
+            assert_eq!(udp(&task, &format!("m{n}.example.com.")).await, "192.0.2.1");
+            if second.lock().unwrap().is_empty() {
+                break;
+            }
+            assert!(n < 300, "the first resolver stays unused");
+            tokio::time::sleep(Duration::from_millis(100)).await;
         }
     });
 }

@@ -30,7 +30,7 @@ fn names_by_udp_and_tcp_follow_table_and_view() {
         assert!(server.sync(wanted(&[(&task, &[SECRET])])).await.is_empty());
         assert_eq!(udp(&task, "web.").await, "NXDomain");
         let stats = server.stats();
-        assert_eq!((stats.namespaces, stats.udp, stats.tcp, stats.foreign), (1, 6, 4, 0));
+        assert_eq!((stats.namespaces, stats.udp, stats.tcp, stats.foreign), (1, 6, 4, 2));
         assert_eq!(stats.replies, BTreeMap::from([("NOERROR", 7), ("NXDOMAIN", 3)]));
     });
 }
@@ -193,7 +193,11 @@ fn port_53_is_left_to_the_task() {
     lab.host(|| async {
         let (server, _tables) = server(lab.file("resolv.conf", ""));
         let serve = || server.sync(wanted(&[(&task, &[APP])]));
-        let leave = || server.sync(BTreeMap::<EndpointNs, View>::new());
+        // A stopped netd leaves its rules behind, unlike one that detaches the namespace.
+        let leave = async || {
+            server.sync(BTreeMap::<EndpointNs, View>::new()).await;
+            inside(&task, || dns_port::divert(ADDRESS)).await.unwrap();
+        };
         let resolves = async || {
             assert_eq!(udp(&task, "web.").await, "10.77.0.2");
             assert_eq!(tcp(&task, &["web."]).await, ["10.77.0.2"]);

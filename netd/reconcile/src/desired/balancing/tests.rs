@@ -46,6 +46,8 @@ fn an_endpoint_of_ours_is_in_the_maps_before_its_row_is() {
         loopback: Default::default(),
         names: Default::default(),
         follows_swarm: false,
+        has_own_default_route: false,
+        impairment: Default::default(),
         chosen_at: 0,
         attached: false,
         problem: None,

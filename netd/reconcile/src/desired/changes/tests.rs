@@ -261,6 +261,8 @@ fn the_health_of_an_own_endpoint_changes_its_service_and_no_object() {
         loopback: Default::default(),
         names: Default::default(),
         follows_swarm: false,
+        has_own_default_route: false,
+        impairment: Default::default(),
         chosen_at: 0,
         attached: true,
         problem: None,

@@ -1,7 +1,8 @@
 //! `lab-tool names`: an upstream resolver for tests of DNS forwarding.
 //!
 //! It answers every A query with one address and every AAAA query with another. Names that begin with `missing` do not
-//! exist. `dev` is a top-level domain with an NS record.
+//! exist, nor do hosts without a dot unless they begin with `nas`. Names that begin with `truncated` need TCP. `dev` is
+//! a top-level domain with an NS record.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -41,7 +42,11 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         let Ok((n, client)) = udp.recv_from(&mut buffer) else {
             continue;
         };
-        if let Some(reply) = reply(buffer.get(..n).unwrap_or_default(), v4, v6) {
+        if n > 12 && buffer[13..n].starts_with(b"truncated") {
+            // The query itself, with the flags QR and TC.
+            buffer[2] |= 0x82;
+            let _ = udp.send_to(&buffer[..n], client);
+        } else if let Some(reply) = reply(buffer.get(..n).unwrap_or_default(), v4, v6) {
             let _ = udp.send_to(&reply, client);
         }
     }
@@ -76,7 +81,9 @@ fn reply(query: &[u8], v4: Ipv4Addr, v6: Ipv6Addr) -> Option<Vec<u8>> {
     }
     let question = query.get(12..end + 5)?;
     let kind = u16::from_be_bytes(query.get(end + 1..end + 3)?.try_into().ok()?);
-    let missing = first.to_ascii_lowercase().starts_with(b"missing");
+    let first = first.to_ascii_lowercase();
+    let is_short_host = end == 13 + first.len() && matches!(kind, A | AAAA);
+    let missing = first.starts_with(b"missing") || (is_short_host && !first.starts_with(b"nas"));
     let data = match kind {
         _ if missing => None,
         A => Some(v4.octets().to_vec()),

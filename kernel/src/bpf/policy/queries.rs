@@ -1,0 +1,58 @@
+//! Takes the DNS queries that netd sends for a task past that task's own policy (docs/design/policy.md, "Queries").
+
+use std::{net::SocketAddr, os::fd::AsFd as _, path::Path};
+
+use ebpf_abi::{
+    ipvs::FlowKey,
+    policy::{Flow, Guard, OUT, probe},
+};
+use model::Proto;
+use policy::identity::encode_address;
+
+use super::pins::PINNED;
+use crate::bpf::{
+    batch, clock,
+    error::{BpfError, map_error},
+    sys,
+};
+
+/// Lets one flow pass the guards of `endpoints` for [`probe::LIFETIME`]. Call it before the first packet.
+///
+/// `dir` has the pins of the policy program. An endpoint without a guard needs nothing.
+pub fn admit_query(
+    dir: &Path,
+    endpoints: &[u64],
+    proto: Proto,
+    from: SocketAddr,
+    to: SocketAddr,
+) -> Result<(), BpfError> {
+    if !PINNED.map_pin(dir, "guards").exists() {
+        return Ok(());
+    }
+
+    let mut tags = Vec::new();
+    batch::read_all(PINNED.map(dir, "guards")?.as_fd(), |_: u32, guard: Guard| {
+        if endpoints.contains(&guard.endpoint) {
+            tags.push(guard.tag);
+        }
+    })
+    .map_err(map_error("guards", "read"))?;
+
+    let flow = Flow {
+        last_seen: clock::now(),
+        direction: OUT,
+        probe: probe::QUERY,
+        ..Flow::default()
+    };
+    for tag in tags {
+        let key = FlowKey {
+            task: encode_address(from.ip()).w,
+            client: encode_address(to.ip()).w,
+            task_port: from.port().to_be(),
+            client_port: to.port().to_be(),
+            protocol: tag | u32::from(proto.number()),
+        };
+        sys::update(PINNED.map(dir, "transient")?.as_fd(), &key, &flow).map_err(map_error("transient", "write"))?;
+    }
+    Ok(())
+}

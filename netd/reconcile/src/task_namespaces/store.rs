@@ -1,0 +1,83 @@
+//! Keeps the [`Handover`] of each namespace over a restart of netd, in a file of its own in the run directory.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use overlay::Handover;
+
+/// The content of a file: the boot's id, the namespace's path, and its record. The cookies by which records know
+/// their namespaces start anew with each boot.
+type StoredRecord = (String, PathBuf, Handover);
+
+pub(super) struct HandoverStore {
+    directory: PathBuf,
+    boot: String,
+    records: BTreeMap<PathBuf, Handover>,
+    /// The namespaces whose files are out of date.
+    unsaved: BTreeSet<PathBuf>,
+}
+
+impl HandoverStore {
+    /// Loads the records. A namespace without a readable one is adopted as it is, like one of release 0.4.
+    pub(super) fn open(directory: PathBuf) -> io::Result<HandoverStore> {
+        let boot = kernel::netns::boot_id()?;
+        let mut records = BTreeMap::new();
+        for file in fs::read_dir(&directory).into_iter().flatten().flatten() {
+            let bytes = fs::read(file.path()).unwrap_or_default();
+            match serde_json::from_slice::<StoredRecord>(&bytes) {
+                Ok((written_in, netns, record)) if written_in == boot => {
+                    records.insert(netns, record);
+                }
+                _ => {
+                    let removed = fs::remove_file(file.path());
+                    tracing::debug!(file = ?file.path(), ?removed, "the record is damaged, or from an earlier boot");
+                }
+            }
+        }
+
+        Ok(HandoverStore {
+            directory,
+            boot,
+            records,
+            unsaved: BTreeSet::new(),
+        })
+    }
+
+    pub(super) fn all(&self) -> &BTreeMap<PathBuf, Handover> {
+        &self.records
+    }
+
+    pub(super) fn insert(&mut self, netns: &Path, record: Handover) {
+        if self.records.get(netns) != Some(&record) {
+            self.records.insert(netns.to_owned(), record);
+            self.unsaved.insert(netns.to_owned());
+        }
+    }
+
+    pub(super) fn remove(&mut self, netns: &Path) {
+        if self.records.remove(netns).is_some() {
+            self.unsaved.insert(netns.to_owned());
+        }
+    }
+
+    /// Writes the changes. After a failure, the next call tries again.
+    pub(super) fn save(&mut self) -> io::Result<()> {
+        while let Some(netns) = self.unsaved.first() {
+            let hash = policy::identity::of(format_args!("{}", netns.display()));
+            let file = self.directory.join(format!("{hash:016x}.json"));
+            match self.records.get(netns) {
+                Some(record) => {
+                    fs::create_dir_all(&self.directory)?;
+                    netd_config::write_atomic(&file, &serde_json::to_vec(&(&self.boot, netns, record))?, 0o600)?;
+                }
+                None if file.exists() => fs::remove_file(file)?,
+                None => {}
+            }
+            self.unsaved.pop_first();
+        }
+        Ok(())
+    }
+}

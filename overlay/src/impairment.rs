@@ -1,0 +1,120 @@
+//! Finds the endpoints that cannot answer their clients, because of what has been changed in their namespaces.
+//!
+//! The check errs towards "it works". It counts a route in any table, and knows nothing of the task's policy rules
+//! and firewall, which may select packets by port or mark.
+
+use std::{collections::BTreeMap, fmt, net::IpAddr};
+
+use ipnet::IpNet;
+use model::EndpointId;
+
+use crate::{
+    names,
+    objects::{Link, ObservedNamespace, ObservedObjects, WantedNamespace, WantedObjects},
+};
+
+/// Why an endpoint cannot answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NamespaceFault {
+    NoInterface,
+    InterfaceDown,
+    OtherMac,
+    NoAddress(IpAddr),
+    NoRoute(IpNet),
+    /// It answers its own network, but no client of a published port.
+    NoWayOut,
+}
+
+impl fmt::Display for NamespaceFault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NoInterface => f.write_str("its interface has left its namespace"),
+            Self::InterfaceDown => f.write_str("its interface is down"),
+            Self::OtherMac => f.write_str("its interface has another MAC than netd gave it"),
+            Self::NoAddress(address) => write!(f, "its interface lacks the address {address}"),
+            Self::NoRoute(subnet) => write!(f, "its interface lacks the route to {subnet}"),
+            Self::NoWayOut => f.write_str("its interface has no route to the clients of its published ports"),
+        }
+    }
+}
+
+/// What an endpoint has lost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Impairment {
+    /// The fault of its interface, or of IPv4.
+    pub fault: Option<NamespaceFault>,
+    /// Its network has IPv6, but it cannot answer there. VPN clients often switch IPv6 off.
+    pub lacks_ipv6: bool,
+}
+
+/// Lists the impaired endpoints in the namespaces that were read. Call it with the state after a plan.
+pub fn find_impairments(wanted: &WantedObjects, observed: &ObservedObjects) -> BTreeMap<EndpointId, Impairment> {
+    let mut impairments = BTreeMap::new();
+    for (path, space) in &wanted.tasks {
+        let Some(Some(observed)) = observed.tasks.get(path) else {
+            continue;
+        };
+        for (name, link) in &space.links {
+            let impairment = check_endpoint(name, link, space, observed);
+            if impairment != Impairment::default() {
+                impairments.extend(names::endpoint_of(&link.alias).map(|id| (id, impairment)));
+            }
+        }
+    }
+    impairments
+}
+
+fn check_endpoint(name: &str, link: &Link, wanted: &WantedNamespace, observed: &ObservedNamespace) -> Impairment {
+    let mut impairment = Impairment::default();
+    for (_, net) in wanted.addresses.iter().filter(|(device, _)| device == name) {
+        let result = check_interface(name, link, observed).and_then(|()| check_address(*net, observed));
+        match net.addr() {
+            IpAddr::V4(_) => impairment.fault = result.err(),
+            IpAddr::V6(address) if address.is_unicast_link_local() => {}
+            IpAddr::V6(_) => impairment.lacks_ipv6 = result.is_err_and(|fault| fault != NamespaceFault::NoWayOut),
+        }
+    }
+    impairment
+}
+
+fn check_interface(name: &str, link: &Link, observed: &ObservedNamespace) -> Result<(), NamespaceFault> {
+    let (_, device) = observed.find_interface(name, link).ok_or(NamespaceFault::NoInterface)?;
+    if !device.up {
+        return Err(NamespaceFault::InterfaceDown);
+    }
+
+    // The task may have moved the MAC and the address to a bridge above the interface.
+    if !observed.links.values().any(|device| device.mac == Some(link.mac)) {
+        return Err(NamespaceFault::OtherMac);
+    }
+    Ok(())
+}
+
+/// Checks that a device has the address `net`, and routes to its subnet and beyond.
+fn check_address(net: IpNet, observed: &ObservedNamespace) -> Result<(), NamespaceFault> {
+    let mut addresses = observed.addresses.iter().chain(&observed.foreign_addresses);
+    let (holder, _) = addresses
+        .find(|(_, other)| other.addr() == net.addr())
+        .ok_or(NamespaceFault::NoAddress(net.addr()))?;
+
+    let subnet = net.trunc();
+    let mut reaches_subnet = false;
+    let mut reaches_outside = false;
+    for (key, _) in observed.routes.iter().filter(|(_, route)| route.link == *holder) {
+        reaches_subnet |= key.to.contains(&subnet) || subnet.contains(&key.to);
+        reaches_outside |= key.to.contains(&subnet) && key.to.prefix_len() == 0;
+    }
+    for route in &observed.foreign_routes {
+        let to = route.key.to;
+        if route.link.as_ref() == Some(holder) && to.addr().is_ipv4() == net.addr().is_ipv4() {
+            reaches_subnet |= to.contains(&subnet) || subnet.contains(&to);
+            reaches_outside |= !subnet.contains(&to);
+        }
+    }
+
+    match (reaches_subnet, reaches_outside) {
+        (false, _) => Err(NamespaceFault::NoRoute(subnet)),
+        (true, false) => Err(NamespaceFault::NoWayOut),
+        (true, true) => Ok(()),
+    }
+}
