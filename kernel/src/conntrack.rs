@@ -1,8 +1,11 @@
-//! Deletes entries of the kernel's connection tracking, over netlink.
+//! Reads and deletes entries of the kernel's connection tracking, over netlink.
 //!
 //! The numbers are those of linux/netfilter/nfnetlink_conntrack.h.
 
-use std::net::{IpAddr, SocketAddr};
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, SocketAddr},
+};
 
 use mesh::{
     ipvs::rules::Transport,
@@ -45,7 +48,7 @@ pub enum ConntrackError {
         &crate::modules::advice("nf_conntrack_netlink", "CONFIG_NF_CT_NETLINK"),
     ))]
     Missing,
-    #[error("cannot delete entries of conntrack")]
+    #[error("cannot read or delete entries of conntrack")]
     Netlink(#[from] NetlinkError),
 }
 
@@ -53,26 +56,12 @@ pub enum ConntrackError {
 /// number. It reads the whole table.
 pub fn delete_flows(mut should_delete: impl FnMut(&TrackedFlow) -> bool) -> Result<usize, ConntrackError> {
     let mut socket = Socket::open(NETLINK_NETFILTER)?;
-    let list_all = Request {
-        kind: IPCTNL_MSG_CT_GET,
-        flags: 0,
-        body: vec![0; NFGENMSG_LEN],
-    };
-
     let mut deletions = Vec::new();
-    let listed = socket.dump_each(&list_all, |_, body| {
-        if let Some((header, attrs)) = body.split_first_chunk::<NFGENMSG_LEN>()
-            && let Some(flow) = parse_flow(Attrs(attrs))
-            && should_delete(&flow)
-        {
-            deletions.extend(encode_deletion(header[0], Attrs(attrs)));
+    for_each_flow(&mut socket, |flow, family, entry| {
+        if should_delete(flow) {
+            deletions.extend(encode_deletion(family, entry));
         }
-    });
-    match listed {
-        // nfnetlink answers so for a subsystem that it cannot load.
-        Err(e) if e.is(Errno::EINVAL) => return Err(ConntrackError::Missing),
-        other => other?,
-    };
+    })?;
 
     let mut deleted = 0;
     for result in socket.execute(&deletions)? {
@@ -83,6 +72,41 @@ pub fn delete_flows(mut should_delete: impl FnMut(&TrackedFlow) -> bool) -> Resu
         }
     }
     Ok(deleted)
+}
+
+/// The addresses of the clients and servers of all flows in the calling thread's namespace.
+pub fn addresses() -> Result<BTreeSet<IpAddr>, ConntrackError> {
+    let mut addresses = BTreeSet::new();
+    for_each_flow(&mut Socket::open(NETLINK_NETFILTER)?, |flow, _, _| {
+        addresses.extend([flow.request.from.ip(), flow.reply.from.ip()]);
+    })?;
+    Ok(addresses)
+}
+
+/// Passes each flow of TCP, UDP and SCTP to `visit`, with its address family and the attributes of its entry.
+fn for_each_flow(
+    socket: &mut Socket,
+    mut visit: impl FnMut(&TrackedFlow, u8, Attrs<'_>),
+) -> Result<(), ConntrackError> {
+    let list_all = Request {
+        kind: IPCTNL_MSG_CT_GET,
+        flags: 0,
+        body: vec![0; NFGENMSG_LEN],
+    };
+    let listed = socket.dump_each(&list_all, |_, body| {
+        if let Some((header, attrs)) = body.split_first_chunk::<NFGENMSG_LEN>()
+            && let Some(flow) = parse_flow(Attrs(attrs))
+        {
+            visit(&flow, header[0], Attrs(attrs));
+        }
+    });
+
+    match listed {
+        Ok(_) => Ok(()),
+        // nfnetlink answers so for a subsystem that it cannot load.
+        Err(e) if e.is(Errno::EINVAL) => Err(ConntrackError::Missing),
+        Err(e) => Err(e.into()),
+    }
 }
 
 /// Builds the request that deletes a listed entry. Its id protects a newer entry with the same addresses and ports.

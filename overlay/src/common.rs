@@ -111,7 +111,7 @@ struct Attachment<'a> {
 }
 
 /// The MTU of a network's tasks on this node, in bytes.
-pub(crate) fn network_mtu(network: &OverlayNetwork, node: &OverlayNode) -> u32 {
+pub fn network_mtu(network: &OverlayNetwork, node: &OverlayNode) -> u32 {
     u32::from(network.mtu.map_or(node.mtu, |mtu| mtu.min(node.mtu)))
 }
 

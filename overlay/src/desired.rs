@@ -104,6 +104,8 @@ pub struct OverlayNode {
     pub answers: BTreeMap<IpAddr, u32>,
     /// The address blocks of this node, each with its network.
     pub blocks: BTreeSet<(Vni, IpNet)>,
+    /// Its single addresses outside those blocks.
+    pub singles: BTreeSet<(Vni, IpAddr)>,
     /// Settings of the eBPF programs: a combination of the `ebpf_abi::CFG_*` bits.
     pub flags: u32,
 }

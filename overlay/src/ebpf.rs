@@ -48,9 +48,7 @@ pub fn wanted_objects(desired: &DesiredOverlay, abilities: Abilities) -> WantedO
                 .insert(name.to_owned(), desired.protection.namespace.clone());
         }
     }
-    if !desired.networks.is_empty() {
-        objects.filter = Some(packet_filter(desired, node));
-    }
+    objects.filter = packet_filter(desired);
 
     common::add_endpoints(&mut objects, desired, node, abilities, |objects, id, endpoint, mtu| {
         add_host_side(&mut objects.host, node, id, endpoint, mtu, abilities);
@@ -63,15 +61,20 @@ pub fn wanted_objects(desired: &DesiredOverlay, abilities: Abilities) -> WantedO
     objects
 }
 
-fn packet_filter(desired: &DesiredOverlay, node: &OverlayNode) -> Filter {
+/// The packet filter of the eBPF data path. A node without networks has none.
+pub fn packet_filter(desired: &DesiredOverlay) -> Option<Filter> {
+    let node = desired.node.as_ref().filter(|_| !desired.networks.is_empty())?;
+    let named_like_veths = node.uplinks.iter().filter(|name| name.starts_with(names::VETH_PREFIX));
     let with_outside_access = desired.networks.values().filter(|network| !network.internal);
-    Filter {
+    Some(Filter {
         pools: merge_into_ranges(desired.networks.values().flat_map(OverlayNetwork::subnets)),
+        claimed: desired.claimed_ranges(),
         outside: merge_into_ranges(with_outside_access.flat_map(OverlayNetwork::subnets)),
         tunnel: Some((node.vtep, node.vxlan_port)),
         tunnel_device: desired.protection.device.clone(),
         nat64: desired.nat64,
-    }
+        foreign_devices: named_like_veths.cloned().collect(),
+    })
 }
 
 /// Adds the sysctls that the host needs even without tasks, so that published ports answer.

@@ -49,6 +49,8 @@ pub struct OverlayRows {
     pub routes: BTreeMap<RouteKey, RouteVal>,
     /// The VNI of each subnet.
     pub pools: BTreeMap<PoolKey, u32>,
+    /// By VNI, the MTU of each network that is narrower than the tunnel.
+    pub network_mtus: BTreeMap<u32, u32>,
     pub ep_by_mac: BTreeMap<EpMacKey, EpMacVal>,
     pub ep_by_addr: BTreeMap<EpAddrKey, EpAddrVal>,
     /// Map `ep_config`, by interface index: also the devices that `from_ep` belongs on.
@@ -122,6 +124,12 @@ pub fn vip_route(vni: Vni, vip: IpAddr) -> (RouteKey, RouteVal) {
 pub fn wanted_rows(desired: &DesiredOverlay, observed: &ObservedObjects) -> OverlayRows {
     let mut rows = OverlayRows::default();
     let Some(node) = &desired.node else { return rows };
+
+    for (vni, network) in &desired.networks {
+        if let Some(mtu) = network.mtu.filter(|mtu| *mtu < node.mtu) {
+            rows.network_mtus.insert(vni.get(), mtu.into());
+        }
+    }
 
     rows.config = node_config(desired, node, observed);
     if node.vtep.is_ipv6() {

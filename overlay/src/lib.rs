@@ -15,6 +15,7 @@
 //! Plans touch only objects with netd's mark: an alias `netd:...`, route protocol 110, or its nftables table. A foreign
 //! object in the way is a [`Conflict`].
 
+mod claimed;
 mod common;
 mod desired;
 mod ebpf;
@@ -35,9 +36,9 @@ mod tc_filter;
 mod vpn_routes;
 pub mod wireguard;
 
-pub use common::Abilities;
+pub use common::{Abilities, network_mtu};
 pub use desired::{DesiredOverlay, Gateway, Gateways, OverlayEndpoint, OverlayNetwork, OverlayNode, RemoteNode};
-pub use ebpf::wanted_objects;
+pub use ebpf::{packet_filter, wanted_objects};
 pub use ebpf_rows::{OverlayRows, vip_route, vtep_in_maps, wanted_rows};
 pub use gateway_rows::{GatewayRows, gateway_rows};
 pub use handover::Handover;

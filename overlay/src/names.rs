@@ -146,6 +146,14 @@ pub fn host_end(vni: Vni) -> String {
     format!("{HOST_PREFIX}{vni}")
 }
 
+/// Whether a device of the host has one of netd's names. The host's own devices may begin with [`VETH_PREFIX`] too.
+pub fn is_netd_device(name: &str) -> bool {
+    let is_host_end = name
+        .strip_prefix(HOST_PREFIX)
+        .is_some_and(|vni| vni.parse::<u32>().is_ok_and(|vni| Vni::try_from(vni).is_ok()));
+    matches!(name, VXLAN | ENCRYPTED_VXLAN | NAT64 | NAT64_PEER) || is_task_veth(name) || is_host_end
+}
+
 /// The sandbox's end of its veth to the host.
 pub const SANDBOX_END: &str = "nvup";
 

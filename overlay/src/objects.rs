@@ -268,6 +268,8 @@ pub type Range = (IpAddr, IpAddr);
 pub struct Filter {
     /// Addresses of all networks.
     pub pools: BTreeSet<Range>,
+    /// Those that netd has given out. No packet from outside may have one as its source.
+    pub claimed: BTreeSet<Range>,
     /// Those of networks that may reach the outside.
     pub outside: BTreeSet<Range>,
     /// Data-path address and UDP port of this node's VXLAN, which is exempt from conntrack. Tracking it is useless and
@@ -277,6 +279,8 @@ pub struct Filter {
     pub tunnel_device: Option<String>,
     /// Whether new flows may enter the translator, whose own table judges them.
     pub nat64: bool,
+    /// The host's own devices whose names begin like those of tasks' veths.
+    pub foreign_devices: BTreeSet<String>,
 }
 
 /// Merges overlapping and adjacent subnets into ranges, as an nftables interval set needs them.

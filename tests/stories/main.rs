@@ -65,6 +65,7 @@ mod false_verdicts;
 mod gateways;
 mod global_services;
 mod half_alive;
+mod host_traffic;
 mod hung_managers;
 mod identity;
 mod ipv6_clients;

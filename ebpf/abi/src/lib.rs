@@ -330,7 +330,11 @@ pub struct MemberVal {
     pub flags: u32,
 }
 
-/// Key of LPM trie `pools`: the subnets of all networks; a packet from the wire with such a source is dropped. Value:
+/// Mark of an outside packet for a published port whose source is in `pools`. The host's packet filter records that
+/// source, and drops the packet.
+pub const MARK_COLLIDING_CLIENT: u32 = 0x6600_0000;
+
+/// Key of LPM trie `pools`: the subnets of all networks; no outside client of a service may have such a source. Value:
 /// `u32` VNI.
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]

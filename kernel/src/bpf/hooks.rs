@@ -336,16 +336,26 @@ pub(super) fn remove(dir: &Path, hook: Hook, ifindex: u32, kind: AttachKind) -> 
             Err(e) if e.kind() == io::ErrorKind::NotFound => {}
             Err(e) => return Err(fail(e)),
         },
-        AttachKind::Filter => {
-            // A deleted device takes its filters along, so a failed lookup counts as nothing to detach.
-            if let Ok(device) = device_name(ifindex) {
-                for position in tc_filter::order(ifindex).unwrap_or_default().ours {
-                    detach_filter(&device, position).map_err(fail)?;
-                }
-            }
-        }
+        AttachKind::Filter => match detach_filters(ifindex) {
+            // A deleted device takes its filters along.
+            Err(_) if is_device_gone(ifindex) => {}
+            // After any other error the pin stays, so that the next pass tries again.
+            result => result.map_err(fail)?,
+        },
     }
     bpffs::unpin(&path)
+}
+
+fn detach_filters(ifindex: u32) -> io::Result<()> {
+    let device = device_name(ifindex)?;
+    for position in tc_filter::order(ifindex)?.ours {
+        detach_filter(&device, position)?;
+    }
+    Ok(())
+}
+
+fn is_device_gone(ifindex: u32) -> bool {
+    device_name(ifindex).is_err_and(|e| matches!(e.raw_os_error(), Some(libc::ENXIO | libc::ENODEV)))
 }
 
 /// Name of a device of the calling thread's network namespace.

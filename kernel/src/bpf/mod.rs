@@ -134,6 +134,8 @@ pub struct DataPath {
     pub vtep_handles: MirroredMap<Addr, u32>,
     /// Ifindexes of devices without Ethernet headers.
     pub l3_devices: MirroredMap<u32, u32>,
+    /// By VNI, the MTU of each network that is narrower than the tunnel.
+    pub network_mtus: MirroredMap<u32, u32>,
     /// Subnets of all networks.
     pub pools: MirroredMap<PoolKey, u32>,
     /// Target ports of endpoints.
@@ -191,6 +193,7 @@ impl DataPath {
             vtep_addrs: MirroredMap::open("vtep_addrs", open_map("vtep_addrs")?)?,
             vtep_handles: MirroredMap::open("vtep_handles", open_map("vtep_handles")?)?,
             l3_devices: MirroredMap::open("l3_devices", open_map("l3_devices")?)?,
+            network_mtus: MirroredMap::open("network_mtus", open_map("network_mtus")?)?,
             pools: MirroredMap::open("pools", open_map("pools")?)?,
             targets: MirroredMap::open("targets", open_map("targets")?)?,
             lut: Lut::new(open_map("lut")?, installed.sizes.lut),

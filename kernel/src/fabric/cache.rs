@@ -127,6 +127,11 @@ impl NamespaceCache {
         self.host_reading = HostReading::default();
     }
 
+    /// Writes the packet filter of the eBPF data path, without a plan. Returns whether it has changed.
+    pub fn update_filter(&mut self, filter: &overlay::Filter) -> Result<bool, crate::firewall::FirewallError> {
+        self.host_reading.update_filter(filter)
+    }
+
     /// Subscribes to the host and all sandboxes, which the caller reads next. Drops the tasks that it must read
     /// too.
     pub(super) fn begin_reading(&mut self, wanted: &WantedObjects) {

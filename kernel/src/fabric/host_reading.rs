@@ -9,7 +9,7 @@ use super::{ObserveError, read_namespace};
 use crate::{
     firewall::{
         FirewallError,
-        ebpf_table::{self, TableState},
+        ebpf_table::{self, TableState, TableWriter},
     },
     rtnl::Rtnl,
     sysctl::Sysctls,
@@ -23,6 +23,7 @@ pub(super) struct HostReading {
     sysctls: BTreeMap<String, String>,
     /// The filter that the kernel's table was equal to.
     filter: Option<Filter>,
+    filter_writer: Option<TableWriter>,
 }
 
 impl HostReading {
@@ -64,6 +65,15 @@ impl HostReading {
             self.filter = wanted.cloned();
         }
         Ok(state)
+    }
+
+    /// Makes netd's nf_tables table hold `filter`. Returns `false` if it already did.
+    pub(super) fn update_filter(&mut self, filter: &Filter) -> Result<bool, FirewallError> {
+        self.filter = None;
+        match &mut self.filter_writer {
+            Some(writer) => writer.set(filter),
+            None => self.filter_writer.insert(TableWriter::open()?).set(filter),
+        }
     }
 
     /// Forgets the objects and sysctls after a kernel event. Events that follow [`HostReading::invalidate`] are

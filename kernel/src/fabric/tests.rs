@@ -105,6 +105,7 @@ impl World {
     }
     fn desired(&self) -> DesiredOverlay {
         let node = OverlayNode {
+            singles: Default::default(),
             vtep: "198.18.0.1".parse().unwrap(),
             own4: Some("198.18.0.1".parse().unwrap()),
             vxlan_port: 4789,
@@ -490,6 +491,46 @@ fn a_failure_stops_only_what_builds_on_it_and_is_told_once() {
         "{:?}",
         report.failed
     );
+}
+
+#[test]
+fn a_device_stays_down_if_its_filter_is_refused() {
+    let ns = overlay::Ns::Host;
+    let link = "br0".to_owned();
+    // The device has no clsact, so the kernel refuses the filter.
+    let classifier = overlay::Classifier {
+        hook: overlay::FilterHook::Ingress,
+        priority: overlay::FIRST_PRIORITY,
+        on: overlay::Match::Fragment,
+        verdict: overlay::FilterAction::Drop,
+    };
+    let change = overlay::LinkUpdate {
+        up: true,
+        ..Default::default()
+    };
+    let plan = overlay::OverlayPlan {
+        steps: vec![
+            OverlayStep::AddClassifier {
+                ns: ns.clone(),
+                link: link.clone(),
+                classifier,
+            },
+            OverlayStep::ChangeLink { ns, name: link, change },
+        ],
+        ..Default::default()
+    };
+
+    netns::run_in_new(|| {
+        let mut rtnl = Rtnl::open().unwrap();
+        rtnl.execute_all(&[create_bridge("br0")]).unwrap();
+        let failed = apply(&plan).failed;
+        assert!(
+            matches!(&failed[..], [(_, StepError::Refused(_)), (_, StepError::Skipped(_))]),
+            "{failed:?}"
+        );
+        assert!(!rtnl.link("br0").unwrap().unwrap().up);
+    })
+    .unwrap();
 }
 
 #[test]

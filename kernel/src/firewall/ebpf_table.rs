@@ -6,28 +6,35 @@
 //! ```text
 //! table inet netd {
 //!   set pools4, pools6     { addresses of all networks }
+//!   set claimed4, claimed6 { those that netd has given out }
+//!   set seen4, seen6       { those that outside packets had as their source lately }
 //!   set outside4, outside6 { those of networks that are not internal }
 //!   chain tunnel  { type filter hook output      priority raw;    # our own VXLAN is not tracked
 //!     udp dport PORT ip saddr VTEP notrack accept }
-//!   chain spoof   { type filter hook prerouting  priority raw;    # a source in our pools comes from a task or not at all
+//!   chain spoof   { type filter hook prerouting  priority raw;    # a claimed source comes from a task or not at all
 //!     udp dport PORT ip daddr VTEP notrack accept
-//!     ip saddr @pools4 iifname != "nv*" iifname != "lo" drop; the same for ip6 }
+//!     ip saddr != @pools4 accept; iifname "nv*" accept; iifname "lo" accept
+//!     update @seen4 { ip saddr }; ip saddr @claimed4 drop; the same for ip6
+//!     meta mark 0x66000000 drop }
 //!   chain guard   { type filter hook forward     priority filter; # tasks are reached through the overlay alone
+//!     tcp flags syn iifname "nv*" tcp option maxseg size set rt mtu; the same for oifname
 //!     oifname "nv*" ct state & (established | related) == 0 drop
 //!     oifname "nv*" accept; iifname "nv*" ip daddr @pools4 drop; iifname "nv*" ip6 daddr @pools6 drop
-//!     iifname "nv*" udp dport PORT drop }
+//!     ct state invalid iifname "nv*" drop; iifname "nv*" udp dport PORT drop }
 //!   chain outside { type nat    hook postrouting priority 300;    # tasks reach the outside by their node's address
-//!     oifname "nv*" accept; ip saddr @outside4 masquerade; ip6 saddr @outside6 masquerade }
+//!     oifname "nv*" accept; ip saddr @outside4 iifname "nv*" masquerade; the same for ip6 }
 //! }
 //! ```
 
 use std::{collections::BTreeSet, net::IpAddr};
 
+use ebpf_abi::MARK_COLLIDING_CLIENT;
+use mesh::lower::ipvs::Family;
 use mesh::lower::ipvs::rules::{
     Hook, TableName, Transport,
     nft::{
         Change, Comparison, Expression, Field, FlowKey, Header, MetaKey, NftChain, NftRule, NftSet, NftTable, Verdict,
-        change,
+        change, match_syn, seen_set,
     },
 };
 use overlay::{
@@ -67,6 +74,20 @@ pub(crate) fn set(filter: &Filter) -> Result<bool, FirewallError> {
     Nft::open(Unmarked::Adopt)?.apply(build_table(filter))
 }
 
+/// A handle for frequent changes. It saves reading the table, and closing a socket, which waits for the kernel.
+pub(crate) struct TableWriter(Nft);
+
+impl TableWriter {
+    pub(crate) fn open() -> Result<Self, FirewallError> {
+        Nft::open(Unmarked::Adopt).map(TableWriter)
+    }
+
+    /// Like [`set`].
+    pub(crate) fn set(&mut self, filter: &Filter) -> Result<bool, FirewallError> {
+        self.0.apply(build_table(filter))
+    }
+}
+
 /// Removes the table. Returns `false` if there was none.
 pub(crate) fn remove() -> Result<bool, FirewallError> {
     Nft::open(Unmarked::Adopt)?.remove()
@@ -76,6 +97,7 @@ const ACCEPT: Expression = Expression::Verdict(Verdict::Accept);
 const DROP: Expression = Expression::Verdict(Verdict::Drop);
 /// Bits of `NF_CT_STATE_BIT` (linux/netfilter/nf_conntrack_common.h): established 2, related 4.
 const REPLY_STATES: u32 = 2 | 4;
+const INVALID_STATE: u32 = 1;
 
 /// The source or the destination address of a packet.
 struct AddressField {
@@ -116,25 +138,86 @@ fn spoof_rules(filter: &Filter) -> Vec<NftRule> {
         rules.push(notrack_tunnel(address, port, DESTINATION));
     }
 
-    let mut loopback = b"lo".to_vec();
-    loopback.resize(libc::IFNAMSIZ, 0);
-    // The names come last, since the kernel copies one for each comparison.
-    let from_outside = [
-        Expression::Meta(MetaKey::In, 0),
-        Expression::Compare(0, Comparison::IsNot, VETH_PREFIX.into()),
-        Expression::Meta(MetaKey::In, 0),
-        Expression::Compare(0, Comparison::IsNot, loopback),
-    ];
+    // Most packets leave here, after one lookup.
     for (ip, key, set) in [("ip", Field::V4, "pools4"), ("ip6", Field::V6, "pools6")] {
-        let text = format!("{ip} saddr @{set} iifname != nv* iifname != lo drop");
-        rules.push(rule(&text, &[&source_in(key, set), &from_outside, &[DROP]]));
+        let lacks = Expression::Lacks {
+            set: set.to_owned(),
+            key: 0,
+        };
+        rules.push(rule(
+            &format!("{ip} saddr != @{set} accept"),
+            &[&load_address(key, SOURCE), &[lacks, ACCEPT]],
+        ));
     }
+    rules.push(rule(
+        "iifname nv* accept",
+        &[&is_task_veth(filter, MetaKey::In), &[ACCEPT]],
+    ));
+    rules.push(rule(
+        "iifname lo accept",
+        &[&meta_is(MetaKey::In, &padded_name("lo")), &[ACCEPT]],
+    ));
+
+    for (ip, family, key, claimed) in [
+        ("ip", Family::V4, Field::V4, "claimed4"),
+        ("ip6", Family::V6, Field::V6, "claimed6"),
+    ] {
+        let (set, _) = seen_set(family);
+        let text = format!("update @{set} {{ {ip} saddr }}");
+        rules.push(rule(
+            &text,
+            &[&load_address(key, SOURCE), &[Expression::Update { set, key: 0 }]],
+        ));
+        rules.push(rule(
+            &format!("{ip} saddr @{claimed} drop"),
+            &[&source_in(key, claimed), &[DROP]],
+        ));
+    }
+
+    let is_refused = meta_is(MetaKey::Mark, &MARK_COLLIDING_CLIENT.to_ne_bytes());
+    rules.push(rule(
+        &format!("meta mark {MARK_COLLIDING_CLIENT:#x} drop"),
+        &[&is_refused, &[DROP]],
+    ));
     rules
 }
 
+/// Matches if the input or output device, as `key` says, is the host's end of a task's veth.
+fn is_task_veth(filter: &Filter, key: MetaKey) -> Vec<Expression> {
+    let mut clause = meta_is(key, VETH_PREFIX.as_bytes()).to_vec();
+    for device in &filter.foreign_devices {
+        clause.extend([
+            Expression::Meta(key, 0),
+            Expression::Compare(0, Comparison::IsNot, padded_name(device)),
+        ]);
+    }
+    clause
+}
+
+/// A device's name as the kernel stores it. Without the padding it would match as a prefix.
+fn padded_name(device: &str) -> Vec<u8> {
+    let mut name = device.as_bytes().to_vec();
+    name.resize(libc::IFNAMSIZ, 0);
+    name
+}
+
+/// Clamps the MSS of a task's connections to the outside. The route to the task has the MTU of its network.
+fn clamp_mss(side: &str, device: &[Expression]) -> NftRule {
+    rule(
+        &format!("tcp flags syn {side} nv* tcp option maxseg size set rt mtu"),
+        &[&match_syn(), device, &[Expression::RouteMss(0), Expression::SetMss(0)]],
+    )
+}
+
 fn guard_rules(filter: &Filter) -> Vec<NftRule> {
-    let from_task = meta_is(MetaKey::In, VETH_PREFIX.as_bytes());
-    let to_task = meta_is(MetaKey::Out, VETH_PREFIX.as_bytes());
+    let from_task = is_task_veth(filter, MetaKey::In);
+    let to_task = is_task_veth(filter, MetaKey::Out);
+    // Such a packet is not masqueraded, so another node would report the task's address as a collision.
+    let is_invalid = [
+        Expression::Flow(FlowKey::State, 0),
+        Expression::And(0, INVALID_STATE.to_ne_bytes().to_vec()),
+        Expression::Compare(0, Comparison::IsNot, vec![0; 4]),
+    ];
     let no_reply = [
         Expression::Flow(FlowKey::State, 0),
         Expression::And(0, REPLY_STATES.to_ne_bytes().to_vec()),
@@ -144,11 +227,14 @@ fn guard_rules(filter: &Filter) -> Vec<NftRule> {
     // Without the programs, the host would route packets between tasks to its gateway, past any encryption.
     let drop_stray = |text, key, set| rule(text, &[&from_task, &destination_in(key, set), &[DROP]]);
     let mut rules = vec![
+        clamp_mss("iifname", &from_task),
+        clamp_mss("oifname", &to_task),
         rule(
             "oifname nv* ct state ! established,related drop",
             &[&to_task, &no_reply, &[DROP]],
         ),
         rule("oifname nv* accept", &[&to_task, &[ACCEPT]]),
+        rule("ct state invalid iifname nv* drop", &[&is_invalid, &from_task, &[DROP]]),
         drop_stray("iifname nv* ip daddr @pools4 drop", Field::V4, "pools4"),
         drop_stray("iifname nv* ip6 daddr @pools6 drop", Field::V6, "pools6"),
     ];
@@ -159,6 +245,20 @@ fn guard_rules(filter: &Filter) -> Vec<NftRule> {
         rules.insert(
             0,
             rule(&format!("oifname {NAT64} accept"), &[&to_translator, &[ACCEPT]]),
+        );
+
+        // Allow lists admit a service's own subnets. With br_netfilter, DNAT comes before the programs' check of sources.
+        let from_outside = [
+            Expression::Meta(MetaKey::In, 0),
+            Expression::Compare(0, Comparison::IsNot, VETH_PREFIX.into()),
+        ];
+        let text = format!("oifname {NAT64} ip6 saddr @pools6 iifname != nv* drop");
+        rules.insert(
+            0,
+            rule(
+                &text,
+                &[&to_translator, &source_in(Field::V6, "pools6"), &from_outside, &[DROP]],
+            ),
         );
     }
     if let Some((_, port)) = filter.tunnel {
@@ -173,13 +273,14 @@ fn guard_rules(filter: &Filter) -> Vec<NftRule> {
     rules
 }
 
-fn outside_rules() -> Vec<NftRule> {
-    let to_task = meta_is(MetaKey::Out, VETH_PREFIX.as_bytes());
-    let masquerade = |text, key, set| rule(text, &[&source_in(key, set), &[Expression::Masquerade]]);
+fn outside_rules(filter: &Filter) -> Vec<NftRule> {
+    let from_task = is_task_veth(filter, MetaKey::In);
+    let to_task = is_task_veth(filter, MetaKey::Out);
+    let masquerade = |text, key, set| rule(text, &[&source_in(key, set), &from_task, &[Expression::Masquerade]]);
     vec![
         rule("oifname nv* accept", &[&to_task, &[ACCEPT]]),
-        masquerade("ip saddr @outside4 masquerade", Field::V4, "outside4"),
-        masquerade("ip6 saddr @outside6 masquerade", Field::V6, "outside6"),
+        masquerade("ip saddr @outside4 iifname nv* masquerade", Field::V4, "outside4"),
+        masquerade("ip6 saddr @outside6 iifname nv* masquerade", Field::V6, "outside6"),
     ]
 }
 
@@ -187,6 +288,8 @@ fn build_table(filter: &Filter) -> NftTable {
     let sets = [
         ("pools4", address_set(Field::V4, &filter.pools)),
         ("pools6", address_set(Field::V6, &filter.pools)),
+        ("claimed4", address_set(Field::V4, &filter.claimed)),
+        ("claimed6", address_set(Field::V6, &filter.claimed)),
         ("outside4", address_set(Field::V4, &filter.outside)),
         ("outside6", address_set(Field::V6, &filter.outside)),
     ];
@@ -205,11 +308,12 @@ fn build_table(filter: &Filter) -> NftTable {
         ),
         (
             "outside",
-            NftChain::new(TableName::Nat, Hook::Postrouting, outside_rules()),
+            NftChain::new(TableName::Nat, Hook::Postrouting, outside_rules(filter)),
         ),
     ];
+    let sets = sets.map(|(name, set)| (name.to_owned(), set));
     NftTable {
-        sets: sets.map(|(name, set)| (name.to_owned(), set)).into(),
+        sets: sets.into_iter().chain([Family::V4, Family::V6].map(seen_set)).collect(),
         chains: chains.map(|(name, chain)| (name.to_owned(), chain)).into(),
     }
 }
@@ -225,6 +329,7 @@ fn address_set(key: Field, ranges: &BTreeSet<Range>) -> NftSet {
         key: vec![key],
         value: Vec::new(),
         ranges: true,
+        dynamic: false,
         elements: keys.map(|keys| (keys, Vec::new())).collect(),
     }
 }
@@ -253,8 +358,7 @@ fn notrack_tunnel(address: IpAddr, port: u16, field: AddressField) -> NftRule {
 
 /// Drops tunnel packets on other devices. It names no address, since the VXLAN socket listens on all.
 fn confine_tunnel(port: u16, side: &str, key: MetaKey, device: &str) -> NftRule {
-    let mut name = device.as_bytes().to_vec();
-    name.resize(libc::IFNAMSIZ, 0);
+    let name = padded_name(device);
     rule(
         &format!("udp dport {port} {side} != {device} drop"),
         &[
@@ -287,6 +391,17 @@ fn destination_in(key: Field, set: &str) -> [Expression; 4] {
 
 /// Matches packets of the family of `key` whose `field` is in `set`.
 fn address_in(key: Field, field: AddressField, set: &str) -> [Expression; 4] {
+    let [load_family, compare_family, load_field] = load_address(key, field);
+    let lookup = Expression::Lookup {
+        set: set.to_owned(),
+        key: 0,
+        value: None,
+    };
+    [load_family, compare_family, load_field, lookup]
+}
+
+/// Matches packets of the family of `key`, and loads their `field`.
+fn load_address(key: Field, field: AddressField) -> [Expression; 3] {
     let (family, offset) = match key {
         Field::V6 => (libc::AF_INET6, field.offset_v6),
         _ => (libc::AF_INET, field.offset_v4),
@@ -295,10 +410,5 @@ fn address_in(key: Field, field: AddressField, set: &str) -> [Expression; 4] {
         Expression::Meta(MetaKey::Family, 0),
         equal(&[family as u8]),
         load(Header::Network, offset, key.length()),
-        Expression::Lookup {
-            set: set.to_owned(),
-            key: 0,
-            value: None,
-        },
     ]
 }

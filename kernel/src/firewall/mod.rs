@@ -20,6 +20,7 @@ mod iptables;
 mod nat64_table;
 mod nat_bypass;
 mod nft;
+mod seen_sources;
 #[cfg(test)]
 mod tests;
 mod watch;
@@ -32,6 +33,7 @@ pub use self::{
     error::FirewallError,
     nat_bypass::NatBypass,
     nat64_table::Nat64Table,
+    seen_sources::SeenSources,
     watch::{ChangedRules, NftEvents},
 };
 use self::{nft::read::Unmarked, watch::FirewallWatch};
@@ -118,6 +120,14 @@ impl Firewall {
         match self.backend {
             FirewallBackend::Nft(..) => Ok(true),
             FirewallBackend::Iptables(_) => netns::run_in(&self.netns, iptables::matches_sctp)?,
+        }
+    }
+
+    /// Describes the optional rules that the last write left out because the kernel lacks their module.
+    pub fn omissions(&self) -> Vec<String> {
+        match &self.backend {
+            FirewallBackend::Nft(..) => Vec::new(),
+            FirewallBackend::Iptables(iptables) => iptables.omissions.clone(),
         }
     }
 

@@ -15,7 +15,7 @@ use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType
 
 use super::{
     FirewallError,
-    nft::message::{MessageContext, classify_event},
+    nft::message::{MessageContext, changes_claimed_addresses, classify_event},
 };
 use crate::netlink::{NetlinkError, Socket};
 
@@ -47,6 +47,7 @@ impl NftEvents {
         let mut changed = ChangedRules::default();
         let received = self.0.receive(MsgFlags::empty(), |header, body| {
             match classify_event(header.kind, body) {
+                MessageContext::Ours if changes_claimed_addresses(header.kind, body) => {}
                 MessageContext::Ours => changed.ours = true,
                 MessageContext::Others => changed.others = true,
                 MessageContext::Nothing => {}
@@ -179,7 +180,8 @@ fn drain_events(socket: &mut Socket) -> Result<bool, FirewallError> {
     let mut changed = false;
     loop {
         let received = socket.receive(MsgFlags::MSG_DONTWAIT, |header, body| {
-            changed |= classify_event(header.kind, body) == MessageContext::Ours;
+            changed |= classify_event(header.kind, body) == MessageContext::Ours
+                && !changes_claimed_addresses(header.kind, body);
             Ok(())
         });
         match received {

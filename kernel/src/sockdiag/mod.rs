@@ -197,6 +197,14 @@ pub(crate) fn open_connections() -> Result<Vec<Connection>, SockDiagError> {
         .collect())
 }
 
+/// The remote addresses of the TCP and UDP sockets in the calling thread's namespace.
+pub fn remote_addresses() -> Result<BTreeSet<IpAddr>, SockDiagError> {
+    let connections = open_connections()?.into_iter();
+    Ok(connections
+        .map(|connection| connection.remote.ip().to_canonical())
+        .collect())
+}
+
 /// The SCTP part of [`connections`].
 fn count_associations(ports: &BTreeSet<(Proto, u16)>) -> usize {
     let all = sctp::associations();

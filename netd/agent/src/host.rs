@@ -13,7 +13,7 @@ use std::{
 use ipnet::IpNet;
 use kernel::rtnl::{Address, Link, PolicyRule, Route, RouteKind, Rtnl, RtnlError};
 use netd_rpc::NamedDevice;
-use overlay::names::{ENCRYPTED_VXLAN, VETH_PREFIX, VXLAN};
+use overlay::names::is_netd_device;
 
 /// A documentation address (RFC 5737). A route lookup for it yields the default route's source address, without sending
 /// anything.
@@ -26,11 +26,6 @@ const ETHERNET_MTU: u32 = 1500;
 /// `RT_TABLE_LOCAL` and `RTPROT_KERNEL` of linux/rtnetlink.h.
 const TABLE_LOCAL: u32 = 255;
 const RTPROT_KERNEL: u8 = 2;
-
-/// Whether `name` is one of netd's tunnel devices, or the host's end of one of its veth pairs.
-fn is_netd_device(name: &str) -> bool {
-    name == VXLAN || name == ENCRYPTED_VXLAN || name.starts_with(VETH_PREFIX)
-}
 
 /// Whether the kernel has IPv6. Constant until reboot.
 pub fn has_ipv6() -> bool {
@@ -354,7 +349,17 @@ mod tests {
             loopback: name == "lo",
             ..Link::default()
         };
-        let names = ["lo", "eth0", "eth1", "eth2", "vethdead", "nx0", "nvabc"];
+        let names = [
+            "lo",
+            "eth0",
+            "eth1",
+            "eth2",
+            "vethdead",
+            "nx0",
+            "nv0123456789",
+            "nvh4096",
+            "nvlan0",
+        ];
         let links: Vec<Link> = (1..).zip(names).map(|(i, name)| link(i, name)).collect();
         let address = |(index, net): (u32, &str)| Address {
             index,
@@ -387,11 +392,13 @@ mod tests {
             (5, "fe80::/64"),
             (5, "ff00::/8"),
             (7, "10.64.0.5/32"),
+            (8, "10.64.0.1/32"),
+            (9, "198.51.100.0/24"),
         ];
         // Excludes our own devices, and a bridge port that has only what every device has.
         assert_eq!(
             ingress_devices(&links, &all, &to.map(route)),
-            ["eth0", "eth1", "eth2"].map(str::to_owned).into()
+            ["eth0", "eth1", "eth2", "nvlan0"].map(str::to_owned).into()
         );
     }
 

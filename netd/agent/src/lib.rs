@@ -42,6 +42,7 @@ pub mod floating;
 pub mod gossip;
 pub mod hardware;
 pub mod host;
+pub mod host_peers;
 pub mod join_client;
 mod leases;
 mod listener_watch;

@@ -6,9 +6,10 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
+    path::Path,
 };
 
-use ipnet::IpNet;
+use cluster::outside_peers::SubnetPools;
 use model::{EndpointId, reasons::v0_4::NO_LOG_FILE};
 use netd_config::Config;
 use netd_rpc::{
@@ -20,7 +21,7 @@ use tokio::sync::oneshot;
 use crate::{
     ManagerQueries,
     endpoints::LocalEndpoints,
-    floating, host,
+    floating, host, host_peers,
     local_view::LocalView,
     port_register::PortRegister,
     task_check,
@@ -65,6 +66,11 @@ pub(crate) async fn answer<F: Future<Output = Result<SocketAddr, String>>>(
             NodeQuery::CanRun(task) => {
                 netd_sync::spawn(task_check::answer(config.clone(), task, reply));
             }
+            NodeQuery::HostRoutes => {
+                let pools = SubnetPools::of(&view.intent());
+                let resolv_conf = config.dns.resolv_conf.clone();
+                reply_from_blocking(reply, move || routes_answer(&pools, &resolv_conf)).await;
+            }
             query => {
                 let ports = PortRegister::for_cluster(&view.intent(), &endpoints.table());
                 reply_from_blocking(reply, move || answer_network_query(query, &ports)).await;
@@ -79,17 +85,18 @@ async fn reply_from_blocking(reply: oneshot::Sender<NodeAnswer>, work: impl FnOn
     let _ = reply.send(answer.unwrap_or_else(|e| NodeAnswer::Failed { why: e.to_string() }));
 }
 
-/// Answers a query about the host's ports, routes or addresses. Blocking.
+/// Answers a query about the host's ports or addresses. Blocking.
 fn answer_network_query(query: NodeQuery, ports: &PortRegister) -> NodeAnswer {
     match query {
         NodeQuery::PortFree(port) => ports.check_port(&port),
         NodeQuery::RangeFree { range, except } => ports.check_range(&range, &except),
         NodeQuery::PortsInUse => ports.auto_ports_in_use(),
-        NodeQuery::HostRoutes => routes_answer(host::routed_subnets()),
         NodeQuery::AddressFree(address) => floating::check_free(address),
-        NodeQuery::ManagerAddress | NodeQuery::CanRun(_) | NodeQuery::Logs { .. } => NodeAnswer::Failed {
-            why: "another handler answers this query".into(),
-        },
+        NodeQuery::HostRoutes | NodeQuery::ManagerAddress | NodeQuery::CanRun(_) | NodeQuery::Logs { .. } => {
+            NodeAnswer::Failed {
+                why: "another handler answers this query".into(),
+            }
+        }
     }
 }
 
@@ -150,11 +157,12 @@ fn collect_logs(wanted: Vec<LogSource>, limits: ReadLimits) -> NodeAnswer {
     }
 }
 
-/// Wraps subnets in a `NodeAnswer`.
-pub(crate) fn routes_answer(routes: Result<BTreeSet<IpNet>, impl std::fmt::Display>) -> NodeAnswer {
-    match routes {
+/// Lists the subnets that the host routes, and those of the `pools` in which it has peers. Blocking.
+fn routes_answer(pools: &SubnetPools, resolv_conf: &Path) -> NodeAnswer {
+    match host::routed_subnets() {
         Ok(routes) => NodeAnswer::Routes {
             subnets: routes.into_iter().collect(),
+            with_peers: pools.subnets_with(host_peers::recent_peers(resolv_conf)),
         },
         Err(e) => NodeAnswer::Failed { why: e.to_string() },
     }

@@ -41,6 +41,7 @@ pub mod nat;
 pub mod nat64;
 pub mod node_monitor;
 pub mod outage;
+pub mod outside_peers;
 pub mod placement;
 pub mod port_set;
 pub mod recovery;

@@ -10,6 +10,7 @@ use std::{
 
 use cluster::{
     addresses::LONGEST_WITH_POOLS,
+    outside_peers::SubnetPools,
     state::{Command, check_subnet_count},
     view,
 };
@@ -90,7 +91,8 @@ fn refuse_existing_unencrypted(intent: &Intent, name: &Name) -> Result<(), ApiEr
 
 /// Refuses subnets that overlap an address or a route of a host, with `hint` in the error.
 ///
-/// Returns all addresses and routes of the hosts, which an automatically chosen subnet must avoid.
+/// Returns what an automatically chosen subnet must avoid: the hosts' addresses and routes, and the subnets in which
+/// they talk to other machines.
 pub async fn check_hosts(member: &ClusterMember, requested: &[IpNet], hint: &str) -> Result<BTreeSet<IpNet>, ApiError> {
     let in_use = |subnet: &IpNet, why: String| {
         let error = ApiError::new(Code::Conflict, format!("subnet {subnet} {why}"), hint);
@@ -106,7 +108,8 @@ pub async fn check_hosts(member: &ClusterMember, requested: &[IpNet], hint: &str
     }
 
     // Ask every live node for its routes: an overlapping network would cut that host off from the subnet.
-    let routes = member.manager()?.host_routes().await?;
+    let hosts = member.manager()?.host_routes().await?;
+    let routes = hosts.routed;
     for subnet in requested {
         if let Some((node, route)) = routes.iter().find(|(_, route)| overlaps(subnet, route)) {
             return Err(in_use(subnet, format!("overlaps {route}, which node {node} routes")));
@@ -115,7 +118,16 @@ pub async fn check_hosts(member: &ClusterMember, requested: &[IpNet], hint: &str
 
     let routes = routes.into_iter().map(|(_, route)| route);
     // Offline nodes cannot be asked, but their addresses are known.
-    Ok(routes.chain(members.into_keys().map(IpNet::from)).collect())
+    let mut avoid: BTreeSet<IpNet> = routes.chain(members.into_keys().map(IpNet::from)).collect();
+
+    let intent = member.intent();
+    let networks = intent.networks.values().flat_map(|network| network.subnets());
+    let taken = networks.chain(avoid.iter().copied()).collect();
+    let mut with_peers = SubnetPools::of(&intent).subnets_to_avoid(hosts.with_peers.iter().map(IpNet::network), &taken);
+    // A user's own choice stands. The peer may be a task of an earlier network there, which conntrack still remembers.
+    with_peers.retain(|avoided| !requested.iter().any(|subnet| overlaps(subnet, avoided)));
+    avoid.extend(with_peers);
+    Ok(avoid)
 }
 
 /// Waits until no removed network holds the name, one of the `requested` subnets or the VNI.

@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use cluster::{settings::SettingsChange, state::Command};
+use cluster::{outside_peers::SubnetPools, settings::SettingsChange, state::Command};
 use model::{
     ApiError, ClusterSettings, Code, Release,
     api::{CallerRole, ClusterInit, ClusterInitAnswer, worker_access},
@@ -16,7 +16,7 @@ use model::{
 };
 use netd_agent::{
     address::{AddressFlags, ListenAddress},
-    host,
+    host, host_peers,
 };
 use netd_config::AddressName;
 use netd_identity::NodeKey;
@@ -111,8 +111,15 @@ impl Daemon {
 
         let key = NodeKey::load_or_create(&self.vault)?;
         let rpc = addresses.rpc;
-        let routed = host::routed_subnets().map_err(|e| ApiError::internal("routes of this host", e))?;
-        let (credentials, first_command) = netd_manager::prepare_cluster(&self.hostname, &key, rpc, settings, routed)?;
+        let mut avoid = host::routed_subnets().map_err(|e| ApiError::internal("routes of this host", e))?;
+        let resolv_conf = self.config.dns.resolv_conf.clone();
+        let peers = netd_sync::spawn_blocking(move || host_peers::recent_peers(&resolv_conf))
+            .await
+            .map_err(|e| ApiError::internal("peers of this host", e))?;
+        // The first network comes from the first pool, since the log learns of the others later.
+        avoid.extend(SubnetPools::new(&settings, &[]).subnets_to_avoid(peers, &avoid));
+
+        let (credentials, first_command) = netd_manager::prepare_cluster(&self.hostname, &key, rpc, settings, avoid)?;
         let unlock = first_command.unlock.clone();
 
         self.wipe_log()?;

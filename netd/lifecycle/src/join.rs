@@ -5,7 +5,7 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use cluster::{nat, view};
+use cluster::{nat, outside_peers, view};
 use futures_util::StreamExt;
 use model::{
     ApiError, Code, Intent,
@@ -48,6 +48,27 @@ pub(crate) fn ensure_outside_networks(intent: &Intent, addresses: &NodeAddresses
         ),
         "--advertise-addr with an address outside of the cluster's networks (on a member: netctl network ls)",
     ).because("in_use").about("address", address))
+}
+
+/// Refuses a join that would cut this host off from a machine on which it relies, such as its administrator's.
+fn ensure_peers_stay_reachable(intent: &Intent, resolv_conf: &std::path::Path) -> Result<(), ApiError> {
+    for (peer, role) in netd_agent::host_peers::current_peers(resolv_conf) {
+        if let Some((name, subnet)) = view::overlay_containing(intent, peer)
+            && outside_peers::is_given_out(intent, peer)
+        {
+            let message = format!(
+                "this host would lose {peer}, {role}: the cluster has given that address out in its network {name} ({subnet})"
+            );
+            let hint = format!(
+                "stop using {peer} on this host, or {}",
+                outside_peers::collision_remedy(name)
+            );
+            return Err(ApiError::new(Code::Conflict, message, hint)
+                .because("in_use")
+                .about("address", peer));
+        }
+    }
+    Ok(())
 }
 
 /// Refuses a loopback address, which other nodes cannot reach.
@@ -172,6 +193,7 @@ impl Daemon {
             }
             self.ensure_ports_free(&config, ExtraPorts { rpc: None, vxlan }).await?;
             ensure_outside_networks(&intent, &addresses)?;
+            ensure_peers_stay_reachable(&intent, &config.dns.resolv_conf)?;
             if intent.fields.cluster.encryption_phase.receives_encrypted() {
                 netd_agent::encryption::check_host(&self.hostname).await?;
             }

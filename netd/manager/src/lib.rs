@@ -516,12 +516,15 @@ impl Manager {
         }
     }
 
-    /// Subnets that living nodes route outside of netd.
-    pub async fn host_routes(&self) -> Result<Vec<(NodeId, IpNet)>, ApiError> {
-        let mut out = Vec::new();
+    /// Subnets that living nodes use outside of netd.
+    pub async fn host_routes(&self) -> Result<HostSubnets, ApiError> {
+        let mut out = HostSubnets::default();
         for (node, answer) in self.ask_all(NodeQuery::HostRoutes).await {
             match answer {
-                Ok(NodeAnswer::Routes { subnets }) => out.extend(subnets.into_iter().map(|s| (node, s))),
+                Ok(NodeAnswer::Routes { subnets, with_peers }) => {
+                    out.routed.extend(subnets.into_iter().map(|subnet| (node, subnet)));
+                    out.with_peers.extend(with_peers);
+                }
                 Ok(NodeAnswer::Failed { why }) | Err(why) => {
                     return Err(ApiError::new(
                         Code::Unavailable,
@@ -539,6 +542,14 @@ impl Manager {
         }
         Ok(out)
     }
+}
+
+/// The subnets that the nodes' hosts use.
+#[derive(Debug, Default)]
+pub struct HostSubnets {
+    pub routed: Vec<(NodeId, IpNet)>,
+    /// The subnets of the default pools in which some host talks to an address.
+    pub with_peers: Vec<IpNet>,
 }
 
 /// Whether another node can be expected to apply changes and answer queries, so that callers should wait for it.

@@ -29,6 +29,7 @@ use netd_agent::datapath::RuleLocations;
 use overlay::{DesiredOverlay, ObservedSandbox, names};
 
 use crate::{
+    collisions,
     conntrack::Conntrack,
     desired::{self, MeshFollower, ViewInputs},
     error::KernelError,
@@ -319,6 +320,10 @@ impl Ipvs {
             });
         }
         outcome.warnings.extend(self.conntrack.warning()?);
+        outcome.warnings.extend(self.host.firewall.omissions());
+        outcome
+            .warnings
+            .extend(collisions::reserved_device_names(&pass.host.ingress_devices));
         Ok(())
     }
 

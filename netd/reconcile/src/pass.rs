@@ -8,11 +8,15 @@ use std::{
     net::IpAddr,
     path::PathBuf,
     sync::{Arc, atomic::AtomicBool},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use cluster::{port_set::PortSet, rows::Facts, view};
-use kernel::{fabric::NamespaceCache, firewall::foreign_chains::RequiredTraffic, rtnl::Rtnl};
+use kernel::{
+    fabric::NamespaceCache,
+    firewall::{FirewallKind, foreign_chains::RequiredTraffic},
+    rtnl::Rtnl,
+};
 use mesh::ipvs::Family;
 use model::{EndpointId, Intent, Map, encryption::EncryptionPhase, error::chain, row::Datapath};
 use netd_agent::{
@@ -26,6 +30,7 @@ use overlay::{Protection, TunnelKind};
 
 use crate::{
     address_grace::AddressGrace,
+    collisions::{self, Collisions},
     desired::{self, HostFacts},
     ebpf::Ebpf,
     encryption::Encryption,
@@ -68,6 +73,7 @@ pub struct KernelHandles {
     foreign_chains: ForeignChains,
     address_grace: AddressGrace,
     conntrack: ConntrackSweep,
+    collisions: Collisions,
     unused_networks: UnusedNetworks,
     namespaces: NamespaceCache,
     pub(crate) task_namespaces: TaskNamespaces,
@@ -176,6 +182,7 @@ impl KernelHandles {
             foreign_chains: ForeignChains::default(),
             address_grace: AddressGrace::default(),
             conntrack: ConntrackSweep::default(),
+            collisions: Collisions::default(),
             unused_networks: UnusedNetworks::default(),
             namespaces: NamespaceCache::default(),
             task_namespaces: TaskNamespaces::open(config).map_err(KernelError::TaskWatch)?,
@@ -310,6 +317,17 @@ impl KernelHandles {
         Ok(counters)
     }
 
+    /// Replaces the warnings about colliding addresses in `problems` by ones that are no older than `max_age`.
+    pub(crate) fn report_collisions(&mut self, intent: &Intent, max_age: Duration, problems: &mut Vec<String>) {
+        let firewall = match &self.datapath {
+            DatapathHandles::Ipvs(ipvs) if ipvs.uses_shared_chains() => FirewallKind::Iptables,
+            _ => FirewallKind::Nftables,
+        };
+        problems.retain(|problem| !self.collisions.warnings.contains(problem));
+        self.collisions.refresh(intent, firewall, max_age);
+        problems.extend_from_slice(&self.collisions.warnings);
+    }
+
     /// Removes all of netd's kernel objects.
     pub fn unload(&mut self) -> Result<(), KernelError> {
         self.namespaces = NamespaceCache::default();
@@ -367,6 +385,10 @@ impl KernelHandles {
         }
 
         self.task_namespaces.report_impairments(intent, endpoints, &mut outcome);
+        if outcome.postponed_for.is_none() {
+            self.report_collisions(intent, collisions::READ_INTERVAL, &mut outcome.warnings);
+        }
+
         outcome.bypassed = self.foreign_chains.bypassed().to_vec();
         let mut tunnel = TunnelKind::Plain;
         let node_problem = outcome.node_problem().cloned();

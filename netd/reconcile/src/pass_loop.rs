@@ -288,6 +288,7 @@ impl PassLoop {
             Wake::IntentChanged => self.handle_new_intent(),
             Wake::ReadCounters(reply) => {
                 self.read_counters();
+                self.publish_collisions();
                 // Here and below, a reply fails only if nobody waits for it.
                 let _ = reply.try_send(());
                 WakeEffect::Wait
@@ -316,6 +317,18 @@ impl PassLoop {
             status.tried = revision;
         });
         WakeEffect::Wait
+    }
+
+    /// Lets `netctl status` name a colliding address without waiting for the next pass.
+    fn publish_collisions(&mut self) {
+        let intent = self.inputs.intent.borrow().clone();
+        let mut problems = self.status.borrow().problems.clone();
+        self.kernel.report_collisions(&intent, Duration::ZERO, &mut problems);
+
+        if problems != self.status.borrow().problems {
+            self.status
+                .send_modify(|status| Arc::make_mut(status).problems = problems);
+        }
     }
 
     fn read_counters(&mut self) {

@@ -321,6 +321,9 @@ pub enum NodeAnswer {
     Routes {
         /// Without default routes, loopback and netd's own.
         subnets: Vec<ipnet::IpNet>,
+        /// The subnets of the default pools in which the host talks to an address. Release 0.4 does not send this.
+        #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+        with_peers: BTreeSet<ipnet::IpNet>,
     },
     /// Answers `NodeQuery::ManagerAddress`.
     Address {

@@ -4,7 +4,7 @@
 
 use model::api::{Hop, HopKind, HopState};
 
-/// The codes of [`Hop::reason`] after which a trace looks for a more specific cause.
+/// The codes of [`Hop::reason`] that several modules use.
 pub(crate) mod reason {
     /// The packet did not leave its sender.
     pub(crate) const NOT_SENT: &str = "not_sent";
@@ -14,6 +14,10 @@ pub(crate) mod reason {
     pub(crate) const LOST: &str = "lost";
     /// The probe got no answer, and the receiving node could not be asked what it saw.
     pub(crate) const NODE_SILENT: &str = "node_silent";
+    /// A table of the kernel lacks an entry.
+    pub(crate) const NOT_PROGRAMMED: &str = "not_programmed";
+    /// The evidence does not even show the kind of fault.
+    pub(crate) const UNKNOWN: &str = "unknown";
 }
 
 /// A step that the probe has passed.
@@ -57,4 +61,9 @@ pub(crate) fn failed(
         hint: Some(hint.into()),
         ..passed(kind, node, detail)
     }
+}
+
+/// Describes a failure whose place the trace has seen, but not its cause. `suspects` are the usual causes.
+pub(crate) fn cause_unknown(observed: &str, suspects: &str) -> String {
+    format!("{observed}; the cause is unknown: perhaps {suspects}")
 }

@@ -7,6 +7,7 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
+use cluster::outside_peers::is_given_out;
 use cluster::view::{self, EndpointFact};
 use ipnet::IpNet;
 use model::{
@@ -80,6 +81,8 @@ pub(crate) struct Plan {
     pub network: Option<(Name, Vec<IpNet>)>,
     /// A description of whom the destination address is reserved for.
     pub kept_for: Option<String>,
+    /// Set if a client outside the cluster has an address in a network's subnet.
+    pub collision: Option<Collision>,
     pub service: Option<TargetService>,
     pub candidates: Vec<Candidate>,
     pub nat64: Nat64,
@@ -91,6 +94,24 @@ pub(crate) struct Plan {
     pub vnis: BTreeSet<Vni>,
 }
 
+/// The network that contains the address of an outside client.
+#[derive(Debug, Clone)]
+pub(crate) struct Collision {
+    pub network: Name,
+    pub is_given_out: bool,
+}
+
+impl Collision {
+    fn find(intent: &Intent, source: &Source) -> Option<Collision> {
+        let Source::Client(client) = *source else { return None };
+        let (network, _) = view::overlay_containing(intent, client)?;
+        Some(Collision {
+            network: network.clone(),
+            is_given_out: is_given_out(intent, client),
+        })
+    }
+}
+
 impl Plan {
     /// Plans a probe from `source` to `to`. `owner` is the node whose host has that address, if any.
     pub(crate) fn new(view: View<'_>, source: Source, proto: Proto, to: SocketAddr, owner: Option<NodeId>) -> Plan {
@@ -98,7 +119,9 @@ impl Plan {
             .intent
             .networks
             .iter()
-            .find(|(_, network)| network.subnet_of(to.ip()).is_some());
+            .find(|(_, network)| network.subnet_of(to.ip()).is_some())
+            // For a host, the rest of a subnet lies outside the cluster.
+            .filter(|_| source.task().is_some() || is_given_out(view.intent, to.ip()));
 
         // The client's own node balances or routes traffic to an overlay address. Traffic to a host's address is
         // handled by that host, where a service may publish the port.
@@ -145,6 +168,7 @@ impl Plan {
             kept_for: network.and_then(|(_, network)| {
                 cluster::addresses::describe_holder(view.intent, network.vni, network.offset_of(to.ip())?)
             }),
+            collision: Collision::find(view.intent, &source),
             source,
             entry,
             network: network.map(|(name, network)| (name.clone(), network.subnets().collect())),

@@ -216,6 +216,9 @@ pub(crate) struct Report {
     pub task_routes: Vec<TaskRoute>,
     /// Why endpoints of this node cannot answer, after changes in their namespaces.
     pub impaired: BTreeMap<EndpointId, String>,
+    /// Reading the tables or sockets failed, so a missing entry proves nothing. Release 0.4 does not send this.
+    #[serde(default)]
+    pub tables_unread: bool,
     /// Drop counters that grew during the trace, by any traffic.
     pub drops: BTreeMap<String, u64>,
     /// Set if the node sends through WireGuard.

@@ -5,7 +5,7 @@
 //!
 //! | namespace | device | peer | routes |
 //! |---|---|---|---|
-//! | host | `nvh<vni>` | `nvup` | the subnet via fe80::b |
+//! | host | `nvh<vni>` | `nvup` | one per virtual address, block and single address, via fe80::b |
 //! | sandbox `net-<vni>` | `nvup` | `nvh<vni>` | default via fe80::a |
 //! | sandbox | `nv<hash>` | the task's `eth0` | one per task |
 //! | sandbox | `nx<vni>` | VXLAN | one per block, via its node's link-local address |
@@ -80,10 +80,11 @@ pub fn wanted_objects(desired: &DesiredOverlay, options: &RoutedOptions<'_>) -> 
     let Some(node) = &desired.node else { return objects };
 
     add_host_routing(&mut objects.host, desired, node, options.abilities);
+    route_claimed_addresses(&mut objects.host, desired, node);
     for (vni, network) in &desired.networks {
         let path = names::sandbox(options.folder, *vni);
         let mtu = common::network_mtu(network, node).max(IPV6_MIN_MTU);
-        add_veth_to_sandbox(&mut objects.host, node, *vni, network, &path, mtu, options.abilities);
+        add_veth_to_sandbox(&mut objects.host, *vni, &path, mtu, options.abilities);
         let sandbox = Sandbox {
             alias: names::sandbox_alias(*vni),
             space: sandbox_objects(desired, node, *vni, network, mtu, options),
@@ -214,18 +215,10 @@ fn link_local(address: Ipv6Addr) -> IpNet {
     IpNet::new(address.into(), 64).unwrap_or(IpNet::from(IpAddr::V6(address)))
 }
 
-/// Adds the host's veth to the sandbox at `path`, and routes the network's subnets through it.
+/// Adds the host's veth to the sandbox at `path`.
 ///
 /// The veth needs only a link-local address, because the host sends from its own address.
-fn add_veth_to_sandbox(
-    space: &mut WantedNamespace,
-    node: &OverlayNode,
-    vni: Vni,
-    network: &OverlayNetwork,
-    path: &Path,
-    mtu: u32,
-    abilities: Abilities,
-) {
+fn add_veth_to_sandbox(space: &mut WantedNamespace, vni: Vni, path: &Path, mtu: u32, abilities: Abilities) {
     let name = names::host_end(vni);
     let (host_mac, sandbox_mac) = end_macs(vni);
     let link = Link {
@@ -253,14 +246,18 @@ fn add_veth_to_sandbox(
     }
 
     space.addresses.insert((name.clone(), link_local(HOST_END)));
-    space.neighbours.insert((name.clone(), SANDBOX_END.into()), sandbox_mac);
-    for subnet in network.subnets() {
-        let source = match subnet {
+    space.neighbours.insert((name, SANDBOX_END.into()), sandbox_mac);
+}
+
+/// Routes the addresses that netd has given out into their sandboxes. The rest of a subnet keeps the host's own routes.
+fn route_claimed_addresses(host: &mut WantedNamespace, desired: &DesiredOverlay, node: &OverlayNode) {
+    for (vni, prefix) in desired.claimed_prefixes() {
+        let source = match prefix {
             IpNet::V4(_) => node.own4.map(IpAddr::V4),
             IpNet::V6(_) => None,
         };
-        let route = Route::unicast(&name, Some(SANDBOX_END.into()), source);
-        space.routes.insert(RouteKey::main(subnet.trunc()), route);
+        let route = Route::unicast(&names::host_end(vni), Some(SANDBOX_END.into()), source);
+        host.routes.insert(RouteKey::main(prefix), route);
     }
 }
 
@@ -320,7 +317,7 @@ fn add_sandbox_routes(space: &mut WantedNamespace, desired: &DesiredOverlay, vni
     for subnet in network.subnets() {
         let via_host = Route::unicast(names::SANDBOX_END, Some(HOST_END.into()), None);
         routes.insert(RouteKey::main(default_prefix(subnet.addr())), via_host);
-        // Without this, packets to unassigned addresses would loop between the sandbox and the host.
+        // Without this, packets to unassigned addresses would leave through the host.
         routes.insert(
             RouteKey::main(subnet.trunc()),
             Route::on_loopback(RouteKind::Unreachable),

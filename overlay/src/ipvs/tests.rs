@@ -196,7 +196,7 @@ fn an_underlay_of_the_other_family_is_another_device_and_what_the_host_sends_has
     for step in [
         "create vxlan nx4096 id 4096 port 4789 local fd18::1",
         "set fdb 06:6e:00:00:00:02 dev nx4096 dst fd18::2",
-        "replace route 10.77.0.0/16 via fe80::b dev nvh4096",
+        "replace route 10.77.0.1/32 via fe80::b dev nvh4096",
     ] {
         assert!(told.iter().any(|t| t.contains(step)), "{step}: {told:#?}");
     }
@@ -206,7 +206,10 @@ fn an_underlay_of_the_other_family_is_another_device_and_what_the_host_sends_has
     // It gets an IPv4 address.
     d.node.as_mut().unwrap().own4 = Some("10.0.0.7".parse().unwrap());
     let told = texts(&planned(&d, &mut k));
-    assert!(told.len() == 1 && told[0].contains("src 10.0.0.7"), "{told:#?}");
+    assert!(
+        told.len() == 4 && told.iter().all(|step| step.contains("src 10.0.0.7")),
+        "{told:#?}"
+    );
 }
 
 #[test]

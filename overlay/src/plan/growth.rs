@@ -14,7 +14,8 @@ use crate::{
 
 /// Plans the steps from `before` to `after`. The kernel must hold the objects of `before`.
 ///
-/// Returns `None` unless `after` only adds entries to sandboxes. The caller then needs a full plan.
+/// Returns `None` unless `after` only adds entries to sandboxes, and routes that lead there. The caller then needs a
+/// full plan.
 pub fn plan_growth(
     before: &DesiredOverlay,
     after: &DesiredOverlay,
@@ -32,6 +33,8 @@ pub fn plan_growth(
         plan.steps
             .extend(take_additions(&Ns::Sandbox(path.clone()), old, &mut sandbox.space));
     }
+    plan.steps
+        .extend(take_new_routes(&Ns::Host, &old.host, &mut wanted.host));
 
     // With the additions taken out, any remaining difference is a change or a removal.
     (wanted == old).then_some(plan)
@@ -91,6 +94,12 @@ fn take_additions(ns: &Ns, old: &WantedNamespace, wanted: &mut WantedNamespace) 
         });
     }
 
+    steps.extend(take_new_routes(ns, old, wanted));
+    steps
+}
+
+fn take_new_routes(ns: &Ns, old: &WantedNamespace, wanted: &mut WantedNamespace) -> Vec<OverlayStep> {
+    let mut steps = Vec::new();
     for (key, route) in take_new(&old.routes, &mut wanted.routes) {
         steps.push(OverlayStep::AddRoute {
             ns: ns.clone(),

@@ -22,6 +22,7 @@ pub(crate) fn ip(s: &str) -> IpAddr {
 /// A node with two networks (one IPv4 and internal, one dual), one peer and no endpoint.
 pub(crate) fn cluster() -> DesiredOverlay {
     let node = OverlayNode {
+        singles: Default::default(),
         vtep: "198.18.0.1".parse().unwrap(),
         own4: Some("198.18.0.1".parse().unwrap()),
         vxlan_port: 4789,

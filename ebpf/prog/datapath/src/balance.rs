@@ -6,8 +6,8 @@
 //! service's scheduler ([`schedule`]). A *cell* is an index into the array `backends`.
 
 use ebpf_abi::{
-    BACKEND_EARLY, Backend, D_NOT_ALLOWED, D_SPOOF_WIRE, Flow, ROUTE_NODE, RouteVal, SVC_NETWORKS, SVC_TARGETS, SvcKey,
-    SvcVal, TARGET_HERE, TargetKey,
+    BACKEND_EARLY, Backend, D_NOT_ALLOWED, D_SPOOF_WIRE, Flow, MARK_COLLIDING_CLIENT, ROUTE_NODE, RouteVal,
+    SVC_NETWORKS, SVC_TARGETS, SvcKey, SvcVal, TARGET_HERE, TargetKey,
     nat64::{self, SVC_NAT64},
     options::{SVC_ALLOW, SVC_IN_TURN, SVC_LEAST_LOADED, SVC_STICKY},
 };
@@ -164,8 +164,15 @@ pub(crate) fn pick_backend(packet: &Packet, service: &SvcVal, origin: Origin) ->
         return Picked::Backend(backend);
     }
 
-    if matches!(origin, Origin::Wire(_)) && in_pools(&packet.flow.saddr) {
-        return drop_for_service(service, D_SPOOF_WIRE);
+    if let Origin::Wire(skb) = origin
+        && in_pools(&packet.flow.saddr)
+        && !belongs_to_host(skb, packet, service)
+    {
+        // The packet filter drops it, after it has recorded the source for `netctl status`.
+        count(D_SPOOF_WIRE);
+        flow_counters::service_drop(service, D_SPOOF_WIRE);
+        skb.set_mark(MARK_COLLIDING_CLIENT);
+        return Picked::Verdict(NEXT);
     }
     if service.flags & SVC_NAT64 != 0 {
         // The host's conntrack knows the translated connections, and its rules take the new flows.

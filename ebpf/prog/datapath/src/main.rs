@@ -61,6 +61,7 @@ mod link_layer;
 mod loads;
 mod maps;
 mod member_check;
+mod mss;
 mod nat;
 mod neighbour;
 mod options;

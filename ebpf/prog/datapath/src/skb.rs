@@ -111,6 +111,12 @@ impl Skb {
         unsafe { (*self.raw).pkt_type == PACKET_HOST }
     }
 
+    #[inline(always)]
+    pub(crate) fn set_mark(self, mark: u32) {
+        // SAFETY: the pointer is the program's context, which is valid for the whole run.
+        unsafe { (*self.raw).mark = mark };
+    }
+
     /// Bytes that can be read without pulling.
     #[inline(always)]
     pub(crate) fn linear(self) -> usize {

@@ -10,6 +10,7 @@ mod ipvs_peer;
 mod lab;
 mod lifecycle;
 mod migration;
+mod mss;
 mod options;
 mod packets;
 mod probe;

@@ -113,6 +113,10 @@ impl NamespaceWorker {
             // The step runs at once, and must not overtake the queued ones.
             self.flush(group, broken);
         }
+        if self.awaits_filters(step, group) {
+            // The kernel goes on after a refusal, so in one batch the device would come up without its filter.
+            self.flush(group, broken);
+        }
         if let Some(link) = broken.failed_dependency(step) {
             return self.record_result(position, step, Err(StepError::Skipped(link)), broken);
         }
@@ -188,6 +192,13 @@ impl NamespaceWorker {
         };
         self.socket.forget_indices();
         combine_results(step, results)
+    }
+
+    /// Whether `step` brings a device up while the result of a queued filter is unknown.
+    fn awaits_filters(&self, step: &OverlayStep, group: &[OverlayStep]) -> bool {
+        let mut queued = self.pending.iter().filter_map(|queued| group.get(queued.position));
+        matches!(step, OverlayStep::ChangeLink { change, .. } if change.up)
+            && queued.any(|step| matches!(step, OverlayStep::AddClsact { .. } | OverlayStep::AddClassifier { .. }))
     }
 
     /// Whether a step may be queued behind those that wait.

@@ -11,6 +11,7 @@ use crate::firewall::watch::{level, raw_socket};
 
 const IPT_SO_GET_REVISION_MATCH: libc::c_int = 66;
 const IP6T_SO_GET_REVISION_MATCH: libc::c_int = 68;
+const IPT_SO_GET_REVISION_TARGET: libc::c_int = 67;
 const XT_EXTENSION_MAXNAMELEN: usize = 29;
 
 /// `struct xt_get_revision` of linux/netfilter/x_tables.h.
@@ -27,6 +28,15 @@ pub(in crate::firewall) fn has(family: Family, name: &str) -> io::Result<bool> {
         Family::V4 => IPT_SO_GET_REVISION_MATCH,
         Family::V6 => IP6T_SO_GET_REVISION_MATCH,
     };
+    has_first_revision(family, option, name)
+}
+
+/// Like [`has`], for a target of IPv4.
+pub(super) fn has_target(name: &str) -> io::Result<bool> {
+    has_first_revision(Family::V4, IPT_SO_GET_REVISION_TARGET, name)
+}
+
+fn has_first_revision(family: Family, option: libc::c_int, name: &str) -> io::Result<bool> {
     let socket = raw_socket(family)?;
     let mut query = Revision {
         name: [0; XT_EXTENSION_MAXNAMELEN],

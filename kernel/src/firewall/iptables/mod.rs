@@ -6,6 +6,7 @@
 
 mod lock;
 pub(super) mod matches;
+mod optional;
 mod run;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,6 +37,8 @@ pub(super) struct Iptables {
     printed_as: BTreeMap<Family, (Tables, Saved)>,
     /// The chains that the kernel had when `watch` began.
     applied: Option<Tables>,
+    /// Warnings about the optional rules that the last write left out.
+    pub(super) omissions: Vec<String>,
 }
 
 type Tables = BTreeMap<(TableName, Family), Chains>;
@@ -43,7 +46,14 @@ type Tables = BTreeMap<(TableName, Family), Chains>;
 impl Iptables {
     /// Makes netd's chains equal to `rules`. Returns whether it wrote anything.
     pub(super) fn apply(&mut self, rules: &Rules) -> Result<bool, FirewallError> {
-        self.converge(planner::build_tables(rules))
+        let wanted = self.supported_tables(rules)?;
+        self.converge(wanted)
+    }
+
+    fn supported_tables(&mut self, rules: &Rules) -> Result<Tables, FirewallError> {
+        let (rules, omissions) = optional::keep_supported(rules).map_err(FirewallError::ReadTable)?;
+        self.omissions = omissions;
+        Ok(planner::build_tables(&rules))
     }
 
     /// Like `apply`, but starts no `iptables-save` if the tables' sizes show no foreign change.
@@ -51,7 +61,7 @@ impl Iptables {
     /// The difference is then planned from the chains that were last applied. Whenever those cannot be trusted,
     /// this falls back to a full read.
     pub(super) fn update(&mut self, rules: &Rules) -> Result<bool, FirewallError> {
-        let wanted = planner::build_tables(rules);
+        let wanted = self.supported_tables(rules)?;
         // The watch covers only the tables that were in use at the last read.
         let Some(applied) = self.applied.take().filter(|applied| applied.keys().eq(wanted.keys())) else {
             return self.converge(wanted);

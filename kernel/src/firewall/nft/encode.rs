@@ -4,7 +4,8 @@
 //! it is refused.
 
 use mesh::lower::ipvs::rules::nft::{
-    Elements, Expression, Field, NftChain, NftRule, NftSet, NftTable, SetChange, Verdict,
+    DYNAMIC_SET_SIZE, DYNAMIC_SET_TIMEOUT, Elements, Expression, Field, NftChain, NftRule, NftSet, NftTable, SetChange,
+    Verdict,
 };
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE};
 
@@ -164,6 +165,14 @@ pub(super) fn new_set(table: &str, name: &str, id: u32, set: &NftSet) -> Part {
                     }
                 });
             });
+        }
+        if set.dynamic {
+            let timeout_ms = DYNAMIC_SET_TIMEOUT.as_secs() * 1000;
+            writer
+                .bytes(NFTA_SET_TIMEOUT, &timeout_ms.to_be_bytes())
+                .nest(NFTA_SET_DESC, |writer| {
+                    writer.be32(NFTA_SET_DESC_SIZE, DYNAMIC_SET_SIZE);
+                });
         }
         writer.be32(NFTA_SET_ID, id);
     })

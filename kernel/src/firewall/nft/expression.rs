@@ -11,6 +11,11 @@ use mesh::lower::ipvs::{
 use super::uapi::*;
 use crate::netlink::Writer;
 
+/// TCP's option "maximum segment size": its kind, and the place of its value (RFC 9293, 3.2).
+const TCPOPT_MSS: u8 = 2;
+const MSS_OFFSET: u32 = 2;
+const MSS_LEN: u32 = 2;
+
 /// Returns the kernel's number of the 32-bit register `index`.
 fn register(index: Register) -> u32 {
     NFT_REG32_00 + index
@@ -138,6 +143,27 @@ pub(super) fn write_expression(writer: &mut Writer, expression: &Expression) {
                 writer.be32(NFTA_LOOKUP_DREG, register(*value));
             }
         }),
+        Expression::Lacks { set, key } => write_named(writer, "lookup", |writer| {
+            writer
+                .string(NFTA_LOOKUP_SET, set)
+                .be32(NFTA_LOOKUP_SREG, register(*key))
+                .be32(NFTA_LOOKUP_FLAGS, NFT_LOOKUP_F_INV);
+        }),
+        Expression::Update { set, key } => write_named(writer, "dynset", |writer| {
+            writer
+                .string(NFTA_DYNSET_SET_NAME, set)
+                .be32(NFTA_DYNSET_OP, NFT_DYNSET_OP_UPDATE)
+                .be32(NFTA_DYNSET_SREG_KEY, register(*key));
+        }),
+        Expression::RouteMss(to) => write_route_mss(writer, register(*to)),
+        Expression::SetMss(from) => write_named(writer, "exthdr", |writer| {
+            writer
+                .be32(NFTA_EXTHDR_OP, NFT_EXTHDR_OP_TCPOPT)
+                .bytes(NFTA_EXTHDR_TYPE, &[TCPOPT_MSS])
+                .be32(NFTA_EXTHDR_OFFSET, MSS_OFFSET)
+                .be32(NFTA_EXTHDR_LEN, MSS_LEN)
+                .be32(NFTA_EXTHDR_SREG, register(*from));
+        }),
         Expression::Load(to, bytes) => write_named(writer, "immediate", |writer| {
             writer.be32(NFTA_IMMEDIATE_DREG, register(*to));
             write_value(writer, NFTA_IMMEDIATE_DATA, bytes);
@@ -198,6 +224,21 @@ pub(super) fn write_expression(writer: &mut Writer, expression: &Expression) {
                 });
         }),
     }
+}
+
+/// Loads the routes' MSS, and converts it from the host's byte order to the network's.
+fn write_route_mss(writer: &mut Writer, register: u32) {
+    write_named(writer, "rt", |writer| {
+        writer.be32(NFTA_RT_DREG, register).be32(NFTA_RT_KEY, NFT_RT_TCPMSS);
+    });
+    write_named(writer, "byteorder", |writer| {
+        writer
+            .be32(NFTA_BYTEORDER_SREG, register)
+            .be32(NFTA_BYTEORDER_DREG, register)
+            .be32(NFTA_BYTEORDER_OP, NFT_BYTEORDER_HTON)
+            .be32(NFTA_BYTEORDER_LEN, MSS_LEN)
+            .be32(NFTA_BYTEORDER_SIZE, MSS_LEN);
+    });
 }
 
 pub(super) fn write_counter(writer: &mut Writer) {

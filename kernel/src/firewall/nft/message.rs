@@ -2,7 +2,7 @@
 //!
 //! A message's type has the netfilter subsystem in its high byte, and the command in its low one.
 
-use super::uapi::NFTA_TABLE_NAME;
+use super::uapi::{NFTA_SET_ELEM_LIST_SET, NFTA_TABLE_NAME};
 use crate::netlink::{Answer, Attrs, Request, Writer};
 
 pub(in crate::firewall) const TABLE: &str = "netd";
@@ -89,6 +89,19 @@ pub(in crate::firewall) enum MessageContext {
     Others,
     /// Anything else: elements of others' sets, the generation that comes with each change.
     Nothing,
+}
+
+/// Whether an event is about the elements of `claimed4` or `claimed6`, the addresses that netd has given out.
+///
+/// The watches ignore these events. netd causes one for each new service, which must not cost a full pass. The periodic
+/// comparison finds another program's change.
+pub(in crate::firewall) fn changes_claimed_addresses(kind: u16, body: &[u8]) -> bool {
+    let attributes = Attrs(body.get(NFGENMSG_LEN..).unwrap_or_default());
+    matches!(kind & 0xff, kind::NEW_ELEMENT | kind::DEL_ELEMENT)
+        && matches!(
+            attributes.string(NFTA_SET_ELEM_LIST_SET).as_deref(),
+            Some("claimed4" | "claimed6")
+        )
 }
 
 /// Tells whose rules an event of the type `kind` concerns.

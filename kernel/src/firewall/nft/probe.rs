@@ -54,12 +54,14 @@ fn probe_transaction() -> Vec<Part> {
         key: vec![Field::V4, Field::Transport, Field::Port],
         value: vec![],
         ranges: true,
+        dynamic: false,
         elements: Elements::new(),
     };
     let map = NftSet {
         key: vec![Field::Transport, Field::Port],
         value: vec![Field::V4, Field::Port],
         ranges: false,
+        dynamic: false,
         elements: Elements::new(),
     };
     let lookup = Expression::Lookup {

@@ -155,7 +155,12 @@ fn read_sets(socket: &mut Socket, table_name: &str, shape: &mut TableShape) -> R
 }
 
 /// Reads the elements of the set `name`, which has these `flags`.
-fn read_elements(socket: &mut Socket, table_name: &str, name: &str, flags: u32) -> Result<Elements, FirewallError> {
+pub(in crate::firewall) fn read_elements(
+    socket: &mut Socket,
+    table_name: &str,
+    name: &str,
+    flags: u32,
+) -> Result<Elements, FirewallError> {
     let list = request(kind::GET_ELEMENT, 0, |writer| {
         writer
             .string(NFTA_SET_ELEM_LIST_TABLE, table_name)

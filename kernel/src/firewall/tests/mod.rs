@@ -104,8 +104,10 @@ fn host(ports: impl IntoIterator<Item = Published>) -> HostRules {
         tunnel_device: None,
         members: [ip("198.18.0.10")].into(),
         prefix: "nvh".into(),
+        claimed: nets(&["10.128.0.0/17", "fd00:80::/65"]).into_iter().collect(),
         networks: BTreeSet::from([HostNetwork {
             hairpin_sources: Vec::new(),
+            mtu: 1450,
             device: "nvh100".into(),
             pools: nets(&["10.128.0.0/16", "fd00:80::/64"]).into_iter().collect(),
             outside: true,

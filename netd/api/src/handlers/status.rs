@@ -56,6 +56,8 @@ pub(crate) async fn status(State(daemon): State<ApiState>) -> Result<Answer<Stat
     let reconciled = member.reconciled();
     let progress = nodes::fetch_progress(&member, intent.revision).await;
     let converged = progress.as_ref().map(|progress| progress.converged);
+    // This also refreshes the problems about colliding addresses.
+    let counters = member.datapath().read_counters().await;
     let mut problems = local_problems(&daemon, &member);
     problems.extend(cluster_problems(&member, &intent, progress.as_ref()).await);
 
@@ -71,7 +73,7 @@ pub(crate) async fn status(State(daemon): State<ApiState>) -> Result<Answer<Stat
         services: services::views(&member).await,
         taken: member.to_manager.intent_transfers(),
         writes: reconciled.writes,
-        counters: member.datapath().read_counters().await,
+        counters,
         names: Some(member.names().server().status().await),
         encryption: member.encryption(),
         problems,

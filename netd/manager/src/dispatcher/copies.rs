@@ -72,7 +72,7 @@ impl Dispatcher {
         let closed = async { while self.is_connected(node) && changes.changed().await.is_ok() {} };
         tokio::select! {
             () = closed => false,
-            answer = self.ask(node, NodeQuery::HostRoutes, PROBE_TIMEOUT) => answer.is_ok(),
+            answer = self.ask(node, NodeQuery::PortsInUse, PROBE_TIMEOUT) => answer.is_ok(),
         }
     }
 

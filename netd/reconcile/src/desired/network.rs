@@ -82,6 +82,7 @@ pub fn desired_overlay(
             uplinks: host.ingress_devices.clone(),
             answers: host.reply_tables.clone(),
             blocks: blocks.get(&host.me).cloned().unwrap_or_default(),
+            singles: singles.get(&host.me).cloned().unwrap_or_default(),
             flags: config_flags(host, some_translate_early(intent, facts)),
         }),
         networks,

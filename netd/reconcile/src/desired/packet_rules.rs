@@ -21,6 +21,10 @@ pub(crate) fn host_rules(desired: &overlay::DesiredOverlay, lowered: &Lowered, h
         pools: network.subnets().map(|subnet| subnet.trunc()).collect(),
         outside: !network.internal,
         hairpin_sources: overlay::ipvs::hairpin_sources(network.subnet, network.subnet6).collect(),
+        mtu: desired
+            .node
+            .as_ref()
+            .map_or(u32::MAX, |node| overlay::network_mtu(network, node)),
     });
     let open_link_local = desired.endpoints.values().flat_map(|endpoint| {
         endpoint
@@ -49,6 +53,7 @@ pub(crate) fn host_rules(desired: &overlay::DesiredOverlay, lowered: &Lowered, h
         members: desired.remotes.values().map(|remote| remote.vtep).collect(),
         prefix: names::HOST_PREFIX.to_owned(),
         networks: networks.collect(),
+        claimed: desired.claimed_prefixes().map(|(_, prefix)| prefix).collect(),
         v4: Some(underlay::host_ipv4(host).unwrap_or(substitute_ipv4(host.me))),
         v6: Some(underlay::host_ipv6(host).unwrap_or(substitute_ipv6(host.me))),
         addresses: masquerading_addresses(lowered, host),
@@ -246,6 +251,7 @@ mod tests {
             let mut host = host_facts(&[vtep]);
             host.vtep = vtep.parse().unwrap();
             desired.node = Some(overlay::OverlayNode {
+                singles: Default::default(),
                 vtep: host.vtep,
                 own4: None,
                 vxlan_port: 4790,

@@ -133,6 +133,20 @@ pub(super) fn follow_objects(
         })?
     };
 
+    // The packet filter lists the VIPs and blocks.
+    if !now.has_same_overlay(&last) {
+        let filter = match &rebuilt {
+            Some(rebuilt) => overlay::packet_filter(rebuilt),
+            None => overlay::packet_filter(&desired::desired_overlay(
+                pass.intent,
+                pass.facts,
+                &pass.host,
+                pass.endpoints,
+            )),
+        };
+        outcome.writes += u64::from(pass.namespaces.update_filter(&filter?).ok()?);
+    }
+
     if let Some(rebuilt) = rebuilt {
         write_maps(datapath, growth, &rebuilt, &overlay.devices, pass, outcome).ok()?;
         overlay.desired = rebuilt.into();
@@ -245,6 +259,7 @@ fn write_count(count: bpf::SyncCount) -> u64 {
 fn write_overlay_rows(datapath: &mut DataPath, rows: &overlay::OverlayRows, only_add: bool) -> Result<u64, BpfError> {
     if only_add {
         return Ok(write_count(datapath.pools.add(&rows.pools)?)
+            + write_count(datapath.network_mtus.add(&rows.network_mtus)?)
             + write_count(datapath.members.add(&rows.members)?)
             + write_count(datapath.vtep_addrs.add(&rows.vtep_addrs)?)
             + write_count(datapath.vtep_handles.add(&rows.vtep_handles)?)
@@ -256,6 +271,7 @@ fn write_overlay_rows(datapath: &mut DataPath, rows: &overlay::OverlayRows, only
     }
 
     let mut writes = write_count(datapath.pools.sync(&rows.pools)?);
+    writes += write_count(datapath.network_mtus.sync(&rows.network_mtus)?);
     let moved = moved_vteps(datapath.members.get_all(), &rows.members);
     if !moved.is_empty() {
         writes += datapath.move_nodes(&moved)? as u64;

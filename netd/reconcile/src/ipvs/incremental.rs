@@ -101,13 +101,14 @@ impl Ipvs {
         Some(())
     }
 
-    /// Updates the senders that the host's installed rules admit. Returns the number of writes.
+    /// Updates the other nodes' addresses and blocks in the host's installed rules. Returns the number of writes.
     fn apply_members(&mut self, desired: &DesiredOverlay) -> Result<u64, KernelError> {
         // Without cached rules there is nothing to amend. `can_follow_services` excludes that case.
         let Some(mut rules) = self.host.installed.clone() else {
             return Ok(0);
         };
         rules.members = desired.remotes.values().map(|remote| remote.vtep).collect();
+        rules.claimed = desired.claimed_prefixes().map(|(_, prefix)| prefix).collect();
         self.host.apply(rules, Extent::All, |host| host.rules())
     }
 
@@ -173,7 +174,7 @@ impl Ipvs {
         }
         self.apply_changed_tables(before, after, outcome);
 
-        // Other nodes appear in the rules only as admitted senders, which are cheaper to update alone.
+        // Other nodes appear in the rules only by their addresses and blocks, which are cheaper to update alone.
         let overlay_changed = last != desired;
         let needs_all_rules = changes_rules || (overlay_changed && !last.differs_in_remotes_alone(desired));
         if needs_all_rules {

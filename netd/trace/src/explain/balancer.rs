@@ -12,7 +12,7 @@ use model::{
 
 use super::{Next, Walk};
 use crate::{
-    hop::{failed, passed},
+    hop::{cause_unknown, failed, passed, reason},
     plan::{Candidate, TargetService},
     source::Source,
     step::{Place, Report},
@@ -172,6 +172,11 @@ impl<'a> Walk<'a> {
         }
 
         let detail = format!("the kernel of {name} chose no backend of {} for {to}", service.name);
+        if report.service.is_some() || is_sandbox_tapped {
+            // The eBPF maps have the service, and of IPVS only the flows were read. So no entry is known to be missing.
+            let detail = cause_unknown(&detail, "another program's filter takes the probe first");
+            return self.add_inferred_failure(node, failed(kind, name, reason::UNKNOWN, detail, "netctl doctor"));
+        }
         self.add_inferred_failure(node, failed(kind, name, "not_programmed", detail, "netctl doctor"))
     }
 
@@ -261,10 +266,17 @@ impl<'a> Walk<'a> {
     pub(super) fn explain_direct_address(&mut self, node: NodeId) -> Next<&'a Candidate> {
         let Some(endpoint) = self.plan.candidates.first() else {
             let address = self.observations.probe.to.ip();
-            let detail = match &self.plan.kept_for {
+            let mut detail = match &self.plan.kept_for {
                 Some(holder) => format!("{address} is kept for {holder}, but nothing runs with it"),
                 None => format!("no task or service has the address {address}"),
             };
+            if let Some((network, _)) = &self.plan.network
+                && self.plan.source.task().is_some()
+            {
+                detail.push_str(&format!(
+                    "; it belongs to the network {network}, so no machine outside gets the probe"
+                ));
+            }
             let hop = failed(
                 HopKind::Backend,
                 self.hostname(node),

@@ -6,6 +6,7 @@
 
 use std::{net::IpAddr, ops::ControlFlow::Continue};
 
+use cluster::outside_peers::collision_remedy;
 use model::{
     NodeId, Proto,
     api::{
@@ -13,12 +14,13 @@ use model::{
         HopKind::{self, Forward, Ingress, Reply, Socket},
     },
 };
-use overlay::names::VETH_PREFIX;
+use overlay::names::is_netd_device;
 
 use super::{Next, Walk, with_sighting};
 use crate::{
-    hop::{failed, passed, reason, unknown},
+    hop::{cause_unknown, failed, passed, reason, unknown},
     packet::Probe,
+    plan::Collision,
     source::Source,
     step::{Place, Response, Sighting},
 };
@@ -47,10 +49,11 @@ impl Walk<'_> {
         let place = source.task().map_or(Place::Host, Place::Task);
         match self.find_request(node, |sighting| sighting.place == place && sighting.outgoing) {
             Some(sighting) => self.add_hop(with_sighting(sighting, hop)),
-            None if self.report(node).is_none() => self.add_unobserved(HopKind::Source, node),
+            None if !self.is_tapped(node, &place) => self.add_unobserved(HopKind::Source, node),
             None => {
-                let detail = format!(
-                    "{client} cannot send to {to}: the next hop answers no ARP or ND, or an output rule drops the probe"
+                let detail = cause_unknown(
+                    &format!("{client} cannot send to {to}"),
+                    "the next hop answers no ARP or ND, or an output rule drops the probe",
                 );
                 self.add_inferred_failure(
                     node,
@@ -67,7 +70,7 @@ impl Walk<'_> {
         };
         let name = self.hostname(node);
         let leaves = |sighting: &Sighting| {
-            sighting.place == Place::Host && sighting.outgoing && !sighting.device.starts_with(VETH_PREFIX)
+            sighting.place == Place::Host && sighting.outgoing && !is_netd_device(&sighting.device)
         };
         match self.find_request(node, leaves) {
             Some(sighting) => {
@@ -86,8 +89,9 @@ impl Walk<'_> {
     pub(super) fn add_not_forwarded(&mut self, node: NodeId) -> Next {
         let name = self.hostname(node);
         let to = self.observations.probe.to.ip();
-        let detail = format!(
-            "{name} does not forward the probe: a FORWARD rule drops it, forwarding is off, or the next hop to {to} is missing"
+        let detail = cause_unknown(
+            &format!("{name} does not forward the probe"),
+            &format!("a FORWARD rule drops it, forwarding is off, or the next hop to {to} is missing"),
         );
         self.add_inferred_failure(node, failed(Forward, name, "not_forwarded", detail, "netctl doctor"))
     }
@@ -106,6 +110,29 @@ impl Walk<'_> {
             )),
             None => self.explain_loss(Ingress, node, to.ip(), &format!("the probe for {to}")),
         }
+    }
+
+    /// Fails if `node` drops the probe because its source is an address of a network, though it comes from outside.
+    pub(super) fn check_collision(&mut self, node: NodeId) -> Next {
+        let Some(Collision { network, is_given_out }) = &self.plan.collision else {
+            return Continue(());
+        };
+        let effect = match (is_given_out, &self.plan.service) {
+            _ if self.was_answered() => return Continue(()),
+            (true, _) => "netd has given that address out, and drops it as a forged source",
+            (false, Some(_)) => "published ports take no outside client from a network's subnet",
+            (false, None) => return Continue(()),
+        };
+
+        let client = self.observations.probe.from.ip();
+        let detail = format!("{client} collides with the network {network}: {effect}");
+        self.add_hop(failed(
+            Ingress,
+            self.hostname(node),
+            "subnet_collision",
+            detail,
+            collision_remedy(network),
+        ))
     }
 
     /// Explains a packet, described by `what`, that was sent to `address` and that its owner `node` has not reported.
@@ -129,7 +156,10 @@ impl Walk<'_> {
             ),
             None if self.report(node).is_some() => (
                 reason::LOST,
-                format!("{what} never reaches {name}: the network in between drops it, or another host has {address}"),
+                cause_unknown(
+                    &format!("{what} never reaches {name}"),
+                    &format!("the network in between drops it, or another host has {address}"),
+                ),
             ),
             None if inconclusive => return self.add_unobserved(kind, node),
             None => (
@@ -151,7 +181,16 @@ impl Walk<'_> {
             _ if self.was_answered() || reply_seen.is_some() => self.reply_hop(),
             Response::Error(error) => failed(Reply, "", "no_answer", format!("{to}: {error}"), hint),
             _ if proto == Proto::Udp => unknown(Reply, "", format!("{to} does not answer the datagram")),
-            _ => failed(Reply, "", "no_answer", format!("{to} does not answer"), hint),
+            _ => failed(
+                Reply,
+                "",
+                "no_answer",
+                cause_unknown(
+                    &format!("{to} does not answer"),
+                    "it is down, or a firewall drops the probe",
+                ),
+                hint,
+            ),
         })
     }
 }

@@ -15,7 +15,7 @@ use model::{
 
 use super::{Crossing, Next, Walk, on_vxlan_device, with_sighting};
 use crate::{
-    hop::{failed, passed, reason, unknown},
+    hop::{cause_unknown, failed, passed, reason, unknown},
     packet::Kind,
     plan::Candidate,
     step::{Forwarding, Listener, Place, Response, Sighting},
@@ -88,7 +88,8 @@ impl<'a> Walk<'a> {
                 ("device_down", format!("{name}, the veth of {id}, is down"))
             }
             Some(Forwarding::Device { name: veth, .. }) => {
-                ("dropped", format!("{name} drops the probe at {veth}, the veth of {id}"))
+                let observed = format!("the probe reaches {name}, but does not pass {veth}, the veth of {id}");
+                ("dropped", cause_unknown(&observed, "a tc filter drops it"))
             }
             _ => ("not_programmed", format!("the kernel of {name} has no way to {id}")),
         };
@@ -133,19 +134,23 @@ impl<'a> Walk<'a> {
                 }
                 None => format!("nothing listens on {port}/{proto} {owner}"),
             };
-            return self.add_hop(failed(Socket, name, "no_listener", detail, hint));
+            return self.add_hop(self.blame_tables(node, failed(Socket, name, "no_listener", detail, hint)));
         };
 
         let firewall_hint = format!("check the firewall {owner}");
         if !replied && self.observations.response != Response::Silence {
-            let detail =
-                format!("{text} listens, but the probe is refused: a rule rejects it, or the socket takes only IPv6");
+            let detail = cause_unknown(
+                &format!("{text} listens, but the probe is refused"),
+                "a rule rejects it, or the socket takes only IPv6",
+            );
             return self.add_hop(failed(Socket, name, "refused", detail, firewall_hint));
         }
         // The kernel answers for a TCP listener, so silence is a fault. A UDP program need not answer.
         if !replied && proto == Proto::Tcp {
-            let detail =
-                format!("{text} listens but does not answer: a rule {owner} drops the probe, or the backlog is full");
+            let detail = cause_unknown(
+                &format!("{text} listens but does not answer"),
+                &format!("a rule {owner} drops the probe, or the backlog is full"),
+            );
             return self.add_hop(failed(Socket, name, "no_answer", detail, firewall_hint));
         }
 
@@ -156,11 +161,7 @@ impl<'a> Walk<'a> {
         if replied {
             self.add_hop(self.reply_hop())
         } else {
-            self.add_hop(unknown(
-                Reply,
-                name,
-                "the datagram arrived, and the program did not answer it",
-            ))
+            self.add_hop(unknown(Reply, name, "the datagram arrived, and no answer was sent"))
         }
     }
 
@@ -173,7 +174,7 @@ impl<'a> Walk<'a> {
             Response::Refused => failed(Socket, name, "refused", "the connection is refused", hint),
             Response::Error(error) => failed(Reply, name, "no_answer", error, hint),
             Response::Silence if self.observations.probe.proto == Proto::Udp => unknown(Reply, name, "no answer"),
-            Response::Silence => failed(Reply, name, "no_answer", "no answer", hint),
+            Response::Silence => failed(Reply, name, "no_answer", "no answer; the cause is unknown", hint),
         })
     }
 
@@ -219,7 +220,7 @@ impl<'a> Walk<'a> {
         };
         if replies.is_empty() {
             let detail = format!(
-                "the answer leaves {far} as VXLAN for {}/udp and never reaches {near}",
+                "the answer leaves {far} as VXLAN for {}/udp and never reaches {near}; the cause is unknown",
                 outer.to
             );
             return Some(failed(Tunnel, near, reason::LOST, detail, "netctl doctor"));
@@ -238,8 +239,10 @@ impl<'a> Walk<'a> {
     fn unsent_reply_hop(&self, node: NodeId, near: &str) -> Option<Hop> {
         let far = self.hostname(node);
         let port = self.find_request(node, is_encapsulated)?.packet.outer?.to.port();
-        let detail =
-            format!("the answer does not leave {far}: its firewall drops {port}/udp, or it has no route to {near}");
+        let detail = cause_unknown(
+            &format!("the answer does not leave {far}"),
+            &format!("its firewall drops {port}/udp, or it has no route to {near}"),
+        );
         Some(failed(Tunnel, far, "tunnel_closed", detail, "netctl doctor"))
     }
 
@@ -261,8 +264,10 @@ impl<'a> Walk<'a> {
         });
 
         let (node, device) = last.unwrap_or(("", "no device"));
-        let detail =
-            format!("the answer was last seen on {device} of {node}: a rule drops it there, or it came too late");
+        let detail = cause_unknown(
+            &format!("the answer was last seen on {device} of {node}"),
+            "a rule drops it there, or it came too late",
+        );
         failed(Reply, node, "reply_lost", detail, "netctl doctor")
     }
 }

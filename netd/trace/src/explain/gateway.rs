@@ -10,7 +10,7 @@ use model::{
 
 use super::{Next, Walk, with_sighting};
 use crate::{
-    hop::{failed, passed, unknown},
+    hop::{cause_unknown, failed, passed, unknown},
     next_hop::Gateway,
     step::{Place, Response, Sighting},
 };
@@ -71,8 +71,9 @@ impl Walk<'_> {
                 unknown(Forward, name, format!("the probe was not seen to leave {id}"))
             }
             None => {
-                let detail = format!(
-                    "{id} does not forward the probe: its rules drop it, its forwarding is off, or it has no way to {to}"
+                let detail = cause_unknown(
+                    &format!("{id} does not forward the probe"),
+                    &format!("its rules drop it, its forwarding is off, or it has no way to {to}"),
                 );
                 let hint = format!("netctl exec {id} -- ip route get {to}");
                 failed(Forward, name, "not_forwarded", detail, hint)

@@ -27,7 +27,7 @@ use model::{
 use overlay::TunnelKind;
 
 use crate::{
-    hop::unknown,
+    hop::{failed, reason, unknown},
     next_hop::Detour,
     packet::Probe,
     plan::Plan,
@@ -97,6 +97,7 @@ impl<'a> Walk<'a> {
         let Some(entry) = self.plan.entry else {
             return self.explain_external_host();
         };
+        self.check_collision(entry)?;
         let backend = match (&self.plan.service, &self.plan.network) {
             (Some(service), _) => self.explain_balancing(entry, service)?,
             (None, Some(_)) => self.explain_direct_address(entry)?,
@@ -128,6 +129,9 @@ impl<'a> Walk<'a> {
             ));
         }
 
+        if hop.reason.as_deref() == Some(reason::NOT_PROGRAMMED) {
+            hop = self.blame_tables(node, hop);
+        }
         if let Response::Error(error) = &self.observations.response {
             hop.evidence.push(format!("the client got: {error}"));
         }
@@ -141,6 +145,18 @@ impl<'a> Walk<'a> {
             }
         }
         self.add_hop(hop)
+    }
+
+    /// Takes a failure that rests on a missing entry in the tables of `node`. Withdraws its cause if they were not read.
+    fn blame_tables(&self, node: NodeId, hop: Hop) -> Hop {
+        if !self.report(node).is_some_and(|report| report.tables_unread) {
+            return hop;
+        }
+        let detail = format!(
+            "the probe gets no further; the cause is unknown, because {} cannot read its kernel's tables",
+            hop.node
+        );
+        failed(hop.kind, &hop.node, reason::UNKNOWN, detail, "netctl doctor")
     }
 
     /// Adds a hop of unknown state, because `node` could not watch this step.

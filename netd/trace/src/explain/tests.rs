@@ -35,6 +35,7 @@ fn plan() -> Plan {
         internal: false,
         detour: None,
         kept_for: None,
+        collision: None,
         entry: Some(of("@1")),
         network: Some((of("app"), vec![of("10.0.0.0/16")])),
         service: Some(TargetService {
@@ -59,6 +60,7 @@ fn plan() -> Plan {
 fn ends_after(count: usize) -> Observations {
     let (from, backend, task) = (of("10.0.1.1:40000"), of("10.0.2.1"), Place::Task(of("web.1")));
     let near = Report {
+        tapped: vec![Place::Task(of("t1"))],
         backend: Some(entry(backend)),
         ways: [(backend, entry(Forwarding::Tunnel(of("198.18.0.2"))))].into(),
         ..Report::default()
@@ -185,4 +187,28 @@ fn tables_and_other_nodes_tell_the_cause() {
         report(s, "@2").listeners[0].address = of("127.0.0.1")
     });
     case(5, Socket, "n2 refused", |s| s.response = Response::Refused);
+}
+
+#[test]
+fn a_probe_that_vanishes_despite_sound_tables_has_no_known_cause() {
+    for count in 0..=2 * WAY.len() {
+        let hop = explain(&ends_after(count)).0.pop().unwrap();
+        assert!(hop.detail.contains("the cause is unknown"), "{}", hop.detail);
+    }
+}
+
+#[test]
+fn missing_evidence_is_no_cause() {
+    for (count, kind) in [(3, Device), (5, Socket)] {
+        let mut seen = ends_after(count);
+        let far = report(&mut seen, "@2");
+        far.ways.clear();
+        far.listeners.clear();
+        far.tables_unread = true;
+        assert_eq!(last(&seen), (kind, "n2 unknown".to_owned()));
+    }
+
+    let mut seen = ends_after(0);
+    report(&mut seen, "@1").tapped.clear();
+    assert_eq!(explain(&seen).0[0].state, HopState::Unknown);
 }

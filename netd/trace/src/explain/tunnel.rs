@@ -16,7 +16,7 @@ use overlay::TunnelKind;
 
 use super::{Crossing, Next, Walk, on_vxlan_device, with_sighting};
 use crate::{
-    hop::{failed, passed, reason},
+    hop::{cause_unknown, failed, passed, reason},
     packet::Outer,
     plan::Candidate,
     step::{Entry, Forwarding, Place, Sighting},
@@ -113,7 +113,10 @@ impl<'a> Walk<'a> {
             self.hostname(from),
             self.hostname(to)
         );
-        detail.extend(self.unreachable_reason(from, to).map(|why| format!(": {why}")));
+        match self.unreachable_reason(from, to) {
+            Some(why) => detail.push_str(&format!(": {why}")),
+            None => detail = cause_unknown(&detail, "a firewall drops that port"),
+        }
         failed(Tunnel, self.hostname(to), reason::LOST, detail, "netctl doctor")
     }
 
@@ -155,8 +158,9 @@ impl<'a> Walk<'a> {
             }
             Some(Forwarding::Tunnel(vtep)) => (
                 reason::NOT_SENT,
-                format!(
-                    "no VXLAN leaves for {far} at {vtep}: it has no route, answers no ARP or ND, or an output rule drops the packet"
+                cause_unknown(
+                    &format!("no VXLAN leaves for {far} at {vtep}"),
+                    "it has no route, answers no ARP or ND, or an output rule drops the packet",
                 ),
             ),
             _ => (
@@ -194,8 +198,9 @@ impl<'a> Walk<'a> {
     pub(super) fn tunnel_closed_hop(&self, node: NodeId, what: &str, outer: Outer) -> Hop {
         let name = self.hostname(node);
         let port = outer.to.port();
-        let detail = format!(
-            "{what} reaches {name} but does not leave the tunnel: its firewall drops {port}/udp, or its VXLAN device is down"
+        let detail = cause_unknown(
+            &format!("{what} reaches {name} but does not leave the tunnel"),
+            &format!("its firewall drops {port}/udp, or its VXLAN device is down"),
         );
         failed(Tunnel, name, "tunnel_closed", detail, "netctl doctor")
     }

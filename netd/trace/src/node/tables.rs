@@ -53,6 +53,7 @@ pub(super) fn read(agent: &Agent, session: &Session, probe: &Probe, is_balancer:
         Datapath::Ipvs => tables.read_ipvs(report),
     };
     if let Err(e) = forwarding.and(read_listeners(agent, probe, report)) {
+        report.tables_unread = true;
         report
             .problems
             .insert(0, format!("cannot read the kernel's tables: {e}"));
@@ -236,7 +237,10 @@ fn read_listeners(agent: &Agent, probe: &Probe, report: &mut Report) -> io::Resu
         .collect();
     let reconciled = agent.reconciled();
     let to = probe.to.ip();
-    if to.is_loopback() || reconciled.addresses.contains(&to) || reconciled.floating.contains(&to) {
+    let has_local_route = Rtnl::open()
+        .and_then(|mut rtnl| rtnl.route_to(to))
+        .is_ok_and(|route| route.local);
+    if has_local_route || reconciled.addresses.contains(&to) || reconciled.floating.contains(&to) {
         places.push((Place::Host, probe.to.port()));
     }
 

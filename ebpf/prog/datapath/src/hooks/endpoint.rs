@@ -20,7 +20,7 @@ use crate::{
     hooks::forward,
     icmp_answer, icmp_error,
     maps::{EP_BY_ADDR, EP_CONFIG, EP_EXTRA as EXTRA, REVERSE, config},
-    neighbour,
+    mss, neighbour,
     parse::{ARP, Packet, Parsed, UDP, parse, same_addr},
     reverse_entry,
     reverse_nat::Client,
@@ -108,6 +108,7 @@ pub(crate) fn run(skb: Skb) -> i32 {
             count(C_EP_REPLY);
             if entry.vtep == 0 {
                 flow_counters::from_backend(skb, cfg, &packet);
+                mss::clamp_reply(skb, &packet);
             }
             return deliver::send_back(skb, cfg, endpoint.vni, packet.proto_and_family(), entry);
         }

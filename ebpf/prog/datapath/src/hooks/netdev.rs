@@ -12,7 +12,7 @@ use crate::{
     hooks::{forward, overlay},
     icmp_answer, icmp_error, link_layer,
     maps::config,
-    member_check,
+    member_check, mss,
     parse::{Packet, Parsed, UDP, parse},
     reverse_nat::Client,
     skb::{NEXT, Skb},
@@ -76,6 +76,7 @@ pub(crate) fn run(skb: Skb) -> i32 {
 
     match pick_backend(&packet, service, Origin::Wire(skb)) {
         Picked::Backend(backend) => {
+            mss::clamp_request(skb, &packet, backend.vni);
             let client = Client {
                 vtep: 0,
                 ifindex: 0,

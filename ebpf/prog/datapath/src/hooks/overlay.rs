@@ -22,7 +22,7 @@ use crate::{
     counters::{count, drop_packet},
     deliver, fib, flow_counters, gateway, groups, icmp_error,
     maps::{EP_BY_ADDR, EP_BY_MAC, REVERSE, TARGETS, Target, config, scratch},
-    member_check, nat,
+    member_check, mss, nat,
     parse::{Packet, Parsed, addr_of_family, parse},
     port_ranges, reply_check, reverse_entry,
     reverse_nat::Client,
@@ -175,6 +175,7 @@ fn to_this_node(
     if !is_from_published_port(skb, cfg, packet, parsed, vtep) {
         return Ok(gateway::return_reply(skb, cfg, packet, parsed, vtep));
     }
+    mss::clamp_reply(skb, packet);
     Ok(deliver_to_client(skb, cfg, packet))
 }
 
@@ -208,6 +209,7 @@ fn handle_early_reply(skb: Skb, cfg: &NodeCfg, packet: &Packet, parsed: Parsed, 
 
     count(C_EARLY_RETURN);
     flow_counters::from_backend(skb, cfg, packet);
+    mss::clamp_reply(skb, packet);
     // This node translated the flow, so the client entered here.
     if reverse.flags & REV_HOST != 0 {
         return fib::to_host(skb);

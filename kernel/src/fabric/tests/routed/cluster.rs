@@ -190,6 +190,7 @@ impl Cluster {
             nat64: false,
             protection: Default::default(),
             node: Some(OverlayNode {
+                singles: Default::default(),
                 vtep: self.underlay.vtep(host),
                 own4: (self.underlay == Underlay::V4).then(|| [198, 18, 0, host].into()),
                 vxlan_port: 4789,

@@ -264,8 +264,10 @@ fn each_ingress_node_has_its_own_flow() {
         tunnel_device: None,
         members: [ip("198.18.0.2"), ip("198.18.0.3")].into(),
         prefix: "nvh".to_owned(),
+        claimed: Vec::new(),
         networks: [HostNetwork {
             hairpin_sources: vec![ip("10.77.0.0")],
+            mtu: 1450,
             device: "nvh4096".to_owned(),
             pools: vec!["10.77.0.0/16".parse().unwrap()],
             outside: true,

@@ -35,6 +35,8 @@ fn filter(pools: &[&str], outside: &[&str]) -> Filter {
     Filter {
         nat64: false,
         pools: nets(pools),
+        claimed: nets(pools),
+        foreign_devices: Default::default(),
         tunnel: Some(("198.18.0.1".parse().unwrap(), 4789)),
         tunnel_device: None,
         outside: nets(outside),
@@ -91,42 +93,18 @@ fn listing() -> Vec<String> {
 }
 
 #[test]
-fn one_transaction_replaces_the_table_of_an_older_release_and_keeps_its_rules() {
+fn one_transaction_replaces_the_table_of_an_older_release() {
     netns::run_in_new(|| {
         let wanted = old_table();
         let (before, at) = (listing(), generation());
         assert_eq!(before.len(), 8, "four sets and four chains: {before:?}");
         assert!(set(&wanted).unwrap());
-        let added = concat!(
-            "\t\toifname \"nv*\" accept",
-            "\t\tiifname \"nv*\" ip daddr @pools4 drop",
-            "\t\tiifname \"nv*\" ip6 daddr @pools6 drop",
-            "\t\tiifname \"nv*\" udp dport 4789 drop"
-        );
-        let mut expected = before;
-        for (old, reordered) in [
-            ("priority srcnat", "priority 300"),
-            (
-                "ip saddr 198.18.0.1 udp dport 4789",
-                "udp dport 4789 ip saddr 198.18.0.1",
-            ),
-            (
-                "ip daddr 198.18.0.1 udp dport 4789",
-                "udp dport 4789 ip daddr 198.18.0.1",
-            ),
-            ("\t\tiifname \"lo\" accept\t\tiifname \"nv*\" accept", ""),
-            ("@pools4 drop", "@pools4 iifname != \"nv*\" iifname != \"lo\" drop"),
-            ("@pools6 drop", "@pools6 iifname != \"nv*\" iifname != \"lo\" drop"),
-        ] {
-            expected
-                .iter_mut()
-                .for_each(|block| *block = block.replace(old, reordered));
-        }
-        let guard = expected.iter_mut().find(|block| block.contains("chain guard"));
-        guard.unwrap().push_str(added);
-        assert_eq!(listing(), expected);
+        let replaced = listing();
         assert!(holds(&wanted) && !set(&wanted).unwrap());
         assert_eq!(generation(), at + 1);
+
+        assert!(remove().unwrap() && set(&wanted).unwrap());
+        assert_eq!(replaced, listing(), "nothing of the old table is left");
     })
     .unwrap();
 }
@@ -309,6 +287,7 @@ fn tasks_reach_the_outside_by_their_nodes_address_and_are_not_reached_unasked() 
         netns::run_in(&node, || {
             set(&Filter {
                 outside: open.pools.clone(),
+                claimed: open.pools.clone(),
                 ..open.clone()
             })
         })

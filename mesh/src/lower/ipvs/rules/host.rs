@@ -4,8 +4,10 @@
 //! network's own namespace, where IPVS balances it. The rules also masquerade tasks' traffic to the outside, and
 //! protect the VXLAN tunnel, which only *members* (the cluster's nodes) may use.
 
+mod mss;
 mod nat64;
 mod ranges;
+mod subnets;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,6 +35,8 @@ pub struct HostRules {
     pub prefix: String,
     /// Networks of this node.
     pub networks: BTreeSet<HostNetwork>,
+    /// The parts of their subnets that netd has given out. Other addresses there may belong to outside machines.
+    pub claimed: Vec<IpNet>,
     /// The node's source address for traffic into a network from 127.0.0.0/8 and from other networks.
     /// With `None`, this family has no such traffic.
     pub v4: Option<Ipv4Addr>,
@@ -64,6 +68,8 @@ pub struct HostNetwork {
     pub outside: bool,
     /// For each family, the source that a task sees when IPVS leads it back to itself.
     pub hairpin_sources: Vec<IpAddr>,
+    /// The MTU of its tasks, in bytes.
+    pub mtu: u32,
 }
 
 /// The sources that may reach a published port.
@@ -134,8 +140,6 @@ const ALLOWED: &str = "allowed";
 const ALLOWED_ON: &str = "allowedon";
 /// VIPs and ports whose backends see the node's address.
 const MASKED: &str = "masked";
-/// The subnets of all networks.
-const POOLS: &str = "pools";
 /// The subnets of the networks that may reach the outside.
 const OUTSIDE: &str = "outside";
 /// List of accepted tunnel sources.
@@ -187,7 +191,7 @@ impl HostRules {
         // Every packet of the host passes the table `raw`, so each rule there begins with its most selective match.
         self.guard_tunnel(&mut rules);
         self.guard_link_local(&mut rules);
-        self.drop_spoofed_sources(&mut rules);
+        self.check_outside_sources(&mut rules);
 
         self.enforce_allow_lists(&mut rules);
         self.mark_replies(&mut rules);
@@ -245,19 +249,6 @@ impl HostRules {
             rules.add(Raw, Prerouting, [tunnel(), InFamily(family)], Action::AcceptBy(MEMBERS));
             rules.add(Raw, Prerouting, [tunnel(), InFamily(family), Local], Action::Drop);
         }
-    }
-
-    /// Drops packets from outside whose source is in one of the cluster's subnets.
-    fn drop_spoofed_sources(&self, rules: &mut Rules) {
-        use {Hook::Prerouting, Match::*, TableName::Raw};
-        rules.lists.insert(POOLS, subnet_list(self.networks.iter()));
-        rules.add(Raw, Prerouting, [In(self.network_devices())], Action::Return);
-        rules.add(
-            Raw,
-            Prerouting,
-            [Listed(POOLS), NotIn(Device::named("lo"))],
-            Action::Drop,
-        );
     }
 
     /// Keeps tasks from link-local addresses, including the host's own, except for those that were opened.
@@ -421,7 +412,12 @@ impl HostRules {
             }
         }
         self.map_translated_clients(rules);
-        rules.add(Nat, Postrouting, [Listed(OUTSIDE)], Action::Masquerade);
+        rules.add(
+            Nat,
+            Postrouting,
+            [Listed(OUTSIDE), In(self.network_devices())],
+            Action::Masquerade,
+        );
     }
 
     /// Hides the clients of masquerading ports behind the node address that they connected to.
@@ -468,7 +464,9 @@ impl HostRules {
         // Established flows hit only these rules, however many networks exist. In nf_tables one rule can accept
         // them all, since other programs' tables still see the packet. In iptables an accept is final, so it
         // must be limited to netd's devices.
-        rules.add(Filter, Forward, [Nftables, Established], Action::Accept);
+        // That rule leaves out a SYN-ACK, which is established but not yet assured, and must be clamped.
+        rules.add(Filter, Forward, [Nftables, Assured], Action::Accept);
+        self.clamp_mss(rules);
         rules.add(
             Filter,
             Forward,
@@ -481,6 +479,8 @@ impl HostRules {
             [In(self.network_devices()), Established],
             Action::Accept,
         );
+
+        self.keep_subnet_sources_out(rules);
 
         // A new flow may enter a network only through a published port, or as a hairpin from that network.
         rules.add(
@@ -499,6 +499,7 @@ impl HostRules {
             }
         }
         rules.add(Filter, Forward, [Out(self.network_devices())], Action::Drop);
+        self.keep_overlay_addresses_in(rules);
 
         if let Some((_, port)) = self.tunnel {
             // Once masqueraded, a task's packet to this port would pass as this node's VXLAN at another member.

@@ -160,6 +160,10 @@ pub enum Match {
     New,
     /// Conntrack state established or related.
     Established,
+    /// Conntrack has seen the flow's handshake end, or a lasting exchange of datagrams. Implies `Established`.
+    Assured,
+    /// Conntrack fits the packet into no flow, so NAT leaves it as it is.
+    Invalid,
     /// The flow was DNATed here.
     Translated,
     /// It is a reply in a flow that began with a packet to this address.
@@ -170,6 +174,8 @@ pub enum Match {
     ReversePathFails,
     /// The packet matches an entry of the named list.
     Listed(&'static str),
+    /// The packet matches no entry of the named list. iptables cannot express that, and leaves the rule out.
+    NotListed(&'static str),
     /// Restricts the rule to nf_tables. Only there does an accepted packet still meet the rules of other programs.
     Nftables,
 }
@@ -184,6 +190,12 @@ pub enum Action {
     /// Like `AcceptBy`, and exempts the packet from conntrack. iptables exempts it even if it is not in the list.
     AcceptUntrackedBy(&'static str),
     Drop,
+    /// Drops the packet if it is in the named list, which no other action may use.
+    DropBy(&'static str),
+    /// Records the packet's source, for netd to read later, and continues. The rule must match on a list.
+    RecordSource,
+    /// Lowers the maximum segment size in a TCP SYN or SYN-ACK to this many bytes, and continues.
+    ClampMss(u16),
     /// Skips the rest of the chain.
     Return,
     /// Exempts the packet from conntrack and continues.

@@ -103,7 +103,11 @@ type ListChains = BTreeMap<String, Vec<String>>;
 
 /// Appends the iptables rules for `rule` in one family to `lines`, and the chains that they jump to to `list_chains`.
 fn render_rule(rule: &Rule, rules: &Rules, family: Family, lines: &mut Vec<String>, list_chains: &mut ListChains) {
-    if rule.matches.contains(&Match::Nftables) {
+    if rule
+        .matches
+        .iter()
+        .any(|condition| matches!(condition, Match::Nftables | Match::NotListed(_)))
+    {
         return;
     }
 
@@ -131,14 +135,17 @@ fn render_rule(rule: &Rule, rules: &Rules, family: Family, lines: &mut Vec<Strin
             ),
             Action::Translate(address) => format!("-j DNAT --to-destination {address}"),
             Action::Masquerade => "-j MASQUERADE".to_owned(),
+            Action::RecordSource => record_source(family),
+            Action::ClampMss(mss) => format!("-p tcp -m tcp --tcp-flags SYN SYN -j TCPMSS --set-mss {mss}"),
             Action::AcceptBy(name)
+            | Action::DropBy(name)
             | Action::AcceptUntrackedBy(name)
             | Action::MarkBy(name)
             | Action::TranslateBy(name) => {
                 let Some(chain) = rules
                     .lists
                     .get(name)
-                    .and_then(|list| render_list(name, list, family, list_chains))
+                    .and_then(|list| render_list(name, list, &rule.action, family, list_chains))
                 else {
                     // The list has no entry of this family, so no packet could match.
                     continue;
@@ -169,14 +176,37 @@ fn expand_list_match<'a>(rule: &Rule, rules: &'a Rules, family: Family) -> Vec<O
     vec![None]
 }
 
+/// The name of the list in `/proc/net/xt_recent` that [`Action::RecordSource`] fills.
+pub fn recent_list(family: Family) -> &'static str {
+    match family {
+        Family::V4 => "netd-seen4",
+        Family::V6 => "netd-seen6",
+    }
+}
+
+fn record_source(family: Family) -> String {
+    let mask = match family {
+        Family::V4 => IpAddr::from([u8::MAX; 4]),
+        Family::V6 => IpAddr::from([u8::MAX; 16]),
+    };
+    format!("-m recent --set --name {} --mask {mask} --rsource", recent_list(family))
+}
+
 fn set_mark(mark: u32) -> String {
     format!("-j MARK --set-xmark {mark:#x}/0xffffffff")
 }
 
 /// Renders a list as a tree of chains. Returns the name of its root, or `None` if it has no entry of this family.
-fn render_list(name: &str, list: &List, family: Family, list_chains: &mut ListChains) -> Option<String> {
+fn render_list(
+    name: &str,
+    list: &List,
+    action: &Action,
+    family: Family,
+    list_chains: &mut ListChains,
+) -> Option<String> {
     let leaf = |(entry, value): (&ListEntry, &ListValue)| {
         let target = match value {
+            ListValue::Present if matches!(action, Action::DropBy(_)) => "-j DROP".to_owned(),
             ListValue::Present => "-j ACCEPT".to_owned(),
             ListValue::Mark(mark) => set_mark(*mark),
             ListValue::To(IpAddr::V4(address), port) => format!("-j DNAT --to-destination {address}:{port}"),
@@ -230,7 +260,7 @@ impl RuleMatches {
     fn add(&mut self, condition: &Match) {
         match condition {
             // Each family has its own program, and the caller adds a list's entries.
-            Match::InFamily(_) | Match::Listed(_) | Match::Nftables => {}
+            Match::InFamily(_) | Match::Listed(_) | Match::NotListed(_) | Match::Nftables => {}
             Match::In(device) => self.input = Some(device_match("-i", device)),
             Match::NotIn(device) => self.input = Some(device_match("! -i", device)),
             Match::Out(device) => self.output = Some(device_match("-o", device)),
@@ -245,6 +275,8 @@ impl RuleMatches {
             Match::Local => self.rest.push("-m addrtype --dst-type LOCAL"),
             Match::New => self.rest.push("-m conntrack --ctstate NEW"),
             Match::Established => self.rest.push("-m conntrack --ctstate RELATED,ESTABLISHED"),
+            Match::Assured => self.rest.push("-m conntrack --ctstatus ASSURED"),
+            Match::Invalid => self.rest.push("-m conntrack --ctstate INVALID"),
             Match::Translated => self.rest.push("-m conntrack --ctstate DNAT"),
             Match::ReplyFrom(address) => self
                 .conntrack_addresses

@@ -39,7 +39,7 @@ pub fn change(observed: Option<&ObservedNftTable>, wanted: &NftTable) -> Change 
     let mut changes = Vec::new();
     for (name, set) in &wanted.sets {
         let current = observed.elements.get(name).unwrap_or(&empty);
-        if *current == set.elements {
+        if set.dynamic || *current == set.elements {
             continue;
         }
 

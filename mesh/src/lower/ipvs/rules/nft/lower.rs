@@ -27,10 +27,13 @@ const RTN_LOCAL: u32 = 2;
 /// `NF_CT_STATE_BIT` of nf_conntrack_common.h: established 2, related 4, new 8.
 const STATE_ESTABLISHED_OR_RELATED: u32 = 2 | 4;
 const STATE_NEW: u32 = 8;
+const STATE_INVALID: u32 = 1;
 /// `IP_CT_DIR_REPLY` of nf_conntrack_tuple_common.h.
 const REPLY: u8 = 1;
 /// `IPS_DST_NAT` of nf_conntrack_common.h.
 const STATUS_TRANSLATED: u32 = 1 << 5;
+/// `IPS_ASSURED`.
+const STATUS_ASSURED: u32 = 1 << 2;
 /// The address families of linux/netfilter.h.
 const NFPROTO_IPV4: u8 = 2;
 const NFPROTO_IPV6: u8 = 10;
@@ -109,6 +112,9 @@ fn lower_rule(rule: &Rule, rules: &Rules, table: &mut NftTable, lowered: &mut Ve
     }
 
     for family in families {
+        if rule.action == Action::RecordSource {
+            table.sets.extend([seen_set(family)]);
+        }
         for name in &lists {
             let Some(list) = rules.lists.get(name) else { continue };
             table
@@ -125,12 +131,15 @@ fn lower_rule(rule: &Rule, rules: &Rules, table: &mut NftTable, lowered: &mut Ve
 fn lists_used_by(rule: &Rule) -> Vec<&'static str> {
     let mut lists = Vec::new();
     for condition in &rule.matches {
-        if let Match::Listed(name) = condition {
+        if let Match::Listed(name) | Match::NotListed(name) = condition {
             lists.push(*name);
         }
     }
-    if let Action::AcceptBy(name) | Action::AcceptUntrackedBy(name) | Action::MarkBy(name) | Action::TranslateBy(name) =
-        rule.action
+    if let Action::AcceptBy(name)
+    | Action::AcceptUntrackedBy(name)
+    | Action::DropBy(name)
+    | Action::MarkBy(name)
+    | Action::TranslateBy(name) = rule.action
     {
         lists.push(name);
     }
@@ -142,6 +151,36 @@ pub(super) fn set_name(list: &str, family: Family) -> String {
         Family::V4 => format!("{list}4"),
         Family::V6 => format!("{list}6"),
     }
+}
+
+/// The name and the definition of the set in which [`Action::RecordSource`] records addresses.
+pub fn seen_set(family: Family) -> (String, NftSet) {
+    let set = NftSet {
+        key: vec![address_field(family)],
+        dynamic: true,
+        ..NftSet::default()
+    };
+    (set_name("seen", family), set)
+}
+
+/// Matches a TCP SYN or SYN-ACK: `tcp flags syn` in nft's syntax.
+pub fn match_syn() -> [Expression; 5] {
+    // RFC 9293, 3.1.
+    const FLAGS_OFFSET: u32 = 13;
+    const SYN: u8 = 2;
+
+    [
+        Meta(MetaKey::Transport, REG0),
+        Compare(REG0, Comparison::Is, vec![Transport::Tcp.number()]),
+        Payload {
+            header: Header::Transport,
+            offset: FLAGS_OFFSET,
+            length: 1,
+            to: REG0,
+        },
+        And(REG0, vec![SYN]),
+        Compare(REG0, Comparison::IsNot, vec![0]),
+    ]
 }
 
 fn key_fields(key: ListKey, family: Family) -> Vec<Field> {
@@ -168,6 +207,7 @@ fn build_set(list: &List, family: Family) -> NftSet {
         key: key_fields(list.key, family),
         value,
         ranges: list.key.from,
+        dynamic: false,
         elements: list
             .of(family)
             .filter_map(|(entry, value)| Some((encode_key(list.key, entry)?, encode_value(*value))))
@@ -407,6 +447,16 @@ impl RuleBuilder {
                 self.expressions.push(Flow(FlowKey::State, REG0));
                 self.match_any_bit(STATE_ESTABLISHED_OR_RELATED);
             }
+            Match::Assured => {
+                self.push_text("ct status assured");
+                self.expressions.push(Flow(FlowKey::Status, REG0));
+                self.match_any_bit(STATUS_ASSURED);
+            }
+            Match::Invalid => {
+                self.push_text("ct state invalid");
+                self.expressions.push(Flow(FlowKey::State, REG0));
+                self.match_any_bit(STATE_INVALID);
+            }
             Match::Translated => {
                 self.push_text("ct status dnat");
                 self.expressions.push(Flow(FlowKey::Status, REG0));
@@ -432,6 +482,14 @@ impl RuleBuilder {
                 self.expressions.push(WayBack(REG0));
                 // The kernel writes 0 or 1, to the whole register or to its first byte.
                 self.expressions.push(Compare(REG0, Comparison::Is, vec![0; 4]));
+            }
+            Match::NotListed(name) => {
+                if let Some(list) = rules.lists.get(name) {
+                    let key_text = self.load_key(list.key);
+                    let set = set_name(name, self.family.unwrap_or(Family::V4));
+                    self.push_text(format!("{key_text} != @{set}"));
+                    self.expressions.push(Lacks { set, key: REG0 });
+                }
             }
             Match::Listed(name) => {
                 if let Some(list) = rules.lists.get(name) {
@@ -533,6 +591,22 @@ impl RuleBuilder {
                 self.add_verdict("accept", Verdict::Accept);
             }
             Action::Drop => self.add_verdict("drop", Verdict::Drop),
+            Action::DropBy(name) => {
+                self.add_match(&Match::Listed(name), rules);
+                self.add_verdict("drop", Verdict::Drop);
+            }
+            Action::RecordSource => {
+                let (set, _) = seen_set(self.family.unwrap_or(Family::V4));
+                self.push_text(format!("update @{set} {{ {} saddr }}", self.ip_keyword()));
+                self.load_address(Side::Source, REG0);
+                self.expressions.push(Update { set, key: REG0 });
+            }
+            Action::ClampMss(mss) => {
+                self.push_text(format!("tcp flags syn tcp option maxseg size set {mss}"));
+                self.expressions.extend(match_syn());
+                self.expressions
+                    .extend([Load(REG0, mss.to_be_bytes().to_vec()), SetMss(REG0)]);
+            }
             Action::Return => self.add_verdict("return", Verdict::Return),
             Action::NoTrack => {
                 self.push_text("notrack");

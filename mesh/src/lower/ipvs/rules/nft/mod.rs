@@ -8,13 +8,13 @@ mod change;
 mod lower;
 mod text;
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use super::{super::Family, fingerprint};
 
 pub use self::{
     change::{Change, SetChange, change},
-    lower::build_table,
+    lower::{build_table, match_syn, seen_set},
 };
 
 /// A 4-byte register, 0-15, where 0 is `NFT_REG32_00` (linux/netfilter/nf_tables.h). Longer values extend into the
@@ -80,8 +80,15 @@ pub struct NftSet {
     pub value: Vec<Field>,
     /// Keys are ranges.
     pub ranges: bool,
+    /// Packets add the elements, which expire. netd only reads them.
+    pub dynamic: bool,
     pub elements: Elements,
 }
+
+/// The most elements of a dynamic set.
+pub const DYNAMIC_SET_SIZE: u32 = 256;
+/// How long an element of a dynamic set outlives its last packet.
+pub const DYNAMIC_SET_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The first and last key of a range, in register layout. They are equal in a set without ranges.
 pub type Keys = (Vec<u8>, Vec<u8>);
@@ -157,6 +164,20 @@ pub enum Expression {
         key: Register,
         value: Option<Register>,
     },
+    /// The rule continues only if the set lacks the key.
+    Lacks {
+        set: String,
+        key: Register,
+    },
+    /// Adds the key to a dynamic set, or restarts its timeout. The rule ends here if the set is full.
+    Update {
+        set: String,
+        key: Register,
+    },
+    /// Loads the largest TCP segment that fits the routes to the packet's destination and to its source.
+    RouteMss(Register),
+    /// Lowers TCP's option "maximum segment size" to the register's value. The kernel never raises it.
+    SetMss(Register),
     /// A constant.
     Load(Register, Vec<u8>),
     /// The type of the destination (`RTN_*` of linux/rtnetlink.h), in the host's order.
@@ -282,6 +303,8 @@ impl NftSet {
     pub fn flags(&self) -> u32 {
         const NFT_SET_INTERVAL: u32 = 4;
         const NFT_SET_MAP: u32 = 8;
+        const NFT_SET_TIMEOUT: u32 = 16;
+        const NFT_SET_EVAL: u32 = 32;
         const NFT_SET_CONCAT: u32 = 128;
 
         let map = if self.value.is_empty() { 0 } else { NFT_SET_MAP };
@@ -291,7 +314,12 @@ impl NftSet {
             (true, 1) => NFT_SET_INTERVAL,
             (true, _) => NFT_SET_INTERVAL | NFT_SET_CONCAT,
         };
-        map | ranges
+        let dynamic = if self.dynamic {
+            NFT_SET_TIMEOUT | NFT_SET_EVAL
+        } else {
+            0
+        };
+        map | ranges | dynamic
     }
 
     pub fn key_octets(&self) -> u32 {

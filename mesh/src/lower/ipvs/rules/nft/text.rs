@@ -7,7 +7,7 @@ use std::{
     net::{Ipv4Addr, Ipv6Addr},
 };
 
-use super::{super::rule::Transport, Field, Keys, NftChain, NftSet, NftTable};
+use super::{super::rule::Transport, DYNAMIC_SET_SIZE, DYNAMIC_SET_TIMEOUT, Field, Keys, NftChain, NftSet, NftTable};
 
 impl fmt::Display for NftTable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -45,6 +45,11 @@ fn write_set(f: &mut fmt::Formatter<'_>, name: &str, set: &NftSet) -> fmt::Resul
     };
     writeln!(f, "\t{keyword} {name} {{")?;
     writeln!(f, "\t\ttype {}{value}", format_types(&set.key))?;
+    if set.dynamic {
+        writeln!(f, "\t\tsize {DYNAMIC_SET_SIZE}")?;
+        writeln!(f, "\t\tflags dynamic,timeout")?;
+        writeln!(f, "\t\ttimeout {}m", DYNAMIC_SET_TIMEOUT.as_secs() / 60)?;
+    }
     if set.ranges {
         writeln!(f, "\t\tflags interval")?;
     }

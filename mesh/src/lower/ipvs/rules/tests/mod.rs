@@ -34,6 +34,7 @@ fn published(transport: Transport, port: u16, target: u16) -> Published {
 /// A node with a network that reaches the outside and an internal one; ports for all, for some, on one address, masked.
 fn host() -> HostRules {
     let network = |device: &str, pools: &[&str], outside| HostNetwork {
+        mtu: if outside { 1450 } else { 1300 },
         device: device.to_owned(),
         pools: nets(pools).into_iter().collect(),
         hairpin_sources: nets(pools).iter().map(|pool| pool.network()).collect(),
@@ -47,6 +48,9 @@ fn host() -> HostRules {
         tunnel_device: None,
         members: [ip("198.18.0.2"), ip("198.18.0.3")].into(),
         prefix: "nvh".into(),
+        claimed: ["10.128.0.2/32", "10.128.16.0/28", "10.128.16.16/28", "fd00:80::2/128"]
+            .map(|net| net.parse().unwrap())
+            .into(),
         networks: BTreeSet::from([
             network("nvh100", &["10.128.0.0/16", "fd00:80::/64"], true),
             network("nvh101", &["10.129.0.0/16"], false),

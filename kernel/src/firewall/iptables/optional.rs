@@ -1,0 +1,64 @@
+//! Leaves out the rules that forwarding can do without, if the kernel lacks their module.
+//!
+//! One such rule would otherwise fail the whole `iptables-restore`.
+
+use std::{borrow::Cow, io};
+
+use mesh::lower::ipvs::{
+    Family,
+    rules::{Action, Rules},
+};
+
+use super::matches;
+
+struct OptionalModule {
+    name: &'static str,
+    option: &'static str,
+    /// What does not work without it.
+    loss: &'static str,
+    is_needed_by: fn(&Action) -> bool,
+    is_present: fn() -> io::Result<bool>,
+}
+
+const MODULES: [OptionalModule; 2] = [
+    OptionalModule {
+        name: "xt_TCPMSS",
+        option: "CONFIG_NETFILTER_XT_TARGET_TCPMSS",
+        loss: "large transfers between tasks and the outside may depend on ICMP",
+        is_needed_by: |action| matches!(action, Action::ClampMss(_)),
+        is_present: || matches::has_target("TCPMSS"),
+    },
+    OptionalModule {
+        name: "xt_recent",
+        option: "CONFIG_NETFILTER_XT_MATCH_RECENT",
+        loss: "netd cannot name outside machines that collide with a network",
+        is_needed_by: |action| *action == Action::RecordSource,
+        is_present: || matches::has(Family::V4, "recent"),
+    },
+];
+
+/// Returns the rules that this kernel supports, and a warning for each missing module.
+pub(super) fn keep_supported(rules: &Rules) -> io::Result<(Cow<'_, Rules>, Vec<String>)> {
+    let mut rules = Cow::Borrowed(rules);
+    let mut warnings = Vec::new();
+    for module in MODULES {
+        let is_needed = rules
+            .chains
+            .values()
+            .flatten()
+            .any(|rule| (module.is_needed_by)(&rule.action));
+        if !is_needed || (module.is_present)()? {
+            continue;
+        }
+
+        for chain in rules.to_mut().chains.values_mut() {
+            chain.retain(|rule| !(module.is_needed_by)(&rule.action));
+        }
+        let message = format!("this kernel lacks {}, so {}", module.name, module.loss);
+        warnings.push(model::hint::inline(
+            &message,
+            &crate::modules::advice(module.name, module.option),
+        ));
+    }
+    Ok((rules, warnings))
+}

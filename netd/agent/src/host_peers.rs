@@ -1,0 +1,67 @@
+//! Finds the addresses with which this host is visibly talking, so that new networks avoid them.
+//!
+//! The host's routes do not show a machine behind its default gateway. The functions here block on netlink. They skip
+//! a table that cannot be read, since their result is only advice.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Display,
+    net::IpAddr,
+    path::Path,
+};
+
+use kernel::rtnl::{PROTOCOL, Rtnl, RtnlError};
+
+use crate::dns_server::read_resolv_conf;
+
+/// Where systemd-resolved lists the servers behind its stub at 127.0.0.53.
+const SYSTEMD_RESOLV_CONF: &str = "/run/systemd/resolve/resolv.conf";
+
+/// The addresses on which the host relies now, each with a description such as "a resolver".
+pub fn current_peers(resolv_conf: &Path) -> BTreeMap<IpAddr, &'static str> {
+    let connected = or_none("sockets", kernel::sockdiag::remote_addresses());
+    let on_link = or_none("neighbours", neighbours_and_gateways());
+
+    let mut peers = BTreeMap::new();
+    peers.extend(on_link.into_iter().map(|peer| (peer, "a neighbour")));
+    peers.extend(
+        connected
+            .into_iter()
+            .map(|peer| (peer, "the other end of a connection")),
+    );
+    for file in [resolv_conf, Path::new(SYSTEMD_RESOLV_CONF)] {
+        if file.exists() {
+            peers.extend(
+                read_resolv_conf(file)
+                    .servers
+                    .iter()
+                    .map(|server| (server.ip(), "a resolver")),
+            );
+        }
+    }
+    peers
+}
+
+/// Like [`current_peers`], with the flows that conntrack remembers. Those include closed and forwarded ones.
+pub fn recent_peers(resolv_conf: &Path) -> BTreeSet<IpAddr> {
+    let mut peers = or_none("tracked flows", kernel::conntrack::addresses());
+    peers.extend(current_peers(resolv_conf).into_keys());
+    peers
+}
+
+fn neighbours_and_gateways() -> Result<BTreeSet<IpAddr>, RtnlError> {
+    let mut rtnl = Rtnl::open()?;
+    let neighbours = rtnl
+        .neighbours()?
+        .into_iter()
+        .filter(|neighbour| neighbour.protocol != PROTOCOL);
+    let gateways = rtnl.routes()?.into_iter().filter_map(|route| route.via);
+    Ok(neighbours.map(|neighbour| neighbour.address).chain(gateways).collect())
+}
+
+fn or_none(what: &str, addresses: Result<BTreeSet<IpAddr>, impl Display>) -> BTreeSet<IpAddr> {
+    addresses.unwrap_or_else(|error| {
+        tracing::info!(%error, "cannot read the host's {what}, so new networks do not avoid their addresses");
+        BTreeSet::new()
+    })
+}

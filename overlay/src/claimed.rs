@@ -1,0 +1,62 @@
+//! The addresses that netd takes away from the host (docs/design/host-traffic.md).
+//!
+//! A machine outside the cluster may have an address in a network's subnet. So the host treats an address as netd's
+//! only if the log has given it out: as a service's virtual address, in a node's block, or singly.
+
+use std::collections::BTreeSet;
+
+use ipnet::IpNet;
+use model::Vni;
+
+use crate::{
+    desired::{DesiredOverlay, RemoteNode},
+    objects::{Range, merge_into_ranges},
+};
+
+impl DesiredOverlay {
+    /// The claimed prefixes, each with its network. No endpoint affects them, so attaching one changes none.
+    pub fn claimed_prefixes(&self) -> impl Iterator<Item = (Vni, IpNet)> {
+        let vips = self
+            .networks
+            .iter()
+            .flat_map(|(vni, network)| network.vips.iter().map(|vip| (*vni, IpNet::from(*vip))));
+        let own = self.node.iter().flat_map(|node| {
+            let singles = node.singles.iter().map(|(vni, address)| (*vni, IpNet::from(*address)));
+            node.blocks.iter().copied().chain(singles)
+        });
+        let remote = self.remotes.values().flat_map(RemoteNode::prefixes);
+
+        vips.chain(own)
+            .chain(remote)
+            .filter(|(vni, _)| self.networks.contains_key(vni))
+            .map(|(vni, prefix)| (vni, prefix.trunc()))
+    }
+
+    pub(crate) fn claimed_ranges(&self) -> BTreeSet<Range> {
+        merge_into_ranges(self.claimed_prefixes().map(|(_, prefix)| prefix))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::tests::{cluster, vni};
+
+    #[test]
+    fn vips_blocks_and_single_addresses_are_claimed() {
+        let mut desired = cluster();
+        desired.networks.remove(&vni(4097));
+        let node = desired.node.as_mut().unwrap();
+        node.singles.insert((vni(4096), "fd00:77::9".parse().unwrap()));
+
+        let ranges = desired.claimed_ranges().into_iter();
+        assert_eq!(
+            Vec::from_iter(ranges.map(|(first, last)| format!("{first}-{last}"))),
+            [
+                "10.77.0.1-10.77.0.1",
+                "10.77.16.0-10.77.16.31",
+                "10.77.99.9-10.77.99.9",
+                "fd00:77::9-fd00:77::9"
+            ]
+        );
+    }
+}

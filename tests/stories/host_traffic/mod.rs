@@ -1,0 +1,24 @@
+//! Hosts and tasks talk to machines outside the cluster. The lab's switch, every host's gateway, plays those machines.
+
+mod peer;
+mod segments;
+mod subnets;
+
+use anyhow::Context;
+use tests::in_lab;
+
+#[test]
+fn hosts_share_subnets_with_outside_machines_and_segments_fit() {
+    in_lab("host-traffic", 2, |lab| {
+        let outside = peer::start(lab.switch(), None, "serve 7000")?;
+        subnets::form_cluster_around_peers(lab).context("avoiding subnets")?;
+
+        let n2 = lab.host("n2")?;
+        let task = n2.attach("web", "app", Some("web"))?;
+        let web = peer::start(n2, Some("web"), "serve 80")?;
+
+        segments::fit_the_network(lab).context("clamping")?;
+        subnets::are_shared(lab, &task, &web, &outside).context("sharing a subnet")?;
+        segments::fit_the_encrypted_tunnel(lab).context("clamping with encryption")
+    });
+}
