@@ -9,14 +9,16 @@ use std::{
 
 use mesh::{
     ipvs::rules::Transport,
-    stale::{Ends, TrackedFlow},
+    stale::{Ends, StaleReason, TrackedFlow},
 };
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use nix::errno::Errno;
 
 use crate::netlink::{Attrs, NetlinkError, Request, Socket, Writer};
 
 const NFNL_SUBSYS_CTNETLINK: u16 = 1 << 8;
+const IPCTNL_MSG_CT_NEW: u16 = NFNL_SUBSYS_CTNETLINK;
 const IPCTNL_MSG_CT_GET: u16 = NFNL_SUBSYS_CTNETLINK | 1;
 const IPCTNL_MSG_CT_DELETE: u16 = NFNL_SUBSYS_CTNETLINK | 2;
 /// The size of `struct nfgenmsg`. It begins with the address family, where 0 selects all.
@@ -25,6 +27,8 @@ const NFGENMSG_LEN: usize = 4;
 const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
 const CTA_STATUS: u16 = 3;
+const CTA_NAT_SRC: u16 = 6;
+const CTA_TIMEOUT: u16 = 7;
 const CTA_ID: u16 = 12;
 const CTA_ZONE: u16 = 18;
 
@@ -37,6 +41,16 @@ const CTA_IP_V6_DST: u16 = 4;
 const CTA_PROTO_NUM: u16 = 1;
 const CTA_PROTO_SRC_PORT: u16 = 2;
 const CTA_PROTO_DST_PORT: u16 = 3;
+
+const CTA_NAT_PROTO: u16 = 3;
+const CTA_PROTONAT_PORT_MIN: u16 = 1;
+const CTA_PROTONAT_PORT_MAX: u16 = 2;
+
+/// The kernel's default for an unanswered UDP flow.
+const UDP_TIMEOUT_SECONDS: u32 = 30;
+/// The first and last of the kernel's ephemeral ports, and of those above them.
+const EPHEMERAL_PORTS: (u16, u16) = (32_768, 60_999);
+const HIGHEST_PORTS: (u16, u16) = (61_000, u16::MAX);
 
 const IPS_SEEN_REPLY: u32 = 1 << 1;
 
@@ -52,20 +66,26 @@ pub enum ConntrackError {
     Netlink(#[from] NetlinkError),
 }
 
-/// Deletes the flows of TCP, UDP and SCTP that `should_delete` picks, in the calling thread's namespace. Returns their
+/// Deletes the flows of TCP, UDP and SCTP that `judge` finds stale, in the calling thread's namespace. Returns their
 /// number. It reads the whole table.
-pub fn delete_flows(mut should_delete: impl FnMut(&TrackedFlow) -> bool) -> Result<usize, ConntrackError> {
+///
+/// A masqueraded flow that hides a port gets another source port. Its next datagram would otherwise take the same one.
+pub fn delete_flows(mut judge: impl FnMut(&TrackedFlow) -> Option<StaleReason>) -> Result<usize, ConntrackError> {
     let mut socket = Socket::open(NETLINK_NETFILTER)?;
-    let mut deletions = Vec::new();
+    let mut requests = Vec::new();
     for_each_flow(&mut socket, |flow, family, entry| {
-        if should_delete(flow) {
-            deletions.extend(encode_deletion(family, entry));
+        let Some(reason) = judge(flow) else { return };
+        requests.extend(encode_deletion(family, entry));
+        if reason == StaleReason::HidesPort && flow.reply.to != flow.request.from {
+            requests.push(encode_with_other_port(family, entry, flow.reply.to.port()));
         }
     })?;
 
     let mut deleted = 0;
-    for result in socket.execute(&deletions)? {
+    for (request, result) in requests.iter().zip(socket.execute(&requests)?) {
         match result {
+            // A datagram may have come between the two requests. The caller's next sweep judges its entry.
+            _ if request.kind == IPCTNL_MSG_CT_NEW => {}
             Ok(()) => deleted += 1,
             Err(refusal) if refusal.is_absent() => {}
             Err(refusal) => return Err(NetlinkError::Refused(refusal).into()),
@@ -124,6 +144,37 @@ fn encode_deletion(family: u8, entry: Attrs<'_>) -> Option<Request> {
         flags: 0,
         body: writer.0,
     })
+}
+
+/// Builds the request that creates a masqueraded UDP entry anew, with a free source port other than `port`.
+fn encode_with_other_port(family: u8, entry: Attrs<'_>, port: u16) -> Request {
+    let mut writer = Writer(vec![family, 0, 0, 0]);
+    for (kind, tuple) in entry.filter(|(kind, _)| matches!(*kind, CTA_TUPLE_ORIG | CTA_TUPLE_REPLY)) {
+        writer.nest(kind, |nested| nested.0.extend_from_slice(tuple));
+    }
+    if let Some(zone) = entry.get(CTA_ZONE) {
+        writer.bytes(CTA_ZONE, zone);
+    }
+    writer.be32(CTA_TIMEOUT, UDP_TIMEOUT_SECONDS);
+
+    // Without a range of addresses, the kernel keeps the one in the reply's tuple.
+    let (first, last) = if port < HIGHEST_PORTS.0 {
+        HIGHEST_PORTS
+    } else {
+        EPHEMERAL_PORTS
+    };
+    writer.nest(CTA_NAT_SRC, |nat| {
+        nat.nest(CTA_NAT_PROTO, |ports| {
+            ports.bytes(CTA_PROTONAT_PORT_MIN, &first.to_be_bytes());
+            ports.bytes(CTA_PROTONAT_PORT_MAX, &last.to_be_bytes());
+        });
+    });
+
+    Request {
+        kind: IPCTNL_MSG_CT_NEW,
+        flags: NLM_F_CREATE | NLM_F_EXCL,
+        body: writer.0,
+    }
 }
 
 /// Returns `None` for another protocol.

@@ -105,6 +105,8 @@ pub struct MeshService {
     pub silent: BTreeMap<BackendId, BTreeSet<MeshPort>>,
     /// Backends that take no new flows, but keep those of UDP. Other such backends lose them to one that takes new flows.
     pub keeps_udp_flows: BTreeSet<BackendId>,
+    /// Whether some backend may listen on a UDP port.
+    pub has_udp_listener: bool,
     /// No task that may still have connections is missing from `backends`. So without an active backend, IPVS may
     /// reset the connections that it does not know.
     pub may_reset: bool,

@@ -132,6 +132,11 @@ pub fn wanted_rows(desired: &DesiredOverlay, observed: &ObservedObjects) -> Over
     }
 
     rows.config = node_config(desired, node, observed);
+    if !rows.network_mtus.is_empty()
+        && let Some(config) = &mut rows.config
+    {
+        config.flags |= abi::CFG_NARROW_NETWORKS;
+    }
     if node.vtep.is_ipv6() {
         rows.vtep_addrs.insert(OWN_VTEP, encode_address(node.vtep));
     }

@@ -133,6 +133,9 @@ pub const CFG_DIRECT: u32 = 1;
 /// it.
 pub const CFG_EARLY: u32 = 2;
 
+/// The map `network_mtus` has entries.
+pub const CFG_NARROW_NETWORKS: u32 = 0x1000;
+
 /// Key of map `services`: where a client connects to.
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]

@@ -98,6 +98,8 @@ const DROP: Expression = Expression::Verdict(Verdict::Drop);
 /// Bits of `NF_CT_STATE_BIT` (linux/netfilter/nf_conntrack_common.h): established 2, related 4.
 const REPLY_STATES: u32 = 2 | 4;
 const INVALID_STATE: u32 = 1;
+/// `IPS_DST_NAT` of the same header.
+const DNAT_STATUS: u32 = 1 << 5;
 
 /// The source or the destination address of a packet.
 struct AddressField {
@@ -242,24 +244,29 @@ fn guard_rules(filter: &Filter) -> Vec<NftRule> {
     if filter.nat64 {
         // The final zero keeps the name from matching as a prefix.
         let to_translator = meta_is(MetaKey::Out, format!("{NAT64}\0").as_bytes());
-        rules.insert(
-            0,
-            rule(&format!("oifname {NAT64} accept"), &[&to_translator, &[ACCEPT]]),
-        );
-
-        // Allow lists admit a service's own subnets. With br_netfilter, DNAT comes before the programs' check of sources.
-        let from_outside = [
-            Expression::Meta(MetaKey::In, 0),
-            Expression::Compare(0, Comparison::IsNot, VETH_PREFIX.into()),
+        // The translator's own table checks this too, but a kernel may refuse that table.
+        let has_dnat = [
+            Expression::Flow(FlowKey::Status, 0),
+            Expression::And(0, DNAT_STATUS.to_ne_bytes().to_vec()),
+            Expression::Compare(0, Comparison::IsNot, vec![0; 4]),
         ];
-        let text = format!("oifname {NAT64} ip6 saddr @pools6 iifname != nv* drop");
-        rules.insert(
-            0,
+        let for_translator = [
             rule(
-                &text,
-                &[&to_translator, &source_in(Field::V6, "pools6"), &from_outside, &[DROP]],
+                &format!("oifname {NAT64} iifname nv* ct status dnat accept"),
+                &[&to_translator, &from_task, &has_dnat, &[ACCEPT]],
             ),
-        );
+            // Allow lists admit a service's own subnets. With br_netfilter, DNAT comes before the programs' check of
+            // sources.
+            rule(
+                &format!("oifname {NAT64} ip6 saddr @pools6 drop"),
+                &[&to_translator, &source_in(Field::V6, "pools6"), &[DROP]],
+            ),
+            rule(
+                &format!("oifname {NAT64} ct status dnat accept"),
+                &[&to_translator, &has_dnat, &[ACCEPT]],
+            ),
+        ];
+        rules.splice(0..0, for_translator);
     }
     if let Some((_, port)) = filter.tunnel {
         // Masqueraded, it would pass as this node's VXLAN, at any address of another member.

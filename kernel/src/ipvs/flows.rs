@@ -1,6 +1,7 @@
 //! Finds a flow in the connection table of IPVS, which only /proc shows.
 
 use std::{
+    collections::BTreeSet,
     fs::File,
     io::{self, BufRead, BufReader},
     net::{IpAddr, Ipv4Addr, SocketAddr},
@@ -29,6 +30,21 @@ pub fn backend_of(proto: Proto, flows: &[(SocketAddr, SocketAddr)]) -> io::Resul
         }
     }
     Ok(None)
+}
+
+/// Lists the destinations of the UDP flows in the calling thread's namespace, each with its backend.
+pub fn list_udp_backends() -> io::Result<BTreeSet<(SocketAddr, SocketAddr)>> {
+    let mut pairs = BTreeSet::new();
+    for line in BufReader::new(File::open("/proc/thread-self/net/ip_vs_conn")?).lines() {
+        // An entry without a client's port is the template of a sticky client.
+        if let Some(connection) = parse_connection(&line?)
+            && connection.proto == Proto::Udp
+            && connection.client.port() != 0
+        {
+            pairs.insert((connection.destination, connection.backend));
+        }
+    }
+    Ok(pairs)
 }
 
 /// Reads a line of `ip_vs_conn_seq_show` (net/netfilter/ipvs/ip_vs_conn.c).

@@ -11,7 +11,7 @@ use std::{
 use ipnet::IpNet;
 use model::{Proto, row::Ipv4Ports};
 
-use super::{Backend, BackendId, MeshPort, MeshRange, MeshService};
+use super::{Backend, BackendId, BackendState, MeshPort, MeshRange, MeshService};
 use crate::family::Family;
 
 /// The facts about a service on which translation depends.
@@ -19,7 +19,8 @@ use crate::family::Family;
 pub struct Nat64 {
     /// The backends that have an IPv6 address, but listen on some ports for IPv4 alone.
     pub ipv4_ports: BTreeMap<BackendId, Ipv4Ports>,
-    /// The IPv6 subnets of the service's networks, to whose tasks no allow list applies.
+    /// The IPv6 subnets of the service's networks, to whose tasks no allow list applies. Those on which the service
+    /// enforces policy are left out.
     pub own_subnets: BTreeSet<IpNet>,
 }
 
@@ -60,12 +61,23 @@ impl MeshService {
         })
     }
 
-    /// Whether translation is on, and either no backend in reach has an IPv6 address or one of them `refuses`.
+    /// Whether translation is on, and the backends in reach have no IPv6 address, or the active ones have none, or
+    /// one with such an address `refuses`.
     fn lacks_ipv6(&self, host_mode: bool, refuses: impl Fn(&BackendId) -> bool) -> bool {
         // Without a local backend, the host keeps a port in host mode.
         if self.nat64.is_none() || (host_mode && !self.backends.values().any(Backend::is_local)) {
             return false;
         }
+
+        let mut active = self
+            .backends
+            .values()
+            .filter(|backend| backend.state == BackendState::Active && (!host_mode || backend.is_local()))
+            .peekable();
+        if active.peek().is_some() && active.all(|backend| backend.v6.is_none()) {
+            return true;
+        }
+
         let mut backends = self.ipv6_backends(host_mode).peekable();
         backends.peek().is_none() || backends.any(|(id, _)| refuses(id))
     }

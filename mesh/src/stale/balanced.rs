@@ -1,15 +1,15 @@
 //! Judges the UDP flows whose backends the eBPF data path remembers.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
 };
 
 use ebpf_abi::nat64;
-use model::{Proto, Vni};
+use model::Proto;
 
 use crate::{
-    desired::{Backend, BackendState, MeshPort, MeshRange, MeshService, vip_addresses},
+    desired::{Backend, BackendId, BackendState, MeshPort, MeshRange, MeshService, vip_addresses},
     family::Family,
 };
 
@@ -21,13 +21,42 @@ pub fn may_strand_udp_flows(before: Option<&MeshService>, after: &MeshService) -
     let same_ranges = before.into_iter().flat_map(udp_ranges).eq(udp_ranges(after));
     // A port in host mode passes from one service to another when their tasks move.
     let has_host_mode = udp_ports(after).any(|port| port.host) || udp_ranges(after).any(|range| range.host);
+    let has_moved = has_host_mode && before.is_none_or(|before| runs_here(before) != runs_here(after));
 
     let mut backends = after.backends.values();
     let has_draining = backends.any(|backend| backend.state == BackendState::Draining);
     let has_silent = after.silent.values().flatten().any(|port| port.proto == Proto::Udp);
     let families_changed =
         udp_ports(after).next().is_some() && before.is_some_and(|before| before.nat64 != after.nat64);
-    !same_ports || families_changed || !same_ranges || has_host_mode || has_draining || has_silent
+    let had_listener = before.is_some_and(|before| before.has_udp_listener);
+    let backends_changed = (had_listener || after.has_udp_listener)
+        && (has_draining || has_silent)
+        && (!had_listener || !changed_udp_backends(before, after).is_empty());
+    !same_ports || families_changed || !same_ranges || has_moved || backends_changed
+}
+
+/// The backends that have begun or ceased to take or to keep UDP flows. Without `before`, that may be all.
+pub fn changed_udp_backends<'a>(before: Option<&MeshService>, after: &'a MeshService) -> Vec<&'a BackendId> {
+    let Some(before) = before else {
+        return after.backends.keys().collect();
+    };
+    let changed = after
+        .backends
+        .iter()
+        .filter(|&(id, backend)| match before.backends.get(id) {
+            Some(former) => {
+                former.state != backend.state
+                    || before.silent.get(id) != after.silent.get(id)
+                    || before.keeps_udp_flows.contains(id) != after.keeps_udp_flows.contains(id)
+            }
+            // A task that is starting has no flows, and takes none.
+            None => backend.state == BackendState::Active,
+        });
+    changed.map(|(id, _)| id).collect()
+}
+
+fn runs_here(service: &MeshService) -> bool {
+    service.backends.values().any(Backend::is_local)
 }
 
 fn udp_ports(service: &MeshService) -> impl Iterator<Item = &MeshPort> {
@@ -38,12 +67,16 @@ fn udp_ranges(service: &MeshService) -> impl Iterator<Item = &MeshRange> {
     service.ranges.iter().filter(|range| range.proto == Proto::Udp)
 }
 
+/// The addresses of the backends at which the flows to one destination may stay.
+type Staying = BTreeSet<IpAddr>;
+
 /// Some services, by the destinations of their UDP flows. A flow to any other service is never stale.
 #[derive(Default)]
 pub struct UdpServices<'a> {
-    vips: BTreeMap<IpAddr, (&'a MeshService, Vni)>,
-    ports: BTreeMap<u16, Vec<(&'a MeshService, &'a MeshPort)>>,
-    ranges: Vec<(&'a MeshService, &'a MeshRange)>,
+    /// By VIP and published port. `None` stands for all other ports.
+    vips: BTreeMap<(IpAddr, Option<u16>), Staying>,
+    ports: BTreeMap<u16, Vec<(&'a MeshPort, Staying)>>,
+    ranges: Vec<(&'a MeshRange, Staying)>,
 }
 
 impl<'a> UdpServices<'a> {
@@ -51,78 +84,90 @@ impl<'a> UdpServices<'a> {
     pub fn new(services: impl IntoIterator<Item = &'a MeshService>) -> Self {
         let mut index = UdpServices::default();
         for service in services {
-            for (vni, vip) in &service.vips {
-                index
-                    .vips
-                    .extend(vip_addresses(vip).map(|address| (address, (service, *vni))));
-            }
+            index.add_vips(service);
 
             // Without a local task, a port in host mode may belong to another service.
-            let runs_here = service.backends.values().any(Backend::is_local);
+            let runs_here = runs_here(service);
             for port in udp_ports(service).filter(|port| runs_here || !port.host) {
-                index.ports.entry(port.published).or_default().push((service, port));
+                let staying = find_staying(service, Some(port), |backend| !port.host || backend.is_local());
+                index.ports.entry(port.published).or_default().push((port, staying));
             }
             for range in udp_ranges(service).filter(|range| runs_here || !range.host) {
-                index.ranges.push((service, range));
+                let staying = find_staying(service, None, |backend| !range.host || backend.is_local());
+                index.ranges.push((range, staying));
             }
         }
         index
     }
 
+    fn add_vips(&mut self, service: &MeshService) {
+        for (vni, vip) in &service.vips {
+            for port in udp_ports(service).filter(|port| !port.host).map(Some).chain([None]) {
+                let staying = find_staying(service, port, |backend| backend.vni == *vni);
+                for address in vip_addresses(vip) {
+                    self.vips
+                        .insert((address, port.map(|port| port.published)), staying.clone());
+                }
+            }
+        }
+    }
+
     /// Whether a flow to the virtual address `to` must leave the backend at `current`.
     pub fn is_stale_at_vip(&self, to: SocketAddr, current: IpAddr) -> bool {
-        let Some(&(service, vni)) = self.vips.get(&to.ip()) else {
-            return false;
-        };
-        let port = udp_ports(service).find(|port| !port.host && port.published == to.port());
-        must_leave(service, port, current, |backend| backend.vni == vni)
+        let published = self.vips.get(&(to.ip(), Some(to.port())));
+        published
+            .or_else(|| self.vips.get(&(to.ip(), None)))
+            .is_some_and(|staying| !staying.contains(&current))
     }
 
     /// Whether a flow to `to`, a port of this node, must leave the backend at `current`.
     pub fn is_stale_at_node(&self, to: SocketAddr, current: IpAddr) -> bool {
-        for (service, port) in self.ports.get(&to.port()).into_iter().flatten() {
+        for (port, staying) in self.ports.get(&to.port()).into_iter().flatten() {
             let is_translated = to.ip() == nat64::port_address(port.mark);
             if is_translated || port.on.as_ref().is_none_or(|on| on.contains(&to.ip())) {
-                return must_leave(service, Some(port), current, |backend| !port.host || backend.is_local());
+                return !staying.contains(&current);
             }
         }
 
-        for (service, range) in &self.ranges {
+        for (range, staying) in &self.ranges {
             let has_port = (range.first..=range.last).contains(&to.port());
             let is_translated = nat64::is_range_address(to.ip()) && range.on.iter().flatten().any(IpAddr::is_ipv6);
             if has_port && (is_translated || range.on.as_ref().is_none_or(|on| on.contains(&to.ip()))) {
-                return must_leave(service, None, current, |backend| !range.host || backend.is_local());
+                return !staying.contains(&current);
             }
         }
         false
     }
 }
 
-/// Whether `current` is no backend of the port, or takes no new flows while another one does.
-fn must_leave(
-    service: &MeshService,
-    port: Option<&MeshPort>,
-    current: IpAddr,
-    is_in_reach: impl Fn(&Backend) -> bool,
-) -> bool {
-    let mut is_backend = false;
-    let mut has_successor = current.is_ipv6() && port.is_some_and(|port| service.translates_port(port));
-    for (id, backend) in service.backends.iter().filter(|(_, backend)| is_in_reach(backend)) {
-        let Some(address) = backend.address(Family::of(current)) else {
-            continue;
-        };
-        let takes_new_flows = match port {
-            Some(port) => service.takes_new_flows_in(Family::of(current), id, backend, port),
-            None => backend.state == BackendState::Active,
-        };
+/// Finds the backends of a port that take new flows or keep theirs. If none takes new flows, all keep theirs.
+fn find_staying(service: &MeshService, port: Option<&MeshPort>, is_in_reach: impl Fn(&Backend) -> bool) -> Staying {
+    let mut staying = Staying::new();
+    for family in Family::ALL {
+        let mut leaving = Vec::new();
+        let mut has_successor = family == Family::V6 && port.is_some_and(|port| service.translates_port(port));
+        for (id, backend) in service.backends.iter().filter(|(_, backend)| is_in_reach(backend)) {
+            let Some(address) = backend.address(family) else {
+                continue;
+            };
+            let takes_new_flows = match port {
+                Some(port) => service.takes_new_flows_in(family, id, backend, port),
+                None => backend.state == BackendState::Active,
+            };
 
-        if address == current && (takes_new_flows || service.keeps_udp_flows.contains(id)) {
-            return false;
+            has_successor |= takes_new_flows;
+            if takes_new_flows || service.keeps_udp_flows.contains(id) {
+                staying.insert(address);
+            } else {
+                leaving.push(address);
+            }
         }
-        is_backend |= address == current;
-        has_successor |= takes_new_flows;
+
+        if !has_successor {
+            staying.extend(leaving);
+        }
     }
-    !is_backend || has_successor
+    staying
 }
 
 #[cfg(test)]
@@ -131,13 +176,16 @@ mod tests {
 
     use super::*;
     use crate::desired::{
-        BackendId, BackendLocation,
+        BackendLocation,
         BackendState::{Active, Draining},
     };
 
     /// A service on 53/udp with remote backends from 10.0.0.1 on.
     fn dns_service(states: &[BackendState]) -> MeshService {
-        let mut service = MeshService::default();
+        let mut service = MeshService {
+            has_udp_listener: true,
+            ..MeshService::default()
+        };
         service.ports.insert(MeshPort {
             published: 53,
             target: 53,
@@ -201,5 +249,22 @@ mod tests {
         let mut keeping = dns_service(&[Draining, Active]);
         keeping.keeps_udp_flows.insert(first.clone());
         assert!(!leaves_first_backend(&keeping, 53));
+    }
+
+    #[test]
+    fn only_a_change_that_moves_udp_flows_costs_a_sweep() {
+        for (before, after, has_udp_listener, is_due) in [
+            (&[Active, Active][..], [Draining, Active], true, true),
+            (&[Active, Active], [Draining, Active], false, false),
+            (&[Draining], [Draining, Active], true, true),
+            (&[Draining, Active], [Draining, Active], true, false),
+            (&[Active], [Active, Draining], true, false),
+        ] {
+            let [old, new] = [before, &after[..]].map(|states| MeshService {
+                has_udp_listener,
+                ..dns_service(states)
+            });
+            assert_eq!(may_strand_udp_flows(Some(&old), &new), is_due, "{before:?} {after:?}");
+        }
     }
 }

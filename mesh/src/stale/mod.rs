@@ -6,5 +6,5 @@
 mod balanced;
 mod tracked;
 
-pub use balanced::{UdpServices, may_strand_udp_flows};
+pub use balanced::{UdpServices, changed_udp_backends, may_strand_udp_flows};
 pub use tracked::{AddressHolder, Ends, ForwardedPorts, HostTranslations, StaleReason, TrackedFlow};

@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// The source and the destination of one direction of a flow.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ends {
     pub from: SocketAddr,
     pub to: SocketAddr,
@@ -41,7 +41,7 @@ pub enum StaleReason {
     /// Its port now leads somewhere else.
     PortChanged,
     PortUnpublished,
-    /// It has left from a port that is published now, so the peer's datagrams count as its replies.
+    /// It has left from a port that is published, or just was, so the peer's datagrams count as its replies.
     HidesPort,
 }
 
@@ -52,7 +52,7 @@ pub enum AddressHolder {
     LocalEndpoint { service: Option<u32> },
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 struct Forwarding {
     /// The host's addresses to which it applies. `None` means all.
     on: Option<BTreeSet<IpAddr>>,
@@ -62,7 +62,7 @@ struct Forwarding {
 }
 
 /// The ports whose destination the host's rules translate.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ForwardedPorts {
     ports: BTreeMap<(Transport, u16), Vec<Forwarding>>,
     ranges: Vec<(Transport, RangeInclusive<u16>, Forwarding)>,
@@ -126,6 +126,10 @@ pub struct HostTranslations {
     pub main_vips: BTreeSet<IpAddr>,
     /// The addresses that have lost or changed their holder since the entries were last judged.
     pub released: BTreeSet<IpAddr>,
+    /// The requests of the UDP clients whose entries were deleted lately, because their port had changed.
+    pub moved_clients: BTreeSet<Ends>,
+    /// The local endpoints that keep their UDP flows in host mode, each with a target port, or `None` for ranges.
+    pub serving: BTreeSet<(IpAddr, Option<u16>)>,
 }
 
 impl HostTranslations {
@@ -150,7 +154,8 @@ impl HostTranslations {
 
         if let Some(forwarding) = self.find_forwarding(flow.transport, request.to) {
             let is_current = server.port() == forwarding.target.unwrap_or(request.to.port())
-                && self.is_same_destination(server.ip(), forwarding.to);
+                && (self.is_same_destination(server.ip(), forwarding.to)
+                    || (flow.transport == Transport::Udp && self.is_serving_sibling(server.ip(), forwarding)));
             return (!is_current).then_some(StaleReason::PortChanged);
         }
         if flow.transport != Transport::Udp {
@@ -168,12 +173,14 @@ impl HostTranslations {
     /// Whether an outgoing UDP flow takes datagrams away from a published port. That happens between peers that use
     /// one port at both ends, as WireGuard and SIP do.
     fn hides_port(&self, flow: &TrackedFlow) -> bool {
-        let Some(forwarding) = self.find_forwarding(Transport::Udp, flow.reply.to) else {
-            return false;
-        };
         let sender = flow.request.from.ip();
+        let takes_client_back = self.is_in_network(sender) && self.moved_clients.contains(&flow.reply);
+        let Some(forwarding) = self.find_forwarding(Transport::Udp, flow.reply.to) else {
+            return takes_client_back;
+        };
+
         match (self.holders.get(&sender), self.holders.get(&forwarding.to)) {
-            _ if sender == forwarding.to => false,
+            _ if sender == forwarding.to || self.is_serving_sibling(sender, forwarding) => false,
             (Some(AddressHolder::LocalEndpoint { service: Some(own) }), Some(AddressHolder::Vip { service }))
                 if own == service =>
             {
@@ -182,18 +189,27 @@ impl HostTranslations {
             // The sender is a task that has gone.
             (None, _) if self.is_in_network(sender) => true,
             // Resolvers choose their source ports at random, and may hit a range.
-            _ => forwarding.target.is_some(),
+            _ => forwarding.target.is_some() || takes_client_back,
         }
     }
 
     /// A service on several networks has a VIP on each, and its ports may switch between them during an update.
-    /// That is no reason to move a flow whose destination, `one`, is the main VIP.
-    fn is_same_destination(&self, one: IpAddr, other: IpAddr) -> bool {
-        if let (Some(one), Some(other)) = (nat64::extract(one), nat64::extract(other)) {
-            return self.is_same_destination(one.into(), other.into());
-        }
-        let holder = self.holders.get(&one);
-        one == other || (self.main_vips.contains(&one) && holder == self.holders.get(&other))
+    /// That is no reason to move a flow away from the main VIP.
+    fn is_same_destination(&self, tracked: IpAddr, wanted: IpAddr) -> bool {
+        let (tracked, wanted) = strip_translator(tracked, wanted);
+        tracked == wanted
+            || (self.main_vips.contains(&tracked) && self.holders.get(&tracked) == self.holders.get(&wanted))
+    }
+
+    /// A port in host mode leads new flows to one local task. The others of its service and network keep theirs.
+    fn is_serving_sibling(&self, tracked: IpAddr, forwarding: &Forwarding) -> bool {
+        let (tracked, wanted) = strip_translator(tracked, forwarding.to);
+        self.serving.contains(&(tracked, forwarding.target))
+            && self.holders.get(&tracked) == self.holders.get(&wanted)
+            && self
+                .subnets
+                .iter()
+                .any(|subnet| subnet.contains(&tracked) && subnet.contains(&wanted))
     }
 
     fn find_forwarding(&self, transport: Transport, at: SocketAddr) -> Option<&Forwarding> {
@@ -206,6 +222,14 @@ impl HostTranslations {
 
     fn is_in_network(&self, address: IpAddr) -> bool {
         self.subnets.iter().any(|subnet| subnet.contains(&address))
+    }
+}
+
+/// Returns the IPv4 addresses for which two destinations stand, if both lie behind the translator.
+fn strip_translator(tracked: IpAddr, wanted: IpAddr) -> (IpAddr, IpAddr) {
+    match (nat64::extract(tracked), nat64::extract(wanted)) {
+        (Some(tracked), Some(wanted)) => (tracked.into(), wanted.into()),
+        _ => (tracked, wanted),
     }
 }
 
@@ -224,6 +248,8 @@ mod tests {
             "task" => [10, 0, 0, 17],
             "released" => [10, 0, 0, 18],
             "unknown" => [10, 0, 0, 19],
+            "sibling" => [10, 0, 0, 20],
+            "draining" => [10, 0, 0, 21],
             "docker" => [172, 17, 0, 2],
             _ => panic!("no address for {name}"),
         })
@@ -268,7 +294,14 @@ mod tests {
                 (address_of("second-vip"), AddressHolder::Vip { service: 1 }),
                 (address_of("third-vip"), AddressHolder::Vip { service: 1 }),
                 (address_of("task"), AddressHolder::LocalEndpoint { service: Some(1) }),
+                (address_of("sibling"), AddressHolder::LocalEndpoint { service: Some(1) }),
+                (
+                    address_of("draining"),
+                    AddressHolder::LocalEndpoint { service: Some(1) },
+                ),
             ]),
+            moved_clients: [parse_ends("peer:7 node:60")].into(),
+            serving: [(address_of("sibling"), Some(54))].into(),
             main_vips: [address_of("second-vip")].into(),
             released: [address_of("released")].into(),
         }
@@ -292,6 +325,8 @@ mod tests {
                 "third-vip:2000 peer:7",
                 Some(PortChanged),
             ),
+            (Udp, true, "peer:7 node:53", "sibling:54 peer:7", None),
+            (Udp, true, "peer:7 node:53", "draining:54 peer:7", Some(PortChanged)),
             // Connections.
             (Tcp, true, "peer:7 node:53", "node:53 peer:7", None),
             (Tcp, true, "peer:7 node:60", "task:54 peer:7", None),
@@ -303,6 +338,8 @@ mod tests {
             (Udp, true, "node:53 peer:53", "peer:53 node:53", Some(HidesPort)),
             (Udp, true, "task:1000 peer:7", "peer:7 node:1000", None),
             (Udp, true, "unknown:1000 peer:7", "peer:7 node:1000", Some(HidesPort)),
+            (Udp, true, "task:60 peer:7", "peer:7 node:60", Some(HidesPort)),
+            (Udp, true, "task:60 peer:8", "peer:8 node:60", None),
             // Other programs' flows.
             (Udp, true, "node:1000 peer:53", "peer:53 node:1000", None),
             (Udp, true, "peer:7 node:60", "docker:60 peer:7", None),

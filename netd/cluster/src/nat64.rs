@@ -22,7 +22,8 @@ pub fn is_needed(service: &Service, place: &PortRange, rows: &[&EndpointRow]) ->
     }
     let started = rows.iter().filter(|row| row.state != EndpointState::Starting);
     let with_ipv6 = Vec::from_iter(started.filter(|row| row.v6.is_some()));
-    if with_ipv6.is_empty() {
+    let only_ipv4_is_active = rows.iter().any(|row| is_active(row)) && !with_ipv6.iter().any(|row| is_active(row));
+    if with_ipv6.is_empty() || only_ipv4_is_active {
         return true;
     }
 
@@ -37,12 +38,15 @@ pub fn is_needed(service: &Service, place: &PortRange, rows: &[&EndpointRow]) ->
     let mut any_refuses = false;
     for row in with_ipv6 {
         let target = remote_target_port(service, row, port).unwrap_or(port.spec.target);
-        let is_active = row.state == EndpointState::Ready && row.extras.weight.get() > 0;
         if row.ports_without_ipv6().covers(proto, target..=target) {
             any_refuses = true;
-        } else if is_active && listens(&row.listening, (proto, target)) {
+        } else if is_active(row) && listens(&row.listening, (proto, target)) {
             return false;
         }
     }
     any_refuses
+}
+
+fn is_active(row: &EndpointRow) -> bool {
+    row.state == EndpointState::Ready && row.extras.weight.get() > 0
 }

@@ -38,7 +38,7 @@ use crate::{
     outcome::{PassOutcome, failed_steps},
     pass_inputs::PassInputs,
     rule_locations,
-    stale::LeavingBackends,
+    stale::{LeavingBackends, NewUdpPorts},
 };
 
 /// Kernel handles of the IPVS data path.
@@ -51,6 +51,8 @@ pub(crate) struct Ipvs {
     flows: Option<FlowProgram>,
     abilities: Abilities,
     host: NamespaceFirewall<rules::HostRules>,
+    /// The last result of [`Self::take_changed_ports`].
+    reported_ports: Option<ForwardedPorts>,
     networks: BTreeMap<Vni, SandboxHandles>,
     /// Schedulers that the kernel lacks, with the number of virtual servers affected.
     missing_schedulers: BTreeMap<Scheduler, usize>,
@@ -86,6 +88,7 @@ struct SandboxHandles {
     /// The cached IPVS table; `None` forces a read.
     table: Option<IpvsTable>,
     leaving: LeavingBackends,
+    new_ports: NewUdpPorts,
     filter: NamespaceFirewall<rules::SandboxRules>,
 }
 
@@ -94,8 +97,10 @@ struct NamespaceFirewall<T> {
     firewall: Firewall,
     /// The input of the installed rules; `None` forces a resync.
     installed: Option<T>,
-    /// Set at the start and by each write, until [`Ipvs::take_changed_ports`] clears it.
+    /// Set at the start and by each write, until the sweep of stale flows has heard of it.
     has_changed: bool,
+    /// The same for a write over unknown rules, which may have misled any flow.
+    was_repaired: bool,
 }
 
 impl Ipvs {
@@ -109,6 +114,7 @@ impl Ipvs {
             flows: None,
             abilities,
             host,
+            reported_ports: None,
             networks: BTreeMap::new(),
             missing_schedulers: BTreeMap::new(),
             omitted_sctp_ports: Vec::new(),
@@ -162,10 +168,17 @@ impl Ipvs {
         changed
     }
 
-    /// Returns the ports that the host forwards, if its rules have changed since the last call.
+    /// Returns the ports that the host forwards, if they have changed or were repaired since the last call.
     pub(crate) fn take_changed_ports(&mut self) -> Option<ForwardedPorts> {
         let rules = self.host.installed.as_ref()?;
-        std::mem::take(&mut self.host.has_changed).then(|| ForwardedPorts::new(&rules.published, &rules.ranges))
+        if !std::mem::take(&mut self.host.has_changed) {
+            return None;
+        }
+
+        let ports = ForwardedPorts::new(&rules.published, &rules.ranges);
+        let was_repaired = std::mem::take(&mut self.host.was_repaired);
+        let former = self.reported_ports.replace(ports.clone());
+        (was_repaired || former != self.reported_ports).then_some(ports)
     }
 
     /// Removes the backends that are due to lose their UDP flows. Returns whether that failed, so that a pass is due.
@@ -173,6 +186,18 @@ impl Ipvs {
         let mut has_failed = false;
         for (vni, network) in &mut self.networks {
             let Some(table) = &mut network.table else { continue };
+            if let Some(rules) = &network.filter.installed {
+                if std::mem::take(&mut network.filter.has_changed) {
+                    network.new_ports.note_rules(rules);
+                }
+                let sandbox = names::sandbox(&self.netns_dir, *vni);
+                if !network.new_ports.move_flows(&sandbox, rules, table, &mut network.ipvs) {
+                    network.table = None;
+                    has_failed = true;
+                    continue;
+                }
+            }
+
             let steps = network.leaving.take_due(table, Instant::now());
             for step in &steps {
                 tracing::debug!("network {vni}, moving UDP flows: {step:?}");
@@ -544,6 +569,7 @@ impl Ipvs {
                     ipvs: netns::run_in(&netns, ipvs::Ipvs::open)??,
                     table: None,
                     leaving: LeavingBackends::default(),
+                    new_ports: NewUdpPorts::default(),
                     filter: NamespaceFirewall::open(&netns)?,
                 })
             }
@@ -596,6 +622,7 @@ impl<T: PartialEq> NamespaceFirewall<T> {
             firewall: Firewall::open(netns)?,
             installed: None,
             has_changed: true,
+            was_repaired: false,
         })
     }
 
@@ -609,12 +636,14 @@ impl<T: PartialEq> NamespaceFirewall<T> {
             return Ok(0);
         }
 
+        let was_unknown = self.installed.is_none();
         let wrote = match self.installed.take() {
             Some(_) => self.firewall.update(&rules(&wanted))?,
             None => self.firewall.apply(&rules(&wanted))?,
         };
         self.installed = Some(wanted);
         self.has_changed |= wrote;
+        self.was_repaired |= wrote && was_unknown;
         Ok(u64::from(wrote))
     }
 

@@ -1,7 +1,7 @@
 //! Keeps the translator between IPv6 and IPv4 running (docs/design/nat64.md).
 //!
 //! Its veth and routes belong to the overlay, and on IPVS its rules are among the host's. This module has the rest.
-//! A failure is only a warning, so that it holds up no change for IPv4 clients.
+//! A failure is only a warning, so that it holds up no change for IPv4 clients, unless outdated rules stay in force.
 
 use std::path::PathBuf;
 
@@ -79,7 +79,9 @@ impl Nat64Rules {
 
     /// Takes the ports of some changed services.
     pub(crate) fn replace_services(&mut self, before: &DesiredMesh, after: &DesiredMesh) {
-        self.is_applied &= !self.ports.replace(before, after);
+        if self.ports.replace(before, after) {
+            self.is_applied = false;
+        }
     }
 
     /// Whether [`Self::apply`] has nothing to do.
@@ -98,9 +100,18 @@ impl Nat64Rules {
             Ok(wrote) => {
                 outcome.writes += u64::from(wrote);
                 self.is_applied = !only_add;
-                self.is_reported &= !wrote;
+                if wrote {
+                    self.is_reported = false;
+                }
             }
-            Err(e) => outcome.warnings.push(describe_failure(&e)),
+            Err(e) => {
+                // An older table may admit clients that an allow list no longer names.
+                if self.table.as_mut().is_some_and(|table| table.exists().unwrap_or(true)) {
+                    outcome.problems.push(describe_failure(&e));
+                } else {
+                    outcome.warnings.push(describe_failure(&e));
+                }
+            }
         }
     }
 

@@ -104,9 +104,7 @@ impl DatapathHandles {
             DatapathHandles::Ipvs(ipvs) => ipvs.groups(),
         }
     }
-}
 
-impl DatapathHandles {
     /// Tells the sweep which ports the host's rules forward, if these rules have changed.
     fn report_changed_ports(&mut self, sweep: &mut ConntrackSweep) {
         let changed = match self {

@@ -29,6 +29,7 @@ fn ipv6_clients_reach_tasks_that_have_only_ipv4() {
         a_connection_outlives_netd(lab)?;
         listeners_on_ipv6_see_the_client(lab)?;
         port_mappings_answer(lab)?;
+        foreign_masquerading_takes_no_client(lab)?;
         lab.nodes().iter().try_for_each(|node| no_problems(node, LIMIT))
     });
 }
@@ -271,6 +272,13 @@ fn listeners_on_ipv6_see_the_client(lab: &Lab) -> anyhow::Result<()> {
     wait_for(client, &[n1.at_v6(84), n2.at_v6(84)], TRANSLATED)?;
     // The allow list does not apply to a task of the service's network.
     exchange(n2, Some("first"), "9", &[n2.at_v6(84)], TRANSLATED)?;
+    // It does under policy, which cannot tell a translated task from an outside client.
+    for (mode, wanted) in [("enforce", SILENT), ("off", TRANSLATED)] {
+        n1.netctl(&format!("network update app --policy-in {mode}"))?.ok()?;
+        eventually(wanted, LIMIT, || {
+            exchange(n2, Some("first"), "9", &[n2.at_v6(84)], wanted).map(|()| true)
+        })?;
+    }
 
     let mut held = hold_connection(lab, "update", &n1.at_v6(84))?;
     n2.attach("second", "app", Some("dual"))?;
@@ -293,4 +301,24 @@ fn port_mappings_answer(lab: &Lab) -> anyhow::Result<()> {
         expect(lab.client()?, &[n2.at_v6(port + 1)], REFUSED)?;
     }
     Ok(())
+}
+
+/// Docker inserts such a rule for a bridge with IPv6.
+fn foreign_masquerading_takes_no_client(lab: &Lab) -> anyhow::Result<()> {
+    let n1 = lab.host("n1")?;
+    let client = lab.client()?;
+    let has_nftables = n1.sh("nft list table inet netd")?.success();
+    let variant = if has_nftables { "nft" } else { "legacy" };
+    n1.sh(&format!(
+        "ip6tables-{variant} -w -t nat -I POSTROUTING -s {} ! -o docker0 -j MASQUERADE",
+        client.v6()
+    ))?
+    .ok()?;
+
+    eventually("the client to be translated", LIMIT, || {
+        let to = n1.at_v6(8080);
+        let argv = [vec!["env", "TIMEOUT=2"], peer(&["ask", "9", &to])].concat();
+        Ok(client.run(&argv)?.stdout.matches(TRANSLATED).count() >= 2)
+    })
+    .map(drop)
 }

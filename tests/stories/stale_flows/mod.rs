@@ -1,5 +1,6 @@
 //! UDP clients that keep their sockets follow every change, whatever the kernel remembers of their flows.
 
+mod bystanders;
 mod kept_socket;
 mod sources;
 
@@ -24,6 +25,8 @@ fn a_udp_client_that_keeps_its_socket_follows_every_change() {
         follow_ports(lab).context("ports")?;
         keep_sticky_ranges_apart(lab).context("sticky ranges")?;
         follow_port_mappings(lab).context("port mappings")?;
+        bystanders::keep_flows_beside_new_port(lab).context("a new port")?;
+        bystanders::leave_streaming_task(lab).context("a streaming task")?;
         no_problems(n1, LIMIT)
     });
 }

@@ -306,7 +306,7 @@ pub(crate) fn recorded_backend(flow: &Flow, v6: bool) -> Option<&'static Backend
 #[inline(always)]
 pub(crate) fn predict_backend(flow: &Flow, v6: bool, established: bool, service: &SvcVal) -> Option<&'static Backend> {
     // The flow may be a translated one, which only the host knows.
-    if service.flags & SVC_NAT64 != 0 {
+    if v6 && service.flags & SVC_NAT64 != 0 {
         return None;
     }
     BACKENDS.get(schedule::by_hash(flow, v6, established, service))

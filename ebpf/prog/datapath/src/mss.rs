@@ -4,7 +4,7 @@
 //! the backend's node does not matter. The host's packet filter clamps the connections that tasks open to the outside.
 
 use aya_ebpf::{bindings::__sk_buff, btf_maps::HashMap, helpers::generated::bpf_l4_csum_replace, macros::btf_map};
-use ebpf_abi::size;
+use ebpf_abi::{CFG_NARROW_NETWORKS, size};
 
 use crate::{
     maps::{NO_PREALLOC, config},
@@ -63,10 +63,13 @@ pub(crate) fn clamp_reply(skb: Skb, packet: &Packet) {
 extern "C" fn clamp_mss(context: *mut __sk_buff, l4: u32, v6: u32, vni: u32) -> u32 {
     let skb = Skb::new(context);
     let Some(cfg) = config() else { return 0 };
-    // SAFETY: the kernel frees a removed map entry only after an RCU grace period, so it outlives this run.
-    let mtu = NETWORK_MTUS
-        .get_ptr(vni)
-        .map_or(u32::from(cfg.mtu), |mtu| unsafe { *mtu });
+    let mut mtu = u32::from(cfg.mtu);
+    if cfg.flags & CFG_NARROW_NETWORKS != 0
+        && let Some(of_network) = NETWORK_MTUS.get_ptr(vni)
+    {
+        // SAFETY: the kernel frees a removed map entry only after an RCU grace period, so it outlives this run.
+        mtu = unsafe { *of_network };
+    }
     let ip_len = if v6 != 0 { wire::IPV6_LEN } else { wire::IPV4_LEN };
     let limit = mtu.wrapping_sub(ip_len + wire::TCP_LEN) as u16;
 
@@ -99,12 +102,17 @@ extern "C" fn clamp_mss(context: *mut __sk_buff, l4: u32, v6: u32, vni: u32) -> 
 /// Returns the offset of the MSS within the TCP header at `l4`, and its value.
 #[inline(always)]
 fn find_mss(skb: Skb, l4: u32) -> Option<(u32, u16)> {
-    let mut bytes = [0u8; OPTION_MSS_LEN as usize];
-    if !skb.load(l4 + HEADER_LENGTH_OFFSET, &mut bytes) {
+    // One load covers the header's length and the first option, which usually is the MSS.
+    let mut tail = [0u8; (wire::TCP_LEN - HEADER_LENGTH_OFFSET) as usize + OPTION_MSS_LEN as usize];
+    if !skb.load(l4 + HEADER_LENGTH_OFFSET, &mut tail) {
         return None;
     }
-    let header_len = u32::from(bytes[0] >> 4) * 4;
+    let header_len = u32::from(tail[0] >> 4) * 4;
+    if let [.., OPTION_MSS, OPTION_MSS_LEN, high, low] = tail {
+        return (header_len > wire::TCP_LEN).then_some((wire::TCP_LEN + 2, u16::from_be_bytes([high, low])));
+    }
 
+    let mut bytes = [0u8; OPTION_MSS_LEN as usize];
     let mut offset = wire::TCP_LEN;
     for _ in 0..MAX_OPTIONS {
         if offset + u32::from(OPTION_MSS_LEN) > header_len || !skb.load(l4 + offset, &mut bytes) {

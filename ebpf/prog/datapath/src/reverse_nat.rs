@@ -9,8 +9,8 @@
 
 use aya_ebpf::helpers::generated::bpf_get_prandom_u32;
 use ebpf_abi::{
-    C_PORT_REWRITTEN, C_REVERSE_NEW, D_NO_PORT, D_SPOOF_MEMBER, Flow, FwdVal, Mac, REV_PORT, ROUTE_LOCAL, ROUTE_NODE,
-    ROUTE_VIP, RevVal,
+    C_PORT_REWRITTEN, C_REVERSE_NEW, D_NO_PORT, D_SPOOF_MEMBER, Flow, FwdVal, Mac, REV_HAIRPIN, REV_PORT, ROUTE_LOCAL,
+    ROUTE_NODE, ROUTE_VIP, RevVal,
     flow_state::{CLOSED, NEW, ticks_since},
     options::MASQUERADE,
 };
@@ -193,7 +193,7 @@ fn claim_port(scratch: &mut Scratch) -> Step {
 
     if scratch.reverse.flags & MASQUERADE != 0 {
         scratch.reply_flow.daddr = scratch.reverse.oaddr;
-    } else if try_free_key(&scratch.reply_flow, false) {
+    } else if !is_own_reply(scratch) && try_free_key(&scratch.reply_flow, false) {
         return Step::Free;
     }
 
@@ -206,6 +206,13 @@ fn claim_port(scratch: &mut Scratch) -> Step {
         return Step::Free;
     }
     drop_without_port(scratch)
+}
+
+/// Whether later requests would pass as replies: a task has reached itself, and all of the flow's ports are equal.
+#[inline(always)]
+fn is_own_reply(scratch: &Scratch) -> bool {
+    let reply = &scratch.reply_flow;
+    scratch.reverse.flags & REV_HAIRPIN != 0 && reply.sport == reply.dport && reply.dport == scratch.reverse.oport
 }
 
 /// Puts a random port into `scratch.reply_flow`, and returns whether it is unused.

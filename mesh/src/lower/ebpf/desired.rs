@@ -279,7 +279,7 @@ impl ServiceBuilder<'_> {
                 continue;
             }
             let mut entry = self.port_entry(port, candidates, set, family);
-            entry.flags |= self.nat64_flag(family);
+            entry.flags |= self.nat64_flag(port, family);
             entry.flags |= flags | options::published_flags(self.service, port.host);
             for addr in published_keys::listen_addresses(self.wanted, port.on.as_ref(), family, vni) {
                 self.maps.add_entry(WirePort::of(port).service_key(addr, vni), entry);
@@ -345,7 +345,7 @@ impl ServiceBuilder<'_> {
         family: Family,
     ) -> ServiceEntry {
         let service = self.service;
-        let set = if service.silent.is_empty() && self.nat64_flag(family) == 0 {
+        let set = if service.silent.is_empty() && self.nat64_flag(port, family) == 0 {
             full_set
         } else {
             let listening: Vec<_> = candidates

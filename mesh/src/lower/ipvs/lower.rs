@@ -22,6 +22,7 @@ use model::{
 };
 
 use super::{
+    refusal::is_refusing_address,
     rules::{Allow, PublishedRange},
     scheduler::{Scheduler, choose_scheduler},
     table::{
@@ -211,7 +212,6 @@ pub struct PublishedTarget {
 pub fn lower(wanted: &DesiredMesh) -> Lowered {
     let mut lowering = Lowering::default();
     for (index, service) in &wanted.services {
-        lowering.may_reset = service.may_reset;
         let backends = lowering.usable_backends(service);
         lowering.add_vips(*index, service, &backends);
 
@@ -337,8 +337,6 @@ struct Lowering {
     holders: BTreeMap<(Proto, u16), Vec<PortHolder>>,
     ranges: BTreeSet<PublishedRange>,
     problems: BTreeSet<MeshProblem>,
-    /// [`MeshService::may_reset`] of the service that is being added.
-    may_reset: bool,
 }
 
 impl Lowering {
@@ -394,7 +392,7 @@ impl Lowering {
                         continue;
                     };
                     marks.ports.insert(*key, mark);
-                    let ipvs_service = build_service(service, &candidates, Some(port), port.proto);
+                    let ipvs_service = build_service(service, &candidates, family, Some(port), port.proto);
                     self.add_port_service(vni, mark, family, port, ipvs_service);
                 }
                 if let Some(mark) = other {
@@ -402,8 +400,7 @@ impl Lowering {
                         vni,
                         mark,
                         family,
-                        Proto::Tcp,
-                        build_service(service, &candidates, None, Proto::Tcp),
+                        build_service(service, &candidates, family, None, Proto::Tcp),
                     );
                 }
                 if let Some(mark) = other_udp {
@@ -411,8 +408,7 @@ impl Lowering {
                         vni,
                         mark,
                         family,
-                        Proto::Udp,
-                        build_service(service, &candidates, None, Proto::Udp),
+                        build_service(service, &candidates, family, None, Proto::Udp),
                     );
                 }
                 self.networks.entry(vni).or_default().vips.insert(address, marks);
@@ -422,7 +418,8 @@ impl Lowering {
 
     /// Adds the IPVS service of a published port, and notes whether it also needs services by address.
     fn add_port_service(&mut self, vni: Vni, mark: Mark, family: Family, port: &MeshPort, service: IpvsService) {
-        let mut targets = service.dests.keys().map(|dest| dest.port).chain([port.target]);
+        let backends = service.dests.keys().filter(|dest| !is_refusing_address(dest.address));
+        let mut targets = backends.map(|dest| dest.port).chain([port.target]);
         let is_sticky = service.timeout > 0;
         if is_sticky && targets.any(|target| target != port.published) {
             self.sticky_by_address
@@ -430,16 +427,10 @@ impl Lowering {
                 .or_default()
                 .insert(ServiceKey::by_mark(mark, family));
         }
-        self.add_service(vni, mark, family, port.proto, service);
+        self.add_service(vni, mark, family, service);
     }
 
-    fn add_service(&mut self, vni: Vni, mark: Mark, family: Family, proto: Proto, mut service: IpvsService) {
-        // The sandbox's own ICMPv6 error would not reach the client, whereas that of IPVS does.
-        let needs_icmpv6 = family == Family::V6 && proto == Proto::Udp;
-        if self.may_reset && !needs_icmpv6 {
-            service.refuse_without_backend(family);
-        }
-
+    fn add_service(&mut self, vni: Vni, mark: Mark, family: Family, service: IpvsService) {
         let key = ServiceKey::by_mark(mark, family);
         self.networks
             .entry(vni)
@@ -513,7 +504,7 @@ impl Lowering {
                 let vni = best.backend.vni;
                 let mut candidates = targets.local.clone();
                 candidates.retain(|candidate| candidate.backend.vni == vni);
-                let ipvs_service = build_service(service, &candidates, Some(port), port.proto);
+                let ipvs_service = build_service(service, &candidates, family, Some(port), port.proto);
                 self.add_port_service(vni, mark, family, port, ipvs_service);
                 (best.address, vec![(vni, mark)])
             } else {
@@ -649,6 +640,7 @@ fn choose_vip(service: &MeshService, candidates: &[Candidate<'_>], family: Famil
 fn build_service(
     service: &MeshService,
     candidates: &[Candidate<'_>],
+    family: Family,
     port: Option<&MeshPort>,
     proto: Proto,
 ) -> IpvsService {
@@ -691,12 +683,19 @@ fn build_service(
     // A sticky service hashes only the client's address.
     let sticky = service.traffic.sticky;
     flags.port &= sticky.is_none();
-    IpvsService {
+    let mut built = IpvsService {
         scheduler,
         flags,
         timeout: sticky.map_or(0, |sticky| sticky.timeout_s),
         dests,
+    };
+
+    // The sandbox's own ICMPv6 error would not reach the client, whereas that of IPVS does.
+    let needs_icmpv6 = family == Family::V6 && proto == Proto::Udp;
+    if service.may_reset && !needs_icmpv6 {
+        built.refuse_without_backend(family);
     }
+    built
 }
 
 /// A backend's weight regardless of its distance, or 0 if it takes no new flows.

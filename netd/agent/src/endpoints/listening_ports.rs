@@ -14,11 +14,14 @@ use kernel::{
     netns::{self, Netns},
     sockdiag::{self, ListeningPorts},
 };
-use model::{EndpointId, Intent, row::Ipv4Ports};
+use model::{EndpointId, Intent, Proto, row::Ipv4Ports};
 use netd_util::IgnorePoison;
 
 use super::{Endpoint, Endpoints};
 use crate::dns_address::ADDRESS;
+
+/// How many closed listeners of each protocol an endpoint remembers. Clients' UDP sockets come and go without end.
+const MAX_CLOSED_LISTENERS: usize = 64;
 
 /// Stores each namespace's listening ports in its endpoints. Those of an unreadable namespace keep their last ports.
 pub async fn refresh(endpoints: &Mutex<Endpoints>) {
@@ -99,7 +102,21 @@ impl Endpoint {
 
 /// Whether there are listeners, and none of them accepts IPv6.
 fn are_all_ipv4<'a>(accept_ipv6: impl Iterator<Item = &'a bool>) -> bool {
-    accept_ipv6.max() == Some(&false)
+    let mut accept_ipv6 = accept_ipv6.peekable();
+    accept_ipv6.peek().is_some() && accept_ipv6.all(|accepts| !accepts)
+}
+
+/// Computes [`Endpoint::listeners_by_family`] from its `former` value. Of too many closed ports the lowest stay,
+/// because clients' sockets have high ones.
+fn merge_listeners(former: &BTreeMap<(Proto, u16), bool>, ports: &ListeningPorts) -> BTreeMap<(Proto, u16), bool> {
+    let mut merged = BTreeMap::from_iter(ports.reachable.iter().map(|port| (*port, ports.ipv6.contains(port))));
+    for proto in [Proto::Tcp, Proto::Udp, Proto::Sctp] {
+        let closed_ipv4 = former
+            .range((proto, 0)..=(proto, u16::MAX))
+            .filter(|(port, accepts_ipv6)| !**accepts_ipv6 && !ports.reachable.contains(*port));
+        merged.extend(closed_ipv4.take(MAX_CLOSED_LISTENERS));
+    }
+    merged
 }
 
 impl Endpoints {
@@ -115,15 +132,33 @@ impl Endpoints {
             endpoint.loopback = ports.loopback.clone();
 
             if !ports.reachable.is_empty() {
-                let by_family = ports
-                    .reachable
-                    .iter()
-                    .map(|port| (*port, ports.ipv6.contains(port)))
-                    .collect();
+                let by_family = merge_listeners(&endpoint.listeners_by_family, ports);
                 changed |= endpoint.listeners_by_family != by_family;
                 endpoint.listeners_by_family = by_family;
             }
         });
         changed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_closed_ipv4_listener_counts_until_one_for_ipv6_takes_its_port() {
+        const WEB: (Proto, u16) = (Proto::Tcp, 80);
+        const METRICS: (Proto, u16) = (Proto::Tcp, 9100);
+        let mut ports = ListeningPorts {
+            reachable: [METRICS].into(),
+            ipv6: [METRICS].into(),
+            ..ListeningPorts::default()
+        };
+        let former = BTreeMap::from([(WEB, false), (METRICS, true)]);
+        assert_eq!(merge_listeners(&former, &ports), former);
+
+        ports.reachable.insert(WEB);
+        ports.ipv6.insert(WEB);
+        assert!(merge_listeners(&former, &ports)[&WEB]);
     }
 }

@@ -126,8 +126,8 @@ pub struct Endpoint {
     /// Whether it has listeners, and none of them accepts IPv6.
     #[serde(skip)]
     pub ipv4_only: bool,
-    /// Its listening ports, each with whether it accepts IPv6. They stay when the last listener closes, so that a task
-    /// that shuts down keeps its translated connections.
+    /// Its listening ports, each with whether it accepts IPv6. A port for IPv4 alone stays when its listener closes,
+    /// so that a task that shuts down keeps its translated connections.
     #[serde(skip)]
     pub listeners_by_family: BTreeMap<(Proto, u16), bool>,
     /// See [`model::EndpointRow::awaits_ack`].

@@ -45,7 +45,11 @@ fn settings_are_read_as_people_type_them() {
 
 #[test]
 fn a_new_cluster_has_the_defaults_of_the_table() {
-    let views = views(&Intent::default(), Some(worker_access::DEFAULT));
+    // `init` stores this one, since an upgraded cluster must not get it.
+    let mut intent = Intent::default();
+    intent.fields.cluster.nat64 = Some(true);
+
+    let views = views(&intent, Some(worker_access::DEFAULT));
     for setting in TABLE {
         let view = views.iter().find(|view| view.key == setting.key).unwrap();
         assert_eq!(view.value, view.default);

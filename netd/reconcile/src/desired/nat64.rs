@@ -5,7 +5,7 @@ use mesh::{
     ebpf::TranslatedPorts,
     ipvs::rules::{HostRules, Rules},
 };
-use model::{Intent, intent::Network, row::Ipv4Ports};
+use model::{Intent, Name, row::Ipv4Ports, spec::PolicyMode};
 use overlay::{ipvs::marks::reply_by_table, names};
 
 use super::HostFacts;
@@ -26,12 +26,26 @@ pub(crate) fn is_active(intent: &Intent, host: &HostFacts) -> bool {
 pub(super) fn for_service<'a>(
     intent: &Intent,
     host: &HostFacts,
-    networks: impl Iterator<Item = &'a Network>,
+    service: Option<&Name>,
+    networks: impl Iterator<Item = &'a Name>,
 ) -> Option<Nat64> {
+    // Translation hides a task's identity from policy. Only the allow list can then keep that task out.
+    let unguarded =
+        networks.filter(|name| policy::modes::of_endpoint(intent, service, name, &[]).inward != PolicyMode::Enforce);
     is_active(intent, host).then(|| Nat64 {
-        own_subnets: networks.filter_map(|network| Some(network.subnet6?.into())).collect(),
+        own_subnets: unguarded
+            .filter_map(|name| Some(intent.networks.get(name)?.subnet6?.into()))
+            .collect(),
         ..Nat64::default()
     })
+}
+
+/// Whether the cluster and its networks give [`for_service`] the same input.
+pub(super) fn has_same_settings(before: &Intent, now: &Intent) -> bool {
+    before.fields.cluster.nat64 == now.fields.cluster.nat64
+        && now.networks.keys().all(|name| {
+            policy::modes::of_network(before, name).policy_in == policy::modes::of_network(now, name).policy_in
+        })
 }
 
 /// Records the ports on which a backend of `service` refuses IPv6. `find_ports` runs only if they matter.

@@ -99,7 +99,12 @@ pub(super) fn add_services(
         let mut service = MeshService {
             ports,
             backends: [(backend_id.clone(), mapped.to_backend())].into(),
-            nat64: nat64::for_service(intent, host, std::iter::once(mapped.network)),
+            nat64: nat64::for_service(
+                intent,
+                host,
+                mapped.endpoint.service.as_ref(),
+                std::iter::once(&mapped.endpoint.network),
+            ),
             ..MeshService::default()
         };
         if mapped.network.subnet6.is_some() {

@@ -9,13 +9,23 @@ use std::{
     time::{Duration, Instant},
 };
 
-use mesh::stale::{AddressHolder, ForwardedPorts, HostTranslations};
-use model::{Intent, error::chain, intent::Service};
+use kernel::conntrack::ConntrackError;
+use mesh::{
+    ipvs::rules::Transport,
+    stale::{AddressHolder, Ends, ForwardedPorts, HostTranslations, StaleReason},
+};
+use model::{EndpointState, Intent, Proto, PublishMode, error::chain, intent::Service, row::Datapath};
 use netd_agent::endpoints::Endpoint;
 
 use crate::desired::ViewInputs;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// The pauses before the sweeps that follow one that has moved clients. A former task that sends to its client may
+/// take the flow back at any time before that client's next datagram.
+const FOLLOW_UP_MS: [u64; 5] = [250, 500, 2000, 8000, 20_000];
+/// A sweep holds up passes. So the next one waits this many times as long as it took, up to [`MAX_PAUSE`].
+const PAUSE_FACTOR: u32 = 4;
+const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// The changes since the last sweep.
 #[derive(Default)]
@@ -25,7 +35,14 @@ pub(crate) struct ConntrackSweep {
     ports: ForwardedPorts,
     /// The addresses of the local endpoints and VIPs that have gone.
     released: BTreeSet<IpAddr>,
+    /// See [`HostTranslations::moved_clients`].
+    moved_clients: BTreeSet<Ends>,
+    /// Whether a change has asked for the next sweep. Only such a sweep starts follow-ups, so that they end.
+    has_changed: bool,
+    /// The rest of [`FOLLOW_UP_MS`].
+    follow_ups: &'static [u64],
     due_at: Option<Instant>,
+    paused_until: Option<Instant>,
     warning: Option<String>,
 }
 
@@ -45,16 +62,23 @@ impl ConntrackSweep {
 
         let mut acquired = BTreeSet::new();
         for (_, old, new) in before.endpoints.diff(&now.endpoints) {
+            if !served_targets(&before.intent, old).is_subset(&served_targets(&now.intent, new)) {
+                self.schedule();
+            }
+
             let old = endpoint_addresses(&before.intent, old);
             let new = endpoint_addresses(&now.intent, new);
             self.released.extend(old.difference(&new));
             acquired.extend(new.difference(&old));
         }
-        for (_, old, new) in before.intent.services.diff(&now.intent.services) {
-            let old = service_addresses(old);
-            let new = service_addresses(new);
-            self.released.extend(old.difference(&new));
-            acquired.extend(new.difference(&old));
+        // With eBPF, no VIP appears in conntrack.
+        if now.host.datapath == Datapath::Ipvs {
+            for (_, old, new) in before.intent.services.diff(&now.intent.services) {
+                let old = service_addresses(old);
+                let new = service_addresses(new);
+                self.released.extend(old.difference(&new));
+                acquired.extend(new.difference(&old));
+            }
         }
 
         if !self.released.is_disjoint(&acquired) {
@@ -67,7 +91,8 @@ impl ConntrackSweep {
     }
 
     fn schedule(&mut self) {
-        self.due_at.get_or_insert_with(Instant::now);
+        self.has_changed = true;
+        self.due_at = Some(self.paused_until.unwrap_or_else(Instant::now));
     }
 
     pub(crate) fn is_pending(&self) -> bool {
@@ -100,26 +125,51 @@ impl ConntrackSweep {
     }
 
     fn sweep(&mut self) {
+        let began = Instant::now();
+        let follows_change = std::mem::take(&mut self.has_changed);
         let translations = self.describe_host();
         let result = kernel::conntrack::delete_flows(|flow| {
-            let reason = translations.judge(flow);
-            if let Some(reason) = reason {
-                tracing::debug!(?flow, ?reason, "deleting a conntrack entry");
+            let reason = translations.judge(flow)?;
+            tracing::debug!(?flow, ?reason, "deleting a conntrack entry");
+
+            let has_moved = matches!(reason, StaleReason::PortChanged | StaleReason::PortUnpublished);
+            // Masquerading keeps a task's source port, so only a task with the published port can take it.
+            let has_same_port = flow.reply.from.port() == flow.request.to.port();
+            if follows_change && flow.transport == Transport::Udp && has_moved && has_same_port {
+                self.moved_clients.insert(flow.request);
+                self.follow_ups = &FOLLOW_UP_MS;
             }
-            reason.is_some()
+            Some(reason)
         });
+        self.paused_until = Some(Instant::now() + MAX_PAUSE.min(began.elapsed() * PAUSE_FACTOR));
 
         match result {
             Ok(deleted) => {
                 tracing::debug!(deleted, "checked the conntrack table");
                 self.released.clear();
-                self.due_at = None;
+                self.schedule_follow_up();
                 self.warning = None;
             }
             Err(e) => {
+                // Without the module, the set would grow for ever.
+                if matches!(e, ConntrackError::Missing) {
+                    self.released.clear();
+                }
                 self.due_at = Some(Instant::now() + RETRY_INTERVAL);
                 self.warning = Some(format!("UDP clients may stay with former tasks: {}", chain(&e)));
             }
+        }
+    }
+
+    fn schedule_follow_up(&mut self) {
+        if let Some((pause, rest)) = self.follow_ups.split_first() {
+            self.follow_ups = rest;
+            self.due_at = self
+                .paused_until
+                .max(Some(Instant::now() + Duration::from_millis(*pause)));
+        } else {
+            self.moved_clients.clear();
+            self.due_at = None;
         }
     }
 
@@ -139,6 +189,7 @@ impl ConntrackSweep {
             local: addresses.chain(host.local_routes.keys().copied()).collect(),
             subnets: intent.networks.values().flat_map(|network| network.subnets()).collect(),
             released: self.released.clone(),
+            moved_clients: self.moved_clients.clone(),
             ..HostTranslations::default()
         };
 
@@ -164,10 +215,47 @@ impl ConntrackSweep {
             };
             for address in endpoint_addresses(intent, Some(endpoint)) {
                 translations.holders.insert(address, holder);
+                let targets = served_targets(intent, Some(endpoint));
+                translations
+                    .serving
+                    .extend(targets.into_iter().map(|target| (address, target)));
             }
         }
         translations
     }
+}
+
+/// The targets of UDP ports in host mode at which an endpoint keeps its flows. `None` stands for the ranges.
+fn served_targets(intent: &Intent, endpoint: Option<&Endpoint>) -> BTreeSet<Option<u16>> {
+    let mut targets = BTreeSet::new();
+    let Some(endpoint) = endpoint else { return targets };
+    let Some(service) = endpoint.service.as_ref().and_then(|name| intent.services.get(name)) else {
+        return targets;
+    };
+    let is_meant_to_serve = match endpoint.state(intent) {
+        EndpointState::Ready => true,
+        EndpointState::Draining => endpoint.draining && service.spec.fields.drain_delay_ms > 0,
+        EndpointState::Starting => false,
+    };
+    if !is_meant_to_serve || endpoint.healthy == Some(false) || endpoint.listening.is_empty() {
+        return targets;
+    }
+
+    for port in service.ports.values() {
+        if port.spec.proto == Proto::Udp
+            && port.spec.mode == PublishMode::Host
+            && let Some(target) = endpoint.target(service, port)
+            && endpoint.listening.contains(&(Proto::Udp, target))
+        {
+            targets.insert(Some(target));
+        }
+    }
+
+    let mut ranges = service.spec.fields.port_ranges.iter();
+    if ranges.any(|range| range.proto == Proto::Udp && range.mode == PublishMode::Host) {
+        targets.insert(None);
+    }
+    targets
 }
 
 fn endpoint_addresses(intent: &Intent, endpoint: Option<&Endpoint>) -> BTreeSet<IpAddr> {

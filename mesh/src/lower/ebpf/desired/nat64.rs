@@ -92,11 +92,9 @@ impl<'a> ServiceBuilder<'a> {
     /// Adds the entries at which translated packets arrive.
     pub(super) fn add_translator_entries(&mut self) {
         let service = self.service;
-        // Translated connections go on after a backend with IPv6 has begun to take the new ones.
-        let may_have_connections = self.nat64_flag(Family::V6) != 0;
-
         for port in &service.ports {
-            if may_have_connections || service.translates_port(port) {
+            let has_ipv6_address = port.on.as_ref().is_none_or(|on| on.iter().any(IpAddr::is_ipv6));
+            if has_ipv6_address && self.may_have_translated_flows(port) {
                 let candidates = self.ipv4_candidates(port.host);
                 let set = self.intern_set(&candidates);
                 let mut entry = self.port_entry(port, &candidates, set, Family::V4);
@@ -132,13 +130,21 @@ impl<'a> ServiceBuilder<'a> {
     }
 
     /// The flag for the entries at the node's addresses. IPv6 has it while a backend may have translated connections.
-    pub(super) fn nat64_flag(&self, family: Family) -> u16 {
-        let Some(nat64) = &self.service.nat64 else { return 0 };
-        if family == Family::V6 && (!nat64.ipv4_ports.is_empty() || self.has_task_without_ipv6()) {
+    pub(super) fn nat64_flag(&self, port: &MeshPort, family: Family) -> u16 {
+        if family == Family::V6 && self.may_have_translated_flows(port) {
             SVC_NAT64
         } else {
             0
         }
+    }
+
+    /// Translated connections go on after a backend with IPv6 has begun to take the new ones.
+    fn may_have_translated_flows(&self, port: &MeshPort) -> bool {
+        let service = self.service;
+        let Some(nat64) = &service.nat64 else { return false };
+        service.translates_port(port)
+            || nat64.ipv4_ports.keys().any(|id| service.refuses_ipv6(id, port))
+            || self.has_task_without_ipv6()
     }
 
     /// A task on several networks needs an IPv6 address on only one of them.

@@ -47,7 +47,8 @@ fn a_port_is_translated_only_while_no_backend_takes_ipv6() {
     use Task::*;
     const HOST_MODE: &str = "published=80,target=8080,mode=host";
     // The last column counts the backends that get new flows from the IPv6 entry, if there is one.
-    let cases: [(&str, &[Task], bool, Option<usize>); 9] = [
+    let cases: [(&str, &[Task], bool, Option<usize>); 10] = [
+        ("80:8080", &[OnIpv4Network, DualDraining], true, Some(0)),
         ("80:8080", &[OnIpv4Network], true, None),
         ("80:8080", &[Ipv4On(8080), Ipv4On(8080)], true, None),
         ("80:8080", &[Ipv4On(80)], false, Some(1)),
@@ -101,4 +102,18 @@ fn the_host_judges_the_client_and_the_entry_admits_only_the_translator() {
         SVC_NAT64
     );
     assert!(!entries.contains_key(&key("198.18.0.1", 0, 80, 6)));
+}
+
+#[test]
+fn a_native_port_and_one_without_an_ipv6_address_know_no_translator() {
+    for (published, task) in [
+        ("80:8080", Task::Ipv4On(84)),
+        ("127.0.0.1:80:8080", Task::OnIpv4Network),
+    ] {
+        let entries = DesiredMaps::new(&mesh_with(published, &[task])).services;
+        assert!(
+            entries.values().all(|entry| entry.flags & SVC_NAT64 == 0),
+            "{published}"
+        );
+    }
 }

@@ -33,7 +33,7 @@ impl Lowering {
 
             for to in v4.into_iter().chain(v6) {
                 let backend_networks = service.backends.values().map(|backend| backend.vni);
-                self.ranges.insert(PublishedRange {
+                let mut published = PublishedRange {
                     transport: range.proto.into(),
                     first: range.first,
                     last: range.last,
@@ -42,7 +42,12 @@ impl Lowering {
                     allow: Allow::of(&service.traffic),
                     networks: service.vips.keys().copied().chain(backend_networks).collect(),
                     masquerade: service.traffic.source_ip == SourceIp::Masquerade,
-                });
+                };
+                if nat64::extract(to).is_some() {
+                    published.allow = Allow::of_translated(service);
+                    published.networks.clear();
+                }
+                self.ranges.insert(published);
             }
 
             // A VIP's unpublished ports are otherwise marked only for TCP and UDP.

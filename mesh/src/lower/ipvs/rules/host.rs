@@ -457,28 +457,28 @@ impl HostRules {
         }
     }
 
+    /// Accepts the forwarded packets whose flow has this `state`.
+    ///
+    /// In nf_tables one rule can accept them all, since other programs' tables still see the packet. In iptables an
+    /// accept is final, so it must be limited to netd's devices.
+    fn accept_flows(&self, rules: &mut Rules, state: &Match) {
+        use {Hook::Forward, Match::*, TableName::Filter};
+
+        rules.add(Filter, Forward, [Nftables, state.clone()], Action::Accept);
+        for device in [Out(self.network_devices()), In(self.network_devices())] {
+            rules.add(Filter, Forward, [Iptables, device, state.clone()], Action::Accept);
+        }
+    }
+
     /// Tasks are reachable only through their services and the overlay. Their own traffic passes even if the host
     /// otherwise forwards nothing.
     fn filter_forwarding(&self, rules: &mut Rules) {
         use {Hook::Forward, Match::*, TableName::Filter};
-        // Established flows hit only these rules, however many networks exist. In nf_tables one rule can accept
-        // them all, since other programs' tables still see the packet. In iptables an accept is final, so it
-        // must be limited to netd's devices.
-        // That rule leaves out a SYN-ACK, which is established but not yet assured, and must be clamped.
-        rules.add(Filter, Forward, [Nftables, Assured], Action::Accept);
+        // Open connections hit only the first rules, however many networks exist. A SYN-ACK is established but not yet
+        // assured, so it is clamped.
+        self.accept_flows(rules, &Assured);
         self.clamp_mss(rules);
-        rules.add(
-            Filter,
-            Forward,
-            [Out(self.network_devices()), Established],
-            Action::Accept,
-        );
-        rules.add(
-            Filter,
-            Forward,
-            [In(self.network_devices()), Established],
-            Action::Accept,
-        );
+        self.accept_flows(rules, &Established);
 
         self.keep_subnet_sources_out(rules);
 

@@ -100,6 +100,8 @@ pub enum Hook {
     Input,
     Forward,
     Output,
+    /// Only for `nat`. Comes before other programs' rules for SNAT, whereas `Postrouting` comes after them.
+    EarlyPostrouting,
     Postrouting,
 }
 
@@ -110,7 +112,7 @@ impl Hook {
             Hook::Prerouting | Hook::Input => "PREROUTING",
             Hook::Forward => "FORWARD",
             Hook::Output => "OUTPUT",
-            Hook::Postrouting => "POSTROUTING",
+            Hook::EarlyPostrouting | Hook::Postrouting => "POSTROUTING",
         }
     }
 }
@@ -174,10 +176,12 @@ pub enum Match {
     ReversePathFails,
     /// The packet matches an entry of the named list.
     Listed(&'static str),
-    /// The packet matches no entry of the named list. iptables cannot express that, and leaves the rule out.
+    /// The packet matches no entry of the named list. iptables cannot express that, so the rule needs `Nftables` too.
     NotListed(&'static str),
     /// Restricts the rule to nf_tables. Only there does an accepted packet still meet the rules of other programs.
     Nftables,
+    /// Restricts the rule to iptables.
+    Iptables,
 }
 
 /// The action on a matching packet.

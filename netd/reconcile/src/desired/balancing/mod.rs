@@ -60,6 +60,8 @@ pub(super) struct Draft {
     service: mesh::MeshService,
     /// The backends that listen on no port at all.
     not_listening: BTreeSet<BackendId>,
+    /// The backends that may listen on a UDP port.
+    listening_on_udp: BTreeSet<BackendId>,
     /// The backends of a sticky service that listen on a TCP port.
     sticky_over_tcp: BTreeSet<BackendId>,
     /// The endpoints that listen but are no backends, for example because their node does not answer.
@@ -81,6 +83,7 @@ impl Draft {
         }
         self.not_listening.remove(id);
         self.withheld.remove(id);
+        self.listening_on_udp.remove(id);
         self.service.keeps_udp_flows.remove(id);
         self.sticky_over_tcp.remove(id);
     }
@@ -91,6 +94,7 @@ impl Draft {
         drain_not_listening(&mut service, &self.not_listening);
         open_ports_without_listener(&mut service);
         service.may_reset = self.withheld.is_empty();
+        service.has_udp_listener = !self.listening_on_udp.is_empty();
 
         // IPVS remembers a sticky client for each mark. Its TCP and UDP must reach the same task, so they share one.
         if !self.sticky_over_tcp.is_empty() && self.prefer.is_empty() {
@@ -113,16 +117,19 @@ impl<'a> MeshInputs<'a> {
         let mut drafts = Drafts::new();
         match selection {
             None => {
-                for service in intent.services.values() {
-                    drafts.insert(service.index, self.empty_draft(service));
+                for (name, service) in &intent.services {
+                    drafts.insert(service.index, self.empty_draft(name, service));
                 }
                 for endpoint in endpoints(intent, facts) {
                     self.add_row(&mut drafts, endpoint);
                 }
             }
             Some(selection) => {
-                for service in selection.services.iter().filter_map(|name| intent.services.get(name)) {
-                    drafts.insert(service.index, self.empty_draft(service));
+                for name in &selection.services {
+                    let Some(service) = intent.services.get(name) else {
+                        continue;
+                    };
+                    drafts.insert(service.index, self.empty_draft(name, service));
                 }
                 for endpoint in endpoints_at(intent, facts, &selection.rows) {
                     self.add_row(&mut drafts, endpoint);
@@ -140,14 +147,13 @@ impl<'a> MeshInputs<'a> {
     }
 
     /// Builds a draft with the service's VIPs and ports, but no backends.
-    fn empty_draft(self, service: &Service) -> Draft {
+    fn empty_draft(self, name: &Name, service: &Service) -> Draft {
         let ranges = &service.spec.fields.port_ranges;
-        let networks = service.networks().filter_map(|name| self.intent.networks.get(name));
         let mut wanted = mesh::MeshService {
             traffic: service.spec.traffic.clone(),
             ports: service.ports.values().map(|port| mesh_port(port, self.host)).collect(),
             ranges: ranges.iter().map(|range| mesh_range(range, self.host)).collect(),
-            nat64: nat64::for_service(self.intent, self.host, networks),
+            nat64: nat64::for_service(self.intent, self.host, Some(name), service.networks()),
             ..mesh::MeshService::default()
         };
 
@@ -159,7 +165,7 @@ impl<'a> MeshInputs<'a> {
             if let Some(offset) = network.offset(vip.v4) {
                 wanted.vip_marks.insert(network.vni, offset);
             }
-            if let Some(mark) = udp_mark(network, *vip, &wanted.ports) {
+            if let Some(mark) = udp_mark(network, *vip) {
                 wanted.udp_marks.insert(network.vni, mark);
             }
         }
@@ -168,6 +174,7 @@ impl<'a> MeshInputs<'a> {
             service: wanted,
             not_listening: BTreeSet::new(),
             withheld: BTreeSet::new(),
+            listening_on_udp: BTreeSet::new(),
             sticky_over_tcp: BTreeSet::new(),
             prefer: service.spec.fields.prefer.clone(),
         }
@@ -236,6 +243,10 @@ impl<'a> MeshInputs<'a> {
             }
         }
 
+        let is_list_full = endpoint.row.listening.len() >= model::EndpointRow::MAX_LISTENING;
+        if is_list_full || has_listener(endpoint, Proto::Udp) {
+            draft.listening_on_udp.insert(id.clone());
+        }
         if keeps_udp_flows(service, endpoint) {
             draft.service.keeps_udp_flows.insert(id.clone());
         }
@@ -352,28 +363,11 @@ fn has_listener(endpoint: EndpointFact<'_>, proto: Proto) -> bool {
     endpoint.row.listening.iter().any(|(listening, _)| *listening == proto)
 }
 
-/// Chooses a second IPVS mark for the UDP traffic to a VIP's unpublished ports. Returns `None` in a network so large
-/// that another VIP may have that mark.
-///
-/// Usually it counts down from the last mark of VIPs. But when `53:5353/udp` is published, the flows to port 53 of the
-/// VIP must move to 5353, and IPVS forgets them only with their service. So the newest such port gives the VIP
-/// another mark, from the second quarter of the range.
-fn udp_mark(network: &Network, vip: Vip, ports: &BTreeSet<MeshPort>) -> Option<u32> {
-    const QUARTER: u32 = mesh::ipvs::VIP_MARKS / 4;
-    let blocks = network.block_numbers().end;
-
-    let translating = ports
-        .iter()
-        .filter(|port| port.proto == Proto::Udp && !port.host && port.published != port.target);
-    if let Some(newest) = translating.map(|port| port.mark).max()
-        && newest < QUARTER
-        && blocks <= QUARTER / BLOCK
-    {
-        return Some(QUARTER + newest);
-    }
-
+/// Chooses a second IPVS mark for the UDP traffic to a VIP's unpublished ports, counting down from the last mark of
+/// VIPs. Returns `None` in a network so large that another VIP may have that mark.
+fn udp_mark(network: &Network, vip: Vip) -> Option<u32> {
     let mark = (mesh::ipvs::VIP_MARKS - 1).checked_sub(network.offset(vip.v4)?)?;
-    (mark / BLOCK >= blocks).then_some(mark)
+    (mark / BLOCK >= network.block_numbers().end).then_some(mark)
 }
 
 /// A node's balancing weight, from its label.

@@ -101,7 +101,7 @@ impl ViewInputs {
         };
         (self.host.same(&before.host) || stripped(&self.host) == stripped(&before.host))
             && self.intent.networks == before.intent.networks
-            && self.intent.fields.cluster.nat64 == before.intent.fields.cluster.nat64
+            && super::nat64::has_same_settings(&before.intent, &self.intent)
     }
 
     /// The services that differ in the log, or in this node's endpoints.

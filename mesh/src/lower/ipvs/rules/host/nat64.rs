@@ -73,13 +73,14 @@ impl HostRules {
         }
     }
 
-    /// Gives each client a source that the translator can express in IPv4.
+    /// Gives each client a source that the translator can express in IPv4. It drops any other source, so this rule
+    /// must win over the masquerading of Docker or a VPN.
     pub(super) fn map_translated_clients(&self, rules: &mut Rules) {
         let Some(translator) = self.translator() else { return };
         let matches = [Match::Out(translator), Match::Translated];
         rules.add(
             TableName::Nat,
-            Hook::Postrouting,
+            Hook::EarlyPostrouting,
             matches,
             Action::SourceIn(EMBEDDED_CLIENTS.into()),
         );

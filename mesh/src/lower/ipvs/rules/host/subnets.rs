@@ -27,7 +27,7 @@ impl HostRules {
 
         rules.add(Raw, Prerouting, [In(self.network_devices())], Action::Return);
         // A shortcut, so that an ordinary packet costs one lookup.
-        rules.add(Raw, Prerouting, [NotListed(POOLS)], Action::Return);
+        rules.add(Raw, Prerouting, [Nftables, NotListed(POOLS)], Action::Return);
         for action in [Action::RecordSource, Action::DropBy(CLAIMED)] {
             rules.add(Raw, Prerouting, [Listed(POOLS), NotIn(Device::named("lo"))], action);
         }

@@ -8,7 +8,11 @@
 mod saved;
 mod tree;
 
-use std::{collections::BTreeMap, fmt::Write, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Write,
+    net::IpAddr,
+};
 
 use ipnet::IpNet;
 
@@ -16,12 +20,14 @@ pub use self::saved::{OccupiedChain, RestoreRun, Saved, change, change_between, 
 use super::{
     super::{Family, MARK_BASE},
     fingerprint,
-    rule::{Action, Device, List, ListEntry, ListValue, Match, Rule, Rules, TableName, Transport, families_of},
+    rule::{Action, Device, Hook, List, ListEntry, ListValue, Match, Rule, Rules, TableName, Transport, families_of},
 };
 
 pub const CHAIN_PREFIX: &str = "NETD-";
 /// Comment of the rules in the kernel's own chains that lead into ours.
 pub const JUMP_COMMENT: &str = "netd";
+/// The chain of [`Hook::EarlyPostrouting`]. Like its jump, its name comes before `NETD-POSTROUTING`.
+const EARLY_CHAIN: &str = "NETD-EARLY-SNAT";
 const NO_TRACK: &str = "-j CT --notrack";
 /// The top byte of a mark, which is that of [`MARK_BASE`] in every service's mark.
 const MARK_KIND_MASK: u32 = 0xff00_0000;
@@ -31,8 +37,8 @@ const MARK_KIND_MASK: u32 = 0xff00_0000;
 pub struct Chains {
     /// Rules by chain, without `-A CHAIN`; the last one is the chain's hash.
     pub ours: BTreeMap<String, Vec<String>>,
-    /// The kernel's chains that lead into one of ours.
-    pub jumps: BTreeMap<&'static str, String>,
+    /// The kernel's chains that lead into one of ours, each with that chain.
+    pub jumps: BTreeSet<(&'static str, String)>,
 }
 
 /// The rules of a namespace, by table and family. Tables without a rule are absent.
@@ -50,8 +56,11 @@ pub fn build_tables(rules: &Rules) -> BTreeMap<(TableName, Family), Chains> {
             }
 
             let chains = tables.entry((*table, family)).or_default();
-            let name = format!("{CHAIN_PREFIX}{}", hook.as_str());
-            chains.jumps.insert(hook.as_str(), name.clone());
+            let name = match hook {
+                Hook::EarlyPostrouting => EARLY_CHAIN.to_owned(),
+                _ => format!("{CHAIN_PREFIX}{}", hook.as_str()),
+            };
+            chains.jumps.insert((hook.as_str(), name.clone()));
             chains.ours.insert(name, lines);
             chains.ours.append(&mut list_chains);
         }
@@ -103,13 +112,16 @@ type ListChains = BTreeMap<String, Vec<String>>;
 
 /// Appends the iptables rules for `rule` in one family to `lines`, and the chains that they jump to to `list_chains`.
 fn render_rule(rule: &Rule, rules: &Rules, family: Family, lines: &mut Vec<String>, list_chains: &mut ListChains) {
-    if rule
-        .matches
-        .iter()
-        .any(|condition| matches!(condition, Match::Nftables | Match::NotListed(_)))
-    {
+    if rule.matches.contains(&Match::Nftables) {
         return;
     }
+    debug_assert!(
+        !rule
+            .matches
+            .iter()
+            .any(|condition| matches!(condition, Match::NotListed(_))),
+        "iptables cannot express {rule:?}"
+    );
 
     for entry in expand_list_match(rule, rules, family) {
         let mut matches = RuleMatches::default();
@@ -260,7 +272,7 @@ impl RuleMatches {
     fn add(&mut self, condition: &Match) {
         match condition {
             // Each family has its own program, and the caller adds a list's entries.
-            Match::InFamily(_) | Match::Listed(_) | Match::NotListed(_) | Match::Nftables => {}
+            Match::InFamily(_) | Match::Listed(_) | Match::NotListed(_) | Match::Nftables | Match::Iptables => {}
             Match::In(device) => self.input = Some(device_match("-i", device)),
             Match::NotIn(device) => self.input = Some(device_match("! -i", device)),
             Match::Out(device) => self.output = Some(device_match("-o", device)),

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, fmt::Write};
 
 use super::{
     super::{super::Family, is_ours, rule::TableName},
-    CHAIN_PREFIX, Chains, JUMP_COMMENT, jump_rule,
+    CHAIN_PREFIX, Chains, EARLY_CHAIN, JUMP_COMMENT, jump_rule,
 };
 
 /// The chain in which netd's jump comes last, so that a user's SNAT rule wins over netd's masquerading.
@@ -139,8 +139,25 @@ impl SavedTable {
         let observed: Vec<(&str, &str)> = self.jumps().collect();
         let wanted: Vec<(&str, &str)> = wanted.jumps.iter().map(|(name, to)| (*name, to.as_str())).collect();
 
-        let mut before_last = self.chains.get(YIELDING_CHAIN).into_iter().flatten().rev().skip(1);
-        observed == wanted && before_last.all(|rule| own_jump_target(rule).is_none())
+        observed == wanted && self.has_snat_in_order()
+    }
+
+    /// Whether no foreign rule for SNAT precedes the jump to [`EARLY_CHAIN`], and netd's other jump comes last.
+    fn has_snat_in_order(&self) -> bool {
+        let Some(rules) = self.chains.get(YIELDING_CHAIN) else {
+            return true;
+        };
+        rules
+            .iter()
+            .enumerate()
+            .all(|(position, rule)| match own_jump_target(rule) {
+                // Some programs keep their own jump first. netd does not fight over that place.
+                Some(EARLY_CHAIN) => !rules[..position]
+                    .iter()
+                    .any(|earlier| matches!(parse_target(earlier), Some("SNAT" | "MASQUERADE"))),
+                Some(_) => position + 1 == rules.len(),
+                None => true,
+            })
     }
 
     /// The chains that have netd's prefix but no rule with its comment, each with its first rule.
@@ -225,11 +242,11 @@ pub fn change_between(
     for family in [Family::V4, Family::V6] {
         let mut saved = Saved::default();
         for ((table, _), chains) in applied.iter().filter(|((_, table_family), _)| *table_family == family) {
-            let jumps = chains
-                .jumps
-                .iter()
-                .map(|(from, to)| ((*from).to_owned(), vec![jump_rule(to)]));
-            saved.tables.entry(*table).or_default().chains = chains.ours.clone().into_iter().chain(jumps).collect();
+            let mut all = chains.ours.clone();
+            for (from, to) in &chains.jumps {
+                all.entry((*from).to_owned()).or_default().push(jump_rule(to));
+            }
+            saved.tables.entry(*table).or_default().chains = all;
         }
         runs.extend(change(family, &saved, wanted).ok()?);
     }
@@ -283,7 +300,7 @@ fn restore_input(table: TableName, observed: &SavedTable, wanted: &Chains) -> Op
         }
         for (from, to) in &wanted.jumps {
             let _ = match *from {
-                YIELDING_CHAIN => writeln!(input, "-A {from} {}", jump_rule(to)),
+                YIELDING_CHAIN if to != EARLY_CHAIN => writeln!(input, "-A {from} {}", jump_rule(to)),
                 _ => writeln!(input, "-I {from} 1 {}", jump_rule(to)),
             };
         }

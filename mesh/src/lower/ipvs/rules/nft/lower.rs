@@ -50,12 +50,18 @@ pub fn build_table(rules: &Rules) -> NftTable {
     let mut nft_table = NftTable::default();
     for ((table, hook), chain_rules) in &rules.chains {
         let mut lowered = Vec::new();
-        for rule in chain_rules {
+        for rule in chain_rules
+            .iter()
+            .filter(|rule| !rule.matches.contains(&Match::Iptables))
+        {
             lower_rule(rule, rules, &mut nft_table, &mut lowered);
         }
         if !lowered.is_empty() {
             let chain = NftChain::new(*table, *hook, lowered);
-            nft_table.chains.insert(format!("{table}-{}", chain.hook_name), chain);
+            let suffix = if *hook == Hook::EarlyPostrouting { "-early" } else { "" };
+            nft_table
+                .chains
+                .insert(format!("{table}-{}{suffix}", chain.hook_name), chain);
         }
     }
     nft_table
@@ -70,7 +76,7 @@ impl NftChain {
             Hook::Input => (1, "input"),
             Hook::Forward => (2, "forward"),
             Hook::Output => (3, "output"),
-            Hook::Postrouting => (4, "postrouting"),
+            Hook::EarlyPostrouting | Hook::Postrouting => (4, "postrouting"),
         };
         let kind = match (table, hook) {
             (TableName::Nat, _) => "nat",
@@ -85,6 +91,7 @@ impl NftChain {
             (TableName::Mangle, _) => -150,
             // The first chain that translates a flow wins, and that must be the user's. iptables has 100, firewalld 110.
             (TableName::Nat, Hook::Postrouting) => 300,
+            (TableName::Nat, Hook::EarlyPostrouting) => 99,
             // Run before iptables' -100. At equal priority the newer chain comes first, which may be Docker's
             // with the same port.
             (TableName::Nat, _) => -101,
@@ -420,7 +427,7 @@ impl RuleBuilder {
 
     fn add_match(&mut self, condition: &Match, rules: &Rules) {
         match condition {
-            Match::Nftables => {}
+            Match::Nftables | Match::Iptables => {}
             Match::InFamily(_) => self.check_family_explicitly(),
             Match::In(device) => self.match_device(MetaKey::In, device, Comparison::Is),
             Match::NotIn(device) => self.match_device(MetaKey::In, device, Comparison::IsNot),
