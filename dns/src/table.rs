@@ -78,7 +78,7 @@ pub struct NameTable {
     pub(crate) services: Map<Label, ServiceNames>,
     /// Names of single endpoints, with dots. An address appears once for each endpoint that claims it.
     pub(crate) aliases: Map<AliasKey, Addresses>,
-    /// How many endpoints that are not ready have each alias.
+    /// How many endpoints that are not ready or not reached have each alias.
     unready_aliases: Map<Label, usize>,
     /// The addresses in `aliases` that must not resolve as `ALIAS.NETWORK`. See [`NameTable::set_untrusted`].
     pub(crate) short_only: Map<AliasKey, Addresses>,
@@ -279,15 +279,6 @@ fn active_aliases(row: &EndpointRow) -> impl Iterator<Item = &String> {
     names.iter()
 }
 
-/// The aliases that an endpoint has, but that do not resolve to it now.
-fn unready_aliases(row: &EndpointRow) -> impl Iterator<Item = Label> {
-    let names = match row.state {
-        EndpointState::Ready => &[],
-        _ => row.extras.aliases.names(),
-    };
-    names.iter().map(|name| name.as_bytes().into())
-}
-
 /// The address in the AAAA records of an endpoint's aliases.
 fn advertised_v6(row: &EndpointRow) -> Option<Ipv6Addr> {
     if row.ipv4_only { None } else { row.v6 }
@@ -348,10 +339,30 @@ impl NameTable {
         table
     }
 
+    /// Keeps queries for an endpoint's aliases in the cluster while they do not resolve to it.
+    pub fn reserve_aliases(&mut self, row: &EndpointRow) {
+        for alias in row.extras.aliases.names() {
+            *self.unready_aliases.or_default(Label::from(alias.as_bytes())) += 1;
+        }
+    }
+
+    /// Undoes [`NameTable::reserve_aliases`] for the same row.
+    pub fn release_aliases(&mut self, row: &EndpointRow) {
+        for alias in row.extras.aliases.names() {
+            let alias = Label::from(alias.as_bytes());
+            match self.unready_aliases.get_mut(&alias) {
+                Some(count) if *count > 1 => *count -= 1,
+                _ => {
+                    self.unready_aliases.remove(&alias);
+                }
+            }
+        }
+    }
+
     /// Adds the aliases of an endpoint on a live node.
     pub fn add_aliases(&mut self, row: &EndpointRow) {
-        for alias in unready_aliases(row) {
-            *self.unready_aliases.or_default(alias) += 1;
+        if row.state != EndpointState::Ready {
+            self.reserve_aliases(row);
         }
         for key in active_aliases(row).map(|alias| alias_key(row.vni, alias)) {
             self.aliases.or_default(key).add_endpoint(row);
@@ -361,13 +372,8 @@ impl NameTable {
 
     /// Undoes [`NameTable::add_aliases`] for the same row.
     pub fn remove_aliases(&mut self, row: &EndpointRow) {
-        for alias in unready_aliases(row) {
-            match self.unready_aliases.get_mut(&alias) {
-                Some(count) if *count > 1 => *count -= 1,
-                _ => {
-                    self.unready_aliases.remove(&alias);
-                }
-            }
+        if row.state != EndpointState::Ready {
+            self.release_aliases(row);
         }
         for key in active_aliases(row).map(|alias| alias_key(row.vni, alias)) {
             let addresses = self.aliases.or_default(key.clone());

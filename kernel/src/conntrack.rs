@@ -5,6 +5,7 @@
 use std::{
     collections::BTreeSet,
     net::{IpAddr, SocketAddr},
+    time::{Duration, Instant},
 };
 
 use mesh::{
@@ -73,7 +74,7 @@ pub enum ConntrackError {
 pub fn delete_flows(mut judge: impl FnMut(&TrackedFlow) -> Option<StaleReason>) -> Result<usize, ConntrackError> {
     let mut socket = Socket::open(NETLINK_NETFILTER)?;
     let mut requests = Vec::new();
-    for_each_flow(&mut socket, |flow, family, entry| {
+    for_each_flow(&mut socket, None, |flow, family, entry| {
         let Some(reason) = judge(flow) else { return };
         requests.extend(encode_deletion(family, entry));
         if reason == StaleReason::HidesPort && flow.reply.to != flow.request.from {
@@ -94,10 +95,12 @@ pub fn delete_flows(mut judge: impl FnMut(&TrackedFlow) -> Option<StaleReason>) 
     Ok(deleted)
 }
 
-/// The addresses of the clients and servers of all flows in the calling thread's namespace.
-pub fn addresses() -> Result<BTreeSet<IpAddr>, ConntrackError> {
+/// The addresses of the clients and servers of the flows in the calling thread's namespace, as far as they can be
+/// read within `limit`.
+pub fn addresses(limit: Duration) -> Result<BTreeSet<IpAddr>, ConntrackError> {
     let mut addresses = BTreeSet::new();
-    for_each_flow(&mut Socket::open(NETLINK_NETFILTER)?, |flow, _, _| {
+    let deadline = Instant::now() + limit;
+    for_each_flow(&mut Socket::open(NETLINK_NETFILTER)?, Some(deadline), |flow, _, _| {
         addresses.extend([flow.request.from.ip(), flow.reply.from.ip()]);
     })?;
     Ok(addresses)
@@ -106,6 +109,7 @@ pub fn addresses() -> Result<BTreeSet<IpAddr>, ConntrackError> {
 /// Passes each flow of TCP, UDP and SCTP to `visit`, with its address family and the attributes of its entry.
 fn for_each_flow(
     socket: &mut Socket,
+    deadline: Option<Instant>,
     mut visit: impl FnMut(&TrackedFlow, u8, Attrs<'_>),
 ) -> Result<(), ConntrackError> {
     let list_all = Request {
@@ -113,7 +117,7 @@ fn for_each_flow(
         flags: 0,
         body: vec![0; NFGENMSG_LEN],
     };
-    let listed = socket.dump_each(&list_all, |_, body| {
+    let listed = socket.dump_until(&list_all, deadline, |_, body| {
         if let Some((header, attrs)) = body.split_first_chunk::<NFGENMSG_LEN>()
             && let Some(flow) = parse_flow(Attrs(attrs))
         {

@@ -21,6 +21,11 @@ pub struct Handover {
     pub(crate) removed: BTreeSet<ObjectKey>,
     /// The device of each default route that a container runtime has set.
     pub(crate) runtime_defaults: BTreeMap<ObjectKey, String>,
+    /// Whether a deleted veth counts as damage. The kernel does not show at which end it was deleted.
+    pub repairs_veths: bool,
+    /// Whether this run of netd has read the namespace. Before that, another release may have rewritten it.
+    #[serde(skip)]
+    pub(crate) is_from_this_run: bool,
 }
 
 /// An interface as netd has set it up.

@@ -74,21 +74,25 @@ fn add_subnet_routes(space: &mut WantedNamespace, own: &TaskAddress) {
             ..own.via_node.clone()
         };
         space.routes.insert(RouteKey::main(subnet), on_link);
-
-        if own.address.is_ipv4() {
-            // fib_check_nh_v4_gw() of net/ipv4/fib_semantics.c skips routes with a gateway, however narrow they are.
-            // A policy rule would slow every lookup down.
-            for half in subnet.subnets(subnet.prefix_len() + 1).into_iter().flatten() {
-                space.routes.insert(RouteKey::main(half), own.via_node.clone());
-            }
-        } else {
-            let key = RouteKey {
-                table: VIA_NODE_TABLE,
-                to: subnet,
-            };
+        for key in via_node_keys(subnet) {
             space.routes.insert(key, own.via_node.clone());
         }
     }
+}
+
+/// The routes that take the packets of a subnet's on-link route to the node.
+pub(crate) fn via_node_keys(subnet: IpNet) -> Vec<RouteKey> {
+    if subnet.addr().is_ipv6() {
+        return vec![RouteKey {
+            table: VIA_NODE_TABLE,
+            to: subnet,
+        }];
+    }
+
+    // fib_check_nh_v4_gw() of net/ipv4/fib_semantics.c skips routes with a gateway, however narrow they are.
+    // A policy rule would slow every lookup down.
+    let halves = subnet.subnets(subnet.prefix_len() + 1).into_iter().flatten();
+    halves.map(RouteKey::main).collect()
 }
 
 /// Leads the task's IPv6 packets for its subnets to the node, unless it has added a narrower route.

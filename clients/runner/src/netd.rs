@@ -23,6 +23,9 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(25 * 3600);
 const DRAIN_RETRY_PERIOD: Duration = Duration::from_secs(10);
 const DRAIN_RETRY_DELAY: Duration = Duration::from_millis(200);
 
+/// How long a restart waits for a netd that hangs.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// A netd client with limited concurrency.
 #[derive(Debug, Clone)]
 pub(crate) struct Netd {
@@ -57,6 +60,15 @@ impl Netd {
         let _permit = self.permits.acquire().await;
         let path = format!("/v1/endpoints/{id}/dns");
         self.client.put::<EndpointView>(&path, body).await.map(drop)
+    }
+
+    /// Whether netd answers a question about this endpoint now.
+    pub(crate) async fn is_answering(&self, id: &EndpointId) -> bool {
+        let client = self.client.clone().with_timeout(PROBE_TIMEOUT);
+        match client.get::<EndpointView>(&format!("/v1/endpoints/{id}")).await {
+            Ok(_) => true,
+            Err(e) => e.code == model::Code::NotFound,
+        }
     }
 
     /// Removes the endpoint. A missing one is no error.

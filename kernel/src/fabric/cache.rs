@@ -100,9 +100,7 @@ impl NamespaceCache {
     /// Consumes the waiting events and drops the entries that they concern, so a change stays visible until the
     /// next round.
     pub fn has_changes(&mut self) -> bool {
-        if self.host.as_ref().is_some_and(Changes::take) {
-            self.host = None;
-        }
+        self.drop_changed_host();
         self.drop_changed_sandboxes();
         self.tasks.retain(|path, task| task.subscription.poll_unchanged(path));
         self.absent
@@ -172,6 +170,19 @@ impl NamespaceCache {
 
     pub(super) fn drop_changed_sandboxes(&mut self) {
         self.sandboxes.retain(|path, sandbox| sandbox.poll_unchanged(path));
+    }
+
+    pub(super) fn drop_changed_host(&mut self) {
+        if self.host.as_ref().is_some_and(Changes::take) {
+            self.host = None;
+        }
+    }
+
+    /// Takes the host's waiting events for echoes of `plan`, so that a new VIP's route causes no full round.
+    pub(super) fn discard_host_events(&mut self, plan: &OverlayPlan) {
+        if self.host.as_ref().is_some_and(Changes::take) {
+            self.host_reading.invalidate(plan);
+        }
     }
 
     pub(super) fn note_absent_task(&mut self, path: &Path) {

@@ -248,9 +248,11 @@ pub fn reconcile_cached(
 /// Applies a plan that was derived from the last round with this cache, without reading the kernel. Returns
 /// `false` if a step failed, so that another round is needed.
 pub fn apply_without_reading(plan: &OverlayPlan, cache: &mut NamespaceCache) -> bool {
+    cache.drop_changed_host();
     cache.drop_changed_sandboxes();
     let is_applied = apply(plan).failed.is_empty();
     if is_applied {
+        cache.discard_host_events(plan);
         cache.discard_sandbox_events();
     }
     is_applied

@@ -36,6 +36,12 @@ const ROUTE_PROTOCOL_OFFSET: usize = 5;
 const INDEX_OFFSET: usize = 4;
 /// The offset of `ifi_change`, the mask of changed flags, in `struct ifinfomsg`.
 const CHANGED_FLAGS_OFFSET: usize = 12;
+/// The offset of a device's name, which rtnl_fill_ifinfo() puts into the first attribute.
+const NAME_OFFSET: usize = 20;
+/// The offset of `rtm_dst_len` in `struct rtmsg`.
+const PREFIX_LEN_OFFSET: usize = 1;
+/// No kill switch consists of prefixes this long.
+const MIN_NARROW_PREFIX: u8 = 8;
 
 /// A set of watched namespaces. One thread may wait while another changes the set.
 pub struct TaskWatch {
@@ -141,11 +147,28 @@ fn readable_event(key: u64) -> EpollEvent {
 fn is_reconfiguration(kind: u16, body: &[u8]) -> bool {
     let is_loopback = read_u32(body, INDEX_OFFSET) == Some(LOOPBACK_IFINDEX);
     match kind {
+        libc::RTM_NEWROUTE | libc::RTM_DELROUTE if is_routine_route(body) => false,
+        libc::RTM_NEWLINK | libc::RTM_DELLINK if is_inner_veth(body) => false,
         libc::RTM_NEWROUTE => !matches!(body.get(ROUTE_PROTOCOL_OFFSET), Some(&(libc::RTPROT_KERNEL | PROTOCOL))),
         libc::RTM_NEWLINK => !is_loopback && read_u32(body, CHANGED_FLAGS_OFFSET) != Some(0),
         libc::RTM_NEWADDR => !is_loopback,
         _ => true,
     }
+}
+
+/// Whether it is a narrow route of the kernel or of a routing daemon. Those change often, and can wait for the
+/// periodic comparison.
+fn is_routine_route(body: &[u8]) -> bool {
+    let is_narrow = body
+        .get(PREFIX_LEN_OFFSET)
+        .is_some_and(|length| *length >= MIN_NARROW_PREFIX);
+    let protocol = body.get(ROUTE_PROTOCOL_OFFSET);
+    is_narrow && !matches!(protocol, Some(&(libc::RTPROT_BOOT | libc::RTPROT_STATIC | PROTOCOL)))
+}
+
+/// Whether the device leads to a container inside the task, as with Docker in Docker.
+fn is_inner_veth(body: &[u8]) -> bool {
+    body.get(NAME_OFFSET..).is_some_and(|name| name.starts_with(b"veth"))
 }
 
 fn read_u32(body: &[u8], offset: usize) -> Option<u32> {

@@ -231,6 +231,16 @@ impl Socket {
     pub(crate) fn dump_each(
         &mut self,
         request: &Request,
+        on_message: impl FnMut(u16, &[u8]),
+    ) -> Result<bool, NetlinkError> {
+        self.dump_until(request, None, on_message)
+    }
+
+    /// Like [`Self::dump_each`], but returns `false` at the `deadline`. The socket then refuses further dumps.
+    pub(crate) fn dump_until(
+        &mut self,
+        request: &Request,
+        deadline: Option<std::time::Instant>,
         mut on_message: impl FnMut(u16, &[u8]),
     ) -> Result<bool, NetlinkError> {
         let sequence = self.send(std::slice::from_ref(request), NLM_F_REQUEST | NLM_F_DUMP)?;
@@ -239,6 +249,9 @@ impl Socket {
         let mut interrupted = false;
         let mut refused = None;
         while !done {
+            if deadline.is_some_and(|deadline| deadline <= std::time::Instant::now()) {
+                return Ok(false);
+            }
             self.receive(MsgFlags::empty(), |header, body| {
                 if header.sequence != sequence {
                     return Ok(());

@@ -197,11 +197,13 @@ pub(crate) fn open_connections() -> Result<Vec<Connection>, SockDiagError> {
         .collect())
 }
 
-/// The remote addresses of the TCP and UDP sockets in the calling thread's namespace.
+/// The remote addresses of the established TCP and UDP sockets in the calling thread's namespace.
 pub fn remote_addresses() -> Result<BTreeSet<IpAddr>, SockDiagError> {
-    let connections = open_connections()?.into_iter();
-    Ok(connections
-        .map(|connection| connection.remote.ip().to_canonical())
+    let sockets = [list(Proto::Tcp, ESTABLISHED)?, list(Proto::Udp, ESTABLISHED)?];
+    Ok(sockets
+        .into_iter()
+        .flatten()
+        .map(|(_, remote)| remote.ip().to_canonical())
         .collect())
 }
 

@@ -8,19 +8,23 @@ use std::{
     fmt::Display,
     net::IpAddr,
     path::Path,
+    time::Duration,
 };
 
-use kernel::rtnl::{PROTOCOL, Rtnl, RtnlError};
+use kernel::rtnl::{Neighbour, PROTOCOL, Rtnl, RtnlError};
 
 use crate::dns_server::read_resolv_conf;
 
 /// Where systemd-resolved lists the servers behind its stub at 127.0.0.53.
 const SYSTEMD_RESOLV_CONF: &str = "/run/systemd/resolve/resolv.conf";
+/// How long conntrack is read. The leader waits 3 s for a node's answer.
+const CONNTRACK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The addresses on which the host relies now, each with a description such as "a resolver".
 pub fn current_peers(resolv_conf: &Path) -> BTreeMap<IpAddr, &'static str> {
     let connected = or_none("sockets", kernel::sockdiag::remote_addresses());
-    let on_link = or_none("neighbours", neighbours_and_gateways());
+    // A learned neighbour stays in the table long after its last packet.
+    let on_link = or_none("neighbours", neighbours_and_gateways(|neighbour| neighbour.permanent));
 
     let mut peers = BTreeMap::new();
     peers.extend(on_link.into_iter().map(|peer| (peer, "a neighbour")));
@@ -42,19 +46,21 @@ pub fn current_peers(resolv_conf: &Path) -> BTreeMap<IpAddr, &'static str> {
     peers
 }
 
-/// Like [`current_peers`], with the flows that conntrack remembers. Those include closed and forwarded ones.
+/// Like [`current_peers`], with the learned neighbours and the flows that conntrack remembers. Those include closed
+/// and forwarded ones.
 pub fn recent_peers(resolv_conf: &Path) -> BTreeSet<IpAddr> {
-    let mut peers = or_none("tracked flows", kernel::conntrack::addresses());
+    let mut peers = or_none("tracked flows", kernel::conntrack::addresses(CONNTRACK_TIMEOUT));
+    peers.extend(or_none("neighbours", neighbours_and_gateways(|_| true)));
     peers.extend(current_peers(resolv_conf).into_keys());
     peers
 }
 
-fn neighbours_and_gateways() -> Result<BTreeSet<IpAddr>, RtnlError> {
+fn neighbours_and_gateways(counts: fn(&Neighbour) -> bool) -> Result<BTreeSet<IpAddr>, RtnlError> {
     let mut rtnl = Rtnl::open()?;
     let neighbours = rtnl
         .neighbours()?
         .into_iter()
-        .filter(|neighbour| neighbour.protocol != PROTOCOL);
+        .filter(|neighbour| neighbour.protocol != PROTOCOL && counts(neighbour));
     let gateways = rtnl.routes()?.into_iter().filter_map(|route| route.via);
     Ok(neighbours.map(|neighbour| neighbour.address).chain(gateways).collect())
 }

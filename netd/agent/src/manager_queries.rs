@@ -69,7 +69,7 @@ pub(crate) async fn answer<F: Future<Output = Result<SocketAddr, String>>>(
             NodeQuery::HostRoutes => {
                 let pools = SubnetPools::of(&view.intent());
                 let resolv_conf = config.dns.resolv_conf.clone();
-                reply_from_blocking(reply, move || routes_answer(&pools, &resolv_conf)).await;
+                netd_sync::spawn(reply_from_blocking(reply, move || routes_answer(&pools, &resolv_conf)));
             }
             query => {
                 let ports = PortRegister::for_cluster(&view.intent(), &endpoints.table());

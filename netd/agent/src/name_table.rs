@@ -75,6 +75,17 @@ impl NameTableUpdater {
         for change in changes {
             let before = resolvable_row(&self.intent, &self.facts, change.node, change.id, change.before);
             let now = resolvable_row(intent, facts, change.node, change.id, change.now);
+            if before.is_none()
+                && let Some(row) = row_with_aliases(&self.intent, change.node, change.before)
+            {
+                Arc::make_mut(&mut self.table).release_aliases(row);
+            }
+            if now.is_none()
+                && let Some(row) = row_with_aliases(intent, change.node, change.now)
+            {
+                Arc::make_mut(&mut self.table).reserve_aliases(row);
+            }
+
             if before != now {
                 gone.extend(before);
                 added.extend(now);
@@ -124,6 +135,11 @@ fn resolvable_row<'a>(
     })
 }
 
+/// Returns the row if it has aliases, and its node is a member.
+fn row_with_aliases<'a>(intent: &Intent, node: NodeId, row: Option<&'a EndpointRow>) -> Option<&'a EndpointRow> {
+    row.filter(|row| !row.extras.aliases.names().is_empty() && intent.nodes.contains_key(&node))
+}
+
 fn replace_rows(table: &mut dns::NameTable, gone: &[ResolvableRow<'_>], added: &[ResolvableRow<'_>]) {
     table.replace_endpoints(
         gone.iter().map(|endpoint| endpoint.row),
@@ -155,6 +171,9 @@ pub fn build(intent: &Intent, facts: &Facts) -> dns::NameTable {
     let mut table = dns::NameTable::new(intent, reached().map(|endpoint| endpoint.row));
     for endpoint in reached().filter(|endpoint| is_untrusted(intent, endpoint.node, endpoint.row)) {
         table.set_untrusted(endpoint.row, true);
+    }
+    for endpoint in endpoints(intent, facts).filter(|endpoint| !is_usable(facts, *endpoint)) {
+        table.reserve_aliases(endpoint.row);
     }
     table
 }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use ipnet::{IpNet, Ipv4Net};
-use model::{ClusterSettings, Intent, Name};
+use model::{ClusterSettings, Intent, Name, Release, format};
 use netd_util::text::list_at_most;
 
 use crate::view::overlay_containing;
@@ -96,6 +96,12 @@ pub fn is_given_out(intent: &Intent, address: IpAddr) -> bool {
         .and_then(|offset| intent.address_holder(network.vni, offset));
     let mut vips = intent.services.values().filter_map(|service| service.vips.get(name));
     holder.is_some() || vips.any(|vip| vip.v4 == address || vip.v6.is_some_and(|v6| v6 == address))
+}
+
+/// Whether an outside packet with this source may stem from the cluster itself. A node of release 0.4 lets a task's
+/// late FIN or RST out without masquerading it.
+pub fn may_be_older_task(intent: &Intent, source: IpAddr) -> bool {
+    format::of(intent) < Release(0, 5) && is_given_out(intent, source)
 }
 
 /// What ends a collision with a network.

@@ -3,7 +3,7 @@
 //! A manager registers the node and issues its certificate first, since some checks need the cluster's settings. If a
 //! later step fails, the node asks the managers to remove it again and wipes its state.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 
 use cluster::{nat, outside_peers, view};
 use futures_util::StreamExt;
@@ -19,6 +19,9 @@ use netd_identity::{Credentials, JoinToken, NodeKey};
 use netd_rpc::NodeAddresses;
 
 use crate::{Daemon, discover, entry::ExtraPorts, member::MemberStart, reachability, resolve};
+
+/// The most addresses that the warning of a join names.
+const MAX_NAMED_PEERS: usize = 4;
 
 /// Refuses a node address inside an overlay network. Members would treat it as a task's address and never reach the
 /// node. Also refuses a floating address.
@@ -51,24 +54,38 @@ pub(crate) fn ensure_outside_networks(intent: &Intent, addresses: &NodeAddresses
 }
 
 /// Refuses a join that would cut this host off from a machine on which it relies, such as its administrator's.
-fn ensure_peers_stay_reachable(intent: &Intent, resolv_conf: &std::path::Path) -> Result<(), ApiError> {
-    for (peer, role) in netd_agent::host_peers::current_peers(resolv_conf) {
-        if let Some((name, subnet)) = view::overlay_containing(intent, peer)
-            && outside_peers::is_given_out(intent, peer)
-        {
+///
+/// Returns a warning if such a machine lies in a network, at an address that is not given out yet.
+async fn check_peers(intent: &Intent, resolv_conf: PathBuf) -> Result<Option<String>, ApiError> {
+    let peers = netd_sync::spawn_blocking(move || netd_agent::host_peers::current_peers(&resolv_conf))
+        .await
+        .map_err(|e| ApiError::internal("peers of this host", e))?;
+
+    let mut at_risk = Vec::new();
+    let mut first_remedy = None;
+    for (peer, role) in peers {
+        let Some((name, subnet)) = view::overlay_containing(intent, peer) else {
+            continue;
+        };
+        let remedy = outside_peers::collision_remedy(name);
+        if outside_peers::is_given_out(intent, peer) {
             let message = format!(
                 "this host would lose {peer}, {role}: the cluster has given that address out in its network {name} ({subnet})"
             );
-            let hint = format!(
-                "stop using {peer} on this host, or {}",
-                outside_peers::collision_remedy(name)
-            );
+            let hint = format!("stop using {peer} on this host, or {remedy}");
             return Err(ApiError::new(Code::Conflict, message, hint)
                 .because("in_use")
                 .about("address", peer));
         }
+        at_risk.push(format!("{peer} ({role}, in the network {name})"));
+        first_remedy.get_or_insert(remedy);
     }
-    Ok(())
+
+    Ok(first_remedy.map(|remedy| {
+        let peers = netd_util::text::list_at_most(at_risk, MAX_NAMED_PEERS);
+        let message = format!("this host will lose {peers} as soon as the cluster gives that address out");
+        model::hint::inline(&message, &remedy)
+    }))
 }
 
 /// Refuses a loopback address, which other nodes cannot reach.
@@ -193,7 +210,7 @@ impl Daemon {
             }
             self.ensure_ports_free(&config, ExtraPorts { rpc: None, vxlan }).await?;
             ensure_outside_networks(&intent, &addresses)?;
-            ensure_peers_stay_reachable(&intent, &config.dns.resolv_conf)?;
+            let peer_warning = check_peers(&intent, config.dns.resolv_conf.clone()).await?;
             if intent.fields.cluster.encryption_phase.receives_encrypted() {
                 netd_agent::encryption::check_host(&self.hostname).await?;
             }
@@ -206,10 +223,10 @@ impl Daemon {
             if behind_nat {
                 reachability::wait_for_tunnel(&member, manager.ip()).await?;
             }
-            Ok::<_, ApiError>(member)
+            Ok::<_, ApiError>((member, peer_warning))
         };
-        let member = match entered.await {
-            Ok(member) => member,
+        let (member, peer_warning) = match entered.await {
+            Ok(entered) => entered,
             Err(e) => {
                 self.deregister(&credentials, &key).await;
                 self.roll_back_entry().await;
@@ -218,12 +235,12 @@ impl Daemon {
         };
 
         member.wait_for_first_intent().await?;
-        let warning = if behind_nat {
+        let nat_warning = if behind_nat {
             None
         } else {
             reachability::undeclared_nat_warning(&member, seen).await
         };
-        if let Some(warning) = &warning {
+        for warning in nat_warning.iter().chain(&peer_warning) {
             tracing::warn!("{warning}");
         }
 
@@ -234,7 +251,7 @@ impl Daemon {
         };
         Ok(ClusterJoined {
             member: answer,
-            warning,
+            warning: nat_warning.or(peer_warning),
         })
     }
 

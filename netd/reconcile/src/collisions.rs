@@ -21,6 +21,8 @@ pub(crate) struct Collisions {
     reader: SeenSources,
     read_at: Option<Instant>,
     sources: BTreeSet<IpAddr>,
+    /// Those of the `sources` that may be tasks of release 0.4. They stay excused beyond the end of the upgrade.
+    excused: BTreeSet<IpAddr>,
     /// Why the last read failed.
     failure: Option<String>,
     /// The result of the last [`Self::refresh`].
@@ -39,7 +41,11 @@ impl Collisions {
             }
         }
 
-        self.warnings = outside_peers::describe_collisions(intent, &self.sources);
+        let sources = self.sources.iter().copied();
+        self.excused = sources
+            .filter(|source| self.excused.contains(source) || outside_peers::may_be_older_task(intent, *source))
+            .collect();
+        self.warnings = outside_peers::describe_collisions(intent, &(&self.sources - &self.excused));
         self.warnings.extend(self.failure.clone());
     }
 }

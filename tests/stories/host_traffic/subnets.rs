@@ -57,8 +57,15 @@ pub(super) fn form_cluster_around_peers(lab: &Lab) -> Result<()> {
         .ok()?;
     let refusal = n2.join(n1, &token)?.all();
     ensure!(refusal.contains(&format!("would lose {vip}, a neighbour")), "{refusal}");
-    n2.sh(&format!("ip neighbour del {vip} dev nvlan0"))?.ok()?;
-    n2.join(n1, &token)?.ok()?;
+
+    // A stale neighbour is no obstacle, and one whose address is still free gets a warning.
+    n2.script(
+        "ip neighbour replace $1 lladdr 02:00:00:00:00:01 dev nvlan0 nud stale
+         ip neighbour add 10.77.9.9 lladdr 02:00:00:00:00:01 dev nvlan0",
+        &[&vip],
+    )?;
+    let warning = n2.join(n1, &token)?.ok()?.stderr;
+    ensure!(warning.contains("will lose 10.77.9.9"), "{warning}");
     n1.sees_ready(2, LIMIT)?;
     lab.trust_workers()?;
 

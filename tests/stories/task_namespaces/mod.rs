@@ -10,7 +10,9 @@ use model::{
     EndpointState,
     api::{EndpointView, HopKind},
 };
-use tests::{all_answered, create_app_network, in_cluster, known, no_problems, status, trace_fails};
+use tests::{
+    all_answered, containers::in_task, create_app_network, in_cluster, known, no_problems, status, trace_fails,
+};
 
 const LIMIT: Duration = Duration::from_secs(60);
 /// Prints all of a namespace's configuration that netd writes.
@@ -33,6 +35,8 @@ fn changes_stay_and_decide_what_is_ready() {
         n1.netctl("network create back")?.ok()?;
         changes_outlast_a_restart(n1).context("changes")?;
         a_task_without_the_capability_is_repaired(n1).context("no NET_ADMIN")?;
+        an_ordinary_process_gets_its_veth_back(n1).context("a lost veth")?;
+        a_restart_needs_no_netd(n1).context("NET_ADMIN")?;
         a_backend_works_or_is_not_ready(lab).context("readiness")?;
         nothing_stays_behind(n1).context("detaching")
     });
@@ -107,6 +111,37 @@ fn a_task_without_the_capability_is_repaired(n1: &Host) -> Result<()> {
         Ok(n1.sh(&format!("{ip} route"))?.stdout.contains("default"))
     })
     .map(drop)
+}
+
+fn an_ordinary_process_gets_its_veth_back(n1: &Host) -> Result<()> {
+    n1.netctl("service create usual --network app --constraint node.hostname==n1 -- sleep 1000")?
+        .ok()?;
+    in_task(n1, "usual.1", "ip link del eth0")?;
+    eventually("the repair", LIMIT, || {
+        Ok(in_task(n1, "usual.1", "ip route")?.contains("default"))
+    })
+    .map(drop)
+}
+
+fn a_restart_needs_no_netd(n1: &Host) -> Result<()> {
+    n1.sh("echo text | netctl secret create key -")?.ok()?;
+    let flags = "--network app --cap-add NET_ADMIN --secret key --constraint node.hostname==n1";
+    let command = "sh -c 'echo $$ >>/run/router.pids; exec sleep 1000'";
+    n1.sh(&format!("netctl service create router {flags} -- {command}"))?
+        .ok()?;
+    wait_for_starts(n1, 1)?;
+
+    n1.kill_netd()?;
+    n1.sh("kill -KILL $(cat /run/router.pids)")?.ok()?;
+    wait_for_starts(n1, 2)?;
+    n1.start_netd()?;
+    no_problems(n1, LIMIT)
+}
+
+fn wait_for_starts(n1: &Host, count: usize) -> Result<Duration> {
+    eventually(&format!("start {count}"), LIMIT, || {
+        Ok(n1.sh("cat /run/router.pids")?.stdout.lines().count() == count)
+    })
 }
 
 fn a_backend_works_or_is_not_ready(lab: &Lab) -> Result<()> {

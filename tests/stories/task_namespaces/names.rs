@@ -90,6 +90,13 @@ fn own_servers(lab: &Lab) -> Result<()> {
         ensure!(!is_answered(n1, name, &words)?, "{name} reaches {words}");
     }
 
+    n1.sh("iptables-legacy -w -I INPUT ! -i lo -p udp --dport 53 -j DROP")?
+        .ok()?;
+    ensure!(
+        is_answered(n1, "cloud", "firewall.example.org")?,
+        "the host's firewall hides its server"
+    );
+
     // The answer for `guarded`, which names the same server, must not reach `cloud` through the cache.
     ensure!(is_answered(n1, "guarded", "closed.example.org")?);
     for (name, kill_switch) in [

@@ -134,7 +134,7 @@ async fn sync_endpoint(
     };
 
     let is_new_or_renamed = endpoint.container.as_ref() != Some(&member.name);
-    if endpoint.stage == Stage::Joined && is_new_or_renamed {
+    if endpoint.stage == Stage::Joined && (is_new_or_renamed || endpoint.dns.is_none()) {
         let container: Option<Container> = get(docker, &format!("/containers/{container_id}/json")).await?;
         let servers = container
             .iter()
@@ -147,7 +147,7 @@ async fn sync_endpoint(
             driver.store.update(id, |record| {
                 record.container = Some(member.name.clone());
                 record.aliases = aliases;
-                record.dns = dns;
+                record.dns = Some(dns);
             })?;
         }
         driver.sync_netd.notify_one();

@@ -70,14 +70,18 @@ async fn sync_endpoint(driver: &Driver, id: &str, view: Option<EndpointView>) ->
                 Some(view) => view,
                 None => attach(driver, id, &endpoint).await?,
             };
-            if view.extras.aliases != endpoint.aliases {
-                // The servers are read together with the aliases, but netd's view does not show them. Without them,
-                // netd would ask the host's resolvers whenever Docker's resolver fails, as behind a kill switch.
-                if !endpoint.dns.is_empty() {
-                    let body = EndpointDns { servers: endpoint.dns };
-                    let _: EndpointView = driver.netd.put(&format!("/v1/endpoints/{id}/dns"), &body).await?;
-                }
+            // An endpoint that netd has made anew has neither aliases nor servers.
+            let lacks_aliases = view.extras.aliases != endpoint.aliases;
 
+            // Without the servers, netd would ask the host's resolvers whenever Docker's fails, as behind a kill switch.
+            if let Some(servers) = endpoint.dns.filter(|servers| !servers.is_empty())
+                && (lacks_aliases || !endpoint.is_dns_sent)
+            {
+                let body = EndpointDns { servers };
+                let _: EndpointView = driver.netd.put(&format!("/v1/endpoints/{id}/dns"), &body).await?;
+                driver.store.update(id, |record| record.is_dns_sent = true)?;
+            }
+            if lacks_aliases {
                 let body = EndpointAliases {
                     aliases: endpoint.aliases,
                 };

@@ -145,7 +145,8 @@ pub(crate) async fn create_endpoint(driver: &Driver, request: CreateEndpoint) ->
         sandbox: PathBuf::new(),
         container: None,
         aliases: Aliases::default(),
-        dns: Vec::new(),
+        dns: None,
+        is_dns_sent: false,
     };
     driver
         .store

@@ -66,9 +66,12 @@ pub(crate) struct Endpoint {
     /// The container's name when `aliases` were read.
     pub(crate) container: Option<String>,
     pub(crate) aliases: Aliases,
-    /// The container's `--dns` servers.
+    /// The container's `--dns` servers. `None` until they are read, as in a record of release 0.4.
     #[serde(default)]
-    pub(crate) dns: Vec<std::net::IpAddr>,
+    pub(crate) dns: Option<Vec<std::net::IpAddr>>,
+    /// Whether netd has been given `dns`. Its view of an endpoint does not show them.
+    #[serde(default)]
+    pub(crate) is_dns_sent: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -53,6 +53,8 @@ impl Supervisor {
                 self.save_record(id, None);
             }
             TaskAction::Forget => {
+                // The task may have been unassigned while it renewed its namespace.
+                self.secrets.remove(id);
                 self.processes.release(id.as_str());
                 self.store.forget(id);
                 self.logs.untrack(id);
@@ -128,7 +130,11 @@ impl Supervisor {
             return;
         };
 
-        self.secrets.remove(&id);
+        // A restart must need no manager, so it keeps the secrets.
+        let is_renewal = slot.task.renews_namespace();
+        if !is_renewal {
+            self.secrets.remove(&id);
+        }
         slot.drop_container(&self.engine);
         if let Some(drain) = slot.drain.take() {
             drain.abort();
@@ -141,6 +147,10 @@ impl Supervisor {
         let client = self.client.clone();
         let has_unreadable_record = slot.has_unreadable_record;
         netd_sync::spawn(async move {
+            // A request to detach that has timed out may still take effect, under the restarted task. So ask first.
+            if is_renewal && !netd.is_answering(&id).await {
+                return send(&sender, SupervisorMessage::Task(id, TaskEvent::NotRenewed)).await;
+            }
             if has_unreadable_record && let Err(e) = kill_unrecorded_processes(&client, &id).await {
                 return send(&sender, SupervisorMessage::Task(id, TaskEvent::NotDetached(e.message))).await;
             }

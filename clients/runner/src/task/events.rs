@@ -103,6 +103,8 @@ pub(crate) enum TaskEvent {
     Detached,
     /// Detaching failed, with the reason.
     NotDetached(String),
+    /// netd does not answer, so a task that wanted a new namespace was left attached.
+    NotRenewed,
     /// netd's leases were read.
     Lease {
         /// Time since a leader confirmed the task; `None` if it is not listed.
@@ -224,7 +226,7 @@ pub(crate) enum TaskAction {
     Terminate,
     /// SIGKILL to all that is left of it.
     Kill,
-    /// Ask netd to remove the endpoint. Answered by `Detached` or `NotDetached`.
+    /// Ask netd to remove the endpoint. Answered by `Detached`, `NotDetached` or `NotRenewed`.
     Detach,
     /// Report this status to netd.
     Report(TaskStatus),

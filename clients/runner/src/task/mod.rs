@@ -529,6 +529,11 @@ impl Task {
         out.push(TaskAction::Detach);
     }
 
+    /// Whether it is being detached only to restart in a new namespace.
+    pub(crate) fn renews_namespace(&self) -> bool {
+        self.renews_namespace
+    }
+
     pub(crate) fn id(&self) -> &EndpointId {
         &self.id
     }

@@ -119,6 +119,14 @@ impl Task {
             (Phase::Draining | Phase::Stopping { .. }, TaskEvent::NoProcessLeft) => self.detach(out),
             (Phase::Draining, TaskEvent::Drained) => self.stop(now, None, out),
             (Phase::Detaching, TaskEvent::Detached) => self.on_detached(now, out),
+            (Phase::Detaching, TaskEvent::NotRenewed) => {
+                self.renews_namespace = false;
+                if self.is_outdated() {
+                    self.detach(out);
+                } else {
+                    self.start(now, out);
+                }
+            }
             (Phase::Detaching, TaskEvent::NotDetached(_)) => {
                 let until = now + self.attach_backoff.next_delay();
                 self.phase = Phase::DetachPause { until };

@@ -138,8 +138,9 @@ fn a_member_speaks_for_its_own_blocks_alone() {
     });
 }
 
+/// The packet filter drops it, which the story `host_traffic` checks.
 #[test]
-fn a_pool_address_from_the_wire_is_dropped() {
+fn a_pool_address_from_the_wire_is_counted() {
     both_tunnels(|w| {
         let lab = Lab::new(w);
         let (a, task) = (&lab.nodes[0], lab.task("b1"));

@@ -14,8 +14,8 @@ use super::matches;
 struct OptionalModule {
     name: &'static str,
     option: &'static str,
-    /// What does not work without it.
-    loss: &'static str,
+    /// What does not work without it. `None` if it serves only a diagnosis, so that the node has no problem.
+    loss: Option<&'static str>,
     is_needed_by: fn(&Action) -> bool,
     is_present: fn() -> io::Result<bool>,
 }
@@ -24,20 +24,20 @@ const MODULES: [OptionalModule; 2] = [
     OptionalModule {
         name: "xt_TCPMSS",
         option: "CONFIG_NETFILTER_XT_TARGET_TCPMSS",
-        loss: "large transfers between tasks and the outside may depend on ICMP",
+        loss: Some("large transfers between tasks and the outside may depend on ICMP"),
         is_needed_by: |action| matches!(action, Action::ClampMss(_)),
         is_present: || matches::has_target("TCPMSS"),
     },
     OptionalModule {
         name: "xt_recent",
         option: "CONFIG_NETFILTER_XT_MATCH_RECENT",
-        loss: "netd cannot name outside machines that collide with a network",
+        loss: None,
         is_needed_by: |action| *action == Action::RecordSource,
         is_present: || matches::has(Family::V4, "recent"),
     },
 ];
 
-/// Returns the rules that this kernel supports, and a warning for each missing module.
+/// Returns the rules that this kernel supports, and a warning for each missing module that traffic needs.
 pub(super) fn keep_supported(rules: &Rules) -> io::Result<(Cow<'_, Rules>, Vec<String>)> {
     let mut rules = Cow::Borrowed(rules);
     let mut warnings = Vec::new();
@@ -54,7 +54,8 @@ pub(super) fn keep_supported(rules: &Rules) -> io::Result<(Cow<'_, Rules>, Vec<S
         for chain in rules.to_mut().chains.values_mut() {
             chain.retain(|rule| !(module.is_needed_by)(&rule.action));
         }
-        let message = format!("this kernel lacks {}, so {}", module.name, module.loss);
+        let Some(loss) = module.loss else { continue };
+        let message = format!("this kernel lacks {}, so {loss}", module.name);
         warnings.push(model::hint::inline(
             &message,
             &crate::modules::advice(module.name, module.option),

@@ -63,6 +63,8 @@ impl Default for ForwardConfig {
 
 /// Timeout of the top-level domain check. Short, since it only produces a warning.
 const TOP_LEVEL_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a server on this host may leave a task's query unanswered before the host asks it too.
+const TASK_HEAD_START: Duration = Duration::from_millis(250);
 /// UDP receive buffer in bytes; larger than the size we advertise.
 const MESSAGE_MAX: usize = 4096;
 
@@ -219,7 +221,7 @@ impl DnsForwarder {
 
     /// Tries each resolver in turn, and retries silent ones up to the `attempts` of resolv.conf(5).
     ///
-    /// A resolver that has failed to respond to an earlier query is asked only if no other one responds.
+    /// A resolver that has failed to respond to an earlier query is asked last, and only once.
     async fn ask(
         self: &Arc<Self>,
         query: &UpstreamQuery,
@@ -236,52 +238,41 @@ impl DnsForwarder {
             servers.rotate_left(rotation);
         }
 
-        let (mut servers, suspects): (Vec<_>, Vec<_>) = servers
-            .into_iter()
-            .partition(|server| !self.silent_servers(server).contains(server.address));
-        for suspect in &suspects {
-            self.probe_in_background(query, suspect, &conf);
+        servers.sort_by_cached_key(|server| self.is_silent(server));
+        for server in &servers {
+            self.probe_in_background(query, server, &conf);
         }
-        servers.extend(suspects.iter().cloned());
 
-        let mut has_response = false;
         let mut failed: Vec<Resolver> = Vec::new();
         for attempts_left in (0..conf.attempts()).rev() {
             let mode = self.mode_for_attempt(query, &conf, attempts_left);
-            let mut silent = Vec::new();
-            for resolver in servers {
+            for resolver in std::mem::take(&mut servers) {
                 let server = resolver.address;
-                if has_response && suspects.iter().any(|suspect| suspect.address == server) {
-                    continue;
-                }
-
-                let result = self.ask_with_fallback(query, &resolver, mode, stats).await;
-                if result.is_ok() {
-                    // Only now is it clear that the others' silence is not due to this name, or to the network.
-                    for other in failed.drain(..) {
-                        self.silent_servers(&other).insert(other.address);
+                match self.ask_with_fallback(query, &resolver, mode, stats).await {
+                    Ok(Some(answer)) => {
+                        // Only now is it clear that the others' silence is not due to this name, or to the network.
+                        for other in &failed {
+                            self.silent_servers(other).insert(other.address);
+                        }
+                        self.silent_servers(&resolver).remove(server);
+                        return Some(answer);
                     }
-                    self.silent_servers(&resolver).remove(server);
-                    has_response = true;
-                } else if has_response {
-                    self.silent_servers(&resolver).insert(server);
-                } else {
-                    failed.push(resolver.clone());
-                }
-
-                match result {
-                    Ok(Some(answer)) => return Some(answer),
                     Ok(None) => tracing::debug!(%server, "the resolver has no answer"),
-                    Err(e) if e.kind() == io::ErrorKind::TimedOut => {
-                        tracing::debug!(%server, "the resolver does not respond");
-                        silent.push(resolver);
+                    Err(e) => {
+                        tracing::debug!(%server, error = %e, "the resolver does not respond");
+                        if e.kind() == io::ErrorKind::TimedOut && !self.is_silent(&resolver) {
+                            servers.push(resolver.clone());
+                        }
+                        failed.push(resolver);
                     }
-                    Err(e) => tracing::debug!(%server, error = %e, "the resolver cannot be asked"),
                 }
             }
-            servers = silent;
         }
         None
+    }
+
+    fn is_silent(&self, server: &Resolver) -> bool {
+        self.silent_servers(server).contains(server.address)
     }
 
     /// The record of silent servers for the namespace from which `server` is asked.
@@ -329,7 +320,7 @@ impl DnsForwarder {
     }
 
     /// Asks a server, and asks it again from the host if the task's namespace cannot reach it and a fallback is
-    /// allowed. A timeout is left to the next attempt.
+    /// allowed. Unless the server runs on this host, a timeout is left to the next attempt.
     async fn ask_with_fallback(
         &self,
         query: &UpstreamQuery,
@@ -337,7 +328,19 @@ impl DnsForwarder {
         mode: QueryMode,
         stats: &Counters,
     ) -> io::Result<Option<UpstreamAnswer>> {
-        let result = self.ask_server(query, server, mode, stats).await;
+        let mut attempt = std::pin::pin!(self.ask_server(query, server, mode, stats));
+        let early = timeout(TASK_HEAD_START, &mut attempt).await;
+        if !matches!(early, Ok(Ok(Some(_))))
+            && let Some(from_host) = server.on_this_host(&query.encode(self.random_id()?)).await
+            && let Ok(Some(answer)) = self.ask_server(query, &from_host, mode, stats).await
+        {
+            return Ok(Some(answer));
+        }
+
+        let result = match early {
+            Ok(result) => result,
+            Err(_) => attempt.await,
+        };
         if let Err(error) = &result
             && let Some(from_host) = server.fallback(error).await
         {

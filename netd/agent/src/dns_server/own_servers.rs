@@ -146,9 +146,37 @@ impl Resolver {
         }
 
         let task = self.task.clone()?;
-        let routing = task.run(|_| read_routing().map_err(io::Error::other)).await.ok()?;
+        let routing = task
+            .run(|_| read_routing(OUTSIDE).map_err(io::Error::other))
+            .await
+            .ok()?;
         let may_ask = routing.is_plain && (is_allowed || !routing.has_ipv6);
         may_ask.then(|| Resolver::of_host(self.address))
+    }
+
+    /// Returns the same server as the host reaches it, if it runs on this host and the task lets `query` go there.
+    ///
+    /// The host's firewall, or the server itself, may turn the overlay's addresses away.
+    pub(super) async fn on_this_host(&self, query: &[u8]) -> Option<Resolver> {
+        let task = self.task.clone()?;
+        let server = self.address.ip();
+        let from_host = netd_sync::spawn_blocking(move || Rtnl::open()?.route_to(server));
+        if !from_host.await.ok()?.ok()?.local {
+            return None;
+        }
+
+        let is_plain = task.run(move |_| {
+            Ok([OUTSIDE, server]
+                .into_iter()
+                .all(|to| read_routing(to).is_ok_and(|routing| routing.is_plain)))
+        });
+        if !is_plain.await.ok()? {
+            return None;
+        }
+
+        // Only a packet shows what the task's own firewall does. If that drops it, the call fails with EPERM.
+        self.connect_udp().await.ok()?.send(query).await.ok()?;
+        Some(Resolver::of_host(self.address))
     }
 
     pub(super) async fn connect_udp(&self) -> io::Result<UdpSocket> {
@@ -200,7 +228,7 @@ fn open_udp(server: SocketAddr) -> io::Result<std::net::UdpSocket> {
     Ok(socket)
 }
 
-/// How a task reaches the outside.
+/// How a task reaches an address.
 struct Routing {
     /// Its packets go straight to the node, so a query from the host takes the same way from there on.
     is_plain: bool,
@@ -208,9 +236,9 @@ struct Routing {
 }
 
 /// Reads the calling thread's namespace.
-fn read_routing() -> Result<Routing, RtnlError> {
+fn read_routing(to: IpAddr) -> Result<Routing, RtnlError> {
     let mut rtnl = Rtnl::open()?;
-    let route = rtnl.route_to(OUTSIDE)?;
+    let route = rtnl.route_to(to)?;
     let is_on_overlay = overlay::names::is_ours(route.link.alias.as_deref());
     let mut routing = Routing {
         is_plain: is_on_overlay || route.link.kind.as_deref() == Some("veth"),

@@ -49,6 +49,8 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 const DOCKER_LOCAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout of Docker's resolver for a foreign name. Docker gives its first server 4 s, and clients wait 5 s.
 const DOCKER_FOREIGN_TIMEOUT: Duration = Duration::from_millis(4500);
+/// Time after which a name without a dot is denied. It outlasts one dead resolver, but not the 5 s that clients wait.
+const DOTLESS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The networks whose names a listener answers. `None` stands for the host, which sees all networks.
 type SharedView = Arc<ArcSwapOption<View>>;
@@ -160,16 +162,39 @@ impl Context {
                 {
                     *out = reply;
                 } else if let Some(query) = UpstreamQuery::parse(query, transport) {
-                    self.forwarder.resolve(query, &servers, &self.stats, out).await;
+                    let resolved = self.forwarder.resolve(query, &servers, &self.stats, out);
+                    if denial.is_empty() {
+                        resolved.await;
+                    } else if timeout(DOTLESS_TIMEOUT, resolved).await.is_err() {
+                        tracing::debug!("no resolver has answered for a name without a dot");
+                    }
                 }
 
-                if !denial.is_empty() && rcode_of(out) != Some(rcode::NOERROR) {
-                    *out = denial;
+                if !denial.is_empty() {
+                    replace_negative_reply(out, denial);
                 }
                 self.stats.count_reply(out);
             }
         }
     }
+}
+
+/// Replaces an upstream `reply` that has no records by netd's `denial`, which clients cache for only a second.
+fn replace_negative_reply(reply: &mut Vec<u8>, mut denial: Vec<u8>) {
+    // The header's fourth byte ends with the response code, and bytes 6 and 7 count the answers (RFC 1035, 4.1.1).
+    const TRUNCATED: u8 = 2;
+
+    if rcode_of(reply) == Some(rcode::NOERROR) {
+        let is_empty = matches!(reply.as_slice(), [_, _, flags, _, _, _, 0, 0, ..] if flags & TRUNCATED == 0);
+        if !is_empty {
+            return;
+        }
+        // The name exists. NXDOMAIN for its AAAA record would make musl discard its A record too.
+        if let Some(code) = denial.get_mut(3) {
+            *code &= 0xf0;
+        }
+    }
+    *reply = denial;
 }
 
 /// A namespace being served; its sockets are closed when this is dropped.

@@ -88,7 +88,7 @@ impl TaskTracker {
             )),
             (false, false) => Some(format!("waits for {name} to remove its endpoint and report its end")),
             (false, true) => Some(format!(
-                "{name} must stop this task, but does not run on this node; hint: start it, or end the task and run there: netctl endpoint rm {id}"
+                "{name} must stop this task, but does not run on this node; hint: start it, or end the task and run there: netctl endpoint rm {id} --force"
             )),
         }
     }

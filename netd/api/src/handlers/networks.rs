@@ -301,7 +301,7 @@ async fn wait_for_tasks(
             let id = task.id;
             let node = task.node;
             let message = format!("network {name} is in use by task {id} on {node}, which has not stopped yet");
-            let hint = format!("wait for its runner, or on that node: netctl endpoint rm {id}");
+            let hint = format!("wait for its runner, or on that node: netctl endpoint rm {id} --force");
             let refusal = model::ApiError::new(Code::Conflict, message, hint);
             return Err(refusal.because("in_use").about("network", name).into());
         }

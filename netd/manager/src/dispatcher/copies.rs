@@ -72,6 +72,7 @@ impl Dispatcher {
         let closed = async { while self.is_connected(node) && changes.changed().await.is_ok() {} };
         tokio::select! {
             () = closed => false,
+            // Any answer will do. Every release knows this query, and it reads no large table.
             answer = self.ask(node, NodeQuery::PortsInUse, PROBE_TIMEOUT) => answer.is_ok(),
         }
     }

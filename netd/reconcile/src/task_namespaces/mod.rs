@@ -67,9 +67,9 @@ impl TaskNamespaces {
             // A running task keeps its capabilities when an update takes them from its service.
             let record = self.handovers.all().get(path);
             if record.is_some() || endpoints_in(space, endpoints).any(|endpoint| ownership.may_change(endpoint)) {
-                wanted
-                    .handovers
-                    .insert(path.clone(), record.cloned().unwrap_or_default());
+                let mut record = record.cloned().unwrap_or_default();
+                record.repairs_veths = !endpoints_in(space, endpoints).any(|endpoint| ownership.may_unplug(endpoint));
+                wanted.handovers.insert(path.clone(), record);
             }
         }
     }

@@ -26,13 +26,23 @@ impl<'a> Ownership<'a> {
     /// Whether a program in the endpoint's namespace may reconfigure it. netd can rule that out only for the tasks
     /// of netd-run.
     pub(super) fn may_change(&self, endpoint: &Endpoint) -> bool {
+        self.has_right(endpoint, may_have_net_admin)
+    }
+
+    /// Whether a deleted veth stays away. A process that merely inherits the capability restarts in its old
+    /// namespace, so only a repair can bring its network back.
+    pub(super) fn may_unplug(&self, endpoint: &Endpoint) -> bool {
+        self.has_right(endpoint, may_be_granted_net_admin)
+    }
+
+    fn has_right(&self, endpoint: &Endpoint, is_given_by: fn(&ServiceSpec) -> bool) -> bool {
         let (Some(name), Some(slot)) = (&endpoint.service, endpoint.slot) else {
             return true;
         };
         let Some(service) = self.intent.services.get(name) else {
             return true;
         };
-        may_have_net_admin(service.template(slot).0) || self.joined_services().contains(name)
+        is_given_by(service.template(slot).0) || self.joined_services().contains(name)
     }
 
     fn joined_services(&self) -> &BTreeSet<&'a Name> {
@@ -49,8 +59,12 @@ fn may_have_net_admin(spec: &ServiceSpec) -> bool {
     let run = spec.run();
     // A process inherits the capabilities of netd-run. Under another user it can regain them by a setuid program.
     let is_inherited = run.image.is_none() && !includes_net_admin(&run.cap_drop);
-    let is_granted = spec.fields.host_access.privileged || includes_net_admin(&run.cap_add);
-    is_inherited || is_granted || spec.runner_name() != ServiceSpec::DEFAULT_RUNNER
+    is_inherited || may_be_granted_net_admin(spec)
+}
+
+fn may_be_granted_net_admin(spec: &ServiceSpec) -> bool {
+    let is_granted = spec.fields.host_access.privileged || includes_net_admin(&spec.run().cap_add);
+    is_granted || spec.runner_name() != ServiceSpec::DEFAULT_RUNNER
 }
 
 fn includes_net_admin(capabilities: &[String]) -> bool {

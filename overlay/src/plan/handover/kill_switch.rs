@@ -1,7 +1,8 @@
-//! Finds the default routes of netd that would carry packets past a task's kill switch.
+//! Finds the routes of netd that would carry packets past a task's kill switch.
 //!
 //! A program that closes the way out changes the default route of the table `main`. It does not know of two further
 //! kinds: those in the tables of a task on several networks, and the fallback behind a container runtime's route.
+//! Likewise, one that changes the route to a subnet does not know of the routes that lead that subnet via the node.
 
 use std::collections::BTreeSet;
 
@@ -9,6 +10,7 @@ use crate::{
     handover::{Handover, ObjectKey},
     names,
     objects::{ForeignRoute, MAIN_TABLE, ObservedNamespace, Route, RouteKey, WantedNamespace},
+    on_link,
 };
 
 /// A route with a prefix this short stands for the whole outside. VPN clients use 0.0.0.0/1 and 2000::/3.
@@ -38,7 +40,8 @@ pub(super) fn find_bypasses(
         .runtime_defaults
         .retain(|_, link| observed.links.contains_key(link));
 
-    let mut bypasses = BTreeSet::new();
+    let removed_subnets = record.removed_subnets(wanted).into_iter();
+    let mut bypasses = BTreeSet::from_iter(removed_subnets.flat_map(on_link::via_node_keys));
     for (key, route) in &wanted.routes {
         if key.table != MAIN_TABLE || key.to.prefix_len() > 0 {
             continue;

@@ -29,34 +29,78 @@ impl Handover {
         let wanted = all_wanted.tasks.get(path)?;
         let observed = all_observed.tasks.get(path)?.as_ref()?;
 
-        let mut record = if self.cookie == Some(observed.cookie) && !has_layout_of_0_4(observed) {
+        let mut record = if self.cookie == Some(observed.cookie) && !self.predates_downgrade(wanted, observed) {
             self.clone()
         } else {
             Handover::adopt(wanted, observed, all_wanted)
         };
+        record.repairs_veths = self.repairs_veths;
+        record.is_from_this_run = true;
 
         let mut lost = BTreeSet::new();
         for (name, interface) in &mut record.interfaces {
             let link = wanted.links.get(name);
-            if !link.is_some_and(|link| interface.check_veth(link, all_wanted, all_observed)) {
-                lost.insert(name.clone());
+            match link.map_or(VethState::Lost, |link| {
+                interface.veth_state(link, all_wanted, all_observed)
+            }) {
+                VethState::Present => {}
+                VethState::Deleted if !self.repairs_veths => interface.is_deleted = true,
+                VethState::Deleted | VethState::Lost => {
+                    lost.insert(name.clone());
+                }
             }
         }
 
         let present = present_objects(observed);
+        record.removed.retain(|object| !present.contains_key(object));
         for (object, link) in &record.written {
+            // A veth that goes between the readings of its two ends is found lost only by the next round.
             let went_with_veth = link
                 .as_ref()
-                .is_some_and(|link| lost.contains(link) && !observed.links.contains_key(link));
-            if !went_with_veth {
+                .is_some_and(|link| (self.repairs_veths || lost.contains(link)) && !observed.links.contains_key(link));
+            if !went_with_veth && !present.contains_key(object) {
                 record.removed.insert(object.clone());
             }
         }
-        record.removed.retain(|object| !present.contains_key(object));
 
         lost.iter().for_each(|name| record.forget_interface(name));
         record.forget_flushed_routes(wanted, observed);
         Some(record)
+    }
+
+    /// Whether release 0.4 has rewritten the namespace since this record was stored.
+    ///
+    /// That release gives its source rules another priority. Without such rules, it writes no route to a subnet.
+    fn predates_downgrade(&self, wanted: &WantedNamespace, observed: &ObservedNamespace) -> bool {
+        if self.is_from_this_run {
+            return false;
+        }
+        if observed.rules.iter().any(|rule| rule.priority == names::RULE_PRIORITY) {
+            return true;
+        }
+
+        let ipv4_routes = observed.routes.keys().filter(|key| key.to.addr().is_ipv4());
+        let longest_prefix = ipv4_routes
+            .map(|key| key.to.prefix_len())
+            .filter(|length| *length < 32)
+            .max();
+        let has_default_alone = longest_prefix == Some(0) && observed.rules.is_empty();
+        has_default_alone
+            && !self
+                .removed_subnets(wanted)
+                .iter()
+                .any(|subnet| subnet.addr().is_ipv4())
+    }
+
+    /// The subnets whose on-link route the task has deleted or replaced.
+    pub(super) fn removed_subnets(&self, wanted: &WantedNamespace) -> Vec<IpNet> {
+        wanted
+            .routes
+            .iter()
+            .filter(|(key, route)| key.table == MAIN_TABLE && route.via.is_none())
+            .filter(|(key, _)| self.removed.contains(&ObjectKey::route(key)))
+            .map(|(key, _)| key.to)
+            .collect()
     }
 
     /// Starts the record of a namespace, which may have been set up without one.
@@ -155,47 +199,49 @@ impl Interface {
         }
     }
 
-    /// Notes whether the task has deleted the veth. Returns `false` if netd must create a new one for `link`.
-    fn check_veth(&mut self, link: &Link, wanted: &WantedObjects, observed: &ObservedObjects) -> bool {
+    fn veth_state(&self, link: &Link, wanted: &WantedObjects, observed: &ObservedObjects) -> VethState {
         let Some((ns, near)) = find_near_end(link, wanted) else {
-            return false;
+            return VethState::Lost;
         };
         if self.alias != link.alias || self.mac != link.mac {
-            return false;
+            return VethState::Lost;
+        }
+        if self.is_deleted {
+            return VethState::Deleted;
         }
 
         let is_unreadable = matches!(&ns, Ns::Sandbox(path) if !observed.sandboxes.contains_key(path));
-        if self.is_deleted || is_unreadable {
-            return true;
+        if is_unreadable {
+            return VethState::Present;
         }
         let is_same_datapath = self.leads_to_host == (ns == Ns::Host);
         let Some(space) = observed.space(&ns).filter(|_| is_same_datapath) else {
-            return false;
+            return VethState::Lost;
         };
         if space.links.contains_key(near) {
-            return true;
+            return VethState::Present;
         }
 
         // Either end takes the other with it. A task cannot have removed the node's tunnel too.
-        self.is_deleted = space
+        let has_tunnel = space
             .links
             .values()
             .any(|device| device.kind.as_deref() == Some("vxlan") && names::is_ours(device.alias.as_deref()));
-        self.is_deleted
+        if has_tunnel {
+            VethState::Deleted
+        } else {
+            VethState::Lost
+        }
     }
 }
 
-/// Whether release 0.4 has rewritten the namespace during a downgrade, which leaves the record out of date.
-///
-/// That release gives its source rules another priority. Without such rules, it writes no route to a subnet.
-fn has_layout_of_0_4(observed: &ObservedNamespace) -> bool {
-    let ipv4_routes = observed.routes.keys().filter(|key| key.to.addr().is_ipv4());
-    let longest_prefix = ipv4_routes
-        .map(|key| key.to.prefix_len())
-        .filter(|length| *length < 32)
-        .max();
-    let has_default_alone = longest_prefix == Some(0) && observed.rules.is_empty();
-    has_default_alone || observed.rules.iter().any(|rule| rule.priority == names::RULE_PRIORITY)
+/// What has become of a veth that netd has handed over.
+enum VethState {
+    Present,
+    /// It alone is gone, which the task may have caused.
+    Deleted,
+    /// It is gone or outdated for a reason outside the task.
+    Lost,
 }
 
 /// Returns the namespace and the name of the other end of a task's interface.

@@ -246,6 +246,37 @@ fn routes_that_a_downgrade_has_removed_return() {
 
     node.task().routes.retain(|key, _| key.to.prefix_len() == 0);
     node.task().rules.clear();
+    node.record.is_from_this_run = false;
     node.settle();
     assert_eq!(*node.task(), complete);
+}
+
+#[test]
+fn a_deleted_route_to_the_subnet_takes_its_halves_along_for_good() {
+    let mut node = Node::new(true, false);
+    node.desired.endpoints.remove(&id("b"));
+    node.settle();
+
+    node.task().routes.remove(&main_key("10.77.0.0/16")).unwrap();
+    node.task().rules.clear();
+    node.settle();
+    assert!(!node.task().routes.contains_key(&main_key("10.77.0.0/17")));
+
+    node.record.is_from_this_run = false;
+    assert_eq!(node.settle(), []);
+}
+
+#[test]
+fn a_repaired_veth_keeps_the_kill_switch() {
+    for uses_ipvs in [true, false] {
+        let mut node = Node::new(uses_ipvs, false);
+        node.record.repairs_veths = true;
+        node.delete_default();
+        node.settle();
+        let routes = node.task().routes.clone();
+
+        delete_interface(&mut node);
+        node.settle();
+        assert_eq!(node.task().routes, routes);
+    }
 }

@@ -272,10 +272,13 @@ fn a_dead_first_resolver_is_awaited_once_and_gets_its_place_back() {
 
         for n in 0..10 {
             assert_eq!(udp(&task, &format!("n{n}.example.com.")).await, "192.0.2.1");
-            assert_eq!(udp(&task, "broken.example.com.").await, "ServFail");
         }
         let received = std::iter::from_fn(|| dead.recv(&mut [0; 512]).ok()).count();
         assert!(received <= 4, "the first query and a few probes, not {received}");
+
+        // It is still asked for a name that the other one refuses.
+        assert_eq!(udp(&task, "broken.example.com.").await, "ServFail");
+        dead.recv(&mut [0; 512]).unwrap();
 
         drop(dead);
         resolver_at("127.0.0.2").await;
