@@ -423,3 +423,21 @@ fn only_a_rule_for_the_whole_network_lets_a_packet_to_a_group_out() {
         }
     }
 }
+
+#[test]
+fn a_gateway_beside_a_bound_port_gets_a_warning() {
+    for (port, is_gateway, expected) in [
+        ("127.0.0.1:80:80", true, 1),
+        ("127.0.0.1:80:80", false, 0),
+        ("80:80", true, 0),
+    ] {
+        let mut intent = cluster();
+        let mut service = intent.services.get(&name("db")).unwrap().clone();
+        service.spec.publish.push(port.parse().unwrap());
+        intent.services.insert(name("db"), service.clone());
+        service.spec.fields.gateway = is_gateway;
+        intent.services.insert(name("vpn"), service);
+
+        assert_eq!(RuleSet::new(&intent).warnings().len(), expected, "{port} {is_gateway}");
+    }
+}

@@ -167,10 +167,33 @@ impl RuleSet<'_> {
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         for (name, service) in &self.intent.services {
+            if service.spec.fields.gateway {
+                self.warn_of_gateway(name, service, &mut warnings);
+            }
             self.warn_of_bypasses(name, service, &mut warnings);
             warn_of_labels(name, service, &mut warnings);
         }
         warnings
+    }
+
+    /// Warns of the restricted ports whose targets a gateway opens. Policy trusts that a published port has judged the
+    /// client, but a gateway's packets pass none.
+    fn warn_of_gateway(&self, gateway_name: &Name, gateway: &Service, warnings: &mut Vec<String>) {
+        for (name, service) in &self.intent.services {
+            let spec = &service.spec;
+            let is_bound = spec.publish.iter().any(|port| port.on != Default::default());
+            let has_allow_list = !spec.traffic.allow_from.is_empty() && published_targets(service).next().is_some();
+            let shares_network = spec
+                .networks
+                .iter()
+                .any(|network| gateway.spec.networks.contains(network));
+            if name != gateway_name && shares_network && (is_bound || has_allow_list) {
+                warnings.push(format!(
+                    "{name} restricts a published port, but every client behind the gateway {gateway_name} reaches \
+                     its target; let {gateway_name} filter these clients, or put the services on different networks"
+                ));
+            }
+        }
     }
 
     /// Warns of paths on which an enforcing service's traffic is not checked.

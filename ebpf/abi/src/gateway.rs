@@ -5,7 +5,7 @@
 //!
 //! One trie, `gateways`, holds four tables. Each has a constructor of [`GatewayKey`].
 
-use crate::{Addr, Flow, Mac};
+use crate::{Addr, Flow, Mac, nat64};
 
 /// The most entries of the trie. It takes memory only for those that exist.
 pub const MAX_ENTRIES: usize = 1 << 20;
@@ -145,7 +145,10 @@ fn is_routable(address: &Addr, is_ipv6: bool) -> bool {
     if is_ipv6 {
         // ::/16 has the loopback and the mapped addresses. Link-local and multicast addresses lie from fe80:: on.
         let first = u32::from_be(address.w[0]) >> 16;
-        return first != 0 && first != 0x100 && first < 0xfe80;
+        // The translator's addresses stand for every IPv4 address, those of tasks included.
+        let high_half = u64::from(u32::from_be(address.w[0])) << 32 | u64::from(u32::from_be(address.w[1]));
+        let is_translated = high_half == const { (nat64::PREFIX.to_bits() >> 64) as u64 };
+        return first != 0 && first != 0x100 && first < 0xfe80 && !is_translated;
     }
 
     let address = u32::from_be(address.w[3]);

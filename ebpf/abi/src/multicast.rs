@@ -7,7 +7,7 @@
 use crate::{Addr, Mac, V4_MAPPED};
 
 pub const MAX_NETWORKS: usize = 8_192;
-pub const MAX_SENDERS: usize = 16_384;
+pub const MAX_SENDERS: usize = 65_536;
 pub const MAX_RECEIVERS: usize = 65_536;
 pub const MAX_OWNERS: usize = 262_144;
 /// The copies that one node makes of a packet at most. The verifier needs a bound, and follows each round.
@@ -17,6 +17,8 @@ pub const MAX_COPIES: u32 = 1_000;
 pub const PACKETS_PER_SECOND: u32 = 1_000;
 /// How many copies its node makes of them in a second. This lowers the rate in a network with many receivers.
 pub const COPIES_PER_SECOND: u32 = 20_000;
+/// How many copies a node makes in a second of what one other node sends into one network.
+pub const COPIES_PER_SECOND_FOR_NODE: u32 = 50_000;
 
 /// Cells of the array `group_counters`.
 pub mod counter {
@@ -24,13 +26,15 @@ pub mod counter {
     pub const RECEIVED: u32 = 1;
     pub const RATE_LIMITED: u32 = 2;
     pub const COPY_FAILED: u32 = 3;
+    pub const NODE_RATE_LIMITED: u32 = 4;
 
     /// The name of each cell, as `netctl status` prints it.
-    pub const NAMES: [&str; 4] = [
+    pub const NAMES: [&str; 5] = [
         "multicast_from_tasks",
         "multicast_from_nodes",
         "drop_multicast_rate_limit",
         "drop_multicast_copy_failed",
+        "drop_multicast_node_limit",
     ];
 }
 
@@ -54,7 +58,7 @@ pub mod tunnel_key {
     pub const IPV6: u16 = 6;
 }
 
-/// Key of the map `group_receivers`, and value of the trie `group_owners`.
+/// Key of the maps `group_receivers` and `group_senders`, and value of the trie `group_owners`.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct ReceiverKey {
@@ -89,17 +93,19 @@ pub struct GroupNetwork {
     pub first_endpoint: ReceiverKey,
     /// The time that one packet takes from its sender's allowance.
     pub packet_cost_ns: u32,
+    /// The same for a packet from another node.
+    pub node_packet_cost_ns: u32,
     /// The ifindex of the VXLAN device that sends.
     pub tunnel: u32,
     pub node_mac: Mac,
     pub has_ipv6: u16,
 }
 
-/// Value of `group_senders`, by the id of an endpoint. netd creates it, and the programs update it.
+/// Value of `group_senders`, for a local endpoint or another node. netd creates it, and the programs update it.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Sender {
-    /// The time since boot until which the endpoint has spent its allowance.
+    /// The time since boot until which the sender has spent its allowance.
     pub spent_until_ns: u64,
     /// Its packets beyond the limit.
     pub dropped: u64,
@@ -139,6 +145,15 @@ pub const fn is_link_local(address: &[u32; 4]) -> bool {
     address[0] == LINK_LOCAL_PREFIX
 }
 
+/// Whether the address has the form of an endpoint's link-local one. See [`resolve_link_local`].
+#[inline(always)]
+pub const fn is_endpoint_link_local(address: &[u32; 4]) -> bool {
+    is_link_local(address)
+        && address[1] == 0
+        && u32::from_be(address[2]) & 0xffff_00ff == 0x006e_00ff
+        && u32::from_be(address[3]) >> 24 == 0xfe
+}
+
 /// Whether DHCP's servers or clients listen on this UDP port (RFC 2131 4.1, RFC 8415 7.2). Nothing is carried to it.
 #[inline(always)]
 pub const fn is_dhcp_port(port: u16) -> bool {
@@ -152,7 +167,7 @@ pub const fn is_dhcp_port(port: u16) -> bool {
 pub const fn resolve_link_local(address: &[u32; 4]) -> [u32; 4] {
     let high = u32::from_be(address[2]);
     let low = u32::from_be(address[3]);
-    if is_link_local(address) && address[1] == 0 && high & 0xffff_00ff == 0x006e_00ff && low >> 24 == 0xfe {
+    if is_endpoint_link_local(address) {
         Addr::v4_word(((high & 0xff00) << 16 | low & 0x00ff_ffff).to_be()).w
     } else {
         *address
@@ -160,4 +175,4 @@ pub const fn resolve_link_local(address: &[u32; 4]) -> [u32; 4] {
 }
 
 const _: () = assert!(size_of::<ReceiverKey>() == 12 && size_of::<Receiver>() == 56);
-const _: () = assert!(size_of::<GroupNetwork>() == 40 && size_of::<Sender>() == 16);
+const _: () = assert!(size_of::<GroupNetwork>() == 44 && size_of::<Sender>() == 16);

@@ -9,7 +9,7 @@ use std::{
 
 use ebpf_abi::{
     PoolKey,
-    multicast::{GroupNetwork, Receiver, ReceiverKey, Sender, counter},
+    multicast::{GroupNetwork, Receiver, ReceiverKey, Sender, counter, kind},
 };
 use overlay::multicast::GroupRows;
 
@@ -42,7 +42,7 @@ pub struct GroupMaps {
     receivers: MirroredMap<ReceiverKey, Receiver>,
     owners: MirroredMap<PoolKey, ReceiverKey>,
     /// Only the keys of this copy are current, since the programs write the values.
-    senders: MirroredMap<u32, Sender>,
+    senders: MirroredMap<ReceiverKey, Sender>,
     counters: OwnedFd,
 }
 
@@ -89,6 +89,24 @@ impl GroupMaps {
         Ok(writes + self.owners.sync(&rows.owners)?.writes())
     }
 
+    /// Replaces a part of the rows, in the same order as [`GroupMaps::sync`]. Returns the number of writes.
+    pub fn replace(&mut self, before: &GroupRows, after: &GroupRows) -> Result<u64, BpfError> {
+        let mut writes = 0;
+        for key in before.senders.difference(&after.senders) {
+            writes += u64::from(self.senders.remove(key)?);
+        }
+        for key in after.senders.difference(&before.senders) {
+            writes += u64::from(self.senders.upsert(*key, Sender::default())?);
+        }
+
+        for (key, receiver) in &after.receivers {
+            writes += u64::from(self.receivers.upsert(*key, *receiver)?);
+        }
+        writes += self.networks.replace(&before.networks, &after.networks)?;
+        writes += self.receivers.replace(&before.receivers, &after.receivers)?;
+        Ok(writes + self.owners.replace(&before.owners, &after.owners)?)
+    }
+
     /// The node's counters that are not 0, by name.
     pub fn counters(&self) -> Result<BTreeMap<String, u64>, BpfError> {
         let mut counters = BTreeMap::new();
@@ -115,9 +133,9 @@ pub(super) fn read_rate_drops_at(pin: &Path) -> Result<BTreeMap<Ipv4Addr, u64>, 
     }
 
     let map = sys::open_pin(pin).map_err(map_error(SENDERS, "open"))?;
-    batch::read_all(map.as_fd(), |id: u32, sender: Sender| {
-        if sender.dropped > 0 {
-            drops.insert(Ipv4Addr::from_bits(id), sender.dropped);
+    batch::read_all(map.as_fd(), |key: ReceiverKey, sender: Sender| {
+        if key.kind == kind::ENDPOINT && sender.dropped > 0 {
+            drops.insert(Ipv4Addr::from_bits(key.id), sender.dropped);
         }
     })
     .map_err(map_error(SENDERS, "read"))?;

@@ -1,6 +1,6 @@
 //! Keeps the maps for multicast and broadcast up to date, on either data path (docs/design/multicast.md).
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, slice, sync::Arc};
 
 use cluster::rows::Facts;
 use ebpf_abi::multicast::MAX_COPIES;
@@ -8,8 +8,9 @@ use kernel::{
     bpf::{BpfError, multicast::GroupMaps},
     fabric,
 };
-use model::{Intent, Vni, error::chain};
+use model::{EndpointId, Intent, Map, Vni, error::chain};
 use netd_agent::endpoints::node_mac;
+use overlay::multicast::{Segment, wanted_rows};
 
 use crate::{
     desired::{self, ViewInputs},
@@ -29,13 +30,46 @@ pub(crate) struct GroupHandles<'a> {
 pub(crate) struct Multicast {
     /// `None` makes the next update read the maps, and compare everything.
     written: Option<Written>,
+    /// The veths of the last pass in which the data path has succeeded.
+    attached: Option<Map<EndpointId, u32>>,
 }
 
 struct Written {
     view: ViewInputs,
     shared_tunnel: Option<u32>,
-    networks: BTreeSet<Vni>,
+    /// In the order of their VNIs, and without the other nodes' blocks.
+    segments: Vec<Segment>,
     crowded: BTreeSet<Vni>,
+}
+
+impl Written {
+    /// Writes the changes of local endpoints, in their networks only. Returns the number of writes, or `None` if the
+    /// node has gained or lost a network.
+    fn follow_endpoints(&mut self, maps: &mut GroupMaps, view: &ViewInputs) -> Result<Option<u64>, BpfError> {
+        if desired::multicast::has_same_endpoints(&self.view, view) {
+            return Ok(Some(0));
+        }
+        let by_network = desired::multicast::local_endpoints(view);
+        if !by_network.keys().eq(self.segments.iter().map(|segment| &segment.vni)) {
+            return Ok(None);
+        }
+
+        let mac = node_mac(view.host.me);
+        let mut writes = 0;
+        for (segment, endpoints) in self.segments.iter_mut().zip(by_network.into_values()) {
+            if segment.endpoints == endpoints {
+                continue;
+            }
+            let before = wanted_rows(mac, slice::from_ref(segment));
+            segment.endpoints = endpoints;
+            let after = wanted_rows(mac, slice::from_ref(segment));
+
+            writes += maps.replace(&before, &after)?;
+            self.crowded.remove(&segment.vni);
+            self.crowded.extend(after.crowded);
+        }
+        Ok(Some(writes))
+    }
 }
 
 impl Multicast {
@@ -43,16 +77,28 @@ impl Multicast {
         self.written = None;
     }
 
-    /// Serves the endpoints in `outcome.attached`.
-    pub(crate) fn pass(&mut self, handles: GroupHandles<'_>, pass: &PassInputs<'_>, outcome: &mut PassOutcome) {
+    /// Serves the endpoints in `outcome.attached`. That list may be incomplete if the data path `has_failed`. The
+    /// previous one then counts, so that a removed node still stops getting copies.
+    pub(crate) fn pass(
+        &mut self,
+        handles: GroupHandles<'_>,
+        pass: &PassInputs<'_>,
+        has_failed: bool,
+        outcome: &mut PassOutcome,
+    ) {
         // A view that may be stale must not replace what the kernel has.
         if pass.inputs.only_add && !handles.maps.is_empty() {
             self.written = None;
             return;
         }
 
+        if !has_failed {
+            self.attached = Some(outcome.attached.clone());
+        }
+        let Some(attached) = &self.attached else { return };
+
         let mut view = pass.view();
-        view.host.ifindex.clone_from(&outcome.attached);
+        view.host.ifindex.clone_from(attached);
         let maps_have_carried = handles.maps.counters().is_ok_and(|counters| !counters.is_empty());
         match self.update(handles, view) {
             Ok(writes) => outcome.writes += writes,
@@ -76,22 +122,24 @@ impl Multicast {
     /// Makes the maps match `view`. Returns the number of writes.
     fn update(&mut self, handles: GroupHandles<'_>, view: ViewInputs) -> Result<u64, BpfError> {
         let GroupHandles { maps, shared_tunnel } = handles;
-        if let Some(written) = &mut self.written
+        if self.written.is_none() {
+            maps.refresh()?;
+        }
+        if let Some(mut written) = self.written.take()
             && written.shared_tunnel == shared_tunnel
-            && desired::multicast::has_same_segments(&written.view, &view, &written.networks)
+            && desired::multicast::has_same_peers(&written.view, &view, &written.segments)
+            && let Some(writes) = written.follow_endpoints(maps, &view)?
         {
             written.view = view;
-            return Ok(0);
-        }
-        if self.written.take().is_none() {
-            maps.refresh()?;
+            self.written = Some(written);
+            return Ok(writes);
         }
 
         let sending = view.host.protection.sending();
-        let segments = desired::multicast::segments(&view, |vni| {
+        let mut segments = desired::multicast::segments(&view, |vni| {
             shared_tunnel.unwrap_or_else(|| fabric::tunnel_ifindex(sending, vni))
         });
-        let rows = overlay::multicast::wanted_rows(node_mac(view.host.me), &segments);
+        let rows = wanted_rows(node_mac(view.host.me), &segments);
         let writes = maps.sync(&rows)?;
         tracing::debug!(
             writes,
@@ -99,10 +147,11 @@ impl Multicast {
             "compared the receivers of multicast"
         );
 
+        segments.iter_mut().for_each(Segment::forget_blocks);
         self.written = Some(Written {
             view,
             shared_tunnel,
-            networks: segments.iter().map(|segment| segment.vni).collect(),
+            segments,
             crowded: rows.crowded,
         });
         Ok(writes)

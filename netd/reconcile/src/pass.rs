@@ -466,10 +466,8 @@ impl KernelHandles {
             .pass(&mut self.rtnl, desired::nat64::is_active(intent, &pass.host), outcome);
         self.guards.pass(intent, facts, endpoints, outcome);
         // After the guards, so that a new endpoint gets no copy that its policy would deny.
-        if result.is_ok()
-            && let Some(groups) = self.datapath.groups()
-        {
-            self.multicast.pass(groups, &pass, outcome);
+        if let Some(groups) = self.datapath.groups() {
+            self.multicast.pass(groups, &pass, result.is_err(), outcome);
         }
         // Reserve ports before the task is reported as attached and its command starts.
         outcome.writes +=

@@ -221,6 +221,8 @@ pub(crate) struct Report {
     pub tables_unread: bool,
     /// Drop counters that grew during the trace, by any traffic.
     pub drops: BTreeMap<String, u64>,
+    /// The packets to groups that each endpoint has lost to its rate limit during the trace.
+    pub rate_limited: BTreeMap<IpAddr, u64>,
     /// Set if the node sends through WireGuard.
     pub encryption: Option<model::api::EncryptionView>,
     pub problems: Vec<String>,

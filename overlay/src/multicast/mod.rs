@@ -8,7 +8,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-pub use ebpf_abi::multicast::{COPIES_PER_SECOND, PACKETS_PER_SECOND, is_dhcp_port};
+pub use ebpf_abi::multicast::{COPIES_PER_SECOND, COPIES_PER_SECOND_FOR_NODE, PACKETS_PER_SECOND, is_dhcp_port};
 use ebpf_abi::{
     Addr, PoolKey,
     multicast::{GroupNetwork, MAX_COPIES, Receiver, ReceiverKey, kind, tunnel_key},
@@ -70,8 +70,8 @@ pub struct GroupRows {
     pub networks: BTreeMap<u32, GroupNetwork>,
     pub receivers: BTreeMap<ReceiverKey, Receiver>,
     pub owners: BTreeMap<PoolKey, ReceiverKey>,
-    /// The ids of the local endpoints.
-    pub senders: BTreeSet<u32>,
+    /// The local endpoints and other nodes, each of which has a rate limit.
+    pub senders: BTreeSet<ReceiverKey>,
     /// The networks with more than [`MAX_COPIES`] receivers. Their newest nodes get no copies.
     pub crowded: BTreeSet<Vni>,
 }
@@ -101,6 +101,16 @@ pub fn wanted_rows(node_mac: Mac, segments: &[Segment]) -> GroupRows {
 }
 
 impl Segment {
+    /// Removes the other nodes' blocks, whose rows do not depend on the local endpoints. Single addresses stay, since
+    /// one that moves can have the same key as a local endpoint.
+    pub fn forget_blocks(&mut self) {
+        for peer in self.peers.values_mut() {
+            peer.prefixes
+                .retain(|prefix| prefix.prefix_len() == prefix.max_prefix_len());
+            peer.prefixes.shrink_to_fit();
+        }
+    }
+
     fn key(&self, kind: u32, id: u32) -> ReceiverKey {
         let vni = self.vni.get();
         ReceiverKey { vni, kind, id }
@@ -121,7 +131,7 @@ impl GroupRows {
         let mut receivers = BTreeMap::new();
         for endpoint in &segment.endpoints {
             let key = segment.key(kind::ENDPOINT, endpoint.v4.to_bits());
-            self.senders.insert(key.id);
+            self.senders.insert(key);
             self.add_owner(IpAddr::V4(endpoint.v4).into(), key);
             if let Some(address) = endpoint.v6 {
                 self.add_owner(IpAddr::V6(address).into(), key);
@@ -144,6 +154,7 @@ impl GroupRows {
         let mut receivers = BTreeMap::new();
         for (id, peer) in &segment.peers {
             let key = segment.key(kind::NODE, id.0 as u32);
+            self.senders.insert(key);
             for prefix in &peer.prefixes {
                 self.add_owner(*prefix, key);
             }
@@ -180,8 +191,10 @@ impl GroupRows {
         // The sender gets no copy.
         let copies = count.min(MAX_COPIES).saturating_sub(1);
         let cost_of_copies = copies * (NANOSECONDS_PER_SECOND / COPIES_PER_SECOND);
+        let local_copies = (segment.endpoints.len() as u32).min(MAX_COPIES);
         let mut network = GroupNetwork {
             packet_cost_ns: cost_of_copies.max(NANOSECONDS_PER_SECOND / PACKETS_PER_SECOND),
+            node_packet_cost_ns: local_copies * (NANOSECONDS_PER_SECOND / COPIES_PER_SECOND_FOR_NODE),
             tunnel: segment.tunnel,
             node_mac: ebpf_abi::mac(node_mac.0),
             has_ipv6: segment.subnets.iter().any(|subnet| subnet.addr().is_ipv6()).into(),
@@ -190,7 +203,7 @@ impl GroupRows {
 
         let mut next = segment.key(kind::NONE, 0);
         for (position, (key, receiver)) in (0..).zip(receivers) {
-            // A receiver beyond the list's head still gets unicast to link-local addresses.
+            // A receiver that does not fit into the list still gets unicast to link-local addresses.
             self.receivers.insert(key, Receiver { next, ..receiver });
             next = key;
             if position < MAX_COPIES {

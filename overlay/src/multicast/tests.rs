@@ -72,6 +72,16 @@ fn many_receivers_lower_the_rate_and_too_many_are_reported() {
 }
 
 #[test]
+fn each_other_node_pays_for_the_copies_that_this_one_makes() {
+    let rows = rows_with_nodes(5);
+    assert_eq!(
+        rows.senders.iter().filter(|sender| sender.kind == kind::NODE).count(),
+        5
+    );
+    assert_eq!(NANOSECONDS_PER_SECOND / rows.networks[&VNI].node_packet_cost_ns, 25_000);
+}
+
+#[test]
 fn groups_are_recognised() {
     let subnets: [IpNet; 2] = ["10.1.0.8/29", "fd00::/120"].map(|text| text.parse().unwrap());
     for (text, expected) in [

@@ -117,6 +117,7 @@ fn a_gateway_sends_only_external_sources_and_only_into_its_network() {
         (GATEWAY_VETH, ["172.17.0.1", TASK], None),
         (GATEWAY_VETH, ["192.0.0.8", TASK], None),
         (GATEWAY_VETH, ["240.0.0.2", TASK], None),
+        (GATEWAY_VETH, ["64:ff9b:1:6e64:0:919a:a4d:1", "fd00:77::1006"], None),
         (GATEWAY_VETH, ["fe80::7", "fd00:77::1006"], None),
         (GATEWAY_VETH, ["::ffff:192.168.9.2", "fd00:77::1006"], None),
     ] {

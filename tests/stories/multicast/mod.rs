@@ -13,7 +13,7 @@ use tests::{
     trace, trace_fails,
 };
 
-use scene::Scene;
+use scene::{PEER, Scene};
 
 /// The listeners on the network `app`.
 const BOTH: &[&str] = &["near", "far"];
@@ -29,6 +29,7 @@ pub(crate) fn story(lab: &Lab) -> Result<()> {
     waits_for_the_format(scene)?;
     stays_in_its_network(scene)?;
     nobody_forges_or_configures(scene)?;
+    no_outsider_poses_as_a_task(scene)?;
     trace_tells_who_listens(scene)?;
     policy_judges_both_ends(scene)?;
     is_encrypted(scene)?;
@@ -86,6 +87,14 @@ fn nobody_forges_or_configures(scene: &mut Scene<'_>) -> Result<()> {
     Ok(())
 }
 
+fn no_outsider_poses_as_a_task(scene: &mut Scene<'_>) -> Result<()> {
+    scene.netctl("service publish near 5353/udp")?;
+    let line = format!("python3 -S {PEER} pose {} {}", scene.address_of("asker"), scene.n1.v6());
+    scene.lab.client()?.sh(&line)?.ok()?;
+    scene.expect(&["near"], &["honest"])?;
+    scene.netctl("service unpublish near 5353/udp").map(drop)
+}
+
 fn trace_tells_who_listens(scene: &Scene<'_>) -> Result<()> {
     await_listeners(scene, TO_MDNS, 2)?;
     for (to, kind, reason, text) in [
@@ -101,6 +110,9 @@ fn trace_tells_who_listens(scene: &Scene<'_>) -> Result<()> {
 fn policy_judges_both_ends(scene: &mut Scene<'_>) -> Result<()> {
     scene.netctl("policy allow asker near:5353/udp")?;
     scene.netctl("network update app --policy-in enforce")?;
+    // An announcement does not open its port to a task without a rule.
+    scene.run_peer("near", "announce 224.0.0.251")?;
+    scene.run_peer("far", &format!("announce {}", scene.address_of("near")))?;
     scene.ask("policy-in", "asker", &["near"])?;
     trace_fails(
         scene.n1,

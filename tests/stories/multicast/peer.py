@@ -11,6 +11,7 @@ PORT = 5353
 GROUPS = ["224.0.0.251", "233.252.0.1", "ff02::fb", "ff05::db8:0:1"]
 IP_RECVTTL = 12
 IP_MTU = 14
+IP_FREEBIND = 15
 SIOCGIFBRDADDR = 0x8919
 ETH_P_ALL = 3
 TIMEOUT = 20
@@ -34,6 +35,11 @@ def open_socket(address, ttl=1):
 def broadcast_address():
     request = struct.pack("40s", b"eth0")
     return socket.inet_ntoa(fcntl.ioctl(open_socket(""), SIOCGIFBRDADDR, request)[20:24])
+
+
+def link_local(address):
+    octets = socket.inet_aton(address)
+    return bytes.fromhex("fe80000000000000006e") + octets[:1] + b"\xff\xfe" + octets[1:]
 
 
 def listen(name, log):
@@ -86,10 +92,6 @@ def craft(own, neighbour, foreign):
     """Sends frames that must reach nobody, and then two that must reach the whole network."""
     frames = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM)
 
-    def link_local(address):
-        octets = socket.inet_aton(address)
-        return bytes.fromhex("fe80000000000000006e") + octets[:1] + b"\xff\xfe" + octets[1:]
-
     def send_v4(what, source, protocol, header):
         body = header + b"crafted:" + what
         ip = struct.pack("!BxH4xBB2x", 0x45, 20 + len(body), 1, protocol) + socket.inet_aton(source) + b"\xff" * 4
@@ -123,6 +125,22 @@ def craft(own, neighbour, foreign):
     send_v6(b"honest", own, 17, udp(9))
 
 
+def announce(peer):
+    """Sends from the served port to a group, or to a single peer."""
+    udp = socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_UDP)
+    text = b"hello" if peer in GROUPS else b"question answer-without-a-rule 0 0 -"
+    udp.sendto(struct.pack("!HHH2x", PORT, PORT, 8 + len(text)) + text, (peer, 0))
+
+
+def pose(task, node):
+    """Sends to a node's published port, first from a task's link-local address and then from its own."""
+    forger = open_socket(node)
+    forger.setsockopt(socket.IPPROTO_IP, IP_FREEBIND, 1)
+    forger.bind((socket.inet_ntop(socket.AF_INET6, link_local(task)), 0, 0, socket.if_nametoindex("eth0")))
+    forger.sendto(b"crafted:a task's source from outside", (node, PORT))
+    open_socket(node).sendto(b"crafted:honest", (node, PORT))
+
+
 def flood(count):
     """Sends so many packets, and prints how many seconds it took. As fragments they are fast on a slow machine too."""
     fragments = 40
@@ -135,4 +153,5 @@ def flood(count):
     print(time.monotonic() - start)
 
 
-{"listen": listen, "ask": ask, "craft": craft, "flood": flood}[sys.argv[1]](*sys.argv[2:])
+COMMANDS = {"listen": listen, "ask": ask, "craft": craft, "announce": announce, "pose": pose, "flood": flood}
+COMMANDS[sys.argv[1]](*sys.argv[2:])

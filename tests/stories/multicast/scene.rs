@@ -15,7 +15,7 @@ use anyhow::{Context, Result, ensure};
 use lab::{Attached, Host, Lab, Output, eventually};
 use tests::{encryption::MARKER, managers::SETTLED};
 
-const PEER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/stories/multicast/peer.py");
+pub(super) const PEER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/stories/multicast/peer.py");
 /// The number of datagrams that `peer.py ask` sends.
 const QUESTIONS: usize = 12;
 

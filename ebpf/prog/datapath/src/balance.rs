@@ -8,6 +8,7 @@
 use ebpf_abi::{
     BACKEND_EARLY, Backend, D_NOT_ALLOWED, D_SPOOF_WIRE, Flow, MARK_COLLIDING_CLIENT, ROUTE_NODE, RouteVal,
     SVC_NETWORKS, SVC_TARGETS, SvcKey, SvcVal, TARGET_HERE, TargetKey,
+    multicast::is_endpoint_link_local,
     nat64::{self, SVC_NAT64},
     options::{SVC_ALLOW, SVC_IN_TURN, SVC_LEAST_LOADED, SVC_STICKY},
 };
@@ -164,6 +165,10 @@ pub(crate) fn pick_backend(packet: &Packet, service: &SvcVal, origin: Origin) ->
         return Picked::Backend(backend);
     }
 
+    // Policy would take the client for a task, and that task would get the replies.
+    if matches!(origin, Origin::Wire(_)) && is_endpoint_link_local(&packet.flow.saddr.w) {
+        return drop_for_service(service, D_SPOOF_WIRE);
+    }
     if let Origin::Wire(skb) = origin
         && in_pools(&packet.flow.saddr)
         && !belongs_to_host(skb, packet, service)

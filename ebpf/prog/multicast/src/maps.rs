@@ -69,7 +69,7 @@ pub(crate) static RECEIVERS: HashMap<ReceiverKey, Receiver, MAX_RECEIVERS, NO_PR
 static OWNERS: LpmTrie<[u32; 4], ReceiverKey, MAX_OWNERS, NO_PREALLOC> = LpmTrie::new();
 
 #[btf_map(name = "group_senders")]
-pub(crate) static SENDERS: HashMap<u32, Sender, MAX_SENDERS, NO_PREALLOC> = HashMap::new();
+pub(crate) static SENDERS: HashMap<ReceiverKey, Sender, MAX_SENDERS, NO_PREALLOC> = HashMap::new();
 
 #[btf_map(name = "group_counters")]
 static COUNTERS: Array<u64, { counter::NAMES.len() }> = Array::new();

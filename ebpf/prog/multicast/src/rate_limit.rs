@@ -1,4 +1,4 @@
-//! Limits what each endpoint sends to groups.
+//! Limits what each local endpoint, and each other node, sends to groups.
 //!
 //! Each packet costs its sender a span of time, and a sender may be one second ahead of the clock. That equals a
 //! token bucket, but needs only one word, to which several CPUs can add.
@@ -19,19 +19,24 @@ pub(crate) extern "C" fn charge_group_packet(length: u32, segment_size: u32) -> 
     if job.is_to_group == 0 {
         return 1;
     }
-    if job.sender.kind == kind::NODE {
-        count(counter::RECEIVED);
-        return 1;
-    }
+    let (cost_ns, passed_cell, dropped_cell) = if job.sender.kind == kind::NODE {
+        (
+            job.network.node_packet_cost_ns,
+            counter::RECEIVED,
+            counter::NODE_RATE_LIMITED,
+        )
+    } else {
+        (job.network.packet_cost_ns, counter::SENT, counter::RATE_LIMITED)
+    };
 
-    let Some(sender) = entry(SENDERS.get_ptr_mut(&job.sender.id)) else {
+    let Some(sender) = entry(SENDERS.get_ptr_mut(&job.sender)) else {
         return 0;
     };
     // SAFETY: the helper takes no arguments, and has no preconditions.
     let now = unsafe { bpf_ktime_get_coarse_ns() };
     if sender.spent_until_ns >= now + BURST_NS {
         add_atomically(&mut sender.dropped, 1);
-        count(counter::RATE_LIMITED);
+        count(dropped_cell);
         return 0;
     }
 
@@ -40,10 +45,7 @@ pub(crate) extern "C" fn charge_group_packet(length: u32, segment_size: u32) -> 
         sender.spent_until_ns = now;
     }
     let datagrams = u64::from(length.checked_div(segment_size).unwrap_or(0)) + 1;
-    add_atomically(
-        &mut sender.spent_until_ns,
-        datagrams * u64::from(job.network.packet_cost_ns),
-    );
-    count(counter::SENT);
+    add_atomically(&mut sender.spent_until_ns, datagrams * u64::from(cost_ns));
+    count(passed_cell);
     1
 }

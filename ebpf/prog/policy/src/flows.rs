@@ -10,7 +10,7 @@ use ebpf_abi::{
     ipvs::FlowKey,
     policy::{DATAGRAM_IDLE, ENFORCE, Flow, Guard, OFF, OUT, probe, state},
 };
-use packet::{ACK, FIN, RST, SYN, TCP};
+use packet::{ACK, FIN, RST, SYN, TCP, UDP};
 
 use crate::{
     groups::answers_group,
@@ -175,11 +175,11 @@ fn open_flow(guard: &Guard, key: &FlowKey, direction: u8, position: Position, tc
         return Verdict::Pass;
     }
 
-    // An answer to a group gets no entry. It passes while the rules would allow the request as unicast.
+    // An answer to a group gets no entry.
     if position != Position::First
         && !is_stream(key)
         && answers_group(direction.into()) != 0
-        && admits(guard, direction ^ 1, Count::Nothing)
+        && admits_group_answer(guard, key, direction)
     {
         return Verdict::Pass;
     }
@@ -208,6 +208,15 @@ fn open_flow(guard: &Guard, key: &FlowKey, direction: u8, position: Position, tc
     // If this fails, the flow's next packet is checked against the rules again.
     let _ = TRANSIENT.insert(key, flow, 0);
     Verdict::Pass
+}
+
+/// Whether the rules would allow, as unicast, the request to a group that the current packet answers.
+#[inline(always)]
+fn admits_group_answer(guard: &Guard, key: &FlowKey, direction: u8) -> bool {
+    // A task that announces itself from the port on which it serves, as in mDNS, would keep that port open to the
+    // whole network. So there it is not enough that the request has needed no rule.
+    let is_to_served_port = direction != OUT && key.protocol as u8 == UDP && key.task_port == key.client_port;
+    (!is_to_served_port && guard.mode(direction ^ 1) != ENFORCE) || has_rule(direction ^ 1, Count::Nothing)
 }
 
 /// Handles a packet of a transient flow, which is established when its opener goes on after an answer. The

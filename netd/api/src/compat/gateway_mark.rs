@@ -4,19 +4,31 @@
 //! the label without the field.
 
 use cluster::upgrade;
-use model::{ApiError, Intent, Name, Release, ServiceSpec};
+use model::{ApiError, Code, Intent, Name, Release, ServiceSpec};
 
 const LABEL: &str = "netd.gateway";
 
-/// Fails if `spec` has the field or adds the label, and the cluster's format is too old for gateways.
+/// Fails if `spec` asks for a gateway that it would not get: the cluster's format is too old, or the label is new and
+/// comes without the field.
 pub(crate) fn check(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
     let had_label = intent.services.get(name).is_some_and(|stored| has_label(&stored.spec));
-    if spec.fields.gateway || (has_label(spec) && !had_label) {
+    let adds_label = has_label(spec) && !had_label;
+    if spec.fields.gateway || adds_label {
         upgrade::require(intent, Release(0, 5), "a gateway")?;
+    }
+
+    if adds_label && !spec.fields.gateway {
+        return Err(ApiError::new(
+            Code::Invalid,
+            format!("the label {LABEL} would not make {name} a gateway"),
+            "with netctl 0.5 or newer, use --gateway, or put the label under deploy.labels in a stack file",
+        ));
     }
     Ok(())
 }
 
+/// Whether the label is present, and says yes.
 fn has_label(spec: &ServiceSpec) -> bool {
-    spec.labels.contains_key(LABEL) || spec.run().container_labels.contains_key(LABEL)
+    let value = spec.labels.get(LABEL).or(spec.run().container_labels.get(LABEL));
+    value.is_some_and(|value| !matches!(value.trim(), "false" | "no" | "off" | "0" | ""))
 }

@@ -1,7 +1,7 @@
 //! Finds out who takes part in the multicast and broadcast of this node's networks.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     net::{IpAddr, Ipv4Addr},
 };
 
@@ -16,59 +16,71 @@ use super::{ViewInputs, underlay};
 /// Describes each network with an attached endpoint on this node. `tunnel_of` gives the ifindex of the VXLAN device
 /// that sends for a network.
 pub(crate) fn segments(view: &ViewInputs, tunnel_of: impl Fn(Vni) -> u32) -> Vec<Segment> {
-    if model::format::of(&view.intent) < RELEASE {
-        return Vec::new();
-    }
-
-    let mut segments = BTreeMap::new();
-    for (id, endpoint) in &view.endpoints {
-        let Some(veth) = view.host.ifindex.get(id) else {
+    let mut segments = Vec::new();
+    for (vni, endpoints) in local_endpoints(view) {
+        let Some((_, network)) = view.intent.network_by_vni(vni) else {
             continue;
         };
-        let Some((_, network)) = view.intent.network_by_vni(endpoint.vni) else {
-            continue;
-        };
-
-        let segment = segments.entry(network.vni).or_insert_with(|| Segment {
-            vni: network.vni,
+        segments.push(Segment {
+            vni,
             subnets: network.subnets().collect(),
-            tunnel: tunnel_of(network.vni),
-            endpoints: Vec::new(),
+            tunnel: tunnel_of(vni),
+            endpoints,
             peers: prefixes_by_node(&view.intent, network)
                 .into_iter()
-                .filter_map(|(node, prefixes)| Some((node, describe_peer(view, network.vni, node, prefixes)?)))
+                .filter_map(|(node, prefixes)| Some((node, describe_peer(view, vni, node, prefixes)?)))
                 .collect(),
         });
-        segment.endpoints.push(LocalEndpoint {
-            v4: network.v4(endpoint.offset),
-            v6: network.v6(endpoint.offset),
-            mac: endpoint_mac(network, endpoint.offset),
-            veth: *veth,
-        });
     }
-    segments.into_values().collect()
+    segments
 }
 
-/// Whether [`segments`] would certainly return the same for both views. `networks` are those of `before`'s segments.
-pub(crate) fn has_same_segments(before: &ViewInputs, now: &ViewInputs, networks: &BTreeSet<Vni>) -> bool {
-    if model::format::of(&before.intent) != model::format::of(&now.intent) || before.host.ifindex != now.host.ifindex {
-        return false;
-    }
-    if networks.is_empty() {
-        return true;
+/// The attached endpoints of this node that take part, by network.
+pub(crate) fn local_endpoints(view: &ViewInputs) -> BTreeMap<Vni, Vec<LocalEndpoint>> {
+    let mut by_network: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    if model::format::of(&view.intent) < RELEASE {
+        return by_network;
     }
 
+    for (id, endpoint) in &view.endpoints {
+        if let Some(veth) = view.host.ifindex.get(id)
+            && let Some((_, network)) = view.intent.network_by_vni(endpoint.vni)
+        {
+            by_network.entry(network.vni).or_default().push(LocalEndpoint {
+                v4: network.v4(endpoint.offset),
+                v6: network.v6(endpoint.offset),
+                mac: endpoint_mac(network, endpoint.offset),
+                veth: *veth,
+            });
+        }
+    }
+    by_network
+}
+
+/// Whether both views have the same local endpoints, at the same veths.
+pub(crate) fn has_same_endpoints(before: &ViewInputs, now: &ViewInputs) -> bool {
     let mut endpoints = before.endpoints.diff(&now.endpoints);
-    let mut changed_nodes = before.facts.rows.diff(&now.facts.rows).map(|(node, ..)| *node);
-    now.has_same_topology(before)
-        && before.facts.health == now.facts.health
+    before.host.ifindex == now.host.ifindex
         && endpoints.all(|(_, old, new)| {
             old.map(|endpoint| (endpoint.vni, endpoint.offset)) == new.map(|endpoint| (endpoint.vni, endpoint.offset))
         })
+}
+
+/// Whether `segments`, which are those of `before`, certainly still hold, apart from their local endpoints.
+pub(crate) fn has_same_peers(before: &ViewInputs, now: &ViewInputs, segments: &[Segment]) -> bool {
+    if model::format::of(&before.intent) != model::format::of(&now.intent) {
+        return false;
+    }
+    if segments.is_empty() {
+        return true;
+    }
+
+    let mut changed_nodes = before.facts.rows.diff(&now.facts.rows).map(|(node, ..)| *node);
+    now.has_same_topology(before)
+        && before.facts.health == now.facts.health
         && changed_nodes.all(|node| {
-            networks
-                .iter()
-                .all(|vni| has_endpoint(&before.facts, node, *vni) == has_endpoint(&now.facts, node, *vni))
+            let mut networks = segments.iter().map(|segment| segment.vni);
+            networks.all(|vni| has_endpoint(&before.facts, node, vni) == has_endpoint(&now.facts, node, vni))
         })
 }
 

@@ -8,11 +8,11 @@ use model::{
     api::{Hop, HopKind, HopState},
     spec::PolicyMode,
 };
-use overlay::multicast::{COPIES_PER_SECOND, PACKETS_PER_SECOND, is_dhcp_port};
+use overlay::multicast::{COPIES_PER_SECOND, COPIES_PER_SECOND_FOR_NODE, PACKETS_PER_SECOND, is_dhcp_port};
 use policy::{Party, Port, RuleSet, Verdict};
 
 use crate::{
-    hop::{failed, passed, reason, unknown},
+    hop::{cause_unknown, failed, passed, reason, unknown},
     packet::Probe,
     rules::mark_as_policy,
     source::{View, address_of},
@@ -57,6 +57,12 @@ impl Delivery<'_> {
             let detail = format!("no other task of the network listens to {}", self.probe.to);
             let hint = "bind the port on all addresses, and join a multicast group on this network's interface";
             hops.push(failed(HopKind::Socket, &host, "no_member", detail, hint));
+        } else if is_unheard {
+            let detail = format!(
+                "no watched task listens to {}, and the others are unknown",
+                self.probe.to
+            );
+            hops.push(unknown(HopKind::Socket, &host, detail));
         }
         hops
     }
@@ -108,10 +114,10 @@ impl Delivery<'_> {
 
         let dropped = self
             .report_of(self.sender.node)?
-            .drops
-            .get("drop_multicast_rate_limit")?;
+            .rate_limited
+            .get(&address_of(&self.sender, false)?)?;
         let detail = format!(
-            "no copy arrives, and {host} has meanwhile dropped {dropped} packets beyond a task's limit of {PACKETS_PER_SECOND} packets or {COPIES_PER_SECOND} copies a second"
+            "no copy arrives, and {host} has meanwhile dropped {dropped} packets of this task, beyond its limit of {PACKETS_PER_SECOND} packets or {COPIES_PER_SECOND} copies a second"
         );
         Some(failed(
             HopKind::Source,
@@ -137,7 +143,15 @@ impl Delivery<'_> {
             );
         };
         if !self.has_arrived(receiver) {
-            let detail = format!("no copy arrives in {id}, and this trace does not know why");
+            let detail = match report.drops.get("drop_multicast_node_limit") {
+                Some(dropped) => cause_unknown(
+                    &format!("no copy arrives in {id}"),
+                    &format!(
+                        "it is among the {dropped} packets that {host} has just dropped beyond a node's limit of {COPIES_PER_SECOND_FOR_NODE} copies a second"
+                    ),
+                ),
+                None => format!("no copy arrives in {id}, and this trace does not know why"),
+            };
             let hint = format!("netctl trace {} {id}:{}/udp", self.sender.id, self.probe.to.port());
             return failed(HopKind::Device, &host, reason::LOST, detail, hint);
         }

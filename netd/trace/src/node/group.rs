@@ -1,12 +1,13 @@
 //! Sends a probe to a *group*, a multicast or broadcast address, and finds out which tasks have joined that group.
 
 use std::{
+    collections::BTreeMap,
     fs, io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
 };
 
-use kernel::rtnl::Rtnl;
-use model::{ApiError, Code, EndpointId};
+use kernel::{bpf, rtnl::Rtnl};
+use model::{ApiError, Code, EndpointId, row::Datapath};
 use netd_agent::Agent;
 
 use super::namespace::Namespace;
@@ -81,6 +82,15 @@ pub(super) async fn send_probe(agent: &Agent, task: EndpointId, probe: Probe) ->
         })?;
     let payload = [&probe.tag.to_be_bytes()[..], b"netd trace\n"].concat();
     Ok(socket.send(&payload).map(drop).map_err(|e| e.to_string()))
+}
+
+/// How many packets each endpoint has lost to the rate limit. It is empty after a failure, so nobody is blamed.
+pub(super) fn read_rate_drops(agent: &Agent) -> BTreeMap<Ipv4Addr, u64> {
+    let drops = match agent.datapath().chosen().datapath {
+        Datapath::Ebpf => bpf::multicast::read_rate_drops(&agent.config.node.bpffs_dir),
+        Datapath::Ipvs => bpf::ipvs_flows::read_multicast_rate_drops(&agent.config.ipvs_pin_dir()),
+    };
+    drops.unwrap_or_default()
 }
 
 /// Lists the tasks at which the probe has arrived on an interface that has not joined the multicast group.

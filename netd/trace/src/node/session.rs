@@ -6,7 +6,7 @@
 use std::{
     collections::BTreeMap,
     io,
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::{Arc, Mutex, MutexGuard},
     time::{Duration, Instant},
 };
@@ -57,6 +57,8 @@ pub(super) struct Session {
     pub(super) watch: Watch,
     /// The data path's counters at the start.
     pub(super) counters: BTreeMap<String, u64>,
+    /// What each endpoint had lost to the rate limit of multicast at the start.
+    pub(super) rate_drops: BTreeMap<Ipv4Addr, u64>,
     /// Sightings that a wait for a client has taken from the taps.
     taken: Mutex<Vec<Sighting>>,
     connection: Mutex<Option<TcpStream>>,
@@ -175,6 +177,7 @@ impl Session {
         Ok(Session {
             watch,
             counters: agent.datapath().counters(),
+            rate_drops: super::group::read_rate_drops(agent),
             taken: Mutex::default(),
             connection: Mutex::default(),
             taps,

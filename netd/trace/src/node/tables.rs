@@ -65,6 +65,12 @@ pub(super) fn read(agent: &Agent, session: &Session, probe: &Probe, is_balancer:
             report.drops.insert(name, now - before);
         }
     }
+    for (sender, now) in super::group::read_rate_drops(agent) {
+        let before = session.rate_drops.get(&sender).copied().unwrap_or(0);
+        if now > before {
+            report.rate_limited.insert(sender.into(), now - before);
+        }
+    }
 }
 
 /// The keys to look up in the data path's tables.

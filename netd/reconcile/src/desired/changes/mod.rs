@@ -77,7 +77,8 @@ impl ViewInputs {
         let mut changed = changes.flat_map(|(_, old, new)| old.into_iter().chain(new));
         !changed.any(|endpoint| gateways::is_gateway_service(&self.intent, endpoint.service.as_ref()))
             && !gateways::may_differ((&before.intent, &before.facts), (&self.intent, &self.facts))
-            && before.intent.fields.cluster.addresses == self.intent.fields.cluster.addresses
+            && (before.intent.fields.cluster.addresses == self.intent.fields.cluster.addresses
+                || !self.intent.services.values().any(|service| service.spec.fields.gateway))
     }
 
     /// Whether each service allows its tasks the same link-local addresses as before.
