@@ -96,6 +96,9 @@ pub struct MeshService {
     /// Published ports.
     pub ports: BTreeSet<MeshPort>,
     pub ranges: BTreeSet<MeshRange>,
+    /// The networks in the order in which a task chooses its default route. Published ports prefer the earlier ones,
+    /// because a UDP socket on `0.0.0.0` replies from the address of that route. Empty if no UDP port is published.
+    pub reply_networks: Vec<Vni>,
     /// Endpoints that are ready or draining.
     pub backends: BTreeMap<BackendId, Backend>,
     /// Overrides of [`MeshPort::target`], for backends whose tasks an update has not replaced yet.
@@ -116,6 +119,11 @@ pub struct MeshService {
 }
 
 impl MeshService {
+    /// The position of a network in [`Self::reply_networks`]. All other networks share the last rank.
+    pub(crate) fn reply_rank(&self, vni: Vni) -> usize {
+        self.reply_networks.iter().take_while(|other| **other != vni).count()
+    }
+
     /// The port of the backend `id` to which the published `port` leads.
     pub fn target(&self, id: &BackendId, port: &MeshPort) -> u16 {
         let overridden = self.others.get(id).and_then(|targets| targets.get(port));
@@ -181,8 +189,8 @@ pub struct Backend {
     /// MAC, unique in the cluster.
     pub mac: Mac,
     pub location: BackendLocation,
-    /// The task's slot. A task has one backend per network; published ports use the first by id that has the address
-    /// family.
+    /// The task's slot. A task has one backend per network; of those with the address family, published ports use
+    /// the first by [`MeshService::reply_networks`], then by id.
     pub slot: Option<u32>,
     pub state: BackendState,
     /// The weight of its node, usually 1. It is multiplied by `endpoint_weight`.

@@ -105,6 +105,8 @@ class Processes:
         n1.shell(f"netctl network create {flags}")
 
     def create_service(self, name, flags):
+        # netctl has flags where Docker's client needs labels.
+        flags = flags.replace("--label netd.gateway=true", "--gateway")
         # What Docker gives a container by itself.
         flags += " --cap-drop ALL --cap-add NET_RAW --sysctl 'net.ipv4.ping_group_range=0 2147483647'"
         if "--hostname" not in flags:

@@ -17,6 +17,7 @@ mod bypassed_rules;
 mod cluster_address;
 mod cluster_upgrade;
 mod cni;
+mod colliding_flows;
 mod cut_off;
 mod daemon_restarts;
 mod data_guard;

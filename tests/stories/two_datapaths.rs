@@ -22,7 +22,7 @@ const MODES: [(&str, &str, Datapath); 3] = [
     ("n3", "ipvs", Datapath::Ipvs),
 ];
 
-/// Client ports per path. For a while, IPVS does not answer a port that reached the same backend over another path.
+/// Client ports per path.
 const PORTS: u16 = 250;
 /// Client ports per load.
 const LOAD: u16 = 2000;
@@ -31,6 +31,19 @@ const LOAD: u16 = 2000;
 #[ignore = "needs a kernel with both data paths: cargo xtask test --lane kernel61 --e2e"]
 fn a_gateway_forwards_between_both() {
     crate::gateways::cross_datapaths();
+}
+
+#[test]
+#[ignore = "needs a kernel with both data paths: cargo xtask test --lane kernel61 --e2e"]
+fn flows_from_one_port_cross_the_data_paths() {
+    for modes in [["ebpf", "ipvs"], ["ipvs", "ebpf"]] {
+        in_lab("collide-mixed", 2, |lab| {
+            for (node, mode) in lab.nodes().iter().zip(modes) {
+                node.use_data_path(mode)?;
+            }
+            crate::colliding_flows::all_steps(lab)
+        });
+    }
 }
 
 #[test]

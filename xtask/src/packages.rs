@@ -265,6 +265,13 @@ pub const POSTGRESQL: Package = Package {
     program: "/usr/bin/pg_createcluster",
     purpose: "a real database whose rows must survive",
 };
+
+/// Has the server's program too, but unlike `redis-server` it starts no service.
+pub const REDIS: Package = Package {
+    name: "redis-tools",
+    program: "redis-check-rdb",
+    purpose: "a real server for a pool of connections",
+};
 /// Extra packages for `bench https`.
 pub const HTTPS: &[Package] = &[
     OPENSSL,

@@ -20,7 +20,8 @@ pub const CRC_FACTORS: usize = 16_384;
 
 /// The class id of a filter, which tells the program where it runs.
 pub mod role {
-    /// First at the egress of a task's veth. Skips packets without [`super::mark::OUTSIDE`].
+    /// First at the egress of a task's veth. In packets without [`super::mark::OUTSIDE`], it only restores the
+    /// task's port if that was moved.
     pub const FROM_MEMBER: u32 = 1;
     /// Last at that egress, for packets from outside that entered through this node.
     pub const FROM_HERE: u32 = 2;
@@ -28,6 +29,10 @@ pub mod role {
     pub const FROM_TASK: u32 = 3;
     /// First at the ingress of a VXLAN device: the shortcut to a task.
     pub const FROM_TUNNEL: u32 = 4;
+    /// At the ingress of the sandbox's veth to the host. Moves the client ports of flows that can collide.
+    pub const FROM_HOST: u32 = 20;
+    /// At the egress of that veth. Restores those ports.
+    pub const TO_HOST: u32 = 21;
     /// At the ingress of the user's VPN device, in the host. Stamps every packet.
     pub const STAMP: u32 = 8;
     /// Like [`FROM_TUNNEL`] at a plain VXLAN device, but drops packets without that stamp.

@@ -14,6 +14,7 @@
 //! of an array map.
 #![no_std]
 
+pub mod client_ports;
 pub mod crc32c;
 pub mod flow_counters;
 pub mod flow_state;
@@ -372,6 +373,16 @@ impl Flow {
     #[inline(always)]
     pub const fn proto(&self) -> u32 {
         self.net_proto & 0xff
+    }
+
+    /// Writes the opposite direction to `into`. A returned value would need the programs' scarce stack.
+    #[inline(always)]
+    pub const fn reverse_into(&self, into: &mut Flow) {
+        into.saddr = self.daddr;
+        into.daddr = self.saddr;
+        into.sport = self.dport;
+        into.dport = self.sport;
+        into.net_proto = self.net_proto;
     }
 }
 

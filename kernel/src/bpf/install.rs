@@ -302,7 +302,7 @@ fn apply_sizes(shapes: &mut Shapes, sizes: Sizes) {
     for (name, shape) in shapes {
         shape.entries = match name.as_str() {
             "affinity" | "reverse" => sizes.flows,
-            "forward" | "sticky" | "probation" => sizes.flows / FLOWS_PER_EXTRA,
+            "forward" | "sticky" | "probation" | "direct_open" | "direct_recent" => sizes.flows / FLOWS_PER_EXTRA,
             "services" => sizes.services,
             "backends" | "port_loads" => sizes.backends,
             "lut" => sizes.lut,

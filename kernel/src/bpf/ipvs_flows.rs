@@ -8,7 +8,7 @@
 use std::{
     collections::BTreeMap,
     io,
-    net::{IpAddr, Ipv4Addr},
+    net::Ipv4Addr,
     os::fd::{AsFd as _, FromRawFd as _, OwnedFd},
     path::Path,
 };
@@ -27,6 +27,7 @@ use super::{
     BpfError, MirroredMap, batch, bpffs,
     error::map_error,
     instruction,
+    ipvs_destinations::{self, DestinationMaps, address_words},
     multicast::{self, GroupMaps},
     pinned_program::PinnedProgram,
     sys::{self, Plain},
@@ -52,6 +53,12 @@ static PINNED: PinnedProgram = PinnedProgram {
         TASKS,
         MEMBERS,
         FACTORS,
+        ipvs_destinations::DESTINATIONS,
+        ipvs_destinations::WATCHED,
+        ipvs_destinations::TIMEOUTS,
+        "open_ports",
+        "recent_ports",
+        "has_moved",
         multicast::NETWORKS,
         multicast::RECEIVERS,
         multicast::OWNERS,
@@ -83,6 +90,7 @@ pub struct FlowProgram {
     pub groups: GroupMaps,
     targets: MirroredMap<TargetKey, u32>,
     ranges: MirroredMap<TargetRangeKey, u32>,
+    destinations: DestinationMaps,
     gateways: MirroredMap<GatewayKey, Place>,
     tasks: MirroredMap<Addr, ShortcutTask>,
     members: MirroredMap<u32, Mac>,
@@ -100,6 +108,7 @@ impl FlowProgram {
             groups: GroupMaps::open(|name| PINNED.map(dir, name))?,
             targets: MirroredMap::open(TARGETS, PINNED.map(dir, TARGETS)?)?,
             ranges: MirroredMap::open(TARGET_RANGES, PINNED.map(dir, TARGET_RANGES)?)?,
+            destinations: DestinationMaps::open(|name| PINNED.map(dir, name))?,
             gateways: MirroredMap::open(GATEWAYS, PINNED.map(dir, GATEWAYS)?)?,
             tasks: MirroredMap::open(TASKS, PINNED.map(dir, TASKS)?)?,
             members: MirroredMap::open_array(MEMBERS, PINNED.map(dir, MEMBERS)?)?,
@@ -121,12 +130,19 @@ impl FlowProgram {
         if self.is_stale {
             self.targets.refresh()?;
             self.ranges.refresh()?;
+            self.destinations.refresh()?;
             self.gateways.refresh()?;
             self.tasks.refresh()?;
             self.members.refresh()?;
             self.is_stale = false;
         }
         Ok(())
+    }
+
+    /// The maps of the destinations whose flows can collide.
+    pub fn destinations(&mut self) -> Result<&mut DestinationMaps, BpfError> {
+        self.refresh_if_stale()?;
+        Ok(&mut self.destinations)
     }
 
     /// Admits exactly these targets, each with its flows' idle timeout in seconds. Returns the number of writes.
@@ -196,13 +212,6 @@ impl FlowProgram {
         wanted.tasks.retain(|address, task| tasks.get(address) == Some(&*task));
         wanted.members.retain(|id, mac| members.get(id) == Some(&*mac));
         self.set_shortcuts(&wanted)
-    }
-}
-
-fn address_words(address: IpAddr) -> [u32; 4] {
-    match address {
-        IpAddr::V4(address) => Addr::v4(address.octets()).w,
-        IpAddr::V6(address) => Addr::v6(address.octets()).w,
     }
 }
 

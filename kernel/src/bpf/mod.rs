@@ -18,6 +18,7 @@ mod flow_counters;
 mod hooks;
 mod install;
 mod instruction;
+pub mod ipvs_destinations;
 pub mod ipvs_flows;
 pub mod lookup;
 mod maglev_table;
@@ -47,6 +48,7 @@ use std::{
 };
 
 use aya::programs::SchedClassifier;
+pub use ebpf_abi::client_ports::MOVED_PORTS;
 use ebpf_abi::{
     ABI, Addr, AffVal, Backend, COUNTERS, EpAddrKey, EpAddrVal, EpCfg, EpExtraKey, EpMacKey, EpMacVal, Flow, FwdKey,
     FwdVal, MemberVal, NodeCfg, PoolKey, RevVal, RouteKey, RouteVal, SvcKey, SvcVal, TargetKey, TargetVal,
@@ -390,7 +392,9 @@ impl DataPath {
         let mut rewritten = BTreeSet::new();
         let reverse = purge(&self.reverse_map, "reverse", |key: &Flow, value: &RevVal| {
             let vni = key.net_proto >> 8;
-            let is_removed = addresses.contains(&(vni, key.saddr));
+            // A task that is no backend any more keeps its direct connections.
+            let is_direct = value.flags & ebpf_abi::client_ports::REV_DIRECT != 0;
+            let is_removed = !is_direct && addresses.contains(&(vni, key.saddr));
             if is_removed && value.flags & ebpf_abi::REV_PORT != 0 {
                 rewritten.insert((value.caddr, value.oaddr, value.cport, value.oport, value.vtep));
             }

@@ -21,7 +21,7 @@ use kernel::{
 };
 use mesh::{
     MeshProblem,
-    ipvs::{Family, IpvsTable, Lowered, Sandbox, Scheduler, lower, rules},
+    ipvs::{Destinations, Family, IpvsTable, Lowered, Sandbox, Scheduler, lower, rules},
     stale::ForwardedPorts,
 };
 use model::{Vni, error::chain};
@@ -47,7 +47,7 @@ pub(crate) struct Ipvs {
     netns_dir: PathBuf,
     /// Folder of the flow program's pins.
     pin_dir: PathBuf,
-    /// Loaded for the node's first endpoint, since its maps take about 34 MiB.
+    /// Loaded for the node's first endpoint or published port, since its maps take about 68 MiB.
     flows: Option<FlowProgram>,
     abilities: Abilities,
     host: NamespaceFirewall<rules::HostRules>,
@@ -302,6 +302,11 @@ impl Ipvs {
         if extent == Extent::Additions {
             last = None;
         }
+        // A published port needs the flow program, and so its filters, also on a node without endpoints.
+        if self.flows.is_none() && pass.intent.services.values().any(has_published_port) {
+            self.flows = Some(FlowProgram::open(&self.pin_dir)?);
+            last = None;
+        }
         let resync = std::mem::take(&mut self.resync_due);
         let services = self.services.take();
         let mut now = pass.view();
@@ -430,6 +435,8 @@ impl Ipvs {
         let is_needed = !desired.endpoints.is_empty() || desired.protection.stamping_device().is_some();
         if self.flows.is_none() && (is_needed || self.pin_dir.exists()) {
             self.flows = Some(FlowProgram::open(&self.pin_dir)?);
+            // The new maps need all services, not only the changed ones.
+            self.host.installed = None;
         }
         Ok(())
     }
@@ -470,6 +477,7 @@ impl Ipvs {
         let mut lowered = lower(&wanted);
         outcome.record_mesh(&lowered.problems);
         self.apply_targets(&lowered, extent, outcome);
+        self.apply_destinations(&wanted, &lowered, extent, outcome);
 
         self.adapt_all_to_kernel(&mut lowered, outcome);
 
@@ -489,6 +497,26 @@ impl Ipvs {
         let rules = desired::host_rules(desired, &lowered, &pass.host);
         outcome.writes += self.host.apply(rules, extent, |host| host.rules())?;
         Ok(outline)
+    }
+
+    /// Writes the destinations whose flows can collide to the flow program, if that is loaded.
+    fn apply_destinations(
+        &mut self,
+        wanted: &mesh::DesiredMesh,
+        lowered: &Lowered,
+        extent: Extent,
+        outcome: &mut PassOutcome,
+    ) {
+        let Some(flows) = &mut self.flows else { return };
+        let destinations = Destinations::of(wanted);
+        let written = flows.destinations().and_then(|maps| match extent {
+            Extent::All => maps.set(destinations, lowered),
+            Extent::Additions => maps.add(&destinations, lowered),
+        });
+        match written {
+            Ok(writes) => outcome.writes += writes,
+            Err(e) => outcome.problems.push(chain(&e)),
+        }
     }
 
     /// Writes the target ports and port ranges to the flow program, if that is loaded.
@@ -586,6 +614,10 @@ impl Ipvs {
         outcome.writes += network.filter.apply(rules, extent, |sandbox| sandbox.rules())?;
         Ok(())
     }
+}
+
+fn has_published_port(service: &model::intent::Service) -> bool {
+    !service.ports.is_empty() || !service.spec.fields.port_ranges.is_empty()
 }
 
 impl SandboxHandles {

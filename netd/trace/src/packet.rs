@@ -5,6 +5,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use kernel::bpf::MOVED_PORTS;
 use kernel::tap::Match::{self, All, Any, Byte, Half, Word};
 use model::Proto;
 use serde::{Deserialize, Serialize};
@@ -183,8 +184,12 @@ impl Probe {
         let has_destination_port = ports.contains(&packet.to.port());
         match packet.kind {
             Kind::Syn => packet.tag == self.tag || (packet.from == self.from && has_destination_port),
-            // Other datagrams of one client often begin alike, so the tag counts only under another source.
-            Kind::Datagram if packet.from.ip() == self.from.ip() => has_destination_port && packet.from == self.from,
+            // Other datagrams of one client often begin alike, so the tag counts only under another source, or
+            // with a port that only the data path would choose.
+            Kind::Datagram if packet.from.ip() == self.from.ip() => {
+                let is_moved = MOVED_PORTS.contains(&packet.from.port()) && packet.tag == self.tag;
+                has_destination_port && (packet.from == self.from || is_moved)
+            }
             Kind::Datagram => has_destination_port && packet.tag == self.tag,
             Kind::SynAck | Kind::Reset => false,
         }

@@ -72,6 +72,17 @@ const HAIRPIN: PriorityPair = PriorityPair(VETH_BASE + 1);
 const PASS_FROM_NETWORK: PriorityPair = PriorityPair(VETH_BASE + 3);
 const TRACK_FROM_THIS_NODE: u16 = VETH_BASE + 5;
 
+/// The priority at both hooks of the sandbox's veth to the host.
+const CLIENT_PORTS: u16 = FIRST_PRIORITY + 0x40;
+
+/// The filters at the sandbox's veth to the host that keep apart the flows from one client port.
+pub(super) fn client_port_filters(program: u32) -> [Classifier; 2] {
+    [
+        Classifier::program(FilterHook::Ingress, CLIENT_PORTS, program, role::FROM_HOST),
+        Classifier::program(FilterHook::Egress, CLIENT_PORTS, program, role::TO_HOST),
+    ]
+}
+
 /// The filters of a network's VXLAN device.
 pub(super) fn tunnel_filters(desired: &DesiredOverlay, vni: Vni, network: &OverlayNetwork) -> Vec<Classifier> {
     let mut filters = vec![

@@ -284,6 +284,9 @@ fn sandbox_objects(
     };
     space.links.insert(to_host.clone(), end);
     space.addresses.insert((to_host.clone(), link_local(SANDBOX_END)));
+    for filter in options.program.into_iter().flat_map(filters::client_port_filters) {
+        space.classifiers.insert((to_host.clone(), filter));
+    }
     space.neighbours.insert((to_host, HOST_END.into()), host_mac);
 
     // The gateway that tasks resolve by ARP, and the source of ICMP errors to them. IPVS also leads the

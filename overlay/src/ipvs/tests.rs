@@ -79,7 +79,7 @@ fn an_upgrade_leaves_no_device_without_filters() {
         .classifiers
         .extend(old.clone().map(|position| (position, None)));
     let p = planned(&d, &mut k);
-    let (added, deleted) = p.steps.split_at(5);
+    let (added, deleted) = p.steps.split_at(7);
     assert!(
         added.iter().all(|step| step.to_string().contains("bpf id 7")),
         "{added:#?}"
@@ -178,7 +178,11 @@ fn a_node_that_moves_costs_one_entry_and_one_that_leaves_takes_its_own_along() {
     assert!(planned(&d, &mut k).is_empty());
     let seen = k.space(&Ns::Sandbox("/n/net-4096".into())).unwrap();
     assert!(seen.fdb.is_empty());
-    assert_eq!(seen.classifiers.len(), 4, "the rest, the pools, and marks of services");
+    assert_eq!(
+        seen.classifiers.len(),
+        6,
+        "the rest, the pools, marks of services, and client ports"
+    );
 }
 
 #[test]

@@ -37,11 +37,9 @@ def _():
 
 @balanced_row("a UDP socket to a VIP or an ingress port reaches the new task after an update")
 def _():
-    clients = {
-        "VIP": app.connect(app.resolve("web")[0], kind=UDP),
-        "ingress": outside.connect(n2.address, INGRESS_PORT, UDP),
-    }
-    return each(clients, kept_sockets_reach_new_task(web, clients.values()))
+    clients = [app.connect(app.resolve("web")[0], kind=UDP), outside.connect(n2.address, INGRESS_PORT, UDP)]
+    # Both share an answer, because Swarm loses the VIP's client only in some runs.
+    return all(map(kept_sockets_reach_new_task(web, clients), clients))
 
 
 def twenty_in_a_row(expected, client, *destination):

@@ -61,7 +61,7 @@ fn tasks_and_members_pass_as_nobody_else() {
         );
         delivered.push(("under a VIP", by_n3(vip)?));
         for (what, address) in [("in a flow to a VIP", vip), ("in a flow to a published port", n2.v4())] {
-            // IPVS cannot tell apart two flows from one port to one backend.
+            // With IPVS, a flow does not change which sources a node accepts.
             ensure!(by_ipvs() || ask(&scene, PORT, address, b"x")?, "no answer {what}");
             delivered.push((what, by_n3(address)?));
         }

@@ -101,6 +101,19 @@ impl Captures {
             format!("{} Out {family} {}.", to.name(), from.address())
         };
         find(&self.switch, &[&wire(near, far), &outer, &vni, &request])?;
+
+        // The task may see another port than the client's. The hop says which.
+        let delivered = device
+            .detail
+            .split(' ')
+            .find_map(|word| word.parse::<SocketAddr>().ok());
+        let delivered = delivered.context("no delivered source")?;
+        ensure!(
+            client.starts_with(&format!("{}.", delivered.ip())),
+            "{}",
+            hops_text(trace)
+        );
+        let request = format!(" {}.{} > ", delivered.ip(), delivered.port());
         let id = backend.endpoint.as_ref().context("no backend")?;
         find(
             self.tasks.get(id.as_str()).context("no such task")?,

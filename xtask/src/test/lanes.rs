@@ -36,6 +36,7 @@ pub(super) const OPERATIONS: LongLane = LongLane {
 pub(super) const PACKETS: LongLane = LongLane {
     stories: &[
         "cluster_address",
+        "colliding_flows",
         "encryption",
         "half_alive",
         "kernel_names",
@@ -46,7 +47,7 @@ pub(super) const PACKETS: LongLane = LongLane {
     ],
     with_release: &[],
     kernel_tests: Some("floods"),
-    packages: &[],
+    packages: &[packages::REDIS],
 };
 
 impl LongLane {

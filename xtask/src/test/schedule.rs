@@ -31,6 +31,7 @@ const UNDIVIDED: &[&str] = &["package", "page"];
 /// `--long` also runs these on IPVS, in User-Mode Linux with the debug programs. The guest has no Docker.
 const ON_IPVS: &[&str] = &[
     "behaviours",
+    "colliding_flows",
     "gateways",
     "host_traffic",
     "ipv6_clients",

@@ -25,14 +25,6 @@ use crate::{
     tunnel_send,
 };
 
-/// Writes the opposite direction of `flow` to `into`.
-#[inline(always)]
-fn reverse_flow(flow: &Flow, into: &mut Flow) {
-    (into.saddr, into.daddr) = (flow.daddr, flow.saddr);
-    (into.sport, into.dport) = (flow.dport, flow.sport);
-    into.net_proto = flow.net_proto;
-}
-
 /// Forwards an error about a service's reply to the flow's backend. Returns [`NEXT`] if it is not about a service. The
 /// helpers share data through the scratch map, because the whole call chain has 512 bytes of stack.
 #[inline(always)]
@@ -63,7 +55,7 @@ fn backend_of(skb: Skb, packet: &Packet, vni: u32) -> Option<&'static Backend> {
     if !icmp_quote::read(skb, packet, vni, scratch) || !same_addr(&scratch.quoted.saddr, &packet.flow.daddr) {
         return None;
     }
-    reverse_flow(&scratch.quoted, &mut scratch.arrived.flow);
+    scratch.quoted.reverse_into(&mut scratch.arrived.flow);
     scratch.arrived.vtep = 0;
 
     let flow = &scratch.arrived.flow;
@@ -171,7 +163,7 @@ pub(crate) fn read_error_from_tunnel(skb: Skb, packet: &Packet, vtep: u32, scrat
     if !icmp_quote::read(skb, packet, packet.flow.vni(), scratch) {
         return false;
     }
-    reverse_flow(&scratch.quoted, &mut scratch.arrived.flow);
+    scratch.quoted.reverse_into(&mut scratch.arrived.flow);
     scratch.arrived.vtep = vtep;
     true
 }
@@ -185,7 +177,7 @@ pub(crate) fn from_backend(skb: Skb, packet: &Packet) -> Option<&'static RevVal>
         return None;
     }
 
-    reverse_flow(&scratch.quoted, &mut scratch.reply_flow);
+    scratch.quoted.reverse_into(&mut scratch.reply_flow);
     scratch.reverse = *REVERSE.get(&scratch.reply_flow)?;
     // A backend may report only about its own flow, and only to that flow's client.
     if !same_addr(&packet.flow.saddr, &scratch.reply_flow.saddr)
@@ -202,7 +194,7 @@ pub(crate) fn from_backend(skb: Skb, packet: &Packet) -> Option<&'static RevVal>
         dport: reverse.oport,
         net_proto: 0,
     };
-    reverse_flow(&scratch.inner, &mut scratch.outer);
+    scratch.inner.reverse_into(&mut scratch.outer);
     if !icmp_quote::rewrite(skb, packet, scratch, &scratch.inner) {
         return None;
     }

@@ -20,6 +20,7 @@
 //! | reading packets | [`skb`], [`parse`] |
 //! | choosing a backend | [`balance`], [`affinity`], [`schedule`] |
 //! | translation and delivery | [`deliver`], [`nat`], [`reverse_nat`], [`fib`] |
+//! | flows straight to a task | [`direct_flows`], [`direct_nat`] |
 //! | VXLAN | [`tunnel_send`], [`direct_tunnel`], [`member_check`] |
 //! | ICMP and ARP | [`icmp_answer`], [`icmp_error`], [`neighbour`] |
 //! | defence against floods | [`probation`], [`budget`] |
@@ -45,6 +46,8 @@ mod budget;
 mod clock;
 mod counters;
 mod deliver;
+mod direct_flows;
+mod direct_nat;
 mod direct_tunnel;
 mod fib;
 mod flow_counters;

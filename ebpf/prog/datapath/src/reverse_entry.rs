@@ -100,27 +100,3 @@ pub(crate) fn remove(reply_flow: &Flow, entry: &RevVal) {
 
     REVERSE.remove(reply_flow);
 }
-
-/// Handles a packet that goes straight to a task. The same client port may have reached that task through a
-/// service before, and a leftover entry would give the replies the service's address.
-#[inline(always)]
-pub(crate) fn on_direct(packet: &Packet) {
-    if packet.syn || packet.proto() != TCP {
-        forget_translation(&packet.flow);
-    }
-}
-
-#[inline(never)]
-fn forget_translation(flow: &Flow) {
-    let reply_flow = Flow {
-        saddr: flow.daddr,
-        daddr: flow.saddr,
-        sport: flow.dport,
-        dport: flow.sport,
-        net_proto: flow.net_proto,
-    };
-    // Unlike a removal, a lookup takes no lock.
-    if REVERSE.get(&reply_flow).is_some() {
-        REVERSE.remove(&reply_flow);
-    }
-}

@@ -3,14 +3,15 @@
 //! [`crate::deliver`] calls [`track_request`] for each request that this node translates. The entry's key in the
 //! map `reverse` is the flow of the backend's replies. Two flows can collide on that key, for example if one
 //! client port connects through two nodes. The later flow then gets another client port, as every masqueraded
-//! flow does, and the map `forward` remembers that port.
+//! flow does, and the map `forward` remembers that port. See docs/design/colliding-flows.md.
 //!
 //! A *vtep* is a node's tunnel address. The steps pass their data in the per-CPU [`Scratch`].
 
 use aya_ebpf::helpers::generated::bpf_get_prandom_u32;
 use ebpf_abi::{
-    C_PORT_REWRITTEN, C_REVERSE_NEW, D_NO_PORT, D_SPOOF_MEMBER, Flow, FwdVal, Mac, REV_HAIRPIN, REV_PORT, ROUTE_LOCAL,
-    ROUTE_NODE, ROUTE_VIP, RevVal,
+    C_PORT_REWRITTEN, C_REVERSE_NEW, D_NO_PORT, D_SPOOF_MEMBER, Flow, FwdVal, Mac, REV_HAIRPIN, REV_HOST, REV_PORT,
+    ROUTE_LOCAL, ROUTE_NODE, ROUTE_VIP, RevVal, SvcKey,
+    client_ports::{REV_DIRECT, hash_address, preferred_port},
     flow_state::{CLOSED, NEW, ticks_since},
     options::MASQUERADE,
 };
@@ -20,8 +21,8 @@ use crate::{
     budget::Account,
     clock::now,
     counters::count,
-    flow_counters, gateway,
-    maps::{FORWARD, REVERSE, Scratch, scratch},
+    direct_flows, flow_counters, gateway,
+    maps::{FORWARD, REVERSE, SERVICES, Scratch, config, scratch},
     options,
     parse::{Packet, TCP, same_addr},
     probation, reverse_entry,
@@ -90,7 +91,7 @@ pub(crate) fn track_request(packet: &Packet, reply_flow: &mut Flow, client: &Cli
 /// so that their stack frames do not add up.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn record_reverse() -> u32 {
+pub(crate) extern "C" fn record_reverse() -> u32 {
     let (Some(scratch), Some(arguments)) = (scratch(), arguments::get()) else {
         return 0;
     };
@@ -99,7 +100,11 @@ extern "C" fn record_reverse() -> u32 {
     let mut step = resume_rewritten_flow(&arguments.packet, scratch);
     if step == Step::Unknown {
         (scratch.reply_flow.daddr, scratch.reply_flow.dport) = (visible_client, scratch.reverse.cport);
-        step = claim_port(scratch);
+        step = recover_preferred_port(&arguments.packet, scratch);
+    }
+    if step == Step::Unknown {
+        let is_from_host = is_from_host_to_local_task(scratch);
+        step = claim_port(scratch, is_from_host);
     }
     if step == Step::Free {
         step = insert_entry(scratch);
@@ -123,6 +128,16 @@ enum Step {
 /// Writes the flow's keys and its entry to the scratch.
 #[inline(never)]
 fn prepare_entry(packet: &Packet, reply_flow: &Flow, client: &Client, scratch: &mut Scratch) {
+    describe_flow(packet, client, scratch);
+    scratch.reply_flow = *reply_flow;
+    if client.flags & MASQUERADE != 0 && is_internal_client(&scratch.arrived.flow, reply_flow.vni()) {
+        scratch.reverse.flags &= !MASQUERADE;
+    }
+}
+
+/// Writes the flow's entry, and its key in `forward`, to the scratch.
+#[inline(always)]
+pub(crate) fn describe_flow(packet: &Packet, client: &Client, scratch: &mut Scratch) {
     scratch.reverse = RevVal {
         oaddr: packet.flow.daddr,
         caddr: packet.flow.saddr,
@@ -136,12 +151,8 @@ fn prepare_entry(packet: &Packet, reply_flow: &Flow, client: &Client, scratch: &
     };
     scratch.reverse.set_state(NEW);
 
-    scratch.reply_flow = *reply_flow;
     scratch.arrived.flow = packet.flow;
     scratch.arrived.vtep = client.vtep;
-    if client.flags & MASQUERADE != 0 && is_internal_client(&scratch.arrived.flow, reply_flow.vni()) {
-        scratch.reverse.flags &= !MASQUERADE;
-    }
 }
 
 /// Whether the client is the ingress node itself, or a task on the backend's network.
@@ -180,9 +191,74 @@ fn resume_rewritten_flow(packet: &Packet, scratch: &mut Scratch) -> Step {
     Step::Unknown
 }
 
+/// The port that the flow gets if it cannot keep its own.
+#[inline(always)]
+fn preferred_port_of(entry: &RevVal) -> u16 {
+    preferred_port(
+        entry.cport,
+        hash_address(&entry.oaddr.w, u32::from(entry.oport) ^ entry.vtep),
+    )
+}
+
+/// Continues a flow at its preferred port, after many short flows have evicted its entry from `forward`.
+#[inline(never)]
+fn recover_preferred_port(packet: &Packet, scratch: &mut Scratch) -> Step {
+    if packet.syn || scratch.reverse.flags & MASQUERADE != 0 {
+        return Step::Unknown;
+    }
+
+    scratch.reply_flow.dport = preferred_port_of(&scratch.reverse);
+    if let Some(entry) = REVERSE.get(&scratch.reply_flow)
+        && is_entry_of(entry, packet, scratch.reverse.vtep)
+        && same_addr(&entry.caddr, &scratch.reverse.caddr)
+    {
+        entry.ts = scratch.reverse.ts;
+        remember_port(scratch);
+        return Step::Recorded;
+    }
+    scratch.reply_flow.dport = scratch.reverse.cport;
+    Step::Unknown
+}
+
+/// Whether a flow of this host leads to one of its own tasks, through any node.
+///
+/// The host also reaches these tasks by its routes, where no program sees it. So such a flow leaves its port free for
+/// a direct one, unless the port is privileged, which a backend may require.
+#[inline(never)]
+fn is_from_host_to_local_task(scratch: &Scratch) -> bool {
+    let client = &scratch.reverse.caddr;
+    let is_host = if scratch.reverse.vtep == 0 {
+        scratch.reverse.flags & REV_HOST != 0
+    } else if client.is_v4() {
+        config().is_some_and(|cfg| client.w[3] == cfg.vtep)
+    } else {
+        // The maps name the host's IPv6 addresses only as those of published ports.
+        let port_at_client = SvcKey {
+            addr: *client,
+            vni: 0,
+            port: scratch.reverse.oport,
+            proto: scratch.reply_flow.proto() as u16,
+        };
+        SERVICES.get_ptr(&port_at_client).is_some()
+    };
+
+    is_host
+        && u32::from(u16::from_be(scratch.reverse.cport)) >= FIRST_UNPRIVILEGED_PORT
+        && route_of(scratch.reply_flow.vni(), &scratch.reply_flow.saddr).is_some_and(|route| route.kind == ROUTE_LOCAL)
+}
+
+/// Returns 1 if a direct flow has the key `Scratch::reply_flow`.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn is_held_by_direct_flow() -> u32 {
+    scratch()
+        .is_some_and(|scratch| direct_flows::occupies(&scratch.reply_flow))
+        .into()
+}
+
 /// Finds the client port that the backend will see.
 #[inline(never)]
-fn claim_port(scratch: &mut Scratch) -> Step {
+fn claim_port(scratch: &mut Scratch, is_from_host: bool) -> Step {
     if scratch.reverse.vtep != 0
         && !may_open_flow(&scratch.arrived.flow, scratch.reply_flow.vni(), scratch.reverse.vtep)
         && !gateway::admits_flow_to_vip(&scratch.arrived.flow, scratch.reply_flow.vni(), &scratch.reverse.cmac)
@@ -193,14 +269,27 @@ fn claim_port(scratch: &mut Scratch) -> Step {
 
     if scratch.reverse.flags & MASQUERADE != 0 {
         scratch.reply_flow.daddr = scratch.reverse.oaddr;
-    } else if !is_own_reply(scratch) && try_free_key(&scratch.reply_flow, false) {
-        return Step::Free;
+    } else {
+        let may_keep_port = !is_from_host && scratch.reverse.flags & REV_DIRECT == 0 && !is_own_reply(scratch);
+        if may_keep_port && is_held_by_direct_flow() == 0 && try_free_key(&scratch.reply_flow, false) {
+            return Step::Free;
+        }
+
+        scratch.reply_flow.dport = preferred_port_of(&scratch.reverse);
+        remove_predecessor(scratch);
+        if is_held_by_direct_flow() == 0 && try_free_key(&scratch.reply_flow, false) {
+            scratch.reverse.flags |= REV_PORT;
+            count(C_PORT_REWRITTEN);
+            return Step::Free;
+        }
     }
 
     scratch.reverse.flags |= REV_PORT;
     // Prefer an unused port, since the backend may still hold a closed connection on another.
     if (0..PORT_TRIES).any(|attempt| {
-        draw_random_port(scratch) || (attempt >= PORT_TRIES / 2 && try_free_key(&scratch.reply_flow, true))
+        (draw_random_port(scratch, is_from_host)
+            || (attempt >= PORT_TRIES / 2 && try_free_key(&scratch.reply_flow, true)))
+            && is_held_by_direct_flow() == 0
     }) {
         count(C_PORT_REWRITTEN);
         return Step::Free;
@@ -215,13 +304,24 @@ fn is_own_reply(scratch: &Scratch) -> bool {
     scratch.reverse.flags & REV_HAIRPIN != 0 && reply.sport == reply.dport && reply.dport == scratch.reverse.oport
 }
 
+/// Removes the entry under `scratch.reply_flow` if it is from an earlier connection with this flow's ends.
+#[inline(never)]
+fn remove_predecessor(scratch: &Scratch) {
+    if let (Some(entry), Some(arguments)) = (REVERSE.get(&scratch.reply_flow), arguments::get())
+        && is_entry_of(entry, &arguments.packet, scratch.reverse.vtep)
+        && same_addr(&entry.caddr, &scratch.reverse.caddr)
+    {
+        REVERSE.remove(&scratch.reply_flow);
+    }
+}
+
 /// Puts a random port into `scratch.reply_flow`, and returns whether it is unused.
 #[inline(never)]
-fn draw_random_port(scratch: &mut Scratch) -> bool {
+fn draw_random_port(scratch: &mut Scratch, is_from_host: bool) -> bool {
     // SAFETY: the helper takes no arguments, and has no preconditions.
     let random = unsafe { bpf_get_prandom_u32() };
     // A backend might give well-known ports a meaning. Under a node's address, the ephemeral ports are that node's own.
-    let port = if scratch.reverse.flags & MASQUERADE != 0 {
+    let port = if is_from_host || scratch.reverse.flags & MASQUERADE != 0 {
         FIRST_UNPRIVILEGED_PORT + random % (FIRST_EPHEMERAL_PORT - FIRST_UNPRIVILEGED_PORT)
     } else {
         FIRST_EPHEMERAL_PORT | random
@@ -266,14 +366,19 @@ fn insert_entry(scratch: &Scratch) -> Step {
     count(C_REVERSE_NEW);
 
     if rewritten {
-        let port = FwdVal {
-            ts: scratch.reverse.ts,
-            sport: scratch.reply_flow.dport,
-            pad: scratch.reverse.flags & MASQUERADE,
-        };
-        FORWARD.insert(&scratch.arrived, &port, 0);
+        remember_port(scratch);
     }
     Step::Recorded
+}
+
+#[inline(always)]
+fn remember_port(scratch: &Scratch) {
+    let port = FwdVal {
+        ts: scratch.reverse.ts,
+        sport: scratch.reply_flow.dport,
+        pad: scratch.reverse.flags & MASQUERADE,
+    };
+    FORWARD.insert(&scratch.arrived, &port, 0);
 }
 
 #[inline(always)]

@@ -41,7 +41,7 @@ pub(crate) enum Admission {
 /// Returns the time since boot in units of 1.07 s. They are compared with seconds, so a timeout never ends
 /// early.
 #[inline(always)]
-fn now() -> u32 {
+pub(crate) fn now() -> u32 {
     // SAFETY: the helper takes no arguments, and has no preconditions.
     (unsafe { bpf_ktime_get_ns() } >> 30) as u32
 }

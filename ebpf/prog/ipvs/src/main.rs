@@ -6,15 +6,17 @@
 //! netd attaches this one program as several tc filters on the IPVS data path. Each filter's class id tells
 //! the program its [`role`]. The *ingress* of a flow is the id of the node at which it entered. [`flows`]
 //! tracks flows in the [`maps`], [`rewrite`] changes ports, and [`shortcut`] redirects between the tunnel and
-//! a task.
+//! a task. [`client_ports`] keeps apart the flows that one client sends through this node.
 #![no_std]
 #![no_main]
 #![allow(unreachable_pub, reason = "the macro makes entry points of its own")]
 
+mod client_ports;
 mod flows;
 mod gateway;
 mod maps;
 mod neighbour;
+mod port_claims;
 mod rewrite;
 mod shortcut;
 
@@ -34,15 +36,14 @@ pub fn netd_flows(ctx: TcContext) -> i32 {
     let packet_mark = packet.mark();
     let role = packet.class_id();
 
-    // Parsing is costly, so first settle the packets for which the role and the mark suffice. The others
-    // count as having entered at this node, unless their mark or the shortcut names another.
-    let mut ingress = match role {
-        role::FROM_TASK if packet_mark == mark::OWN_SOURCE => HERE,
+    // Parsing is costly, so first settle the packets for which the role and the mark suffice.
+    match role {
+        role::FROM_TASK if packet_mark == mark::OWN_SOURCE => {}
         // The filters of release 0.1 set this mark without a node id, and keep the ingress node in conntrack.
         // They run until an upgrade has replaced them.
         role::FROM_MEMBER if packet_mark == mark::OUTSIDE => return PASS,
-        role::FROM_MEMBER if packet_mark & mark::KIND == mark::OUTSIDE => packet_mark & !mark::KIND,
-        role::FROM_HERE => HERE,
+        role::FROM_MEMBER | role::FROM_HERE => {}
+        role::FROM_HOST | role::TO_HOST if client_ports::is_watched(packet, role) => {}
         // If the tunnel is confined to a VPN, packets get a stamp at the VPN's device. The VXLAN device drops
         // those without one.
         role::STAMP => {
@@ -50,10 +51,10 @@ pub fn netd_flows(ctx: TcContext) -> i32 {
             return NEXT;
         }
         role::ONLY_STAMPED if !packet.is_stamped() => return DROP,
-        role::FROM_TUNNEL | role::ONLY_STAMPED | role::FROM_VETH.. => HERE,
-        role::FROM_GATEWAY..=role::GATEWAY_REPLIES => HERE,
+        role::FROM_TUNNEL | role::ONLY_STAMPED | role::FROM_VETH.. => {}
+        role::FROM_GATEWAY..=role::GATEWAY_REPLIES => {}
         _ => return NEXT,
-    };
+    }
 
     let mut headers = Headers::default();
     let content = packet.parse(&mut headers);
@@ -61,10 +62,23 @@ pub fn netd_flows(ctx: TcContext) -> i32 {
         return multicast::send::<false>(packet);
     }
 
+    // A packet counts as having entered at this node, unless its mark or the shortcut names another.
+    let mut ingress = HERE;
     let mut task = ShortcutTask::default();
-    match role {
+    // With `role` still in use here, the verifier of Linux 6.1 would check the parser once for each role.
+    match packet.class_id() {
         role::FROM_VETH.. if content == Content::Other => return neighbour::answer(packet, &headers),
-        role::FROM_VETH.. => return shortcut::from_task(packet, &headers, content),
+        role::FROM_VETH.. => {
+            // What the shortcut redirects never meets IPVS.
+            return match shortcut::from_task(packet, &headers, content) {
+                verdict @ (PASS | NEXT) => client_ports::translate(packet, &headers, content, verdict),
+                verdict => verdict,
+            };
+        }
+        role::FROM_MEMBER if packet.mark() & mark::KIND == mark::OUTSIDE => ingress = packet.mark() & !mark::KIND,
+        role::FROM_MEMBER | role::FROM_HOST | role::TO_HOST => {
+            return client_ports::translate(packet, &headers, content, NEXT);
+        }
         role::FROM_TASK => {
             let verdict = from_task(packet, &headers, content);
             // A reply in a known flow has lost this mark. It returns the way that it came, whatever its next hop.

@@ -159,9 +159,14 @@ struct Transport {
 /// Copies word by word. A verifier that checks alignment refuses wider reads of the packet.
 #[inline(always)]
 fn copy_words(address: &[u32; 4]) -> [u32; 4] {
-    // SAFETY: the pointer comes from a reference, so it is aligned and readable.
-    let word = |at: usize| unsafe { core::ptr::read_volatile(&address[at]) };
+    let word = |at: usize| copy_word(&address[at]);
     [word(0), word(1), word(2), word(3)]
+}
+
+#[inline(always)]
+fn copy_word(word: &u32) -> u32 {
+    // SAFETY: the pointer comes from a reference, so it is aligned and readable.
+    unsafe { core::ptr::read_volatile(word) }
 }
 
 /// The start of an IPv6 extension header. The last two fields are those of a fragment header.
@@ -216,10 +221,11 @@ impl Packet {
     }
 
     /// The class id of the filter that runs this program (`cls_bpf_classify`, net/sched/cls_bpf.c).
+    /// Each call reads it anew, and so gives the verifier an unknown value.
     #[inline(always)]
     pub fn class_id(self) -> u32 {
         // SAFETY: the pointer is the program's context, which is valid for the whole run.
-        unsafe { (*self.0).tc_classid }
+        unsafe { (&raw const (*self.0).tc_classid).read_volatile() }
     }
 
     #[inline(always)]
@@ -240,6 +246,23 @@ impl Packet {
     pub fn is_of_family(self, address: &[u32; 4]) -> bool {
         // SAFETY: the pointer is the program's context, which is valid for the whole run.
         address[0] != 0 || unsafe { (*self.0).protocol } == ETH_P_IP
+    }
+
+    /// The last words of the source and the destination address, without parsing the packet. Returns `None` for
+    /// anything but TCP and UDP right behind an IP header in the linear part.
+    #[inline(always)]
+    pub fn last_address_words(self) -> Option<[u32; 2]> {
+        match self.ethertype() {
+            ETH_P_IP => {
+                let ip: &Ipv4 = self.in_place(ETHERNET)?;
+                matches!(ip.protocol, TCP | UDP).then(|| [copy_word(&ip.source), copy_word(&ip.destination)])
+            }
+            ETH_P_IPV6 => {
+                let ip: &Ipv6 = self.in_place(ETHERNET)?;
+                matches!(ip.next, TCP | UDP).then(|| [copy_word(&ip.source[3]), copy_word(&ip.destination[3])])
+            }
+            _ => None,
+        }
     }
 
     /// The destination and the source.

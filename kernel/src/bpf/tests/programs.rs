@@ -231,9 +231,10 @@ fn a_process_on_127_0_0_1_is_seen_as_its_node() {
             let p = Spec::new(proto, "127.0.0.1:40000", "127.0.0.1:80");
             let (_, out) = b.run(Hook::Host, &p.build());
             let out = Read::new(&out);
+            // The port is moved, since the host may use its own for the task's address too.
             assert_eq!(
                 out.ends(),
-                ("198.18.0.1:40000".parse().unwrap(), "10.77.1.2:8080".parse().unwrap())
+                ("198.18.0.1:21171".parse().unwrap(), "10.77.1.2:8080".parse().unwrap())
             );
             let back = b.reply(&out, proto);
             assert_eq!(

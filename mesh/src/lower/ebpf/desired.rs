@@ -250,7 +250,7 @@ impl ServiceBuilder<'_> {
 
     /// Adds the published ports and ranges on this node's addresses of one family.
     fn add_published(&mut self, family: Family) {
-        let default_backends = one_backend_per_task(self.backends, family, None);
+        let default_backends = one_backend_per_task(self.service, self.backends, family, None);
 
         // Send a client task to the backend on the network they share. A UDP reply leaves through that network and
         // takes its interface's address.
@@ -258,7 +258,7 @@ impl ServiceBuilder<'_> {
         let flags = if networks.is_empty() { 0 } else { SVC_NETWORKS };
         self.add_published_for_clients(family, ANY_NETWORK, flags, &default_backends);
         for vni in networks {
-            let backends = one_backend_per_task(self.backends, family, Some(vni));
+            let backends = one_backend_per_task(self.service, self.backends, family, Some(vni));
             self.add_published_for_clients(family, vni.get(), 0, &backends);
         }
     }
@@ -531,15 +531,21 @@ fn with_family<'a>(backends: &[Candidate<'a>], family: Family) -> impl Iterator<
         .filter(move |(_, backend)| backend.address(family).is_some())
 }
 
-/// Selects each task's backend on the network `preferred`, or else its first one.
+/// Selects each task's backend on the network `preferred`, or else the one from which it replies.
 ///
 /// A task is identified by its node and slot. Backends without a slot are all selected.
-fn one_backend_per_task<'a>(backends: &[Candidate<'a>], family: Family, preferred: Option<Vni>) -> Vec<Candidate<'a>> {
+fn one_backend_per_task<'a>(
+    service: &MeshService,
+    backends: &[Candidate<'a>],
+    family: Family,
+    preferred: Option<Vni>,
+) -> Vec<Candidate<'a>> {
+    let rank = |backend: &Backend| (preferred != Some(backend.vni), service.reply_rank(backend.vni));
     let mut by_task: BTreeMap<(NodeId, u32), Candidate<'a>> = BTreeMap::new();
     for (id, backend) in with_family(backends, family) {
         let Some(slot) = backend.slot else { continue };
         let (chosen_id, chosen) = by_task.entry((id.node, slot)).or_insert((id, backend));
-        if preferred == Some(backend.vni) && preferred != Some(chosen.vni) {
+        if rank(backend) < rank(chosen) {
             *chosen_id = id;
             *chosen = backend;
         }

@@ -180,7 +180,7 @@ impl Sizing {
 
     /// The size of the flow maps on a busy node.
     ///
-    /// A flow costs about 340 bytes. So the maps take 2 to 4 % of a small machine, and less of a large one.
+    /// A flow costs about 400 bytes. So the maps take 2 to 5 % of a small machine, and less of a large one.
     fn full_flows(&self) -> u32 {
         const KIB: u64 = 1024;
         let on_small_machine = (self.memory / (16 * KIB)).min(FLOWS_OF_0_1.into());

@@ -303,6 +303,21 @@ fn ipv6_leads_to_backends_that_speak_it() {
 }
 
 #[test]
+fn a_published_port_leads_to_the_network_from_which_tasks_reply() {
+    for (order, expected) in [([4096, 5000], 1), ([5000, 4096], 2)] {
+        let (id, mut second) = backend(2, 1);
+        second.vni = vni(5000);
+        second.slot = Some(1);
+        let mut wanted = web(&["53/udp"], [backend(1, 1), (id, second)]);
+        wanted.services.get_mut(&7).unwrap().reply_networks = order.map(vni).into();
+
+        let mut maps = small();
+        settle(&wanted, &mut maps);
+        assert_eq!(leads_to(&maps, &key("198.18.0.1", 0, 53, 17)), Some([expected].into()));
+    }
+}
+
+#[test]
 fn a_vip_leads_to_its_own_network() {
     let mut other = backend(2, 2);
     other.1.vni = vni(5000);

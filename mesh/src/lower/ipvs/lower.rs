@@ -10,6 +10,7 @@ mod outline;
 mod ranges;
 
 use std::{
+    cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
@@ -581,9 +582,10 @@ impl<'w> PortTargets<'w> {
         let candidates: Vec<_> = candidates_in(backends, family).collect();
         let vip = choose_vip(service, &candidates, family);
 
-        // A task has a backend on each of its networks, all with its slot. Keep the first of them.
+        // A task has a backend on each of its networks, all with its slot. Keep the one from which it replies.
         let mut tasks = BTreeSet::new();
         let mut local = candidates;
+        local.sort_by_key(|candidate| service.reply_rank(candidate.backend.vni));
         local.retain(|Candidate { id, backend, .. }| {
             backend.is_local() && backend.slot.is_none_or(|slot| tasks.insert((id.node, slot)))
         });
@@ -609,7 +611,8 @@ impl<'w> PortTargets<'w> {
     }
 }
 
-/// Chooses the VIP of the network with the most active backends, then the most backends, then the lowest VNI.
+/// Chooses the VIP of the network with the most active backends, then the most backends, then the one from which
+/// tasks reply, then the lowest VNI.
 fn choose_vip(service: &MeshService, candidates: &[Candidate<'_>], family: Family) -> Option<IpAddr> {
     let mut best = None;
     let mut best_score = None;
@@ -627,7 +630,7 @@ fn choose_vip(service: &MeshService, candidates: &[Candidate<'_>], family: Famil
         let active = on_network
             .filter(|candidate| candidate.backend.state == BackendState::Active)
             .count();
-        let score = Some((active, total));
+        let score = Some((active, total, Reverse(service.reply_rank(*vni))));
         if score > best_score {
             best = Some(address);
             best_score = score;

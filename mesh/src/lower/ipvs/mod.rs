@@ -6,6 +6,7 @@
 //! The managers assign the marks, which are equal on all nodes. So a restarted daemon recognises its services, and a
 //! second plan is empty.
 
+mod destinations;
 mod lower;
 mod plan;
 mod refusal;
@@ -15,6 +16,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 
+pub use destinations::{DestinationKey, Destinations};
 pub use lower::{Lowered, PublishedKey, PublishedTarget, Sandbox, VIP_MARKS, VipMarks, lower};
 pub use plan::{IpvsStep, plan, plan_additions};
 pub use refusal::is_refusing_address;

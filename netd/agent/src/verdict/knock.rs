@@ -12,6 +12,7 @@ use std::{
     error::Error,
     io::ErrorKind,
     net::{Ipv4Addr, SocketAddr, SocketAddrV4},
+    ops::RangeInclusive,
     path::PathBuf,
     sync::Arc,
     time::Duration,
@@ -33,6 +34,12 @@ use tokio::{
 };
 
 use crate::Agent;
+
+/// Ports above Linux's ephemeral range. On a port that the task has lately used for the target's service, a knock
+/// would be moved to another one, and the target's guard would not recognise it (docs/design/colliding-flows.md).
+const SOURCE_PORTS: RangeInclusive<u16> = 61_000..=u16::MAX;
+/// After so many taken ports, the kernel chooses one.
+const BIND_ATTEMPTS: usize = 8;
 
 /// The local endpoint whose address a knock borrows.
 struct Source {
@@ -87,7 +94,10 @@ fn prepare_attempt(agent: &Agent, target: &KnockTarget) -> Option<Attempt> {
 
     let namespace = Netns::open(&source.netns).ok()?;
     let socket = netns::run_in(&namespace, TcpSocket::new_v4).ok()?.ok()?;
-    socket.bind((source.address, 0).into()).ok()?;
+    let mut ports = std::iter::repeat_with(|| rand::random_range(SOURCE_PORTS))
+        .take(BIND_ATTEMPTS)
+        .chain([0]);
+    ports.find(|port| socket.bind((source.address, *port).into()).is_ok())?;
     match mark_as_probe(agent, &socket, &source, target) {
         Ok(guarded) => Some(Attempt::Ready { socket, guarded }),
         Err(error) => {

@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
 use cluster::rows::Facts;
 use kernel::fabric::{self, Extent};
-use mesh::ipvs::{IpvsTable, Lowered, lower};
+use mesh::ipvs::{Destinations, IpvsTable, Lowered, lower};
 use model::{Intent, Vni};
 use overlay::{ChangedEndpoints, DesiredOverlay};
 
@@ -171,6 +171,15 @@ impl Ipvs {
         }
         if changes_rules {
             outline = outline.replace(&before, &after)?;
+        }
+        match &mut self.flows {
+            Some(flows) => {
+                let [old, new] = [&change.before, &change.after].map(Destinations::of);
+                outcome.writes += flows.destinations().ok()?.replace(&old, &new).ok()??;
+            }
+            // The first published port loads the flow program.
+            None if !after.published.is_empty() || !after.ranges.is_empty() => return None,
+            None => {}
         }
         self.apply_changed_tables(before, after, outcome);
 

@@ -30,11 +30,17 @@ const HOST_VNI: u32 = 0;
 
 /// Completes a report that has its captured packets. `is_balancer` says whether this node chooses the backend.
 pub(super) fn read(agent: &Agent, session: &Session, probe: &Probe, is_balancer: bool, report: &mut Report) {
-    // A table may know the probe under any of the addresses that it had on this node.
+    // A table may know the probe under any of the addresses that it had on this node. If its client port was
+    // moved, IPVS has the source of a later sighting and the destination of an earlier one.
     let flows: BTreeSet<_> = report
         .requests
         .iter()
-        .map(|sighting| (sighting.packet.from, sighting.packet.to))
+        .flat_map(|source| {
+            report
+                .requests
+                .iter()
+                .map(|destination| (source.packet.from, destination.packet.to))
+        })
         .collect();
     let tables = Tables {
         agent,

@@ -16,7 +16,7 @@ use crate::{
     affinity,
     balance::{Origin, Picked, find_published_port, find_vip_port, find_vip_wildcard, pick_backend},
     counters::{count, drop_packet},
-    deliver, flow_counters, gateway, groups,
+    deliver, direct_nat, flow_counters, gateway, groups,
     hooks::forward,
     icmp_answer, icmp_error,
     maps::{EP_BY_ADDR, EP_CONFIG, EP_EXTRA as EXTRA, REVERSE, config},
@@ -273,9 +273,13 @@ fn forward_in_network(
 ) -> i32 {
     match route.kind {
         ROUTE_NODE => {
-            // This node holds the entries for backends on IPVS nodes.
-            if cfg.flags & CFG_EARLY != 0 {
-                reverse_entry::on_direct(packet);
+            // This node holds the entries for backends on IPVS nodes. The error for an oversized packet must quote
+            // the client's own port.
+            if cfg.flags & CFG_EARLY != 0
+                && !tunnel_send::too_big(skb, cfg, packet)
+                && !direct_nat::translate(skb, packet, parsed, 0)
+            {
+                return SHOT;
             }
             count(C_EP_ROUTED);
             tunnel_send::to_node_checked(skb, cfg, packet, route.vtep, endpoint.vni, &route.mac)
@@ -290,7 +294,9 @@ fn forward_in_network(
             };
             // SAFETY: the kernel frees a removed map entry only after an RCU grace period, so it outlives this run.
             let (ifindex, mac) = unsafe { ((*peer).ifindex, (*peer).mac) };
-            reverse_entry::on_direct(packet);
+            if !direct_nat::translate(skb, packet, parsed, 0) {
+                return SHOT;
+            }
             count(C_EP_ROUTED);
             deliver::to_endpoint(skb, cfg, ifindex, &mac)
         }

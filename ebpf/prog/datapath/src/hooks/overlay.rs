@@ -20,7 +20,7 @@ use crate::{
     affinity,
     balance::has_published_source,
     counters::{count, drop_packet},
-    deliver, fib, flow_counters, gateway, groups, icmp_error,
+    deliver, direct_nat, fib, flow_counters, gateway, groups, icmp_error,
     maps::{EP_BY_ADDR, EP_BY_MAC, REVERSE, TARGETS, Target, config, scratch},
     member_check, mss, nat,
     parse::{Packet, Parsed, addr_of_family, parse},
@@ -151,7 +151,9 @@ fn to_this_node(
             match route_of(vni, &packet.flow.saddr) {
                 Some(route) => {
                     if route.kind == ROUTE_NODE && route.vtep == vtep {
-                        reverse_entry::on_direct(packet);
+                        if !direct_nat::translate(skb, packet, parsed, vtep) {
+                            return Ok(SHOT);
+                        }
                     } else if route.kind != ROUTE_VIP || !reply_check::admits_vip(skb, cfg, packet, parsed, vtep) {
                         return Ok(drop_packet(D_SPOOF_MEMBER));
                     }

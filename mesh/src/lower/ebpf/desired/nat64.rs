@@ -120,7 +120,7 @@ impl<'a> ServiceBuilder<'a> {
     }
 
     fn ipv4_candidates(&self, host_mode: bool) -> Vec<Candidate<'a>> {
-        let mut candidates = one_backend_per_task(self.backends, Family::V4, None);
+        let mut candidates = one_backend_per_task(self.service, self.backends, Family::V4, None);
         candidates.retain(|(_, backend)| !host_mode || backend.is_local());
         candidates
     }
@@ -149,7 +149,7 @@ impl<'a> ServiceBuilder<'a> {
 
     /// A task on several networks needs an IPv6 address on only one of them.
     fn has_task_without_ipv6(&self) -> bool {
-        let count_tasks = |family| one_backend_per_task(self.backends, family, None).len();
+        let count_tasks = |family| one_backend_per_task(self.service, self.backends, family, None).len();
         self.backends.iter().any(|(_, backend)| backend.v6.is_none())
             && count_tasks(Family::V6) < count_tasks(Family::V4)
     }

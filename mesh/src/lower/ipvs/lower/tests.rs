@@ -273,6 +273,24 @@ fn a_service_on_two_networks_is_balanced_on_each_and_entered_by_the_fuller() {
 }
 
 #[test]
+fn a_published_port_leads_to_the_network_from_which_tasks_reply() {
+    for (port, order, expected) in [
+        ("53/udp", [APP, DB], "10.77.0.2"),
+        ("53/udp", [DB, APP], "10.78.0.9"),
+        ("53/udp,mode=host", [APP, DB], "10.77.1.1"),
+        ("53/udp,mode=host", [DB, APP], "10.78.1.1"),
+    ] {
+        let mut two = on_db(service(&[(port, 1)], [backend(1, APP, 1), backend(1, DB, 1)]));
+        two.reply_networks = order.map(vni).into();
+
+        let lowered = lower(&wanted([two]));
+        let target = lowered.published.values().next().unwrap();
+        assert_eq!(target.v4.unwrap().to_string(), expected, "{port} {order:?}");
+        assert!(target.v6.is_some(), "IPv6 uses the only network that has it");
+    }
+}
+
+#[test]
 fn ports_of_mode_host_lead_to_a_task_of_this_node() {
     let mut s = service(
         &[("80:8080,mode=host", 1)],

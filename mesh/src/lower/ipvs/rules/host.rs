@@ -193,6 +193,7 @@ impl HostRules {
         self.guard_link_local(&mut rules);
         self.check_outside_sources(&mut rules);
 
+        self.guard_host_from_internal_networks(&mut rules);
         self.enforce_allow_lists(&mut rules);
         self.mark_replies(&mut rules);
         self.mark_translated_replies(&mut rules);
@@ -346,6 +347,14 @@ impl HostRules {
                 [Match::To(loopback.into())],
                 Action::Return,
             );
+        }
+    }
+
+    /// Keeps the tasks of internal networks from the host's own servers, which the forward chain does not cover.
+    fn guard_host_from_internal_networks(&self, rules: &mut Rules) {
+        for internal in self.networks.iter().filter(|network| !network.outside) {
+            let matches = [Match::In(Device::named(&internal.device)), Match::New, Match::Local];
+            rules.add(TableName::Mangle, Hook::Prerouting, matches, Action::Drop);
         }
     }
 

@@ -154,6 +154,7 @@ impl<'a> MeshInputs<'a> {
             ports: service.ports.values().map(|port| mesh_port(port, self.host)).collect(),
             ranges: ranges.iter().map(|range| mesh_range(range, self.host)).collect(),
             nat64: nat64::for_service(self.intent, self.host, Some(name), service.networks()),
+            reply_networks: reply_networks(self.intent, service),
             ..mesh::MeshService::default()
         };
 
@@ -368,6 +369,20 @@ fn has_listener(endpoint: EndpointFact<'_>, proto: Proto) -> bool {
 fn udp_mark(network: &Network, vip: Vip) -> Option<u32> {
     let mark = (mesh::ipvs::VIP_MARKS - 1).checked_sub(network.offset(vip.v4)?)?;
     (mark / BLOCK >= network.block_numbers().end).then_some(mark)
+}
+
+/// Computes [`mesh::MeshService::reply_networks`]. TCP replies from the address that was asked, so it needs none.
+fn reply_networks(intent: &Intent, service: &Service) -> Vec<model::Vni> {
+    let of_ports = service.ports.values().map(|port| port.spec.proto);
+    let of_ranges = service.spec.fields.port_ranges.iter().map(|range| range.proto);
+    if !of_ports.chain(of_ranges).any(|proto| proto == Proto::Udp) {
+        return Vec::new();
+    }
+
+    let names = service.spec.networks.iter();
+    let mut networks = Vec::from_iter(names.filter_map(|name| intent.networks.get(name)));
+    networks.sort_by_key(|network| network.internal);
+    networks.iter().map(|network| network.vni).collect()
 }
 
 /// A node's balancing weight, from its label.

@@ -1,0 +1,450 @@
+//! Decides which client port a flow has in the sandbox, and remembers it.
+//!
+//! IPVS has not chosen the backend yet, so a flow *claims* its client port for all tasks of its service, at its target
+//! port. The flows that go straight to tasks share one claim, since they cannot meet each other. A new flow that
+//! finds another destination's claim is *moved*. In a [`FlowKey`] here, `task` is the peer as the client addresses it.
+//!
+//! | entry | key | says |
+//! |---|---|---|
+//! | flow | the flow with the client's own port | its port in the sandbox, and its claim |
+//! | way back | a moved flow with its port in the sandbox | the client's own port |
+//! | claim | client, port in the sandbox, service and target port | who holds it |
+//!
+//! The entries of established TCP connections stand in [`OPEN`], where short flows cannot evict them. All others
+//! stand in [`RECENT`], and count until IPVS has certainly forgotten their flow.
+//!
+//! The larger steps are global functions, which the verifier checks only once. They share the per-CPU [`Work`].
+
+use aya_ebpf::{
+    bindings::BPF_F_NO_PREALLOC,
+    btf_maps::{Array, HashMap, LruHashMap, PerCpuArray},
+    macros::btf_map,
+};
+use ebpf_abi::{
+    client_ports::{
+        ADDRESS_CELLS, CLOSED_TCP_CELL, Destination, IDLE_UDP_CELL, MAX_DESTINATIONS, MOVED_PORTS, address_cell,
+        hash_address, preferred_port,
+    },
+    ipvs::{FlowKey, TargetKey},
+};
+use packet::{ACK, FIN, RST, SYN, TCP, UDP};
+
+use crate::flows::now;
+
+/// The event of an ICMP error. Any other event holds the packet's TCP flags.
+pub(crate) const ICMP_ERROR: u32 = 0x100;
+/// The result for a packet that must be dropped.
+pub(crate) const NO_PORT: u32 = u32::MAX;
+
+// Flags in a key's `protocol`.
+/// The client is no task. So a task cannot touch its entries by forging its address.
+pub(crate) const BEHIND_HOST: u32 = 0x100;
+const WAY_BACK: u32 = 0x200;
+const CLAIM: u32 = 0x400;
+
+/// The holder of a claim for flows that go straight to tasks. Other holders are hashes of a destination.
+const TASKS: u32 = 0;
+const PORT_ATTEMPTS: u32 = 16;
+/// IPVS keeps a connection in TIME-WAIT, and an SCTP association, for these times. No setting changes them.
+const TIME_WAIT_S: u32 = 120;
+const SCTP_S: u32 = 900;
+
+// The states of a flow.
+/// A TCP handshake, or a flow of another protocol.
+const UNCONFIRMED: u16 = 0;
+const ESTABLISHED: u16 = 1;
+const CLOSED: u16 = 2;
+
+/// A flow. Its way back and its claim are copies with the differences that the fields name.
+#[repr(C)]
+#[derive(Clone, Copy)]
+struct Entry {
+    last_seen: u32,
+    service: u32,
+    holder: u32,
+    target: u16,
+    /// The port in the sandbox. In a way back, the client's own.
+    port: u16,
+    state: u16,
+    /// In a claim in [`OPEN`]: how many connections share it.
+    connections: u16,
+}
+
+#[repr(C)]
+struct Work {
+    /// The flow at hand.
+    key: FlowKey,
+    flow: Entry,
+    /// Room for one of its other entries.
+    other_key: FlowKey,
+    other: Entry,
+}
+
+#[btf_map(name = "destinations")]
+static DESTINATIONS: HashMap<TargetKey, Destination, MAX_DESTINATIONS, { BPF_F_NO_PREALLOC as usize }> = HashMap::new();
+#[btf_map(name = "port_timeouts")]
+static TIMEOUTS: Array<u32, 2> = Array::new();
+#[btf_map(name = "open_ports")]
+static OPEN: LruHashMap<FlowKey, Entry, 65_536> = LruHashMap::new();
+#[btf_map(name = "recent_ports")]
+static RECENT: LruHashMap<FlowKey, Entry, 131_072> = LruHashMap::new();
+/// Not 0 in the cell of each peer to which a flow was ever moved. Tasks' flows have cells of their own, so that
+/// they do not slow down the traffic from outside.
+#[btf_map(name = "has_moved")]
+static HAS_MOVED: Array<u32, { 2 * ADDRESS_CELLS }> = Array::new();
+#[btf_map(name = "port_work")]
+static WORK: PerCpuArray<Work, 1> = PerCpuArray::new();
+
+#[inline(always)]
+fn work() -> Option<&'static mut Work> {
+    // SAFETY: the cell is this CPU's own.
+    WORK.get_ptr_mut(0).map(|work| unsafe { &mut *work })
+}
+
+/// The place for the flow that [`port_for_peer`] and [`port_for_client`] handle.
+#[inline(always)]
+pub(crate) fn flow_key() -> Option<&'static mut FlowKey> {
+    Some(&mut work()?.key)
+}
+
+/// Returns false if no flow to the peer whose address ends in `last_word` is moved. Of `flags`, only
+/// [`BEHIND_HOST`] counts.
+#[inline(always)]
+pub(crate) fn has_moved_flows(last_word: u32, flags: u32) -> bool {
+    HAS_MOVED
+        .get(moved_cell(last_word, flags))
+        .is_some_and(|cell| *cell != 0)
+}
+
+#[inline(always)]
+fn moved_cell(last_word: u32, flags: u32) -> u32 {
+    2 * address_cell(last_word) + u32::from(flags & BEHIND_HOST != 0)
+}
+
+/// Tracks a client's packet. Returns its client port in the sandbox, or [`NO_PORT`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub(crate) extern "C" fn port_for_peer(event: u32) -> u32 {
+    let Some(work) = work() else { return NO_PORT };
+    let own_port = work.key.client_port;
+    let is_tcp = is_tcp(&work.key);
+    let is_syn = event as u8 & (SYN | ACK) == SYN;
+
+    if let Some(flow) = find(&work.key) {
+        work.flow = *flow;
+        if event == ICMP_ERROR {
+            return work.flow.port.into();
+        }
+        if is_syn {
+            if flow.state == ESTABLISHED {
+                save_flow(CLOSED.into());
+            }
+        } else if is_tcp || is_live(&work.key, flow) {
+            continue_flow(flow, is_tcp, event);
+            return flow_port();
+        }
+    }
+
+    // A connection may be older than this program, or than its peer's readiness. It is adopted with its port, unless
+    // this end looks like the server, whose port needs no claim.
+    let is_midstream = is_tcp && !is_syn;
+    let is_adoptable =
+        event as u8 & (SYN | FIN | RST) == 0 && u16::from_be(own_port) > u16::from_be(work.key.task_port);
+    if event == ICMP_ERROR || (is_midstream && !is_adoptable) {
+        return own_port.into();
+    }
+    open_flow(u32::from(!is_midstream))
+}
+
+/// Tracks a packet to a client. Returns the client's own port.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub(crate) extern "C" fn port_for_client(event: u32) -> u32 {
+    let Some(work) = work() else { return NO_PORT };
+    let arrived_port = work.key.client_port;
+    let is_tcp = is_tcp(&work.key);
+
+    if has_moved_flows(work.key.task[3], work.key.protocol) {
+        work.select_way_back(arrived_port);
+        if let Some(way_back) = find(&work.other_key)
+            && (is_tcp || is_live(&work.key, way_back))
+        {
+            work.key.client_port = way_back.port;
+        }
+    }
+    let own_port = work.key.client_port;
+    if event == ICMP_ERROR || (is_tcp && event as u8 & RST == 0) {
+        return own_port.into();
+    }
+
+    match find(&work.key) {
+        Some(flow) if flow.port == arrived_port => {
+            work.flow = *flow;
+            continue_flow(flow, is_tcp, event);
+        }
+        // The peer has addressed the client's own port, and expects the answer from there.
+        _ if !is_tcp && own_port == arrived_port => {
+            open_flow(0);
+        }
+        _ => {}
+    }
+    own_port.into()
+}
+
+#[inline(always)]
+fn flow_port() -> u32 {
+    work().map_or(NO_PORT, |work| work.flow.port.into())
+}
+
+/// Records a further packet of `flow`, of which [`Work`] must have a copy.
+#[inline(always)]
+fn continue_flow(flow: &Entry, is_tcp: bool, event: u32) {
+    let state = if event as u8 & (FIN | RST) != 0 {
+        CLOSED
+    } else if is_tcp && flow.state == UNCONFIRMED {
+        ESTABLISHED
+    } else {
+        flow.state
+    };
+    if state != flow.state || flow.last_seen != now() {
+        save_flow(state.into());
+    }
+}
+
+/// Enters a new flow, and moves it if it must and `may_move` is not 0. Returns its port in the sandbox, or
+/// [`NO_PORT`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn open_flow(may_move: u32) -> u32 {
+    let Some(work) = work() else { return NO_PORT };
+    let own_port = work.key.client_port;
+    if !work.describe_new_flow() {
+        // The destination may have belonged to a service when an earlier flow had these ports.
+        if has_moved_flows(work.key.task[3], work.key.protocol) {
+            let _ = RECENT.remove(&work.key);
+        }
+        return own_port.into();
+    }
+
+    let mut port = own_port;
+    if may_move != 0 && is_port_free(own_port.into()) == 0 {
+        port = find_other_port(own_port, work.flow.holder);
+        // Without another port the flow takes its chance, unless it could break an established connection.
+        work.select_claim(own_port);
+        if port == own_port && OPEN.get_ptr(&work.other_key).is_some() {
+            return NO_PORT;
+        }
+    }
+
+    if port != own_port {
+        if let Some(cell) = HAS_MOVED.get_ptr_mut(moved_cell(work.key.task[3], work.key.protocol)) {
+            // SAFETY: a cell of an array lives as long as the map.
+            unsafe { *cell = 1 };
+        }
+    } else if has_moved_flows(work.key.task[3], work.key.protocol) {
+        // The way back of an expired flow would divert this one's replies.
+        work.select_way_back(own_port);
+        let _ = RECENT.remove(&work.other_key);
+    }
+
+    work.flow.port = port;
+    save_flow(UNCONFIRMED.into());
+    port.into()
+}
+
+/// Returns a free port, or else `own_port`. The sequence depends only on the flow, so a repeated SYN or a flow that
+/// has lost its entry finds its port again.
+#[inline(always)]
+fn find_other_port(own_port: u16, holder: u32) -> u16 {
+    const FIRST: u32 = MOVED_PORTS.start as u32;
+    let mut port = preferred_port(own_port, holder);
+    let mut random = holder ^ u32::from(own_port);
+    // Opaque, or the compiler unrolls the loop.
+    for _ in 0..core::hint::black_box(PORT_ATTEMPTS) {
+        if is_port_free(port.into()) != 0 {
+            return port;
+        }
+        // The generator of Numerical Recipes; its high bits are the good ones.
+        random = random.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
+        port = ((FIRST + (random >> 12) % (65_536 - FIRST)) as u16).to_be();
+    }
+    own_port
+}
+
+/// Returns 1 if the flow at hand can have `port` in the sandbox without meeting another flow.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn is_port_free(port: u32) -> u32 {
+    let Some(work) = work() else { return 0 };
+    let port = port as u16;
+    let own_port = work.key.client_port;
+
+    work.select_claim(port);
+    if find_live(&work.other_key).is_some_and(|claim| claim.holder != work.flow.holder) {
+        return 0;
+    }
+
+    // A claim does not keep apart two flows to one destination, of which one is moved to the other's port.
+    if has_moved_flows(work.key.task[3], work.key.protocol) {
+        work.select_way_back(port);
+        if find_live(&work.other_key).is_some_and(|way_back| way_back.port != own_port) {
+            return 0;
+        }
+    }
+    if port == own_port {
+        return 1;
+    }
+    work.select_flow(port);
+    u32::from(find_live(&work.other_key).is_none())
+}
+
+/// Writes all entries of the flow at hand, with a new state and the present time.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn save_flow(state: u32) -> u32 {
+    let Some(work) = work() else { return 0 };
+    let was_open = work.flow.state == ESTABLISHED;
+    let is_open = state as u16 == ESTABLISHED;
+    work.flow.state = state as u16;
+    work.flow.last_seen = now();
+    store(&work.key, &work.flow, was_open);
+
+    work.other = work.flow;
+    if work.flow.port != work.key.client_port {
+        work.select_way_back(work.flow.port);
+        work.other.port = work.key.client_port;
+        store(&work.other_key, &work.other, was_open);
+    }
+
+    // A flow that was not allowed to move may find another holder's claim, and leaves it alone.
+    work.select_claim(work.flow.port);
+    let claim = find_live(&work.other_key);
+    let mut connections = 0;
+    if let Some(claim) = claim {
+        if claim.holder != work.flow.holder {
+            return 0;
+        }
+        connections = claim.connections;
+    }
+
+    let of_others = connections.saturating_sub(was_open.into());
+    work.other.connections = of_others.saturating_add(is_open.into());
+    if of_others != 0 {
+        work.other.state = ESTABLISHED;
+    }
+    store(&work.other_key, &work.other, connections != 0);
+    0
+}
+
+/// Writes an entry to the map for its state. An entry in [`OPEN`] hides its older copy in [`RECENT`], which stays so
+/// that another CPU always finds one of them.
+#[inline(never)]
+fn store(key: &FlowKey, entry: &Entry, was_open: bool) {
+    let is_open = entry.state == ESTABLISHED;
+    let present = if is_open {
+        OPEN.get_ptr_mut(key)
+    } else {
+        RECENT.get_ptr_mut(key)
+    };
+    if let Some(present) = present {
+        // SAFETY: the memory of an LRU map's value stays valid for this run.
+        unsafe { *present = *entry };
+    } else if is_open {
+        let _ = OPEN.insert(key, entry, 0);
+    } else {
+        let _ = RECENT.insert(key, entry, 0);
+    }
+
+    if was_open && !is_open {
+        let _ = OPEN.remove(key);
+    }
+}
+
+impl Work {
+    /// Fills `flow` from the flow's destination. Returns false if that belongs to no service.
+    #[inline(always)]
+    fn describe_new_flow(&mut self) -> bool {
+        let mut key = TargetKey {
+            address: self.key.task,
+            port: self.key.task_port,
+            protocol: u16::from(self.key.protocol as u8),
+        };
+        let found = DESTINATIONS.get_ptr(&key).or_else(|| {
+            key.port = 0;
+            key.protocol = 0;
+            DESTINATIONS.get_ptr(&key)
+        });
+        let Some(destination) = found else { return false };
+        // SAFETY: the kernel frees a removed entry only after an RCU grace period, so it outlives this run.
+        let destination = unsafe { &*destination };
+
+        self.flow.service = destination.service;
+        self.flow.state = UNCONFIRMED;
+        self.flow.target = match destination.target {
+            0 => self.key.task_port,
+            target => target,
+        };
+        self.flow.holder = match destination.is_task {
+            0 => hash_address(&self.key.task, self.key.task_port.into()) | 1,
+            _ => TASKS,
+        };
+        true
+    }
+
+    /// Sets `other_key` to the flow from another port of this client to the same peer.
+    #[inline(always)]
+    fn select_flow(&mut self, port: u16) {
+        self.other_key = self.key;
+        self.other_key.client_port = port;
+    }
+
+    #[inline(always)]
+    fn select_way_back(&mut self, port: u16) {
+        self.select_flow(port);
+        self.other_key.protocol |= WAY_BACK;
+    }
+
+    #[inline(always)]
+    fn select_claim(&mut self, port: u16) {
+        self.select_flow(port);
+        self.other_key.task = [self.flow.service, 0, 0, 0];
+        self.other_key.task_port = self.flow.target;
+        self.other_key.protocol |= CLAIM;
+    }
+}
+
+#[inline(always)]
+fn is_tcp(key: &FlowKey) -> bool {
+    key.protocol as u8 == TCP
+}
+
+#[inline(always)]
+fn find(key: &FlowKey) -> Option<&'static Entry> {
+    let open = if is_tcp(key) { OPEN.get_ptr(key) } else { None };
+    // SAFETY: the memory of an LRU map's value stays valid for this run.
+    open.or_else(|| RECENT.get_ptr(key)).map(|entry| unsafe { &*entry })
+}
+
+#[inline(always)]
+fn find_live(key: &FlowKey) -> Option<&'static Entry> {
+    find(key).filter(|entry| is_live(key, entry))
+}
+
+/// Whether IPVS or the backend may still know the entry's flow.
+#[inline(always)]
+fn is_live(key: &FlowKey, entry: &Entry) -> bool {
+    if entry.state == ESTABLISHED {
+        return true;
+    }
+
+    let seconds = match key.protocol as u8 {
+        TCP => TIMEOUTS
+            .get(CLOSED_TCP_CELL)
+            .map_or(0, |seconds| *seconds)
+            .max(TIME_WAIT_S),
+        UDP => TIMEOUTS.get(IDLE_UDP_CELL).map_or(0, |seconds| *seconds),
+        _ => SCTP_S,
+    };
+    // The kernel's timers fire up to an eighth late.
+    now().saturating_sub(entry.last_seen) <= seconds + seconds / 8 + 1
+}
