@@ -127,7 +127,7 @@ pub struct ShortcutTask {
     /// The network's only subnet of that family.
     pub subnet: Addr,
     pub netmask: Addr,
-    /// Ifindex of the task's veth in the sandbox.
+    /// Ifindex of the task's veth in the sandbox, perhaps with [`Self::NO_SHORTCUT`].
     pub veth: u32,
     /// Ifindex of the VXLAN device that sends. Its low 24 bits are the VNI.
     pub tunnel: u32,
@@ -136,6 +136,21 @@ pub struct ShortcutTask {
 }
 
 impl ShortcutTask {
+    /// A bit of `veth` that no ifindex has.
+    pub const NO_SHORTCUT: u32 = 1 << 31;
+
+    /// An entry that only says whose address this is.
+    ///
+    /// The shortcut takes none of its packets, also in older releases: no device matches `veth`, and no source lies
+    /// outside the subnet.
+    pub fn without_shortcut(veth: u32, vni: u32) -> Self {
+        ShortcutTask {
+            veth: veth | Self::NO_SHORTCUT,
+            tunnel: vni,
+            ..Self::default()
+        }
+    }
+
     /// Whether `address` lies in the subnet of the task's network.
     #[inline(always)]
     pub fn is_in_subnet(&self, address: &[u32; 4]) -> bool {

@@ -39,6 +39,7 @@ const TARGET_RANGES: &str = "target_ranges";
 const GATEWAYS: &str = "gateways";
 const TASKS: &str = "tasks";
 const MEMBERS: &str = "members";
+const PORT_DROPS: &str = "port_drops";
 const FACTORS: &str = "crc_factors";
 
 static PINNED: PinnedProgram = PinnedProgram {
@@ -57,7 +58,10 @@ static PINNED: PinnedProgram = PinnedProgram {
         ipvs_destinations::WATCHED,
         ipvs_destinations::TIMEOUTS,
         "open_ports",
+        "moved_ports",
         "recent_ports",
+        "datagram_ports",
+        PORT_DROPS,
         "has_moved",
         multicast::NETWORKS,
         multicast::RECEIVERS,
@@ -91,6 +95,7 @@ pub struct FlowProgram {
     targets: MirroredMap<TargetKey, u32>,
     ranges: MirroredMap<TargetRangeKey, u32>,
     destinations: DestinationMaps,
+    port_drops: OwnedFd,
     gateways: MirroredMap<GatewayKey, Place>,
     tasks: MirroredMap<Addr, ShortcutTask>,
     members: MirroredMap<u32, Mac>,
@@ -109,6 +114,7 @@ impl FlowProgram {
             targets: MirroredMap::open(TARGETS, PINNED.map(dir, TARGETS)?)?,
             ranges: MirroredMap::open(TARGET_RANGES, PINNED.map(dir, TARGET_RANGES)?)?,
             destinations: DestinationMaps::open(|name| PINNED.map(dir, name))?,
+            port_drops: PINNED.map(dir, PORT_DROPS)?,
             gateways: MirroredMap::open(GATEWAYS, PINNED.map(dir, GATEWAYS)?)?,
             tasks: MirroredMap::open(TASKS, PINNED.map(dir, TASKS)?)?,
             members: MirroredMap::open_array(MEMBERS, PINNED.map(dir, MEMBERS)?)?,
@@ -137,6 +143,13 @@ impl FlowProgram {
             self.is_stale = false;
         }
         Ok(())
+    }
+
+    /// How many packets were dropped because their flow found no free client port.
+    pub fn port_drops(&self) -> Result<u64, BpfError> {
+        sys::possible_cpus()
+            .and_then(|cpus| sys::lookup_per_cpu(self.port_drops.as_fd(), 0, cpus))
+            .map_err(map_error(PORT_DROPS, "read"))
     }
 
     /// The maps of the destinations whose flows can collide.

@@ -47,7 +47,7 @@ pub(crate) struct Ipvs {
     netns_dir: PathBuf,
     /// Folder of the flow program's pins.
     pin_dir: PathBuf,
-    /// Loaded for the node's first endpoint or published port, since its maps take about 68 MiB.
+    /// Loaded for the node's first endpoint or published port, since its maps take about 78 MiB.
     flows: Option<FlowProgram>,
     abilities: Abilities,
     host: NamespaceFirewall<rules::HostRules>,
@@ -245,7 +245,9 @@ impl Ipvs {
         for network in self.networks.values_mut() {
             sum += network.ipvs.counted()?;
         }
+        let port_drops = self.flows.as_ref().map_or(Ok(0), FlowProgram::port_drops)?;
         let named = [
+            ("drop_no_free_client_port", port_drops),
             ("ipvs_flows", sum.flows),
             ("ipvs_packets_to_backends", sum.packets_in),
             ("ipvs_packets_from_backends", sum.packets_out),
@@ -302,9 +304,13 @@ impl Ipvs {
         if extent == Extent::Additions {
             last = None;
         }
-        // A published port needs the flow program, and so its filters, also on a node without endpoints.
-        if self.flows.is_none() && pass.intent.services.values().any(has_published_port) {
-            self.flows = Some(FlowProgram::open(&self.pin_dir)?);
+        // A node without endpoints adopts an earlier run's flow program, and loads it for a published port. If that
+        // fails, the node still forwards all flows that do not collide.
+        if self.flows.is_none() && (self.pin_dir.exists() || pass.intent.services.values().any(has_published_port)) {
+            match FlowProgram::open(&self.pin_dir) {
+                Ok(flows) => self.flows = Some(flows),
+                Err(e) => outcome.problems.push(chain(&e)),
+            }
             last = None;
         }
         let resync = std::mem::take(&mut self.resync_due);
@@ -430,10 +436,10 @@ impl Ipvs {
         })
     }
 
-    /// Loads the flow program once a device needs it, or adopts the one that an earlier run has pinned.
+    /// Loads the flow program once a device needs it.
     fn open_flow_program_if_needed(&mut self, desired: &DesiredOverlay) -> Result<(), KernelError> {
         let is_needed = !desired.endpoints.is_empty() || desired.protection.stamping_device().is_some();
-        if self.flows.is_none() && (is_needed || self.pin_dir.exists()) {
+        if self.flows.is_none() && is_needed {
             self.flows = Some(FlowProgram::open(&self.pin_dir)?);
             // The new maps need all services, not only the changed ones.
             self.host.installed = None;

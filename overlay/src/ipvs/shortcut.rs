@@ -1,8 +1,8 @@
 //! Computes the map entries for the *shortcut*, the fast path of the IPVS data path's eBPF program.
 //!
 //! The shortcut redirects packets straight between a network's VXLAN device and a task's veth
-//! (docs/design/datapaths.md, "The shortcut"). A missing entry costs only speed: its packets take the tc filters
-//! and routes of the *sandbox*, the network's own namespace.
+//! (docs/design/datapaths.md, "The shortcut"). Other packets take the tc filters and routes of the *sandbox*, the
+//! network's own namespace. An address without a shortcut gets an entry too, by which the program knows its owner.
 
 use std::{collections::BTreeMap, net::IpAddr, path::Path};
 
@@ -49,16 +49,20 @@ pub fn shortcuts_of_part(
     };
 
     let networks = distinct_networks(desired);
-    let mut tasks = Vec::new();
+    let mut tasks = BTreeMap::new();
     for (id, endpoint) in &part.endpoints {
         let vni = endpoint.vni;
-        let Some(network) = networks.get(&vni) else { continue };
         let Some(ObservedSandbox::Ours(sandbox)) = observed.sandboxes.get(&names::sandbox(folder, vni)) else {
             continue;
         };
         let Some(veth) = ifindex_if_up(sandbox, &names::veth(id)) else {
             continue;
         };
+        for address in endpoint.all_addresses() {
+            tasks.insert(encode_address(address), ShortcutTask::without_shortcut(veth, vni.get()));
+        }
+
+        let Some(network) = networks.get(&vni) else { continue };
         let Some(tunnel) = ifindex_if_up(sandbox, &desired.protection.sending().network_device(vni)) else {
             continue;
         };
@@ -78,7 +82,7 @@ pub fn shortcuts_of_part(
                 mac: ebpf_abi::mac(endpoint.mac.0),
                 node_mac: ebpf_abi::mac(node.mac.0),
             };
-            tasks.push((encode_address(address), task));
+            tasks.insert(encode_address(address), task);
         }
     }
 

@@ -100,7 +100,14 @@ fn a_task_has_a_shortcut_only_where_the_program_can_check_its_packets() {
     let mut k = Kernel::new(&["/t"]);
     let p = planned(&d, &mut k);
     k.run(&p).unwrap();
-    let addresses = |d: &DesiredOverlay, k: &Kernel| shortcuts(d, &k.seen, Path::new("/n")).tasks.len();
+    let addresses = |d: &DesiredOverlay, k: &Kernel| {
+        let tasks = shortcuts(d, &k.seen, Path::new("/n")).tasks;
+        assert_eq!(tasks.len(), 2, "each address has an owner");
+        tasks
+            .values()
+            .filter(|task| task.veth & ebpf_abi::ipvs::ShortcutTask::NO_SHORTCUT == 0)
+            .count()
+    };
     assert_eq!(addresses(&d, &k), 0, "the tunnel's index lacks the VNI");
     let sandbox = k.space(&Ns::Sandbox("/n/net-4096".into())).unwrap();
     sandbox.links.get_mut("nx4096").unwrap().index = 0x4e00_1000;

@@ -4,12 +4,18 @@
     pairs PORT TO...         tries each ordered pair of destinations, from PORT and the following ports
     refused PORT TO...       each destination must refuse a datagram from PORT
     kept PORT TO...          the task behind each destination must see PORT itself
+    peers PORT VIP TASK      joins through the VIP from the served port, and then talks to the task as its peer
+    forge PORT SOURCE TO     sends a datagram from another task's address
+    evict 0                  empties the flow program's maps that ordinary TCP connections can fill
     hold PORT FILE TO...     uses the same flows before and after FILE, which it creates, is removed
 """
 
+import glob
 import itertools
+import json
 import os
 import socket
+import subprocess
 import sys
 import threading
 import time
@@ -150,6 +156,30 @@ def kept(port, *destinations):
         assert ask(sock) == port, sock
 
 
+def peers(_port, vip, task):
+    with bound(parse(vip)[0], SOCK_DGRAM, SERVED) as sock:
+        for to in (vip, task, vip, task):
+            sock.connect(parse(to))
+            seen = ask(sock)
+            assert to == vip or seen == SERVED, seen
+
+
+def forge(port, source, to):
+    with socket.socket(socket.AF_INET, SOCK_DGRAM) as sock:
+        sock.setsockopt(socket.SOL_IP, socket.IP_TRANSPARENT, 1)
+        sock.bind((source, port))
+        sock.sendto(b"forged", parse(to))
+
+
+def evict(_port):
+    for name in ("open_ports", "recent_ports"):
+        [pin] = glob.glob(f"/sys/fs/bpf/**/*{name}*", recursive=True)
+        entries = json.loads(subprocess.check_output(["bpftool", "-j", "map", "dump", "pinned", pin]))
+        assert entries, name
+        lines = [f"map delete pinned {pin} key {' '.join(entry['key'])}\n" for entry in entries]
+        subprocess.run(["bpftool", "batch", "file", "-"], input="".join(lines), text=True, check=True)
+
+
 def hold(port, file, *destinations):
     socks = connect_all(port, destinations)
     seen = [ask(sock) for sock in socks]
@@ -174,5 +204,5 @@ for setting in ("ipv4/icmp_ratemask", "ipv6/icmp/ratemask"):
 if sys.argv[1] == "serve":
     serve()
 else:
-    commands = {"pairs": pairs, "refused": refused, "kept": kept, "hold": hold}
+    commands = {command.__name__: command for command in (pairs, refused, kept, peers, forge, evict, hold)}
     commands[sys.argv[1]](int(sys.argv[2]), *sys.argv[3:])

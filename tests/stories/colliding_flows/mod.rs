@@ -69,6 +69,8 @@ pub(crate) fn all_steps(lab: &Lab) -> anyhow::Result<()> {
     }
 
     let [web, _] = &web;
+    scene.forged_source_claims_no_port(web, &other[0])?;
+
     n1.netctl("policy allow network:app web:7")?.ok()?;
     n1.netctl("policy allow network:app web:7/udp")?.ok()?;
     n1.netctl("network update app --policy-in enforce --policy-out enforce")?
@@ -196,11 +198,28 @@ impl Scene<'_> {
         closed.reverse();
         self.run_in_task(node, "refused", &closed)?;
 
+        if !self.uses_ipvs(node)? {
+            self.run_in_task(node, "peers", &web.both_ways(TARGET))?;
+        }
+
         // Flows to different services cannot meet.
         for to in other.both_ways(TARGET) {
             self.run_in_task(node, "kept", &[at(web.vip, TARGET), to])?;
         }
         Ok(())
+    }
+
+    fn forged_source_claims_no_port(&self, web: &Service, other: &Service) -> anyhow::Result<()> {
+        let port = self.next_port.get();
+        self.run_in_task(self.n1, "forge", &[other.task.to_string(), at(web.vip, TARGET)])?;
+
+        self.next_port.set(port);
+        self.run(
+            self.n1,
+            &["nsenter", "--net=/run/netns/other"],
+            "kept",
+            &[at(web.task, TARGET)],
+        )
     }
 
     fn flows_survive_restarts(&self, web: &Service) -> anyhow::Result<()> {
@@ -220,6 +239,9 @@ impl Scene<'_> {
         }
         known(self.lab, "web", 1)?;
 
+        if self.uses_ipvs(self.n1)? {
+            self.run(self.n1, &[], "evict", &[])?;
+        }
         self.n1.run(&["rm", SIGN])?.ok()?;
         client.wait(LIMIT)?.ok().map(drop)
     }

@@ -6,7 +6,7 @@
 
 use aya_ebpf::{btf_maps::LruHashMap, macros::btf_map};
 use ebpf_abi::{
-    EP_BACKEND, EpAddrKey, Flow,
+    C_FLOW_ENTRIES, EP_BACKEND, EpAddrKey, Flow,
     flow_state::{CLOSED, NEW, ticks_since},
     size::FLOW_EXTRAS,
 };
@@ -14,9 +14,10 @@ use ebpf_abi::{
 use crate::{
     arguments,
     clock::now,
+    counters::count,
     maps::{EP_BY_ADDR, EP_CONFIG, FORWARD, REVERSE, Scratch, scratch},
     options,
-    parse::{Packet, TCP},
+    parse::{Packet, TCP, UDP},
     reverse_entry,
 };
 
@@ -66,14 +67,15 @@ pub(crate) extern "C" fn track_direct(vtep: u32) -> u32 {
     };
 
     if let Some(flow) = known
-        && !packet.syn
-        && (is_tcp || flow.last_seen == next.last_seen || is_live(&scratch.reply_flow, flow))
-        && (flow.is_moved == 0 || translates_replies(&packet.flow))
+        && continues_flow(packet, &scratch.reply_flow, flow, next.last_seen)
     {
         flow.last_seen = next.last_seen;
-        if !is_tcp || u32::from(flow.state) == CLOSED || (was_open && packet.fin_or_rst == 0) {
+        let keeps_state = !is_tcp || u32::from(flow.state) == CLOSED || (was_open && packet.fin_or_rst == 0);
+        if keeps_state {
             return flow.is_moved.into();
         }
+
+        // The segment either completes the handshake, or closes the connection.
         next.is_moved = flow.is_moved;
         if packet.fin_or_rst == 0 {
             next.state = ESTABLISHED as u16;
@@ -81,6 +83,8 @@ pub(crate) extern "C" fn track_direct(vtep: u32) -> u32 {
             return next.is_moved.into();
         }
     } else {
+        // The maps grow by this count.
+        count(C_FLOW_ENTRIES);
         scratch.arrived.flow = packet.flow;
         scratch.arrived.vtep = vtep;
         next.is_moved = u16::from(must_move(packet, scratch) && translates_replies(&packet.flow));
@@ -93,6 +97,16 @@ pub(crate) extern "C" fn track_direct(vtep: u32) -> u32 {
     next.is_moved.into()
 }
 
+/// Whether `packet` belongs to the recorded `flow`, and not to a successor with the same addresses and ports.
+#[inline(always)]
+fn continues_flow(packet: &Packet, reply_flow: &Flow, flow: &DirectFlow, now: u32) -> bool {
+    if packet.syn {
+        return false;
+    }
+    let is_current = packet.proto() == TCP || flow.last_seen == now || is_live(reply_flow, flow);
+    is_current && (flow.is_moved == 0 || translates_replies(&packet.flow))
+}
+
 /// Decides for a flow that is new, or has lost its entry.
 #[inline(always)]
 fn must_move(packet: &Packet, scratch: &Scratch) -> bool {
@@ -103,7 +117,10 @@ fn must_move(packet: &Packet, scratch: &Scratch) -> bool {
     }
 
     if let Some(entry) = REVERSE.get(&scratch.reply_flow) {
-        if !options::has_expired(net_proto, entry.state(), ticks_since(entry.ts, now())) {
+        // Peers that talk from and to one port, as in gossip, know each other by their source. They often join through
+        // the VIP, and their direct datagrams would keep that entry alive for ever. So the flow to the VIP moves instead.
+        let is_between_peers = packet.proto() == UDP && packet.flow.sport == packet.flow.dport;
+        if !is_between_peers && !options::has_expired(net_proto, entry.state(), ticks_since(entry.ts, now())) {
             return true;
         }
         // The leftover would give the replies the service's address.

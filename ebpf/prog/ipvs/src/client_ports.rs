@@ -7,28 +7,18 @@
 //! The *client* is whoever is behind the device at which the program runs: a task behind its veth, or the host and
 //! the outside behind `nvup`. Its *peer* is the other end as the client addresses it.
 
-use aya_ebpf::{
-    btf_maps::{Array, PerCpuArray},
-    macros::btf_map,
-};
-use ebpf_abi::{
-    client_ports::{ADDRESS_CELLS, address_cell},
-    ipvs::{FlowKey, role},
-};
+use aya_ebpf::{btf_maps::PerCpuArray, macros::btf_map};
+use ebpf_abi::ipvs::{FlowKey, ShortcutTask, role};
 use packet::{Content, DROP, Headers, NEXT, Packet, RST, TCP};
 
 use crate::{
     maps,
-    port_claims::{self, ICMP_ERROR, NO_PORT},
+    port_claims::{self, LOOK_UP, NO_PORT},
     rewrite,
 };
 
 /// A result of [`choose_port`] that is no port.
 const UNCHANGED: u32 = 1 << 16;
-
-/// Not 0 in the cells of the host's addresses, and of the destinations at which two published ports can meet.
-#[btf_map(name = "watched")]
-static WATCHED: Array<u32, ADDRESS_CELLS> = Array::new();
 
 /// The packet at hand. The verifier does not follow values through a map, so it checks the steps once
 /// instead of once for each way through the parser.
@@ -49,15 +39,7 @@ pub(crate) fn is_watched(packet: Packet, role: u32) -> bool {
         return true;
     };
     let peer = if role == role::FROM_HOST { destination } else { source };
-    // A moved flow must go on after its destination has ceased to be watched.
-    is_watched_address(source)
-        || is_watched_address(destination)
-        || port_claims::has_moved_flows(peer, port_claims::BEHIND_HOST)
-}
-
-#[inline(always)]
-fn is_watched_address(last_word: u32) -> bool {
-    WATCHED.get(address_cell(last_word)).is_some_and(|cell| *cell != 0)
+    port_claims::is_watched(source) || port_claims::is_watched(destination) || port_claims::stays_watched(peer)
 }
 
 /// Translates the client's port, if the packet's flow is moved. Returns [`DROP`], or else `verdict`, which is that
@@ -94,21 +76,16 @@ extern "C" fn choose_port(role: u32, ifindex: u32, verdict: i32) -> u32 {
     let Some(headers) = stored_headers() else {
         return UNCHANGED;
     };
-    // The shortcut has checked the source of what it passes.
-    if role >= role::FROM_VETH && verdict == NEXT && has_forged_source(headers, role, ifindex) {
-        return UNCHANGED;
-    }
+    // The sandbox drops a forged source only later. The shortcut has checked the source of what it passes.
+    let is_unchecked = role >= role::FROM_VETH && verdict == NEXT;
+    let may_write = headers.icmp == 0 && (!is_unchecked || has_own_source(headers, role, ifindex));
 
     let Some(key) = port_claims::flow_key() else {
         return UNCHANGED;
     };
     fill_key(headers, role, key);
     let present_port = u32::from(key.client_port);
-    let event = if headers.icmp == 0 {
-        headers.tcp_flags.into()
-    } else {
-        ICMP_ERROR
-    };
+    let event = if may_write { headers.tcp_flags.into() } else { LOOK_UP };
 
     let port = if is_from_client(role) {
         port_claims::port_for_peer(event)
@@ -124,12 +101,11 @@ extern "C" fn choose_port(role: u32, ifindex: u32, verdict: i32) -> u32 {
     if port == present_port { UNCHANGED } else { port }
 }
 
-/// Whether a packet at a task's veth has the source of another local task. The sandbox drops it later, and until
-/// then it must not touch that task's flows.
+/// Whether a packet at a task's veth has one of that task's addresses as its source.
 #[inline(always)]
-fn has_forged_source(headers: &Headers, role: u32, ifindex: u32) -> bool {
-    headers.icmp == 0
-        && maps::task(&headers.source).is_some_and(|task| task.veth != ifindex || role::from_veth(task.tunnel) != role)
+fn has_own_source(headers: &Headers, role: u32, ifindex: u32) -> bool {
+    maps::task(&headers.source)
+        .is_some_and(|task| task.veth & !ShortcutTask::NO_SHORTCUT == ifindex && role::from_veth(task.tunnel) == role)
 }
 
 #[inline(never)]

@@ -10,8 +10,8 @@
 //! | way back | a moved flow with its port in the sandbox | the client's own port |
 //! | claim | client, port in the sandbox, service and target port | who holds it |
 //!
-//! The entries of established TCP connections stand in [`OPEN`], where short flows cannot evict them. All others
-//! stand in [`RECENT`], and count until IPVS has certainly forgotten their flow.
+//! The entries of established TCP connections stand in [`OPEN`] or [`MOVED`], where short flows cannot evict them. All
+//! others stand in [`RECENT`] or [`DATAGRAMS`], and count until IPVS has certainly forgotten their flow.
 //!
 //! The larger steps are global functions, which the verifier checks only once. They share the per-CPU [`Work`].
 
@@ -31,8 +31,8 @@ use packet::{ACK, FIN, RST, SYN, TCP, UDP};
 
 use crate::flows::now;
 
-/// The event of an ICMP error. Any other event holds the packet's TCP flags.
-pub(crate) const ICMP_ERROR: u32 = 0x100;
+/// The event of a packet that must change no entry, such as an ICMP error. Any other event holds the packet's TCP flags.
+pub(crate) const LOOK_UP: u32 = 0x100;
 /// The result for a packet that must be dropped.
 pub(crate) const NO_PORT: u32 = u32::MAX;
 
@@ -54,6 +54,16 @@ const SCTP_S: u32 = 900;
 const UNCONFIRMED: u16 = 0;
 const ESTABLISHED: u16 = 1;
 const CLOSED: u16 = 2;
+/// A moved TCP connection whose peer has sent nothing yet. So a client cannot fill [`MOVED`] on its own.
+const UNANSWERED: u16 = 3;
+
+// The argument of `open_flow`. A global function takes only integers.
+const KEEP_PORT: u32 = 0;
+const MAY_MOVE: u32 = 1;
+
+// The values of a cell of `HAS_MOVED`, besides 0.
+const PEER_WAS_UNWATCHED: u32 = 1;
+const PEER_WAS_WATCHED: u32 = 2;
 
 /// A flow. Its way back and its claim are copies with the differences that the fields name.
 #[repr(C)]
@@ -86,12 +96,25 @@ static DESTINATIONS: HashMap<TargetKey, Destination, MAX_DESTINATIONS, { BPF_F_N
 static TIMEOUTS: Array<u32, 2> = Array::new();
 #[btf_map(name = "open_ports")]
 static OPEN: LruHashMap<FlowKey, Entry, 65_536> = LruHashMap::new();
+/// Flow and way back of established connections that are moved. Unlike others, these break if they lose an entry.
+#[btf_map(name = "moved_ports")]
+static MOVED: LruHashMap<FlowKey, Entry, 16_384> = LruHashMap::new();
+/// The entries of UDP and SCTP.
+#[btf_map(name = "datagram_ports")]
+static DATAGRAMS: LruHashMap<FlowKey, Entry, 65_536> = LruHashMap::new();
+/// The entries of TCP connections that are not established yet, or closed.
 #[btf_map(name = "recent_ports")]
 static RECENT: LruHashMap<FlowKey, Entry, 131_072> = LruHashMap::new();
 /// Not 0 in the cell of each peer to which a flow was ever moved. Tasks' flows have cells of their own, so that
 /// they do not slow down the traffic from outside.
 #[btf_map(name = "has_moved")]
 static HAS_MOVED: Array<u32, { 2 * ADDRESS_CELLS }> = Array::new();
+/// Not 0 in the cells of the host's addresses, and of the destinations at which two published ports can meet.
+#[btf_map(name = "watched")]
+static WATCHED: Array<u32, ADDRESS_CELLS> = Array::new();
+/// Counts the packets that found no free port.
+#[btf_map(name = "port_drops")]
+static DROPS: PerCpuArray<u64, 1> = PerCpuArray::new();
 #[btf_map(name = "port_work")]
 static WORK: PerCpuArray<Work, 1> = PerCpuArray::new();
 
@@ -116,6 +139,36 @@ pub(crate) fn has_moved_flows(last_word: u32, flags: u32) -> bool {
         .is_some_and(|cell| *cell != 0)
 }
 
+/// Whether flows through the host can collide if they have the address that ends in `last_word`.
+#[inline(always)]
+pub(crate) fn is_watched(last_word: u32) -> bool {
+    WATCHED.get(address_cell(last_word)).is_some_and(|cell| *cell != 0)
+}
+
+/// Whether a flow through the host was moved while this peer was watched. Such a flow must go on afterwards.
+///
+/// The host's own flows to other peers do not count, since its address finds them. So they do not slow down these
+/// peers' clients outside.
+#[inline(always)]
+pub(crate) fn stays_watched(last_word: u32) -> bool {
+    HAS_MOVED
+        .get(moved_cell(last_word, BEHIND_HOST))
+        .is_some_and(|cell| *cell == PEER_WAS_WATCHED)
+}
+
+#[inline(always)]
+fn record_move(key: &FlowKey) {
+    let value = if is_watched(key.task[3]) {
+        PEER_WAS_WATCHED
+    } else {
+        PEER_WAS_UNWATCHED
+    };
+    if let Some(cell) = HAS_MOVED.get_ptr_mut(moved_cell(key.task[3], key.protocol)) {
+        // SAFETY: a cell of an array lives as long as the map.
+        unsafe { *cell = value.max(*cell) };
+    }
+}
+
 #[inline(always)]
 fn moved_cell(last_word: u32, flags: u32) -> u32 {
     2 * address_cell(last_word) + u32::from(flags & BEHIND_HOST != 0)
@@ -132,7 +185,7 @@ pub(crate) extern "C" fn port_for_peer(event: u32) -> u32 {
 
     if let Some(flow) = find(&work.key) {
         work.flow = *flow;
-        if event == ICMP_ERROR {
+        if event == LOOK_UP {
             return work.flow.port.into();
         }
         if is_syn {
@@ -150,10 +203,10 @@ pub(crate) extern "C" fn port_for_peer(event: u32) -> u32 {
     let is_midstream = is_tcp && !is_syn;
     let is_adoptable =
         event as u8 & (SYN | FIN | RST) == 0 && u16::from_be(own_port) > u16::from_be(work.key.task_port);
-    if event == ICMP_ERROR || (is_midstream && !is_adoptable) {
+    if event == LOOK_UP || (is_midstream && !is_adoptable) {
         return own_port.into();
     }
-    open_flow(u32::from(!is_midstream))
+    open_flow(if is_midstream { KEEP_PORT } else { MAY_MOVE })
 }
 
 /// Tracks a packet to a client. Returns the client's own port.
@@ -164,27 +217,33 @@ pub(crate) extern "C" fn port_for_client(event: u32) -> u32 {
     let arrived_port = work.key.client_port;
     let is_tcp = is_tcp(&work.key);
 
+    let mut is_first_answer = false;
     if has_moved_flows(work.key.task[3], work.key.protocol) {
         work.select_way_back(arrived_port);
         if let Some(way_back) = find(&work.other_key)
             && (is_tcp || is_live(&work.key, way_back))
         {
             work.key.client_port = way_back.port;
+            is_first_answer = way_back.state == UNANSWERED;
         }
     }
     let own_port = work.key.client_port;
-    if event == ICMP_ERROR || (is_tcp && event as u8 & RST == 0) {
+    if event == LOOK_UP || (is_tcp && event as u8 & RST == 0 && !is_first_answer) {
         return own_port.into();
     }
 
     match find(&work.key) {
         Some(flow) if flow.port == arrived_port => {
             work.flow = *flow;
-            continue_flow(flow, is_tcp, event);
+            if is_tcp && event as u8 & RST == 0 {
+                save_flow(UNCONFIRMED.into());
+            } else {
+                continue_flow(flow, is_tcp, event);
+            }
         }
         // The peer has addressed the client's own port, and expects the answer from there.
         _ if !is_tcp && own_port == arrived_port => {
-            open_flow(0);
+            open_flow(KEEP_PORT);
         }
         _ => {}
     }
@@ -211,49 +270,51 @@ fn continue_flow(flow: &Entry, is_tcp: bool, event: u32) {
     }
 }
 
-/// Enters a new flow, and moves it if it must and `may_move` is not 0. Returns its port in the sandbox, or
+/// Enters a new flow, and moves it if it must and `freedom` is [`MAY_MOVE`]. Returns its port in the sandbox, or
 /// [`NO_PORT`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn open_flow(may_move: u32) -> u32 {
+extern "C" fn open_flow(freedom: u32) -> u32 {
     let Some(work) = work() else { return NO_PORT };
     let own_port = work.key.client_port;
     if !work.describe_new_flow() {
         // The destination may have belonged to a service when an earlier flow had these ports.
         if has_moved_flows(work.key.task[3], work.key.protocol) {
-            let _ = RECENT.remove(&work.key);
+            remove_recent(&work.key);
         }
         return own_port.into();
     }
 
     let mut port = own_port;
-    if may_move != 0 && is_port_free(own_port.into()) == 0 {
+    if freedom == MAY_MOVE && is_port_free(own_port.into()) == 0 {
         port = find_other_port(own_port, work.flow.holder);
         // Without another port the flow takes its chance, unless it could break an established connection.
         work.select_claim(own_port);
         if port == own_port && OPEN.get_ptr(&work.other_key).is_some() {
+            if let Some(drops) = DROPS.get_ptr_mut(0) {
+                // SAFETY: the cell is this CPU's own.
+                unsafe { *drops += 1 };
+            }
             return NO_PORT;
         }
     }
 
     if port != own_port {
-        if let Some(cell) = HAS_MOVED.get_ptr_mut(moved_cell(work.key.task[3], work.key.protocol)) {
-            // SAFETY: a cell of an array lives as long as the map.
-            unsafe { *cell = 1 };
-        }
+        record_move(&work.key);
     } else if has_moved_flows(work.key.task[3], work.key.protocol) {
         // The way back of an expired flow would divert this one's replies.
         work.select_way_back(own_port);
-        let _ = RECENT.remove(&work.other_key);
+        remove_recent(&work.other_key);
     }
 
     work.flow.port = port;
-    save_flow(UNCONFIRMED.into());
+    let awaits_answer = port != own_port && is_tcp(&work.key);
+    save_flow(if awaits_answer { UNANSWERED } else { UNCONFIRMED }.into());
     port.into()
 }
 
-/// Returns a free port, or else `own_port`. The sequence depends only on the flow, so a repeated SYN or a flow that
-/// has lost its entry finds its port again.
+/// Returns a free port, or else `own_port`. The sequence depends only on the flow, so a repeated SYN or a UDP flow
+/// that has lost its entry finds its port again.
 #[inline(always)]
 fn find_other_port(own_port: u16, holder: u32) -> u16 {
     const FIRST: u32 = MOVED_PORTS.start as u32;
@@ -336,28 +397,45 @@ extern "C" fn save_flow(state: u32) -> u32 {
     0
 }
 
-/// Writes an entry to the map for its state. An entry in [`OPEN`] hides its older copy in [`RECENT`], which stays so
-/// that another CPU always finds one of them.
+/// Writes an entry to the map for its state. An established connection's entry hides its older copy in [`RECENT`],
+/// which stays so that another CPU always finds one of them.
 #[inline(never)]
 fn store(key: &FlowKey, entry: &Entry, was_open: bool) {
-    let is_open = entry.state == ESTABLISHED;
-    let present = if is_open {
-        OPEN.get_ptr_mut(key)
-    } else {
-        RECENT.get_ptr_mut(key)
-    };
-    if let Some(present) = present {
-        // SAFETY: the memory of an LRU map's value stays valid for this run.
-        unsafe { *present = *entry };
-    } else if is_open {
-        let _ = OPEN.insert(key, entry, 0);
-    } else {
-        let _ = RECENT.insert(key, entry, 0);
+    if !is_tcp(key) {
+        return write_entry(&DATAGRAMS, key, entry);
     }
 
-    if was_open && !is_open {
-        let _ = OPEN.remove(key);
+    let is_moved = key.protocol & CLAIM == 0 && entry.port != key.client_port;
+    if entry.state != ESTABLISHED {
+        write_entry(&RECENT, key, entry);
+        if was_open {
+            let _ = if is_moved { MOVED.remove(key) } else { OPEN.remove(key) };
+        }
+    } else if is_moved {
+        write_entry(&MOVED, key, entry);
+    } else {
+        write_entry(&OPEN, key, entry);
     }
+}
+
+/// Overwrites in place if it can, since each insertion into a full map evicts an entry.
+#[inline(always)]
+fn write_entry<const SIZE: usize>(map: &LruHashMap<FlowKey, Entry, SIZE>, key: &FlowKey, entry: &Entry) {
+    if let Some(present) = map.get_ptr_mut(key) {
+        // SAFETY: the memory of an LRU map's value stays valid for this run.
+        unsafe { *present = *entry };
+    } else {
+        let _ = map.insert(key, entry, 0);
+    }
+}
+
+#[inline(always)]
+fn remove_recent(key: &FlowKey) {
+    let _ = if is_tcp(key) {
+        RECENT.remove(key)
+    } else {
+        DATAGRAMS.remove(key)
+    };
 }
 
 impl Work {
@@ -420,9 +498,24 @@ fn is_tcp(key: &FlowKey) -> bool {
 
 #[inline(always)]
 fn find(key: &FlowKey) -> Option<&'static Entry> {
-    let open = if is_tcp(key) { OPEN.get_ptr(key) } else { None };
+    let entry = if is_tcp(key) {
+        OPEN.get_ptr(key)
+            .or_else(|| find_moved(key))
+            .or_else(|| RECENT.get_ptr(key))
+    } else {
+        DATAGRAMS.get_ptr(key)
+    };
     // SAFETY: the memory of an LRU map's value stays valid for this run.
-    open.or_else(|| RECENT.get_ptr(key)).map(|entry| unsafe { &*entry })
+    entry.map(|entry| unsafe { &*entry })
+}
+
+#[inline(always)]
+fn find_moved(key: &FlowKey) -> Option<*const Entry> {
+    if has_moved_flows(key.task[3], key.protocol) {
+        MOVED.get_ptr(key)
+    } else {
+        None
+    }
 }
 
 #[inline(always)]
