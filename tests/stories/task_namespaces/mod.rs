@@ -124,15 +124,14 @@ fn an_ordinary_process_gets_its_veth_back(n1: &Host) -> Result<()> {
 }
 
 fn a_restart_needs_no_netd(n1: &Host) -> Result<()> {
-    n1.sh("echo text | netctl secret create key -")?.ok()?;
+    n1.script("echo text | netctl secret create key -", &[])?;
     let flags = "--network app --cap-add NET_ADMIN --secret key --constraint node.hostname==n1";
     let command = "sh -c 'echo $$ >>/run/router.pids; exec sleep 1000'";
-    n1.sh(&format!("netctl service create router {flags} -- {command}"))?
-        .ok()?;
+    n1.script(&format!("netctl service create router {flags} -- {command}"), &[])?;
     wait_for_starts(n1, 1)?;
 
     n1.kill_netd()?;
-    n1.sh("kill -KILL $(cat /run/router.pids)")?.ok()?;
+    n1.script("kill -KILL $(cat /run/router.pids)", &[])?;
     wait_for_starts(n1, 2)?;
     n1.start_netd()?;
     no_problems(n1, LIMIT)
