@@ -14,6 +14,8 @@ use tests::{
     address_kept, all_answered, answers_ping, create_app_network, fetch_whole, in_lab, tally, trace_fails, trace_passes,
 };
 
+use crate::colliding_flows::FLOWS;
+
 const WAIT: Duration = Duration::from_secs(60);
 const SERVE: [&str; 4] = ["lab-tool", "serve", "--port", "80"];
 const SITE: [&str; 2] = ["192.168.9.2:80", "[fd99::2]:80"];
@@ -39,6 +41,7 @@ fn tasks_route_through_a_gateway() {
         scene.mark_gateway()?;
         scene.site_and_tasks_reach_each_other()?;
         scene.the_gateway_forges_no_address_of_the_cluster()?;
+        scene.queries_follow_the_default_route()?;
         scene.forwarding_outlasts_netd()?;
         scene.policy_sees_the_real_addresses()?;
         scene.a_default_route_leads_through_masquerading(lab)?;
@@ -73,6 +76,9 @@ impl<'a> Task<'a> {
         let line = format!("endpoint add {id} --netns {netns} --network app --service {service} -o json");
         let endpoint: serde_json::Value = host.netctl(&line)?.json()?;
         host.serve_in_netns(name, &format!("serve-{name}"), &SERVE)?;
+        if matches!(name, "near" | "far") {
+            host.serve_in_netns(name, &format!("flows-{name}"), &[&FLOWS[..], &["serve"]].concat())?;
+        }
 
         let vips = tests::inspect_service(host, service)?.service.vips;
         let vip = vips.values().next().context("no VIP")?;
@@ -112,13 +118,21 @@ impl<'a> Task<'a> {
                     .with_context(|| format!("from the site to {}", self.name))?;
             }
         }
+
+        // One source port serves for the task and for its VIP at once.
+        for pair in self.addresses.into_iter().zip(self.vips) {
+            let [task, vip] = [pair.0, pair.1].map(|address| format!("small:{}", SocketAddr::new(address, 7)));
+            let arguments = [&FLOWS[..], &["pairs", "61000", &task, &vip]].concat();
+            site_host.script(r#"ip netns exec site "$@""#, &arguments)?;
+        }
         Ok(())
     }
 
-    /// Counts the echo requests of IPv4 that have arrived.
+    /// Counts the echo requests that have arrived.
     fn pings_received(&self) -> Result<u64> {
-        let counters = self.run("nstat -asz IcmpInEchos")?;
-        Ok(counters.split_whitespace().nth(2).context("no counter")?.parse()?)
+        let counters = self.run("nstat -asz IcmpInEchos Icmp6InEchos")?;
+        let values = counters.lines().filter_map(|line| line.split_whitespace().nth(1));
+        Ok(values.map(str::parse::<u64>).sum::<Result<u64, _>>()?)
     }
 }
 
@@ -176,6 +190,14 @@ impl<'a> Scene<'a> {
     }
 
     fn mark_gateway(&self) -> Result<()> {
+        let label_alone = self
+            .vpn
+            .host
+            .netctl("service update vpn --label-add netd.gateway=true")?;
+        ensure!(
+            !label_alone.success() && label_alone.stderr.contains("--gateway"),
+            "{label_alone:?}"
+        );
         self.netctl("service update vpn --gateway")
     }
 
@@ -224,17 +246,24 @@ impl<'a> Scene<'a> {
         self.vpn.run(&format!("ip route del {peer}")).map(drop)
     }
 
-    /// Lets the gateway ping both clients from each source. Returns how many of these packets arrive.
+    /// Lets the gateway ping both clients from each source, all of one family. Returns how many of these packets arrive.
     fn count_pings_from(&self, sources: &[&str]) -> Result<u64> {
         const PING: &str = "
             for source in $1; do
-                ip -n vpn addr add $source dev lo
+                ip -n vpn addr add $source dev lo nodad
                 for to in $2; do ip netns exec vpn ping -c 1 -W 0.1 -I $source $to || true; done
-                ip -n vpn addr del $source/32 dev lo
+                ip -n vpn addr del $source/$3 dev lo
             done";
         let before = self.near.pings_received()? + self.far.pings_received()?;
-        let clients = self.clients().map(|task| task.addresses[0].to_string());
-        self.vpn.host.script(PING, &[&sources.join(" "), &clients.join(" ")])?;
+        let (family, prefix_len) = if sources[0].contains(':') {
+            (1, "128")
+        } else {
+            (0, "32")
+        };
+        let clients = self.clients().map(|task| task.addresses[family].to_string());
+        self.vpn
+            .host
+            .script(PING, &[&sources.join(" "), &clients.join(" "), prefix_len])?;
         Ok(self.near.pings_received()? + self.far.pings_received()? - before)
     }
 
@@ -252,7 +281,26 @@ impl<'a> Scene<'a> {
         ensure!(self.count_pings_from(&["192.168.9.7"])? == 2);
         let [n1, n2] = self.clients().map(|task| task.host.v4().to_string());
         ensure!(self.count_pings_from(&["10.77.200.1", "10.78.200.1", &n1, &n2])? == 0);
+
+        ensure!(self.count_pings_from(&["fd99::7"])? == 2);
+        let vip = self.vpn.vips[1].to_string();
+        let node = self.vpn.host.v6().to_string();
+        ensure!(self.count_pings_from(&[&vip, &node, "64:ff9b:1:6e64:0:919a:a4d:1"])? == 0);
         Ok(())
+    }
+
+    /// Only the gateway reaches the site's resolver.
+    fn queries_follow_the_default_route(&self) -> Result<()> {
+        const ASK: &str = "
+            nsenter --net=/run/netd/netns/asker.1 ip route replace default via $1
+            nsenter --net=/run/netd/netns/asker.1 dig @127.0.0.11 +short www.example.org | grep -x 192.0.2.99";
+        let n1 = self.vpn.host;
+        let resolver = ["lab-tool", "names", "--listen", "192.168.9.2:53", "--v4", "192.0.2.99"];
+        n1.serve_in_netns("site", "site-names", &resolver)?;
+        self.netctl(
+            "service create asker --network app --dns 192.168.9.2 --constraint node.hostname==n1 -- sleep 1000",
+        )?;
+        n1.script(ASK, &[&self.vpn.vips[0].to_string()]).map(drop)
     }
 
     fn forwarding_outlasts_netd(&self) -> Result<()> {
@@ -310,6 +358,12 @@ impl<'a> Scene<'a> {
                 ensure!(answers.seen_as.keys().all(is_n1), "{}: {answers:?}", task.name);
             }
         }
+
+        // The node reaches a task that exempts it from that route.
+        let n1 = self.near.host;
+        self.near
+            .run(&format!("ip route add {} via 169.254.1.1 dev eth0 onlink", n1.v4()))?;
+        all_answered(n1, None, &format!("--to {} -n 1", port_80(self.near.addresses[0])))?;
 
         // The replies of a published port do not follow that route.
         self.netctl("service publish near 80")?;

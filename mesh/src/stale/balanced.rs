@@ -172,7 +172,7 @@ fn find_staying(service: &MeshService, port: Option<&MeshPort>, is_in_reach: imp
 
 #[cfg(test)]
 mod tests {
-    use model::{Mac, NodeId, row::Datapath};
+    use model::{Mac, NodeId, Vni, row::Datapath};
 
     use super::*;
     use crate::desired::{

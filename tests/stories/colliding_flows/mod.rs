@@ -16,7 +16,7 @@ use lab::{Host, Lab, eventually};
 use model::row::Datapath;
 use tests::{create_app_network, in_lab, inspect_node, known, no_problems, vip_of};
 
-const FLOWS: [&str; 4] = ["/usr/bin/python3", "-S", "-c", include_str!("flows.py")];
+pub(crate) const FLOWS: [&str; 4] = ["/usr/bin/python3", "-S", "-c", include_str!("flows.py")];
 /// The argument of `nsenter` for a node's client task.
 const ENTER_CLIENT: &str = "--net=/run/netns/client";
 const LIMIT: Duration = Duration::from_secs(60);
@@ -157,7 +157,7 @@ impl Scene<'_> {
                 ways.extend([at(web.task, TARGET), at(web.vip, INGRESS)]);
                 if web.vip.is_ipv6() {
                     // Linux 6.1 picks an IPv6 socket before it undoes the host's DNAT to this very VIP and port.
-                    node.sh("echo 0 >/proc/sys/net/ipv4/ip_early_demux")?.ok()?;
+                    node.sh("sysctl -w net.ipv4.ip_early_demux=0")?.ok()?;
                 }
             } else if node.name() == self.n2.name() {
                 ways.push(at(web.task, TARGET));
@@ -193,10 +193,14 @@ impl Scene<'_> {
         }
         self.run_in_task(node, "pairs", &ways)?;
 
-        let mut closed = web.both_ways(CLOSED);
-        self.run_in_task(node, "refused", &closed)?;
-        closed.reverse();
-        self.run_in_task(node, "refused", &closed)?;
+        // With IPVS on Linux 6.1, a local backend's ICMPv6 error is lost also without a second flow.
+        let loses_errors = web.vip.is_ipv6() && node.name() == self.n2.name() && self.uses_ipvs(node)?;
+        if !loses_errors {
+            let mut closed = web.both_ways(CLOSED);
+            self.run_in_task(node, "refused", &closed)?;
+            closed.reverse();
+            self.run_in_task(node, "refused", &closed)?;
+        }
 
         if !self.uses_ipvs(node)? {
             self.run_in_task(node, "peers", &web.both_ways(TARGET))?;

@@ -10,7 +10,7 @@ use tests::{
     trace_passes,
 };
 
-use super::{serve_as, vip_ports};
+use super::{kept_socket::bind_in, serve_as, vip_ports};
 use crate::cni::plugin::LIMIT;
 
 #[test]
@@ -25,6 +25,7 @@ fn refusals_come_at_once_and_sources_are_as_expected() {
 
         refuse_without_tasks(lab).context("a service without tasks")?;
         reach_own_vips(n1).context("hairpins")?;
+        reach_own_port(n1).context("a hairpin with equal ports")?;
         yield_to_snat_rule(lab).context("a user's SNAT rule")?;
         no_problems(n1, LIMIT)
     });
@@ -92,6 +93,25 @@ fn reach_own_vips(n1: &Host) -> anyhow::Result<()> {
             }
         }
         trace_passes(n1, "own web:80")?;
+    }
+    Ok(())
+}
+
+/// Gossip protocols send from the port on which they listen. The request must not look like its own reply.
+fn reach_own_port(n1: &Host) -> anyhow::Result<()> {
+    let [vip, _] = vip_ports(n1, "web", 7000)?;
+    let vip: SocketAddr = vip.parse()?;
+    let socket = bind_in(n1, Some("own"), "0.0.0.0:7000")?;
+    let mut buffer = [0; 16];
+    for _ in 0..2 {
+        socket.send_to(b"request", vip)?;
+        let (_, client) = socket.recv_from(&mut buffer)?;
+        socket.send_to(b"reply", client)?;
+        let (_, server) = socket.recv_from(&mut buffer)?;
+        ensure!(
+            client != vip && server == vip,
+            "a request from {client}, and a reply from {server}"
+        );
     }
     Ok(())
 }

@@ -30,6 +30,7 @@ pub(super) fn set_fields_of_format_5(host: &Host) -> anyhow::Result<()> {
         Ok(host.netctl("cluster upgrade --finish")?.success())
     })?;
 
+    host.netctl("cluster update nat64=on")?.ok()?;
     host.start_runner()?;
     host.netctl("service create keeps --volumes stay-all --mount type=volume,target=/mnt -- sleep 1000000")?
         .ok()?;

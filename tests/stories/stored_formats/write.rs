@@ -77,6 +77,7 @@ fn write() {
         })?;
         // These commands stay in the log, after the snapshot.
         set_container_fields(n1)?;
+        n1.netctl("service update device --gateway --detach")?.ok()?;
         n1.netctl("cluster update volumes=stay-all")?.ok()?;
         let labels = r#"{"labels":{"late":"yes"},"annotations":{"late":"too"}}"#;
         ensure!(http(&n1.socket(), "PATCH", "/v1/secrets/key", None, labels)?.0 == 200);

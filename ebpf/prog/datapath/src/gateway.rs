@@ -104,8 +104,9 @@ fn remember_key(key: &Flow, ifindex: u32) {
     }
 }
 
+/// Returns the veth of the gateway that has forwarded this flow to a VIP.
 #[inline(always)]
-fn find_client(key: &Flow) -> Option<u32> {
+pub(crate) fn find_client(key: &Flow) -> Option<u32> {
     // SAFETY: the memory of an LRU map's value stays valid for this run.
     CLIENTS.get_ptr(key).map(|ifindex| unsafe { *ifindex })
 }

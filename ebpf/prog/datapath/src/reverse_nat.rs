@@ -13,6 +13,7 @@ use ebpf_abi::{
     ROUTE_LOCAL, ROUTE_NODE, ROUTE_VIP, RevVal, SvcKey,
     client_ports::{REV_DIRECT, hash_address, preferred_port},
     flow_state::{CLOSED, NEW, ticks_since},
+    multicast::is_endpoint_link_local,
     options::MASQUERADE,
 };
 
@@ -103,8 +104,13 @@ pub(crate) extern "C" fn record_reverse() -> u32 {
         step = recover_preferred_port(&arguments.packet, scratch);
     }
     if step == Step::Unknown {
-        let is_from_host = is_from_host_to_local_task(scratch);
-        step = claim_port(scratch, is_from_host);
+        step = match check_client(scratch) {
+            ClientCheck::Forged => Step::Dropped,
+            check => {
+                let must_move = check == ClientCheck::MustMove || is_from_host_to_local_task(scratch);
+                claim_port(scratch, must_move)
+            }
+        };
     }
     if step == Step::Free {
         step = insert_entry(scratch);
@@ -256,21 +262,46 @@ extern "C" fn is_held_by_direct_flow() -> u32 {
         .into()
 }
 
-/// Finds the client port that the backend will see.
-#[inline(never)]
-fn claim_port(scratch: &mut Scratch, is_from_host: bool) -> Step {
-    if scratch.reverse.vtep != 0
-        && !may_open_flow(&scratch.arrived.flow, scratch.reply_flow.vni(), scratch.reverse.vtep)
-        && !gateway::admits_flow_to_vip(&scratch.arrived.flow, scratch.reply_flow.vni(), &scratch.reverse.cmac)
-    {
+#[repr(u32)]
+#[derive(Clone, Copy, PartialEq)]
+enum ClientCheck {
+    Admitted,
+    /// The client is behind a gateway. Its direct flows leave no record, so this one leaves its port free for them.
+    MustMove,
+    /// The drop is already counted.
+    Forged,
+}
+
+/// Checks the source of a new flow.
+#[inline(always)]
+fn check_client(scratch: &Scratch) -> ClientCheck {
+    let flow = &scratch.arrived.flow;
+    let entry = &scratch.reverse;
+    if entry.vtep == 0 {
+        if entry.ifindex == 0 || gateway::find_client(flow).is_none() {
+            return ClientCheck::Admitted;
+        }
+    } else if may_open_flow(flow, scratch.reply_flow.vni(), entry.vtep) {
+        return ClientCheck::Admitted;
+    } else if !gateway::admits_flow_to_vip(flow, scratch.reply_flow.vni(), &entry.cmac) {
         count(D_SPOOF_MEMBER);
-        return Step::Dropped;
+        return ClientCheck::Forged;
     }
 
+    if u32::from(u16::from_be(entry.cport)) < FIRST_UNPRIVILEGED_PORT {
+        ClientCheck::Admitted
+    } else {
+        ClientCheck::MustMove
+    }
+}
+
+/// Finds the client port that the backend will see.
+#[inline(never)]
+fn claim_port(scratch: &mut Scratch, must_move: bool) -> Step {
     if scratch.reverse.flags & MASQUERADE != 0 {
         scratch.reply_flow.daddr = scratch.reverse.oaddr;
     } else {
-        let may_keep_port = !is_from_host && scratch.reverse.flags & REV_DIRECT == 0 && !is_own_reply(scratch);
+        let may_keep_port = !must_move && scratch.reverse.flags & REV_DIRECT == 0 && !is_own_reply(scratch);
         if may_keep_port && is_held_by_direct_flow() == 0 && try_free_key(&scratch.reply_flow, false) {
             return Step::Free;
         }
@@ -287,8 +318,7 @@ fn claim_port(scratch: &mut Scratch, is_from_host: bool) -> Step {
     scratch.reverse.flags |= REV_PORT;
     // Prefer an unused port, since the backend may still hold a closed connection on another.
     if (0..PORT_TRIES).any(|attempt| {
-        (draw_random_port(scratch, is_from_host)
-            || (attempt >= PORT_TRIES / 2 && try_free_key(&scratch.reply_flow, true)))
+        (draw_random_port(scratch, must_move) || (attempt >= PORT_TRIES / 2 && try_free_key(&scratch.reply_flow, true)))
             && is_held_by_direct_flow() == 0
     }) {
         count(C_PORT_REWRITTEN);
@@ -317,11 +347,11 @@ fn remove_predecessor(scratch: &Scratch) {
 
 /// Puts a random port into `scratch.reply_flow`, and returns whether it is unused.
 #[inline(never)]
-fn draw_random_port(scratch: &mut Scratch, is_from_host: bool) -> bool {
+fn draw_random_port(scratch: &mut Scratch, must_move: bool) -> bool {
     // SAFETY: the helper takes no arguments, and has no preconditions.
     let random = unsafe { bpf_get_prandom_u32() };
     // A backend might give well-known ports a meaning. Under a node's address, the ephemeral ports are that node's own.
-    let port = if is_from_host || scratch.reverse.flags & MASQUERADE != 0 {
+    let port = if must_move || scratch.reverse.flags & MASQUERADE != 0 {
         FIRST_UNPRIVILEGED_PORT + random % (FIRST_EPHEMERAL_PORT - FIRST_UNPRIVILEGED_PORT)
     } else {
         FIRST_EPHEMERAL_PORT | random
@@ -392,6 +422,9 @@ fn drop_without_port(scratch: &Scratch) -> Step {
 /// inside the network must belong to the sending node. Any other source may not use a VIP.
 #[inline(never)]
 fn may_open_flow(flow: &Flow, vni: u32, vtep: u32) -> bool {
+    if is_endpoint_link_local(&flow.saddr.w) {
+        return false;
+    }
     if let Some(route) = route_of(vni, &flow.saddr) {
         return route.kind == ROUTE_NODE && route.vtep == vtep;
     }

@@ -5,15 +5,16 @@
 //! through another *ingress node* has the same addresses and ports, the later one gets another client port,
 //! which `rewritten` remembers.
 
-use aya_ebpf::{bindings::BPF_NOEXIST, btf_maps::lpm_trie::Key, helpers::generated::bpf_ktime_get_ns};
+use aya_ebpf::{bindings::BPF_NOEXIST, btf_maps::lpm_trie::Key};
 use ebpf_abi::{
     ipvs::{TargetKey, TargetRangeKey},
     port_ranges::PortBlock,
 };
 use packet::{FIN, RST, SYN, TCP};
 
-use crate::maps::{
-    DATAGRAMS, Flow, FlowKey, NEW_KEY, REWRITTEN, STREAMS, TARGET_RANGES, TARGETS, TRANSIENT, read_value,
+use crate::{
+    clock::now,
+    maps::{DATAGRAMS, Flow, FlowKey, NEW_KEY, REWRITTEN, STREAMS, TARGET_RANGES, TARGETS, TRANSIENT, read_value},
 };
 
 /// Stands for this node as the ingress node. Node ids start at 1.
@@ -36,14 +37,6 @@ pub(crate) enum Admission {
     NoTarget,
     /// Other flows hold every port that was tried.
     NoPort,
-}
-
-/// Returns the time since boot in units of 1.07 s. They are compared with seconds, so a timeout never ends
-/// early.
-#[inline(always)]
-pub(crate) fn now() -> u32 {
-    // SAFETY: the helper takes no arguments, and has no preconditions.
-    (unsafe { bpf_ktime_get_ns() } >> 30) as u32
 }
 
 #[inline(always)]

@@ -12,6 +12,7 @@ use aya_ebpf::{
 };
 use ebpf_abi::{
     Addr, Flow,
+    client_ports::MOVED_PORTS,
     gateway::{
         Frame, GatewayKey, GatewayTable, MAX_CLIENTS, MAX_ENTRIES, Place, client_key, is_next_hop_mac, is_tunnel_mac,
         kind, node_of_mac,
@@ -21,10 +22,15 @@ use ebpf_abi::{
 };
 use packet::{ACK, Content, DROP, ETH_P_IP, ETH_P_IPV6, ETHERNET, Headers, NEXT, Packet, SYN, TCP};
 
-use crate::maps::{self, DATAGRAMS, TRANSIENT, read_value};
+use crate::{
+    maps::{self, DATAGRAMS, TRANSIENT, read_value},
+    port_claims,
+};
 
 /// The bits of a VXLAN device's ifindex that hold the VNI.
-const VNI_BITS: u32 = 0x00ff_ffff;
+pub(crate) const VNI_BITS: u32 = 0x00ff_ffff;
+/// In [`CLIENTS`], for a flow that the host has brought from a client that also uses a gateway.
+const BY_HOST: u32 = 0;
 const IPV4_SOURCE_OFFSET: u32 = 12;
 const IPV6_SOURCE_OFFSET: u32 = 8;
 
@@ -198,16 +204,25 @@ fn remember_key(key: &Flow, ifindex: u32) {
     }
 }
 
-/// Forgets a gateway's flow if the host brings one with the same addresses and ports, through a published port.
+/// Tells a gateway's flows to VIPs from those that the host brings, through a published port.
 #[inline(never)]
 pub(crate) fn watch_from_host(packet: Packet, headers: &Headers, content: Content) -> i32 {
     if content == Content::Ports
         && let Some(subnet) = Trie.owner(&Addr { w: headers.destination })
         && let Some([_, sender]) = packet.macs()
-        // A gateway's packet has the node's MAC by now, which begins differently from that of the host's veth.
-        && sender[0] != subnet.source_mac[0]
     {
-        let _ = CLIENTS.remove(&flow_of(headers, subnet.vni));
+        // A gateway's packet has the node's MAC by now, which begins differently from that of the host's veth.
+        if sender[0] != subnet.source_mac[0] {
+            if CLIENTS
+                .get_ptr(&client_key(subnet.vni, &Addr { w: headers.source }))
+                .is_some()
+            {
+                remember_key(&flow_of(headers, subnet.vni), BY_HOST);
+            }
+        } else if u16::from_be(headers.ports[0]) >= MOVED_PORTS.start {
+            // The client's direct flows make no claims, so this one leaves its port free for them.
+            port_claims::require_move(headers.destination[3]);
+        }
     }
     NEXT
 }
@@ -223,7 +238,7 @@ pub(crate) fn return_reply(packet: Packet, headers: &Headers, content: Content) 
         return NEXT;
     };
 
-    let request = match content {
+    let mut request = match content {
         Content::Ports => Flow {
             saddr: *frame.destination,
             daddr: *frame.source,
@@ -235,9 +250,14 @@ pub(crate) fn return_reply(packet: Packet, headers: &Headers, content: Content) 
         Content::Error => flow_of(headers, subnet.vni),
         Content::LaterFragment | Content::Other => client_key(subnet.vni, frame.destination),
     };
-    let Some(ifindex) = read_value(CLIENTS.get_ptr(&request)) else {
+    if CLIENTS.get_ptr(&request).is_none() {
+        // Newer flows may have evicted an idle one.
+        request = client_key(subnet.vni, frame.destination);
+    }
+    let ifindex = read_value(CLIENTS.get_ptr(&request)).unwrap_or(BY_HOST);
+    if ifindex == BY_HOST {
         return NEXT;
-    };
+    }
     match Trie.find(&GatewayKey::device(subnet.vni, ifindex)) {
         // An egress hook cannot redirect to the veth's peer.
         Some(gateway) if packet.set_macs(gateway.destination_mac, gateway.source_mac).is_some() => {

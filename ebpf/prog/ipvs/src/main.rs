@@ -12,6 +12,7 @@
 #![allow(unreachable_pub, reason = "the macro makes entry points of its own")]
 
 mod client_ports;
+mod clock;
 mod flows;
 mod gateway;
 mod maps;
@@ -21,7 +22,10 @@ mod rewrite;
 mod shortcut;
 
 use aya_ebpf::{macros::classifier, programs::TcContext};
-use ebpf_abi::ipvs::{ShortcutTask, mark, role};
+use ebpf_abi::{
+    ipvs::{ShortcutTask, mark, role},
+    multicast::is_link_local,
+};
 use packet::{Content, DROP, Headers, NEXT, PASS, Packet};
 
 use crate::{
@@ -58,8 +62,14 @@ pub fn netd_flows(ctx: TcContext) -> i32 {
 
     let mut headers = Headers::default();
     let content = packet.parse(&mut headers);
-    if multicast::may_concern(&headers.source, &headers.destination, headers.protocol) && admit_multicast(packet) {
-        return multicast::send::<false>(packet);
+    if multicast::may_concern(&headers.source, &headers.destination, headers.protocol) {
+        if admit_multicast(packet) {
+            return multicast::send::<false>(packet);
+        }
+        // As an outside client's packet, it would get the identity of the task that has this address.
+        if is_link_local(&headers.source) && matches!(packet.class_id(), role::FROM_TUNNEL | role::ONLY_STAMPED) {
+            return DROP;
+        }
     }
 
     // A packet counts as having entered at this node, unless its mark or the shortcut names another.
@@ -115,12 +125,9 @@ pub fn netd_flows(ctx: TcContext) -> i32 {
 /// Whether [`multicast`] carries the packet. Only the first filter of a veth or a tunnel offers it one.
 #[inline(always)]
 fn admit_multicast(packet: Packet) -> bool {
-    /// The ifindex of a VXLAN device ends with its VNI.
-    const VNI_MASK: u32 = 0x00ff_ffff;
-
     let vni = match packet.class_id() {
         role::FROM_VETH.. => multicast::FROM_TASK,
-        role::FROM_TUNNEL | role::ONLY_STAMPED => packet.ifindex() & VNI_MASK,
+        role::FROM_TUNNEL | role::ONLY_STAMPED => packet.ifindex() & gateway::VNI_BITS,
         _ => return false,
     };
     multicast::admit::<true>(packet, vni)

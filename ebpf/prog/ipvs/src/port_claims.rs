@@ -29,7 +29,7 @@ use ebpf_abi::{
 };
 use packet::{ACK, FIN, RST, SYN, TCP, UDP};
 
-use crate::flows::now;
+use crate::clock::now;
 
 /// The event of a packet that must change no entry, such as an ICMP error. Any other event holds the packet's TCP flags.
 pub(crate) const LOOK_UP: u32 = 0x100;
@@ -88,6 +88,8 @@ struct Work {
     /// Room for one of its other entries.
     other_key: FlowKey,
     other: Entry,
+    /// Not 0 from [`require_move`] until the next filter has handled the same packet.
+    must_move: u32,
 }
 
 #[btf_map(name = "destinations")]
@@ -174,6 +176,20 @@ fn moved_cell(last_word: u32, flags: u32) -> u32 {
     2 * address_cell(last_word) + u32::from(flags & BEHIND_HOST != 0)
 }
 
+/// Makes the packet's flow, if it is new, leave its port although nobody claims that. The next filter at `nvup` must
+/// be the one that calls [`port_for_peer`]. The peer's address ends in `last_word`.
+#[inline(always)]
+pub(crate) fn require_move(last_word: u32) {
+    // Without this cell, that filter would skip the packet.
+    if let Some(cell) = HAS_MOVED.get_ptr_mut(moved_cell(last_word, BEHIND_HOST))
+        && let Some(work) = work()
+    {
+        // SAFETY: a cell of an array lives as long as the map.
+        unsafe { *cell = PEER_WAS_WATCHED };
+        work.must_move = 1;
+    }
+}
+
 /// Tracks a client's packet. Returns its client port in the sandbox, or [`NO_PORT`].
 #[unsafe(no_mangle)]
 #[inline(never)]
@@ -182,6 +198,7 @@ pub(crate) extern "C" fn port_for_peer(event: u32) -> u32 {
     let own_port = work.key.client_port;
     let is_tcp = is_tcp(&work.key);
     let is_syn = event as u8 & (SYN | ACK) == SYN;
+    let must_move = core::mem::take(&mut work.must_move);
 
     if let Some(flow) = find(&work.key) {
         work.flow = *flow;
@@ -206,7 +223,7 @@ pub(crate) extern "C" fn port_for_peer(event: u32) -> u32 {
     if event == LOOK_UP || (is_midstream && !is_adoptable) {
         return own_port.into();
     }
-    open_flow(if is_midstream { KEEP_PORT } else { MAY_MOVE })
+    open_flow(if is_midstream { KEEP_PORT } else { MAY_MOVE }, must_move)
 }
 
 /// Tracks a packet to a client. Returns the client's own port.
@@ -243,7 +260,7 @@ pub(crate) extern "C" fn port_for_client(event: u32) -> u32 {
         }
         // The peer has addressed the client's own port, and expects the answer from there.
         _ if !is_tcp && own_port == arrived_port => {
-            open_flow(KEEP_PORT);
+            open_flow(KEEP_PORT, 0);
         }
         _ => {}
     }
@@ -271,10 +288,10 @@ fn continue_flow(flow: &Entry, is_tcp: bool, event: u32) {
 }
 
 /// Enters a new flow, and moves it if it must and `freedom` is [`MAY_MOVE`]. Returns its port in the sandbox, or
-/// [`NO_PORT`].
+/// [`NO_PORT`]. Unless `must_move` is 0, the flow's own port counts as taken.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn open_flow(freedom: u32) -> u32 {
+extern "C" fn open_flow(freedom: u32, must_move: u32) -> u32 {
     let Some(work) = work() else { return NO_PORT };
     let own_port = work.key.client_port;
     if !work.describe_new_flow() {
@@ -286,7 +303,7 @@ extern "C" fn open_flow(freedom: u32) -> u32 {
     }
 
     let mut port = own_port;
-    if freedom == MAY_MOVE && is_port_free(own_port.into()) == 0 {
+    if freedom == MAY_MOVE && (must_move != 0 || is_port_free(own_port.into()) == 0) {
         port = find_other_port(own_port, work.flow.holder);
         // Without another port the flow takes its chance, unless it could break an established connection.
         work.select_claim(own_port);
