@@ -3,11 +3,11 @@
 use lab::{Engine, EngineForm};
 
 use super::report::Report;
-use super::stories;
+use super::{HAS_GUESTS, schedule, stories};
 use crate::build::{self, Profile};
 use crate::packages::{self, Package};
 use crate::suite::{self, BOTH_DATA_PATHS, Suite};
-use crate::{engines, tools};
+use crate::{engines, test_kernels, tools};
 
 pub(super) struct LongLane {
     stories: &'static [&'static str],
@@ -65,6 +65,13 @@ impl LongLane {
             .partition(|story| self.with_release.contains(&story.name.as_str()));
         let debug = Profile::Debug.output()?;
         report.check("stories", || stories::run(&small, &debug, report).map(drop));
+
+        let mut on_ipvs = small;
+        on_ipvs.retain(schedule::runs_on_ipvs);
+        if HAS_GUESTS && !on_ipvs.is_empty() {
+            report.check("stories on IPVS", || test_kernels::run_stories_on_ipvs(&on_ipvs, None));
+        }
+
         if !large.is_empty() {
             let release = report.prepare("release build", || build::programs(Profile::Release, build::ALL))?;
             report.check("large labs", || stories::run(&large, &release, report).map(drop));

@@ -129,7 +129,12 @@ fn story_tests(stories: &[Suite], wanted: &str, programs: &Path) -> Vec<Work> {
     let mut work = Vec::new();
     for story in stories.iter().filter(|story| !story.needs_docker()) {
         if let Some(chosen) = story.select(|test| test.contains(wanted) && sieve.admits(test)) {
-            work.extend(guest_for_each_test(&chosen, "", &environment));
+            let options = if story.include_ignored {
+                " --include-ignored"
+            } else {
+                ""
+            };
+            work.extend(guest_for_each_test(&chosen, options, &environment));
         }
     }
     print!("{}", sieve.reasons());
