@@ -126,21 +126,23 @@ fn an_ordinary_process_gets_its_veth_back(n1: &Host) -> Result<()> {
 fn a_restart_needs_no_netd(n1: &Host) -> Result<()> {
     n1.script("echo text | netctl secret create key -", &[])?;
     let flags = "--network app --cap-add NET_ADMIN --secret key --constraint node.hostname==n1";
-    let command = "sh -c 'echo $$ >>/run/router.pids; exec sleep 1000'";
-    n1.script(&format!("netctl service create router {flags} -- {command}"), &[])?;
-    wait_for_starts(n1, 1)?;
+    n1.netctl(&format!("service create router {flags} -- sleep 1234"))?
+        .ok()?;
+    let tasks = tests::tasks_of(n1, "router")?;
+    let pid = tasks
+        .iter()
+        .find_map(|task| task.pid)
+        .context("no process")?
+        .to_string();
 
     n1.kill_netd()?;
-    n1.script("kill -KILL $(cat /run/router.pids)", &[])?;
-    wait_for_starts(n1, 2)?;
+    n1.script("kill -KILL $1", &[&pid])?;
+    eventually("a new process", LIMIT, || {
+        let found = n1.run(&["pgrep", "-xf", ".*sleep 1234"])?.stdout;
+        Ok(found.lines().any(|other| other != pid))
+    })?;
     n1.start_netd()?;
     no_problems(n1, LIMIT)
-}
-
-fn wait_for_starts(n1: &Host, count: usize) -> Result<Duration> {
-    eventually(&format!("start {count}"), LIMIT, || {
-        Ok(n1.sh("cat /run/router.pids")?.stdout.lines().count() == count)
-    })
 }
 
 fn a_backend_works_or_is_not_ready(lab: &Lab) -> Result<()> {
