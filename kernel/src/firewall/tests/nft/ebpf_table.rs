@@ -103,6 +103,24 @@ fn one_transaction_replaces_the_table_of_an_older_release() {
         assert!(holds(&wanted) && !set(&wanted).unwrap());
         assert_eq!(generation(), at + 1);
 
+        let text = replaced.concat();
+        for rule in [
+            "udp dport 4789 ip saddr 198.18.0.1 notrack accept",
+            "udp dport 4789 ip daddr 198.18.0.1 notrack accept",
+            "ip saddr != @pools4 accept",
+            "ip saddr @claimed4 drop",
+            "ip6 saddr @claimed6 drop",
+            "meta mark 0x66000000 drop",
+            "ct state invalid iifname \"nv*\" drop",
+            "iifname \"nv*\" ip daddr @pools4 drop",
+            "iifname \"nv*\" ip6 daddr @pools6 drop",
+            "iifname \"nv*\" udp dport 4789 drop",
+            "ip saddr @outside4 iifname \"nv*\" masquerade",
+            "ip6 saddr @outside6 iifname \"nv*\" masquerade",
+        ] {
+            assert!(text.contains(rule), "no `{rule}` in {text}");
+        }
+
         assert!(remove().unwrap() && set(&wanted).unwrap());
         assert_eq!(replaced, listing(), "nothing of the old table is left");
     })
