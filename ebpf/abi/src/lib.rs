@@ -501,7 +501,7 @@ pub struct TargetKey {
 pub const TARGET_HERE: u16 = 0x100;
 
 /// Flag in [`TargetKey::proto`]: the endpoint accepts packets that an IPVS node has already translated. The key holds
-/// the endpoint's own port.
+/// the endpoint's own port, and [`TargetVal::tport`] a published port that leads there.
 pub const TARGET_EARLY: u16 = 0x200;
 
 /// Value of map `targets`.

@@ -200,7 +200,7 @@ mod tests {
                 endpoint: format!("dns.{number}").parse().unwrap(),
             };
             let backend = Backend {
-                vni: model::Vni::try_from(4096).unwrap(),
+                vni: Vni::try_from(4096).unwrap(),
                 v4: Some([10, 0, 0, number].into()),
                 v6: None,
                 mac: Mac([2, 0, 0, 0, 0, number]),

@@ -10,7 +10,7 @@
 use aya_ebpf::helpers::generated::bpf_get_prandom_u32;
 use ebpf_abi::{
     C_PORT_REWRITTEN, C_REVERSE_NEW, D_NO_PORT, D_SPOOF_MEMBER, Flow, FwdVal, Mac, REV_HAIRPIN, REV_HOST, REV_PORT,
-    ROUTE_LOCAL, ROUTE_NODE, ROUTE_VIP, RevVal, SvcKey,
+    ROUTE_LOCAL, ROUTE_NODE, ROUTE_VIP, RevVal, SvcKey, TARGET_EARLY, TargetKey,
     client_ports::{REV_DIRECT, hash_address, preferred_port},
     flow_state::{CLOSED, NEW, ticks_since},
     multicast::is_endpoint_link_local,
@@ -23,7 +23,7 @@ use crate::{
     clock::now,
     counters::count,
     direct_flows, flow_counters, gateway,
-    maps::{FORWARD, REVERSE, SERVICES, Scratch, config, scratch},
+    maps::{FORWARD, REVERSE, SERVICES, Scratch, TARGETS, config, scratch},
     options,
     parse::{Packet, TCP, same_addr},
     probation, reverse_entry,
@@ -239,10 +239,11 @@ fn is_from_host_to_local_task(scratch: &Scratch) -> bool {
         config().is_some_and(|cfg| client.w[3] == cfg.vtep)
     } else {
         // The maps name the host's IPv6 addresses only as those of published ports.
+        let port = find_published_port(scratch);
         let port_at_client = SvcKey {
             addr: *client,
             vni: 0,
-            port: scratch.reverse.oport,
+            port,
             proto: scratch.reply_flow.proto() as u16,
         };
         SERVICES.get_ptr(&port_at_client).is_some()
@@ -251,6 +252,26 @@ fn is_from_host_to_local_task(scratch: &Scratch) -> bool {
     is_host
         && u32::from(u16::from_be(scratch.reverse.cport)) >= FIRST_UNPRIVILEGED_PORT
         && route_of(scratch.reply_flow.vni(), &scratch.reply_flow.saddr).is_some_and(|route| route.kind == ROUTE_LOCAL)
+}
+
+/// A published port that leads to the flow's target. An IPVS node has already replaced the one that the client used.
+#[inline(always)]
+fn find_published_port(scratch: &Scratch) -> u16 {
+    let entry = &scratch.reverse;
+    if !same_addr(&entry.oaddr, &scratch.reply_flow.saddr) {
+        return entry.oport;
+    }
+
+    let key = TargetKey {
+        addr: entry.oaddr,
+        vni: scratch.reply_flow.vni(),
+        port: entry.oport,
+        proto: scratch.reply_flow.proto() as u16 | TARGET_EARLY,
+    };
+    // SAFETY: the kernel frees a removed map entry only after an RCU grace period, so it outlives this run.
+    TARGETS
+        .get_ptr(&key)
+        .map_or(entry.oport, |target| unsafe { (*target).tport })
 }
 
 /// Returns 1 if a direct flow has the key `Scratch::reply_flow`.

@@ -419,7 +419,7 @@ impl ServiceBuilder<'_> {
                     port: target,
                     ..*wire_port
                 };
-                self.add_target(backend, translated.with_flag(TARGET_EARLY), KEEP_PORT);
+                self.add_target(backend, translated.with_flag(TARGET_EARLY), wire_port.port);
             }
         }
         if self.service.vips.contains_key(&backend.vni) {

@@ -20,14 +20,18 @@ fn what_nodes_that_balance_by_ipvs_are_sent_and_send() {
         o.backends.iter().find(|b| b.mac == mac).unwrap().ifindex
     };
     assert_eq!((ifindex(1, 2), ifindex(2, 1)), (BACKEND_EARLY, 102));
-    let mut early: Vec<(u16, u16)> = o
+    let mut early: Vec<(u16, u16, u16)> = o
         .targets
-        .keys()
-        .filter(|k| k.proto & TARGET_EARLY != 0 && k.addr.is_v4())
-        .map(|k| (u16::from_be(k.port), k.proto & 0xff))
+        .iter()
+        .filter(|(k, _)| k.proto & TARGET_EARLY != 0 && k.addr.is_v4())
+        .map(|(k, target)| (u16::from_be(k.port), k.proto & 0xff, u16::from_be(target.tport)))
         .collect();
     early.sort_unstable();
-    assert_eq!(early, [(53, 17), (8080, 6)], "the ports of the endpoint itself");
+    assert_eq!(
+        early,
+        [(53, 17, 53), (8080, 6, 80)],
+        "the ports of the endpoint itself, with the published ones"
+    );
     w.early = false;
     settle(&w, &mut o);
     assert!(o.targets.keys().all(|k| k.proto & TARGET_EARLY == 0));
