@@ -60,6 +60,7 @@ mod host_socket;
 mod icmp_answer;
 mod icmp_error;
 mod icmp_quote;
+mod ipvs_fragments;
 mod link_layer;
 mod loads;
 mod maps;

@@ -9,14 +9,16 @@ pub(crate) mod host;
 pub(crate) mod netdev;
 pub(crate) mod overlay;
 
-use ebpf_abi::{Addr, Backend, C_EARLY, C_TO_LOCAL, C_TO_REMOTE, D_NO_ROUTE, NodeCfg, SvcVal, options::MASQUERADE};
+use ebpf_abi::{
+    Addr, Backend, C_EARLY, C_TO_LOCAL, C_TO_REMOTE, D_CHECKSUM, D_NO_ROUTE, NodeCfg, SvcVal, options::MASQUERADE,
+};
 
 use crate::{
     balance::{is_early, route_to_node, target_port},
     counters::{count, drop_packet},
-    deliver, flow_counters,
+    deliver, flow_counters, ipvs_fragments,
     maps::Target,
-    parse::{Packet, addr_of_family},
+    parse::{Packet, UDP, addr_of_family},
     reverse_nat::Client,
     skb::Skb,
     tunnel_send,
@@ -60,6 +62,10 @@ fn forward<const CHECK_MTU: bool>(
         if !early {
             count(C_TO_LOCAL);
             return deliver::to_endpoint(skb, cfg, backend.ifindex, &backend.mac);
+        }
+
+        if packet.proto() == UDP && !packet.v6 && ipvs_fragments::allow_refragmenting(skb.raw()) == 0 {
+            return drop_packet(D_CHECKSUM);
         }
 
         // A translated packet is addressed to the backend's node, which routes it.
