@@ -3,23 +3,17 @@
 //! The hooks come here only with packets that they would otherwise drop or leave to the host. Finding the recipient
 //! and sending are sibling functions, so that their stack frames do not add up. An `i32` result is a tc verdict.
 
-use aya_ebpf::{
-    btf_maps::{LpmTrie, LruHashMap, lpm_trie::Key},
-    macros::btf_map,
-};
 use ebpf_abi::{
     C_GATEWAY, D_NO_ENDPOINT, D_NOT_GATEWAY, Flow, Mac, NodeCfg,
     flow_state::{CLOSED, NEW},
-    gateway::{
-        Frame, GatewayKey, GatewayTable, MAX_CLIENTS, MAX_ENTRIES, Place, client_key, is_next_hop_mac, is_tunnel_mac,
-        kind, node_of_mac,
-    },
+    gateway::{Frame, GatewayKey, GatewayTable, Place, client_key, is_next_hop_mac, is_tunnel_mac, kind, node_of_mac},
 };
 
 use crate::{
     counters::{count, drop_packet},
     deliver,
-    maps::{NO_PREALLOC, REVERSE},
+    gateway_maps::{Trie, find_client, remember_key},
+    maps::REVERSE,
     parse::{Packet, Parsed, TCP},
     reply_check,
     skb::Skb,
@@ -29,20 +23,6 @@ use crate::{
 // Offsets in the frame.
 const DESTINATION_MAC: u32 = 0;
 const SOURCE_MAC: u32 = 6;
-
-#[btf_map(name = "gateways")]
-static GATEWAYS: LpmTrie<[u32; 5], Place, MAX_ENTRIES, NO_PREALLOC> = LpmTrie::new();
-#[btf_map(name = "gateway_clients")]
-static CLIENTS: LruHashMap<Flow, u32, MAX_CLIENTS> = LruHashMap::new();
-
-struct Trie;
-
-impl GatewayTable for Trie {
-    #[inline(always)]
-    fn find(&self, key: &GatewayKey) -> Option<&Place> {
-        GATEWAYS.get(&Key::new(key.prefix_len, key.data))
-    }
-}
 
 /// Copies a MAC. If a function that is not inlined only reads the packet in place, the compiler passes it the
 /// packet's bounds as 32-bit numbers, and the verifier refuses that.
@@ -94,21 +74,6 @@ pub(crate) fn route_foreign_source(skb: Skb, packet: &Packet) -> Option<&'static
 pub(crate) fn remember_client(skb: Skb, packet: &Packet) {
     remember_key(&packet.flow, skb.ifindex());
     remember_key(&client_key(packet.flow.vni(), &packet.flow.saddr), skb.ifindex());
-}
-
-#[inline(always)]
-fn remember_key(key: &Flow, ifindex: u32) {
-    if find_client(key) != Some(ifindex) {
-        // After a failure, the client's next packet tries again.
-        let _ = CLIENTS.insert(key, ifindex, 0);
-    }
-}
-
-/// Returns the veth of the gateway that has forwarded this flow to a VIP.
-#[inline(always)]
-pub(crate) fn find_client(key: &Flow) -> Option<u32> {
-    // SAFETY: the memory of an LRU map's value stays valid for this run.
-    CLIENTS.get_ptr(key).map(|ifindex| unsafe { *ifindex })
 }
 
 /// Sends a local endpoint's packet, unchanged, to another one or into the tunnel.
@@ -179,12 +144,6 @@ pub(crate) fn admits_translated_request(skb: Skb, packet: &Packet) -> bool {
         return false;
     };
     Trie.admits_external(packet.flow.vni(), node_of_mac(&sender), &packet.flow.saddr, packet.v6)
-}
-
-/// Whether the node with the MAC `sender` may open `flow` to a VIP, for a client behind one of its gateways.
-#[inline(never)]
-pub(crate) fn admits_flow_to_vip(flow: &Flow, vni: u32, sender: &Mac) -> bool {
-    Trie.admits_external(vni, node_of_mac(sender), &flow.saddr, !flow.daddr.is_v4())
 }
 
 /// Passes a VIP's reply from member `vtep` to the gateway that has forwarded the request. Drops any other packet.

@@ -53,6 +53,7 @@ mod fib;
 mod flow_counters;
 mod flow_map;
 mod gateway;
+mod gateway_maps;
 mod groups;
 mod hairpin;
 mod hooks;

@@ -22,7 +22,7 @@ use crate::{
     budget::Account,
     clock::now,
     counters::count,
-    direct_flows, flow_counters, gateway,
+    direct_flows, flow_counters, gateway_maps,
     maps::{FORWARD, REVERSE, SERVICES, Scratch, TARGETS, config, scratch},
     options,
     parse::{Packet, TCP, same_addr},
@@ -299,12 +299,12 @@ fn check_client(scratch: &Scratch) -> ClientCheck {
     let flow = &scratch.arrived.flow;
     let entry = &scratch.reverse;
     if entry.vtep == 0 {
-        if entry.ifindex == 0 || gateway::find_client(flow).is_none() {
+        if entry.ifindex == 0 || gateway_maps::find_client(flow).is_none() {
             return ClientCheck::Admitted;
         }
     } else if may_open_flow(flow, scratch.reply_flow.vni(), entry.vtep) {
         return ClientCheck::Admitted;
-    } else if !gateway::admits_flow_to_vip(flow, scratch.reply_flow.vni(), &entry.cmac) {
+    } else if !gateway_maps::admits_flow_to_vip(flow, scratch.reply_flow.vni(), &entry.cmac) {
         count(D_SPOOF_MEMBER);
         return ClientCheck::Forged;
     }
