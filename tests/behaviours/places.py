@@ -179,6 +179,21 @@ class Host(Place):
     def exchange(self, call):
         return probe.exchange(self.channel, call)
 
+    @cached_property
+    def iptables(self):
+        """The host's default variant of iptables, or the legacy one if the kernel cannot serve that."""
+        try:
+            self.shell("iptables -N TRIAL && iptables -X TRIAL")
+        except CommandFailed:
+            # User-Mode Linux has no nf_tables for IPv4.
+            return "iptables-legacy"
+        return "iptables"
+
+    def insert_rule(self, rule, table="filter"):
+        """Puts a rule first in its chain until the row ends."""
+        command = f"{self.iptables} -w -t {table}"
+        self.change(f"{command} -I {rule}", undo=f"{command} -D {rule}")
+
 
 class Task(Place):
     """A service, and its task."""

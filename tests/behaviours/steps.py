@@ -63,8 +63,8 @@ def large_datagram(client, address, port=DUAL_STACK_PORT):
 
 def ignore_icmp_outside():
     """Lets the outside machine forget the MTUs of all paths, and learn none until the row ends."""
-    rule = "INPUT -p icmp -j DROP"
-    outside.change(f"iptables -I {rule}; ip route flush cache", undo=f"iptables -D {rule}")
+    outside.insert_rule("INPUT -p icmp -j DROP")
+    outside.shell("ip route flush cache")
 
 
 def kept_sockets_reach_new_task(task, clients):

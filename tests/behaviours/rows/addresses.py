@@ -165,6 +165,5 @@ def _():
 
 @row("a client of a host-mode port that the host's `FORWARD` chain drops")
 def _():
-    rule = f"FORWARD -s {outside.address} -j DROP"
-    n1.change(f"iptables -I {rule}", undo=f"iptables -D {rule}")
+    n1.insert_rule(f"FORWARD -s {outside.address} -j DROP")
     return outside.ask(n1.address, HOST_PORT)

@@ -13,7 +13,7 @@ def _():
     address = "198.18.0.77"
     rule = f"POSTROUTING -d {outside.address} -p tcp --dport {DUAL_STACK_PORT} -j SNAT --to-source {address}"
     n1.add("address", f"{address}/32 dev lo")
-    n1.change(f"iptables -t nat -I {rule}", undo=f"iptables -t nat -D {rule}")
+    n1.insert_rule(rule, table="nat")
     before = app.ask(outside.address)
 
     scene.runtime.create_network("later --subnet 10.77.5.0/24")
