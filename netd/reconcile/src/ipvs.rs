@@ -2,12 +2,16 @@
 //! host's rules.
 //!
 //! A sandbox is the network namespace that holds one overlay network's VXLAN device and IPVS table. A small eBPF
-//! program, the flow program, returns replies. This file has the full pass, and [`incremental`] the cheaper updates.
+//! program, the flow program, returns replies. [`objects`] and [`balancing`] are the stages of a full pass, and
+//! [`incremental`] has the cheaper updates.
 
+mod balancing;
+mod firewall;
 mod incremental;
+mod objects;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, btree_map::Entry},
+    collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
     time::Instant,
 };
@@ -17,21 +21,22 @@ use kernel::{
     fabric::{self, Extent, OverlayKind},
     firewall::{Firewall, FirewallKind},
     ipvs::{self, Abilities},
-    netns::{self, Netns, NetnsId},
+    netns::{Netns, NetnsId},
 };
 use mesh::{
     MeshProblem,
-    ipvs::{Destinations, Family, IpvsTable, Lowered, Sandbox, Scheduler, lower, rules},
+    ipvs::{IpvsTable, Lowered, Scheduler, rules},
     stale::ForwardedPorts,
 };
 use model::{Vni, error::chain};
 use netd_agent::datapath::RuleLocations;
-use overlay::{DesiredOverlay, ObservedSandbox, names};
+use overlay::{DesiredOverlay, names};
 
+use self::firewall::NamespaceFirewall;
 use crate::{
     collisions,
     conntrack::Conntrack,
-    desired::{self, MeshFollower, ViewInputs},
+    desired::{MeshFollower, ViewInputs},
     error::KernelError,
     held_overlay::HeldOverlay,
     multicast::GroupHandles,
@@ -90,17 +95,6 @@ struct SandboxHandles {
     leaving: LeavingBackends,
     new_ports: NewUdpPorts,
     filter: NamespaceFirewall<rules::SandboxRules>,
-}
-
-/// The packet filter of a namespace.
-struct NamespaceFirewall<T> {
-    firewall: Firewall,
-    /// The input of the installed rules; `None` forces a resync.
-    installed: Option<T>,
-    /// Set at the start and by each write, until the sweep of stale flows has heard of it.
-    has_changed: bool,
-    /// The same for a write over unknown rules, which may have misled any flow.
-    was_repaired: bool,
 }
 
 impl Ipvs {
@@ -362,335 +356,8 @@ impl Ipvs {
             .extend(collisions::reserved_device_names(&pass.host.ingress_devices));
         Ok(())
     }
-
-    /// Reads and corrects all network objects. Returns the resulting overlay, and the networks whose sandbox exists.
-    fn apply_objects(
-        &mut self,
-        pass: &mut PassInputs<'_>,
-        extent: Extent,
-        outcome: &mut PassOutcome,
-    ) -> Result<(HeldOverlay, BTreeSet<Vni>), KernelError> {
-        outcome.attached.clear();
-        let desired = desired::desired_overlay(pass.intent, pass.facts, &pass.host, pass.endpoints);
-        if extent == Extent::All {
-            self.close_stale_sandboxes(&desired);
-        }
-        self.open_flow_program_if_needed(&desired)?;
-
-        outcome.writes += self.guard_first_tasks(&desired, extent)?;
-        // The program must answer ARP for a subnet before a task has its on-link route. That needs no device.
-        outcome.writes += self.write_gateways(&desired, &Default::default(), Extent::Additions)?;
-        let round = pass.apply_objects(self.overlay_kind().want(&desired), outcome)?;
-        outcome.writes += self.write_gateways(&desired, &round.survey.observed, extent)?;
-        if let Some(flows) = &mut self.flows {
-            let shortcuts = overlay::ipvs::shortcuts(&desired, &round.survey.observed, &self.netns_dir);
-            let written = match extent {
-                Extent::All => flows.set_shortcuts(&shortcuts),
-                Extent::Additions => flows.confirm_shortcuts(shortcuts),
-            };
-            match written {
-                Ok(writes) => outcome.writes += writes as u64,
-                Err(e) => outcome.problems.push(chain(&e)),
-            }
-        }
-
-        let sandboxes = &round.survey.observed.sandboxes;
-        let observed_sandbox = |vni: Vni| match sandboxes.get(&names::sandbox(&self.netns_dir, vni)) {
-            Some(ObservedSandbox::Ours(space)) => Some(space),
-            _ => None,
-        };
-        for (id, endpoint) in &desired.endpoints {
-            let veth = observed_sandbox(endpoint.vni).and_then(|sandbox| sandbox.links.get(&names::veth(id)));
-            let has_problem = outcome.endpoints.contains_key(id);
-            if let Some(link) = veth
-                && !has_problem
-            {
-                outcome.attached.insert(id.clone(), link.index);
-            }
-        }
-
-        let sandboxes_present = desired
-            .networks
-            .keys()
-            .copied()
-            .filter(|vni| observed_sandbox(*vni).is_some());
-        let sandboxes_present = sandboxes_present.collect();
-        Ok((
-            HeldOverlay::new(desired, round.survey.observed, outcome.gone.clone()),
-            sandboxes_present,
-        ))
-    }
-
-    /// Writes the subnets and the gateways to the flow program, if that is loaded. Returns the number of writes.
-    fn write_gateways(
-        &mut self,
-        desired: &DesiredOverlay,
-        devices: &overlay::ObservedObjects,
-        extent: Extent,
-    ) -> Result<u64, KernelError> {
-        let Some(flows) = &mut self.flows else { return Ok(0) };
-        let rows = overlay::ipvs::gateway_rows(desired, devices, &self.netns_dir);
-        Ok(match extent {
-            Extent::All => flows.set_gateways(&rows)?,
-            Extent::Additions => flows.add_gateways(&rows)?,
-        })
-    }
-
-    /// Loads the flow program once a device needs it.
-    fn open_flow_program_if_needed(&mut self, desired: &DesiredOverlay) -> Result<(), KernelError> {
-        let is_needed = !desired.endpoints.is_empty() || desired.protection.stamping_device().is_some();
-        if self.flows.is_none() && is_needed {
-            self.flows = Some(FlowProgram::open(&self.pin_dir)?);
-            // The new maps need all services, not only the changed ones.
-            self.host.installed = None;
-        }
-        Ok(())
-    }
-
-    /// Installs the check of tasks' source addresses in sandboxes that are about to get their first task, before
-    /// its veth exists. Returns the number of writes.
-    fn guard_first_tasks(&mut self, desired: &DesiredOverlay, extent: Extent) -> Result<u64, KernelError> {
-        let mut writes = 0;
-        for endpoint in desired.endpoints.values() {
-            if let Some(SandboxHandles { filter, .. }) = self.networks.get_mut(&endpoint.vni)
-                && let Some(mut wanted) = filter.installed.as_ref().filter(|rules| rules.is_vacant).cloned()
-            {
-                wanted.is_vacant = false;
-                writes += filter.apply(wanted, extent, |sandbox| sandbox.rules())?;
-            }
-        }
-        Ok(writes)
-    }
-
-    /// Applies all services and their marking rules. Returns their outline.
-    fn apply_balancing(
-        &mut self,
-        pass: &PassInputs<'_>,
-        mut wanted: mesh::DesiredMesh,
-        desired: &DesiredOverlay,
-        sandboxes_present: &BTreeSet<Vni>,
-        extent: Extent,
-        outcome: &mut PassOutcome,
-    ) -> Result<Lowered, KernelError> {
-        self.omitted_sctp_ports.clear();
-        if wanted.has_sctp() && !self.host.firewall.matches_sctp()? {
-            self.omitted_sctp_ports = wanted.remove_sctp_ports();
-        }
-        outcome
-            .warnings
-            .extend(self.omitted_sctp_ports.iter().map(|problem| problem.to_string()));
-
-        let mut lowered = lower(&wanted);
-        outcome.record_mesh(&lowered.problems);
-        self.apply_targets(&lowered, extent, outcome);
-        self.apply_destinations(&wanted, &lowered, extent, outcome);
-
-        self.adapt_all_to_kernel(&mut lowered, outcome);
-
-        let outline = lowered.outline();
-        for (vni, rules) in desired::sandbox_rules(desired, &lowered) {
-            if !sandboxes_present.contains(&vni) {
-                continue;
-            }
-            let sandbox = lowered.networks.remove(&vni).unwrap_or_default();
-            if let Err(e) = self.apply_sandbox(vni, sandbox, rules, extent, outcome) {
-                // The next pass reopens the sandbox, and reads it afresh.
-                self.networks.remove(&vni);
-                outcome.problems.push(format!("network {vni}: {}", chain(&e)));
-            }
-        }
-
-        let rules = desired::host_rules(desired, &lowered, &pass.host);
-        outcome.writes += self.host.apply(rules, extent, |host| host.rules())?;
-        Ok(outline)
-    }
-
-    /// Writes the destinations whose flows can collide to the flow program, if that is loaded.
-    fn apply_destinations(
-        &mut self,
-        wanted: &mesh::DesiredMesh,
-        lowered: &Lowered,
-        extent: Extent,
-        outcome: &mut PassOutcome,
-    ) {
-        let Some(flows) = &mut self.flows else { return };
-        let destinations = Destinations::of(wanted);
-        let written = flows.destinations().and_then(|maps| match extent {
-            Extent::All => maps.set(destinations, lowered),
-            Extent::Additions => maps.add(&destinations, lowered),
-        });
-        match written {
-            Ok(writes) => outcome.writes += writes,
-            Err(e) => outcome.problems.push(chain(&e)),
-        }
-    }
-
-    /// Writes the target ports and port ranges to the flow program, if that is loaded.
-    fn apply_targets(&mut self, lowered: &Lowered, extent: Extent, outcome: &mut PassOutcome) {
-        if let Some(flows) = &mut self.flows {
-            let written = match extent {
-                Extent::All => [
-                    flows.set_ranges(&lowered.target_ranges),
-                    flows.set_targets(&lowered.targets),
-                ],
-                Extent::Additions => [
-                    flows.add_ranges(&lowered.target_ranges),
-                    flows.add_targets(&lowered.targets),
-                ],
-            };
-            for result in written {
-                match result {
-                    Ok(writes) => outcome.writes += writes as u64,
-                    Err(e) => outcome.problems.push(chain(&e)),
-                }
-            }
-        }
-    }
-
-    /// Closes the handles of unwanted or vanished sandboxes. An open handle keeps a namespace and its VXLAN device
-    /// alive.
-    fn close_stale_sandboxes(&mut self, desired: &DesiredOverlay) {
-        let netns_dir = &self.netns_dir;
-        self.networks.retain(|vni, network| {
-            let exists = || Netns::open(&names::sandbox(netns_dir, *vni)).is_ok_and(|netns| netns.id() == network.id);
-            desired.networks.contains_key(vni) && exists()
-        });
-    }
-
-    /// Adapts every sandbox's table, and warns of the schedulers that had to be replaced.
-    fn adapt_all_to_kernel(&mut self, lowered: &mut Lowered, outcome: &mut PassOutcome) {
-        self.missing_schedulers.clear();
-        for sandbox in lowered.networks.values_mut() {
-            self.adapt_to_kernel(&mut sandbox.table);
-        }
-        for (scheduler, servers) in &self.missing_schedulers {
-            let message = format!(
-                "this kernel's IPVS has no scheduler {scheduler}: {servers} virtual servers take their tasks in turn instead"
-            );
-            let hint = format!("{}, or choose another --lb", ipvs::scheduler_advice(*scheduler));
-            outcome.warnings.push(model::hint::inline(&message, &hint));
-        }
-    }
-
-    /// Adapts the table to what this kernel supports, and counts the replacements in `missing_schedulers`.
-    fn adapt_to_kernel(&mut self, table: &mut IpvsTable) {
-        if !self.abilities.ipv6 {
-            table.services.retain(|key, _| key.family == Family::V4);
-        }
-        for (_, scheduler) in table.replace_missing_schedulers(&self.abilities.schedulers) {
-            // No user has asked for the default scheduler, so only `netctl doctor` warns of its absence.
-            if scheduler != Scheduler::Mh {
-                *self.missing_schedulers.entry(scheduler).or_default() += 1;
-            }
-        }
-    }
-
-    /// Applies one sandbox: virtual servers first, then the rules that mark packets for them.
-    fn apply_sandbox(
-        &mut self,
-        vni: Vni,
-        sandbox: Sandbox,
-        rules: rules::SandboxRules,
-        extent: Extent,
-        outcome: &mut PassOutcome,
-    ) -> Result<(), KernelError> {
-        let network = match self.networks.entry(vni) {
-            Entry::Occupied(entry) => entry.into_mut(),
-            Entry::Vacant(free) => {
-                let netns = Netns::open(&names::sandbox(&self.netns_dir, vni))?;
-                free.insert(SandboxHandles {
-                    id: netns.id(),
-                    ipvs: netns::run_in(&netns, ipvs::Ipvs::open)??,
-                    table: None,
-                    leaving: LeavingBackends::default(),
-                    new_ports: NewUdpPorts::default(),
-                    filter: NamespaceFirewall::open(&netns)?,
-                })
-            }
-        };
-
-        let observed = match network.table.take() {
-            Some(observed) => observed,
-            None => network.ipvs.observe()?,
-        };
-        let table = network.leaving.plan_table(sandbox, &observed, Instant::now());
-        if table == observed || network.apply_table(vni, &observed, &table, extent, outcome) {
-            network.table = Some(table);
-        }
-        outcome.writes += network.filter.apply(rules, extent, |sandbox| sandbox.rules())?;
-        Ok(())
-    }
 }
 
 fn has_published_port(service: &model::intent::Service) -> bool {
     !service.ports.is_empty() || !service.spec.fields.port_ranges.is_empty()
-}
-
-impl SandboxHandles {
-    /// Applies the difference between two tables. Returns whether IPVS now holds `wanted`.
-    fn apply_table(
-        &mut self,
-        vni: Vni,
-        observed: &IpvsTable,
-        wanted: &IpvsTable,
-        extent: Extent,
-        outcome: &mut PassOutcome,
-    ) -> bool {
-        let steps = match extent {
-            Extent::All => mesh::ipvs::plan(observed, wanted),
-            Extent::Additions => mesh::ipvs::plan_additions(observed, wanted),
-        };
-        for step in &steps {
-            tracing::debug!("network {vni}: {step:?}");
-        }
-
-        let report = self.ipvs.apply(&steps);
-        outcome.writes += report.done as u64;
-        let failed = report.failed.iter();
-        outcome
-            .problems
-            .extend(failed.map(|(step, e)| format!("network {vni}, {step:?}: {}", chain(e))));
-        report.failed.is_empty() && extent == Extent::All
-    }
-}
-
-impl<T: PartialEq> NamespaceFirewall<T> {
-    fn open(netns: &Netns) -> Result<Self, KernelError> {
-        Ok(NamespaceFirewall {
-            firewall: Firewall::open(netns)?,
-            installed: None,
-            has_changed: true,
-            was_repaired: false,
-        })
-    }
-
-    /// Installs the rules for `wanted`. Returns the number of writes.
-    fn apply(&mut self, wanted: T, extent: Extent, rules: impl Fn(&T) -> rules::Rules) -> Result<u64, KernelError> {
-        if self.installed.as_ref() == Some(&wanted) {
-            return Ok(0);
-        }
-        // A possibly stale view must not replace existing rules.
-        if extent == Extent::Additions && self.firewall.has_rules()? {
-            return Ok(0);
-        }
-
-        let was_unknown = self.installed.is_none();
-        let wrote = match self.installed.take() {
-            Some(_) => self.firewall.update(&rules(&wanted))?,
-            None => self.firewall.apply(&rules(&wanted))?,
-        };
-        self.installed = Some(wanted);
-        self.has_changed |= wrote;
-        self.was_repaired |= wrote && was_unknown;
-        Ok(u64::from(wrote))
-    }
-
-    /// Forgets the installed rules and returns true if another program has changed them, or if the check fails.
-    fn invalidate_if_changed(&mut self) -> bool {
-        let changed = self.firewall.changed().unwrap_or(true);
-        if changed {
-            self.installed = None;
-        }
-        changed
-    }
 }

@@ -7,43 +7,35 @@
 //! leads to the VIP of the network with the most backends.
 
 mod outline;
+mod ports;
 mod ranges;
+mod sandbox;
+mod service;
 
 use std::{
-    cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-use ebpf_abi::nat64;
 use model::{
     Proto, Vni,
-    intent::Vip,
-    spec::{FlowTimeouts, SourceIp, Timeouts},
+    spec::{FlowTimeouts, Timeouts},
 };
 
+pub use self::sandbox::{Sandbox, VipMarks};
+use self::{
+    ports::PortTargets,
+    service::{UsableBackends, build_service, candidates_in},
+};
 use super::{
     refusal::is_refusing_address,
     rules::{Allow, PublishedRange},
-    scheduler::{Scheduler, choose_scheduler},
-    table::{
-        self, BY_ADDRESS, Dest, DestKey, Family, Forward, IpvsService, IpvsTable, Mark, ServiceKey, Target,
-        TargetRange, mark_of,
-    },
+    table::{self, Family, IpvsService, IpvsTable, Mark, ServiceKey, Target, TargetRange, mark_of},
 };
-use crate::desired::{
-    self, Backend, BackendId, BackendLocation, BackendState, DesiredMesh, MeshPort, MeshProblem, MeshService,
-    vip_addresses,
-};
+use crate::desired::{Backend, BackendLocation, DesiredMesh, MeshPort, MeshProblem, MeshService, vip_addresses};
 
 /// The first mark index for the unpublished ports of VIPs. Published ports have the indices below it.
 pub const VIP_MARKS: u32 = 1 << 23;
-
-/// Multiplies the weights of the most preferred backends under the Maglev scheduler `mh`.
-///
-/// Far backends get weight 0, but `mh` keeps them in its table by their last weight. It retries when it hits one, and
-/// refuses the flow after 4,093 misses. Without this factor, 1,000 far backends would cost one flow in 60.
-const NEAR_FACTOR: u32 = 32;
 
 /// The desired state of one node's namespaces.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -81,108 +73,6 @@ impl Lowered {
             && same_networks
             && sandboxes.all(|(ours, theirs)| ours.differs_in_backends_alone(theirs))
     }
-}
-
-/// The IPVS table and packet marks of one network's namespace.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Sandbox {
-    pub table: IpvsTable,
-    /// Marks of packets to VIPs, from tasks and from the node. Only TCP and UDP are marked.
-    pub vips: BTreeMap<IpAddr, VipMarks>,
-    /// Marks of packets that tasks of this network send to published ports of this very node.
-    pub near: BTreeMap<(IpAddr, Proto, u16), Mark>,
-    /// VIPs with a range of SCTP ports. Their other ports are marked for SCTP too.
-    pub sctp_vips: BTreeSet<IpAddr>,
-    /// The addresses of the backends in [`MeshService::keeps_udp_flows`].
-    pub keeps_udp_flows: BTreeSet<IpAddr>,
-}
-
-impl Sandbox {
-    fn differs_in_backends_alone(&self, other: &Sandbox) -> bool {
-        let same_marks = self.vips == other.vips && self.near == other.near && self.sctp_vips == other.sctp_vips;
-        same_marks
-            && self.table.timeouts == other.table.timeouts
-            && self.table.services.keys().eq(other.table.services.keys())
-    }
-
-    /// The published ports at each address, with the mark of their service.
-    fn destinations(&self) -> impl Iterator<Item = (Target, Mark)> {
-        let of_vips = self.vips.iter().flat_map(|(vip, marks)| {
-            marks
-                .ports
-                .iter()
-                .map(|((proto, port), mark)| ((*vip, *proto, *port), *mark))
-        });
-        let all = of_vips.chain(self.near.iter().map(|(at, mark)| (*at, *mark)));
-        all.map(|((address, proto, port), mark)| (Target { address, proto, port }, mark))
-    }
-
-    /// The keys of the services that get only UDP, including those that may exist by address.
-    pub fn udp_services(&self) -> BTreeSet<ServiceKey> {
-        let mut keys = BTreeSet::new();
-        for (to, mark) in self.destinations().filter(|(to, _)| to.proto == Proto::Udp) {
-            keys.insert(ServiceKey::by_mark(mark, Family::of(to.address)));
-            keys.insert(ServiceKey::by_address(to));
-        }
-        for (vip, marks) in &self.vips {
-            keys.extend(marks.other_udp.map(|mark| ServiceKey::by_mark(mark, Family::of(*vip))));
-        }
-        keys
-    }
-
-    /// The mark that packets to each published port get.
-    pub fn port_marks(&self) -> impl Iterator<Item = (Target, Mark)> {
-        self.destinations().map(|(to, mark)| {
-            let is_by_address = self.table.services.contains_key(&ServiceKey::by_address(to));
-            (to, if is_by_address { BY_ADDRESS } else { mark })
-        })
-    }
-
-    /// Copies services that IPVS finds by mark to services that it finds by address and port.
-    ///
-    /// `is_chosen` gets these two keys for each destination, and selects those to copy.
-    fn copy_to_addresses(&mut self, is_chosen: impl Fn(ServiceKey, ServiceKey) -> bool) {
-        let mut copies = Vec::new();
-        for (destination, mark) in self.destinations() {
-            let by_mark = ServiceKey::by_mark(mark, Family::of(destination.address));
-            let by_address = ServiceKey::by_address(destination);
-            if let Some(service) = self.table.services.get(&by_mark)
-                && is_chosen(by_mark, by_address)
-            {
-                copies.push((by_address, service.clone()));
-            }
-        }
-
-        for (key, service) in copies {
-            self.table.services.entry(key).or_insert(service);
-        }
-    }
-
-    /// The table that replaces `observed`. A service by address stays as long as its port is published, even if no
-    /// packet is marked for it any more. Removing it would end its connections.
-    pub fn table_after(mut self, observed: &IpvsTable) -> IpvsTable {
-        // Services by address sort first, so the first key shows whether there are any.
-        if observed
-            .services
-            .keys()
-            .next()
-            .is_some_and(|key| key.mark == BY_ADDRESS)
-        {
-            self.copy_to_addresses(|_, by_address| observed.services.contains_key(&by_address));
-        }
-        self.table
-    }
-}
-
-/// The marks of a VIP.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct VipMarks {
-    /// Published ports.
-    pub ports: BTreeMap<(Proto, u16), Mark>,
-    /// All others, which lead to the same port of a backend.
-    pub other: Option<Mark>,
-    /// Replaces `other` for UDP.
-    pub other_udp: Option<Mark>,
 }
 
 /// A published port.
@@ -305,23 +195,6 @@ fn to_ipvs_timeouts(timeouts: FlowTimeouts) -> table::IpvsTimeouts {
         tcp_fin: timeouts.tcp_fin_s,
         udp: timeouts.udp_s,
     }
-}
-
-type UsableBackends<'w> = Vec<(&'w BackendId, &'w Backend)>;
-
-/// A usable backend with its address in one family.
-#[derive(Clone, Copy)]
-struct Candidate<'w> {
-    id: &'w BackendId,
-    address: IpAddr,
-    backend: &'w Backend,
-}
-
-fn candidates_in<'w>(backends: &UsableBackends<'w>, family: Family) -> impl Iterator<Item = Candidate<'w>> {
-    backends.iter().filter_map(move |&(id, backend)| {
-        let address = backend.address(family)?;
-        Some(Candidate { id, address, backend })
-    })
 }
 
 /// A service index and the addresses on which it holds a port; `None` means all.
@@ -450,278 +323,11 @@ impl Lowering {
         }
         mark_of(port.mark)
     }
-
-    /// Publishes a port on the addresses of this node.
-    fn publish_port(
-        &mut self,
-        wanted: &DesiredMesh,
-        index: u32,
-        service: &MeshService,
-        port: &MeshPort,
-        by_family: &[PortTargets<'_>; 2],
-    ) {
-        let Some(mark) = self.port_mark(index, port) else {
-            return;
-        };
-        let key = PublishedKey {
-            proto: port.proto,
-            port: port.published,
-            on: port
-                .on
-                .as_ref()
-                .map(|on| on.iter().copied().filter(desired::is_publishable).collect()),
-        };
-
-        // Only a port with a destination is claimed: two services may have the same port in host mode, since
-        // placement puts their tasks on different nodes.
-        let has_destination = by_family.iter().any(|targets| targets.can_serve(port));
-        if !has_destination || !self.claim_port(index, &key) {
-            return;
-        }
-
-        let mut entry = PublishedTarget {
-            v4: None,
-            v6: None,
-            port: if port.host { port.target } else { port.published },
-            allow: Allow::of(&service.traffic),
-            masquerade: service.traffic.source_ip == SourceIp::Masquerade,
-        };
-        for targets in by_family {
-            let family = targets.family;
-            if family == Family::V6 && service.translates_port(port) {
-                // IPv4 has had its turn, so its destination is known.
-                entry.v6 = entry.v4.map(nat64::embed);
-                entry.allow = Allow::of_translated(service);
-                continue;
-            }
-
-            let (address, marks) = if port.host {
-                // Without a local backend, the host keeps the port.
-                let Some(best) = targets.best_local(service, port) else {
-                    continue;
-                };
-                entry.port = service.target(best.id, port);
-
-                let vni = best.backend.vni;
-                let mut candidates = targets.local.clone();
-                candidates.retain(|candidate| candidate.backend.vni == vni);
-                let ipvs_service = build_service(service, &candidates, family, Some(port), port.proto);
-                self.add_port_service(vni, mark, family, port, ipvs_service);
-                (best.address, vec![(vni, mark)])
-            } else {
-                let Some(vip) = targets.vip else { continue };
-                (vip, self.marks_on_vips(service, port, family))
-            };
-
-            match address {
-                IpAddr::V4(address) => entry.v4 = Some(address),
-                IpAddr::V6(address) => entry.v6 = Some(address),
-            }
-            self.mark_node_addresses(wanted, &key, family, &marks);
-        }
-        self.published.insert(key, entry);
-    }
-
-    /// Marks packets to a published port of this node inside the given networks' sandboxes. Tasks on these networks
-    /// then reach a backend on their own network. Other tasks go through the host.
-    fn mark_node_addresses(&mut self, wanted: &DesiredMesh, key: &PublishedKey, family: Family, marks: &[(Vni, Mark)]) {
-        for ip in wanted.local.iter().filter(|ip| Family::of(**ip) == family) {
-            let port_answers = desired::is_publishable(ip) && key.on.as_ref().is_none_or(|on| on.contains(ip));
-            // A task has its own loopback, and cannot reach the node's.
-            if !port_answers || ip.is_loopback() {
-                continue;
-            }
-            for (vni, mark) in marks {
-                if let Some(sandbox) = self.networks.get_mut(vni) {
-                    sandbox.near.insert((*ip, key.proto, key.port), *mark);
-                }
-            }
-        }
-    }
-
-    /// Claims a port for a service. Returns false if another service holds it on one of the addresses.
-    fn claim_port(&mut self, index: u32, key: &PublishedKey) -> bool {
-        let holders = self.holders.entry((key.proto, key.port)).or_default();
-        let overlaps = |on: &Option<BTreeSet<IpAddr>>| match (on, &key.on) {
-            (Some(a), Some(b)) => !a.is_disjoint(b),
-            _ => true,
-        };
-        if let Some((other, _)) = holders.iter().find(|(other, on)| *other != index && overlaps(on)) {
-            let what = format!("port {}/{}", key.port, key.proto);
-            self.problems.insert(MeshProblem::Taken(index, what, *other));
-            return false;
-        }
-        holders.push((index, key.on.clone()));
-        true
-    }
-
-    /// The marks that a port has on the VIPs of one family.
-    fn marks_on_vips(&self, service: &MeshService, port: &MeshPort, family: Family) -> Vec<(Vni, Mark)> {
-        service
-            .vips
-            .iter()
-            .filter_map(|(vni, vip)| {
-                let marks = self.networks.get(vni)?.vips.get(&vip_address(vip, family)?)?;
-                Some((*vni, *marks.ports.get(&(port.proto, port.published))?))
-            })
-            .collect()
-    }
-}
-
-/// Where the published ports of a service lead, in one address family.
-struct PortTargets<'w> {
-    family: Family,
-    /// The destination of ordinary ports.
-    vip: Option<IpAddr>,
-    /// The destinations of ports in host mode: one backend of each local task.
-    local: Vec<Candidate<'w>>,
-}
-
-impl<'w> PortTargets<'w> {
-    fn new(service: &MeshService, backends: &UsableBackends<'w>, family: Family) -> Self {
-        let candidates: Vec<_> = candidates_in(backends, family).collect();
-        let vip = choose_vip(service, &candidates, family);
-
-        // A task has a backend on each of its networks, all with its slot. Keep the one from which it replies.
-        let mut tasks = BTreeSet::new();
-        let mut local = candidates;
-        local.sort_by_key(|candidate| service.reply_rank(candidate.backend.vni));
-        local.retain(|Candidate { id, backend, .. }| {
-            backend.is_local() && backend.slot.is_none_or(|slot| tasks.insert((id.node, slot)))
-        });
-        PortTargets { family, vip, local }
-    }
-
-    fn can_serve(&self, port: &MeshPort) -> bool {
-        if port.host {
-            !self.local.is_empty()
-        } else {
-            self.vip.is_some()
-        }
-    }
-
-    /// The backend to which a port in host mode leads: one that takes new flows, if there is one.
-    fn best_local(&self, service: &MeshService, port: &MeshPort) -> Option<&Candidate<'w>> {
-        self.local.iter().min_by_key(|Candidate { id, backend, .. }| {
-            (
-                !service.takes_new_flows_in(self.family, id, backend, port),
-                backend.state,
-            )
-        })
-    }
-}
-
-/// Chooses the VIP of the network with the most active backends, then the most backends, then the one from which
-/// tasks reply, then the lowest VNI.
-fn choose_vip(service: &MeshService, candidates: &[Candidate<'_>], family: Family) -> Option<IpAddr> {
-    let mut best = None;
-    let mut best_score = None;
-    for (vni, vip) in &service.vips {
-        let Some(address) = vip_address(vip, family) else {
-            continue;
-        };
-        let on_network = candidates.iter().filter(|candidate| candidate.backend.vni == *vni);
-        let total = on_network.clone().count();
-        // Without an IPv6 backend the host refuses an IPv6 client, which then falls back to IPv4.
-        if family == Family::V6 && total == 0 {
-            continue;
-        }
-
-        let active = on_network
-            .filter(|candidate| candidate.backend.state == BackendState::Active)
-            .count();
-        let score = Some((active, total, Reverse(service.reply_rank(*vni))));
-        if score > best_score {
-            best = Some(address);
-            best_score = score;
-        }
-    }
-    best
-}
-
-/// Builds the IPVS service for a published port. Without a port, it serves all ports of the VIP unchanged.
-fn build_service(
-    service: &MeshService,
-    candidates: &[Candidate<'_>],
-    family: Family,
-    port: Option<&MeshPort>,
-    proto: Proto,
-) -> IpvsService {
-    let (scheduler, mut flags) = choose_scheduler(service.traffic.lb, service.distances.has_preference());
-    let ready = candidates
-        .iter()
-        .filter(|candidate| base_weight(service, candidate, port) > 0);
-    let nearest = service.distances.to_nearest(ready.map(|candidate| candidate.id.node));
-
-    let mut dests: BTreeMap<DestKey, Dest> = BTreeMap::new();
-    for candidate in candidates {
-        let distance = service.distances.to(candidate.id.node);
-        let is_far = distance > nearest;
-        // A UDP flow never closes. Only the removal of its destination moves it to a nearer backend.
-        if is_far && proto == Proto::Udp && candidate.backend.state == BackendState::Active {
-            continue;
-        }
-
-        let mut weight = if is_far {
-            0
-        } else {
-            base_weight(service, candidate, port)
-        };
-        if distance == 0 && scheduler == Scheduler::Mh {
-            weight *= NEAR_FACTOR;
-        }
-
-        let key = DestKey {
-            address: candidate.address,
-            port: port.map_or(0, |port| service.target(candidate.id, port)),
-        };
-        let dest = dests.entry(key).or_insert(Dest {
-            weight,
-            forward: Forward::Masquerade,
-        });
-        // If several backends share an address and port, the highest weight wins.
-        dest.weight = dest.weight.max(weight);
-    }
-
-    // A sticky service hashes only the client's address.
-    let sticky = service.traffic.sticky;
-    flags.port &= sticky.is_none();
-    let mut built = IpvsService {
-        scheduler,
-        flags,
-        timeout: sticky.map_or(0, |sticky| sticky.timeout_s),
-        dests,
-    };
-
-    // The sandbox's own ICMPv6 error would not reach the client, whereas that of IPVS does.
-    let needs_icmpv6 = family == Family::V6 && proto == Proto::Udp;
-    if service.may_reset && !needs_icmpv6 {
-        built.refuse_without_backend(family);
-    }
-    built
-}
-
-/// A backend's weight regardless of its distance, or 0 if it takes no new flows.
-fn base_weight(service: &MeshService, candidate: &Candidate<'_>, port: Option<&MeshPort>) -> u32 {
-    let Candidate { id, backend, .. } = candidate;
-    let takes_new_flows = match port {
-        Some(port) => service.takes_new_flows_in(Family::of(candidate.address), id, backend, port),
-        None => backend.state == BackendState::Active,
-    };
-    if takes_new_flows {
-        u32::from(backend.weight) * u32::from(backend.endpoint_weight)
-    } else {
-        0
-    }
 }
 
 /// The mark for a VIP's unpublished ports, or `None` if `index` is out of range.
 fn vip_mark(index: u32) -> Option<Mark> {
     mark_of(index.checked_add(VIP_MARKS)?)
-}
-
-fn vip_address(vip: &Vip, family: Family) -> Option<IpAddr> {
-    vip_addresses(vip).find(|address| Family::of(*address) == family)
 }
 
 #[cfg(test)]

@@ -2,14 +2,14 @@ mod outline;
 
 use std::{fmt::Write, net::Ipv4Addr};
 
-use model::spec::Lb;
-use model::{Mac, NodeId, PortSpec, PublishAddress, PublishMode, row::Datapath};
+use model::spec::{Lb, SourceIp};
+use model::{Mac, NodeId, PortSpec, PublishAddress, PublishMode, intent::Vip, row::Datapath};
 
 use super::*;
 use crate::ipvs::{SchedFlags, Scheduler};
 use crate::{
-    desired::{MeshNode, MeshService as WantedService},
-    ipvs::{MARK_BASE, plan},
+    desired::{BackendId, BackendState, MeshNode, MeshService as WantedService},
+    ipvs::{BY_ADDRESS, MARK_BASE, plan},
 };
 
 const APP: u32 = 4096;

@@ -1,0 +1,203 @@
+//! The second stage of a full pass: each sandbox's virtual servers and marking rules, then the host's rules.
+
+use std::{
+    collections::{BTreeSet, btree_map::Entry},
+    time::Instant,
+};
+
+use kernel::{
+    fabric::Extent,
+    ipvs,
+    netns::{self, Netns},
+};
+use mesh::ipvs::{Destinations, Family, IpvsTable, Lowered, Sandbox, Scheduler, lower, rules};
+use model::{Vni, error::chain};
+use overlay::{DesiredOverlay, names};
+
+use super::{Ipvs, SandboxHandles, firewall::NamespaceFirewall};
+use crate::{
+    desired,
+    error::KernelError,
+    outcome::PassOutcome,
+    pass_inputs::PassInputs,
+    stale::{LeavingBackends, NewUdpPorts},
+};
+
+impl Ipvs {
+    /// Applies all services and their marking rules. Returns their outline.
+    pub(super) fn apply_balancing(
+        &mut self,
+        pass: &PassInputs<'_>,
+        mut wanted: mesh::DesiredMesh,
+        desired: &DesiredOverlay,
+        sandboxes_present: &BTreeSet<Vni>,
+        extent: Extent,
+        outcome: &mut PassOutcome,
+    ) -> Result<Lowered, KernelError> {
+        self.omitted_sctp_ports.clear();
+        if wanted.has_sctp() && !self.host.firewall.matches_sctp()? {
+            self.omitted_sctp_ports = wanted.remove_sctp_ports();
+        }
+        outcome
+            .warnings
+            .extend(self.omitted_sctp_ports.iter().map(|problem| problem.to_string()));
+
+        let mut lowered = lower(&wanted);
+        outcome.record_mesh(&lowered.problems);
+        self.apply_targets(&lowered, extent, outcome);
+        self.apply_destinations(&wanted, &lowered, extent, outcome);
+
+        self.adapt_all_to_kernel(&mut lowered, outcome);
+
+        let outline = lowered.outline();
+        for (vni, rules) in desired::sandbox_rules(desired, &lowered) {
+            if !sandboxes_present.contains(&vni) {
+                continue;
+            }
+            let sandbox = lowered.networks.remove(&vni).unwrap_or_default();
+            if let Err(e) = self.apply_sandbox(vni, sandbox, rules, extent, outcome) {
+                // The next pass reopens the sandbox, and reads it afresh.
+                self.networks.remove(&vni);
+                outcome.problems.push(format!("network {vni}: {}", chain(&e)));
+            }
+        }
+
+        let rules = desired::host_rules(desired, &lowered, &pass.host);
+        outcome.writes += self.host.apply(rules, extent, |host| host.rules())?;
+        Ok(outline)
+    }
+
+    /// Writes the destinations whose flows can collide to the flow program, if that is loaded.
+    fn apply_destinations(
+        &mut self,
+        wanted: &mesh::DesiredMesh,
+        lowered: &Lowered,
+        extent: Extent,
+        outcome: &mut PassOutcome,
+    ) {
+        let Some(flows) = &mut self.flows else { return };
+        let destinations = Destinations::of(wanted);
+        let written = flows.destinations().and_then(|maps| match extent {
+            Extent::All => maps.set(destinations, lowered),
+            Extent::Additions => maps.add(&destinations, lowered),
+        });
+        match written {
+            Ok(writes) => outcome.writes += writes,
+            Err(e) => outcome.problems.push(chain(&e)),
+        }
+    }
+
+    /// Writes the target ports and port ranges to the flow program, if that is loaded.
+    pub(super) fn apply_targets(&mut self, lowered: &Lowered, extent: Extent, outcome: &mut PassOutcome) {
+        if let Some(flows) = &mut self.flows {
+            let written = match extent {
+                Extent::All => [
+                    flows.set_ranges(&lowered.target_ranges),
+                    flows.set_targets(&lowered.targets),
+                ],
+                Extent::Additions => [
+                    flows.add_ranges(&lowered.target_ranges),
+                    flows.add_targets(&lowered.targets),
+                ],
+            };
+            for result in written {
+                match result {
+                    Ok(writes) => outcome.writes += writes as u64,
+                    Err(e) => outcome.problems.push(chain(&e)),
+                }
+            }
+        }
+    }
+
+    /// Adapts every sandbox's table, and warns of the schedulers that had to be replaced.
+    fn adapt_all_to_kernel(&mut self, lowered: &mut Lowered, outcome: &mut PassOutcome) {
+        self.missing_schedulers.clear();
+        for sandbox in lowered.networks.values_mut() {
+            self.adapt_to_kernel(&mut sandbox.table);
+        }
+        for (scheduler, servers) in &self.missing_schedulers {
+            let message = format!(
+                "this kernel's IPVS has no scheduler {scheduler}: {servers} virtual servers take their tasks in turn instead"
+            );
+            let hint = format!("{}, or choose another --lb", ipvs::scheduler_advice(*scheduler));
+            outcome.warnings.push(model::hint::inline(&message, &hint));
+        }
+    }
+
+    /// Adapts the table to what this kernel supports, and counts the replacements in `missing_schedulers`.
+    pub(super) fn adapt_to_kernel(&mut self, table: &mut IpvsTable) {
+        if !self.abilities.ipv6 {
+            table.services.retain(|key, _| key.family == Family::V4);
+        }
+        for (_, scheduler) in table.replace_missing_schedulers(&self.abilities.schedulers) {
+            // No user has asked for the default scheduler, so only `netctl doctor` warns of its absence.
+            if scheduler != Scheduler::Mh {
+                *self.missing_schedulers.entry(scheduler).or_default() += 1;
+            }
+        }
+    }
+
+    /// Applies one sandbox: virtual servers first, then the rules that mark packets for them.
+    fn apply_sandbox(
+        &mut self,
+        vni: Vni,
+        sandbox: Sandbox,
+        rules: rules::SandboxRules,
+        extent: Extent,
+        outcome: &mut PassOutcome,
+    ) -> Result<(), KernelError> {
+        let network = match self.networks.entry(vni) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(free) => {
+                let netns = Netns::open(&names::sandbox(&self.netns_dir, vni))?;
+                free.insert(SandboxHandles {
+                    id: netns.id(),
+                    ipvs: netns::run_in(&netns, ipvs::Ipvs::open)??,
+                    table: None,
+                    leaving: LeavingBackends::default(),
+                    new_ports: NewUdpPorts::default(),
+                    filter: NamespaceFirewall::open(&netns)?,
+                })
+            }
+        };
+
+        let observed = match network.table.take() {
+            Some(observed) => observed,
+            None => network.ipvs.observe()?,
+        };
+        let table = network.leaving.plan_table(sandbox, &observed, Instant::now());
+        if table == observed || network.apply_table(vni, &observed, &table, extent, outcome) {
+            network.table = Some(table);
+        }
+        outcome.writes += network.filter.apply(rules, extent, |sandbox| sandbox.rules())?;
+        Ok(())
+    }
+}
+
+impl SandboxHandles {
+    /// Applies the difference between two tables. Returns whether IPVS now holds `wanted`.
+    pub(super) fn apply_table(
+        &mut self,
+        vni: Vni,
+        observed: &IpvsTable,
+        wanted: &IpvsTable,
+        extent: Extent,
+        outcome: &mut PassOutcome,
+    ) -> bool {
+        let steps = match extent {
+            Extent::All => mesh::ipvs::plan(observed, wanted),
+            Extent::Additions => mesh::ipvs::plan_additions(observed, wanted),
+        };
+        for step in &steps {
+            tracing::debug!("network {vni}: {step:?}");
+        }
+
+        let report = self.ipvs.apply(&steps);
+        outcome.writes += report.done as u64;
+        let failed = report.failed.iter();
+        outcome
+            .problems
+            .extend(failed.map(|(step, e)| format!("network {vni}, {step:?}: {}", chain(e))));
+        report.failed.is_empty() && extent == Extent::All
+    }
+}

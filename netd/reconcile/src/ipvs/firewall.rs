@@ -1,0 +1,63 @@
+//! Keeps the packet rules of one namespace, and writes them only when their input has changed.
+
+use kernel::{fabric::Extent, firewall::Firewall, netns::Netns};
+use mesh::ipvs::rules;
+
+use crate::error::KernelError;
+
+/// The packet filter of a namespace.
+pub(super) struct NamespaceFirewall<T> {
+    pub(super) firewall: Firewall,
+    /// The input of the installed rules; `None` forces a resync.
+    pub(super) installed: Option<T>,
+    /// Set at the start and by each write, until the sweep of stale flows has heard of it.
+    pub(super) has_changed: bool,
+    /// The same for a write over unknown rules, which may have misled any flow.
+    pub(super) was_repaired: bool,
+}
+
+impl<T: PartialEq> NamespaceFirewall<T> {
+    pub(super) fn open(netns: &Netns) -> Result<Self, KernelError> {
+        Ok(NamespaceFirewall {
+            firewall: Firewall::open(netns)?,
+            installed: None,
+            has_changed: true,
+            was_repaired: false,
+        })
+    }
+
+    /// Installs the rules for `wanted`. Returns the number of writes.
+    pub(super) fn apply(
+        &mut self,
+        wanted: T,
+        extent: Extent,
+        rules: impl Fn(&T) -> rules::Rules,
+    ) -> Result<u64, KernelError> {
+        if self.installed.as_ref() == Some(&wanted) {
+            return Ok(0);
+        }
+        // A possibly stale view must not replace existing rules.
+        if extent == Extent::Additions && self.firewall.has_rules()? {
+            return Ok(0);
+        }
+
+        let was_unknown = self.installed.is_none();
+        let wrote = match self.installed.take() {
+            Some(_) => self.firewall.update(&rules(&wanted))?,
+            None => self.firewall.apply(&rules(&wanted))?,
+        };
+        self.installed = Some(wanted);
+        self.has_changed |= wrote;
+        self.was_repaired |= wrote && was_unknown;
+        Ok(u64::from(wrote))
+    }
+
+    /// Forgets the installed rules and returns true if another program has changed them, or if the check fails.
+    pub(super) fn invalidate_if_changed(&mut self) -> bool {
+        let changed = self.firewall.changed().unwrap_or(true);
+        if changed {
+            self.installed = None;
+        }
+        changed
+    }
+}
