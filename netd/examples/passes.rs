@@ -297,6 +297,7 @@ impl Load {
                     ipv4_ports: Default::default(),
                     awaits_ack: false,
                     probe_key: None,
+                    namespace_fault: None,
                     extras: Default::default(),
                 };
                 let key = RowKey::Endpoint(Self::endpoint(service, backend)?);

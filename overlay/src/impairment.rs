@@ -3,40 +3,15 @@
 //! The check errs towards "it works". It counts a route in any table, and knows nothing of the task's policy rules
 //! and firewall, which may select packets by port or mark.
 
-use std::{collections::BTreeMap, fmt, net::IpAddr};
+use std::{collections::BTreeMap, net::IpAddr};
 
 use ipnet::IpNet;
-use model::EndpointId;
+use model::{EndpointId, row::NamespaceFault};
 
 use crate::{
     names,
     objects::{Link, ObservedNamespace, ObservedObjects, WantedNamespace, WantedObjects},
 };
-
-/// Why an endpoint cannot answer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NamespaceFault {
-    NoInterface,
-    InterfaceDown,
-    OtherMac,
-    NoAddress(IpAddr),
-    NoRoute(IpNet),
-    /// It answers its own network, but no client of a published port.
-    NoWayOut,
-}
-
-impl fmt::Display for NamespaceFault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NoInterface => f.write_str("its interface has left its namespace"),
-            Self::InterfaceDown => f.write_str("its interface is down"),
-            Self::OtherMac => f.write_str("its interface has another MAC than netd gave it"),
-            Self::NoAddress(address) => write!(f, "its interface lacks the address {address}"),
-            Self::NoRoute(subnet) => write!(f, "its interface lacks the route to {subnet}"),
-            Self::NoWayOut => f.write_str("its interface has no route to the clients of its published ports"),
-        }
-    }
-}
 
 /// What an endpoint has lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -95,7 +70,7 @@ fn check_address(net: IpNet, observed: &ObservedNamespace) -> Result<(), Namespa
     let mut addresses = observed.addresses.iter().chain(&observed.foreign_addresses);
     let (holder, _) = addresses
         .find(|(_, other)| other.addr() == net.addr())
-        .ok_or(NamespaceFault::NoAddress(net.addr()))?;
+        .ok_or(NamespaceFault::NoAddress)?;
 
     let subnet = net.trunc();
     let mut reaches_subnet = false;
@@ -113,7 +88,7 @@ fn check_address(net: IpNet, observed: &ObservedNamespace) -> Result<(), Namespa
     }
 
     match (reaches_subnet, reaches_outside) {
-        (false, _) => Err(NamespaceFault::NoRoute(subnet)),
+        (false, _) => Err(NamespaceFault::NoRoute),
         (true, false) => Err(NamespaceFault::NoWayOut),
         (true, true) => Ok(()),
     }

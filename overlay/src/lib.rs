@@ -42,7 +42,8 @@ pub use ebpf::{packet_filter, wanted_objects};
 pub use ebpf_rows::{OverlayRows, vip_route, vtep_in_maps, wanted_rows};
 pub use gateway_rows::{GatewayRows, gateway_rows};
 pub use handover::Handover;
-pub use impairment::{Impairment, NamespaceFault, find_impairments};
+pub use impairment::{Impairment, find_impairments};
+pub use model::row::NamespaceFault;
 pub use objects::{
     Filter, FilterPosition, ForeignRoute, Link, LinkKind, Ns, ObservedLink, ObservedNamespace, ObservedObjects,
     ObservedSandbox, PeerIn, Range, Route, RouteKey, RouteKind, Rule, Sandbox, Stray, Suppress, Sysctl, Tunnel,

@@ -126,6 +126,7 @@ pub(super) fn endpoint(net: u32, service: &str, slot: Option<u32>, host: u8, sta
         ipv4_ports: Default::default(),
         awaits_ack: false,
         probe_key: None,
+        namespace_fault: None,
         extras: Default::default(),
     }
 }

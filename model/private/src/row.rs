@@ -5,6 +5,7 @@
 //! wire, the additions are tagged values, so that older nodes can skip them.
 
 mod ipv4_ports;
+mod namespace_fault;
 
 use std::{
     collections::BTreeSet,
@@ -15,6 +16,7 @@ use released_model::{Mac, Name, NodeId, Proto, Vni, floating::AddressRow};
 use serde::{Deserialize, Serialize};
 
 pub use ipv4_ports::Ipv4Ports;
+pub use namespace_fault::NamespaceFault;
 pub use released_model::row::*;
 
 // These continue the numbering of the tags of `EndpointExtras`.
@@ -22,6 +24,7 @@ const TAG_IPV4_ONLY: u16 = 5;
 const TAG_AWAITS_ACK: u16 = 6;
 const TAG_PROBE_KEY: u16 = 7;
 const TAG_IPV4_PORTS: u16 = 12;
+const TAG_NAMESPACE_FAULT: u16 = 13;
 
 /// One version of a record.
 ///
@@ -77,6 +80,9 @@ impl From<RowBody> for PackedBody {
                 if !row.ipv4_ports.is_empty() {
                     fields.push((TAG_IPV4_PORTS, row.ipv4_ports.encode()));
                 }
+                if let Some(fault) = row.namespace_fault {
+                    fields.push((TAG_NAMESPACE_FAULT, fault.encode()));
+                }
                 PackedBody::ExtendedEndpoint(row, fields)
             }
             RowBody::Tombstone => PackedBody::Tombstone,
@@ -106,6 +112,10 @@ impl TryFrom<PackedBody> for RowBody {
                     .iter()
                     .find(|(tag, _)| *tag == TAG_PROBE_KEY)
                     .and_then(|(_, bytes)| Some(ProbeKey(*bytes.first_chunk()?))),
+                namespace_fault: fields
+                    .iter()
+                    .find(|(tag, _)| *tag == TAG_NAMESPACE_FAULT)
+                    .and_then(|(_, bytes)| NamespaceFault::decode(bytes)),
                 ..row
             }),
         })
@@ -141,6 +151,9 @@ pub struct EndpointRow {
     /// Set if network policy guards the endpoint. Probes with this key pass it. Encoded by [`RowBody`].
     #[serde(skip)]
     pub probe_key: Option<ProbeKey>,
+    /// Set if its namespace keeps it from being ready. Encoded by [`RowBody`].
+    #[serde(skip)]
+    pub namespace_fault: Option<NamespaceFault>,
 }
 
 /// The key with which other nodes prove to a node's policy program that a connection is a probe of netd. Tasks must not
@@ -169,6 +182,7 @@ impl EndpointRow {
             || !self.ipv4_ports.is_empty()
             || self.awaits_ack
             || self.probe_key.is_some()
+            || self.namespace_fault.is_some()
     }
 
     /// The ports at which the endpoint's IPv6 address is known to refuse clients that IPv4 would serve.

@@ -44,6 +44,7 @@ pub(crate) fn check_aliases(
         ipv4_ports: Default::default(),
         awaits_ack: false,
         probe_key: None,
+        namespace_fault: None,
         extras: EndpointExtras {
             aliases: aliases.clone(),
             ..EndpointExtras::default()

@@ -17,6 +17,7 @@ use model::{
 use netd_identity::NodeKey;
 use netd_rpc::NodeAddresses;
 use netd_sync::watch;
+use overlay::NamespaceFault;
 use tokio::time::{Instant, sleep_until};
 
 use crate::{
@@ -112,6 +113,7 @@ impl RowPublisher<'_> {
             _ => None,
         };
         let modes = policy::modes::of_endpoint(&intent, endpoint.service.as_ref(), &endpoint.network, &[]);
+        let cannot_attach = !endpoint.attached && endpoint.problem.is_some();
         Some(EndpointRow {
             vni: endpoint.vni,
             v4: Some(network.v4(endpoint.offset)),
@@ -129,6 +131,10 @@ impl RowPublisher<'_> {
             },
             awaits_ack: endpoint.awaits_ack,
             probe_key: (modes.inward != PolicyMode::Off).then(|| self.key.probe_key()),
+            namespace_fault: endpoint
+                .impairment
+                .fault
+                .or(cannot_attach.then_some(NamespaceFault::NotAttached)),
             extras: self.row_extras(endpoint),
         })
     }

@@ -193,6 +193,7 @@ impl ChangingView {
             ipv4_ports: Default::default(),
             awaits_ack: false,
             probe_key: None,
+            namespace_fault: None,
             extras: Default::default(),
         };
         if has_alias {

@@ -191,6 +191,7 @@ fn add_endpoints(
                 ipv4_ports: Default::default(),
                 awaits_ack: false,
                 probe_key: None,
+                namespace_fault: None,
                 extras: Default::default(),
             };
             let key = RowKey::Endpoint(EndpointId::task(service, slot));

@@ -7,7 +7,7 @@ use std::{
     net::{Ipv4Addr, Ipv6Addr},
 };
 
-use netd_util::text::list_at_most;
+use netd_util::text::{and_more_in_parens, list_at_most};
 use released_model::{
     EndpointId, EndpointState, Meta, Name, NodeId, Proto, Vni, api::TaskState, intent::Service, row::describe_silence,
 };
@@ -72,10 +72,26 @@ impl ServiceView {
     /// Describes all problems of the service and its tasks.
     pub fn why(&self) -> Option<String> {
         join_problems(
-            [self.trouble(), self.failing.clone(), self.silence()]
-                .into_iter()
-                .flatten(),
+            [
+                self.trouble(),
+                self.failing.clone(),
+                self.describe_impairment(),
+                self.silence(),
+            ]
+            .into_iter()
+            .flatten(),
         )
+    }
+
+    /// Describes the first backend whose network namespace cannot answer.
+    fn describe_impairment(&self) -> Option<String> {
+        let mut impaired = self
+            .backends
+            .iter()
+            .filter(|backend| backend.has_reason(BackendReason::Impaired));
+        let first = impaired.next()?;
+        let text = format!("{} on {}: {}", first.endpoint, first.hostname, first.why.as_ref()?);
+        Some(and_more_in_parens(&text, impaired.count()))
     }
 
     /// Describes the problems of the service itself, without those of its tasks.

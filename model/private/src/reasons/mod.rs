@@ -72,6 +72,8 @@ pub enum BackendReason {
     Unhealthy,
     /// It is not ready yet, without a known cause.
     Starting,
+    /// Its network namespace cannot answer.
+    Impaired,
     /// Any other reason.
     #[serde(other)]
     Other,

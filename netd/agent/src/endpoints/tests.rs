@@ -242,6 +242,7 @@ fn a_port_waits_for_its_own_listener_and_everything_else_goes_on() {
             ipv4_ports: Default::default(),
             awaits_ack: false,
             probe_key: None,
+            namespace_fault: None,
             extras: Default::default(),
         };
         Row {

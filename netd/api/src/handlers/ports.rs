@@ -341,6 +341,7 @@ mod tests {
                 ipv4_ports: Default::default(),
                 awaits_ack: false,
                 probe_key: None,
+                namespace_fault: None,
                 extras: Default::default(),
             }),
         };

@@ -58,6 +58,7 @@ impl Scene {
             ipv4_ports: Default::default(),
             awaits_ack: false,
             probe_key: None,
+            namespace_fault: None,
             extras: Default::default(),
         });
         let row = Row {

@@ -87,6 +87,7 @@ pub(crate) fn endpoint() -> EndpointRow {
         ipv4_ports: Default::default(),
         awaits_ack: false,
         probe_key: None,
+        namespace_fault: None,
         extras: Default::default(),
     }
 }
@@ -147,6 +148,7 @@ fn the_largest_row_fits_a_packet() {
         ipv4_ports: (1..100).step_by(2).map(|port| (Proto::Tcp, port..=port)).collect(),
         awaits_ack: true,
         probe_key: Some(model::row::ProbeKey([7; 16])),
+        namespace_fault: Some(model::row::NamespaceFault::NoWayOut),
         extras,
         service: Some(name(&"s".repeat(63))),
         ..endpoint()

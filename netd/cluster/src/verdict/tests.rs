@@ -75,6 +75,7 @@ impl World {
                 ipv4_ports: Default::default(),
                 awaits_ack: false,
                 probe_key: None,
+                namespace_fault: None,
                 extras: Default::default(),
             });
             let key = RowKey::Endpoint(EndpointId::task(service, slot));

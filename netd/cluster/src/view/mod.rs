@@ -164,6 +164,13 @@ fn explain_unready(intent: &Intent, facts: &Facts, endpoint: EndpointFact<'_>) -
         return Some((BackendReason::Other, "ended while its netd is down".to_owned()));
     }
 
+    // This comes first, since it may be the cause of a failed health check.
+    if endpoint.row.state == EndpointState::Starting
+        && let Some(fault) = endpoint.row.namespace_fault
+    {
+        return Some((BackendReason::Impaired, fault.to_string()));
+    }
+
     match endpoint.row.state {
         EndpointState::Ready => None,
         EndpointState::Draining => Some((BackendReason::Other, "draining".to_owned())),

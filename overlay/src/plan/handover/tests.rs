@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use crate::{
     ipvs::RoutedOptions,
-    tests::{cluster, endpoint, id, ip, kernel::Kernel, vni},
+    tests::{cluster, endpoint, id, kernel::Kernel, vni},
     *,
 };
 
@@ -149,11 +149,8 @@ fn a_tasks_changes_stay_and_decide_whether_it_can_answer() {
         (|node| node.interface().up = false, Some(InterfaceDown)),
         (|node| node.interface().mac = None, Some(OtherMac)),
         (delete_interface, Some(NoInterface)),
-        (|node| node.task().addresses.clear(), Some(NoAddress(ip("10.78.16.5")))),
-        (
-            |node| node.task().routes.clear(),
-            Some(NoRoute("10.78.0.0/16".parse().unwrap())),
-        ),
+        (|node| node.task().addresses.clear(), Some(NoAddress)),
+        (|node| node.task().routes.clear(), Some(NoRoute)),
     ];
     for uses_ipvs in [true, false] {
         for (row, (change, fault)) in cases.iter().enumerate() {

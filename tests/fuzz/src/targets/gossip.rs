@@ -99,6 +99,7 @@ fn sample_rows() -> Vec<Row> {
         ipv4_ports: Default::default(),
         awaits_ack: false,
         probe_key: None,
+        namespace_fault: None,
         extras: Default::default(),
     };
     let mut extended = endpoint.clone();

@@ -290,6 +290,7 @@ fn endpoint_row(host: usize, view: &Intent, service: &Name, slot: u32, e: SimEnd
         ipv4_ports: Default::default(),
         awaits_ack: false,
         probe_key: None,
+        namespace_fault: None,
         extras: Default::default(),
     })
 }

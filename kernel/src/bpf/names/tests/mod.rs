@@ -78,6 +78,7 @@ fn endpoint(n: usize, offset: u32, service: &str, slot: u32) -> EndpointRow {
         ipv4_ports: Default::default(),
         awaits_ack: false,
         probe_key: None,
+        namespace_fault: None,
         extras: Default::default(),
     }
 }

@@ -153,6 +153,7 @@ fn table(endpoints: u8) -> Arc<NameTable> {
             ipv4_ports: Default::default(),
             awaits_ack: false,
             probe_key: None,
+            namespace_fault: None,
             extras: Default::default(),
         })
         .collect();

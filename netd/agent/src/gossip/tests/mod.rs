@@ -183,6 +183,7 @@ fn endpoint(block: u32, state: EndpointState) -> RowBody {
         ipv4_ports: Default::default(),
         awaits_ack: false,
         probe_key: None,
+        namespace_fault: None,
         extras: Default::default(),
     })
 }

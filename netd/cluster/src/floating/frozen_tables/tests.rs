@@ -41,6 +41,7 @@ fn set_task(view: &mut ChangingView, service: &str, node: u8, state: Option<Endp
         ipv4_ports: Default::default(),
         awaits_ack: false,
         probe_key: None,
+        namespace_fault: None,
         extras: Default::default(),
     });
     let row = Row {

@@ -64,6 +64,7 @@ fn a_confined_worker_names_its_own_tasks_and_plain_containers() {
             ipv4_ports: Default::default(),
             awaits_ack: false,
             probe_key: None,
+            namespace_fault: None,
             extras: EndpointExtras {
                 aliases: [names(allowed), names(refused)].concat().try_into().unwrap(),
                 ..EndpointExtras::default()

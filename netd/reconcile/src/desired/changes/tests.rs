@@ -59,6 +59,7 @@ fn endpoint(id: &str, of: &str, state: EndpointState) -> (RowKey, Shared<Row>) {
         ipv4_ports: Default::default(),
         awaits_ack: false,
         probe_key: None,
+        namespace_fault: None,
         extras: Default::default(),
     };
     row(2, RowKey::Endpoint(id.parse().unwrap()), RowBody::Endpoint(body))
