@@ -16,6 +16,7 @@
 //! Queries for zone keys (DS, DNSKEY) are always forwarded.
 
 mod answer;
+pub mod extended_error;
 pub mod kernel_table;
 mod lookup;
 mod name_buffer;

@@ -3,7 +3,10 @@
 //! The user may name an address, a service, a task, a node or any DNS name. The lookup itself becomes the first hop of
 //! the trace, so a name that does not resolve gives a failed hop and no error.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, SocketAddr},
+};
 
 use cluster::{floating, view};
 use model::{
@@ -15,7 +18,7 @@ use netd_util::text::and_more;
 
 use crate::{
     hop::{failed, passed},
-    plan::vip_owner,
+    plan::{are_all_internal, vip_owner},
     source::{Source, View, address_of},
     step::{Nodes, Resolved, Step},
 };
@@ -249,7 +252,7 @@ impl<N: Nodes> Lookup<'_, N> {
         let kind = if self.ipv6 { "AAAA" } else { "A" };
         let mut address = None;
         let mut hop = match self.nodes.ask(self.client_node(), step).await? {
-            Resolved::Failed(why) => failed(HopKind::Name, &node, "resolver_failed", why, "netctl doctor"),
+            Resolved::Failed(why) => failed(HopKind::Name, &node, "resolver_failed", why, self.resolver_hint().await),
             Resolved::Records(records) => match records.split_first() {
                 None => {
                     let detail = format!("{name} has no {kind} record{}", self.why_no_record());
@@ -270,10 +273,35 @@ impl<N: Nodes> Lookup<'_, N> {
         })
     }
 
-    /// Returns the end of a message that says why a service has no record. Empty if the cause is unknown.
+    /// Says how to examine the client's resolvers. The doctor checks only those of the hosts.
+    async fn resolver_hint(&self) -> String {
+        let Source::Task(node, task) = self.source else {
+            return "netctl doctor".to_owned();
+        };
+        let step = Step::OwnResolvers { task: task.clone() };
+        let servers: Vec<IpAddr> = self.nodes.ask(*node, step).await.unwrap_or_default();
+
+        // netd answers for a service itself.
+        match servers.first().filter(|_| self.service().is_none()) {
+            None => "netctl doctor".to_owned(),
+            Some(&server) if ensure_traceable(server, self.source).is_ok() => {
+                format!("netctl trace {task} {}/udp", SocketAddr::new(server, 53))
+            }
+            Some(server) => format!("check the server at {server}, which the --dns of {task} names"),
+        }
+    }
+
+    /// Returns the end of a message that says why a name has no record. Empty if the cause is unknown.
     fn why_no_record(&self) -> &'static str {
-        let Some(service) = self.service() else { return "" };
         let client_networks = self.view.networks_of(self.source);
+        let Some(service) = self.service() else {
+            return if are_all_internal(self.view.intent, &client_networks) {
+                ": the client is only on internal networks, where no outside name resolves"
+            } else {
+                ""
+            };
+        };
+
         let networks = service
             .networks()
             .filter_map(|name| self.view.intent.networks.get(name));

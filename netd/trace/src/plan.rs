@@ -339,7 +339,7 @@ fn exclude_without_listener(mut candidates: Vec<PendingCandidate>) -> Vec<Candid
 }
 
 /// Returns `false` for an empty list, which stands for a client that is no task.
-fn are_all_internal(intent: &Intent, vnis: &[Vni]) -> bool {
+pub(crate) fn are_all_internal(intent: &Intent, vnis: &[Vni]) -> bool {
     let mut networks = intent.networks.values().filter(|network| vnis.contains(&network.vni));
     !vnis.is_empty() && networks.all(|network| network.internal)
 }

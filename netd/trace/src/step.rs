@@ -60,6 +60,8 @@ pub enum Step {
         name: String,
         ipv6: bool,
     },
+    /// Lists the servers that a task's `--dns` names. Release 0.4 does not know this step.
+    OwnResolvers { task: EndpointId },
     /// Chooses a source address and a free port. Answer: that, or why there is no route.
     Bind {
         task: Option<EndpointId>,

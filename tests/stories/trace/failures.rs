@@ -20,7 +20,7 @@ pub(crate) fn refusals(lab: &Lab) -> anyhow::Result<()> {
             &format!("81/{proto} in {}", task.id),
         )?;
     }
-    trace_fails(n1, "t1 nothing:80", (HopKind::Name, "n1", "no_record"), "no A record")?;
+    failed_names(lab)?;
     trace_fails(n1, "n1 web:81", (HopKind::Port, "n1", "not_published"), "81/tcp")?;
     trace_fails(
         n1,
@@ -46,6 +46,26 @@ pub(crate) fn refusals(lab: &Lab) -> anyhow::Result<()> {
         output.code == 1 && output.stderr.contains("worker-access"),
         "{output:?}"
     );
+    Ok(())
+}
+
+/// The lab runs no resolver.
+fn failed_names(lab: &Lab) -> anyhow::Result<()> {
+    let n1 = lab.host("n1")?;
+    trace_fails(n1, "t1 9.web:80", (HopKind::Name, "n1", "no_record"), "no A record")?;
+    trace_fails(
+        n1,
+        "t1 nas:80",
+        (HopKind::Name, "n1", "resolver_failed"),
+        "does not respond",
+    )?;
+
+    let server = lab.client()?.v4();
+    let flags = format!("--network app --dns {server} --constraint node.hostname==n1");
+    n1.netctl(&format!("service create asker {flags} -- sleep 600"))?.ok()?;
+    let output = n1.netctl("trace asker nas:80")?;
+    let hint = format!("netctl trace asker.1 {server}:53/udp");
+    ensure!(output.stderr.contains(&hint), "{output:?}");
     Ok(())
 }
 

@@ -68,8 +68,17 @@ const TASK_HEAD_START: Duration = Duration::from_millis(250);
 /// UDP receive buffer in bytes; larger than the size we advertise.
 const MESSAGE_MAX: usize = 4096;
 
-/// The result of an upstream query, shared by all clients that asked the same question. `None` is a failure.
-type SharedAnswer = Arc<OnceCell<Option<Arc<UpstreamAnswer>>>>;
+/// Why a query has no answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Failure {
+    /// A resolver has responded with an error. Many do so for every name without a dot.
+    Refused,
+    /// No resolver has responded, or too many queries are in flight to ask one.
+    NoResponse,
+}
+
+/// The result of an upstream query, shared by all clients that asked the same question.
+type SharedAnswer = Arc<OnceCell<Result<Arc<UpstreamAnswer>, Failure>>>;
 
 #[derive(Default)]
 struct PendingQuery {
@@ -167,18 +176,18 @@ impl DnsForwarder {
             return false;
         };
         let answer = timeout(TOP_LEVEL_TIMEOUT, self.ask_shared(&query, &[], stats)).await;
-        answer.ok().flatten().is_some_and(|answer| answer.has_ns())
+        matches!(answer, Ok(Ok(answer)) if answer.has_ns())
     }
 
     /// Writes the reply to a foreign query: from the cache, from a resolver, or SERVFAIL.
-    /// `servers`, if any, replace the host's resolvers.
+    /// `servers`, if any, replace the host's resolvers. Returns the cause of a SERVFAIL.
     pub(super) async fn resolve(
         self: &Arc<Self>,
         mut query: UpstreamQuery,
         servers: &[Resolver],
         stats: &Counters,
         out: &mut Vec<u8>,
-    ) {
+    ) -> Option<Failure> {
         // Other servers may answer differently, so the servers are part of the cache key.
         query.scope_to(&Vec::from_iter(servers.iter().map(|server| server.address.ip())));
         if let Some(task) = servers.iter().find_map(|server| server.task.as_ref()) {
@@ -189,45 +198,48 @@ impl DnsForwarder {
         let cached = lock(&self.cache).get(query.key(), now);
         if let Some((answer, age)) = cached {
             Counters::increment(&stats.cached);
-            return query.reply(&answer, age, out);
+            query.reply(&answer, age, out);
+            return None;
         }
 
-        match self.ask_shared(&query, servers, stats).await {
-            Some(answer) => query.reply(&answer, 0, out),
-            None => {
+        let result = self.ask_shared(&query, servers, stats).await;
+        match &result {
+            Ok(answer) => query.reply(answer, 0, out),
+            Err(_) => {
                 Counters::increment(&stats.failed);
                 query.reply_with_error(rcode::SERVFAIL, out);
             }
         }
+        result.err()
     }
 
-    /// Joins an identical query in flight, or starts one and caches its answer. Returns `None` on failure, or
-    /// if too many queries are in flight.
+    /// Joins an identical query in flight, or starts one and caches its answer.
     async fn ask_shared(
         self: &Arc<Self>,
         query: &UpstreamQuery,
         servers: &[Resolver],
         stats: &Counters,
-    ) -> Option<Arc<UpstreamAnswer>> {
-        let _permit = self.permits.try_acquire().ok()?;
+    ) -> Result<Arc<UpstreamAnswer>, Failure> {
+        let _permit = self.permits.try_acquire().map_err(|_| Failure::NoResponse)?;
         let waiter = Waiter::new(&self.pending, query.key());
         let answer = waiter.answer.get_or_init(|| async {
             let answer = Arc::new(self.ask(query, servers, stats).await?);
             lock(&self.cache).put(query.key().clone(), answer.clone(), Instant::now());
-            Some(answer)
+            Ok(answer)
         });
         answer.await.clone()
     }
 
     /// Tries each resolver in turn, and retries silent ones up to the `attempts` of resolv.conf(5).
     ///
-    /// A resolver that has failed to respond to an earlier query is asked last, and only once.
+    /// A resolver that has failed to respond to an earlier query is asked last, and only once. After another one
+    /// has refused the query, it gets no more time than [`SilentServers::remaining_grace`].
     async fn ask(
         self: &Arc<Self>,
         query: &UpstreamQuery,
         servers: &[Resolver],
         stats: &Counters,
-    ) -> Option<UpstreamAnswer> {
+    ) -> Result<UpstreamAnswer, Failure> {
         let conf = self.resolvers.get(Instant::now());
         let mut servers = match servers {
             [] => conf.servers.iter().copied().map(Resolver::of_host).collect(),
@@ -244,31 +256,53 @@ impl DnsForwarder {
         }
 
         let mut failed: Vec<Resolver> = Vec::new();
+        let mut has_response = false;
         for attempts_left in (0..conf.attempts()).rev() {
-            let mode = self.mode_for_attempt(query, &conf, attempts_left);
+            let is_first_attempt = attempts_left + 1 == conf.attempts();
             for resolver in std::mem::take(&mut servers) {
                 let server = resolver.address;
-                match self.ask_with_fallback(query, &resolver, mode, stats).await {
-                    Ok(Some(answer)) => {
-                        // Only now is it clear that the others' silence is not due to this name, or to the network.
-                        for other in &failed {
-                            self.silent_servers(other).insert(other.address);
-                        }
-                        self.silent_servers(&resolver).remove(server);
-                        return Some(answer);
+                let mut mode = self.mode_for_attempt(query, &conf, attempts_left);
+                if has_response
+                    && is_first_attempt
+                    && let Some(grace) = self.silent_servers(&resolver).remaining_grace(server)
+                {
+                    if grace.is_zero() {
+                        continue;
                     }
+                    mode.limit = grace;
+                }
+
+                let result = self.ask_with_fallback(query, &resolver, mode, stats).await;
+                if let Err(e) = &result {
+                    tracing::debug!(%server, error = %e, "the resolver does not respond");
+                    if e.kind() == io::ErrorKind::TimedOut && !self.is_silent(&resolver) {
+                        servers.push(resolver.clone());
+                    }
+                    failed.push(resolver);
+                } else {
+                    has_response = true;
+                    failed.retain(|other| other.address != server);
+                    self.silent_servers(&resolver).remove(server);
+                }
+
+                // Only a response shows that the others' silence is not due to the network.
+                if has_response {
+                    for other in failed.drain(..) {
+                        self.silent_servers(&other).insert(other.address);
+                    }
+                }
+                match result {
+                    Ok(Some(answer)) => return Ok(answer),
                     Ok(None) => tracing::debug!(%server, "the resolver has no answer"),
-                    Err(e) => {
-                        tracing::debug!(%server, error = %e, "the resolver does not respond");
-                        if e.kind() == io::ErrorKind::TimedOut && !self.is_silent(&resolver) {
-                            servers.push(resolver.clone());
-                        }
-                        failed.push(resolver);
-                    }
+                    Err(_) => {}
                 }
             }
         }
-        None
+        Err(if has_response {
+            Failure::Refused
+        } else {
+            Failure::NoResponse
+        })
     }
 
     fn is_silent(&self, server: &Resolver) -> bool {

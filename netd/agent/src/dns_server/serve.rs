@@ -27,7 +27,7 @@ use tokio::{
 
 use super::{
     docker::{DockerResolver, is_relayed, rcode_of},
-    forward::DnsForwarder,
+    forward::{DnsForwarder, Failure},
     framing::{read, write},
     own_servers::{OwnServers, Resolver, ServerSettings},
     port_diversion::Diversion,
@@ -156,7 +156,7 @@ impl Context {
             }
             Lookup::Foreign { docker, servers } => {
                 // Only `QueryAction::ForwardOrReply` leaves a reply here.
-                let denial = std::mem::take(out);
+                let mut denial = std::mem::take(out);
                 if let Some(docker) = &docker
                     && let Some(reply) = docker.ask(query, transport, DOCKER_FOREIGN_TIMEOUT).await
                 {
@@ -165,8 +165,12 @@ impl Context {
                     let resolved = self.forwarder.resolve(query, &servers, &self.stats, out);
                     if denial.is_empty() {
                         resolved.await;
-                    } else if timeout(DOTLESS_TIMEOUT, resolved).await.is_err() {
+                    } else if matches!(
+                        timeout(DOTLESS_TIMEOUT, resolved).await,
+                        Err(_) | Ok(Some(Failure::NoResponse))
+                    ) {
                         tracing::debug!("no resolver has answered for a name without a dot");
+                        dns::extended_error::add_network_error(&mut denial);
                     }
                 }
 

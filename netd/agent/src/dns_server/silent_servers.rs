@@ -11,6 +11,8 @@ use netd_util::IgnorePoison;
 
 /// The least time between two background queries to a silent server.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+/// For how long after the start of a probe other queries reckon with the server's return.
+const PROBE_GRACE: Duration = Duration::from_millis(250);
 
 /// The silent servers as one namespace sees them, each with the time of its next probe.
 #[derive(Default)]
@@ -28,6 +30,17 @@ impl SilentServers {
 
     pub(super) fn remove(&self, server: SocketAddr) {
         self.0.lock().ignore_poison().remove(&server);
+    }
+
+    /// Returns how long a query that another server has refused may wait for `server`, or `None` if that is not silent.
+    ///
+    /// This is zero, except around a probe: a server that is back may be the only one that knows the name.
+    pub(super) fn remaining_grace(&self, server: SocketAddr) -> Option<Duration> {
+        let due_at = *self.0.lock().ignore_poison().get(&server)?;
+        Some(match due_at.checked_duration_since(Instant::now()) {
+            Some(until_next_probe) => until_next_probe.saturating_sub(PROBE_INTERVAL.saturating_sub(PROBE_GRACE)),
+            None => PROBE_GRACE,
+        })
     }
 
     /// Returns whether the caller should probe `server` now, and if so postpones the next probe.

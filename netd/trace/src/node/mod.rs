@@ -39,6 +39,7 @@ pub async fn perform(agent: Arc<Agent>, step: Step) -> Result<Value, ApiError> {
             name,
             ipv6,
         } => json!(resolve::in_task(&agent, task, &name, ipv6).await?),
+        Step::OwnResolvers { task } => json!(resolve::own_servers(&agent, &task)),
         Step::Bind { task, proto, to } => {
             json!(send::choose_source(Namespace::of_client(&agent, task)?, proto, to).await?)
         }

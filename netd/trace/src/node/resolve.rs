@@ -2,10 +2,10 @@
 
 use std::{
     io::ErrorKind,
-    net::{Ipv4Addr, SocketAddr, UdpSocket},
+    net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket},
 };
 
-use dns::{rcode, stub};
+use dns::{extended_error, rcode, stub};
 use model::{ApiError, Code, EndpointId};
 use netd_agent::{Agent, dns_server};
 
@@ -38,12 +38,17 @@ pub(super) async fn in_task(agent: &Agent, task: EndpointId, name: &str, ipv6: b
     let invalid = || ApiError::new(Code::Invalid, format!("{name:?} is no DNS name"), "netctl service ls");
     let query = stub::encode_query(rand::random(), name, kind).ok_or_else(invalid)?;
     let server = SocketAddr::from((dns_server::ADDRESS, DNS_PORT));
+    let with_edns = extended_error::enable(&query);
     let ask = move || {
-        let answer = exchange(&UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?, server, &query, NAME_WAIT);
-        Ok(answer.map(|answer| stub::parse_response(&query, &answer, kind)))
+        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+        Ok(exchange(&socket, server, &with_edns, NAME_WAIT))
     };
 
-    let failure = match Namespace::of_client(agent, Some(task.clone()))?.socket(ask).await? {
+    let answer = Namespace::of_client(agent, Some(task.clone()))?.socket(ask).await?;
+    let has_network_error = answer.as_deref().is_ok_and(extended_error::has_network_error);
+
+    let failure = match answer.map(|answer| stub::parse_response(&query, &answer, kind)) {
+        _ if has_network_error => "a denial, because a resolver does not respond".to_owned(),
         Ok(Some((NOERROR | rcode::NXDOMAIN, records))) => {
             let addresses = records
                 .iter()
@@ -63,14 +68,19 @@ pub(super) async fn in_task(agent: &Agent, task: EndpointId, name: &str, ipv6: b
     )))
 }
 
-/// The servers that netd forwards this task's queries to: its own, or else the host's.
-fn upstream_servers(agent: &Agent, task: &EndpointId) -> Vec<String> {
-    let mut servers = agent
+/// The servers that the task's `--dns` names.
+pub(super) fn own_servers(agent: &Agent, task: &EndpointId) -> Vec<IpAddr> {
+    agent
         .endpoints()
         .all()
         .get(task)
         .map(|endpoint| endpoint.dns.clone())
-        .unwrap_or_default();
+        .unwrap_or_default()
+}
+
+/// The servers that netd forwards this task's queries to: its own, or else the host's.
+fn upstream_servers(agent: &Agent, task: &EndpointId) -> Vec<String> {
+    let mut servers = own_servers(agent, task);
     if servers.is_empty() {
         servers.extend(
             dns_server::read_resolv_conf(&agent.config.dns.resolv_conf)

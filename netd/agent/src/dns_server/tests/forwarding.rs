@@ -276,10 +276,6 @@ fn a_dead_first_resolver_is_awaited_once_and_gets_its_place_back() {
         let received = std::iter::from_fn(|| dead.recv(&mut [0; 512]).ok()).count();
         assert!(received <= 4, "the first query and a few probes, not {received}");
 
-        // It is still asked for a name that the other one refuses.
-        assert_eq!(udp(&task, "broken.example.com.").await, "ServFail");
-        dead.recv(&mut [0; 512]).unwrap();
-
         drop(dead);
         resolver_at("127.0.0.2").await;
         for n in 0.. {
@@ -290,6 +286,58 @@ fn a_dead_first_resolver_is_awaited_once_and_gets_its_place_back() {
             }
             assert!(n < 300, "the first resolver stays unused");
             tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    });
+}
+
+#[test]
+fn refused_names_await_a_dead_resolver_once() {
+    let lab = Lab::new();
+    let task = lab.netns("task");
+    lab.host(|| async {
+        resolver().await;
+        let dead = UdpSocket::bind("127.0.0.2:53").unwrap();
+        dead.set_nonblocking(true).unwrap();
+
+        for order in ["127.0.0.2\nnameserver 127.0.0.1", "127.0.0.1\nnameserver 127.0.0.2"] {
+            let conf = format!("nameserver {order}\noptions timeout:1 attempts:1\n");
+            let (server, _tables) = server(lab.file("resolv.conf", &conf));
+            assert!(server.sync(wanted(&[(&task, &[APP])])).await.is_empty());
+
+            for _ in 0..10 {
+                assert_eq!(udp(&task, "broken.").await, "NXDomain");
+                assert_eq!(udp(&task, "broken.example.com.").await, "ServFail");
+            }
+            let received = std::iter::from_fn(|| dead.recv(&mut [0; 512]).ok()).count();
+            assert!(received <= 7, "the first query and a few probes, not {received}");
+            server.sync(BTreeMap::<EndpointNs, View>::new()).await;
+        }
+    });
+}
+
+#[test]
+fn a_denial_is_marked_only_if_no_resolver_responds() {
+    let lab = Lab::new();
+    let task = lab.netns("task");
+    lab.host(|| async {
+        resolver().await;
+        let conf = "nameserver 127.0.0.1\noptions timeout:1 attempts:1\n";
+        let (server, _tables) = server(lab.file("resolv.conf", conf));
+        assert!(server.sync(wanted(&[(&task, &[APP])])).await.is_empty());
+
+        for (name, is_marked) in [("silent.", true), ("broken.", false)] {
+            let reply = inside(&task, move || {
+                let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+                socket.send_to(&question(name, 3, 1232), (ADDRESS, 53)).unwrap();
+                let mut reply = [0; 512];
+                let length = socket.recv(&mut reply).unwrap();
+                reply[..length].to_vec()
+            })
+            .await;
+
+            let code = Message::from_bytes(&reply).unwrap().metadata.response_code;
+            assert_eq!(code, ResponseCode::NXDomain, "{name}");
+            assert_eq!(::dns::extended_error::has_network_error(&reply), is_marked, "{name}");
         }
     });
 }
