@@ -107,6 +107,10 @@ field_set! {
         /// The setting `nat64`. A cluster from before release 0.5 has none, which counts as off.
         #[since(0, 5)]
         pub nat64: Option<bool>,
+        /// The addresses of outside machines in the networks' subnets, which netd gives out last. The leader updates
+        /// them before it allocates an address.
+        #[since(0, 5)]
+        pub outside_peers: std::collections::BTreeSet<IpAddr>,
     }
 }
 

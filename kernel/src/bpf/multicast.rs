@@ -57,9 +57,15 @@ impl GroupMaps {
         })
     }
 
-    /// Whether no network is served.
-    pub fn is_empty(&self) -> bool {
-        self.networks.get_all().is_empty()
+    /// The contents of the maps, as last read or written.
+    pub fn rows(&self) -> GroupRows {
+        GroupRows {
+            networks: self.networks.get_all().clone(),
+            receivers: self.receivers.get_all().clone(),
+            owners: self.owners.get_all().clone(),
+            senders: self.senders.get_all().keys().copied().collect(),
+            ..GroupRows::default()
+        }
     }
 
     /// Rereads the maps, which another program may have changed.

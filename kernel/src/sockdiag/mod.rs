@@ -199,7 +199,16 @@ pub(crate) fn open_connections() -> Result<Vec<Connection>, SockDiagError> {
 
 /// The remote addresses of the established TCP and UDP sockets in the calling thread's namespace.
 pub fn remote_addresses() -> Result<BTreeSet<IpAddr>, SockDiagError> {
-    let sockets = [list(Proto::Tcp, ESTABLISHED)?, list(Proto::Udp, ESTABLISHED)?];
+    list_remote_addresses(ESTABLISHED)
+}
+
+/// Like [`remote_addresses`], with the closing TCP sockets that may still send data.
+pub fn send_destinations() -> Result<BTreeSet<IpAddr>, SockDiagError> {
+    list_remote_addresses(UNFINISHED)
+}
+
+fn list_remote_addresses(tcp_states: u32) -> Result<BTreeSet<IpAddr>, SockDiagError> {
+    let sockets = [list(Proto::Tcp, tcp_states)?, list(Proto::Udp, ESTABLISHED)?];
     Ok(sockets
         .into_iter()
         .flatten()

@@ -65,6 +65,8 @@ pub struct Reconciled {
     pub obstacles: Vec<String>,
     /// The rules of the host that published ports bypass.
     pub bypassed: Vec<model::api::PortGuard>,
+    /// The outside machines in the networks' subnets.
+    pub peers: cluster::outside_peers::PeerReport,
     /// Problems by endpoint.
     pub endpoints: BTreeMap<EndpointId, String>,
     /// The endpoints that changes in their own namespaces keep from answering. That is no problem of the node.

@@ -9,6 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use cluster::outside_peers::PeerReport;
 use model::{EndpointId, Intent, api::TaskStatus};
 use netd_rpc::{message::NodeReport, task_reports::TaskReasons};
 
@@ -60,6 +61,11 @@ pub(crate) async fn send_reports(agent: &Agent) {
             past,
             held: pass.held.clone(),
             bypassed: pass.bypassed.clone(),
+            peers: Some(PeerReport {
+                // A revision that has needed no pass has the same subnets.
+                revision: pass.tried,
+                ..pass.peers.clone()
+            }),
             holds: holding.borrow_and_update().clone(),
             machine: hardware::describe(addresses.borrow_and_update().data_path),
             datapath: agent.datapath.chosen().why.clone(),

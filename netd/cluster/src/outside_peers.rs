@@ -8,11 +8,24 @@ use std::{
 };
 
 use ipnet::{IpNet, Ipv4Net};
-use model::{ClusterSettings, Intent, Name, Release, format};
+use model::{
+    ClusterSettings, Intent, Name, NodeId, Release,
+    api::{Collisions, OutsidePeer},
+    fields::{ClusterFields, ObjectPatch, Patch},
+    format,
+    intent::{Network, ObjectKey},
+};
 use netd_util::text::list_at_most;
+use serde::{Deserialize, Serialize};
 
 use crate::view::overlay_containing;
 
+/// The cluster's format from which the log avoids peers. An older manager would choose other addresses.
+pub const RELEASE: Release = Release(0, 5);
+/// The most peers that count in each list of a report, and in the log.
+pub const MAX_PEERS: usize = 512;
+/// The most nodes whose warnings one response has.
+const MAX_WARNING_NODES: usize = 8;
 /// The most subnets that a node reports, or that a command lists, because of peers.
 const MAX_SUBNETS: usize = 4096;
 /// The most addresses that one warning names.
@@ -81,6 +94,140 @@ fn has_free_subnet(pool: IpNet, prefix_len: u8, unusable: &[IpNet]) -> bool {
         .any(|covered| covered.contains(&pool))
 }
 
+/// A node's peers in the networks' subnets.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PeerReport {
+    /// The revision in whose networks the node has looked, or 0 before its first look.
+    pub revision: u64,
+    /// The peers on which the host relied while their addresses were free. A forged packet makes no such peer.
+    pub confirmed: BTreeSet<IpAddr>,
+    /// The sources of recent outside packets, which anybody can forge.
+    pub senders: BTreeSet<IpAddr>,
+}
+
+impl PeerReport {
+    /// Whether netd has taken the address of a real machine, which is still trying to reach the host.
+    fn is_cut_off(&self, intent: &Intent, sender: IpAddr) -> bool {
+        self.confirmed.contains(&sender) && is_given_out(intent, sender)
+    }
+
+    /// Describes the machines that are cut off. These make the node's status fail.
+    pub fn problems(&self, intent: &Intent) -> Vec<String> {
+        describe_collisions(
+            intent,
+            bounded(&self.senders).filter(|sender| self.is_cut_off(intent, *sender)),
+        )
+    }
+
+    /// Describes the other senders.
+    pub fn warnings(&self, intent: &Intent) -> Vec<String> {
+        describe_collisions(
+            intent,
+            bounded(&self.senders).filter(|sender| !self.is_cut_off(intent, *sender)),
+        )
+    }
+}
+
+/// Limits a list of a report, since workers are not trusted.
+fn bounded(peers: &BTreeSet<IpAddr>) -> impl Iterator<Item = IpAddr> {
+    peers.iter().copied().take(MAX_PEERS)
+}
+
+/// The revision at which one of the present networks has last changed. It is at least 1.
+pub fn networks_revision(intent: &Intent) -> u64 {
+    let keys = intent.networks.keys().cloned().map(ObjectKey::Network);
+    keys.map(|key| intent.record(&key).version).fold(1, u64::max)
+}
+
+/// The peers whose addresses netd could still give out, each with one node that reports it.
+///
+/// Confirmed peers come first, so that a flood of forged sources does not displace them.
+fn peers_at_risk(intent: &Intent, reports: &[(NodeId, &PeerReport)]) -> BTreeMap<IpAddr, NodeId> {
+    let confirmed = reports.iter().map(|(node, report)| (*node, &report.confirmed));
+    let senders = reports.iter().map(|(node, report)| (*node, &report.senders));
+
+    let mut judged = BTreeSet::new();
+    confirmed
+        .chain(senders)
+        .flat_map(|(node, peers)| bounded(peers).map(move |peer| (peer, node)))
+        .filter(|(peer, _)| judged.insert(*peer) && locate(intent, *peer).is_some() && !is_given_out(intent, *peer))
+        .take(MAX_PEERS)
+        .collect()
+}
+
+/// The network that could give out `address`, and the address's offset there.
+fn locate(intent: &Intent, address: IpAddr) -> Option<(&Network, u32)> {
+    intent
+        .networks
+        .values()
+        .find_map(|network| Some((network, network.offset_of(address)?)))
+}
+
+/// The change that brings the log's peers up to date, or `None` if none is needed or allowed.
+pub fn plan_record(intent: &Intent, reports: &[(NodeId, &PeerReport)]) -> Option<ObjectPatch> {
+    let recorded = &intent.fields.cluster.outside_peers;
+    let mut peers = BTreeSet::from_iter(peers_at_risk(intent, reports).into_keys());
+
+    // A new leader has not heard from every node yet, and a restarted node has not looked yet.
+    let informed = reports.iter().filter(|(_, report)| report.revision > 0);
+    let informed = BTreeSet::from_iter(informed.map(|(node, _)| *node));
+    if intent
+        .nodes
+        .iter()
+        .any(|(id, node)| !node.down && !informed.contains(id))
+    {
+        let unreported = recorded - &peers;
+        let room = MAX_PEERS - peers.len();
+        peers.extend(unreported.into_iter().take(room));
+    }
+    if peers == *recorded || format::of(intent) < RELEASE {
+        return None;
+    }
+
+    let before: &ClusterFields = &intent.fields.cluster;
+    let mut after = before.clone();
+    after.outside_peers = peers;
+    Some(ObjectPatch::Cluster(Patch::between(before, &after)))
+}
+
+/// The offsets in `network` of the peers that the log has recorded.
+pub(crate) fn recorded_offsets(intent: &Intent, network: &Network) -> BTreeSet<u32> {
+    let peers = intent.fields.cluster.outside_peers.iter();
+    peers.filter_map(|peer| network.offset_of(*peer)).collect()
+}
+
+/// Combines the nodes' reports for the API.
+pub fn summarize(intent: &Intent, reports: &[(NodeId, &PeerReport)]) -> Collisions {
+    let hostname = |id: NodeId| {
+        intent
+            .nodes
+            .get(&id)
+            .map_or_else(|| id.to_string(), |node| node.hostname.clone())
+    };
+
+    let mut collisions = Collisions::default();
+    for (address, node) in peers_at_risk(intent, reports) {
+        let counterpart = locate(intent, address).and_then(|(network, offset)| match address {
+            IpAddr::V4(_) => network.v6(offset).map(IpAddr::V6),
+            IpAddr::V6(_) => Some(network.v4(offset).into()),
+        });
+        collisions.peers.push(OutsidePeer {
+            address,
+            counterpart,
+            node: hostname(node),
+        });
+    }
+
+    let with_senders = reports.iter().filter(|(_, report)| !report.senders.is_empty());
+    for (node, report) in with_senders.take(MAX_WARNING_NODES) {
+        for warning in report.warnings(intent) {
+            collisions.warnings.push(format!("{}: {warning}", hostname(*node)));
+        }
+    }
+    collisions
+}
+
 /// Whether the log has given the address out: to a service as its VIP, or to a node in a block or singly.
 pub fn is_given_out(intent: &Intent, address: IpAddr) -> bool {
     let Some((name, network)) = intent
@@ -101,7 +248,7 @@ pub fn is_given_out(intent: &Intent, address: IpAddr) -> bool {
 /// Whether an outside packet with this source may stem from the cluster itself. A node of release 0.4 lets a task's
 /// late FIN or RST out without masquerading it.
 pub fn may_be_older_task(intent: &Intent, source: IpAddr) -> bool {
-    format::of(intent) < Release(0, 5) && is_given_out(intent, source)
+    format::of(intent) < RELEASE && is_given_out(intent, source)
 }
 
 /// What ends a collision with a network.
@@ -111,9 +258,9 @@ pub fn collision_remedy(network: &Name) -> String {
 
 /// Returns warnings about the `sources` of outside packets: for each subnet, one about the addresses that are given
 /// out, and one about the others.
-pub fn describe_collisions(intent: &Intent, sources: &BTreeSet<IpAddr>) -> Vec<String> {
+fn describe_collisions(intent: &Intent, sources: impl Iterator<Item = IpAddr>) -> Vec<String> {
     let mut groups: BTreeMap<_, Vec<IpAddr>> = BTreeMap::new();
-    for &source in sources {
+    for source in sources {
         if let Some((name, subnet)) = overlay_containing(intent, source) {
             groups
                 .entry((name, subnet, is_given_out(intent, source)))
@@ -126,6 +273,8 @@ pub fn describe_collisions(intent: &Intent, sources: &BTreeSet<IpAddr>) -> Vec<S
     for ((name, subnet, is_given_out), sources) in groups {
         let effect = if is_given_out {
             "netd has given that address out, and drops them"
+        } else if format::of(intent) >= RELEASE {
+            "they reach this host, but no task or published port"
         } else {
             "they reach this host until netd gives that address out, but no task or published port"
         };

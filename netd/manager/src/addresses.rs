@@ -33,6 +33,7 @@ impl Manager {
         command: &Command,
         timeout: Duration,
     ) -> Result<Option<MutexGuard<'_, ()>>, ApiError> {
+        self.record_peers_for(command).await?;
         if !self.store.with(|state| state.competes_for_addresses(command)) {
             return Ok(None);
         }

@@ -143,7 +143,10 @@ impl DispatcherBackend for ManagerBackend {
         Box::pin(async move {
             self.manager()?.await_survivors().await?;
             self.manager()?.check_encrypted(vni)?;
-            match self.propose(Command::AssignBlock { node, vni }).await? {
+
+            let command = Command::AssignBlock { node, vni };
+            self.manager()?.record_peers_for(&command).await?;
+            match self.propose(command).await? {
                 Applied::Block(number) => Ok(number),
                 other => Err(ApiError::internal("a block", format!("the log answered {other:?}"))),
             }

@@ -38,6 +38,7 @@ mod leadership;
 mod log_gathering;
 mod node_monitor;
 mod outages;
+mod outside_peers;
 mod own_node;
 mod placement_log;
 mod port_check;

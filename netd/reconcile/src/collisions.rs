@@ -1,43 +1,72 @@
-//! Warns of outside machines whose addresses lie in a network's subnet (docs/design/host-traffic.md).
+//! Finds outside machines whose addresses lie in a network's subnet (docs/design/host-traffic.md).
 //!
 //! The host's packet filter records the sources of their packets. That record changes no forwarding.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     net::IpAddr,
+    path::Path,
     time::{Duration, Instant},
 };
 
-use cluster::outside_peers;
+use cluster::{
+    outside_peers::{self, MAX_PEERS, PeerReport},
+    view,
+};
 use kernel::firewall::{FirewallKind, SeenSources};
-use model::{Intent, error::chain};
+use model::{Intent, Name, Shared, error::chain, intent::Network};
+use netd_agent::host_peers;
 use overlay::names::HOST_PREFIX;
 
 /// Minimum interval between the reads of passes, so that a burst of them shares one.
 pub(crate) const READ_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a silent peer stays confirmed after the host has last relied on it.
+const PEER_LIFETIME: Duration = Duration::from_mins(5);
 
 #[derive(Default)]
 pub(crate) struct Collisions {
     reader: SeenSources,
     read_at: Option<Instant>,
+    /// The networks at the last read.
+    networks: Shared<BTreeMap<Name, Network>>,
     sources: BTreeSet<IpAddr>,
     /// Those of the `sources` that may be tasks of release 0.4. They stay excused beyond the end of the upgrade.
     excused: BTreeSet<IpAddr>,
     /// Why the last read failed.
     failure: Option<String>,
-    /// The result of the last [`Self::refresh`].
-    pub(crate) warnings: Vec<String>,
+    /// The peers of [`PeerReport::confirmed`], each with the time at which the host last relied on it.
+    confirmed: BTreeMap<IpAddr, Instant>,
+    /// The results of the last [`Self::refresh`].
+    pub(crate) report: PeerReport,
+    pub(crate) problems: Vec<String>,
 }
 
 impl Collisions {
-    /// Updates the warnings. Reads the kernel unless the last read is younger than `max_age`.
-    pub(crate) fn refresh(&mut self, intent: &Intent, firewall: FirewallKind, max_age: Duration) {
-        if self.read_at.is_none_or(|at| at.elapsed() >= max_age) {
+    /// Updates the results. Reads the kernel unless the last read is younger than `max_age`.
+    ///
+    /// The host's sockets to the `released` addresses were opened to netd's services and tasks, and prove no peer.
+    pub(crate) fn refresh(
+        &mut self,
+        intent: &Intent,
+        firewall: FirewallKind,
+        resolv_conf: &Path,
+        released: &BTreeSet<IpAddr>,
+        max_age: Duration,
+    ) {
+        let has_new_networks = intent.networks != self.networks;
+        self.networks.clone_from(&intent.networks);
+        if has_new_networks || self.read_at.is_none_or(|at| at.elapsed() >= max_age) {
             self.read_at = Some(Instant::now());
             self.failure = None;
             match self.reader.read(firewall) {
                 Ok(sources) => self.sources = sources,
                 Err(e) => self.failure = Some(format!("cannot look for colliding addresses: {}", chain(&e))),
+            }
+
+            // A connection that is younger than its network appears in `sources`, so most hosts list no sockets here.
+            if has_new_networks || !self.sources.is_empty() || !self.confirmed.is_empty() {
+                let relied_on = host_peers::current_peers(resolv_conf).into_keys();
+                self.confirm(intent, relied_on.filter(|peer| !released.contains(peer)));
             }
         }
 
@@ -45,8 +74,35 @@ impl Collisions {
         self.excused = sources
             .filter(|source| self.excused.contains(source) || outside_peers::may_be_older_task(intent, *source))
             .collect();
-        self.warnings = outside_peers::describe_collisions(intent, &(&self.sources - &self.excused));
-        self.warnings.extend(self.failure.clone());
+        let report = PeerReport {
+            revision: intent.revision,
+            confirmed: self.confirmed.keys().copied().collect(),
+            senders: &self.sources - &self.excused,
+        };
+        if !report.senders.is_subset(&self.report.senders) {
+            for warning in report.warnings(intent) {
+                tracing::warn!("{warning}");
+            }
+        }
+
+        self.problems = report.problems(intent);
+        self.problems.extend(self.failure.clone());
+        self.report = report;
+    }
+
+    /// Updates the confirmed peers from the addresses on which the host relies now.
+    fn confirm(&mut self, intent: &Intent, relied_on: impl Iterator<Item = IpAddr>) {
+        let now = Instant::now();
+        for peer in relied_on {
+            // A connection to an address that is given out leads to a service or task.
+            let is_outside =
+                view::overlay_containing(intent, peer).is_some() && !outside_peers::is_given_out(intent, peer);
+            if is_outside && (self.confirmed.len() < MAX_PEERS || self.confirmed.contains_key(&peer)) {
+                self.confirmed.insert(peer, now);
+            }
+        }
+        self.confirmed
+            .retain(|peer, at| now - *at < PEER_LIFETIME || self.sources.contains(peer));
     }
 }
 

@@ -34,6 +34,7 @@ mod pass;
 mod pass_inputs;
 mod pass_loop;
 mod problem_names;
+mod released_addresses;
 mod reserved_ports;
 mod rule_locations;
 mod stale;
@@ -41,6 +42,7 @@ mod sysctl_restore;
 mod task_namespaces;
 mod unused_networks;
 mod veth_events;
+mod veth_prefixes;
 mod wake;
 
 use std::{

@@ -10,7 +10,7 @@ use kernel::{
 };
 use model::{EndpointId, Intent, Map, Vni, error::chain};
 use netd_agent::endpoints::node_mac;
-use overlay::multicast::{Segment, wanted_rows};
+use overlay::multicast::{Segment, completed_rows, wanted_rows};
 
 use crate::{
     desired::{self, ViewInputs},
@@ -86,12 +86,6 @@ impl Multicast {
         has_failed: bool,
         outcome: &mut PassOutcome,
     ) {
-        // A view that may be stale must not replace what the kernel has.
-        if pass.inputs.only_add && !handles.maps.is_empty() {
-            self.written = None;
-            return;
-        }
-
         if !has_failed {
             self.attached = Some(outcome.attached.clone());
         }
@@ -100,7 +94,12 @@ impl Multicast {
         let mut view = pass.view();
         view.host.ifindex.clone_from(attached);
         let maps_have_carried = handles.maps.counters().is_ok_and(|counters| !counters.is_empty());
-        match self.update(handles, view) {
+        let result = if pass.inputs.only_add {
+            add_endpoints(handles, &view)
+        } else {
+            self.update(handles, view)
+        };
+        match result {
             Ok(writes) => outcome.writes += writes,
             Err(e) => outcome.problems.push(chain(&e)),
         }
@@ -135,10 +134,7 @@ impl Multicast {
             return Ok(writes);
         }
 
-        let sending = view.host.protection.sending();
-        let mut segments = desired::multicast::segments(&view, |vni| {
-            shared_tunnel.unwrap_or_else(|| fabric::tunnel_ifindex(sending, vni))
-        });
+        let mut segments = describe_segments(&view, shared_tunnel);
         let rows = wanted_rows(node_mac(view.host.me), &segments);
         let writes = maps.sync(&rows)?;
         tracing::debug!(
@@ -168,4 +164,23 @@ impl Multicast {
         let view = self.written.as_ref()?.view.with(intent, facts);
         self.update(handles, view).ok()
     }
+}
+
+fn describe_segments(view: &ViewInputs, shared_tunnel: Option<u32>) -> Vec<Segment> {
+    let sending = view.host.protection.sending();
+    desired::multicast::segments(view, |vni| {
+        shared_tunnel.unwrap_or_else(|| fabric::tunnel_ifindex(sending, vni))
+    })
+}
+
+/// Serves the local endpoints of a view that may be outdated, and removes nothing. Returns the number of writes.
+fn add_endpoints(handles: GroupHandles<'_>, view: &ViewInputs) -> Result<u64, BpfError> {
+    let GroupHandles { maps, shared_tunnel } = handles;
+    maps.refresh()?;
+    let rows = completed_rows(
+        node_mac(view.host.me),
+        &describe_segments(view, shared_tunnel),
+        maps.rows(),
+    );
+    maps.sync(&rows)
 }

@@ -43,11 +43,13 @@ use crate::{
     nat64::Nat64Program,
     outcome::PassOutcome,
     pass_inputs::PassInputs,
+    released_addresses::ReleasedAddresses,
     reserved_ports::{PublishedPortNumbers, ReservedPorts, TaskReservedPorts},
     stale::ConntrackSweep,
     sysctl_restore::SysctlRestore,
     task_namespaces::TaskNamespaces,
     unused_networks::UnusedNetworks,
+    veth_prefixes::veth_prefixes,
 };
 
 /// The underlay MTU to assume while no device has the data-path address: Ethernet's.
@@ -73,7 +75,8 @@ pub struct KernelHandles {
     foreign_chains: ForeignChains,
     address_grace: AddressGrace,
     conntrack: ConntrackSweep,
-    collisions: Collisions,
+    pub(crate) collisions: Collisions,
+    released: ReleasedAddresses,
     unused_networks: UnusedNetworks,
     namespaces: NamespaceCache,
     pub(crate) task_namespaces: TaskNamespaces,
@@ -181,6 +184,7 @@ impl KernelHandles {
             address_grace: AddressGrace::default(),
             conntrack: ConntrackSweep::default(),
             collisions: Collisions::default(),
+            released: ReleasedAddresses::default(),
             unused_networks: UnusedNetworks::default(),
             namespaces: NamespaceCache::default(),
             task_namespaces: TaskNamespaces::open(config).map_err(KernelError::TaskWatch)?,
@@ -315,15 +319,27 @@ impl KernelHandles {
         Ok(counters)
     }
 
-    /// Replaces the warnings about colliding addresses in `problems` by ones that are no older than `max_age`.
-    pub(crate) fn report_collisions(&mut self, intent: &Intent, max_age: Duration, problems: &mut Vec<String>) {
+    /// Replaces the entries about colliding addresses in `problems` by ones that are no older than `max_age`.
+    pub(crate) fn report_collisions(
+        &mut self,
+        config: &Config,
+        intent: &Intent,
+        max_age: Duration,
+        problems: &mut Vec<String>,
+    ) {
         let firewall = match &self.datapath {
             DatapathHandles::Ipvs(ipvs) if ipvs.uses_shared_chains() => FirewallKind::Iptables,
             _ => FirewallKind::Nftables,
         };
-        problems.retain(|problem| !self.collisions.warnings.contains(problem));
-        self.collisions.refresh(intent, firewall, max_age);
-        problems.extend_from_slice(&self.collisions.warnings);
+        problems.retain(|problem| !self.collisions.problems.contains(problem));
+        self.collisions.refresh(
+            intent,
+            firewall,
+            &config.dns.resolv_conf,
+            &self.released.in_use,
+            max_age,
+        );
+        problems.extend_from_slice(&self.collisions.problems);
     }
 
     /// Removes all of netd's kernel objects.
@@ -384,7 +400,7 @@ impl KernelHandles {
 
         self.task_namespaces.report_impairments(intent, endpoints, &mut outcome);
         if outcome.postponed_for.is_none() {
-            self.report_collisions(intent, collisions::READ_INTERVAL, &mut outcome.warnings);
+            self.report_collisions(&inputs.config, intent, collisions::READ_INTERVAL, &mut outcome.warnings);
         }
 
         outcome.bypassed = self.foreign_chains.bypassed().to_vec();
@@ -425,6 +441,10 @@ impl KernelHandles {
         let mut host = self.prepare_host(inputs, intent, facts, vtep, &observed_host, outcome)?;
         let used_networks = endpoints.values().map(|endpoint| endpoint.vni);
         host.unused_networks = self.unused_networks.update(intent, used_networks, Instant::now());
+        if self.chosen.datapath == Datapath::Ipvs {
+            self.released.update(intent, &self.collisions.report);
+            host.released.clone_from(&self.released.in_use);
+        }
         outcome.floating.clone_from(&host.floating);
         warn_of_addresses(intent, facts, &host, outcome);
 
@@ -437,6 +457,7 @@ impl KernelHandles {
             self.foreign_chains.set_bypassing(&observed_host.ingress_devices);
         }
 
+        let devices = veth_prefixes(self.chosen.datapath, &observed_host.ingress_devices);
         let phase = host.protection.phase;
         let (uplink, _) = observed_host.underlay.clone().unwrap_or_default();
         let mut pass = PassInputs {
@@ -474,7 +495,7 @@ impl KernelHandles {
             self.task_reserved_ports
                 .follow(&published, endpoints, &outcome.attached, &mut outcome.problems);
 
-        let required = self.required_traffic(intent, phase, vtep, uplink);
+        let required = self.required_traffic(intent, phase, vtep, uplink, devices);
         outcome.writes += self.foreign_chains.sync(required)?;
         outcome.obstacles = self.foreign_chains.obstacles().to_vec();
         outcome.warnings.extend_from_slice(&outcome.obstacles);
@@ -595,6 +616,7 @@ impl KernelHandles {
             devices: observed_host.devices.clone(),
             ifindex: Map::new(),
             unused_networks: BTreeSet::new(),
+            released: BTreeSet::new(),
         };
         host.add_floating(&observed_host.floating);
         Ok(host)
@@ -635,6 +657,7 @@ impl KernelHandles {
         phase: EncryptionPhase,
         vtep: IpAddr,
         uplink: String,
+        devices: Vec<String>,
     ) -> RequiredTraffic {
         let in_shared_chains = match &self.datapath {
             DatapathHandles::Ebpf(_) => false,
@@ -647,7 +670,7 @@ impl KernelHandles {
         ];
         RequiredTraffic {
             // In a shared chain, our own rules already come first.
-            devices: (!in_shared_chains).then(|| overlay::names::VETH_PREFIX.to_owned()),
+            devices: if in_shared_chains { Vec::new() } else { devices },
             tunnels: ports
                 .into_iter()
                 .flatten()

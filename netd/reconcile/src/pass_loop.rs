@@ -323,12 +323,19 @@ impl PassLoop {
     fn publish_collisions(&mut self) {
         let intent = self.inputs.intent.borrow().clone();
         let mut problems = self.status.borrow().problems.clone();
-        self.kernel.report_collisions(&intent, Duration::ZERO, &mut problems);
+        self.kernel
+            .report_collisions(&self.inputs.config, &intent, Duration::ZERO, &mut problems);
 
-        if problems != self.status.borrow().problems {
-            self.status
-                .send_modify(|status| Arc::make_mut(status).problems = problems);
-        }
+        let peers = &self.kernel.collisions.report;
+        self.status.send_if_modified(|status| {
+            let has_changed = status.problems != problems || status.peers != *peers;
+            if has_changed {
+                let status = Arc::make_mut(status);
+                status.problems = problems;
+                status.peers.clone_from(peers);
+            }
+            has_changed
+        });
     }
 
     fn read_counters(&mut self) {
@@ -561,6 +568,7 @@ impl PassLoop {
             problems: outcome.problems,
             obstacles: outcome.obstacles,
             bypassed: outcome.bypassed,
+            peers: self.kernel.collisions.report.clone(),
             endpoints: outcome.endpoints,
             attached: outcome.attached,
             impaired: outcome.impaired,

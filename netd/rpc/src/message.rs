@@ -136,6 +136,9 @@ pub struct NodeReport {
     /// The rules of the host that published ports bypass.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub bypassed: Vec<model::api::PortGuard>,
+    /// The outside machines in the networks' subnets. Release 0.4 does not report them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub peers: Option<cluster::outside_peers::PeerReport>,
 }
 
 /// The error reason with which a manager refuses a second host that claims the identity of a connected node.

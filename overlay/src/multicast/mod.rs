@@ -100,6 +100,35 @@ pub fn wanted_rows(node_mac: Mac, segments: &[Segment]) -> GroupRows {
     rows
 }
 
+/// Adds the local endpoints of `segments` to the rows that the kernel `holds`, for a view that may be outdated.
+///
+/// What the kernel knows of other nodes stays. Only a network that it lacks takes them from the view.
+pub fn completed_rows(node_mac: Mac, segments: &[Segment], holds: GroupRows) -> GroupRows {
+    let is_missing = |segment: &&Segment| !holds.networks.contains_key(&segment.vni.get());
+    let mut rows = wanted_rows(node_mac, &Vec::from_iter(segments.iter().filter(is_missing).cloned()));
+    rows.networks.extend(&holds.networks);
+    rows.receivers.extend(&holds.receivers);
+    rows.owners.extend(&holds.owners);
+    rows.senders.extend(&holds.senders);
+
+    for segment in segments {
+        let Some(network) = holds.networks.get(&segment.vni.get()) else {
+            continue;
+        };
+        let mut receivers = holds.receivers.clone();
+        receivers.retain(|key, _| key.vni == segment.vni.get());
+        receivers.extend(rows.add_endpoints(segment));
+
+        // The kernel may have switched to the encrypted tunnel since the view was saved.
+        let segment = Segment {
+            tunnel: network.tunnel,
+            ..segment.clone()
+        };
+        rows.add_list(node_mac, &segment, receivers);
+    }
+    rows
+}
+
 impl Segment {
     /// Removes the other nodes' blocks, whose rows do not depend on the local endpoints. Single addresses stay, since
     /// one that moves can have the same key as a local endpoint.

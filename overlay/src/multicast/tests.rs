@@ -8,7 +8,7 @@ use crate::names;
 const VNI: u32 = 4100;
 
 /// Two local endpoints, and the nodes 1 to `nodes`, of which the even ones have an endpoint.
-fn rows_with_nodes(nodes: u32) -> GroupRows {
+fn segment_with_nodes(nodes: u32) -> Segment {
     let endpoints = [2, 3].map(|last| LocalEndpoint {
         v4: Ipv4Addr::new(10, 1, 0, last),
         v6: None,
@@ -24,14 +24,17 @@ fn rows_with_nodes(nodes: u32) -> GroupRows {
         };
         (NodeId(id.into()), peer)
     });
-    let segment = Segment {
+    Segment {
         vni: VNI.try_into().unwrap(),
         subnets: vec!["10.1.0.0/16".parse().unwrap()],
         tunnel: 99,
         endpoints: endpoints.into(),
         peers: peers.collect(),
-    };
-    wanted_rows(Mac([6; 6]), &[segment])
+    }
+}
+
+fn rows_with_nodes(nodes: u32) -> GroupRows {
+    wanted_rows(Mac([6; 6]), &[segment_with_nodes(nodes)])
 }
 
 fn devices_from(rows: &GroupRows, first: ReceiverKey) -> Vec<u32> {
@@ -119,4 +122,24 @@ fn a_link_local_address_names_its_endpoint_and_its_subnet() {
         let prefix = names::link_local_prefix(subnet.parse().unwrap()).unwrap();
         assert_eq!(prefix.contains(&address), expected, "{subnet}");
     }
+}
+
+#[test]
+fn an_outdated_view_adds_its_endpoints_and_changes_no_node() {
+    let mac = Mac([6; 6]);
+    let mut written = segment_with_nodes(5);
+    written.endpoints.pop();
+
+    for nodes in [2, 8] {
+        let outdated = Segment {
+            tunnel: 7,
+            ..segment_with_nodes(nodes)
+        };
+        let holds = wanted_rows(mac, std::slice::from_ref(&written));
+        assert_eq!(completed_rows(mac, &[outdated], holds), rows_with_nodes(5));
+    }
+    assert_eq!(
+        completed_rows(mac, &[segment_with_nodes(2)], GroupRows::default()),
+        rows_with_nodes(2)
+    );
 }

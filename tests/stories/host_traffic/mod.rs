@@ -1,5 +1,7 @@
 //! Hosts and tasks talk to machines outside the cluster. The lab's switch, every host's gateway, plays those machines.
 
+mod allocation;
+mod foreign_chains;
 mod peer;
 mod segments;
 mod subnets;
@@ -19,6 +21,9 @@ fn hosts_share_subnets_with_outside_machines_and_segments_fit() {
 
         segments::fit_the_network(lab).context("clamping")?;
         subnets::are_shared(lab, &task, &web, &outside).context("sharing a subnet")?;
+        allocation::spares_peers(lab).context("allocating around peers")?;
+        allocation::released_vip_leaks_nothing(lab, &outside).context("releasing a VIP")?;
+        foreign_chains::stay_closed_for_the_uplink(lab).context("another program's chain")?;
         segments::fit_the_encrypted_tunnel(lab).context("clamping with encryption")
     });
 }

@@ -9,7 +9,7 @@ use super::peer::{self, LIMIT};
 /// Addresses in the network `app` that netd has not given out.
 const MACHINES: [&str; 2] = ["10.77.3.7", "fd00:77::307"];
 
-fn add_machine(lab: &Lab, address: &str) -> Result<()> {
+pub(super) fn add_machine(lab: &Lab, address: &str) -> Result<()> {
     lab.switch().sh(&format!("ip address replace {address} dev lo"))?.ok()?;
     Ok(())
 }
@@ -65,7 +65,7 @@ pub(super) fn form_cluster_around_peers(lab: &Lab) -> Result<()> {
         &[&vip],
     )?;
     let warning = n2.join(n1, &token)?.ok()?.stderr;
-    ensure!(warning.contains("will lose 10.77.9.9"), "{warning}");
+    ensure!(warning.contains("talks to 10.77.9.9"), "{warning}");
     n1.sees_ready(2, LIMIT)?;
     lab.trust_workers()?;
 
@@ -157,16 +157,19 @@ fn host_talks_to_machines(lab: &Lab, node: &Host) -> Result<()> {
     Ok(())
 }
 
-fn status_names(node: &Host, address: &str, effect: &str) -> Result<()> {
+/// Waits for a warning, which must not be among the problems.
+pub(super) fn status_names(node: &Host, address: &str, effect: &str) -> Result<()> {
     eventually(&format!("{} to name {address}", node.name()), LIMIT, || {
-        let problems = status(node)?.problems;
-        let parts = [address, "the network app", effect, "--subnet"];
+        let screen = node.netctl("status")?.stdout;
+        let start = format!("warning: {}: ", node.name());
+        let parts = [&start, address, "the network ", effect, "--subnet"];
         ensure!(
-            problems
-                .iter()
-                .any(|problem| parts.iter().all(|part| problem.contains(part))),
-            "{problems:?}"
+            screen.lines().any(|line| parts.iter().all(|part| line.contains(part))),
+            "{screen}"
         );
+
+        let problems = status(node)?.problems;
+        ensure!(problems.is_empty(), "{problems:?}");
         Ok(true)
     })?;
     Ok(())

@@ -2,6 +2,8 @@
 
 mod scene;
 
+use std::fs;
+
 use anyhow::{Result, ensure};
 use lab::{Lab, eventually};
 use model::api::{HopKind, HopState};
@@ -34,7 +36,8 @@ pub(crate) fn story(lab: &Lab) -> Result<()> {
     policy_judges_both_ends(scene)?;
     is_encrypted(scene)?;
     outlives_netd(scene)?;
-    a_flood_is_cut_and_counted(scene)
+    a_flood_is_cut_and_counted(scene)?;
+    a_locked_manager_adds_an_endpoint(scene)
 }
 
 /// Waits until a trace finds so many tasks that get a copy and listen.
@@ -180,4 +183,24 @@ fn a_flood_is_cut_and_counted(scene: &mut Scene<'_>) -> Result<()> {
         .sum();
     ensure!(shown == dropped, "{dropped} were dropped: {rows:?}");
     Ok(())
+}
+
+/// Leaves the state of a netd that has stored an endpoint, and died before it could attach it.
+fn a_locked_manager_adds_an_endpoint(scene: &mut Scene<'_>) -> Result<()> {
+    let n1 = scene.n1;
+    let state = n1.folder().join("state");
+    scene.netctl("cluster update autolock=true")?;
+    eventually("n1 to be sealed", SETTLED, || Ok(state.join("identity/lock").exists()))?;
+
+    let endpoints = fs::read(state.join("endpoints.json"))?;
+    scene.netctl("endpoint rm asker")?;
+    n1.stop_netd()?;
+    fs::write(state.join("endpoints.json"), endpoints)?;
+    n1.start_netd()?;
+
+    eventually("answers from both nodes", SETTLED, || {
+        scene.run_peer("asker", "ask locked text near far")?;
+        Ok(true)
+    })
+    .map(drop)
 }

@@ -7,6 +7,7 @@ mod address;
 mod availability;
 mod backup;
 mod cluster;
+mod collisions;
 pub(crate) mod completion;
 mod datapath;
 mod dial_stdio;

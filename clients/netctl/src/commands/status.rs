@@ -18,7 +18,7 @@ use tokio::time::sleep;
 
 use crate::{
     CommandResult,
-    commands::{address, datapath, endpoint, names, network, node, service, upgrade},
+    commands::{address, collisions, datapath, endpoint, names, network, node, service, upgrade},
     context::Context,
     output::{self, Cell, Column, Format, Output, Table, Tone, cell, column, paint},
     wait,
@@ -94,6 +94,8 @@ struct Extras {
     upgrade: Option<String>,
     outages: Vec<model::api::NodeOutage>,
     bypassed: Vec<model::api::BypassedRules>,
+    /// Warnings about outside packets from the networks' subnets.
+    collisions: std::collections::BTreeSet<String>,
     /// Lines about data that services with `--volumes move` have left behind.
     left_data: String,
 }
@@ -156,6 +158,7 @@ async fn fetch_status(cx: &Context) -> Result<(Status, Extras), ApiError> {
         } else {
             String::new()
         },
+        collisions: collisions::fetch_warnings(cx, status.converged.is_some()).await,
         // Only the leader knows, and the status says so if that is away.
         bypassed: match status.converged {
             Some(_) => datapath::bypassed_rules(cx).await.unwrap_or_default(),
@@ -233,7 +236,7 @@ fn render_screen(status: &Status, extras: &Extras, out: Output) -> Result<String
     Ok(text)
 }
 
-/// Appends the one-line summaries below the tables, and warnings about bypassed firewall rules.
+/// Appends the one-line summaries below the tables, and the warnings.
 fn append_details(text: &mut String, status: &Status, extras: &Extras, out: Output) {
     text.push_str(&format!(
         "\nkernel writes  {} in the last of {} reconciles, {} in all\n",
@@ -262,6 +265,7 @@ fn append_details(text: &mut String, status: &Status, extras: &Extras, out: Outp
         .services
         .iter()
         .filter_map(|view| datapath::bypass_warning(view, &extras.bypassed))
+        .chain(extras.collisions.iter().cloned())
     {
         text.push_str(&format!("\nwarning: {}\n", paint(&warning, Tone::Warn, out.color)));
     }

@@ -3,7 +3,7 @@
 //! From version 2.2 on, firewalld lets no other program write into its table. So netd shows these commands
 //! to the operator, and does not run them.
 
-use std::path::Path;
+use std::{collections::BTreeSet, path::Path};
 
 use super::AllowedTraffic;
 
@@ -31,7 +31,11 @@ pub(super) fn commands(blocked: &[AllowedTraffic], has_netd_files: bool) -> Stri
         AllowedTraffic::From(prefix) => format!("firewall-cmd --permanent --zone={zone} --change-interface={prefix}+"),
         AllowedTraffic::To(_) => "sed -i /^StrictForwardPorts=/s/yes/no/ /etc/firewalld/firewalld.conf".into(),
     });
-    let commands: Vec<String> = changes.chain(["firewall-cmd --reload".into()]).collect();
+    let mut commands: Vec<String> = changes.chain(["firewall-cmd --reload".into()]).collect();
+
+    // All prefixes share the command for traffic towards them.
+    let mut listed = BTreeSet::new();
+    commands.retain(|command| listed.insert(command.clone()));
     commands.join("; ")
 }
 

@@ -37,8 +37,8 @@ const FORWARD: u32 = 2;
 /// Traffic that foreign chains must accept.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RequiredTraffic {
-    /// Name prefix of the devices whose traffic must pass in both directions. `None` if there are no such devices.
-    pub devices: Option<String>,
+    /// Name prefixes of the devices whose traffic must pass in both directions.
+    pub devices: Vec<String>,
     /// Outer family and UDP port of the plain tunnel, the encrypted one, or both.
     pub tunnels: Vec<(Family, u16)>,
     /// The device of the tunnel's packets.

@@ -88,7 +88,7 @@ fn keep(w: &World, ways: &RequiredTraffic) -> u64 {
 
 fn ways() -> RequiredTraffic {
     RequiredTraffic {
-        devices: Some("nv".into()),
+        devices: vec!["nv".into()],
         tunnels: vec![(Family::V4, 4789)],
         uplink: "up0".into(),
         forwards_ports: true,

@@ -84,7 +84,7 @@ fn a_change_that_is_cut_leaves_the_old_and_none_is_ever_mixed() {
 fn a_chain_that_takes_no_rule_is_named_with_its_cure() {
     let (_folder, ns) = world("fw-obstacle");
     let ways = RequiredTraffic {
-        devices: Some("nv".into()),
+        devices: vec!["nv".into()],
         ..RequiredTraffic::default()
     };
     let keep = || {

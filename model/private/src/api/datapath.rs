@@ -28,6 +28,28 @@ pub struct BypassedRules {
     pub guards: Vec<PortGuard>,
 }
 
+/// Answer to `GET /v1/collisions` and `GET /v1/cluster/collisions`: outside machines in the networks' subnets.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Collisions {
+    /// The machines whose addresses netd has not given out.
+    pub peers: Vec<OutsidePeer>,
+    /// Messages about the outside packets of the last five minutes, unless they are among the status's problems.
+    pub warnings: Vec<String>,
+}
+
+/// An outside machine with which a node is talking, at an address in a network's subnet.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct OutsidePeer {
+    /// The machine's address.
+    pub address: IpAddr,
+    /// The address of the other family that netd would give out together with it.
+    pub counterpart: Option<IpAddr>,
+    /// Host name of one node that talks to it.
+    pub node: String,
+}
+
 /// The clients that a host's forwarding rules keep from a range of ports.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

@@ -95,6 +95,8 @@ fn socket_routes() -> Vec<Route> {
         route("GET /v1/datapath", Here, Read, datapath::choice, "This node's data path, and why").on_any_node(),
         route("GET /v1/cluster/outages", Here, Read, diagnosis::outages, "Nodes that lack netd or netd-run"),
         route("GET /v1/cluster/bypassed-rules", Reports, Read, datapath::bypassed, "Hosts' rules that eBPF bypasses"),
+        route("GET /v1/collisions", Here, Read, datapath::collisions, "Outside machines in subnets").on_any_node(),
+        route("GET /v1/cluster/collisions", Reports, Read, datapath::all_collisions, "All nodes' collisions"),
         route("GET /v1/doctor", Here, Read, doctor::examine, "Check the hosts and the network between them"),
         route("POST /v1/doctor/fix", Here, Administer, doctor::fix, "Apply the safe fixes on this node").on_any_node(),
         route("POST /v1/cluster/init", Here, Administer, cluster::init, "Start a cluster"),
@@ -373,6 +375,7 @@ mod tests {
             [
                 "/v1/convergence",
                 "/v1/cluster/bypassed-rules",
+                "/v1/cluster/collisions",
                 "/v1/cluster/members",
                 "/v1/cluster/quorum",
                 "/v1/cluster/encryption",

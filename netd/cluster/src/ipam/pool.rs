@@ -209,6 +209,11 @@ impl Pool {
             .saturating_sub((self.used.len() + self.quarantined.len()) as u32)
     }
 
+    /// Whether `number` is one of those that [`Pool::available`] counts.
+    pub(crate) fn is_available(&self, number: u32) -> bool {
+        (self.first..self.end).contains(&number) && !self.used.contains(&number) && !self.quarantined.contains(&number)
+    }
+
     /// The quarantined numbers, each with the remaining ms.
     pub(crate) fn quarantined(&self, now_ms: u64) -> impl Iterator<Item = (u32, u64)> {
         let lasting = self.expiries.iter().filter(move |(until, _)| *until > now_ms);

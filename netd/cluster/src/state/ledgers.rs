@@ -17,6 +17,7 @@ use super::{Applied, CommandRefusal, State};
 use crate::{
     addresses::{AddressChange, AddressSpace, Allocator, Demand},
     ipam::BLOCK_QUARANTINE_MS,
+    outside_peers,
 };
 
 /// How many addresses, and blocks, a recovery quarantines because the lost log would have given them out next.
@@ -52,6 +53,14 @@ impl State {
         self.intent.fields.ledgers.contains_key(&vni)
     }
 
+    /// The offsets of a network at which nodes talk to outside machines.
+    pub(super) fn peer_offsets(&self, vni: Vni) -> BTreeSet<u32> {
+        let network = self.intent.network_by_vni(vni);
+        network.map_or_else(BTreeSet::new, |(_, network)| {
+            outside_peers::recorded_offsets(&self.intent, network)
+        })
+    }
+
     /// Creates an allocator on a copy of a network's ledger. If the network still has pools, their VIPs and
     /// quarantines are converted into a new ledger.
     pub(super) fn allocator(&self, revision: u64, vni: Vni) -> Result<Allocator<'_>, ApiError> {
@@ -65,6 +74,7 @@ impl State {
         })?;
         let mut allocator = Allocator {
             intent,
+            peers: self.peer_offsets(vni),
             space,
             ledger: intent.fields.ledgers.get(&vni).cloned().unwrap_or_default(),
             blocks: intent.blocks.get(&vni).cloned().unwrap_or_default(),

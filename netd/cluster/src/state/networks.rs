@@ -328,6 +328,12 @@ impl State {
             return block.map(Applied::Block);
         }
 
+        // If only blocks with outside machines are left, the refusal makes the node ask for single addresses.
+        let with_peers = Vec::from_iter(
+            self.peer_offsets(vni)
+                .into_iter()
+                .map(|offset| offset / model::intent::BLOCK),
+        );
         let now = self.now_ms;
         let Some(pools) = self.nets.get_mut(&vni) else {
             return Err(CommandRefusal::not_found(
@@ -335,7 +341,7 @@ impl State {
                 "netctl network ls",
             ));
         };
-        let Some(number) = pools.blocks.take(now) else {
+        let Some(number) = pools.blocks.take_if(now, |block| !with_peers.contains(&block)) else {
             let total = pools.blocks.size();
             let network = self.intent.network_by_vni(vni);
             let name = network.map_or_else(|| vni.to_string(), |(name, _)| name.to_string());

@@ -30,6 +30,14 @@ const SAME_DEPLOYMENT_MS: u64 = 300_000;
 const RELOCATION_DISTANCE: usize = 64;
 
 impl State {
+    /// Whether the command may take a new address or block.
+    pub fn allocates_addresses(&self, command: &Command) -> bool {
+        match self.new_spec(command) {
+            Some((name, spec)) => self.new_demands(name, &spec).next().is_some(),
+            None => requested_address(command).is_some() || matches!(command, Command::AssignBlock { .. }),
+        }
+    }
+
     /// Whether the command takes addresses that may be scarce. If not, it needs no [`State::address_step`].
     pub fn competes_for_addresses(&self, command: &Command) -> bool {
         let Some((name, spec)) = self.new_spec(command) else {
@@ -102,7 +110,7 @@ impl State {
             .find(|offset| allocator.automatic_vip_at(**offset).is_some_and(&may_move))?;
         let to = allocator
             .free()
-            .filter(|offset| !named.contains(offset))
+            .filter(|offset| !named.contains(offset) && !allocator.peers.contains(offset))
             .take(RELOCATION_DISTANCE)
             .last()?;
         Some(AddressChange::MoveVip { from, to })
@@ -180,8 +188,12 @@ impl State {
         self.applied + 1
     }
 
+    /// The number of free VIPs in the pool, without the addresses of outside machines.
     fn free_pooled_vips(&self, vni: Vni) -> u32 {
-        self.nets.get(&vni).map_or(0, |pools| pools.vips.available())
+        let Some(pools) = self.nets.get(&vni) else { return 0 };
+        let mut peers = self.peer_offsets(vni);
+        peers.retain(|offset| pools.vips.is_available(*offset));
+        pools.vips.available().saturating_sub(peers.len() as u32)
     }
 
     /// The service and the specification that `command` would store, if any.

@@ -388,8 +388,12 @@ impl State {
 
     fn allocate_vip(&mut self, name: &Name, allocated: &mut AllocatedForService) -> Result<Vip, CommandRefusal> {
         let network = self.network(name)?.clone();
-        let pools = self.nets.get_mut(&network.vni);
-        let Some(offset) = pools.and_then(|pools| pools.vips.take(self.now_ms)) else {
+        let peers = self.peer_offsets(network.vni);
+        let offset = self.nets.get_mut(&network.vni).and_then(|pools| {
+            let harmless = pools.vips.take_if(self.now_ms, |offset| !peers.contains(&offset));
+            harmless.or_else(|| pools.vips.take(self.now_ms))
+        });
+        let Some(offset) = offset else {
             return Err(CommandRefusal::conflict(
                 Cause::new("exhausted", "network", name),
                 format!(

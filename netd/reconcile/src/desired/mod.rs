@@ -64,6 +64,8 @@ pub struct HostFacts {
     pub ifindex: Map<EndpointId, u32>,
     /// On these networks, only services with published ports get backends.
     pub unused_networks: BTreeSet<Vni>,
+    /// The released addresses to which the host's programs are still connected. Empty with eBPF.
+    pub released: BTreeSet<IpAddr>,
 }
 
 impl HostFacts {

@@ -43,7 +43,7 @@ pub fn desired_overlay(
     let mut vips = vips_by_network(intent);
     let mut networks = BTreeMap::new();
     for (name, network) in &intent.networks {
-        let wanted = overlay::OverlayNetwork {
+        let mut wanted = overlay::OverlayNetwork {
             subnet: network.subnet,
             subnet6: network.subnet6,
             further_subnets: network.further_subnets.clone(),
@@ -51,6 +51,10 @@ pub fn desired_overlay(
             mtu: mtu.of_network(network),
             vips: vips.remove(name).unwrap_or_default(),
         };
+        let released = host.released.iter().copied();
+        wanted
+            .vips
+            .extend(released.filter(|address| network.subnet_of(*address).is_some()));
         networks.insert(network.vni, wanted);
     }
 

@@ -165,6 +165,7 @@ mod tests {
             local_routes: Default::default(),
             direct_tunnel: false,
             unused_networks: Default::default(),
+            released: Default::default(),
             floating: Default::default(),
             protection: Default::default(),
             addresses: Default::default(),

@@ -20,6 +20,7 @@ pub(crate) fn derive_node_state(intent: &Intent) {
         local_routes: Default::default(),
         direct_tunnel: true,
         unused_networks: Default::default(),
+        released: Default::default(),
         floating: Default::default(),
         protection: Default::default(),
         addresses: Default::default(),

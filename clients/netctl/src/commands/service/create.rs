@@ -81,6 +81,7 @@ pub(super) async fn run(cx: &Context, args: Create) -> CommandResult {
     for note in args.flags.warnings().iter().chain(&protection_notes) {
         stderr(&format!("note: {note}\n"));
     }
+    crate::commands::collisions::warn_of_fixed_addresses(cx, &spec).await;
     if args.dry_run {
         return dry_run::print_preview(cx, &args.name, &Preview::Spec(Box::new(spec))).await;
     }

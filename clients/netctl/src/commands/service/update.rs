@@ -91,6 +91,7 @@ pub(super) async fn update(cx: &Context, args: Update) -> CommandResult {
     for note in notes.iter().chain(&args.flags.warnings()).chain(&protection_notes) {
         stderr(&format!("note: {note}\n"));
     }
+    crate::commands::collisions::warn_of_fixed_addresses(cx, &spec).await;
     if args.dry_run {
         return dry_run::print_preview(cx, &args.name, &Preview::Spec(Box::new(spec))).await;
     }

@@ -133,6 +133,9 @@ pub(super) async fn run(cx: &Context, args: &Deploy) -> CommandResult {
         stderr(&format!("note: {note}\n"));
         notes.push(note);
     }
+    for planned in &plan.services {
+        crate::commands::collisions::warn_of_fixed_addresses(cx, planned.spec()).await;
+    }
 
     if args.dry_run {
         dry_run::print_changes(cx, &planner, &plan, &notes).await

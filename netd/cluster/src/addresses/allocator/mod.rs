@@ -35,6 +35,8 @@ pub(crate) struct Allocator<'a> {
     pub ledger: Ledger,
     /// The node that holds each assigned block.
     pub blocks: BTreeMap<u32, NodeId>,
+    /// The offsets at which nodes talk to outside machines.
+    pub peers: BTreeSet<u32>,
     /// The log index of the command that is being applied.
     pub revision: u64,
     pub now_ms: u64,
@@ -89,7 +91,7 @@ impl Allocator<'_> {
         self.remove_grants(|grant| matches!(grant.owner, Owner::Quarantine(until) if until <= now));
     }
 
-    /// The offsets that netd may choose now, lowest first.
+    /// The offsets that netd may choose now, lowest first. They include those of `peers`.
     pub(crate) fn free(&self) -> impl Iterator<Item = u32> {
         let offsets = self.unassigned_blocks().flat_map(|block| self.space.dynamic_in(block));
         offsets.filter(|offset| !self.ledger.grants.contains_key(offset))
@@ -126,6 +128,7 @@ impl Allocator<'_> {
             // are smaller than a block.
             *block >= self.space.network.block_numbers().start
                 && offsets_of(*block).all(|offset| !self.ledger.grants.contains_key(&offset))
+                && self.peers.range(offsets_of(*block)).next().is_none()
                 && self.space.dynamic_in(*block).count() + 1 >= BLOCK as usize
         })
     }
@@ -153,8 +156,12 @@ impl Allocator<'_> {
         self.space.blocks().filter(|block| !self.blocks.contains_key(block))
     }
 
+    /// The lowest free offset. That of an outside machine is the last resort.
     fn first_free(&self) -> Result<u32, ApiError> {
-        self.free().next().ok_or_else(|| self.exhausted_error())
+        let harmless = self.free().find(|offset| !self.peers.contains(offset));
+        harmless
+            .or_else(|| self.free().next())
+            .ok_or_else(|| self.exhausted_error())
     }
 
     /// Checks that an offset which a user asks for is valid and has no holder. A quarantine is no obstacle.

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::{
     addresses::{AddressChange, AddressRequest, AddressSpace, InUse, Observed, Returned, SlotRule, Step, Want},
+    outside_peers::{self, PeerReport},
     rows::Facts,
 };
 
@@ -361,4 +362,45 @@ fn refusals_name_the_holder_and_the_way_out() {
         let refusal = Log::new(0).no(app(cidr, ipam));
         assert!(refusal.message.contains(words), "{refusal}");
     }
+}
+
+#[test]
+fn the_addresses_of_outside_machines_are_given_out_last() {
+    let mut cluster = Cluster::new(1, "10.77.0.0/24", json!({}));
+    let node = NodeId(1);
+    let report = PeerReport {
+        revision: 1,
+        confirmed: ["10.77.0.2".parse().unwrap()].into(),
+        senders: ["fd77::13".parse().unwrap()].into(),
+    };
+    let reports = [(node, &report)];
+    let mut intent = (*cluster.log.state.intent()).clone();
+    intent.fields.cluster.format = Some(model::Release(0, 4));
+    assert_eq!(outside_peers::plan_record(&intent, &reports), None);
+
+    intent.fields.cluster.format = Some(outside_peers::RELEASE);
+    let patch = outside_peers::plan_record(&intent, &reports).unwrap();
+    intent.fields.apply(&patch);
+    assert_eq!(
+        outside_peers::plan_record(&intent, &[]),
+        None,
+        "a new leader keeps them"
+    );
+    cluster.log.ok(Command::SetFields { patch, command: None });
+
+    let block = cluster.log.ok(Command::AssignBlock { node, vni: cluster.vni });
+    assert_eq!(block, Applied::Block(2));
+
+    // The pool of VIPs runs out on the way, and the network changes to a ledger.
+    let mut last_octets = Vec::new();
+    for number in 0..254 - 16 {
+        let service = format!("s{number}");
+        cluster.run(on_app(&service, json!({"replicas": 0}))).unwrap();
+        last_octets.push(
+            cluster.log.state.intent.services[&name(&service)].vips[&name("app")]
+                .v4
+                .octets()[3],
+        );
+    }
+    assert!(last_octets.ends_with(&[2, 0x13]), "{last_octets:?}");
 }

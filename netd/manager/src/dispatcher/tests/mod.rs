@@ -351,6 +351,7 @@ async fn reports_reach_the_hub_and_asks_reach_the_node() {
     let report = NodeReport {
         reasons: Default::default(),
         bypassed: Vec::new(),
+        peers: None,
         encryption: None,
         applied: 9,
         problems: vec!["p".into()],

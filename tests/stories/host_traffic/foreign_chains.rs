@@ -1,0 +1,23 @@
+//! The rules that netd adds to another program's chain admit its tasks, and not the host's own device `nvlan0`.
+
+use anyhow::{Result, ensure};
+use lab::{Lab, OUTSIDE_V4, eventually};
+
+use super::peer::{self, LIMIT};
+
+pub(super) fn stay_closed_for_the_uplink(lab: &Lab) -> Result<()> {
+    let n2 = lab.host("n2")?;
+    // Without nf_tables, netd's own rules share the chain, and it adds no others.
+    if !n2.sh("nft list table inet netd")?.success() {
+        return Ok(());
+    }
+
+    n2.sh("nft 'add table inet other; add chain inet other forward { type filter hook forward priority 0; policy drop; }'")?.ok()?;
+    let mut rules = String::new();
+    eventually("netd's accepting rules", LIMIT, || {
+        rules = n2.sh("nft list table inet other")?.ok()?.stdout;
+        Ok(rules.contains("netd: "))
+    })?;
+    ensure!(!rules.contains("nv*") && !rules.contains("nvl"), "{rules}");
+    peer::call(n2, Some("web"), &format!("tcp any {OUTSIDE_V4} 7000 1")).map(drop)
+}
