@@ -132,7 +132,16 @@ impl MeshService {
 
     /// Whether a backend takes new flows by a published port.
     pub fn takes_new_flows(&self, id: &BackendId, backend: &Backend, port: &MeshPort) -> bool {
-        backend.state == BackendState::Active && !self.silent.get(id).is_some_and(|ports| ports.contains(port))
+        backend.state == BackendState::Active && !self.is_silent(id, port)
+    }
+
+    /// Whether a backend in [`Self::keeps_udp_flows`] keeps those of `port`. `None` stands for ranges and unpublished ports.
+    pub(crate) fn keeps_udp_flows_at(&self, id: &BackendId, port: Option<&MeshPort>) -> bool {
+        self.keeps_udp_flows.contains(id) && port.is_none_or(|port| !self.is_silent(id, port))
+    }
+
+    fn is_silent(&self, id: &BackendId, port: &MeshPort) -> bool {
+        self.silent.get(id).is_some_and(|ports| ports.contains(port))
     }
 }
 

@@ -1,7 +1,6 @@
 //! Finds a flow in the connection table of IPVS, which only /proc shows.
 
 use std::{
-    collections::BTreeSet,
     fs::File,
     io::{self, BufRead, BufReader},
     net::{IpAddr, Ipv4Addr, SocketAddr},
@@ -10,10 +9,10 @@ use std::{
 use model::Proto;
 
 /// One entry of the connection table.
-struct Connection {
+pub(super) struct Connection {
     proto: Proto,
-    client: SocketAddr,
-    destination: SocketAddr,
+    pub(super) client: SocketAddr,
+    pub(super) destination: SocketAddr,
     backend: SocketAddr,
 }
 
@@ -32,19 +31,20 @@ pub fn backend_of(proto: Proto, flows: &[(SocketAddr, SocketAddr)]) -> io::Resul
     Ok(None)
 }
 
-/// Lists the destinations of the UDP flows in the calling thread's namespace, each with its backend.
-pub fn list_udp_backends() -> io::Result<BTreeSet<(SocketAddr, SocketAddr)>> {
-    let mut pairs = BTreeSet::new();
+/// Lists the UDP flows of the calling thread's namespace that `is_wanted` selects by destination and backend.
+pub(super) fn find_udp_flows(is_wanted: impl Fn(SocketAddr, SocketAddr) -> bool) -> io::Result<Vec<Connection>> {
+    let mut flows = Vec::new();
     for line in BufReader::new(File::open("/proc/thread-self/net/ip_vs_conn")?).lines() {
         // An entry without a client's port is the template of a sticky client.
         if let Some(connection) = parse_connection(&line?)
             && connection.proto == Proto::Udp
             && connection.client.port() != 0
+            && is_wanted(connection.destination, connection.backend)
         {
-            pairs.insert((connection.destination, connection.backend));
+            flows.push(connection);
         }
     }
-    Ok(pairs)
+    Ok(flows)
 }
 
 /// Reads a line of `ip_vs_conn_seq_show` (net/netfilter/ipvs/ip_vs_conn.c).

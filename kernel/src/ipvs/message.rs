@@ -18,6 +18,8 @@ pub(super) mod command {
     pub(crate) const SET_DEST: u8 = 6;
     pub(crate) const DEL_DEST: u8 = 7;
     pub(crate) const GET_DEST: u8 = 8;
+    pub(crate) const NEW_DAEMON: u8 = 9;
+    pub(crate) const DEL_DAEMON: u8 = 10;
     pub(crate) const SET_CONFIG: u8 = 12;
     pub(crate) const GET_CONFIG: u8 = 13;
     pub(crate) const GET_INFO: u8 = 15;
@@ -27,6 +29,7 @@ pub(super) mod command {
 pub(super) mod top {
     pub(crate) const SERVICE: u16 = 1;
     pub(crate) const DEST: u16 = 2;
+    pub(crate) const DAEMON: u16 = 3;
     pub(crate) const TIMEOUT_TCP: u16 = 4;
     pub(crate) const TIMEOUT_TCP_FIN: u16 = 5;
     pub(crate) const TIMEOUT_UDP: u16 = 6;

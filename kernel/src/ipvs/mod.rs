@@ -8,6 +8,7 @@
 //! no events: only a resync finds foreign changes.
 
 mod autoload;
+mod flow_deletion;
 pub mod flows;
 mod genl;
 mod message;
@@ -20,7 +21,10 @@ pub use mesh::ipvs::is_refusing_address;
 use mesh::ipvs::{Dest, DestKey, IpvsStep, IpvsTable, Scheduler, ServiceKey};
 use nix::errno::Errno;
 
-pub use self::probe::{Abilities, probe, scheduler_advice};
+pub use self::{
+    flow_deletion::{DeletionError, delete_udp_flows},
+    probe::{Abilities, probe, scheduler_advice},
+};
 use self::{genl::Genl, message::Forced};
 use crate::{
     netlink::{NetlinkError, Refusal, Request},

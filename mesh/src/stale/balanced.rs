@@ -156,7 +156,7 @@ fn find_staying(service: &MeshService, port: Option<&MeshPort>, is_in_reach: imp
             };
 
             has_successor |= takes_new_flows;
-            if takes_new_flows || service.keeps_udp_flows.contains(id) {
+            if takes_new_flows || service.keeps_udp_flows_at(id, port) {
                 staying.insert(address);
             } else {
                 leaving.push(address);
@@ -249,6 +249,8 @@ mod tests {
         let mut keeping = dns_service(&[Draining, Active]);
         keeping.keeps_udp_flows.insert(first.clone());
         assert!(!leaves_first_backend(&keeping, 53));
+        keeping.silent = silent.silent;
+        assert!(leaves_first_backend(&keeping, 53));
     }
 
     #[test]

@@ -87,7 +87,11 @@ fn mark_ended(endpoints: &LocalEndpoints, id: &EndpointId, process: &EndpointPro
     let mut table = endpoints.table();
     for id in table.group(id).keys() {
         table.update_volatile(id, |endpoint| {
-            endpoint.ended |= endpoint.process.as_ref() == Some(process)
+            if endpoint.process.as_ref() == Some(process) {
+                endpoint.ended = true;
+                // Nobody reads its ports again, and a draining endpoint keeps its UDP flows while it has some.
+                endpoint.listening.clear();
+            }
         });
     }
     endpoints.notify_changed();

@@ -10,6 +10,8 @@ use netd_agent::datapath_choice::LastDatapathError;
 /// An error that affects the whole data path.
 #[derive(Debug, thiserror::Error)]
 pub enum KernelError {
+    #[error(transparent)]
+    FlowDeletion(#[from] kernel::ipvs::DeletionError),
     #[error("cannot watch the namespaces of tasks; hint: mount /proc")]
     TaskWatch(#[source] std::io::Error),
     #[error(transparent)]

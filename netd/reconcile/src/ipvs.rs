@@ -43,7 +43,7 @@ use crate::{
     outcome::{PassOutcome, failed_steps},
     pass_inputs::PassInputs,
     rule_locations,
-    stale::{LeavingBackends, NewUdpPorts},
+    stale::{LeavingBackends, SingleFlowSweep},
 };
 
 /// Kernel handles of the IPVS data path.
@@ -93,7 +93,7 @@ struct SandboxHandles {
     /// The cached IPVS table; `None` forces a read.
     table: Option<IpvsTable>,
     leaving: LeavingBackends,
-    new_ports: NewUdpPorts,
+    single_flows: SingleFlowSweep,
     filter: NamespaceFirewall<rules::SandboxRules>,
 }
 
@@ -175,24 +175,13 @@ impl Ipvs {
         (was_repaired || former != self.reported_ports).then_some(ports)
     }
 
-    /// Removes the backends that are due to lose their UDP flows. Returns whether that failed, so that a pass is due.
+    /// Moves the UDP flows that are due. Returns whether a pass must repair a table or update a warning.
     pub(crate) fn move_udp_flows(&mut self) -> bool {
-        let mut has_failed = false;
+        let now = Instant::now();
+        let mut needs_pass = false;
         for (vni, network) in &mut self.networks {
             let Some(table) = &mut network.table else { continue };
-            if let Some(rules) = &network.filter.installed {
-                if std::mem::take(&mut network.filter.has_changed) {
-                    network.new_ports.note_rules(rules);
-                }
-                let sandbox = names::sandbox(&self.netns_dir, *vni);
-                if !network.new_ports.move_flows(&sandbox, rules, table, &mut network.ipvs) {
-                    network.table = None;
-                    has_failed = true;
-                    continue;
-                }
-            }
-
-            let steps = network.leaving.take_due(table, Instant::now());
+            let steps = network.leaving.take_due(table, now);
             for step in &steps {
                 tracing::debug!("network {vni}, moving UDP flows: {step:?}");
             }
@@ -200,10 +189,19 @@ impl Ipvs {
             if let Some((step, e)) = network.ipvs.apply(&steps).failed.first() {
                 tracing::warn!("network {vni}, {step:?}: {}", chain(e));
                 network.table = None;
-                has_failed = true;
+                needs_pass = true;
+                continue;
+            }
+
+            if let Some(rules) = &network.filter.installed {
+                if std::mem::take(&mut network.filter.has_changed) {
+                    network.single_flows.note_rules(rules);
+                }
+                let sandbox = names::sandbox(&self.netns_dir, *vni);
+                needs_pass |= network.single_flows.sweep_if_due(&sandbox, rules, table, now);
             }
         }
-        has_failed
+        needs_pass
     }
 
     /// Whether our host rules are in chains shared with other programs.
@@ -350,6 +348,11 @@ impl Ipvs {
             });
         }
         outcome.warnings.extend(self.conntrack.warning()?);
+        outcome.warnings.extend(
+            self.networks
+                .values()
+                .find_map(|network| network.single_flows.warning()),
+        );
         outcome.warnings.extend(self.host.firewall.omissions());
         outcome
             .warnings

@@ -19,17 +19,16 @@ pub(super) fn keep_flows_beside_new_port(lab: &Lab) -> anyhow::Result<()> {
     add_backend(n1, "busy", "calls", &[80])?;
     let calls = KeptSockets::default().with(n1, Some("caller"), &vip_ports(n1, "calls", 80)?)?;
     calls.reach("busy", "opening calls")?;
+    let early = KeptSockets::default().with(n1, Some("caller"), &vip_ports(n1, "calls", 5060)?)?;
+    early.reach_nobody("calling a closed port")?;
 
     // A flow that is balanced anew can only go to `idle`.
     add_backend(n1, "idle", "calls", &[80])?;
     known(lab, "calls", 2)?;
     n1.netctl("endpoint update busy --weight 0")?.ok()?;
     n1.netctl("service publish calls 5060:80/udp")?.ok()?;
-    eventually("the new port to answer", LIMIT, || {
-        let client = KeptSockets::default().with(lab.client()?, None, &[n1.at(5060)])?;
-        Ok((0..3).any(|_| client.ask_tasks() == [Some("idle".to_owned())]))
-    })?;
-    calls.reach("busy", "publishing another port")
+    early.reach("idle", "publishing their port")?;
+    calls.stay_with("busy", "weight 0 or another port")
 }
 
 /// The task goes on sending from the port's number, and so would masquerade as that port.

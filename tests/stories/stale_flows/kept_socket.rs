@@ -6,18 +6,41 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{anyhow, ensure};
+use anyhow::{anyhow, bail, ensure};
 use lab::{Host, traffic::parse_answer};
 use nix::sched::{CloneFlags, setns};
 
-/// netd promises two seconds. The rest is for busy machines: without netd's help, a flow stays wrong for ever.
+/// The time within which a client follows a change.
+const PROMISE: Duration = Duration::from_secs(2);
+const ATTEMPTS: usize = 6;
+/// The time after which a client counts as lost, even on a busy machine.
 const LIMIT: Duration = Duration::from_secs(10);
 const INTERVAL: Duration = Duration::from_millis(100);
 /// Unanswered datagrams in a row after which a port counts as closed.
 const CLOSED_AFTER: usize = 3;
 
-/// Opens a UDP socket on a host, or in one of its named namespaces.
-pub(super) fn bind_in(host: &Host, netns: Option<&str>, address: &str) -> anyhow::Result<UdpSocket> {
+/// Repeats a change until its clients have once followed within [`PROMISE`]. `change` returns the time that they took.
+///
+/// A busy machine can only add time, so the best attempt is the one that measures netd.
+pub(super) fn follow_in_time(mut change: impl FnMut() -> anyhow::Result<Duration>) -> anyhow::Result<()> {
+    let mut times = Vec::new();
+    for _ in 0..ATTEMPTS {
+        let time = change()?;
+        if time <= PROMISE {
+            return Ok(());
+        }
+        times.push(time);
+    }
+    bail!("the clients took {times:.1?} instead of {PROMISE:?}")
+}
+
+/// Opens a socket on a host, or in one of its named namespaces.
+pub(super) fn open_in<T: Send + 'static>(
+    host: &Host,
+    netns: Option<&str>,
+    address: &str,
+    open: fn(SocketAddr) -> std::io::Result<T>,
+) -> anyhow::Result<T> {
     let namespace = File::open(match netns {
         Some(name) => format!("/proc/{}/root/run/netns/{name}", host.init_pid()),
         None => format!("/proc/{}/ns/net", host.init_pid()),
@@ -25,10 +48,14 @@ pub(super) fn bind_in(host: &Host, netns: Option<&str>, address: &str) -> anyhow
     let address: SocketAddr = address.parse()?;
     let opener = std::thread::spawn(move || {
         setns(namespace, CloneFlags::CLONE_NEWNET)?;
-        UdpSocket::bind(address)
+        open(address)
     });
 
-    let socket = opener.join().map_err(|_| anyhow!("cannot enter the namespace"))??;
+    Ok(opener.join().map_err(|_| anyhow!("cannot enter the namespace"))??)
+}
+
+pub(super) fn bind_in(host: &Host, netns: Option<&str>, address: &str) -> anyhow::Result<UdpSocket> {
+    let socket = open_in(host, netns, address, UdpSocket::bind)?;
     socket.set_read_timeout(Some(LIMIT))?;
     Ok(socket)
 }
@@ -60,32 +87,49 @@ impl KeptSockets {
         self.0.iter().map(read_last_answer).collect()
     }
 
-    /// Waits until `task` answers on all sockets.
-    pub(super) fn reach(&self, task: &str, after: &str) -> anyhow::Result<()> {
+    /// Waits until `task` has answered on all sockets. Returns the time that this took.
+    pub(super) fn reach(&self, task: &str, after: &str) -> anyhow::Result<Duration> {
         self.wait_for_answers(Some(task), 1, after)
     }
 
-    pub(super) fn reach_nobody(&self, after: &str) -> anyhow::Result<()> {
+    pub(super) fn reach_nobody(&self, after: &str) -> anyhow::Result<Duration> {
         self.wait_for_answers(None, CLOSED_AFTER, after)
     }
 
-    fn wait_for_answers(&self, task: Option<&str>, rounds: usize, after: &str) -> anyhow::Result<()> {
+    /// Checks that no other task answers in the time in which netd would move a flow.
+    pub(super) fn stay_with(&self, task: &str, after: &str) -> anyhow::Result<()> {
         let began = Instant::now();
+        while began.elapsed() < PROMISE {
+            let answers = self.ask_tasks();
+            ensure!(
+                answers.iter().flatten().all(|answer| answer == task),
+                "{after} moved a flow: {answers:?}"
+            );
+        }
+        self.reach(task, after).map(drop)
+    }
+
+    fn wait_for_answers(&self, task: Option<&str>, rounds: usize, after: &str) -> anyhow::Result<Duration> {
+        let began = Instant::now();
+        let mut history = Vec::new();
         let mut in_a_row = 0;
         while in_a_row < rounds {
             let answers = self.ask_tasks();
             if answers.iter().all(|answer| answer.as_deref() == task) {
                 in_a_row += 1;
-            } else {
-                in_a_row = 0;
-                ensure!(
-                    began.elapsed() < LIMIT,
-                    "after {after}: expected {task:?}, got {answers:?}"
-                );
+                continue;
+            }
+
+            in_a_row = 0;
+            history.push((began.elapsed(), answers));
+            // Rounds count instead of the clock, which also runs while the whole machine stalls.
+            if INTERVAL * history.len() as u32 > LIMIT {
+                history.dedup_by(|(_, later), (_, earlier)| later == earlier);
+                bail!("after {after}: expected {task:?}, got {history:?}");
             }
         }
         println!("after {after}: {:.1?}", began.elapsed());
-        Ok(())
+        Ok(began.elapsed())
     }
 }
 

@@ -1,17 +1,16 @@
 //! UDP clients that keep their sockets follow every change, whatever the kernel remembers of their flows.
 
 mod bystanders;
+mod draining;
 mod kept_socket;
 mod sources;
-
-use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use lab::{Host, Lab, eventually, until};
 use tests::{create_app_network, in_cluster, known, no_problems, vip_of};
 
 use crate::cni::plugin::{Container, LIMIT};
-use kept_socket::{KeptSockets, bind_in};
+use kept_socket::{KeptSockets, bind_in, follow_in_time};
 
 #[test]
 fn a_udp_client_that_keeps_its_socket_follows_every_change() {
@@ -22,6 +21,7 @@ fn a_udp_client_that_keeps_its_socket_follows_every_change() {
 
         follow_tasks_in_host_mode(lab).context("host mode")?;
         follow_backends(lab).context("backends")?;
+        draining::finish_with_draining_task(lab).context("a drain")?;
         follow_ports(lab).context("ports")?;
         keep_sticky_ranges_apart(lab).context("sticky ranges")?;
         follow_port_mappings(lab).context("port mappings")?;
@@ -77,15 +77,17 @@ fn follow_tasks_in_host_mode(lab: &Lab) -> anyhow::Result<()> {
         .ok()?;
     clients.reach("updated", "an update")?;
 
-    n1.netctl("service scale vpn=0")?.ok()?;
-    clients.reach_nobody("scaling to 0")?;
-    n1.netctl("service scale vpn=1")?.ok()?;
-    clients.reach("updated", "scaling back")?;
+    follow_in_time(|| {
+        n1.netctl("service scale vpn=0")?.ok()?;
+        let closing = clients.reach_nobody("scaling to 0")?;
+        n1.netctl("service scale vpn=1")?.ok()?;
+        Ok(closing.max(clients.reach("updated", "scaling back")?))
+    })?;
 
     n1.netctl("service rm vpn")?.ok()?;
     clients.reach_nobody("the removal")?;
     n1.netctl(&create)?.ok()?;
-    clients.reach("vpn.1", "a second creation")
+    clients.reach("vpn.1", "a second creation").map(drop)
 }
 
 /// Leaves the service `first` with the backends `near` on n1, which is unhealthy, and `far` on n2.
@@ -103,29 +105,24 @@ fn follow_backends(lab: &Lab) -> anyhow::Result<()> {
 
     add_backend(n2, "far", "first", &[80, 10_000])?;
     known(lab, "first", 2)?;
-    n1.netctl("endpoint update near --weight 0")?.ok()?;
-    let began = Instant::now();
-    while began.elapsed() < Duration::from_millis(1500) {
-        let answers = clients.ask_tasks();
-        ensure!(
-            answers.iter().flatten().all(|task| task == "near"),
-            "weight 0 moved a flow: {answers:?}"
-        );
-    }
+    follow_in_time(|| {
+        n1.netctl("endpoint update near --healthy false")?.ok()?;
+        let leaving = clients.reach("far", "a failed health check")?;
+        n1.netctl("endpoint update near --healthy true")?.ok()?;
+        n2.netctl("endpoint update far --healthy false")?.ok()?;
+        let returning = clients.reach("near", "a failure on the other node")?;
+        n2.netctl("endpoint update far --healthy true")?.ok()?;
+        known(lab, "first", 2)?;
+        Ok(leaving.max(returning))
+    })?;
 
-    n1.netctl("endpoint update near --weight 1 --healthy false")?.ok()?;
-    clients.reach("far", "a failed health check")?;
-    n1.netctl("endpoint update near --healthy true")?.ok()?;
     n2.netctl("endpoint drain far")?.ok()?;
-    clients.reach("near", "a drain")?;
-
-    n1.netctl("service update first --sticky source-ip --lb rr --detach")?
-        .ok()?;
-    let sticky = clients_of_port(lab, 6000)?;
+    n1.netctl("service update first --sticky source-ip --lb rr")?.ok()?;
+    let sticky = clients_of_port(lab, 6000)?.with(lab.client()?, None, &node_ports(n1, 10_000))?;
     sticky.reach("near", "turning sticky")?;
     n2.netctl("endpoint undrain far")?.ok()?;
     n1.netctl("endpoint update near --healthy false")?.ok()?;
-    sticky.reach("far", "the failure of a sticky backend")
+    sticky.reach("far", "the failure of a sticky backend").map(drop)
 }
 
 /// Leaves the service `second` with the backend `other` on n1.
@@ -156,9 +153,12 @@ fn follow_ports(lab: &Lab) -> anyhow::Result<()> {
     n2.start_netd()?;
     of_n2.reach("other", "a change without netd")?;
 
-    n1.netctl("service unpublish second 6000/udp")?.ok()?;
-    n1.netctl("service publish second 6000/udp --mode host")?.ok()?;
-    clients.reach("other-port", "a new mode and target")
+    follow_in_time(|| {
+        n1.netctl("service unpublish second 6000/udp")?.ok()?;
+        let closing = clients.reach_nobody("unpublishing again")?;
+        n1.netctl("service publish second 6000/udp --mode host")?.ok()?;
+        Ok(closing.max(clients.reach("other-port", "a new mode and target")?))
+    })
 }
 
 /// A client of two services' ranges has a task of its own in each.
@@ -186,13 +186,17 @@ fn follow_port_mappings(lab: &Lab) -> anyhow::Result<()> {
     let peer = bind_in(client, None, &client.at(7001))?;
     let mut buffer = [0; 16];
 
-    for (name, address) in [("one", "10.77.9.1"), ("two", "10.77.9.2")] {
+    let mut number = 0;
+    let mut add_and_delete = || {
+        number += 1;
+        let name = &format!("mapped{number}");
+        let address = format!("10.77.9.{number}");
         let container = Container::new(n1, name)?
             .mapping(&[("", 7000)])
             .env(&format!("CNI_ARGS=IP={address}"));
         container.call("ADD")?;
         serve_as(n1, name, name, 80)?;
-        clients.reach(name, "adding a container")?;
+        let opening = clients.reach(name, "adding a container")?;
 
         // A masqueraded flow keeps its port, unless the entry of the former container still holds that.
         bind_in(n1, Some(name), "0.0.0.0:7001")?.send_to(b"hello", peer.local_addr()?)?;
@@ -200,7 +204,7 @@ fn follow_port_mappings(lab: &Lab) -> anyhow::Result<()> {
         ensure!(source.port() == 7001, "{name} appears as {source}");
 
         container.call("DEL")?;
-        clients.reach_nobody("deleting a container")?;
+        let closing = clients.reach_nobody("deleting a container")?;
         eventually("conntrack to forget the container", LIMIT, || {
             // Not every kernel has this file.
             Ok(!n1
@@ -208,6 +212,10 @@ fn follow_port_mappings(lab: &Lab) -> anyhow::Result<()> {
                 .stdout
                 .contains(&format!("src={address} ")))
         })?;
-    }
-    Ok(())
+        anyhow::Ok(opening.max(closing))
+    };
+
+    // The later containers meet what the first one has left.
+    add_and_delete()?;
+    follow_in_time(add_and_delete)
 }

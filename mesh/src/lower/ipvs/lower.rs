@@ -30,7 +30,7 @@ use self::{
 use super::{
     refusal::is_refusing_address,
     rules::{Allow, PublishedRange},
-    table::{self, Family, IpvsService, IpvsTable, Mark, ServiceKey, Target, TargetRange, mark_of},
+    table::{self, DestKey, Family, IpvsService, IpvsTable, Mark, ServiceKey, Target, TargetRange, mark_of},
 };
 use crate::desired::{Backend, BackendLocation, DesiredMesh, MeshPort, MeshProblem, MeshService, vip_addresses};
 
@@ -111,12 +111,7 @@ pub fn lower(wanted: &DesiredMesh) -> Lowered {
             lowering.publish_port(wanted, *index, service, port, &by_family);
         }
         lowering.publish_ranges(service, &by_family);
-
-        for backend in service.keeps_udp_flows.iter().filter_map(|id| service.backends.get(id)) {
-            if let Some(sandbox) = lowering.networks.get_mut(&backend.vni) {
-                sandbox.keeps_udp_flows.extend(backend.addresses());
-            }
-        }
+        lowering.note_udp_listeners(service);
     }
 
     for (vni, sandbox) in &mut lowering.networks {
@@ -286,6 +281,36 @@ impl Lowering {
                     );
                 }
                 self.networks.entry(vni).or_default().vips.insert(address, marks);
+            }
+        }
+    }
+
+    /// Fills in [`Sandbox::udp_vips`] and [`Sandbox::keeps_udp_flows`].
+    fn note_udp_listeners(&mut self, service: &MeshService) {
+        for (vni, vip) in &service.vips {
+            if service.has_udp_listener
+                && let Some(sandbox) = self.networks.get_mut(vni)
+            {
+                sandbox.udp_vips.extend(vip_addresses(vip));
+            }
+        }
+
+        for id in &service.keeps_udp_flows {
+            let Some(backend) = service.backends.get(id) else {
+                continue;
+            };
+            let Some(sandbox) = self.networks.get_mut(&backend.vni) else {
+                continue;
+            };
+
+            let kept = service
+                .ports
+                .iter()
+                .filter(|port| port.proto == Proto::Udp && service.keeps_udp_flows_at(id, Some(port)));
+            for port in kept.map(|port| service.target(id, port)).chain([0]) {
+                sandbox
+                    .keeps_udp_flows
+                    .extend(backend.addresses().map(|address| DestKey { address, port }));
             }
         }
     }

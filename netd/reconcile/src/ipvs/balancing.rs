@@ -20,7 +20,7 @@ use crate::{
     error::KernelError,
     outcome::PassOutcome,
     pass_inputs::PassInputs,
-    stale::{LeavingBackends, NewUdpPorts},
+    stale::{LeavingBackends, SingleFlowSweep},
 };
 
 impl Ipvs {
@@ -155,7 +155,7 @@ impl Ipvs {
                     ipvs: netns::run_in(&netns, ipvs::Ipvs::open)??,
                     table: None,
                     leaving: LeavingBackends::default(),
-                    new_ports: NewUdpPorts::default(),
+                    single_flows: SingleFlowSweep::default(),
                     filter: NamespaceFirewall::open(&netns)?,
                 })
             }
@@ -165,7 +165,7 @@ impl Ipvs {
             Some(observed) => observed,
             None => network.ipvs.observe()?,
         };
-        let table = network.leaving.plan_table(sandbox, &observed, Instant::now());
+        let table = network.plan_table(sandbox, &observed);
         if table == observed || network.apply_table(vni, &observed, &table, extent, outcome) {
             network.table = Some(table);
         }
@@ -175,6 +175,13 @@ impl Ipvs {
 }
 
 impl SandboxHandles {
+    /// Returns the table to write for `sandbox`, and schedules the moves of UDP flows that it causes.
+    pub(super) fn plan_table(&mut self, sandbox: Sandbox, installed: &IpvsTable) -> IpvsTable {
+        let now = Instant::now();
+        self.single_flows.note_backends(&sandbox, installed, now);
+        self.leaving.plan_table(sandbox, installed, now)
+    }
+
     /// Applies the difference between two tables. Returns whether IPVS now holds `wanted`.
     pub(super) fn apply_table(
         &mut self,

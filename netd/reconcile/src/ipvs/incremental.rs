@@ -4,7 +4,7 @@
 //! gives up if the change is too broad or a write fails. The caller then does a full pass, which repeats the write
 //! and reports the error. A sandbox is the namespace that holds one network's IPVS table and rules.
 
-use std::{collections::BTreeSet, sync::Arc, time::Instant};
+use std::{collections::BTreeSet, sync::Arc};
 
 use cluster::rows::Facts;
 use kernel::fabric::{self, Extent};
@@ -220,7 +220,7 @@ impl Ipvs {
             let new = IpvsTable {
                 // Timeouts depend on all services of the sandbox, so a partial update keeps them.
                 timeouts: cached.timeouts,
-                ..network.leaving.plan_table(sandbox, &cached, Instant::now())
+                ..network.plan_table(sandbox, &cached)
             };
             if network.apply_table(vni, &old, &new, Extent::All, outcome) {
                 for key in old.services.keys() {

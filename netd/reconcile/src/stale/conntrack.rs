@@ -232,12 +232,8 @@ fn served_targets(intent: &Intent, endpoint: Option<&Endpoint>) -> BTreeSet<Opti
     let Some(service) = endpoint.service.as_ref().and_then(|name| intent.services.get(name)) else {
         return targets;
     };
-    let is_meant_to_serve = match endpoint.state(intent) {
-        EndpointState::Ready => true,
-        EndpointState::Draining => endpoint.draining && service.spec.fields.drain_delay_ms > 0,
-        EndpointState::Starting => false,
-    };
-    if !is_meant_to_serve || endpoint.healthy == Some(false) || endpoint.listening.is_empty() {
+    let has_failed = endpoint.state(intent) == EndpointState::Starting || endpoint.health() == Some(false);
+    if has_failed || !endpoint.listening.iter().any(|(proto, _)| *proto == Proto::Udp) {
         return targets;
     }
 

@@ -1,6 +1,6 @@
 //! Moves UDP flows off the backends of IPVS that take no new flows.
 //!
-//! IPVS cannot delete a single flow, but it forgets all flows of a destination that is removed. So in a service for
+//! IPVS forgets all flows of a destination that is removed, without a walk of its table by netd. So in a service for
 //! UDP, a destination has weight 0 only for a moment, and then goes.
 
 use std::{collections::BTreeMap, time::Instant};
@@ -30,7 +30,7 @@ impl LeavingBackends {
             }
 
             service.dests.retain(|dest, value| {
-                if value.weight > 0 || keeps_udp_flows.contains(&dest.address) {
+                if value.weight > 0 || keeps_udp_flows.contains(dest) {
                     return true;
                 }
                 let is_installed = installed

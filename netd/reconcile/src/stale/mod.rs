@@ -6,14 +6,14 @@
 mod affinity;
 mod conntrack;
 mod ipvs;
-mod new_ports;
+mod single_flows;
 
 use std::time::Duration;
 
 pub(crate) use affinity::AffinitySweep;
 pub(crate) use conntrack::ConntrackSweep;
 pub(crate) use ipvs::LeavingBackends;
-pub(crate) use new_ports::NewUdpPorts;
+pub(crate) use single_flows::SingleFlowSweep;
 
 /// The least time for which a backend keeps its UDP flows after it has stopped taking new ones, so that the replies to
 /// its last requests arrive. The poll adds up to 500 ms.

@@ -81,6 +81,7 @@ impl Sandbox {
             near: self.near.clone(),
             sctp_vips: self.sctp_vips.clone(),
             keeps_udp_flows: BTreeSet::new(),
+            udp_vips: BTreeSet::new(),
         }
     }
 

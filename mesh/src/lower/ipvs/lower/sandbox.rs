@@ -7,7 +7,7 @@ use std::{
 
 use model::Proto;
 
-use super::super::table::{BY_ADDRESS, Family, IpvsTable, Mark, ServiceKey, Target};
+use super::super::table::{BY_ADDRESS, DestKey, Family, IpvsTable, Mark, ServiceKey, Target};
 
 /// The IPVS table and packet marks of one network's namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -19,8 +19,10 @@ pub struct Sandbox {
     pub near: BTreeMap<(IpAddr, Proto, u16), Mark>,
     /// VIPs with a range of SCTP ports. Their other ports are marked for SCTP too.
     pub sctp_vips: BTreeSet<IpAddr>,
-    /// The addresses of the backends in [`crate::MeshService::keeps_udp_flows`].
-    pub keeps_udp_flows: BTreeSet<IpAddr>,
+    /// The destinations that keep their UDP flows at weight 0.
+    pub keeps_udp_flows: BTreeSet<DestKey>,
+    /// The VIPs of the services that may listen on UDP.
+    pub udp_vips: BTreeSet<IpAddr>,
 }
 
 impl Sandbox {

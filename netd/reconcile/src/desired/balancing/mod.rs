@@ -244,11 +244,10 @@ impl<'a> MeshInputs<'a> {
             }
         }
 
-        let is_list_full = endpoint.row.listening.len() >= model::EndpointRow::MAX_LISTENING;
-        if is_list_full || has_listener(endpoint, Proto::Udp) {
+        if may_listen_on_udp(endpoint) {
             draft.listening_on_udp.insert(id.clone());
         }
-        if keeps_udp_flows(service, endpoint) {
+        if keeps_udp_flows(endpoint) {
             draft.service.keeps_udp_flows.insert(id.clone());
         }
         if service.spec.traffic.sticky.is_some() && has_listener(endpoint, Proto::Tcp) {
@@ -349,15 +348,21 @@ impl<'a> MeshInputs<'a> {
     }
 }
 
-/// Whether a backend that takes no new flows keeps those of UDP, because the user wants it to go on serving: it has
-/// weight 0, or it drains with `--drain-delay`.
-fn keeps_udp_flows(service: &Service, endpoint: EndpointFact<'_>) -> bool {
+/// Whether a backend that takes no new flows keeps those of UDP: it has weight 0 or drains, and can still serve them.
+/// A game server, for example, finishes its matches in its grace period.
+fn keeps_udp_flows(endpoint: EndpointFact<'_>) -> bool {
     let is_meant_to_serve = match endpoint.row.state {
         EndpointState::Ready => endpoint.row.extras.weight.get() == 0,
-        EndpointState::Draining => service.spec.fields.drain_delay_ms > 0,
+        EndpointState::Draining => true,
         EndpointState::Starting => false,
     };
-    is_meant_to_serve && endpoint.row.extras.healthy != Some(false) && has_listener(endpoint, Proto::Udp)
+    is_meant_to_serve && endpoint.row.extras.healthy != Some(false) && may_listen_on_udp(endpoint)
+}
+
+fn may_listen_on_udp(endpoint: EndpointFact<'_>) -> bool {
+    // A row leaves its last place free unless published ports need it.
+    let may_lack_ports = endpoint.row.listening.len() + 1 >= model::EndpointRow::MAX_LISTENING;
+    may_lack_ports || has_listener(endpoint, Proto::Udp)
 }
 
 fn has_listener(endpoint: EndpointFact<'_>, proto: Proto) -> bool {

@@ -1,0 +1,190 @@
+//! Deletes the stale UDP flows of IPVS whose destination must stay, because it has other flows too.
+//!
+//! - When `53:5353/udp` is published, an older flow to port 53 of the VIP still leads to port 53 of its backend.
+//! - A VIP's *shared* service has TCP connections, and may have UDP flows: those of a sticky service, and those that
+//!   release 0.4 has balanced.
+//!
+//! The table of flows is slow to read, so only these two cases cause a sweep.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    path::Path,
+    time::{Duration, Instant},
+};
+
+use kernel::netns::{self, Netns};
+use mesh::ipvs::{
+    BY_ADDRESS, DestKey, Family, IpvsTable, Sandbox, ServiceKey, Target, is_refusing_address,
+    rules::{Destination, SandboxRules, Transport},
+};
+use model::{Proto, error::chain};
+
+use super::REPLY_GRACE;
+use crate::error::KernelError;
+
+/// A deletion can miss a flow, so sweeps go on until one finds none, but at most this often.
+const MAX_SWEEPS: u32 = 10;
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The reasons to sweep the flows of one sandbox.
+#[derive(Default)]
+pub(crate) struct SingleFlowSweep {
+    udp_ports: BTreeSet<Destination>,
+    shared: BTreeMap<ServiceKey, SharedService>,
+    due_at: BTreeSet<Instant>,
+    sweeps_left: u32,
+    warning: Option<String>,
+}
+
+struct SharedService {
+    /// The destinations that may have UDP flows.
+    with_udp: BTreeSet<DestKey>,
+    /// Those of them that must lose these flows, with the end of their [`REPLY_GRACE`].
+    leaving: BTreeMap<DestKey, Instant>,
+}
+
+impl SingleFlowSweep {
+    /// Notes the rules that were written. A new port makes a sweep due.
+    pub(crate) fn note_rules(&mut self, rules: &SandboxRules) {
+        let marked = rules.marks.keys().copied();
+        let ports = BTreeSet::from_iter(marked.filter(|to| to.transport == Transport::Udp && to.port.is_some()));
+        if !ports.is_subset(&self.udp_ports) {
+            self.due_at.insert(Instant::now());
+        }
+        self.udp_ports = ports;
+    }
+
+    /// Notes the backends that will be written. `sandbox` may have only some of the `installed` services.
+    pub(crate) fn note_backends(&mut self, sandbox: &Sandbox, installed: &IpvsTable, now: Instant) {
+        for (vip, marks) in &sandbox.vips {
+            let Some(mark) = marks.other else { continue };
+            let key = ServiceKey::by_mark(mark, Family::of(*vip));
+            let Some(service) = sandbox.table.services.get(&key) else {
+                continue;
+            };
+
+            // Nothing tells which flows an earlier netd has led to its destinations.
+            let old = installed.services.get(&key);
+            let shared = self.shared.entry(key).or_insert_with(|| SharedService {
+                with_udp: old.into_iter().flat_map(|old| old.dests.keys().copied()).collect(),
+                leaving: BTreeMap::new(),
+            });
+            shared
+                .with_udp
+                .retain(|dest| old.is_some_and(|old| old.dests.contains_key(dest)));
+
+            let has_successor = sandbox.udp_vips.contains(vip) && service.has_active_backend();
+            let former = std::mem::take(&mut shared.leaving);
+            for (dest, value) in &service.dests {
+                if value.weight > 0 && marks.other_udp.is_none() {
+                    shared.with_udp.insert(*dest);
+                }
+
+                let keeps_flows = value.weight > 0 || sandbox.keeps_udp_flows.contains(dest);
+                if has_successor && !keeps_flows && shared.with_udp.contains(dest) {
+                    let due = former.get(dest).copied().unwrap_or(now + REPLY_GRACE);
+                    shared.leaving.insert(*dest, due);
+                    if due > now {
+                        self.due_at.insert(due);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Why the last sweep failed.
+    pub(crate) fn warning(&self) -> Option<String> {
+        self.warning.clone()
+    }
+
+    /// Deletes the flows that contradict `rules` and `table`. Returns whether the warning has changed.
+    pub(crate) fn sweep_if_due(
+        &mut self,
+        sandbox: &Path,
+        rules: &SandboxRules,
+        table: &IpvsTable,
+        now: Instant,
+    ) -> bool {
+        if self.due_at.first().is_some_and(|due| *due <= now) {
+            self.due_at.retain(|due| *due > now);
+            self.sweeps_left = MAX_SWEEPS;
+        }
+        if self.sweeps_left == 0 {
+            return false;
+        }
+
+        let former_warning = self.warning.take();
+        match delete_flows(sandbox, |to, backend| self.is_stale(rules, table, to, backend, now)) {
+            Ok(0) => self.sweeps_left = 0,
+            Ok(deleted) => {
+                tracing::debug!(deleted, ?sandbox, "deleted single UDP flows");
+                self.sweeps_left -= 1;
+            }
+            Err(e) => {
+                self.sweeps_left = 0;
+                self.due_at.insert(now + RETRY_INTERVAL);
+                self.warning = Some(format!("UDP clients may stay with former tasks: {}", chain(&e)));
+            }
+        }
+        self.warning != former_warning
+    }
+
+    /// Whether the service that gets the new flows to `to` lacks `backend`, or has it only for its connections.
+    fn is_stale(
+        &self,
+        rules: &SandboxRules,
+        table: &IpvsTable,
+        to: SocketAddr,
+        backend: SocketAddr,
+        now: Instant,
+    ) -> bool {
+        let Some((key, service)) = find_udp_service(rules, to).and_then(|key| table.services.get_key_value(&key))
+        else {
+            return false;
+        };
+        let exact = DestKey {
+            address: backend.ip(),
+            port: backend.port(),
+        };
+        if is_refusing_address(exact.address) || service.dests.contains_key(&exact) {
+            return false;
+        }
+
+        let any_port = DestKey { port: 0, ..exact };
+        let leaves_at = self.shared.get(key).and_then(|shared| shared.leaving.get(&any_port));
+        !service.dests.contains_key(&any_port) || leaves_at.is_some_and(|due| *due <= now)
+    }
+}
+
+fn delete_flows(
+    sandbox: &Path,
+    is_stale: impl Fn(SocketAddr, SocketAddr) -> bool + Send,
+) -> Result<usize, KernelError> {
+    let netns = Netns::open(sandbox)?;
+    Ok(netns::run_in(&netns, || kernel::ipvs::delete_udp_flows(is_stale))??)
+}
+
+fn find_udp_service(rules: &SandboxRules, to: SocketAddr) -> Option<ServiceKey> {
+    let address = to.ip();
+    let published = Destination {
+        address,
+        transport: Transport::Udp,
+        port: Some(to.port()),
+    };
+    let unpublished = Destination {
+        port: None,
+        ..published
+    };
+
+    Some(
+        match *rules.marks.get(&published).or_else(|| rules.marks.get(&unpublished))? {
+            BY_ADDRESS => ServiceKey::by_address(Target {
+                address,
+                proto: Proto::Udp,
+                port: to.port(),
+            }),
+            mark => ServiceKey::by_mark(mark, Family::of(address)),
+        },
+    )
+}
