@@ -19,10 +19,15 @@ pub struct Handover {
     pub(crate) written: BTreeMap<ObjectKey, Option<String>>,
     /// The objects that the task has removed. They stay away even if netd must recreate their interface.
     pub(crate) removed: BTreeSet<ObjectKey>,
-    /// The device of each default route that a container runtime has set.
+    /// The device of each default route that overrides netd's fallback, such as a container runtime's.
     pub(crate) runtime_defaults: BTreeMap<ObjectKey, String>,
-    /// Whether a deleted veth counts as damage. The kernel does not show at which end it was deleted.
+    /// Whether a deleted veth counts as damage if netd has not seen at which end it was deleted.
     pub repairs_veths: bool,
+    /// Whether the task's service asks for the right to change the namespace.
+    pub asks_for_net_admin: bool,
+    /// Whether only `main` leads new flows to the outside, whatever their source. It is decided when the namespace is
+    /// set up, so that an upgrade ends no connection.
+    pub(crate) confines_bound_sockets: bool,
     /// Whether this run of netd has read the namespace. Before that, another release may have rewritten it.
     #[serde(skip)]
     pub(crate) is_from_this_run: bool,
@@ -37,7 +42,7 @@ pub(crate) struct Interface {
     pub(crate) is_grouped: bool,
     /// Whether the veth's near end is in the host, and not in a sandbox.
     pub(crate) leads_to_host: bool,
-    /// Whether the task has deleted it.
+    /// Whether it was deleted, as far as netd knows by the task.
     pub(crate) is_deleted: bool,
 }
 

@@ -9,8 +9,9 @@ use ipnet::IpNet;
 use model::{EndpointId, row::NamespaceFault};
 
 use crate::{
+    common::default_prefix,
     names,
-    objects::{Link, ObservedNamespace, ObservedObjects, WantedNamespace, WantedObjects},
+    objects::{Link, ObservedNamespace, ObservedObjects, RouteKey, WantedNamespace, WantedObjects},
 };
 
 /// What an endpoint has lost.
@@ -72,18 +73,25 @@ fn check_address(net: IpNet, observed: &ObservedNamespace) -> Result<(), Namespa
         .find(|(_, other)| other.addr() == net.addr())
         .ok_or(NamespaceFault::NoAddress)?;
 
+    let everything = default_prefix(net.addr());
+    let hidden_default = observed
+        .find_covering_halves(everything)
+        .map(|_| RouteKey::main(everything));
+
     let subnet = net.trunc();
     let mut reaches_subnet = false;
     let mut reaches_outside = false;
     for (key, _) in observed.routes.iter().filter(|(_, route)| route.link == *holder) {
         reaches_subnet |= key.to.contains(&subnet) || subnet.contains(&key.to);
-        reaches_outside |= key.to.contains(&subnet) && key.to.prefix_len() == 0;
+        reaches_outside |= key.to == everything && hidden_default.as_ref() != Some(key);
     }
     for route in &observed.foreign_routes {
         let to = route.key.to;
         if route.link.as_ref() == Some(holder) && to.addr().is_ipv4() == net.addr().is_ipv4() {
             reaches_subnet |= to.contains(&subnet) || subnet.contains(&to);
-            reaches_outside |= !subnet.contains(&to);
+            // A VPN client keeps a route to the single address of its server.
+            let has_clients = to.prefix_len() < to.max_prefix_len() && !to.addr().is_multicast();
+            reaches_outside |= has_clients && !subnet.contains(&to) && hidden_default.as_ref() != Some(&route.key);
         }
     }
 

@@ -8,7 +8,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
-    net::IpAddr,
+    net::{IpAddr, Ipv4Addr},
     path::PathBuf,
 };
 
@@ -172,6 +172,7 @@ pub struct ForeignRoute {
     pub key: RouteKey,
     /// `None` if the route rejects or discards its packets.
     pub link: Option<String>,
+    pub via: Option<IpAddr>,
     pub metric: u32,
 }
 
@@ -323,6 +324,10 @@ pub struct WantedObjects {
     pub tasks: BTreeMap<PathBuf, WantedNamespace>,
     /// The records of those that belong to their tasks. A plan repairs only the others.
     pub handovers: BTreeMap<PathBuf, Handover>,
+    /// The endpoints whose veth was deleted from outside their task. `None` if netd cannot tell.
+    pub unplugged_by_host: Option<BTreeSet<EndpointId>>,
+    /// The address from which the host's programs reach tasks.
+    pub host_address: Option<Ipv4Addr>,
     /// The packet filter.
     pub filter: Option<Filter>,
     /// `table inet netd` belongs to another plan: it is neither read nor changed.
@@ -407,6 +412,14 @@ pub struct ObservedNamespace {
 }
 
 impl ObservedNamespace {
+    /// Returns one of two routes in `main` that lead both halves of `prefix` to the same device, as OpenVPN's do.
+    pub(crate) fn find_covering_halves(&self, prefix: IpNet) -> Option<&ForeignRoute> {
+        let keys = prefix.subnets(prefix.prefix_len() + 1).ok()?.map(RouteKey::main);
+        let mut halves = keys.filter_map(|key| self.foreign_routes.iter().find(|route| route.key == key));
+        let lower = halves.next()?;
+        halves.next().filter(|upper| upper.link == lower.link)
+    }
+
     /// Finds the interface that netd has created as `name`. The task may have changed either its name or its alias.
     pub(crate) fn find_interface(&self, name: &str, link: &Link) -> Option<(&String, &ObservedLink)> {
         let by_alias = self

@@ -24,7 +24,7 @@ const DEFAULT_GROUP: u32 = 0;
 const REPLY_PRIORITY: u32 = 32_760;
 const NARROWER_ROUTE_PRIORITY: u32 = 32_761;
 const VIA_NODE_PRIORITY: u32 = 32_762;
-const OWN_ROUTE_PRIORITY: u32 = 32_763;
+pub(crate) const OWN_ROUTE_PRIORITY: u32 = 32_763;
 
 /// One address of a task.
 pub(crate) struct TaskAddress {
@@ -62,6 +62,8 @@ pub(crate) fn add_routes_and_rules(space: &mut WantedNamespace, addresses: &[Tas
         keep_replies_on_interface(space, own, &others);
         if own.bypasses_main() {
             prefer_own_routes(space, own, &others);
+        } else if !others.is_empty() {
+            ignore_routes_of_other_networks(space, own);
         }
     }
     add_ipv6_rules(space, addresses);
@@ -123,8 +125,7 @@ fn keep_replies_on_interface(space: &mut WantedNamespace, own: &TaskAddress, oth
         space.routes.insert(RouteKey { table, to }, own.via_node.clone());
     }
 
-    let meets_later_rules = own.address.is_ipv6() || own.bypasses_main();
-    if others.is_empty() || !meets_later_rules {
+    if others.is_empty() {
         return;
     }
     space.rules.insert(Rule {
@@ -146,6 +147,21 @@ fn prefer_own_routes(space: &mut WantedNamespace, own: &TaskAddress, others: &[&
         suppress: Suppress {
             prefix_len: finds_other_default.then_some(0),
             group: Some(DEFAULT_GROUP),
+        },
+        ..Rule::new(OWN_ROUTE_PRIORITY, own.address.into(), MAIN_TABLE)
+    });
+}
+
+/// Lets `main` decide for the interface with the default route, unless it leads out of a grouped interface.
+///
+/// A task may route via a gateway on another network. The replies of its published ports must not follow that route.
+fn ignore_routes_of_other_networks(space: &mut WantedNamespace, own: &TaskAddress) {
+    // The interface is grouped itself if another one has the default route of the other family.
+    let is_grouped = space.links.get(&own.via_node.link).is_some_and(|link| link.is_grouped);
+    space.rules.insert(Rule {
+        suppress: Suppress {
+            prefix_len: None,
+            group: (!is_grouped).then_some(names::DEVICE_GROUP),
         },
         ..Rule::new(OWN_ROUTE_PRIORITY, own.address.into(), MAIN_TABLE)
     });

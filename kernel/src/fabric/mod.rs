@@ -21,6 +21,7 @@ mod read_namespace;
 mod sandbox;
 mod task_watch;
 pub(crate) mod tc_probe;
+mod veth_deletions;
 
 use std::{
     io,

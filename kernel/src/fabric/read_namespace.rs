@@ -171,6 +171,7 @@ pub(super) fn read_task_objects(rtnl: &mut Rtnl) -> Result<ObservedNamespace, Rt
                 to: route.to,
             },
             link: link_names.get(&route.index).cloned(),
+            via: route.via,
             metric: route.metric,
         });
     }

@@ -4,7 +4,7 @@
 //! that cannot answer.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs::{self, File},
     io,
     os::unix::fs::MetadataExt,
@@ -13,13 +13,15 @@ use std::{
     time::Duration,
 };
 
+use model::EndpointId;
 use netlink_sys::protocols::NETLINK_ROUTE;
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
 
+use super::veth_deletions::VethDeletions;
 use crate::{
     netlink::Changes,
     netns::{self, Netns},
-    rtnl::{LOOPBACK_IFINDEX, PROTOCOL},
+    rtnl::{LOOPBACK_IFINDEX, PROTOCOL, Rtnl},
 };
 
 const GROUPS: [u32; 4] = [
@@ -28,8 +30,9 @@ const GROUPS: [u32; 4] = [
     libc::RTNLGRP_IPV4_ROUTE,
     libc::RTNLGRP_IPV6_ROUTE,
 ];
-/// The epoll key of the mount table. The other keys are inodes of namespaces.
+// The epoll keys of the mount table and of the deleted veths. The other keys are inodes of namespaces.
 const MOUNTS_KEY: u64 = 0;
+const DELETIONS_KEY: u64 = 1;
 /// The offset of `rtm_protocol` in `struct rtmsg`.
 const ROUTE_PROTOCOL_OFFSET: usize = 5;
 /// The offset of the device's index, in both `struct ifinfomsg` and `struct ifaddrmsg`.
@@ -57,6 +60,7 @@ struct Watched {
     subscriptions: BTreeMap<u64, Changes>,
     /// The inode that each path should lead to.
     paths: BTreeMap<PathBuf, u64>,
+    deletions: Option<VethDeletions>,
 }
 
 /// What has ended a [`TaskWatch::wait`].
@@ -80,6 +84,25 @@ impl TaskWatch {
         })
     }
 
+    /// Starts to note at which end the veths of watched namespaces are deleted. Needs `CAP_NET_BROADCAST`.
+    pub fn watch_deletions(&self) -> io::Result<()> {
+        let deletions = VethDeletions::open()?;
+        let mut watched = self.lock();
+        self.epoll.add(&deletions, readable_event(DELETIONS_KEY))?;
+        watched.deletions = Some(deletions);
+        Ok(())
+    }
+
+    /// Lists the endpoints whose veth was deleted from outside their task, and forgets those that no longer exist.
+    /// Returns `None` without [`Self::watch_deletions`].
+    pub fn unplugged_by_host(&self, exists: impl Fn(&EndpointId) -> bool) -> Option<BTreeSet<EndpointId>> {
+        let mut watched = self.lock();
+        let deletions = watched.deletions.as_mut()?;
+        deletions.read_events();
+        deletions.by_host.retain(exists);
+        Some(deletions.by_host.clone())
+    }
+
     /// Watches the contents of a namespace, and keeps it alive until [`Self::forget`]. Idempotent.
     pub fn watch_contents(&self, netns: &Netns) -> io::Result<()> {
         let inode = netns.id().inode;
@@ -92,7 +115,11 @@ impl TaskWatch {
         let mut watched = self.lock();
         self.epoll.add(&changes, readable_event(inode))?;
         watched.subscriptions.insert(inode, changes);
-        Ok(())
+        drop(watched);
+
+        // With IPVS no device of the host leads there, so the kernel has not assigned one.
+        let mut host = Rtnl::open().map_err(io::Error::other)?;
+        host.assign_nsid(netns).map_err(io::Error::other)
     }
 
     /// Includes `path` in [`Self::has_lost_path`].
@@ -117,9 +144,14 @@ impl TaskWatch {
             other => other?,
         };
 
-        let watched = self.lock();
+        let mut watched = self.lock();
         let mut events = TaskEvents::default();
         for key in ready.iter().take(count).map(EpollEvent::data) {
+            if key == DELETIONS_KEY
+                && let Some(deletions) = &mut watched.deletions
+            {
+                deletions.read_events();
+            }
             events.mounts_changed |= key == MOUNTS_KEY;
             events.is_reconfigured |= watched.subscriptions.get(&key).is_some_and(Changes::take);
         }

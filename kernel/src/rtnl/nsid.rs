@@ -13,6 +13,7 @@ use nix::errno::Errno;
 use super::{Link, Refusal, Rtnl, RtnlError};
 use crate::netlink::{Attrs, Request, Writer};
 
+const RTM_NEWNSID: u16 = 88;
 const RTM_GETNSID: u16 = 90;
 const NETNSA_NSID: u16 = 1;
 const NETNSA_FD: u16 = 3;
@@ -37,6 +38,24 @@ impl Rtnl {
         let answer = self.socket.get(&request)?;
         // NETNSA_NSID_NOT_ASSIGNED is -1.
         Ok(parse_nsid(&answer.body).filter(|nsid| *nsid >= 0))
+    }
+
+    /// Gives `netns` an nsid in the socket's namespace, unless it has one.
+    pub fn assign_nsid(&mut self, netns: impl AsFd) -> Result<(), RtnlError> {
+        const ANY_NSID: i32 = -1;
+
+        let mut writer = Writer(vec![0; RTGENMSG_LEN]);
+        writer.bytes(NETNSA_FD, &netns.as_fd().as_raw_fd().to_ne_bytes());
+        writer.bytes(NETNSA_NSID, &ANY_NSID.to_ne_bytes());
+        let request = Request {
+            kind: RTM_NEWNSID,
+            flags: 0,
+            body: writer.0,
+        };
+        match self.execute_all(&[request]) {
+            Err(e) if !e.is(Errno::EEXIST) => Err(e.into()),
+            _ => Ok(()),
+        }
     }
 
     /// All nsids assigned in the socket's namespace.

@@ -105,7 +105,9 @@ impl EndpointPart {
         // A repaired veth would lose the objects that `wanted` leaves out.
         let needs_repair = plan.steps.iter().any(|step| self.repairs_existing_veth(step));
         // Only a full round checks whether the endpoints of such a namespace can answer.
-        let is_changed_by_task = plan.handovers.values().any(|record| !record.removed.is_empty());
+        let is_changed_by_task = plan.handovers.values().any(|record| {
+            !record.removed.is_empty() || record.interfaces.values().any(|interface| interface.is_deleted)
+        });
         if needs_repair || is_changed_by_task || !plan.conflicts.is_empty() || !plan.gone.is_empty() {
             return None;
         }

@@ -1,5 +1,6 @@
 //! A task's network namespace belongs to the task, and its DNS queries follow its routes.
 
+mod bound_sockets;
 mod names;
 
 use std::time::Duration;
@@ -16,7 +17,8 @@ use tests::{
 
 const LIMIT: Duration = Duration::from_secs(60);
 /// Prints all of a namespace's configuration that netd writes.
-const SHOW: &str = "ip -o link | cut -d' ' -f2,4,5; ip -br address; ip route show table all; ip rule; ip -6 rule";
+const SHOW: &str = "ip -o link | cut -d' ' -f2,4,5; ip -br address; ip route show table all | grep -v '^local .*:'; \
+    ip rule; ip -6 rule";
 
 #[test]
 fn a_process_with_a_kill_switch_leaks_nothing() {
@@ -32,10 +34,11 @@ fn changes_stay_and_decide_what_is_ready() {
     in_cluster("own-namespace", 2, |lab| {
         let n1 = lab.host("n1")?;
         create_app_network(n1)?;
-        n1.netctl("network create back")?.ok()?;
+        n1.netctl("network create back --ipv6")?.ok()?;
         changes_outlast_a_restart(n1).context("changes")?;
         a_task_without_the_capability_is_repaired(n1).context("no NET_ADMIN")?;
-        an_ordinary_process_gets_its_veth_back(n1).context("a lost veth")?;
+        only_a_veth_that_the_host_has_deleted_returns(lab).context("a lost veth")?;
+        bound_sockets::follow_the_tasks_routes(lab).context("bound sockets")?;
         a_restart_needs_no_netd(n1).context("NET_ADMIN")?;
         a_backend_works_or_is_not_ready(lab).context("readiness")?;
         nothing_stays_behind(n1).context("detaching")
@@ -113,14 +116,47 @@ fn a_task_without_the_capability_is_repaired(n1: &Host) -> Result<()> {
     .map(drop)
 }
 
-fn an_ordinary_process_gets_its_veth_back(n1: &Host) -> Result<()> {
+fn only_a_veth_that_the_host_has_deleted_returns(lab: &Lab) -> Result<()> {
+    const DELETE_NEAR_END: &str = r#"
+        for netns in /proc/self/ns/net /run/netd/netns/net-*; do
+            device=$(nsenter --net=$netns ip -o link | grep "alias netd:ep:$1$" | grep -oE 'nv[0-9a-f]{10}') || continue
+            exec nsenter --net=$netns ip link del $device
+        done
+        false"#;
+    let n1 = lab.host("n1")?;
     n1.netctl("service create usual --network app --constraint node.hostname==n1 -- sleep 1000")?
         .ok()?;
+    let attached = n1.attach("cut", "app", None)?;
+    for (id, netns) in [("usual.1", "/run/netd/netns/usual.1"), ("cut", attached.netns.as_str())] {
+        n1.script(DELETE_NEAR_END, &[id])?;
+        eventually(&format!("the repair of {id}"), LIMIT, || {
+            Ok(n1
+                .sh(&format!("nsenter --net={netns} ip route"))?
+                .stdout
+                .contains("default"))
+        })?;
+    }
+
+    wait_for_state(n1, "usual.1", EndpointState::Ready)?;
     in_task(n1, "usual.1", "ip link del eth0")?;
-    eventually("the repair", LIMIT, || {
-        Ok(in_task(n1, "usual.1", "ip route")?.contains("default"))
-    })
-    .map(drop)
+    wait_for_reason(lab, "usual.1", "its interface was deleted")?;
+    ensure!(!in_task(n1, "usual.1", "ip link")?.contains("eth0"));
+    n1.netctl("service rm usual")?.ok().map(drop)
+}
+
+/// Waits until a node without the endpoint says why it is not ready.
+fn wait_for_reason(lab: &Lab, id: &str, reason: &str) -> Result<()> {
+    for command in ["status", "service ls"] {
+        eventually(&format!("{command} to explain {id}"), LIMIT, || {
+            let text = lab.host("n2")?.netctl(command)?.stdout;
+            ensure!(
+                text.lines().any(|line| line.contains(id) && line.contains(reason)),
+                "{text}"
+            );
+            Ok(true)
+        })?;
+    }
+    Ok(())
 }
 
 fn a_restart_needs_no_netd(n1: &Host) -> Result<()> {
@@ -167,9 +203,11 @@ fn a_backend_works_or_is_not_ready(lab: &Lab) -> Result<()> {
     run_in(n1, "routed", "ip rule add priority 5000 blackhole")?;
     trace_fails(n1, &from_outside, (HopKind::Reply, "n1", "task_route"), "nowhere")?;
 
+    run_in(n1, "routed", "ip route add 192.0.2.1 via 169.254.1.1 dev eth0 onlink")?;
     run_in(n1, "routed", "ip rule del priority 5000; ip route del default")?;
     wait_for_state(n1, "routed", EndpointState::Starting)?;
     known(lab, "site", 0)?;
+    wait_for_reason(lab, "routed", "no route to the clients")?;
     trace_fails(
         n1,
         &from_outside,
@@ -186,6 +224,7 @@ fn a_backend_works_or_is_not_ready(lab: &Lab) -> Result<()> {
         took < Duration::from_secs(5),
         "a deleted namespace was ready for {took:?}"
     );
+    wait_for_reason(lab, "routed", "its namespace is gone")?;
     n1.netctl("endpoint rm routed")?.ok().map(drop)
 }
 

@@ -1,5 +1,5 @@
 //! Answers an endpoint's ARP (RFC 826) and neighbour discovery (RFC 4861). An address of an overlay resolves to
-//! a MAC that names it as a next hop, and every other one to the node's MAC. The endpoint's own get no answer.
+//! a MAC that names it as a next hop, and the node's to its MAC. The endpoint's own get no answer.
 
 use aya_ebpf::helpers::generated::{bpf_csum_diff, bpf_skb_change_tail};
 use ebpf_abi::{Addr, C_NEIGHBOUR, EpCfg, Mac, NodeCfg, gateway::next_hop_mac};
@@ -49,6 +49,9 @@ const TARGET_IP: usize = 19;
 /// An ARP packet with its Ethernet header, as half words.
 type Arp = [u16; 21];
 
+/// 169.254.1.1, the default gateway of tasks, as on the wire.
+const GATEWAY: u32 = 0xa9fe_0101_u32.to_be();
+
 /// fe80::1, the source of advertisements. Policy lets neighbour discovery pass by its link-local source.
 const ROUTER: [u32; 4] = [0xfe80_0000_u32.to_be(), 0, 0, 1_u32.to_be()];
 
@@ -75,6 +78,11 @@ pub(crate) fn arp(skb: Skb, cfg: &NodeCfg, endpoint: &EpCfg) -> i32 {
     let target = u32::from(frame[TARGET_IP]) | u32::from(frame[TARGET_IP + 1]) << 16;
     // An answer to a probe (RFC 5227), which has no sender, would report a duplicate address.
     if target == endpoint.addr4 || frame[SENDER_IP] | frame[SENDER_IP + 1] == 0 {
+        return SHOT;
+    }
+    // A socket that is bound to a device and has no route takes every IPv4 address to be on the link. An answer would
+    // lead it past the task's kill switch.
+    if target != GATEWAY && !in_pools(&Addr::v4_word(target)) {
         return SHOT;
     }
 

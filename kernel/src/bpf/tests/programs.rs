@@ -294,7 +294,7 @@ fn arp(kind: u8, sender: [u8; 4], target: [u8; 4]) -> Vec<u8> {
 }
 
 #[test]
-fn every_address_but_its_own_is_behind_the_node() {
+fn the_node_answers_for_the_gateway() {
     isolated(|w| {
         let b = bench(w);
         let own = [10, 77, 1, 2];
@@ -307,8 +307,13 @@ fn every_address_but_its_own_is_behind_the_node() {
         wanted.extend(TASK_MAC);
         wanted.extend(own);
         assert_eq!(out, wanted);
-        // A probe for its own address, a gratuitous request, an answer.
-        for p in [arp(1, [0; 4], own), arp(1, own, own), arp(2, own, [10, 77, 1, 3])] {
+        // A probe for its own address, a gratuitous request, an answer, a request for an outside address.
+        for p in [
+            arp(1, [0; 4], own),
+            arp(1, own, own),
+            arp(2, own, [10, 77, 1, 3]),
+            arp(1, own, [192, 0, 2, 1]),
+        ] {
             assert_eq!(b.run(Hook::Endpoint, &p).0, SHOT);
         }
 

@@ -57,18 +57,24 @@ impl TaskNamespaces {
 
     /// Starts the thread that requests a resync when a namespace changes or goes.
     pub(crate) fn watch_changes(&self, resync: ResyncHandle) -> io::Result<()> {
+        if let Err(e) = self.watch.watch_deletions() {
+            tracing::warn!("cannot tell who deletes the veth of a task: {e}; hint: give netd CAP_NET_BROADCAST");
+        }
         events::spawn(&self.watch, resync)
     }
 
     /// Adds a record to `wanted` for each namespace that belongs to its task.
     pub(crate) fn add_handovers(&self, wanted: &mut WantedObjects, intent: &Intent, endpoints: &Endpoints) {
         let ownership = Ownership::new(intent);
+        wanted.unplugged_by_host = self.watch.unplugged_by_host(|id| endpoints.contains_key(id));
         for (path, space) in &wanted.tasks {
             // A running task keeps its capabilities when an update takes them from its service.
             let record = self.handovers.all().get(path);
             if record.is_some() || endpoints_in(space, endpoints).any(|endpoint| ownership.may_change(endpoint)) {
                 let mut record = record.cloned().unwrap_or_default();
                 record.repairs_veths = !endpoints_in(space, endpoints).any(|endpoint| ownership.may_unplug(endpoint));
+                record.asks_for_net_admin =
+                    endpoints_in(space, endpoints).any(|endpoint| ownership.asks_for_net_admin(endpoint));
                 wanted.handovers.insert(path.clone(), record);
             }
         }

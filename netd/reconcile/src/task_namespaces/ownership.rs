@@ -29,10 +29,21 @@ impl<'a> Ownership<'a> {
         self.has_right(endpoint, may_have_net_admin)
     }
 
-    /// Whether a deleted veth stays away. A process that merely inherits the capability restarts in its old
-    /// namespace, so only a repair can bring its network back.
+    /// Whether a veth stays away if netd has not seen who deleted it. A process that merely inherits the capability
+    /// rarely uses it, and restarts in its old namespace.
     pub(super) fn may_unplug(&self, endpoint: &Endpoint) -> bool {
         self.has_right(endpoint, may_be_granted_net_admin)
+    }
+
+    /// Whether the endpoint belongs to a task whose service names the capability, or is privileged.
+    pub(super) fn asks_for_net_admin(&self, endpoint: &Endpoint) -> bool {
+        let service = endpoint
+            .service
+            .as_ref()
+            .and_then(|name| self.intent.services.get(name));
+        service
+            .zip(endpoint.slot)
+            .is_some_and(|(service, slot)| grants_net_admin(service.template(slot).0))
     }
 
     fn has_right(&self, endpoint: &Endpoint, is_given_by: fn(&ServiceSpec) -> bool) -> bool {
@@ -63,8 +74,11 @@ fn may_have_net_admin(spec: &ServiceSpec) -> bool {
 }
 
 fn may_be_granted_net_admin(spec: &ServiceSpec) -> bool {
-    let is_granted = spec.fields.host_access.privileged || includes_net_admin(&spec.run().cap_add);
-    is_granted || spec.runner_name() != ServiceSpec::DEFAULT_RUNNER
+    grants_net_admin(spec) || spec.runner_name() != ServiceSpec::DEFAULT_RUNNER
+}
+
+fn grants_net_admin(spec: &ServiceSpec) -> bool {
+    spec.fields.host_access.privileged || includes_net_admin(&spec.run().cap_add)
 }
 
 fn includes_net_admin(capabilities: &[String]) -> bool {

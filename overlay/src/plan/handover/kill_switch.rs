@@ -1,104 +1,202 @@
-//! Finds the routes of netd that would carry packets past a task's kill switch.
+//! Keeps the routes of netd from carrying packets past a task's kill switch or gateway.
 //!
 //! A program that closes the way out changes the default route of the table `main`. It does not know of two further
 //! kinds: those in the tables of a task on several networks, and the fallback behind a container runtime's route.
 //! Likewise, one that changes the route to a subnet does not know of the routes that lead that subnet via the node.
+//!
+//! No policy rule can depend on a route's absence from `main`, or on its next hop. So wherever a table's default
+//! route is needed only for replies, it leads to the *reply hop*: a next hop that is no gateway. The data paths return
+//! the replies of services before they look at the next hop, and drop the rest. That holds while netd is stopped.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+};
 
+use model::Mac;
+
+use super::way_out::{Exit, WayOut, find_way_out};
 use crate::{
     handover::{Handover, ObjectKey},
     names,
-    objects::{ForeignRoute, MAIN_TABLE, ObservedNamespace, Route, RouteKey, WantedNamespace},
+    objects::{MAIN_TABLE, ObservedNamespace, Route, RouteKey, Rule, WantedNamespace},
     on_link,
 };
 
-/// A route with a prefix this short stands for the whole outside. VPN clients use 0.0.0.0/1 and 2000::/3.
-const MAX_WIDE_PREFIX: u8 = 3;
+const REPLY_HOP4: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 3);
+const REPLY_HOP6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 3);
+/// It names 0.0.0.0 as the next hop, which no endpoint has.
+const REPLY_HOP_MAC: Mac = Mac([0x02, 0x6e, 0, 0, 0, 0]);
 
-/// Where the table `main` sends packets for the outside.
-#[derive(PartialEq, Eq)]
-enum WayOut {
-    /// By an interface of netd or of the container runtime.
-    Open,
-    /// The default route is intact, but narrower routes of the task cover it.
-    Covered,
-    /// The task has deleted the default route.
-    Deleted,
-    /// The task's default route leads into a device of its own, or rejects the packets.
-    Replaced,
+/// The objects for a namespace, given the routes that its task has now.
+pub(super) struct Adapted {
+    pub(super) wanted: WantedNamespace,
+    /// The wanted routes that must stay out of the namespace for now.
+    pub(super) bypasses: BTreeSet<RouteKey>,
 }
 
-/// Returns the wanted routes that must stay out of the namespace for now.
-pub(super) fn find_bypasses(
+/// Adapts `wanted` to the task's routes. `host` is the address from which the host's programs reach tasks.
+pub(super) fn adapt_to_task(
     record: &mut Handover,
     wanted: &WantedNamespace,
     observed: &ObservedNamespace,
-) -> BTreeSet<RouteKey> {
+    host: Option<Ipv4Addr>,
+) -> Adapted {
     // A runtime that disconnects one of its networks removes the device too. netd's fallback is meant for that case.
     record
         .runtime_defaults
         .retain(|_, link| observed.links.contains_key(link));
 
     let removed_subnets = record.removed_subnets(wanted).into_iter();
-    let mut bypasses = BTreeSet::from_iter(removed_subnets.flat_map(on_link::via_node_keys));
-    for (key, route) in &wanted.routes {
+    let mut adapted = Adapted {
+        wanted: wanted.clone(),
+        bypasses: removed_subnets.flat_map(on_link::via_node_keys).collect(),
+    };
+    for (key, ours) in &wanted.routes {
         if key.table != MAIN_TABLE || key.to.prefix_len() > 0 {
             continue;
         }
-        let way_out = find_way_out(record, key, route, observed);
-        if way_out == WayOut::Open {
-            continue;
+        let way_out = find_way_out(record, key, ours, wanted, observed);
+        if ours.fallback {
+            adapted.withhold_fallback(record, key, &way_out);
         }
 
-        let in_other_tables = wanted.routes.keys().filter(|other| other.to == key.to && *other != key);
-        bypasses.extend(in_other_tables.cloned());
-        if route.fallback && way_out != WayOut::Covered {
-            bypasses.insert(key.clone());
+        for table in find_source_tables(key, ours, wanted) {
+            let WayOut::Open(exit) = &way_out else {
+                adapted.withhold_default(&table);
+                continue;
+            };
+            // Without that rule, the reply hop would take the packets that `main` leads.
+            if record.removed.contains(&ObjectKey::rule(table.main_rule)) {
+                continue;
+            }
+
+            if exit.link == table.via_node.link {
+                adapted.adapt_table_of_exit(&table, exit, ours, observed);
+                continue;
+            }
+            if exit.link != ours.link && wanted.links.contains_key(exit.link) {
+                adapted.ignore_exit(&table, exit);
+            }
+            if exit.uses_gateway {
+                adapted.carry_only_replies(&table);
+            } else if record.confines_bound_sockets {
+                adapted.carry_only_replies(&table);
+                adapted.keep_host_reachable(&table, host);
+            } else {
+                adapted.wanted.routes.insert(table.default, table.via_node);
+            }
+        }
+    }
+    adapted
+}
+
+/// The routing table for packets from one address of a task.
+struct SourceTable<'a> {
+    default: RouteKey,
+    via_node: Route,
+    /// The rule that lets routes of `main` win over the table's default route.
+    main_rule: &'a Rule,
+}
+
+/// Lists the tables in the family of `key`, which is netd's default route `ours` in `main`.
+fn find_source_tables<'a>(key: &RouteKey, ours: &Route, wanted: &'a WantedNamespace) -> Vec<SourceTable<'a>> {
+    let with_priority = |priority| wanted.rules.iter().filter(move |rule| rule.priority == priority);
+    with_priority(names::TASK_RULE_PRIORITY)
+        .filter(|rule| key.to.contains(&rule.from))
+        .filter_map(|rule| {
+            let default = RouteKey {
+                table: rule.table,
+                to: key.to,
+            };
+            Some(SourceTable {
+                // Only the table of the interface with `ours` may lack a default route.
+                via_node: wanted.routes.get(&default).unwrap_or(ours).clone(),
+                default,
+                main_rule: with_priority(on_link::OWN_ROUTE_PRIORITY).find(|other| other.from == rule.from)?,
+            })
+        })
+        .collect()
+}
+
+impl Adapted {
+    /// Keeps the fallback from waiting behind another default route, whose deletion would expose it.
+    fn withhold_fallback(&mut self, record: &mut Handover, key: &RouteKey, way_out: &WayOut<'_>) {
+        let object = ObjectKey::route(key);
+        if matches!(way_out, WayOut::Deleted | WayOut::Replaced) || record.runtime_defaults.contains_key(&object) {
+            self.bypasses.insert(key.clone());
         }
         // `ip route replace` has missed the fallback because of its metric. It must not return when the tunnel dies.
-        if route.fallback && way_out == WayOut::Replaced {
-            record.removed.insert(ObjectKey::route(key));
+        if matches!(way_out, WayOut::Replaced) {
+            record.removed.insert(object);
         }
     }
-    bypasses
-}
 
-/// Judges the family of `key`, which is netd's default route `ours`. Also records a runtime's default route.
-fn find_way_out(record: &mut Handover, key: &RouteKey, ours: &Route, observed: &ObservedNamespace) -> WayOut {
-    let object = ObjectKey::route(key);
-    let is_removed = record.removed.contains(&object);
-    let preferred_default = observed
-        .foreign_routes
-        .iter()
-        .filter(|other| other.key == *key && (is_removed || other.metric <= ours.metric(key)))
-        .min_by_key(|other| other.metric);
+    /// Adapts the table of the interface by which `main` leads out.
+    fn adapt_table_of_exit(
+        &mut self,
+        table: &SourceTable<'_>,
+        exit: &Exit<'_>,
+        ours: &Route,
+        observed: &ObservedNamespace,
+    ) {
+        // The table also leads to the subnets of a runtime's devices, where the host may be.
+        let has_other_subnet = ours.fallback
+            && observed.foreign_routes.iter().any(|route| {
+                let is_elsewhere = route
+                    .link
+                    .as_ref()
+                    .is_some_and(|link| !self.wanted.links.contains_key(link));
+                is_elsewhere && table.default.to.contains(&route.key.to)
+            });
 
-    match preferred_default {
-        Some(other) if is_diversion(other, ours, observed) => return WayOut::Replaced,
-        Some(ForeignRoute { link: Some(link), .. }) if ours.fallback && *link != ours.link => {
-            record.runtime_defaults.insert(object, link.clone());
+        if exit.link != ours.link {
+            // Its rule may skip the default route of `main`, which must decide all the same.
+            self.withhold_default(table);
+        } else if exit.uses_gateway || !has_other_subnet {
+            self.carry_only_replies(table);
         }
-        None if is_removed || record.runtime_defaults.contains_key(&object) => return WayOut::Deleted,
-        _ => {}
     }
 
-    let is_covered = observed.foreign_routes.iter().any(|other| {
-        let is_wide = key.to.contains(&other.key.to) && (1..=MAX_WIDE_PREFIX).contains(&other.key.to.prefix_len());
-        other.key.table == MAIN_TABLE && is_wide && is_diversion(other, ours, observed)
-    });
-    if is_covered { WayOut::Covered } else { WayOut::Open }
-}
+    fn withhold_default(&mut self, table: &SourceTable<'_>) {
+        self.wanted.routes.insert(table.default.clone(), table.via_node.clone());
+        self.bypasses.insert(table.default.clone());
+    }
 
-/// Whether a route keeps its packets from the interfaces that netd or a container runtime has provided.
-fn is_diversion(route: &ForeignRoute, ours: &Route, observed: &ObservedNamespace) -> bool {
-    let link = route.link.as_ref().filter(|link| *link != "lo");
-    let Some(device) = link.and_then(|link| observed.links.get(link)) else {
-        return true;
-    };
+    fn carry_only_replies(&mut self, table: &SourceTable<'_>) {
+        let hop: IpAddr = if table.default.to.addr().is_ipv4() {
+            REPLY_HOP4.into()
+        } else {
+            REPLY_HOP6.into()
+        };
+        let route = Route {
+            via: Some(hop),
+            ..table.via_node.clone()
+        };
+        self.wanted.neighbours.insert((route.link.clone(), hop), REPLY_HOP_MAC);
+        self.wanted.routes.insert(table.default.clone(), route);
+    }
 
-    // Only a namespace in which netd's route is a fallback has interfaces of a runtime.
-    let is_ethernet = device.mac.is_some() && !matches!(device.kind.as_deref(), Some("tun" | "dummy"));
-    let is_of_runtime = ours.fallback && is_ethernet;
-    !is_of_runtime && !names::is_ours(device.alias.as_deref())
+    fn keep_host_reachable(&mut self, table: &SourceTable<'_>, host: Option<Ipv4Addr>) {
+        if let Some(host) = host.map(IpAddr::V4).filter(|host| table.default.to.contains(host)) {
+            let key = RouteKey {
+                table: table.default.table,
+                to: host.into(),
+            };
+            self.wanted.routes.insert(key, table.via_node.clone());
+        }
+    }
+
+    /// Keeps replies from following `main` out of another of netd's interfaces, where their source is forged.
+    fn ignore_exit(&mut self, table: &SourceTable<'_>, exit: &Exit<'_>) {
+        let mut rule = table.main_rule.clone();
+        if rule.suppress.group == Some(names::DEVICE_GROUP) {
+            return;
+        }
+
+        // A detach deletes the original rule, which matches this one only if it has named no other length.
+        self.wanted.rules.remove(&rule);
+        rule.suppress.prefix_len.get_or_insert(exit.prefix_len);
+        self.wanted.rules.insert(rule);
+    }
 }

@@ -5,13 +5,14 @@
 //! With that record a plan is a three-way merge. It adds what is newly wanted, and removes what netd has written
 //! and no longer wants. Every other difference is the task's. See docs/design/task-namespaces.md.
 //!
-//! `record` updates the record from a reading, and `kill_switch` finds the routes of netd that would let packets
-//! past the task's own routing. This file filters the plan's steps.
+//! `record` updates the record from a reading. `way_out` judges the task's own routing, and `kill_switch` keeps the
+//! routes of netd from letting packets past it. This file filters the plan's steps.
 
 mod kill_switch;
 mod record;
 #[cfg(test)]
 mod tests;
+mod way_out;
 
 use std::{collections::BTreeSet, net::IpAddr, path::Path};
 
@@ -20,6 +21,7 @@ use record::{present_objects, wanted_objects};
 use super::{Planner, Stage};
 use crate::{
     handover::{Handover, Interface, ObjectKey},
+    names,
     objects::{Ns, ObservedNamespace, RouteKey, WantedNamespace},
     step::{LinkUpdate, OverlayStep},
 };
@@ -44,23 +46,31 @@ impl Planner<'_> {
     /// Plans the objects in a task's namespace. If the task may change them, also updates its record.
     pub(super) fn plan_task(&mut self, path: &Path, wanted: &WantedNamespace, observed: &ObservedNamespace) {
         let ns = Ns::Task(path.to_owned());
-        let first_step = self.staged.len();
-        self.plan_namespace(&ns, wanted, observed);
         let Some(mut record) = self.plan.handovers.remove(path) else {
-            return;
+            return self.plan_namespace(&ns, wanted, observed);
         };
 
-        let bypasses = kill_switch::find_bypasses(&mut record, wanted, observed);
+        let adapted = kill_switch::adapt_to_task(&mut record, wanted, observed, self.wanted.host_address);
+        let wanted = &adapted.wanted;
+        let first_step = self.staged.len();
+        self.plan_namespace(&ns, wanted, observed);
+
         let still_wanted = wanted_objects(wanted);
         let merge = Merge {
             record: &record,
             wanted,
             still_wanted: &still_wanted,
             observed,
-            bypasses: &bypasses,
+            bypasses: &adapted.bypasses,
         };
         let mut steps = self.staged.split_off(first_step);
         steps.retain(|(_, step)| merge.allows(step));
+        for (stage, step) in &mut steps {
+            // A rule of release 0.4 leads all packets to a table that may now carry only replies. It must not linger.
+            if matches!(step, OverlayStep::DeleteRule { rule, .. } if rule.priority == names::RULE_PRIORITY) {
+                *stage = Stage::Tasks;
+            }
+        }
 
         record.written.extend(present_objects(observed));
         for (_, step) in &steps {
@@ -70,7 +80,7 @@ impl Planner<'_> {
         record.removed.retain(|object| still_wanted.contains(object));
         self.staged.extend(steps);
 
-        for key in bypasses {
+        for key in adapted.bypasses {
             // The route returns when the task opens its kill switch, so its absence must not count as a removal.
             record.written.remove(&ObjectKey::route(&key));
             if let Some(route) = observed.routes.get(&key).cloned() {

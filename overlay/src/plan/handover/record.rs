@@ -32,9 +32,14 @@ impl Handover {
         let mut record = if self.cookie == Some(observed.cookie) && !self.predates_downgrade(wanted, observed) {
             self.clone()
         } else {
-            Handover::adopt(wanted, observed, all_wanted)
+            let adopted = Handover::adopt(wanted, observed, all_wanted);
+            Handover {
+                confines_bound_sockets: self.asks_for_net_admin && adopted.interfaces.is_empty(),
+                ..adopted
+            }
         };
         record.repairs_veths = self.repairs_veths;
+        record.asks_for_net_admin = self.asks_for_net_admin;
         record.is_from_this_run = true;
 
         let mut lost = BTreeSet::new();
@@ -44,7 +49,7 @@ impl Handover {
                 interface.veth_state(link, all_wanted, all_observed)
             }) {
                 VethState::Present => {}
-                VethState::Deleted if !self.repairs_veths => interface.is_deleted = true,
+                VethState::Deleted if !self.is_damage(interface, all_wanted) => interface.is_deleted = true,
                 VethState::Deleted | VethState::Lost => {
                     lost.insert(name.clone());
                 }
@@ -54,10 +59,8 @@ impl Handover {
         let present = present_objects(observed);
         record.removed.retain(|object| !present.contains_key(object));
         for (object, link) in &record.written {
-            // A veth that goes between the readings of its two ends is found lost only by the next round.
-            let went_with_veth = link
-                .as_ref()
-                .is_some_and(|link| (self.repairs_veths || lost.contains(link)) && !observed.links.contains_key(link));
+            // Only a later round may learn that the host has deleted a veth, whose objects must then return.
+            let went_with_veth = link.as_ref().is_some_and(|link| !observed.links.contains_key(link));
             if !went_with_veth && !present.contains_key(object) {
                 record.removed.insert(object.clone());
             }
@@ -66,6 +69,16 @@ impl Handover {
         lost.iter().for_each(|name| record.forget_interface(name));
         record.forget_flushed_routes(wanted, observed);
         Some(record)
+    }
+
+    /// Whether somebody other than the task has deleted an interface.
+    fn is_damage(&self, interface: &Interface, wanted: &WantedObjects) -> bool {
+        match &wanted.unplugged_by_host {
+            Some(unplugged) if self.is_from_this_run => {
+                names::endpoint_of(&interface.alias).is_some_and(|id| unplugged.contains(&id))
+            }
+            _ => self.repairs_veths && !interface.is_deleted,
+        }
     }
 
     /// Whether release 0.4 has rewritten the namespace since this record was stored.
@@ -272,7 +285,7 @@ impl ObjectKey {
         ObjectKey(format!("neighbour {address} dev {link}"))
     }
 
-    fn rule(rule: &Rule) -> Self {
+    pub(super) fn rule(rule: &Rule) -> Self {
         ObjectKey(format!(
             "rule {} from {} table {}",
             rule.priority, rule.from, rule.table

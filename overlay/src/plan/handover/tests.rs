@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use crate::{
     ipvs::RoutedOptions,
-    tests::{cluster, endpoint, id, kernel::Kernel, vni},
+    tests::{cluster, endpoint, id, ip, kernel::Kernel, vni},
     *,
 };
 
@@ -104,6 +104,34 @@ impl Node {
         self.task().foreign_routes.push(ForeignRoute {
             key: main_key(to),
             link: kind.map(str::to_owned),
+            via: None,
+            metric: 0,
+        });
+    }
+
+    /// The interfaces whose own table leads new IPv4 flows out by the node.
+    fn open_tables(&mut self) -> Vec<String> {
+        let in_main = main_key("0.0.0.0/0");
+        let routes = self.task().routes.iter();
+        routes
+            .filter(|(key, route)| {
+                key.to == in_main.to && **key != in_main && route.via == Some(names::GATEWAY4.into())
+            })
+            .map(|(_, route)| route.link.clone())
+            .collect()
+    }
+
+    fn fault_of(&self, name: &str) -> Option<NamespaceFault> {
+        find_impairments(&self.wanted(), &self.kernel.seen)
+            .get(&id(name))?
+            .fault
+    }
+
+    fn add_route_via(&mut self, to: &str, via: &str, link: &str) {
+        self.task().foreign_routes.push(ForeignRoute {
+            key: main_key(to),
+            link: Some(link.to_owned()),
+            via: Some(ip(via)),
             metric: 0,
         });
     }
@@ -174,12 +202,12 @@ fn no_default_route_of_netd_bypasses_a_kill_switch() {
     // after it and after the task's own routes have gone again.
     let cases: [(bool, Change, usize, usize); 7] = [
         (false, Node::delete_default, 0, 0),
-        (false, |node| node.add_route("0.0.0.0/1", Some("tun")), 1, 2),
-        (false, |node| node.add_route("192.0.2.0/24", Some("tun")), 2, 2),
+        (false, |node| node.add_route("0.0.0.0/1", Some("tun")), 1, 3),
+        (false, |node| node.add_route("192.0.2.0/24", Some("tun")), 3, 3),
         (true, Node::delete_default, 0, 0),
         (true, |node| node.add_route("0.0.0.0/0", Some("tun")), 0, 0),
         (true, |node| node.add_route("0.0.0.0/0", None), 0, 0),
-        (true, |node| node.add_route("0.0.0.0/0", Some("veth")), 3, 0),
+        (true, |node| node.add_route("0.0.0.0/0", Some("veth")), 2, 0),
     ];
     for (row, (shared, change, during, afterwards)) in cases.into_iter().enumerate() {
         let mut node = Node::new(true, shared);
@@ -210,7 +238,7 @@ fn a_kill_switch_outlasts_a_lost_record_and_a_new_data_path_but_not_its_namespac
     node.kernel = Kernel::new(&[TASK]);
     node.task().cookie = 2;
     node.settle();
-    assert_eq!(node.count_defaults(), 2);
+    assert_eq!(node.count_defaults(), 3);
 }
 
 #[test]
@@ -275,5 +303,57 @@ fn a_repaired_veth_keeps_the_kill_switch() {
         delete_interface(&mut node);
         node.settle();
         assert_eq!(node.task().routes, routes);
+    }
+}
+
+#[test]
+fn behind_a_gateway_the_tables_carry_only_replies() {
+    for shared in [false, true] {
+        for (via, link) in [("10.77.0.6", "eth0"), ("10.78.0.6", "eth1")] {
+            for prefixes in [&["0.0.0.0/0"][..], &["0.0.0.0/1", "128.0.0.0/1"]] {
+                let mut node = Node::new(true, shared);
+                assert_eq!(node.open_tables(), ["eth1"]);
+
+                node.delete_default();
+                prefixes.iter().for_each(|to| node.add_route_via(to, via, link));
+                node.settle();
+                assert!(node.open_tables().is_empty(), "{shared} {link} {prefixes:?}");
+                assert_eq!(node.fault_of("a"), None, "{shared} {link} {prefixes:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn net_admin_closes_the_tables_of_a_new_namespace_only() {
+    let mut node = Node::new(true, false);
+    node.record = Handover {
+        asks_for_net_admin: true,
+        ..Handover::default()
+    };
+    node.settle();
+    assert_eq!(node.open_tables(), ["eth1"]);
+
+    node.kernel = Kernel::new(&[TASK]);
+    node.task().cookie = 2;
+    node.settle();
+    assert!(node.open_tables().is_empty());
+}
+
+#[test]
+fn the_route_to_a_vpn_server_is_no_way_out() {
+    let cover_default: Change = |node| {
+        node.add_route("0.0.0.0/1", Some("tun"));
+        node.add_route("128.0.0.0/1", Some("tun"));
+    };
+    for change in [cover_default, Node::delete_default] {
+        let mut node = Node::new(true, false);
+        node.add_route_via("192.0.2.1/32", "169.254.1.1", "eth0");
+        change(&mut node);
+        node.settle();
+        assert_eq!(node.fault_of("a"), Some(NamespaceFault::NoWayOut));
+
+        node.add_route_via("192.168.0.0/24", "169.254.1.1", "eth0");
+        assert_eq!(node.fault_of("a"), None);
     }
 }

@@ -195,6 +195,7 @@ fn a_port_without_a_listener_is_reported_and_holds_up_nothing_else() {
         ipv4_ports: Default::default(),
         awaits_ack: false,
         probe_key: None,
+        namespace_fault: None,
         extras: Default::default(),
     };
     let ports = |state, on: &[u16]| served_ports(&intent, &row(state, on)).map(Vec::from_iter);
@@ -304,6 +305,7 @@ fn a_task_elsewhere_is_asked_where_it_listens_until_it_is_replaced() {
             ipv4_ports: Default::default(),
             awaits_ack: false,
             probe_key: None,
+            namespace_fault: None,
             extras: Default::default(),
         };
         remote_target_port(&service, &row, &port)
