@@ -1,7 +1,9 @@
 //! Steps that run `netctl trace`.
 
+use std::time::Duration;
+
 use anyhow::{Context, ensure};
-use lab::Host;
+use lab::{Host, eventually};
 use model::api::{Hop, HopKind, Trace, TraceOutcome};
 
 /// Runs a trace, and checks that the exit code matches its outcome.
@@ -51,4 +53,19 @@ pub fn trace_passes(host: &Host, words: &str) -> anyhow::Result<Trace> {
         hops_text(&trace)
     );
     Ok(trace)
+}
+
+/// Runs a trace that waits for a real client, and repeats `connect` until it has ended.
+pub fn while_connecting<T: Send, U>(
+    run_trace: impl FnOnce() -> anyhow::Result<T> + Send,
+    connect: impl Fn() -> anyhow::Result<U>,
+) -> anyhow::Result<T> {
+    std::thread::scope(|scope| {
+        let waiting = scope.spawn(run_trace);
+        eventually("the trace to see the client", Duration::from_secs(60), || {
+            connect()?;
+            Ok(waiting.is_finished())
+        })?;
+        waiting.join().expect("the trace's thread")
+    })
 }

@@ -169,6 +169,12 @@ impl<N: Nodes> Lookup<'_, N> {
         let name = self.name;
         let node = self.view.hostname(self.client_node());
 
+        if port.is_none()
+            && let Some(vip) = self.vip_behind_gateway(service)
+        {
+            return Ok(self.known_destination(Some(vip), "a service on a network with a gateway"));
+        }
+
         match port.map(|place| place.on) {
             Some(PublishAddress::Address(address)) => Ok(self.known_destination(Some(address), "published")),
             Some(_) => {
@@ -186,6 +192,28 @@ impl<N: Nodes> Lookup<'_, N> {
                     ..Destination::default()
                 })
             }
+        }
+    }
+
+    /// Finds a VIP of the service that a real client may reach through a gateway.
+    fn vip_behind_gateway(&self, service: &Service) -> Option<IpAddr> {
+        if !matches!(self.source, Source::Client(_)) {
+            return None;
+        }
+
+        let gateways = self
+            .view
+            .intent
+            .services
+            .values()
+            .filter(|other| other.spec.fields.gateway);
+        let vip = gateways
+            .flat_map(|gateway| gateway.networks())
+            .find_map(|network| service.vips.get(network))?;
+        if self.ipv6 {
+            vip.v6.map(IpAddr::V6)
+        } else {
+            Some(vip.v4.into())
         }
     }
 
@@ -329,6 +357,9 @@ pub(crate) fn ensure_traceable(address: IpAddr, source: &Source) -> Result<(), A
         IpAddr::V6(ip) => ip.is_unicast_link_local(),
     };
     let why = match source {
+        Source::Task(..) if matches!(address, IpAddr::V4(ip) if ip.is_link_local()) => {
+            "netd sends no probe to a link-local address, and a task reaches one only with --allow-link-local"
+        }
         _ if is_link_scoped || address.is_multicast() || address.is_unspecified() => {
             "it is no routable address of one host"
         }

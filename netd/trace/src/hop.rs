@@ -14,6 +14,8 @@ pub(crate) mod reason {
     pub(crate) const LOST: &str = "lost";
     /// The probe got no answer, and the receiving node could not be asked what it saw.
     pub(crate) const NODE_SILENT: &str = "node_silent";
+    /// The destination has answered, and the client got nothing.
+    pub(crate) const REPLY_LOST: &str = "reply_lost";
     /// A table of the kernel lacks an entry.
     pub(crate) const NOT_PROGRAMMED: &str = "not_programmed";
     /// The evidence does not even show the kind of fault.

@@ -88,6 +88,8 @@ pub(crate) struct Plan {
     pub nat64: Nat64,
     /// Depends on the client's routes, so the coordinator sets it later.
     pub detour: Option<Detour>,
+    /// Set if `source` is a gateway that only forwards the probe, for a real client behind it.
+    pub entry_gateway: Option<Gateway>,
     /// Host names of all nodes above.
     pub nodes: BTreeMap<NodeId, String>,
     /// The networks that the probe may cross.
@@ -175,6 +177,7 @@ impl Plan {
             candidates,
             nat64,
             detour: None,
+            entry_gateway: None,
         }
     }
 
@@ -235,7 +238,15 @@ fn plan_nat64(
             .filter(|row| row.service.as_ref() == Some(name)),
     );
     let published = service.published();
-    let mut places = published.places().filter(|place| place.has(proto, to.port()));
+    // A range is translated port by port.
+    let mut places = published
+        .places()
+        .filter(|place| place.has(proto, to.port()))
+        .map(|place| model::PortRange {
+            first: to.port(),
+            last: to.port(),
+            ..place
+        });
 
     // Without a task, the family is not the reason for a failure.
     if rows.is_empty() || !places.any(|place| cluster::nat64::is_needed(service, &place, &rows)) {

@@ -10,6 +10,7 @@ use cluster::{
     view::{node_row, service_at},
 };
 use model::{
+    NodeId,
     api::{Hop, HopKind, HopState},
     reasons::v0_4::POLICY_EVIDENCE,
     spec::PolicyMode,
@@ -20,13 +21,15 @@ use crate::{
     explain::Observations,
     hop::{failed, passed, reason},
     source::{Source, View},
-    step::{Place, Response},
+    step::{Place, Response, Sighting},
 };
 
-/// Which of the two policy checks a hop describes.
+/// Which policy check a hop describes.
 #[derive(Clone, Copy)]
 enum Direction {
     Outward,
+    /// The outward check of a gateway, for a client behind it.
+    Forwarded,
     Inward,
 }
 
@@ -40,7 +43,12 @@ pub(crate) fn add_policy_hops(view: View<'_>, observations: &Observations, hops:
     let rules = RuleSet::new(view.intent);
     let has_failed = !matches!(observations.response, Response::Answer(_));
     if let Some(verdict) = judge_outward(view, observations, &rules) {
-        insert_verdict(hops, Direction::Outward, &verdict, has_failed);
+        let direction = if observations.plan.entry_gateway.is_some() {
+            Direction::Forwarded
+        } else {
+            Direction::Outward
+        };
+        insert_verdict(hops, direction, &verdict, has_failed);
     }
     if let Some(verdict) = judge_inward(view, observations, &rules) {
         insert_verdict(hops, Direction::Inward, &verdict, has_failed);
@@ -55,7 +63,9 @@ fn party_at(view: View<'_>, address: IpAddr) -> Party {
 /// Judges the probe as the client sent it. Returns `None` if a task addresses the VIP of its own service.
 fn judge_outward(view: View<'_>, observations: &Observations, rules: &RuleSet) -> Option<Verdict> {
     let Observations { plan, probe, .. } = observations;
-    let client = party_at(view, probe.from.ip());
+    // A gateway's guard takes what it forwards for the gateway's own connection.
+    let gateway = plan.entry_gateway.as_ref();
+    let client = party_at(view, gateway.map_or(probe.from.ip(), |gateway| gateway.address));
     let server = party_at(view, probe.to.ip());
     let is_vip = plan.network.is_some() && plan.service.is_some();
     if is_vip && client.service == server.service {
@@ -71,9 +81,23 @@ fn judge_outward(view: View<'_>, observations: &Observations, rules: &RuleSet) -
 
 /// Judges the probe as it arrived in a task. Returns `None` if it reached none, or came from that task or its host.
 fn judge_inward(view: View<'_>, observations: &Observations, rules: &RuleSet) -> Option<Verdict> {
+    // No guard is on the side of a gateway at which its clients arrive.
+    let is_at_entry = |node: NodeId, sighting: &Sighting| {
+        observations.plan.entry_gateway.as_ref().is_some_and(|gateway| {
+            gateway.node == node
+                && sighting.place == Place::Task(gateway.id.clone())
+                && sighting.packet.to == observations.probe.to
+        })
+    };
+
     // A tap sees a packet before the policy program does, so a denied probe is reported too.
     let (node, packet) = observations.reports.iter().find_map(|(node, report)| {
-        let mut requests = report.as_ref().ok()?.requests.iter();
+        let mut requests = report
+            .as_ref()
+            .ok()?
+            .requests
+            .iter()
+            .filter(|sighting| !is_at_entry(*node, sighting));
         let arrival = requests.find(|sighting| matches!(sighting.place, Place::Task(_)) && !sighting.outgoing)?;
         Some((*node, arrival.packet))
     })?;
@@ -143,6 +167,7 @@ pub(crate) fn mark_as_policy(hop: Hop) -> Hop {
 fn insert_verdict(hops: &mut Vec<Hop>, direction: Direction, verdict: &Verdict, has_failed: bool) {
     let (kind, mode) = match direction {
         Direction::Outward => (HopKind::Source, verdict.outward),
+        Direction::Forwarded => (HopKind::Forward, verdict.outward),
         Direction::Inward => (HopKind::Device, verdict.inward),
     };
     let Some(position) = hops
@@ -155,7 +180,7 @@ fn insert_verdict(hops: &mut Vec<Hop>, direction: Direction, verdict: &Verdict, 
     let node = hops[position].node.clone();
     let needed = &verdict.needed;
     let (reason, title) = match direction {
-        Direction::Outward => ("policy_out", format!("policy-out {mode}")),
+        Direction::Outward | Direction::Forwarded => ("policy_out", format!("policy-out {mode}")),
         Direction::Inward => ("policy_in", format!("policy-in {mode}")),
     };
     let hop = match (&verdict.permit, mode) {

@@ -90,6 +90,16 @@ pub enum Step {
         to: SocketAddr,
         wait: Duration,
     },
+    /// Like `Expect`, in those of the `gateways` that run on this node. The answer begins with the gateway's id.
+    ExpectInGateway {
+        id: u64,
+        gateways: Vec<(NodeId, EndpointId)>,
+        client: IpAddr,
+        to: SocketAddr,
+        wait: Duration,
+        /// Whether this continues an earlier wait, so that the packets since then count.
+        resumes: bool,
+    },
     /// Closes the taps. `ports` holds the destination port and its targets. Answer: `Report`.
     Report {
         id: u64,
@@ -105,7 +115,7 @@ impl Step {
         let wait = match self {
             Step::Resolve { .. } => NAME_WAIT,
             Step::Send { wait, .. } => *wait,
-            Step::Expect { wait, .. } => *wait + ANSWER_WAIT,
+            Step::Expect { wait, .. } | Step::ExpectInGateway { wait, .. } => *wait + ANSWER_WAIT,
             _ => Duration::ZERO,
         };
         wait + STEP_MARGIN

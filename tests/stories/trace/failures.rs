@@ -21,6 +21,7 @@ pub(crate) fn refusals(lab: &Lab) -> anyhow::Result<()> {
         )?;
     }
     failed_names(lab)?;
+    trace_fails(n1, "n1 [::1]:8080", (HopKind::Port, "n1", "ipv6_loopback"), "[::1]")?;
     trace_fails(n1, "n1 web:81", (HopKind::Port, "n1", "not_published"), "81/tcp")?;
     trace_fails(
         n1,
@@ -145,11 +146,25 @@ fn between_networks(lab: &Lab) -> anyhow::Result<()> {
     n1.attach("stranger", "other", None)?;
     n1.netctl("service create empty --network app --replicas 0 -- sleep 600")?
         .ok()?;
+    n1.netctl("network create closed --internal")?.ok()?;
+    n1.attach("inmate", "closed", None)?;
+    let outside = lab.client()?.v4();
+    n1.sh_in(Some("stranger"), "ip addr add 192.168.7.7 dev eth0")?.ok()?;
+    n1.sh_in(
+        Some("stranger"),
+        &format!("ip route add {outside} via 169.254.1.1 dev eth0 onlink src 192.168.7.7"),
+    )?
+    .ok()?;
+
+    let to_outside = format!("stranger {outside}");
     let to_vip = format!("stranger {}", vip_of(n1, "web")?.v4);
     for (words, kind, reason, text) in [
         ("stranger web", HopKind::Name, "no_record", "shares no network"),
         (&to_vip, HopKind::Vip, "isolated", "stranger is not"),
         ("stranger db", HopKind::Forward, "isolated", "network app"),
+        (&to_outside, HopKind::Forward, "foreign_source", "192.168.7.7"),
+        ("inmate n1", HopKind::Forward, "isolated", "internal"),
+        ("inmate nas", HopKind::Name, "no_record", "internal"),
         ("t1 10.77.200.200", HopKind::Backend, "no_endpoint", "no task"),
         ("t1 empty", HopKind::Backend, "no_backend", "no task runs"),
     ] {

@@ -1,5 +1,6 @@
 //! `netctl trace` names the way that tcpdump sees, and the hop at which a probe ends.
 
+mod behind_gateway;
 mod capture;
 mod failures;
 
@@ -27,14 +28,10 @@ fn deploy(lab: &Lab) -> anyhow::Result<()> {
 fn real_client(lab: &Lab, udp: bool) -> anyhow::Result<Trace> {
     let (n1, client) = (lab.host("n1")?, lab.client()?);
     let (proto, flag) = if udp { ("udp", "--udp") } else { ("tcp", "") };
-    std::thread::scope(|scope| {
-        let waiting = scope.spawn(|| trace_passes(n1, &format!("{} n1:8080/{proto}", client.address())));
-        eventually("the trace to see the client", Duration::from_secs(60), || {
-            tally(client, None, &format!("--to {} -n 1 {flag}", n1.at(8080)))?;
-            Ok(waiting.is_finished())
-        })?;
-        waiting.join().expect("the trace's thread")
-    })
+    tests::while_connecting(
+        || trace_passes(n1, &format!("{} n1:8080/{proto}", client.address())),
+        || tally(client, None, &format!("--to {} -n 1 {flag}", n1.at(8080))),
+    )
 }
 
 fn six_captured_traces(lab: &Lab) -> anyhow::Result<()> {
@@ -65,6 +62,7 @@ fn traces_name_the_way_that_tcpdump_sees() {
     in_cluster("trace", 3, |lab| {
         lab.trust_workers()?;
         six_captured_traces(lab)?;
+        behind_gateway::trace_office(lab)?;
         failures::refusals(lab)
     });
 }

@@ -19,6 +19,8 @@ use crate::{
 
 /// Longer than a trace in which each step waits for a silent node.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
+/// The time that netd gets to refuse a trace, before the user is asked to connect.
+const PROMPT_DELAY: Duration = Duration::from_millis(300);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -84,13 +86,6 @@ impl FromStr for Destination {
 }
 
 pub(crate) async fn run(cx: &Context, args: TraceArgs) -> CommandResult {
-    if args.from.parse::<std::net::IpAddr>().is_ok() {
-        output::stderr(&format!(
-            "note: unless {} is a task, connect from there now\n",
-            args.from
-        ));
-    }
-
     let request = TraceRequest {
         from: args.from,
         to: args.to.host,
@@ -99,12 +94,20 @@ pub(crate) async fn run(cx: &Context, args: TraceArgs) -> CommandResult {
         ipv6: args.ipv6,
         timeout_ms: args.timeout.map(|time| time.as_millis() as u64),
     };
-    let trace: Trace = cx
-        .client
-        .clone()
-        .with_timeout(REQUEST_TIMEOUT)
-        .post("/v1/trace", &request)
-        .await?;
+    let client = cx.client.clone().with_timeout(REQUEST_TIMEOUT);
+    let mut response = std::pin::pin!(client.post("/v1/trace", &request));
+    let trace: Trace = match tokio::time::timeout(PROMPT_DELAY, &mut response).await {
+        Ok(result) => result?,
+        Err(_) => {
+            if request.from.parse::<std::net::IpAddr>().is_ok() {
+                output::stderr(&format!(
+                    "note: unless {} is a task, connect from there now\n",
+                    request.from
+                ));
+            }
+            response.await?
+        }
+    };
 
     match cx.out.format {
         Format::Json => cx.out.print_object("", &trace)?,

@@ -246,7 +246,7 @@ impl<'a> Walk<'a> {
         let Some((network, subnets)) = &self.plan.network else {
             return Continue(());
         };
-        if subnets.iter().any(|subnet| subnet.contains(&probe.from.ip())) {
+        if self.plan.entry_gateway.is_some() || subnets.iter().any(|subnet| subnet.contains(&probe.from.ip())) {
             return Continue(());
         }
 

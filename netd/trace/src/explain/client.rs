@@ -4,7 +4,10 @@
 //! Each step of the [`Walk`] looks for a sighting, a copy of the probe on some device, and adds a hop for what it
 //! finds.
 
-use std::{net::IpAddr, ops::ControlFlow::Continue};
+use std::{
+    net::{IpAddr, Ipv6Addr},
+    ops::ControlFlow::Continue,
+};
 
 use cluster::outside_peers::collision_remedy;
 use model::{
@@ -24,6 +27,10 @@ use crate::{
     source::Source,
     step::{Place, Response, Sighting},
 };
+
+fn leaves_node(sighting: &Sighting) -> bool {
+    sighting.place == Place::Host && sighting.outgoing && !is_netd_device(&sighting.device)
+}
 
 impl Walk<'_> {
     /// Adds the hop in which the client sends the probe.
@@ -69,10 +76,7 @@ impl Walk<'_> {
             return Continue(());
         };
         let name = self.hostname(node);
-        let leaves = |sighting: &Sighting| {
-            sighting.place == Place::Host && sighting.outgoing && !is_netd_device(&sighting.device)
-        };
-        match self.find_request(node, leaves) {
+        match self.find_request(node, leaves_node) {
             Some(sighting) => {
                 let detail = format!("leaves by {} as {}", sighting.device, sighting.packet.from);
                 self.add_hop(with_sighting(sighting, passed(Forward, name, detail)))
@@ -84,6 +88,43 @@ impl Walk<'_> {
             }
             None => self.add_not_forwarded(node),
         }
+    }
+
+    pub(super) fn has_left_client_node(&self) -> bool {
+        self.plan
+            .source
+            .node()
+            .is_some_and(|node| self.find_request(node, leaves_node).is_some())
+    }
+
+    /// Fails if a task that has only internal networks addresses its own `node`.
+    pub(super) fn check_internal_client(&mut self, node: NodeId) -> Next {
+        let is_for_own_node = self.plan.network.is_none() && self.plan.source.node() == Some(node);
+        if !self.plan.internal || !is_for_own_node || !self.got_no_reaction() {
+            return Continue(());
+        }
+
+        let detail = "the client is only on internal networks, which reach no node and no published port";
+        let hop = failed(Forward, self.hostname(node), "isolated", detail, "netctl network ls");
+        self.add_inferred_failure(node, hop)
+    }
+
+    /// Fails if the probe addresses a published port at `[::1]`.
+    pub(super) fn check_ipv6_loopback(&mut self, node: NodeId) -> Next {
+        let to = self.observations.probe.to;
+        if to.ip() != Ipv6Addr::LOCALHOST || self.plan.service.is_none() || self.was_answered() {
+            return Continue(());
+        }
+
+        let detail = "no published port answers at [::1], because Linux routes no such packet off the loopback";
+        let hint = format!("use 127.0.0.1:{}, or another address of the node", to.port());
+        self.add_hop(failed(
+            HopKind::Port,
+            self.hostname(node),
+            "ipv6_loopback",
+            detail,
+            hint,
+        ))
     }
 
     pub(super) fn add_not_forwarded(&mut self, node: NodeId) -> Next {

@@ -105,7 +105,7 @@ impl<'a> Walk<'a> {
     }
 
     /// Adds the hops of the listening socket and of its answer.
-    fn explain_socket(&mut self, node: NodeId, place: &Place, to: SocketAddr) -> Next {
+    pub(super) fn explain_socket(&mut self, node: NodeId, place: &Place, to: SocketAddr) -> Next {
         let name = self.hostname(node);
         let proto = self.observations.probe.proto;
         let port = to.port();
@@ -268,7 +268,7 @@ impl<'a> Walk<'a> {
             &format!("the answer was last seen on {device} of {node}"),
             "a rule drops it there, or it came too late",
         );
-        failed(Reply, node, "reply_lost", detail, "netctl doctor")
+        failed(Reply, node, reason::REPLY_LOST, detail, "netctl doctor")
     }
 }
 

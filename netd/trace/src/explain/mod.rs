@@ -80,12 +80,17 @@ struct Walk<'a> {
 
 impl<'a> Walk<'a> {
     fn run(&mut self) -> Next {
-        self.explain_source()?;
+        match &self.plan.entry_gateway {
+            Some(gateway) => self.explain_entry_gateway(gateway)?,
+            None => self.explain_source()?,
+        }
         self.explain_client_detour()?;
         match &self.plan.detour {
             Some(Detour::Gateway(gateway)) => return self.explain_gateway(gateway),
-            // An answer shows that the task's own rules have translated or rerouted the probe.
-            Some(Detour::Dropped(hop)) if !self.was_answered() => return self.add_hop(Hop::clone(hop)),
+            // The task's own rules may have translated or rerouted the probe.
+            Some(Detour::Dropped(hop)) if !self.was_answered() && !self.has_left_client_node() => {
+                return self.add_hop(Hop::clone(hop));
+            }
             _ => {}
         }
 
@@ -98,6 +103,8 @@ impl<'a> Walk<'a> {
             return self.explain_external_host();
         };
         self.check_collision(entry)?;
+        self.check_internal_client(entry)?;
+        self.check_ipv6_loopback(entry)?;
         let backend = match (&self.plan.service, &self.plan.network) {
             (Some(service), _) => self.explain_balancing(entry, service)?,
             (None, Some(_)) => self.explain_direct_address(entry)?,

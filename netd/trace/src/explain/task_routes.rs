@@ -83,7 +83,7 @@ impl<'a> Walk<'a> {
         self.report(endpoint.node)?.impaired.get(&endpoint.id)
     }
 
-    fn got_no_reaction(&self) -> bool {
+    pub(super) fn got_no_reaction(&self) -> bool {
         matches!(self.observations.response, Response::Silence | Response::Error(_))
     }
 

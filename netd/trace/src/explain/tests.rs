@@ -34,6 +34,7 @@ fn plan() -> Plan {
         source: Client::Task(of("@1"), of("t1")),
         internal: false,
         detour: None,
+        entry_gateway: None,
         kept_for: None,
         collision: None,
         entry: Some(of("@1")),

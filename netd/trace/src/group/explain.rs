@@ -80,7 +80,17 @@ impl Delivery<'_> {
                 self.receiver_count
             );
         }
+        // One datagram may pass while most others do not.
+        if let Some(dropped) = self.count_rate_drops() {
+            detail += &format!("; its rate limit has meanwhile dropped {dropped} packets");
+        }
         detail
+    }
+
+    fn count_rate_drops(&self) -> Option<&u64> {
+        self.report_of(self.sender.node)?
+            .rate_limited
+            .get(&address_of(&self.sender, false)?)
     }
 
     fn report_of(&self, node: NodeId) -> Option<&Report> {
@@ -112,10 +122,7 @@ impl Delivery<'_> {
             return Some(describe_denial(HopKind::Source, host, "out", &verdict));
         }
 
-        let dropped = self
-            .report_of(self.sender.node)?
-            .rate_limited
-            .get(&address_of(&self.sender, false)?)?;
+        let dropped = self.count_rate_drops()?;
         let detail = format!(
             "no copy arrives, and {host} has meanwhile dropped {dropped} packets of this task, beyond its limit of {PACKETS_PER_SECOND} packets or {COPIES_PER_SECOND} copies a second"
         );

@@ -11,9 +11,9 @@ mod session;
 mod tables;
 mod task_routes;
 
-use std::{net::IpAddr, sync::Arc};
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
-use model::ApiError;
+use model::{ApiError, EndpointId, NodeId};
 use netd_agent::{Agent, host};
 use serde_json::{Value, json};
 
@@ -65,6 +65,21 @@ pub async fn perform(agent: Arc<Agent>, step: Step) -> Result<Value, ApiError> {
             let session = session::find(id)?;
             json!(blocking(move || Ok(session.await_client(client, to, wait.min(MAX_WAIT)))).await?)
         }
+        Step::ExpectInGateway {
+            id,
+            gateways,
+            client,
+            to,
+            wait,
+            resumes,
+        } => {
+            let session = session::find(id)?;
+            let interfaces = list_interfaces(&agent, &gateways);
+            json!(
+                blocking(move || Ok(session.await_in_gateways(&interfaces, client, to, wait.min(MAX_WAIT), resumes)))
+                    .await?
+            )
+        }
         Step::Report {
             id,
             probe,
@@ -88,6 +103,16 @@ pub async fn perform(agent: Arc<Agent>, step: Step) -> Result<Value, ApiError> {
             json!(report?)
         }
     })
+}
+
+/// Maps those of the `endpoints` that are on this node to their interfaces.
+fn list_interfaces(agent: &Agent, endpoints: &[(NodeId, EndpointId)]) -> BTreeMap<EndpointId, String> {
+    let table = agent.endpoints();
+    endpoints
+        .iter()
+        .filter(|(node, _)| *node == agent.me)
+        .filter_map(|(_, id)| Some((id.clone(), table.all().get(id)?.interface.clone())))
+        .collect()
 }
 
 /// Lists the host's addresses, those on the device of the advertised address first.

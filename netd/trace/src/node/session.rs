@@ -15,7 +15,7 @@ use kernel::{
     rtnl::Rtnl,
     tap::{Match, Tap},
 };
-use model::{ApiError, Code, row::Datapath};
+use model::{ApiError, Code, EndpointId, row::Datapath};
 use netd_agent::Agent;
 use netd_util::IgnorePoison;
 use tokio::{
@@ -38,7 +38,7 @@ const MAX_SIGHTINGS: usize = 64;
 const MAX_BUFFERED: usize = 16 * MAX_SIGHTINGS;
 /// A session ends by itself after this time, in case the coordinating node has died.
 const SESSION_LIFETIME: Duration = Duration::from_secs(60);
-/// How often a wait for a client reads the host's tap.
+/// How often a wait for a client reads its taps.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 static SESSIONS: Mutex<BTreeMap<u64, Arc<Session>>> = Mutex::new(BTreeMap::new());
@@ -205,9 +205,10 @@ impl Session {
         sightings.collect()
     }
 
-    /// Blocks until the host's tap has a `wanted` packet. Collects the packets in `captured`, up to a bound.
+    /// Blocks until one of the `taps` has a `wanted` packet. Collects the packets in `captured`, up to a bound.
     fn wait_for(
         &self,
+        taps: &[&PlacedTap],
         captured: &mut Vec<Sighting>,
         wait: Duration,
         wanted: impl Fn(&Sighting) -> bool,
@@ -222,28 +223,82 @@ impl Session {
             }
             captured.truncate(MAX_BUFFERED);
             std::thread::sleep(POLL_INTERVAL);
-            captured.extend(self.read(self.taps.first()?));
+            captured.extend(taps.iter().flat_map(|tap| self.read(tap)));
         }
     }
 
     /// Blocks until `client` has sent to `to`, and then until the answer has left. Returns `None` if the client does
     /// not come within `wait`.
     pub(super) fn await_client(&self, client: IpAddr, to: SocketAddr, wait: Duration) -> Option<(Probe, Response)> {
-        // Discard earlier packets, which may have passed other nodes before those had their taps.
-        self.read(self.taps.first()?);
-        let mut captured = Vec::new();
-        let request = self.wait_for(&mut captured, wait, |Sighting { packet, .. }| {
-            let opens_flow = matches!(packet.kind, Kind::Syn | Kind::Datagram) && packet.outer.is_none();
-            opens_flow && packet.from.ip() == client && packet.to == to
-        })?;
-        captured = captured
-            .into_iter()
-            .skip_while(|sighting| *sighting != request)
-            .collect();
+        let host = self.taps.first()?;
+        self.discard_earlier_packets(&[host]);
 
-        let leaves =
-            |sighting: &Sighting| sighting.outgoing && sighting.packet.from == to && sighting.answers(&request);
-        let response = match self.wait_for(&mut captured, ANSWER_WAIT, leaves) {
+        let mut captured = Vec::new();
+        let request = self.wait_for(&[host], &mut captured, wait, |sighting| {
+            opens_flow(&sighting.packet, client, to)
+        })?;
+        Some(self.await_answer(&[host], captured, &request))
+    }
+
+    /// Like [`Self::await_client`], in the `gateways`, each of which comes with its interface on the network.
+    pub(super) fn await_in_gateways(
+        &self,
+        gateways: &BTreeMap<EndpointId, String>,
+        client: IpAddr,
+        to: SocketAddr,
+        wait: Duration,
+        resumes: bool,
+    ) -> Option<(EndpointId, Probe, Response)> {
+        let gateway_at = |place: &Place| match place {
+            Place::Task(id) => gateways.get_key_value(id),
+            _ => None,
+        };
+        let taps = Vec::from_iter(self.taps.iter().filter(|tap| gateway_at(&tap.place).is_some()));
+        if !resumes {
+            self.discard_earlier_packets(&taps);
+        }
+
+        let mut captured = std::mem::take(&mut *lock(&self.taken));
+        let request = self.wait_for(&taps, &mut captured, wait, |sighting| {
+            // What comes from the network has entered it through another gateway.
+            let is_from_network = !sighting.outgoing
+                && gateway_at(&sighting.place).is_some_and(|(_, interface)| *interface == sighting.device);
+            !is_from_network && opens_flow(&sighting.packet, client, to)
+        });
+        let Some(request) = request else {
+            // The report needs these packets if a gateway here is the destination.
+            *lock(&self.taken) = captured;
+            return None;
+        };
+
+        let (gateway, _) = gateway_at(&request.place)?;
+        let (probe, response) = self.await_answer(&taps, captured, &request);
+        Some((gateway.clone(), probe, response))
+    }
+
+    /// Empties the `taps`, whose packets may have passed other nodes before those had their taps.
+    fn discard_earlier_packets(&self, taps: &[&PlacedTap]) {
+        for tap in taps {
+            self.read(tap);
+        }
+    }
+
+    /// Blocks until the answer to a client's `request` has left, and keeps the `captured` packets for the report.
+    fn await_answer(&self, taps: &[&PlacedTap], mut captured: Vec<Sighting>, request: &Sighting) -> (Probe, Response) {
+        // An earlier packet answers an earlier request. The order is known only within one tap.
+        let mut is_later = false;
+        captured.retain(|sighting| {
+            is_later |= sighting == request;
+            is_later || sighting.place != request.place
+        });
+
+        let to = request.packet.to;
+        let leaves = |sighting: &Sighting| {
+            // With IPsec, no device of a gateway shows the client's side. Both packets are then seen at the network's.
+            let is_on_same_side = sighting.place == request.place && sighting.outgoing != request.outgoing;
+            is_on_same_side && sighting.packet.from == to && sighting.answers(request)
+        };
+        let response = match self.wait_for(taps, &mut captured, ANSWER_WAIT, leaves) {
             Some(reply) if reply.packet.kind == Kind::Reset => Response::Refused,
             Some(_) => Response::Answer(None),
             None => Response::Silence,
@@ -252,7 +307,7 @@ impl Session {
 
         let Packet { from, tag, .. } = request.packet;
         let proto = self.watch.filter.proto;
-        Some((Probe { proto, from, to, tag }, response))
+        (Probe { proto, from, to, tag }, response)
     }
 
     /// A report with the packets of the probe's connection.
@@ -271,6 +326,11 @@ impl Session {
             ..Report::default()
         }
     }
+}
+
+fn opens_flow(packet: &Packet, client: IpAddr, to: SocketAddr) -> bool {
+    let is_first = matches!(packet.kind, Kind::Syn | Kind::Datagram) && packet.outer.is_none();
+    is_first && packet.from.ip() == client && packet.to == to
 }
 
 /// Leaves out retransmissions and further datagrams.

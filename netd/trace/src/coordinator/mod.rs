@@ -3,6 +3,8 @@
 //! This runs on the node that received the request. The probe is the first packet of the traced connection. Each node
 //! that it may pass opens taps (packet sockets) before it is sent, and reports afterwards where they saw it.
 
+mod behind_gateway;
+
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
@@ -15,6 +17,7 @@ use model::{
     spec::SourceIp,
 };
 use netd_agent::Agent;
+use overlay::names::{GATEWAY4, GATEWAY6};
 
 use crate::{
     destination::{self, Lookup},
@@ -25,7 +28,7 @@ use crate::{
     next_hop::{self, Detour},
     packet::{Filter, Probe},
     plan::{Plan, vip_owner},
-    source::{Source, View},
+    source::{Source, View, address_of},
     step::{ANSWER_WAIT, MAX_WAIT, Nodes, Report, Response, Step, Watch},
 };
 
@@ -63,8 +66,15 @@ pub async fn trace(agent: &Agent, nodes: &impl Nodes, request: &TraceRequest) ->
     } else if let Some(address) = found.address {
         destination::ensure_traceable(address, &source)?;
         let to = SocketAddr::new(address, lookup.port(address)?);
-        let plan = coordinator.plan(source, to, found.node).await?;
-        hops.extend(coordinator.run_probe(plan, to).await?);
+        if let Source::Client(client) = source
+            && found.node.is_none()
+            && cluster::view::overlay_containing(view.intent, address).is_some()
+        {
+            hops.extend(coordinator.trace_behind_gateway(client, to).await?);
+        } else {
+            let plan = coordinator.plan(source, to, found.node).await?;
+            hops.extend(coordinator.run_probe(plan, to).await?);
+        }
     }
     Ok(Trace {
         outcome: outcome(&hops),
@@ -260,6 +270,10 @@ impl<'a, N: Nodes> Coordinator<'a, N> {
             .await
             .ok()?;
         let via = via?;
+        if via == GATEWAY4 || via == GATEWAY6 {
+            return check_source_towards_node(view, source.node()?, from);
+        }
+
         let client = next_hop::endpoint_towards(view, source, via)?;
         let vip_of = vip_owner(view.intent, via).map(|(name, _)| name);
         next_hop::check_source(view, client, from).or_else(|| Some(next_hop::resolve(view, client, via, vip_of)))
@@ -405,6 +419,19 @@ impl<'a, N: Nodes> Coordinator<'a, N> {
         };
         mtu::hop_from_findings(&near, &far, &findings)
     }
+}
+
+/// Judges a probe that a task sends out through its `node`. Not even a gateway may use a foreign source there.
+fn check_source_towards_node(view: View<'_>, node: NodeId, from: IpAddr) -> Option<Detour> {
+    let mut endpoints = cluster::view::endpoints_of(view.facts, node);
+    if endpoints.any(|endpoint| address_of(&endpoint, from.is_ipv6()) == Some(from)) {
+        return None;
+    }
+
+    let detail = format!("the client sends from {from}, and only its own address may leave by its node");
+    let hint = "in the task, change the source of that route, or masquerade these packets";
+    let hop = failed(HopKind::Forward, &view.hostname(node), "foreign_source", detail, hint);
+    Some(Detour::Dropped(Box::new(hop)))
 }
 
 /// The only hop of a trace whose client has no route to the destination.
