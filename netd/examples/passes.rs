@@ -275,6 +275,7 @@ impl Load {
                 mac: node_mac(id),
                 datapath: self.datapath,
                 version: String::new(),
+                other_addresses: Vec::new(),
             };
             rows.entry(id)
                 .or_default()

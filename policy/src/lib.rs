@@ -19,6 +19,7 @@ pub mod labels;
 pub mod lower;
 pub mod modes;
 mod party;
+mod published;
 mod rule;
 mod rule_set;
 #[cfg(test)]

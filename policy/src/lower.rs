@@ -26,9 +26,10 @@ use crate::{
     identity,
     modes::Modes,
     party::{Party, enclosing_ranges, network_containing},
+    published::{Audience, published_targets},
     rule::{End, Port, Ports},
     rule_set::RuleSet,
-    verdict::{published_targets, translated_ports},
+    verdict::translated_ports,
 };
 
 /// The entries that users' rules may take. The rest of the map is kept for health checks and published ports.
@@ -108,13 +109,20 @@ struct RangeEntry {
 /// [`Tables`] under construction.
 struct Lowering<'a> {
     set: &'a RuleSet<'a>,
+    node_addresses: &'a BTreeSet<IpAddr>,
     tables: Tables,
     /// These wait until all ranges are known, because narrower ranges inherit them.
     range_entries: BTreeMap<IpNet, Vec<RangeEntry>>,
 }
 
 /// Builds the maps for the local endpoints that have a mode. `locals` is keyed by [`Guard::endpoint`].
-pub fn build_tables(intent: &Intent, locals: &BTreeMap<EndpointKey, Local>) -> Tables {
+///
+/// `node_addresses` are those from which no gateway may send. Not all of them have the identity [`NODES`].
+pub fn build_tables(
+    intent: &Intent,
+    locals: &BTreeMap<EndpointKey, Local>,
+    node_addresses: &BTreeSet<IpAddr>,
+) -> Tables {
     // A node that has lost its last guard must equal one that never had any.
     if locals.is_empty() {
         return Tables::default();
@@ -123,6 +131,7 @@ pub fn build_tables(intent: &Intent, locals: &BTreeMap<EndpointKey, Local>) -> T
     let set = &RuleSet::new(intent);
     let mut lowering = Lowering {
         set,
+        node_addresses,
         tables: Tables::default(),
         range_entries: BTreeMap::new(),
     };
@@ -186,16 +195,42 @@ impl Lowering<'_> {
             self.add_entries(side, vip_identity(service), None, ALWAYS);
         }
 
-        // A published port hides its client's identity, so its target is open to all peers outside the network.
-        let service = local.service.as_ref().and_then(|name| set.intent.services.get(name));
-        let published = service.into_iter().flat_map(published_targets);
-        let mapped = local.mapped.iter().filter_map(|port| port.narrowest_ports());
-        for ports in published.chain(mapped) {
+        // A published port hides its client's identity, so its target is open to peers outside the network.
+        if let Some(service) = local.service.as_ref().and_then(|name| set.intent.services.get(name)) {
+            for target in published_targets(service) {
+                self.open_target(
+                    side,
+                    local,
+                    target.ports,
+                    set.audience(service, &local.network, target.on),
+                );
+            }
+        }
+        for ports in local.mapped.iter().filter_map(|port| port.narrowest_ports()) {
             self.add_entries(side, FOREIGN, Some(ports), PUBLISHED);
         }
 
         for rule in ends.iter().flat_map(|end| set.rules_to(end)) {
             self.allow_peer(side, local, &rule.from, rule.ports, identity::of(rule));
+        }
+    }
+
+    fn open_target(&mut self, side: Side, local: &Local, ports: Ports, audience: Audience) {
+        let Audience::ClusterAnd(mut ranges) = audience else {
+            self.add_entries(side, FOREIGN, Some(ports), PUBLISHED);
+            return;
+        };
+
+        let set = self.set;
+        self.add_entries(side, NODES, Some(ports), PUBLISHED);
+        for network in set.intent.networks.keys().filter(|name| **name != local.network) {
+            self.add_entries(side, identity::of_network(network), Some(ports), PUBLISHED);
+        }
+
+        // A node that calls the port, or masquerades its client, may use any of its addresses.
+        ranges.extend(self.node_addresses.iter().copied().map(IpNet::from));
+        for range in ranges.into_iter().map(End::Range).filter(|range| set.is_outside(range)) {
+            self.allow_peer(side, local, &range, Some(ports), PUBLISHED);
         }
     }
 

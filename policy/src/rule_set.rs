@@ -47,6 +47,8 @@ pub struct RuleSet<'a> {
     by_destination: BTreeMap<End, Vec<usize>>,
     /// The services that each name, label and stack of a rule selects.
     selected: BTreeMap<End, Vec<&'a Name>>,
+    /// The networks on which a service forwards for outside clients.
+    pub(crate) gateway_networks: BTreeSet<&'a Name>,
 }
 
 impl<'a> RuleSet<'a> {
@@ -68,11 +70,13 @@ impl<'a> RuleSet<'a> {
         rules.sort_by(|(a, _), (b, _)| a.cmp(b));
         rules.dedup();
 
+        let gateways = intent.services.values().filter(|service| service.spec.fields.gateway);
         let mut set = RuleSet {
             intent,
             rules,
             by_destination: BTreeMap::new(),
             selected: BTreeMap::new(),
+            gateway_networks: gateways.flat_map(|service| service.networks()).collect(),
         };
         for (index, (rule, _)) in set.rules.iter().enumerate() {
             set.by_destination.entry(rule.to.clone()).or_default().push(index);

@@ -1,7 +1,7 @@
 //! The text of rules, and the agreement of the kernel's tables with the verdicts.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr},
 };
 
@@ -10,9 +10,9 @@ use ebpf_abi::{
     port_ranges::PortBlock,
 };
 use model::{
-    Intent, Name, ServiceSpec,
+    Intent, Name, PortSpec, ServiceSpec,
     api::PolicyChange,
-    intent::{Network, Service},
+    intent::{Network, PublishedPort, Service},
     spec::PolicyMode,
 };
 use proptest::{collection::vec, prelude::*, sample::select};
@@ -271,12 +271,13 @@ const PORTS: &[&str] = &["", ":80", ":79-81", ":81/udp", "/udp", "/icmp"];
 proptest! {
     #[test]
     fn the_tables_allow_what_the_verdicts_allow(rules in vec((select(ENDS), select(ENDS), select(PORTS)), 0..8)) {
-        compare(rules.iter().map(|(from, to, ports)| format!("{from} {to}{ports}")).collect());
+        let rules = Vec::from_iter(rules.iter().map(|(from, to, ports)| format!("{from} {to}{ports}")));
+        compare(cluster(), rules.clone());
+        compare(publishing_cluster("80:80", &["10.8.0.0/16", "10.1.0.0/25"], true), rules);
     }
 }
 
-fn compare(add: Vec<String>) {
-    let mut intent = cluster();
+fn compare(mut intent: Intent, add: Vec<String>) {
     intent.fields.cluster.policy_rules = admission::change_rules(
         &intent,
         &PolicyChange {
@@ -325,7 +326,10 @@ fn compare(add: Vec<String>) {
             is_node.then_some(NODES),
         ));
     }
-    let (set, tables) = (RuleSet::new(&intent), lower::build_tables(&intent, &locals));
+    let (set, tables) = (
+        RuleSet::new(&intent),
+        lower::build_tables(&intent, &locals, &BTreeSet::new()),
+    );
     for (local, guard) in locals.values().map(Local::party).zip(tables.guards.values()) {
         for (peer, identity) in &peers {
             for port in [(6, 80), (6, 82), (17, 81), (1, 0)].map(|(protocol, number)| Port { protocol, number }) {
@@ -343,7 +347,7 @@ fn compare(add: Vec<String>) {
 
 #[test]
 fn a_node_without_guards_needs_no_entries() {
-    let tables = lower::build_tables(&Intent::default(), &BTreeMap::new());
+    let tables = lower::build_tables(&Intent::default(), &BTreeMap::new(), &BTreeSet::new());
     assert_eq!((tables.ranges.len(), tables.rules.len()), (0, 0));
 }
 
@@ -424,20 +428,62 @@ fn only_a_rule_for_the_whole_network_lets_a_packet_to_a_group_out() {
     }
 }
 
+/// A cluster in which `db` publishes a port, and `web` may be a gateway.
+fn publishing_cluster(port: &str, allow_from: &[&str], has_gateway: bool) -> Intent {
+    let mut intent = cluster();
+    let mut service = intent.services.get(&name("db")).unwrap().clone();
+    let spec: PortSpec = port.parse().unwrap();
+    service.ports.insert(
+        spec.key(),
+        PublishedPort {
+            spec,
+            auto: false,
+            mark: 1,
+        },
+    );
+    service.spec.traffic.allow_from = allow_from.iter().map(|range| range.parse().unwrap()).collect();
+    intent.services.insert(name("db"), service);
+
+    let mut gateway = intent.services.get(&name("web")).unwrap().clone();
+    gateway.spec.fields.gateway = has_gateway;
+    intent.services.insert(name("web"), gateway);
+    intent
+}
+
+#[test]
+fn beside_a_gateway_a_target_admits_only_the_clients_of_its_port() {
+    let list = &["192.0.2.0/24"][..];
+    for (port, allow_from, has_gateway, client, expected) in [
+        ("80:80", list, false, "192.168.9.2", true),
+        ("80:80", list, true, "192.168.9.2", false),
+        ("80:80", list, true, "192.0.2.7", true),
+        ("80:80", list, true, "240.64.0.7", true),
+        ("80:80", &[], true, "192.168.9.2", true),
+        ("127.0.0.1:80:80", &[], true, "192.168.9.2", false),
+        ("127.0.0.1:80:80", list, true, "192.0.2.7", false),
+    ] {
+        let intent = publishing_cluster(port, allow_from, has_gateway);
+        let from = Party::at(&intent, client.parse().unwrap(), None);
+        let to = Party::of_service(&name("db"), &name("app"));
+        let verdict = RuleSet::new(&intent).judge(&from, &to, Port::new(model::Proto::Tcp, 80));
+        assert_eq!(
+            verdict.permit.is_some(),
+            expected,
+            "{port} {allow_from:?} {has_gateway} {client}"
+        );
+    }
+}
+
 #[test]
 fn a_gateway_beside_a_bound_port_gets_a_warning() {
-    for (port, is_gateway, expected) in [
-        ("127.0.0.1:80:80", true, 1),
-        ("127.0.0.1:80:80", false, 0),
-        ("80:80", true, 0),
+    for (port, has_gateway, expected) in [
+        ("127.0.0.1:80:80", true, Some("--policy-in enforce")),
+        ("192.0.2.1:80:80", true, Some("--policy-in enforce --allow-from CIDR")),
+        ("127.0.0.1:80:80", false, None),
+        ("80:80", true, None),
     ] {
-        let mut intent = cluster();
-        let mut service = intent.services.get(&name("db")).unwrap().clone();
-        service.spec.publish.push(port.parse().unwrap());
-        intent.services.insert(name("db"), service.clone());
-        service.spec.fields.gateway = is_gateway;
-        intent.services.insert(name("vpn"), service);
-
-        assert_eq!(RuleSet::new(&intent).warnings().len(), expected, "{port} {is_gateway}");
+        let warnings = RuleSet::new(&publishing_cluster(port, &[], has_gateway)).warnings();
+        let flags = warnings.first().and_then(|text| text.split("update db ").last());
+        assert_eq!(flags, expected, "{port} {has_gateway}");
     }
 }

@@ -9,7 +9,8 @@ use model::{intent::Service, spec::PolicyMode};
 
 use crate::{
     party::Party,
-    rule::{End, Port, Ports, Rule},
+    published::published_targets,
+    rule::{End, Port, Rule},
     rule_set::RuleSet,
 };
 
@@ -17,7 +18,7 @@ use crate::{
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Permit {
     Rule(Rule),
-    /// The port is the target of a published one. That hides the client, so it is open to all outside the network.
+    /// The port is the target of a published one. That hides the client, so peers outside the network need no rule.
     Published,
     /// The client's service has opened this link-local address with `--allow-link-local`.
     LinkLocal,
@@ -83,9 +84,14 @@ impl RuleSet<'_> {
     fn find_permit(&self, from: &Party, to: &Party, port: Port) -> Option<Permit> {
         if from.network != to.network
             && let Some(server) = self.service_of(to)
-            && published_targets(server).any(|ports| ports.contains(port))
         {
-            return Some(Permit::Published);
+            let mut targets = published_targets(server).filter(|target| target.ports.contains(port));
+            let network = to.network.as_ref();
+            if targets
+                .any(|target| network.is_none_or(|network| self.audience(server, network, target.on).includes(from)))
+            {
+                return Some(Permit::Published);
+            }
         }
 
         if let Some(client) = self.service_of(from) {
@@ -106,27 +112,6 @@ impl RuleSet<'_> {
             .flat_map(|from| to.iter().flat_map(|to| self.rules_between(from, to)));
         between.map(|(rule, _)| rule).find(|rule| rule.covers(port))
     }
-}
-
-/// The ports of a service's tasks to which its published ports and ranges lead.
-pub(crate) fn published_targets(service: &Service) -> impl Iterator<Item = Ports> {
-    let is_updating = service.rollout.as_ref().is_some_and(|rollout| rollout.is_open());
-    let mut targets = Vec::new();
-    for port in service.ports.values() {
-        let to_ports = |target| Port::new(port.spec.proto, target).narrowest_ports();
-        // During an update, the old tasks keep the old targets.
-        if is_updating {
-            targets.extend(service.targets_before(port).filter_map(to_ports));
-        }
-        targets.extend(to_ports(port.spec.target));
-    }
-
-    let ranges = service.spec.fields.port_ranges.iter().map(|range| Ports {
-        protocol: range.proto.number(),
-        first: range.first,
-        last: range.last,
-    });
-    targets.into_iter().chain(ranges)
 }
 
 /// The pairs of published port and target port that differ, at a service's virtual addresses.

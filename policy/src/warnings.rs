@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use ipnet::IpNet;
 use model::{
-    Name,
+    Name, PublishAddress,
     https::PROXY,
     intent::Service,
     spec::PolicyMode::{self, Enforce},
@@ -16,9 +16,10 @@ use model::{
 use crate::{
     admission, modes,
     party::{is_group, network_containing},
+    published::{Audience, published_targets},
     rule::{End, Rule},
     rule_set::{Origin, RuleSet},
-    verdict::{published_targets, translated_ports},
+    verdict::translated_ports,
 };
 
 impl RuleSet<'_> {
@@ -176,24 +177,40 @@ impl RuleSet<'_> {
         warnings
     }
 
-    /// Warns of the restricted ports whose targets a gateway opens. Policy trusts that a published port has judged the
-    /// client, but a gateway's packets pass none.
+    /// Warns of the restricted ports whose targets are open to every client behind a gateway.
     fn warn_of_gateway(&self, gateway_name: &Name, gateway: &Service, warnings: &mut Vec<String>) {
         for (name, service) in &self.intent.services {
-            let spec = &service.spec;
-            let is_bound = spec.publish.iter().any(|port| port.on != Default::default());
-            let has_allow_list = !spec.traffic.allow_from.is_empty() && published_targets(service).next().is_some();
-            let shares_network = spec
+            let mut shared = gateway
+                .spec
                 .networks
                 .iter()
-                .any(|network| gateway.spec.networks.contains(network));
-            if name != gateway_name && shares_network && (is_bound || has_allow_list) {
+                .filter(|network| service.spec.networks.contains(network));
+            if name != gateway_name
+                && let Some(flags) = shared.find_map(|network| self.flags_to_close_targets(name, service, network))
+            {
                 warnings.push(format!(
                     "{name} restricts a published port, but every client behind the gateway {gateway_name} reaches \
-                     its target; let {gateway_name} filter these clients, or put the services on different networks"
+                     its target; try: netctl service update {name} {flags}"
                 ));
             }
         }
+    }
+
+    /// The flags that would close the targets of restricted ports on a gateway's network. `None` if they are closed.
+    fn flags_to_close_targets(&self, name: &Name, service: &Service, network: &Name) -> Option<&'static str> {
+        let mut flags = None;
+        let enforces = modes::of_endpoint(self.intent, Some(name), network, &[]).inward == Enforce;
+        for target in published_targets(service) {
+            match self.audience(service, network, target.on) {
+                // A packet does not show at which of a node's addresses it has entered.
+                Audience::Everyone if target.on != PublishAddress::All => {
+                    return Some("--policy-in enforce --allow-from CIDR");
+                }
+                Audience::ClusterAnd(_) if !enforces => flags = Some("--policy-in enforce"),
+                _ => {}
+            }
+        }
+        flags
     }
 
     /// Warns of paths on which an enforcing service's traffic is not checked.

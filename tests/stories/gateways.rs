@@ -44,6 +44,7 @@ fn tasks_route_through_a_gateway() {
         scene.queries_follow_the_default_route()?;
         scene.forwarding_outlasts_netd()?;
         scene.policy_sees_the_real_addresses()?;
+        scene.an_allow_list_holds_for_the_site(lab)?;
         scene.a_default_route_leads_through_masquerading(lab)?;
         scene.the_vip_follows_the_ready_task()
     });
@@ -286,6 +287,14 @@ impl<'a> Scene<'a> {
         let vip = self.vpn.vips[1].to_string();
         let node = self.vpn.host.v6().to_string();
         ensure!(self.count_pings_from(&[&vip, &node, "64:ff9b:1:6e64:0:919a:a4d:1"])? == 0);
+
+        // On the way to `near`, n2 neither sends nor receives. It announces only its first IPv4 address.
+        let third = self.far.host;
+        third.sh("ip addr add 192.168.9.7/32 dev lo")?.ok()?;
+        eventually("n2's new address to be barred", WAIT, || {
+            Ok(self.count_pings_from(&["192.168.9.7"])? == 0)
+        })?;
+        ensure!(self.count_pings_from(&[&third.v6().to_string()])? == 0);
         Ok(())
     }
 
@@ -338,6 +347,24 @@ impl<'a> Scene<'a> {
         self.netctl("service update vpn --policy-in off")
     }
 
+    /// `far` enforces policy, and has no rule for the site's IPv4 addresses.
+    fn an_allow_list_holds_for_the_site(&self, lab: &Lab) -> Result<()> {
+        let n1 = self.vpn.host;
+        let client = lab.client()?;
+        let [task, vip] = [self.far.addresses[0], self.far.vips[0]].map(port_80);
+        self.netctl("service publish far 8080:80")?;
+        self.netctl("service update far --allow-from 192.168.9.0/24")?;
+        eventually("the target to open", WAIT, || reaches(n1, "site", &task))?;
+
+        self.netctl(&format!("service update far --allow-from {}/32", client.v4()))?;
+        eventually("the target to close", WAIT, || Ok(!reaches(n1, "site", &task)?))?;
+        ensure!(!reaches(n1, "site", &vip)?, "the site passes through the VIP");
+
+        // The listed client still gets through, and so does a node from an address that it does not announce.
+        address_kept(client, None, &format!("--to {} -n 1", n1.at(8080)))?;
+        all_answered(n1, None, &format!("--to [{}]:8080 -n 1", n1.v6())).map(drop)
+    }
+
     fn a_default_route_leads_through_masquerading(&self, lab: &Lab) -> Result<()> {
         let words = format!("near {OUTSIDE_V4}:80 --timeout 300ms");
         trace_fails(
@@ -377,7 +404,9 @@ impl<'a> Scene<'a> {
         let n2 = self.far.host;
         let standby = Task::attach(n2, "vpn2", &n2.make_netns("vpn2")?, "vpn2", "vpn")?;
         standby.run("ip addr add 192.168.9.2 dev lo")?;
-        standby.run("ip addr add fd99::2 dev lo")?;
+        // The kernel activates an IPv6 address from a work queue, which can lag by minutes in a busy guest.
+        standby.run("ip addr add fd99::2 dev lo nodad")?;
+        standby.run("ip route add local fd99::2 dev lo")?;
         for task in self.clients() {
             task.route(SITE_SUBNETS, self.vpn.vips)?;
         }

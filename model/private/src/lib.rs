@@ -20,4 +20,4 @@ pub mod task_data;
 pub mod verdict;
 
 pub use released_model::*;
-pub use row::{EndpointRow, Row, RowBody};
+pub use row::{EndpointRow, NodeRow, Row, RowBody};

@@ -6,10 +6,11 @@
 
 mod ipv4_ports;
 mod namespace_fault;
+mod node;
 
 use std::{
     collections::BTreeSet,
-    net::{Ipv4Addr, Ipv6Addr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
 use released_model::{Mac, Name, NodeId, Proto, Vni, floating::AddressRow};
@@ -17,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 pub use ipv4_ports::Ipv4Ports;
 pub use namespace_fault::NamespaceFault;
+pub use node::NodeRow;
 pub use released_model::row::*;
 
 // These continue the numbering of the tags of `EndpointExtras`.
@@ -59,12 +61,18 @@ enum PackedBody {
     /// An endpoint with tagged values. Release 0.1 cannot read this.
     ExtendedEndpoint(EndpointRow, Vec<(u16, Vec<u8>)>),
     Address(AddressRow),
+    /// A node with its other addresses. Release 0.4 cannot read this, and is in no cluster that has had a gateway.
+    ExtendedNode(NodeRow, Vec<IpAddr>),
 }
 
 impl From<RowBody> for PackedBody {
     fn from(body: RowBody) -> PackedBody {
         match body {
-            RowBody::Node(row) => PackedBody::Node(row),
+            RowBody::Node(row) if row.other_addresses.is_empty() => PackedBody::Node(row),
+            RowBody::Node(mut row) => {
+                let other_addresses = std::mem::take(&mut row.other_addresses);
+                PackedBody::ExtendedNode(row, other_addresses)
+            }
             RowBody::Endpoint(row) if !row.has_tagged_fields() => PackedBody::Endpoint(row),
             RowBody::Endpoint(row) => {
                 let mut fields = row.extras.encode();
@@ -96,6 +104,7 @@ impl TryFrom<PackedBody> for RowBody {
     fn try_from(body: PackedBody) -> Result<RowBody, &'static str> {
         Ok(match body {
             PackedBody::Node(row) => RowBody::Node(row),
+            PackedBody::ExtendedNode(row, other_addresses) => RowBody::Node(NodeRow { other_addresses, ..row }),
             PackedBody::Endpoint(row) => RowBody::Endpoint(row),
             PackedBody::Tombstone => RowBody::Tombstone,
             PackedBody::Address(row) => RowBody::Address(row),

@@ -6,6 +6,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     sync::Arc,
     time::Duration,
 };
@@ -24,7 +25,7 @@ use crate::{
     datapath_handle::DatapathHandle,
     endpoints::{Endpoint, LocalEndpoints, endpoint_mac, node_mac},
     gossip::Gossip,
-    host::has_ipv6,
+    host::{has_ipv6, local_addresses},
     listener_watch::ListenerWatch,
     local_view::LocalView,
 };
@@ -57,18 +58,46 @@ impl RowPublisher<'_> {
             mac: node_mac(self.view.me()),
             datapath: self.datapath.chosen().datapath,
             version: env!("CARGO_PKG_VERSION").to_owned(),
+            other_addresses: self.other_addresses(&addresses),
         };
         let published = self.gossip.put(RowKey::Node, RowBody::Node(row));
         netd_config::failures::record_result("publish this node's row", "", &published);
     }
 
-    /// Republishes this node's row when the cluster settings change.
+    /// The host's addresses besides the announced ones. Only gateways need them, and each change costs all nodes a pass.
+    fn other_addresses(&self, announced: &NodeAddresses) -> Vec<IpAddr> {
+        if !has_gateway(&self.view.intent()) {
+            return Vec::new();
+        }
+
+        let mut addresses = self.datapath.status().addresses.clone();
+        // A restart must withdraw nothing before the first pass, which also reports if the kernel cannot be read.
+        if addresses.is_empty() {
+            addresses.extend(local_addresses().into_iter().flatten().map(|local| local.address));
+        }
+        let announced = [announced.data_path, announced.gossip.ip()];
+        addresses.retain(|address| !address.is_loopback() && !announced.contains(address));
+        NodeRow::fit_addresses(addresses)
+    }
+
+    /// Republishes this node's row when the cluster settings, the use of gateways or the host's addresses change.
     pub(crate) async fn keep_node_row(&self) {
-        let mut intent = self.view.intent_changes();
-        let mut port = intent.borrow_and_update().settings.data_path_port;
-        while let Ok(changed) = intent.wait_for(|intent| intent.settings.data_path_port != port).await {
-            port = changed.settings.data_path_port;
+        let mut intents = self.view.intent_changes();
+        let mut passes = self.datapath.status_changes();
+        let settings_of = |intent: &Intent| (intent.settings.data_path_port, has_gateway(intent));
+
+        loop {
+            let settings = settings_of(&intents.borrow_and_update());
+            let addresses = passes.borrow_and_update().addresses.clone();
             self.publish_node();
+
+            let is_running = tokio::select! {
+                changed = intents.wait_for(|intent| settings_of(intent) != settings) => changed.is_ok(),
+                changed = passes.wait_for(|pass| pass.addresses != addresses) => changed.is_ok(),
+            };
+            if !is_running {
+                return;
+            }
         }
     }
 
@@ -296,6 +325,10 @@ impl RowInputs {
         }
         Some(ids)
     }
+}
+
+fn has_gateway(intent: &Intent) -> bool {
+    intent.services.values().any(|service| service.spec.fields.gateway)
 }
 
 fn endpoint_of(key: &RowKey) -> Option<EndpointId> {

@@ -37,6 +37,7 @@ pub fn members(addresses: &[&str]) -> (Intent, Facts) {
             mac: Mac([6, 0x6e, 0, 0, 0, id.0 as u8]),
             datapath: Datapath::Ipvs,
             version: "0.1.0".into(),
+            other_addresses: Vec::new(),
         });
         let row = Row {
             owner: id,

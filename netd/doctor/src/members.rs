@@ -159,6 +159,7 @@ pub(crate) mod tests {
                 mac: Mac([n; 6]),
                 datapath: Datapath::Ebpf,
                 version: String::new(),
+                other_addresses: Vec::new(),
             };
             let answer = Ok(HostNetwork {
                 addresses: [address].into(),

@@ -49,13 +49,8 @@ pub(crate) fn check_source(view: View<'_>, client: EndpointFact<'_>, from: IpAdd
 
     let id = client.id;
     let mut networks = view.intent.networks.values();
-    let mut nodes = view
-        .intent
-        .nodes
-        .keys()
-        .filter_map(|node| cluster::view::node_row(view.facts, *node));
     let (detail, hint) = if networks.any(|network| network.subnet_of(from).is_some())
-        || nodes.any(|row| row.datapath_addr == from || row.gossip.ip() == from)
+        || cluster::view::gateways::node_addresses(view.intent, view.facts).contains(&from)
     {
         (
             format!("{id} sends from {from}, another address of the cluster, which not even --gateway allows"),

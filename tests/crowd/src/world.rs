@@ -149,6 +149,7 @@ fn node_row(node: &Node, intent: &Intent) -> NodeRow {
             Datapath::Ipvs
         },
         version: VERSION.to_owned(),
+        other_addresses: Vec::new(),
     }
 }
 

@@ -137,6 +137,7 @@ pub(super) fn node_row(host: &Host, id: NodeId, version: &str) -> NodeRow {
         mac: cluster::rows::node_mac(id),
         datapath: Datapath::Ipvs,
         version: version.to_owned(),
+        other_addresses: Vec::new(),
     }
 }
 

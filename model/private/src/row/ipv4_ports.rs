@@ -28,6 +28,13 @@ impl Ipv4Ports {
         runs.any(|(_, run)| run.contains(ports.start()) && run.contains(ports.end()))
     }
 
+    /// The parts of `ports` that are among them, in any order. They may overlap.
+    pub fn runs_within(&self, proto: Proto, ports: RangeInclusive<u16>) -> impl Iterator<Item = RangeInclusive<u16>> {
+        let runs = self.0.iter().filter(move |(of_run, _)| *of_run == proto);
+        runs.map(move |(_, run)| *run.start().max(ports.start())..=*run.end().min(ports.end()))
+            .filter(|run| !run.is_empty())
+    }
+
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         for (proto, run) in &self.0 {

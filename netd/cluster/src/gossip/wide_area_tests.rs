@@ -75,6 +75,7 @@ fn start(me: NodeId, seed: u64, last: SavedView, intent: &Arc<Intent>) -> Gossip
         mac: Mac([6; 6]),
         datapath: Datapath::Ebpf,
         version: "0.3.0".into(),
+        other_addresses: Vec::new(),
     };
     node.put(Duration::ZERO, RowKey::Node, RowBody::Node(row)).unwrap();
     node

@@ -101,6 +101,7 @@ fn node_row() -> NodeRow {
         mac: Mac([2, 0x6e, 0, 0, 0, 1]),
         datapath: Datapath::Ebpf,
         version: "0.1.0".into(),
+        other_addresses: Vec::new(),
     }
 }
 
@@ -133,6 +134,32 @@ fn a_row_survives_its_octets() {
     r.encode(&mut out);
     assert_eq!(out.len(), r.size());
     assert_eq!(decode_all(&out).unwrap(), vec![r]);
+}
+
+#[test]
+fn a_node_with_too_many_addresses_keeps_the_public_ones() {
+    let public: std::net::IpAddr = "2001:db8::1".parse().unwrap();
+    let bridges = (0..=255).map(|n| [172, 17, n, 1].into());
+    let node = NodeRow {
+        hostname: "h".repeat(253),
+        version: "1".repeat(64),
+        datapath_addr: public,
+        gossip: (public, 65_000).into(),
+        other_addresses: NodeRow::fit_addresses(bridges.chain([public])),
+        ..node_row()
+    };
+    assert_eq!((node.other_addresses[0], node.other_addresses.len()), (public, 151));
+
+    let row = Row {
+        owner: NodeId(1),
+        key: RowKey::Node,
+        version: u64::MAX,
+        body: RowBody::Node(node),
+    };
+    let signed = signer(1).sign(row).unwrap();
+    let mut bytes = Vec::new();
+    signed.encode(&mut bytes);
+    assert_eq!(decode_all(&bytes).unwrap(), vec![signed]);
 }
 
 #[test]

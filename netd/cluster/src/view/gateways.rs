@@ -1,8 +1,10 @@
 //! Finds the *gateways*: the endpoints that may forward for others, because the log marks their service so.
 
+use std::{collections::BTreeSet, net::IpAddr};
+
 use model::{EndpointState, Intent, Name};
 
-use super::{EndpointFact, changed_endpoints, changed_nodes, is_usable};
+use super::{EndpointFact, changed_endpoints, changed_nodes, is_usable, node_row};
 use crate::rows::Facts;
 
 /// Whether the log marks `service` as a gateway.
@@ -30,6 +32,18 @@ pub fn is_gateway(intent: &Intent, endpoint: EndpointFact<'_>) -> bool {
     };
     let network = intent.network_by_vni(endpoint.row.vni);
     has_place && network.is_some_and(|(network, _)| service.networks().any(|name| name == network))
+}
+
+/// The addresses of all nodes, from which no gateway may send.
+///
+/// A confined worker's word counts too: by naming an address, it only keeps that out of the gateways.
+pub fn node_addresses(intent: &Intent, facts: &Facts) -> BTreeSet<IpAddr> {
+    let mut addresses = BTreeSet::from_iter(intent.fields.cluster.addresses.keys().copied());
+    for row in intent.nodes.keys().filter_map(|node| node_row(facts, *node)) {
+        addresses.extend([row.datapath_addr, row.gossip.ip()]);
+        addresses.extend(&row.other_addresses);
+    }
+    addresses
 }
 
 /// Chooses, among one service's gateways on one network, the one that gets the packets routed via the VIP.

@@ -9,7 +9,7 @@ use cluster::{
     rows::Facts,
     view::{
         self, EndpointFact,
-        gateways::{choose_for_vip, is_gateway, is_gateway_service},
+        gateways::{choose_for_vip, is_gateway, is_gateway_service, node_addresses},
     },
 };
 use model::{EndpointId, Intent, Map, Name, Vni};
@@ -66,16 +66,10 @@ pub(super) fn desired_gateways(
         }
     }
 
-    let node_rows = intent.nodes.keys().filter_map(|node| view::node_row(facts, *node));
-    let announced = node_rows.flat_map(|row| [row.datapath_addr, row.gossip.ip()]);
-    let floating = intent.fields.cluster.addresses.keys().copied();
     Gateways {
         local,
         by_network,
-        node_addresses: announced
-            .chain(floating)
-            .chain(host.addresses.iter().copied())
-            .collect(),
+        node_addresses: &node_addresses(intent, facts) | &host.addresses,
     }
 }
 

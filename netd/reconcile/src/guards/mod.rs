@@ -16,7 +16,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster::rows::Facts;
+use cluster::{
+    rows::Facts,
+    view::{changed_node_rows, gateways::node_addresses},
+};
 use ebpf_abi::policy::{Guard, MAX_EDGES, MAX_STREAMS};
 use kernel::bpf::{
     self, BpfError,
@@ -178,8 +181,9 @@ impl Guards {
 
         let locals = wanted::locals(&intent, endpoints);
         let needs_guards = !locals.is_empty();
-        if locals != self.locals || (needs_guards && rules_may_differ(&self.intent, &intent)) {
-            self.tables = lower::build_tables(&intent, &locals);
+        let nodes_differ = || changed_node_rows(&self.facts, facts).next().is_some();
+        if locals != self.locals || (needs_guards && (rules_may_differ(&self.intent, &intent) || nodes_differ())) {
+            self.tables = lower::build_tables(&intent, &locals, &node_addresses(&intent, facts));
             self.shut_in = wanted::shut_in(&intent, &locals);
             self.is_written = false;
         }

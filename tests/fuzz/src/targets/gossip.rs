@@ -113,6 +113,7 @@ fn sample_rows() -> Vec<Row> {
         mac: sure("02:00:00:00:00:02".parse()),
         datapath: Datapath::Ebpf,
         version: "1.0.0".into(),
+        other_addresses: Vec::new(),
     };
     let row = |key, version, body| Row {
         owner: NodeId(2),

@@ -152,6 +152,7 @@ impl World {
             mac: mac(host, 0),
             datapath: Datapath::Ebpf,
             version: "sim".into(),
+            other_addresses: Vec::new(),
         })
     }
 

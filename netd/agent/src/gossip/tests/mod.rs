@@ -166,6 +166,7 @@ fn node_row(i: u64, gossip: SocketAddr) -> RowBody {
         mac: Mac([2, 0, 0, 0, 0, u8::try_from(i).unwrap()]),
         datapath: Datapath::Ebpf,
         version: "0.1.0".into(),
+        other_addresses: Vec::new(),
     })
 }
 

@@ -41,6 +41,7 @@ fn node(n: u64) -> (RowKey, Shared<Row>) {
         mac: node_mac(NodeId(n)),
         datapath: Datapath::Ipvs,
         version: String::new(),
+        other_addresses: Vec::new(),
     };
     row(n, RowKey::Node, RowBody::Node(body))
 }
