@@ -1,8 +1,11 @@
 """Swarm's stored answers, and the differences that the manual lists."""
 
 import re
-from collections import namedtuple
+from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
+
+from table import Row
 
 DIRECTORY = Path(__file__).resolve().parent
 PAGE = "docs/reference/swarm-differences.md"
@@ -14,17 +17,23 @@ RECORD = {
     "balanced": "cargo xtask test --lane host swarm",
 }
 
-# `netd` has an answer for each data path.
-Difference = namedtuple("Difference", "swarm netd reason")
+
+class Difference(NamedTuple):
+    """A line of the manual's tables."""
+
+    swarm: str
+    # The answer of each data path: `ebpf` and `ipvs`.
+    netd: dict[str, str]
+    reason: str
 
 
-def read_swarm(part):
+def read_swarm(part: str) -> dict[str, str]:
     file = DIRECTORY / f"{part}.swarm"
     lines = file.read_text().splitlines() if file.exists() else []
     return dict(line.split(SEPARATOR) for line in lines if not line.startswith("#"))
 
 
-def store_swarm(part, engine, observed):
+def store_swarm(part: str, engine: str, observed: dict[str, str]) -> list[str]:
     """Stores Swarm's answers. Returns a fault for each one that replaces another, which a person must look at."""
     before = read_swarm(part)
     lines = [f"# Recorded from Swarm {engine} by: {RECORD[part]}"]
@@ -35,7 +44,7 @@ def store_swarm(part, engine, observed):
     return [f"{title}: Swarm's answer was '{before[title]}'; '{observed[title]}' is stored now" for title in changed]
 
 
-def read_differences():
+def read_differences() -> dict[str, Difference]:
     """Reads the manual's tables that begin with TABLE_HEAD."""
     differences = {}
     for paragraph in (DIRECTORY.parent.parent / PAGE).read_text().split("\n\n"):
@@ -48,7 +57,7 @@ def read_differences():
     return differences
 
 
-def faults_of_lists(rows, swarm, differences):
+def faults_of_lists(rows: list[Row], swarm: dict[str, str], differences: dict[str, Difference]) -> Iterator[str]:
     """Yields what is wrong with the stored answers and the manual, whatever netd does."""
     titles = [row.title for row in rows]
     for row in rows:

@@ -9,17 +9,17 @@ import sys
 import time
 
 import answers
-import rows  # Fills ROWS.
 import scene
 from places import CurrentRow
-from table import NO_ANSWER, ROWS, outcome
+from rows import ROWS
+from table import NO_ANSWER, Row, outcome
 
 # Seconds to wait for a packet. The short time applies where none is expected, so a busy machine fails no row.
 LONG_TIMEOUT = 6
 SHORT_TIMEOUT = 1
 
 
-def observe(row, expected=None):
+def observe(row: Row, expected: str | None = None) -> str:
     CurrentRow.timeout = SHORT_TIMEOUT if expected == NO_ANSWER else LONG_TIMEOUT
     start = time.monotonic()
     with CurrentRow.cleanup:
@@ -28,7 +28,7 @@ def observe(row, expected=None):
     return answer
 
 
-def record_swarm(part):
+def record_swarm(part: str) -> list[str]:
     with CurrentRow.cleanup:
         scene.start_services([part])
 
@@ -37,7 +37,7 @@ def record_swarm(part):
     return answers.store_swarm(part, engine, observed)
 
 
-def compare_netd(runtime, data_path):
+def compare_netd(runtime: scene.Runtime, data_path: str) -> list[str]:
     swarm = {title: answer for part in scene.SERVICES for title, answer in answers.read_swarm(part).items()}
     differences = answers.read_differences()
     faults = list(answers.faults_of_lists(ROWS, swarm, differences))
@@ -66,7 +66,7 @@ def compare_netd(runtime, data_path):
     return faults
 
 
-def main():
+def main() -> None:
     match sys.argv[1:]:
         case ["swarm", parts]:
             scene.prepare_hosts(scene.Containers("/run/docker.sock"))

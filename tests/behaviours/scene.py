@@ -1,12 +1,12 @@
 """The hosts, networks and services in which the rows run. Swarm and netd get the same flags."""
 
 import shlex
-from collections import namedtuple
+from collections.abc import Callable
 from pathlib import Path
 
 import probe
 import resolver
-from places import Host, Task, holds_within, wait_for
+from places import Host, Network, Task, holds_within, wait_for
 
 n1 = Host("n1", "198.18.0.11")
 n2 = Host("n2", "198.18.0.12")
@@ -15,7 +15,6 @@ outside = Host("outside", "198.18.0.1")
 OWN_RESOLVER = "198.19.0.53"
 DEAD_RESOLVER = "198.19.0.54"
 
-Network = namedtuple("Network", "name subnet subnet6 flags", defaults=(None, ""))
 front = Network("front", "10.77.1.0/24")
 back = Network("back", "10.77.2.0/24")
 dual = Network("dual", "10.77.3.0/24", "fd77:3::/64")
@@ -28,16 +27,17 @@ DUAL_HOST_PORT, DUAL_HOST_PORT_OF_IPV4_SERVER = 8090, 8091
 INGRESS_PORT, SECOND_INGRESS_PORT, INGRESS_PORT_OF_PAIR = 9080, 9081, 9090
 
 
-def publish(mode, port, target=probe.DUAL_STACK_PORT):
+def publish(mode: str, port: int, target: int = probe.DUAL_STACK_PORT) -> str:
     return "".join(f" -p mode={mode},published={port},target={target},protocol={name}" for name in ("tcp", "udp"))
 
 
-def host_ports(port, port_of_ipv4_server):
+def host_ports(port: int, port_of_ipv4_server: int) -> str:
     return publish("host", port) + publish("host", port_of_ipv4_server, probe.IPV4_PORT)
 
 
 ROUTER = "--cap-add NET_ADMIN --sysctl net.ipv4.ip_forward=1"
 
+# `app` is the client of most rows. `near` shares its node and `far` does not. `stranger` shares no network with it.
 app = Task("app", n1, [front])
 near = Task("near", n1, [front], host_ports(HOST_PORT, HOST_PORT_OF_IPV4_SERVER))
 far = Task("far", n2, [front, back], "--hostname far-host")
@@ -68,10 +68,10 @@ class Containers:
     # Swarm tries to pull before each start. With this name, the node itself refuses that at once.
     IMAGE = "localhost:1/probe:1"
 
-    def __init__(self, socket):
+    def __init__(self, socket: str) -> None:
         self.command = f"docker -H unix://{socket}"
 
-    def prepare(self, node):
+    def prepare(self, node: Host) -> None:
         # The image has no programs, since the containers mount their host's /usr.
         node.shell(f"""
             mkdir -p /run/probe-image/etc; cd /run/probe-image
@@ -79,17 +79,17 @@ class Containers:
             echo 'hosts: files dns' >etc/nsswitch.conf
             tar -c --sort=name --mtime=@0 . | docker import - {self.IMAGE}""")
 
-    def create_network(self, flags):
+    def create_network(self, flags: str) -> None:
         n1.shell(f"{self.command} network create -d overlay {flags}")
 
-    def create_service(self, name, flags):
+    def create_service(self, name: str, flags: str) -> None:
         # `docker service update` sorts the mounts. In another order, scaling would replace the tasks.
         mounts = f"--mount type=bind,src={probe.DIRECTORY},dst={probe.DIRECTORY}"
         mounts += " --mount type=bind,src=/usr,dst=/usr,readonly"
         flags += f" --name {name} --no-resolve-image {mounts}"
         n1.shell(f"{self.command} service create --detach {flags} {self.IMAGE} {PROBE} {name}")
 
-    def unpublish_udp(self, task, port):
+    def unpublish_udp(self, task: Task, port: int) -> None:
         update(task, f"--publish-rm mode=host,published={port},target={probe.DUAL_STACK_PORT},protocol=udp")
 
 
@@ -98,13 +98,13 @@ class Processes:
 
     command = "netctl"
 
-    def prepare(self, node):
+    def prepare(self, node: Host) -> None:
         """Processes need no image."""
 
-    def create_network(self, flags):
+    def create_network(self, flags: str) -> None:
         n1.shell(f"netctl network create {flags}")
 
-    def create_service(self, name, flags):
+    def create_service(self, name: str, flags: str) -> None:
         # netctl has flags where Docker's client needs labels.
         flags = flags.replace("--label netd.gateway=true", "--gateway")
         # What Docker gives a container by itself.
@@ -113,15 +113,17 @@ class Processes:
             flags += f" --hostname {name}-host"
         n1.shell(f"netctl service create {name} --detach --behaviour swarm {flags} -- {PROBE} {name}")
 
-    def unpublish_udp(self, task, port):
+    def unpublish_udp(self, task: Task, port: int) -> None:
         update(task, f"--publish-rm {port}/udp")
 
 
-# One of the two classes above, once `prepare_hosts` has run.
-runtime = None
+Runtime = Containers | Processes
+
+# `prepare_hosts` replaces this with the runtime that the command line has chosen.
+runtime: Runtime = Processes()
 
 
-def prepare_hosts(chosen_runtime):
+def prepare_hosts(chosen_runtime: Runtime) -> None:
     global runtime
     runtime = chosen_runtime
 
@@ -132,12 +134,12 @@ def prepare_hosts(chosen_runtime):
 
     source = shlex.quote(Path(probe.__file__).read_text())
     for node in n1, n2:
-        wait_for(f"the probe of {node.name}", lambda: node.call("instance"))
+        wait_for(f"the probe of {node.name}", node.instance)
         node.shell(f"mkdir -p {probe.DIRECTORY}; printf %s {source} >{probe.DIRECTORY}/probe.py")
         runtime.prepare(node)
 
 
-def start_services(parts):
+def start_services(parts: list[str]) -> None:
     tasks = list(dict.fromkeys(task for part in parts for task in SERVICES[part]))
     for network in NETWORKS:
         if any(network in task.networks for task in tasks):
@@ -151,14 +153,14 @@ def start_services(parts):
         runtime.create_service(task.name, f"{flags} {task.flags}")
 
     for task in tasks:
-        if not holds_within(30, lambda: task.call("instance")):
+        if not holds_within(30, task.instance):
             print(n1.shell(f"{runtime.command} service ps {task.name}"), flush=True)
-            wait_for(f"the task of {task.name}", lambda: task.call("instance"))
+            wait_for(f"the task of {task.name}", task.instance)
     for task in tasks:
         wait_until_served(task)
 
 
-def wait_until_served(task):
+def wait_until_served(task: Task) -> None:
     """Waits until the tasks of both nodes reach a service by its name, and outside clients by its port."""
     replicas = 2 if task is pair else 1
     for client in app, far, app6, far6:
@@ -166,26 +168,27 @@ def wait_until_served(task):
             wait_for(f"the name {task.name}", lambda: len(client.resolve(f"tasks.{task.name}")) == replicas)
             wait_for(f"{task.name} to answer", lambda: client.ask(client.resolve(task.name)[0]))
 
-    port = {near: HOST_PORT, near6: DUAL_HOST_PORT, web: INGRESS_PORT, pair: INGRESS_PORT_OF_PAIR}.get(task)
-    if port:
+    published = {near: HOST_PORT, near6: DUAL_HOST_PORT, web: INGRESS_PORT, pair: INGRESS_PORT_OF_PAIR}
+    if task in published:
+        port = published[task]
         for node in [n1, n2] if task.has_vip else [task.node]:
             wait_for(f"port {port} of {node.name}", lambda: outside.ask(node.address, port))
 
 
-def update(task, flags):
+def update(task: Task, flags: str) -> None:
     n1.shell(f"{runtime.command} service update {task.name} --detach {flags}")
 
 
-def replace(task, meanwhile):
+def replace(task: Task, meanwhile: Callable[[], None]) -> str:
     """Updates a service, and calls `meanwhile` until the new task runs. Returns that task's instance."""
-    old = task.call("instance")
+    old = task.instance()
     update(task, "--force")
 
-    def is_replaced():
+    def is_replaced() -> bool:
         meanwhile()
-        return task.call("instance") != old
+        return task.instance() != old
 
     wait_for(f"a new task of {task.name}", is_replaced)
     task.forget_addresses()
     wait_until_served(task)
-    return task.call("instance")
+    return task.instance()

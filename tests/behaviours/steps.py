@@ -6,13 +6,16 @@ from contextlib import suppress
 from ipaddress import ip_address, ip_network
 
 import scene
-from places import UDP, family_of, holds_within
+from places import UDP, Place, RemoteSocket, Reply, Task, family_of, holds_within
 from probe import DUAL_STACK_PORT
-from scene import NETWORKS, far, n1, n2, near, outside
+from scene import NETWORKS, far, far6, n1, n2, near, near6, outside
 from table import tcp_and_udp
 
 # From linux/in.h. Python lacks these names.
-IP_PKTINFO, IP_MTU_DISCOVER, IP_RECVERR, IP_RECVTTL, IP_MTU = 8, 10, 11, 12, 14
+IP_PKTINFO = 8
+IP_MTU_DISCOVER = 10
+IP_RECVTTL = 12
+IP_MTU = 14
 IP_PMTUDISC_DO = 2
 
 ECHO_REQUEST, ECHO_REQUEST_V6 = 8, 128
@@ -20,18 +23,19 @@ CLOSED_PORT = 9
 # The rows tell how a change ends, not how fast. On an emulated CPU, Swarm needs many seconds to remove a task.
 SETTLING_SECONDS = 45
 
-# The peers of the task `app`.
+# The peers of the tasks `app` and `app6`.
 PEERS = {"same node": near, "other node": far}
+PEERS6 = {"same node": near6, "other node": far6}
 
 
-def reaches(client, address, port=DUAL_STACK_PORT, source=None):
-    return tcp_and_udp(lambda kind: client.ask(address, port, kind, source))
+def reaches(client: Place, address: str, port: int = DUAL_STACK_PORT) -> str:
+    return tcp_and_udp(lambda kind: client.ask(address, port, kind))
 
 
-def source_seen(client, address, port=DUAL_STACK_PORT):
+def source_seen(client: Place, address: str, port: int = DUAL_STACK_PORT) -> str:
     """Says whose address a server sees when `client` asks it."""
 
-    def observe(kind):
+    def observe(kind: int) -> str:
         connection = client.connect(address, port, kind)
         seen = connection.ask().client
         if seen == connection.getsockname()[0]:
@@ -45,7 +49,7 @@ def source_seen(client, address, port=DUAL_STACK_PORT):
     return tcp_and_udp(observe)
 
 
-def ping(client, address, size=56):
+def ping(client: Place, address: str, size: int = 56) -> bool:
     """Pings as a user without privileges does. The kernel fills in the identifier and the checksum."""
     is_ipv6 = family_of(address) == socket.AF_INET6
     pinger = client.socket(UDP, family_of(address), socket.IPPROTO_ICMPV6 if is_ipv6 else socket.IPPROTO_ICMP)
@@ -54,32 +58,32 @@ def ping(client, address, size=56):
     return len(pinger.recv(65535)) == 8 + size
 
 
-def large_datagram(client, address, port=DUAL_STACK_PORT):
+def large_datagram(client: Place, address: str, port: int = DUAL_STACK_PORT) -> Reply:
     """Sends 8 kB, and repeats that once: the first datagram may only teach the sender the path's MTU."""
     with suppress(OSError):
         return client.connect(address, port, UDP).ask(8000)
     return client.connect(address, port, UDP).ask(8000)
 
 
-def ignore_icmp_outside():
+def ignore_icmp_outside() -> None:
     """Lets the outside machine forget the MTUs of all paths, and learn none until the row ends."""
     outside.insert_rule("INPUT -p icmp -j DROP")
     outside.shell("ip route flush cache")
 
 
-def kept_sockets_reach_new_task(task, clients):
-    """Replaces a task while UDP clients go on sending, as WireGuard does. Returns a check for one client."""
+def kept_sockets_reach_new_task(task: Task, clients: list[RemoteSocket]) -> bool:
+    """Replaces a task while UDP clients go on sending, as WireGuard does. Says whether all reach the new task."""
     for client in clients:
         client.ask()
 
-    def keep_sending():
+    def keep_sending() -> None:
         for client in clients:
             with suppress(OSError):
                 client.send(b"\n")
 
     successor = scene.replace(task, meanwhile=keep_sending)
 
-    def hears_successor(client):
+    def hears_successor(client: RemoteSocket) -> bool:
         client.settimeout(0.5)
         client.send(b"\n")
         # The old task's replies come first.
@@ -87,4 +91,4 @@ def kept_sockets_reach_new_task(task, clients):
             pass
         return True
 
-    return lambda client: holds_within(SETTLING_SECONDS, lambda: hears_successor(client))
+    return all(holds_within(SETTLING_SECONDS, lambda: hears_successor(client)) for client in clients)

@@ -1,3 +1,8 @@
 """The rows, by subject. Those that change services for good come last."""
 
+from table import ROWS
+
+# Each import appends its rows to ROWS, so this is the order in which they run.
 from . import view, sockets, addresses, groups, names, balancing, routing, changes
+
+__all__ = ["ROWS", "view", "sockets", "addresses", "groups", "names", "balancing", "routing", "changes"]

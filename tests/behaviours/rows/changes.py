@@ -3,13 +3,13 @@
 import scene
 from places import UDP, holds_within, wait_for
 from probe import DUAL_STACK_PORT
-from scene import HOST_PORT, INGRESS_PORT, INGRESS_PORT_OF_PAIR, app, n1, n2, near, outside, pair, web
+from scene import HOST_PORT, INGRESS_PORT, INGRESS_PORT_OF_PAIR, app, n1, n2, near, outside, web
 from steps import SETTLING_SECONDS, kept_sockets_reach_new_task
-from table import balanced_row, each, outcome, row
+from table import Observation, Observer, balanced_row, each, outcome, row
 
 
 @row("the administrator's `SNAT` rule decides a task's source address, also after a new network")
-def _():
+def _() -> Observation:
     address = "198.18.0.77"
     rule = f"POSTROUTING -d {outside.address} -p tcp --dport {DUAL_STACK_PORT} -j SNAT --to-source {address}"
     n1.add("address", f"{address}/32 dev lo")
@@ -21,41 +21,42 @@ def _():
 
 
 @row("a UDP socket to a host-mode port reaches the new task after an update")
-def _():
+def _() -> Observation:
     client = outside.connect(n1.address, HOST_PORT, UDP)
-    return kept_sockets_reach_new_task(near, [client])(client)
+    return kept_sockets_reach_new_task(near, [client])
 
 
 @row("a UDP socket is still served after its host-mode port was unpublished")
-def _():
+def _() -> Observation:
     client = outside.connect(n1.address, HOST_PORT, UDP)
     client.ask()
     scene.runtime.unpublish_udp(near, HOST_PORT)
-    wait_for("the port to close", lambda: outcome(outside.ask, n1.address, HOST_PORT, UDP) != "yes")
+    wait_for("the port to close", lambda: outcome(lambda: outside.ask(n1.address, HOST_PORT, UDP)) != "yes")
     return not holds_within(SETTLING_SECONDS, lambda: outcome(client.ask) != "yes")
 
 
 @balanced_row("a UDP socket to a VIP or an ingress port reaches the new task after an update")
-def _():
+def _() -> Observation:
     clients = [app.connect(app.resolve("web")[0], kind=UDP), outside.connect(n2.address, INGRESS_PORT, UDP)]
     # Both share an answer, because Swarm loses the VIP's client only in some runs.
-    return all(map(kept_sockets_reach_new_task(web, clients), clients))
+    return kept_sockets_reach_new_task(web, clients)
 
 
-def twenty_in_a_row(expected, client, *destination):
-    return holds_within(SETTLING_SECONDS, lambda: all(outcome(client.ask, *destination) == expected for _ in range(20)))
+def twenty_in_a_row(expected: str, ask: Observer) -> bool:
+    return holds_within(SETTLING_SECONDS, lambda: all(outcome(ask) == expected for _ in range(20)))
 
 
-def scale_pair(replicas):
-    def running():
+def scale_pair(replicas: int) -> None:
+    def count_processes() -> int:
+        # The brackets keep the pattern from matching this command itself.
         return int(n2.shell("grep -las 'probe[.]py.pair' /proc/[0-9]*/cmdline | wc -l"))
 
     n1.shell(f"{scene.runtime.command} service scale --detach pair={replicas}")
-    wait_for("the tasks to end", lambda: running() == replicas)
-    wait_for("their names to go", lambda: count_of_pair() == replicas)
+    wait_for("the tasks to end", lambda: count_processes() == replicas)
+    wait_for("their names to go", lambda: count_addresses_of_pair() == replicas)
 
 
-def count_of_pair():
+def count_addresses_of_pair() -> int:
     try:
         return len(app.resolve("tasks.pair"))
     except OSError:
@@ -63,26 +64,26 @@ def count_of_pair():
 
 
 @balanced_row("a VIP answers 20 connections after one of its two tasks has gone")
-def _():
+def _() -> Observation:
     [vip] = app.resolve("pair")
     scale_pair(1)
-    return twenty_in_a_row("yes", app, vip)
+    return twenty_in_a_row("yes", lambda: app.ask(vip))
 
 
 @balanced_row("the VIP of a service without tasks refuses 20 connections in a row")
-def _():
+def _() -> Observation:
     [vip] = app.resolve("pair")
     scale_pair(0)
-    return twenty_in_a_row("refused", app, vip)
+    return twenty_in_a_row("refused", lambda: app.ask(vip))
 
 
 @balanced_row("the ingress port of a service without tasks refuses 20 connections in a row")
-def _():
+def _() -> Observation:
     scale_pair(0)
-    return twenty_in_a_row("refused", outside, n1.address, INGRESS_PORT_OF_PAIR)
+    return twenty_in_a_row("refused", lambda: outside.ask(n1.address, INGRESS_PORT_OF_PAIR))
 
 
 @balanced_row("the name of a service without tasks resolves")
-def _():
+def _() -> Observation:
     scale_pair(0)
-    return each({"NAME": "pair", "tasks.NAME": "tasks.pair"}, app.resolve)
+    return each({"NAME": "pair", "tasks.NAME": "tasks.pair"}, lambda name: bool(app.resolve(name)))

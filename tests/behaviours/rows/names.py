@@ -2,15 +2,16 @@
 
 import socket
 import time
+from contextlib import suppress
 
 import resolver
-from places import TCP, UDP
-from resolver import AAAA, MX, SRV, TXT, A
+from places import TCP, UDP, Task
+from resolver import AAAA, MX, SRV, TXT, A, Response
 from scene import OWN_RESOLVER, app, app6, far, far6, isolated, near, stranger, vpn
-from table import each, ipv6_row, outcome, row, tcp_and_udp
+from table import Observation, each, ipv6_row, row, tcp_and_udp
 
 
-def query(task, name, record_type=A, kind=UDP, edns_size=None):
+def query(task: Task, name: str, record_type: int = A, kind: int = UDP, edns_size: int | None = None) -> Response:
     message = resolver.encode_query(name, record_type, edns_size)
     client = task.connect("127.0.0.11", 53, kind)
     if kind == UDP:
@@ -25,80 +26,84 @@ def query(task, name, record_type=A, kind=UDP, edns_size=None):
     return resolver.decode_response(response)
 
 
-def summary(response):
+def summary(response: Response) -> str:
     return "truncated" if response.flags & resolver.TRUNCATED else f"{response.code}, {response.records} records"
 
 
-def resolv_conf(task):
+def first_ttl(response: Response) -> int | str:
+    return "no record" if response.first_ttl is None else response.first_ttl
+
+
+def resolv_conf(task: Task) -> str:
     lines = task.read("/etc/resolv.conf").splitlines()
     return ", ".join(sorted(line for line in lines if line and not line.startswith("#")))
 
 
 @row("`/etc/resolv.conf`")
-def _():
+def _() -> Observation:
     return resolv_conf(app)
 
 
 @row("`/etc/resolv.conf` with `--dns`, `--dns-search` and `--dns-option`")
-def _():
+def _() -> Observation:
     return resolv_conf(vpn)
 
 
 @row("the forms of a service's name give its address on the shared network")
-def _():
+def _() -> Observation:
     names = ["far", "far.", "FAR", "tasks.far", "far.front", "tasks.far.front"]
     return each({name: name for name in names}, lambda name: app.resolve(name) == [far.address])
 
 
 @row("a task's own host name gives its address")
-def _():
+def _() -> Observation:
     return app.resolve(app.call("library", "gethostname")) == [app.address]
 
 
 @row("a peer's host name gives its address")
-def _():
+def _() -> Observation:
     return app.resolve("far-host") == [far.address]
 
 
 @row("a peer's reverse name resolves to its address again")
-def _():
+def _() -> Observation:
     name, _, _ = app.call("library", "gethostbyaddr", far.address)
     return app.resolve(name) == [far.address]
 
 
 @row("the reverse name of an unused address")
-def _():
-    return app.call("library", "gethostbyaddr", "10.77.1.222")
+def _() -> Observation:
+    return bool(app.call("library", "gethostbyaddr", "10.77.1.222"))
 
 
 @ipv6_row("a service on an IPv6 network has both addresses")
-def _():
+def _() -> Observation:
     return app6.resolve("far6", socket.AF_UNSPEC) == [far6.address, far6.address6]
 
 
 @row("a query for a service")
-def _():
+def _() -> Observation:
     return tcp_and_udp(lambda kind: summary(query(app, "near", A, kind)))
 
 
 @row("an AAAA or MX query for a service on an IPv4 network")
-def _():
+def _() -> Observation:
     return each({"AAAA": AAAA, "MX": MX}, lambda record_type: summary(query(app, "near", record_type)))
 
 
 @row("a TXT query for a service")
-def _():
+def _() -> Observation:
     return summary(query(app, "near", TXT))
 
 
 @row("TTL of a service's record")
-def _():
-    return query(app, "near").first_ttl
+def _() -> Observation:
+    return first_ttl(query(app, "near"))
 
 
 @row("a response repeats the question's case, and offers recursion")
-def _():
-    def is_proper(name):
+def _() -> Observation:
+    def is_proper(name: str) -> bool:
         response = query(app, name)
         return response.question == name and response.flags & resolver.RECURSION_AVAILABLE != 0
 
@@ -106,98 +111,104 @@ def _():
 
 
 @row("the name of a service on another network")
-def _():
-    return app.resolve("stranger")
+def _() -> Observation:
+    return bool(app.resolve("stranger"))
 
 
 @row("the host's resolver is asked for a service on another network")
-def _():
+def _() -> Observation:
     query(app, "isolated")
     return "isolated" in resolver.asked
 
 
 @row("an unknown name")
-def _():
-    return each({"with a dot": "nothing.test", "without a dot": "nothing"}, app.resolve)
+def _() -> Observation:
+    return each({"with a dot": "nothing.test", "without a dot": "nothing"}, lambda name: bool(app.resolve(name)))
 
 
 @row("a name without a dot that the host's resolver knows")
-def _():
-    return app.resolve("nas")
+def _() -> Observation:
+    return app.resolve("nas") == [resolver.KNOWN_ADDRESS]
 
 
 @row("`host.docker.internal`")
-def _():
-    return app.resolve("host.docker.internal")
+def _() -> Observation:
+    return bool(app.resolve("host.docker.internal"))
 
 
 @row("outside records of the types A, AAAA, MX, SRV and TXT")
-def _():
+def _() -> Observation:
     types = {"A": A, "AAAA": AAAA, "MX": MX, "SRV": SRV, "TXT": TXT}
     return each(types, lambda record_type: summary(query(app, "www.known.test", record_type)))
 
 
 @row("TTL of an outside record of 300 s")
-def _():
-    return query(app, "ttl.known.test").first_ttl
+def _() -> Observation:
+    return first_ttl(query(app, "ttl.known.test"))
 
 
 @row("the search list completes a short name")
-def _():
-    return vpn.resolve("wiki")
+def _() -> Observation:
+    return vpn.resolve("wiki") == [resolver.KNOWN_ADDRESS]
 
 
 @row("a service resolves in spite of a search list and `ndots:2`")
-def _():
+def _() -> Observation:
     return vpn.resolve("near") == [near.address]
 
 
 @row("only the `--dns` server gets a query")
-def _():
+def _() -> Observation:
     vpn.resolve("own.known.test")
     return resolver.asked["own.known.test"] == {OWN_RESOLVER}
 
 
 @row("the host's resolver answers SERVFAIL")
-def _():
+def _() -> Observation:
     return query(app, "broken.test").code
 
 
 @row("the host's resolver answers REFUSED")
-def _():
+def _() -> Observation:
     return query(app, "refused.test").code
 
 
 @row("60 outside records over plain UDP")
-def _():
+def _() -> Observation:
     return summary(query(app, "many-plain.known.test"))
 
 
 @row("60 outside records with EDNS or over TCP")
-def _():
-    ways = {"EDNS": ("many-edns.known.test", A, UDP, 4096), "TCP": ("many-tcp.known.test", A, TCP)}
-    return each(ways, lambda way: summary(query(app, *way)))
+def _() -> Observation:
+    responses = {
+        "EDNS": query(app, "many-edns.known.test", edns_size=4096),
+        "TCP": query(app, "many-tcp.known.test", kind=TCP),
+    }
+    return each(responses, summary)
 
 
 @row("addresses that `getaddrinfo` returns of 60")
-def _():
+def _() -> Observation:
     return len(app.resolve("many.known.test"))
 
 
 @row("an outside name on an internal network")
-def _():
-    return isolated.resolve("secret.known.test")
+def _() -> Observation:
+    return bool(isolated.resolve("secret.known.test"))
 
 
 @row("the host's resolver is asked from an internal network")
-def _():
+def _() -> Observation:
     query(isolated, "leak.known.test")
     return "leak.known.test" in resolver.asked
 
 
 @row("a dead first resolver delays every new name")
-def _():
-    outcome(stranger.resolve, "first.known.test")
+def _() -> Observation:
+    # This query lets the node find out that the resolver is dead.
+    with suppress(socket.gaierror):
+        stranger.resolve("first.known.test")
+
     for number in range(3):
         start = time.monotonic()
         stranger.resolve(f"later{number}.known.test")

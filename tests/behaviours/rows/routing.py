@@ -1,17 +1,19 @@
 """Tasks with NET_ADMIN: VPN clients, routers, and Docker in Docker."""
 
+import socket
 import time
+from contextlib import suppress
 
 import resolver
-from places import UDP, CommandFailed
+from places import UDP, CommandFailed, Task
 from scene import OWN_RESOLVER, app, gateway, outside, vpn
 from steps import ignore_icmp_outside
-from table import each, outcome, row
+from table import Observation, each, row
 
 REMOTE_SITE = "198.19.7.1"
 
 
-def reaches_site_behind(router, client):
+def reaches_site_behind(router: Task, client: Task) -> Observation:
     router.add("address", f"{REMOTE_SITE}/32 dev lo")
     try:
         client.add("route", f"{REMOTE_SITE} via {router.address}")
@@ -21,24 +23,24 @@ def reaches_site_behind(router, client):
 
 
 @row("a route through a task with the label `netd.gateway`")
-def _():
+def _() -> Observation:
     return reaches_site_behind(gateway, client=vpn)
 
 
 @row("a route through a task without that label")
-def _():
+def _() -> Observation:
     return reaches_site_behind(vpn, client=gateway)
 
 
 @row("a task sends from an address of the subnet that it has added itself")
-def _():
+def _() -> Observation:
     address = "10.77.1.201"
     vpn.add("address", f"{address}/32 dev eth0")
     return vpn.ask(app.address, source=(address, 0))
 
 
 @row("a download of 300 kB for an inner network with MTU 1500, from a server that ignores ICMP")
-def _():
+def _() -> Observation:
     # The task announces the segment size that a container inside it would announce.
     way_out = vpn.route_to(outside.address)
     vpn.add("route", f"{outside.address} via {way_out['gateway']} dev {way_out['dev']} onlink advmss 1460")
@@ -54,14 +56,15 @@ def _():
 
 
 @row("a query reaches the `--dns` server although the task's routes forbid it")
-def _():
+def _() -> Observation:
     vpn.add("route", f"unreachable {OWN_RESOLVER}")
-    outcome(vpn.resolve, "forbidden.known.test.")
+    with suppress(socket.gaierror):
+        vpn.resolve("forbidden.known.test.")
     return "forbidden.known.test" in resolver.asked
 
 
 @row("a query reaches a `--dns` server that only the task's routes lead to")
-def _():
+def _() -> Observation:
     vpn.add("address", f"{OWN_RESOLVER}/32 dev lo")
     server = vpn.bind(UDP, OWN_RESOLVER, 53)
     vpn.connect("127.0.0.11", 53, UDP).send(resolver.encode_query("tunnel.known.test", resolver.A))
@@ -69,7 +72,7 @@ def _():
 
 
 @row("a task's changes of its routes, rules and devices last")
-def _():
+def _() -> Observation:
     # These are not undone, so no later row uses the two tasks.
     vpn.shell("ip route del default; ip rule add priority 50 to 198.19.8.0/24 prohibit")
     gateway.shell("ip route replace default dev lo; ip link set eth0 mtu 1300")
@@ -80,6 +83,6 @@ def _():
         "deleted default route": not vpn.ip("route show default"),
         "own default route": gateway.route_to(outside.address)["dev"] == "lo",
         "rule": vpn.ip("rule show priority 50"),
-        "MTU": gateway.ip("link show eth0")[0]["mtu"] == 1300,
+        "MTU": gateway.link("eth0")["mtu"] == 1300,
     }
     return each(checks, bool)
