@@ -51,6 +51,9 @@ def read_differences() -> dict[str, Difference]:
         if paragraph.startswith(TABLE_HEAD):
             for line in paragraph.splitlines()[2:]:
                 title, swarm, netd, reason = (cell.strip() for cell in line.split("|")[1:-1])
+                if title in differences:
+                    raise ValueError(f"{title}: {PAGE} lists this twice")
+
                 by_path = re.fullmatch("eBPF: (.*); IPVS: (.*)", netd)
                 ebpf, ipvs = by_path.groups() if by_path else (netd, netd)
                 differences[title] = Difference(swarm, {"ebpf": ebpf, "ipvs": ipvs}, reason)

@@ -7,6 +7,7 @@
 import os
 import sys
 import time
+from collections.abc import Iterator
 
 import answers
 import scene
@@ -37,13 +38,16 @@ def record_swarm(part: str) -> list[str]:
     return answers.store_swarm(part, engine, observed)
 
 
-def compare_netd(runtime: scene.Runtime, data_path: str) -> list[str]:
+def compare_netd(runtime: scene.Runtime, data_path: str) -> Iterator[str]:
+    """Runs the rows on netd, and yields the faults."""
     swarm = {title: answer for part in scene.SERVICES for title, answer in answers.read_swarm(part).items()}
     differences = answers.read_differences()
-    faults = list(answers.faults_of_lists(ROWS, swarm, differences))
+    yield from answers.faults_of_lists(ROWS, swarm, differences)
+
     chosen = [row for row in ROWS if os.environ.get("NETD_LAB_BEHAVIOURS", "") in row.title]
     if not chosen:
-        return ["no row's title contains NETD_LAB_BEHAVIOURS"]
+        yield "no row's title contains NETD_LAB_BEHAVIOURS"
+        return
 
     scene.prepare_hosts(runtime)
     with CurrentRow.cleanup:
@@ -58,29 +62,37 @@ def compare_netd(runtime: scene.Runtime, data_path: str) -> list[str]:
         differing += answer != on_swarm
 
         if answer != expected and listed:
-            faults.append(f"{row.title}: netd answers '{answer}', but {answers.PAGE} says '{expected}'")
+            yield f"{row.title}: netd answers '{answer}', but {answers.PAGE} says '{expected}'"
         elif answer != expected:
-            faults.append(f"{row.title}: netd answers '{answer}', Swarm '{on_swarm}'; fix it, or list it in {answers.PAGE}")
+            yield f"{row.title}: netd answers '{answer}', Swarm '{on_swarm}'; fix it, or list it in {answers.PAGE}"
 
     print(f"{differing} of {len(chosen)} rows differ from Swarm on {data_path}")
-    return faults
 
 
-def main() -> None:
-    match sys.argv[1:]:
+def find_faults(arguments: list[str]) -> Iterator[str]:
+    match arguments:
         case ["swarm", parts]:
             scene.prepare_hosts(scene.Containers("/run/docker.sock"))
-            faults = [fault for part in parts.split(",") for fault in record_swarm(part)]
+            for part in parts.split(","):
+                yield from record_swarm(part)
         case ["containers", data_path]:
-            faults = compare_netd(scene.Containers("/run/netd/docker.sock"), data_path)
+            yield from compare_netd(scene.Containers("/run/netd/docker.sock"), data_path)
         case ["processes", data_path]:
-            faults = compare_netd(scene.Processes(), data_path)
+            yield from compare_netd(scene.Processes(), data_path)
         case _:
             sys.exit(__doc__)
 
-    for fault in faults:
-        print(f"FAILED: {fault}")
-    sys.exit(bool(faults))
+
+def main() -> None:
+    faults = []
+    try:
+        for fault in find_faults(sys.argv[1:]):
+            faults.append(fault)
+    finally:
+        # If the lab fails, the faults of the earlier rows may tell why.
+        for fault in faults:
+            print(f"FAILED: {fault}")
+    sys.exit(1 if faults else 0)
 
 
 if __name__ == "__main__":

@@ -16,6 +16,11 @@ from probe import DUAL_STACK_PORT, Call, CallResult, SocketAddress
 TCP = socket.SOCK_STREAM
 UDP = socket.SOCK_DGRAM
 
+# An emulated CPU needs minutes for a few containers.
+SETUP_SECONDS = 300
+REPORT_SECONDS = 20
+POLL_SECONDS = 0.3
+
 # A device, address, route, rule or neighbour, as `ip -json` prints it.
 IpObject = dict[str, Any]
 # The device, EtherType, packet type, hardware type and MAC. See packet(7).
@@ -54,28 +59,33 @@ class CurrentRow:
 
 
 def holds_within(seconds: float, condition: Callable[[], object]) -> bool:
+    """Polls a condition for a row's answer. A socket's error means "not yet", but a failure of the lab is raised."""
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
-        with suppress(OSError, LabError):
+        with suppress(OSError):
             if condition():
                 return True
-        time.sleep(0.3)
+        time.sleep(POLL_SECONDS)
     return False
 
 
 def wait_for(what: str, condition: Callable[[], object]) -> None:
-    # An emulated CPU needs minutes for a few containers.
-    for _ in range(15):
-        if holds_within(20, condition):
-            return
-        print(f"still waiting for {what}", flush=True)
+    """Polls a precondition, also while its probe is away. Raises LabError if it never holds, so no row passes."""
+    deadline = time.monotonic() + SETUP_SECONDS
+    next_report = time.monotonic() + REPORT_SECONDS
+    while time.monotonic() < deadline:
+        try:
+            if condition():
+                return
+            reason = "the condition is false"
+        except (OSError, LabError) as error:
+            reason = repr(error)
 
-    # This try lets its error out.
-    try:
-        if not condition():
-            raise LabError(f"waited in vain for {what}")
-    except OSError as error:
-        raise LabError(f"waited in vain for {what}") from error
+        if time.monotonic() > next_report:
+            print(f"still waiting for {what}: {reason}", flush=True)
+            next_report += REPORT_SECONDS
+        time.sleep(POLL_SECONDS)
+    raise LabError(f"waited in vain for {what}: {reason}")
 
 
 def family_of(address: str) -> socket.AddressFamily:

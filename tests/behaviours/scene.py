@@ -6,7 +6,7 @@ from pathlib import Path
 
 import probe
 import resolver
-from places import Host, Network, Task, holds_within, wait_for
+from places import Host, LabError, Network, Task, wait_for
 
 n1 = Host("n1", "198.18.0.11")
 n2 = Host("n2", "198.18.0.12")
@@ -139,25 +139,39 @@ def prepare_hosts(chosen_runtime: Runtime) -> None:
         runtime.prepare(node)
 
 
+def create_network(network: Network) -> None:
+    ipv6 = f"--ipv6 --subnet {network.subnet6}" if network.subnet6 else ""
+    runtime.create_network(f"{network.name} --subnet {network.subnet} {ipv6} {network.flags}")
+
+
+def create_service(task: Task) -> None:
+    flags = f"--constraint node.hostname=={task.node.name} --endpoint-mode {'vip' if task.has_vip else 'dnsrr'}"
+    # Docker's client sorts the networks, and netctl does not.
+    flags += "".join(f" --network {network.name}" for network in sorted(task.networks))
+    runtime.create_service(task.name, f"{flags} {task.flags}")
+
+
 def start_services(parts: list[str]) -> None:
+    # Some services belong to two parts.
     tasks = list(dict.fromkeys(task for part in parts for task in SERVICES[part]))
     for network in NETWORKS:
         if any(network in task.networks for task in tasks):
-            ipv6 = f"--ipv6 --subnet {network.subnet6}" if network.subnet6 else ""
-            runtime.create_network(f"{network.name} --subnet {network.subnet} {ipv6} {network.flags}")
+            create_network(network)
 
     for task in tasks:
-        flags = f"--constraint node.hostname=={task.node.name} --endpoint-mode {'vip' if task.has_vip else 'dnsrr'}"
-        # Docker's client sorts the networks, and netctl does not.
-        flags += "".join(f" --network {network.name}" for network in sorted(task.networks))
-        runtime.create_service(task.name, f"{flags} {task.flags}")
-
+        create_service(task)
     for task in tasks:
-        if not holds_within(30, task.instance):
-            print(n1.shell(f"{runtime.command} service ps {task.name}"), flush=True)
-            wait_for(f"the task of {task.name}", task.instance)
+        wait_until_running(task)
     for task in tasks:
         wait_until_served(task)
+
+
+def wait_until_running(task: Task) -> None:
+    try:
+        wait_for(f"the task of {task.name}", task.instance)
+    except LabError:
+        print(n1.shell(f"{runtime.command} service ps {task.name}"), flush=True)
+        raise
 
 
 def wait_until_served(task: Task) -> None:

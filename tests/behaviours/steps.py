@@ -1,14 +1,16 @@
 """Steps that rows of several subjects share."""
 
+import errno
 import socket
 import struct
 from contextlib import suppress
 from ipaddress import ip_address, ip_network
 
+import resolver
 import scene
-from places import UDP, Place, RemoteSocket, Reply, Task, family_of, holds_within
+from places import UDP, LabError, Place, RemoteSocket, Reply, Task, family_of, holds_within
 from probe import DUAL_STACK_PORT
-from scene import NETWORKS, far, far6, n1, n2, near, near6, outside
+from scene import NETWORKS, app, far, far6, n1, n2, near, near6, outside
 from table import tcp_and_udp
 
 # From linux/in.h. Python lacks these names.
@@ -30,6 +32,30 @@ PEERS6 = {"same node": near6, "other node": far6}
 
 def reaches(client: Place, address: str, port: int = DUAL_STACK_PORT) -> str:
     return tcp_and_udp(lambda kind: client.ask(address, port, kind))
+
+
+def reaches_task(client: Place, server: Task, address: str, port: int = DUAL_STACK_PORT) -> str:
+    """Like `reaches`, but `server` itself must reply. The hosts' probes answer on the same ports as a task's."""
+    return tcp_and_udp(lambda kind: client.ask(address, port, kind).instance == server.instance())
+
+
+def send_one_way(sender: RemoteSocket, receiver: RemoteSocket) -> bool:
+    """Sends a datagram to a bound socket. Raises TimeoutError if it does not arrive.
+
+    Rows about isolation need this, since a request also gets no answer if it arrives and only its reply is dropped.
+    """
+    sender.sendto(b"one way", receiver.getsockname())
+    return receiver.recv(100) == b"one way"
+
+
+def was_asked_outside(name: str) -> bool:
+    """Says whether a resolver outside the cluster has received a query for `name`."""
+    # A later query gives the earlier one time to arrive, and shows that queries are recorded.
+    control = f"after.{name}.known.test"
+    app.resolve(control)
+    if control not in resolver.asked:
+        raise LabError(f"the resolver has not recorded the query for {control}")
+    return name in resolver.asked
 
 
 def source_seen(client: Place, address: str, port: int = DUAL_STACK_PORT) -> str:
@@ -60,8 +86,11 @@ def ping(client: Place, address: str, size: int = 56) -> bool:
 
 def large_datagram(client: Place, address: str, port: int = DUAL_STACK_PORT) -> Reply:
     """Sends 8 kB, and repeats that once: the first datagram may only teach the sender the path's MTU."""
-    with suppress(OSError):
+    try:
         return client.connect(address, port, UDP).ask(8000)
+    except OSError as error:
+        if not isinstance(error, TimeoutError) and error.errno != errno.EMSGSIZE:
+            raise
     return client.connect(address, port, UDP).ask(8000)
 
 

@@ -23,6 +23,9 @@ class Row(NamedTuple):
 
 ROWS: list[Row] = []
 
+# From netdb.h.
+HOST_NOT_FOUND = 1
+
 NO_ANSWER = "no answer"
 ERRORS = {
     errno.ECONNREFUSED: "refused",
@@ -56,8 +59,8 @@ def outcome(observe: Observer) -> str:
         result = observe()
     except TimeoutError:
         return NO_ANSWER
-    except socket.herror:
-        return "unknown address"
+    except socket.herror as error:
+        return "unknown address" if error.errno == HOST_NOT_FOUND else str(error)
     except OSError as error:
         number = error.errno or 0
         return ERRORS.get(number) or errno.errorcode.get(number) or str(error)

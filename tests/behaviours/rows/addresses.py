@@ -1,10 +1,9 @@
 """Who reaches whom, and with which source address: tasks, hosts, host-mode ports and the outside."""
 
-from places import UDP, Place
-from probe import DUAL_STACK_PORT
+from places import UDP, Place, Task, wait_for
 from scene import DUAL_HOST_PORT, DUAL_HOST_PORT_OF_IPV4_SERVER, HOST_PORT, HOST_PORT_OF_IPV4_SERVER
 from scene import app, app6, back, far, isolated, n1, n2, near, outside, stranger
-from steps import PEERS, PEERS6, reaches, source_seen
+from steps import PEERS, PEERS6, reaches, send_one_way, source_seen
 from table import Observation, Observer, each, ipv6_row, row
 
 
@@ -52,42 +51,50 @@ def _() -> Observation:
     return app.ask(outside.address6, kind=UDP)
 
 
-def is_reachable(place: Place, address: str) -> Observation:
-    """For rows about isolation, in which the error depends on the routers beyond the node."""
-    client = place.socket(UDP)
-    client.settimeout(1)
+def is_reachable(client: Place, task: Task, address: str) -> bool:
+    """Says whether a datagram arrives at a task's address. The error would depend on the routers beyond the node."""
+    sender = client.socket(UDP)
+    receiver = task.bind(UDP, address)
+    receiver.settimeout(1)
     try:
-        client.connect((address, DUAL_STACK_PORT))
-        return client.ask()
+        return send_one_way(sender, receiver)
     except OSError:
         return False
 
 
 @row("a task reaches a task of another network")
 def _() -> Observation:
-    addresses = {"same node": stranger.address, "other node": far.address_in(back.subnet)}
-    return each(addresses, lambda address: is_reachable(app, address))
+    peers = {"same node": stranger, "other node": far}
+    return each(peers, lambda peer: is_reachable(app, peer, peer.address_in(back.subnet)))
 
 
 @row("a host reaches a task's overlay address")
 def _() -> Observation:
-    return each(PEERS, lambda peer: is_reachable(n1, peer.address))
+    return each(PEERS, lambda peer: is_reachable(n1, peer, peer.address))
 
 
 @row("an outside machine with a route reaches a task's overlay address")
 def _() -> Observation:
     outside.add("route", f"{app.address} via {n1.address}")
-    return is_reachable(outside, app.address)
+    return is_reachable(outside, app, app.address)
 
 
 @row("a task on an internal network connects to its host or the outside")
 def _() -> Observation:
-    return each({"host": n1, "outside": outside}, lambda peer: reaches(isolated, peer.address))
+    def try_to_reach(peer: Place) -> str:
+        attempts: dict[str, Observer] = {
+            "TCP": lambda: isolated.ask(peer.address),
+            "UDP": lambda: send_one_way(isolated.socket(UDP), peer.bind(UDP, peer.address)),
+        }
+        return each(attempts, lambda attempt: attempt())
+
+    return each({"host": n1, "outside": outside}, try_to_reach)
 
 
 @row("a task reaches a link-local server beyond its host")
 def _() -> Observation:
     outside.add("address", "169.254.77.1/32 dev lo")
+    wait_for("the host to reach the server", lambda: n1.ask("169.254.77.1"))
     return app.ask("169.254.77.1")
 
 
@@ -170,5 +177,6 @@ def _() -> Observation:
 
 @row("a client of a host-mode port that the host's `FORWARD` chain drops")
 def _() -> Observation:
+    wait_for("the port to answer without the rule", lambda: outside.ask(n1.address, HOST_PORT))
     n1.insert_rule(f"FORWARD -s {outside.address} -j DROP")
     return outside.ask(n1.address, HOST_PORT)

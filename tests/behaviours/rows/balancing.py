@@ -5,7 +5,7 @@ from ipaddress import ip_address, ip_network
 from places import TCP, UDP, Place, Reply, Task
 from probe import DUAL_STACK_PORT, IPV4_PORT, SocketAddress
 from scene import INGRESS_PORT, INGRESS_PORT_OF_PAIR, SECOND_INGRESS_PORT, app, far, front, n1, n2, outside, web
-from steps import CLOSED_PORT, ignore_icmp_outside, large_datagram, ping, reaches, source_seen
+from steps import CLOSED_PORT, ignore_icmp_outside, large_datagram, ping, reaches, reaches_task, source_seen
 from table import Observation, balanced_row, each, tcp_and_udp
 
 # Seen from the task of `web`.
@@ -46,7 +46,7 @@ def _() -> Observation:
 
 @balanced_row("a VIP leads to a port that is not published")
 def _() -> Observation:
-    return each(CLIENTS, lambda client: reaches(client, vip(), IPV4_PORT))
+    return each(CLIENTS, lambda client: reaches_task(client, web, vip(), IPV4_PORT))
 
 
 @balanced_row("a VIP answers on the published port's number")
@@ -78,7 +78,8 @@ def _() -> Observation:
 
 @balanced_row("a task reaches its own VIP on each of two networks")
 def _() -> Observation:
-    return each({"first": "web.back", "second": "web.front"}, lambda name: reaches(web, web.resolve(name)[0]))
+    names = {"first": "web.back", "second": "web.front"}
+    return each(names, lambda name: reaches_task(web, web, web.resolve(name)[0]))
 
 
 @balanced_row("replicas that 30 connections reach, of two")

@@ -1,7 +1,9 @@
 """What clients notice when networks and services change."""
 
+import socket
+
 import scene
-from places import UDP, holds_within, wait_for
+from places import UDP, Network, Task, holds_within, wait_for
 from probe import DUAL_STACK_PORT
 from scene import HOST_PORT, INGRESS_PORT, INGRESS_PORT_OF_PAIR, app, n1, n2, near, outside, web
 from steps import SETTLING_SECONDS, kept_sockets_reach_new_task
@@ -16,7 +18,14 @@ def _() -> Observation:
     n1.insert_rule(rule, table="nat")
     before = app.ask(outside.address)
 
-    scene.runtime.create_network("later --subnet 10.77.5.0/24")
+    # A node need not write a network's rules until it has a task of that network.
+    network = Network("later", "10.77.5.0/24")
+    task = Task("latecomer", n1, [network])
+    scene.create_network(network)
+    scene.create_service(task)
+    scene.wait_until_running(task)
+    wait_for("the new task to reach the outside", lambda: task.ask(outside.address))
+
     return each({"before": before, "after": app.ask(outside.address)}, lambda reply: reply.client == address)
 
 
@@ -32,7 +41,16 @@ def _() -> Observation:
     client.ask()
     scene.runtime.unpublish_udp(near, HOST_PORT)
     wait_for("the port to close", lambda: outcome(lambda: outside.ask(n1.address, HOST_PORT, UDP)) != "yes")
-    return not holds_within(SETTLING_SECONDS, lambda: outcome(client.ask) != "yes")
+
+    # The update may replace the task, and in that gap nobody is served. The TCP port shows that a task runs again.
+    scene.wait_until_served(near)
+    near.forget_addresses()
+
+    def is_cut_off() -> bool:
+        return all(outcome(client.ask) != "yes" for _ in range(3))
+
+    client.settimeout(1)
+    return not holds_within(SETTLING_SECONDS, is_cut_off)
 
 
 @balanced_row("a UDP socket to a VIP or an ingress port reaches the new task after an update")
@@ -59,7 +77,9 @@ def scale_pair(replicas: int) -> None:
 def count_addresses_of_pair() -> int:
     try:
         return len(app.resolve("tasks.pair"))
-    except OSError:
+    except socket.gaierror as error:
+        if error.errno not in (socket.EAI_NONAME, socket.EAI_NODATA):
+            raise
         return 0
 
 

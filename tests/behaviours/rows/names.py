@@ -8,6 +8,7 @@ import resolver
 from places import TCP, UDP, Task
 from resolver import AAAA, MX, SRV, TXT, A, Response
 from scene import OWN_RESOLVER, app, app6, far, far6, isolated, near, stranger, vpn
+from steps import was_asked_outside
 from table import Observation, each, ipv6_row, row, tcp_and_udp
 
 
@@ -118,7 +119,7 @@ def _() -> Observation:
 @row("the host's resolver is asked for a service on another network")
 def _() -> Observation:
     query(app, "isolated")
-    return "isolated" in resolver.asked
+    return was_asked_outside("isolated")
 
 
 @row("an unknown name")
@@ -160,7 +161,7 @@ def _() -> Observation:
 @row("only the `--dns` server gets a query")
 def _() -> Observation:
     vpn.resolve("own.known.test")
-    return resolver.asked["own.known.test"] == {OWN_RESOLVER}
+    return resolver.asked.get("own.known.test") == {OWN_RESOLVER}
 
 
 @row("the host's resolver answers SERVFAIL")
@@ -200,7 +201,7 @@ def _() -> Observation:
 @row("the host's resolver is asked from an internal network")
 def _() -> Observation:
     query(isolated, "leak.known.test")
-    return "leak.known.test" in resolver.asked
+    return was_asked_outside("leak.known.test")
 
 
 @row("a dead first resolver delays every new name")

@@ -7,7 +7,7 @@ from contextlib import suppress
 import resolver
 from places import UDP, CommandFailed, Task
 from scene import OWN_RESOLVER, app, gateway, outside, vpn
-from steps import ignore_icmp_outside
+from steps import ignore_icmp_outside, send_one_way, was_asked_outside
 from table import Observation, each, row
 
 REMOTE_SITE = "198.19.7.1"
@@ -36,7 +36,7 @@ def _() -> Observation:
 def _() -> Observation:
     address = "10.77.1.201"
     vpn.add("address", f"{address}/32 dev eth0")
-    return vpn.ask(app.address, source=(address, 0))
+    return send_one_way(vpn.bind(UDP, address), app.bind(UDP, app.address))
 
 
 @row("a download of 300 kB for an inner network with MTU 1500, from a server that ignores ICMP")
@@ -60,7 +60,7 @@ def _() -> Observation:
     vpn.add("route", f"unreachable {OWN_RESOLVER}")
     with suppress(socket.gaierror):
         vpn.resolve("forbidden.known.test.")
-    return "forbidden.known.test" in resolver.asked
+    return was_asked_outside("forbidden.known.test")
 
 
 @row("a query reaches a `--dns` server that only the task's routes lead to")
@@ -82,7 +82,7 @@ def _() -> Observation:
     checks = {
         "deleted default route": not vpn.ip("route show default"),
         "own default route": gateway.route_to(outside.address)["dev"] == "lo",
-        "rule": vpn.ip("rule show priority 50"),
+        "rule": any(rule.get("dst") == "198.19.8.0" for rule in vpn.ip("rule show priority 50")),
         "MTU": gateway.link("eth0")["mtu"] == 1300,
     }
     return each(checks, bool)

@@ -103,7 +103,7 @@ def _() -> Observation:
 def _() -> Observation:
     def has_mac(peer: Task) -> bool:
         app.ask(peer.address)
-        macs = [device.get("address") for device in peer.ip("link")]
+        macs = [device["address"] for device in peer.ip("link") if "address" in device]
         return any(entry.get("lladdr") in macs for entry in app.ip(f"neighbour show {peer.address}"))
 
     return each(PEERS, has_mac)
