@@ -13,15 +13,15 @@ POOL = 50
 DIRECT_PER_SECOND = 17
 
 
-def connect(name):
+def connect(name: str) -> socket.socket:
     return socket.create_connection((socket.gethostbyname(name), 6379), timeout=10)
 
 
-def increment(sock):
+def increment(sock: socket.socket) -> int:
     sock.sendall(f"INCR {sys.argv[1]}\r\n".encode())
     reply = sock.recv(100)
     if not reply.startswith(b":"):
-        raise OSError(f"Redis replied {reply}")
+        raise OSError(f"Redis replied {reply!r}")
     return int(reply[1:])
 
 
@@ -31,7 +31,7 @@ with open("/proc/sys/net/ipv4/ip_local_port_range", "w") as ports:
 
 pool = [connect("redis") for _ in range(POOL)]
 pool_ports = {sock.getsockname()[1] for sock in pool}
-counts = collections.Counter()
+counts: collections.Counter[str] = collections.Counter()
 start = time.monotonic()
 
 while time.monotonic() < start + SECONDS:

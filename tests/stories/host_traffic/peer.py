@@ -14,17 +14,17 @@ import threading
 import time
 
 
-def segment_size(stream):
+def segment_size(stream: socket.socket) -> int:
     return stream.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG)
 
 
-def echo_stream(stream):
+def echo_stream(stream: socket.socket) -> None:
     with stream:
         stream.sendall(b"%5d" % segment_size(stream))
         stream.sendall(stream.makefile("rb").read())
 
 
-def echo_datagrams(server):
+def echo_datagrams(server: socket.socket) -> None:
     while True:
         # The ancillary data makes the answer leave from the address that was asked.
         text, destination, _, client = server.recvmsg(100, 100)
@@ -32,7 +32,7 @@ def echo_datagrams(server):
         server.sendmsg([text], destination, 0, client)
 
 
-def serve(port):
+def serve(port: int) -> None:
     datagrams = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
     datagrams.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
     datagrams.bind(("::", port))
@@ -44,7 +44,7 @@ def serve(port):
         threading.Thread(target=echo_stream, args=[listener.accept()[0]]).start()
 
 
-def call(verb, source, to, port, argument=""):
+def call(verb: str, source: str, to: str, port: str, argument: str = "") -> None:
     is_udp = verb in ("udp", "send")
     client = socket.socket(socket.AF_INET6 if ":" in to else socket.AF_INET, socket.SOCK_DGRAM if is_udp else socket.SOCK_STREAM)
     client.settimeout(10)

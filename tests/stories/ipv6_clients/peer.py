@@ -6,34 +6,39 @@ hold ADDRESS:PORT          uses one connection at each SIGUSR1
 repeat ADDRESS:PORT        keeps one UDP socket, and prints each change of the result
 """
 import contextlib, os, signal, socket, sys, threading, time
+from collections.abc import Callable
+
+Address = tuple[str, int]
+# Sends data on a connected socket, and returns the answer.
+Exchange = Callable[[socket.socket, bytes], bytes]
 
 HEADER = 40
 SO_NO_CHECK = 11
 TIMEOUT = float(os.environ.get("TIMEOUT", 10))
 
 
-def open_socket(text, kind):
+def open_socket(text: str, kind: int) -> tuple[socket.socket, Address]:
     address, port = text.rsplit(":", 1)
     return socket.socket(socket.AF_INET6 if "[" in address else socket.AF_INET, kind), (address.strip("[]"), int(port))
 
 
-def start(work, *arguments):
+def start(work: Callable[..., None], *arguments: object) -> None:
     threading.Thread(target=work, args=arguments, daemon=True).start()
 
 
-def echo_stream(connection, peer):
+def echo_stream(connection: socket.socket, peer: Address) -> None:
     with connection, contextlib.suppress(ConnectionError):
         connection.sendall(peer[0].encode().ljust(HEADER))
         while data := connection.recv(1 << 16):
             connection.sendall(data)
 
 
-def accept(listener):
+def accept(listener: socket.socket) -> None:
     while True:
         start(echo_stream, *listener.accept())
 
 
-def echo_datagrams(server):
+def echo_datagrams(server: socket.socket) -> None:
     while True:
         data, peer = server.recvfrom(1 << 16)
         # IPv6 needs the checksum that small answers lack.
@@ -41,7 +46,7 @@ def echo_datagrams(server):
         server.sendto(peer[0].encode().ljust(HEADER) + data, peer)
 
 
-def serve(*places):
+def serve(*places: str) -> None:
     for place in places:
         for kind, work in (socket.SOCK_DGRAM, echo_datagrams), (socket.SOCK_STREAM, accept):
             server, address = open_socket(place, kind)
@@ -53,12 +58,12 @@ def serve(*places):
     signal.pause()
 
 
-def exchange_stream(client, data):
+def exchange_stream(client: socket.socket, data: bytes) -> bytes:
     start(client.sendall, data)
     return client.makefile("rb").read(HEADER + len(data))
 
 
-def exchange_datagram(client, data):
+def exchange_datagram(client: socket.socket, data: bytes) -> bytes:
     """Repeats the datagram, since the first ones may only teach each side the path's MTU."""
     client.settimeout(0.25)
     for _ in range(int(TIMEOUT * 4)):
@@ -72,7 +77,7 @@ def exchange_datagram(client, data):
     raise TimeoutError
 
 
-def describe(client, address, exchange, data):
+def describe(client: socket.socket, address: Address, exchange: Exchange, data: bytes) -> str:
     try:
         client.settimeout(TIMEOUT)
         client.connect(address)
@@ -84,13 +89,13 @@ def describe(client, address, exchange, data):
         return "silent"
 
 
-def ask(size, *places):
+def ask(size: str, *places: str) -> None:
     for place in places:
         print(describe(*open_socket(place, socket.SOCK_STREAM), exchange_stream, os.urandom(int(size) * 100)))
         print(describe(*open_socket(place, socket.SOCK_DGRAM), exchange_datagram, os.urandom(int(size))))
 
 
-def hold(place):
+def hold(place: str) -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
     client, address = open_socket(place, socket.SOCK_STREAM)
     client.connect(address)
@@ -102,7 +107,7 @@ def hold(place):
         signal.sigwait([signal.SIGUSR1])
 
 
-def repeat(place):
+def repeat(place: str) -> None:
     client, address = open_socket(place, socket.SOCK_DGRAM)
     last = None
     for _ in range(600):
@@ -113,4 +118,5 @@ def repeat(place):
         time.sleep(0.3)
 
 
-{"serve": serve, "ask": ask, "hold": hold, "repeat": repeat}[sys.argv[1]](*sys.argv[2:])
+COMMANDS: dict[str, Callable[..., None]] = {"serve": serve, "ask": ask, "hold": hold, "repeat": repeat}
+COMMANDS[sys.argv[1]](*sys.argv[2:])

@@ -6,9 +6,11 @@ import socket
 import struct
 import sys
 import time
+from collections.abc import Callable
 
 PORT = 5353
 GROUPS = ["224.0.0.251", "233.252.0.1", "ff02::fb", "ff05::db8:0:1"]
+ALL_NODES = socket.inet_pton(socket.AF_INET6, "ff02::1")
 IP_RECVTTL = 12
 IP_MTU = 14
 IP_FREEBIND = 15
@@ -17,7 +19,7 @@ ETH_P_ALL = 3
 TIMEOUT = 20
 
 
-def open_socket(address, ttl=1):
+def open_socket(address: str, ttl: int = 1) -> socket.socket:
     if ":" in address:
         udp = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
         udp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
@@ -32,17 +34,17 @@ def open_socket(address, ttl=1):
     return udp
 
 
-def broadcast_address():
+def broadcast_address() -> str:
     request = struct.pack("40s", b"eth0")
     return socket.inet_ntoa(fcntl.ioctl(open_socket(""), SIOCGIFBRDADDR, request)[20:24])
 
 
-def link_local(address):
+def link_local(address: str) -> bytes:
     octets = socket.inet_aton(address)
     return bytes.fromhex("fe80000000000000006e") + octets[:1] + b"\xff\xfe" + octets[1:]
 
 
-def listen(name, log):
+def listen(name: str, log_path: str) -> None:
     """Logs and answers each question that arrives intact, and logs each frame of `craft`."""
     v4 = open_socket("0.0.0.0", 64)
     v6 = open_socket("::")
@@ -57,7 +59,7 @@ def listen(name, log):
                 request = socket.inet_aton(group) + struct.pack("4xi", index)
                 v4.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, request)
     frames = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(ETH_P_ALL))
-    log = open(log, "a", buffering=1)
+    log = open(log_path, "a", buffering=1)
     print("ready", flush=True)
 
     while True:
@@ -73,7 +75,7 @@ def listen(name, log):
                 ready.sendto(name.encode().ljust(len(data)), sender)
 
 
-def ask(step, marker, *names):
+def ask(step: str, marker: str, *names: str) -> None:
     """Sends 12 questions, two to each kind of group, and waits until all of `names` have answered each."""
     for group in GROUPS + ["255.255.255.255", broadcast_address()]:
         for ttl, size in [(1, 100), (255, 4000)]:
@@ -88,24 +90,24 @@ def ask(step, marker, *names):
                     sys.exit(f"{missing} did not answer {size} bytes to {group}")
 
 
-def craft(own, neighbour, foreign):
+def craft(own: str, neighbour: str, foreign: str) -> None:
     """Sends frames that must reach nobody, and then two that must reach the whole network."""
     frames = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM)
 
-    def send_v4(what, source, protocol, header):
+    def send_v4(what: bytes, source: str, protocol: int, header: bytes) -> None:
         body = header + b"crafted:" + what
         ip = struct.pack("!BxH4xBB2x", 0x45, 20 + len(body), 1, protocol) + socket.inet_aton(source) + b"\xff" * 4
         frames.sendto(ip + body, ("eth0", 0x0800, 0, 0, b"\xff" * 6))
 
-    def send_v6(what, source, protocol, header, to=socket.inet_pton(socket.AF_INET6, "ff02::1")):
+    def send_v6(what: bytes, source: str, protocol: int, header: bytes, to: bytes = ALL_NODES) -> None:
         body = header + b"crafted:" + what
         ip = struct.pack("!B3xHBB", 0x60, len(body), protocol, 255) + link_local(source) + to
         frames.sendto(ip + body, ("eth0", 0x86DD, 0, 0, bytes.fromhex("333300000001")))
 
-    def udp(port):
+    def udp(port: int) -> bytes:
         return struct.pack("!HH4x", 9, port)
 
-    def eight_bytes(first):
+    def eight_bytes(first: int) -> bytes:
         return struct.pack("B7x", first)
 
     for source in [neighbour, foreign, "0.0.0.0", "198.18.9.9"]:
@@ -125,14 +127,14 @@ def craft(own, neighbour, foreign):
     send_v6(b"honest", own, 17, udp(9))
 
 
-def announce(peer):
+def announce(peer: str) -> None:
     """Sends from the served port to a group, or to a single peer."""
     udp = socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_UDP)
     text = b"hello" if peer in GROUPS else b"question answer-without-a-rule 0 0 -"
     udp.sendto(struct.pack("!HHH2x", PORT, PORT, 8 + len(text)) + text, (peer, 0))
 
 
-def pose(task, node):
+def pose(task: str, node: str) -> None:
     """Sends to a node's published port, first from a task's link-local address and then from its own."""
     forger = open_socket(node)
     forger.setsockopt(socket.IPPROTO_IP, IP_FREEBIND, 1)
@@ -141,7 +143,7 @@ def pose(task, node):
     open_socket(node).sendto(b"crafted:honest", (node, PORT))
 
 
-def flood(count):
+def flood(count: str) -> None:
     """Sends so many packets, and prints how many seconds it took. As fragments they are fast on a slow machine too."""
     fragments = 40
     udp = open_socket(GROUPS[1])
@@ -153,5 +155,12 @@ def flood(count):
     print(time.monotonic() - start)
 
 
-COMMANDS = {"listen": listen, "ask": ask, "craft": craft, "announce": announce, "pose": pose, "flood": flood}
+COMMANDS: dict[str, Callable[..., None]] = {
+    "listen": listen,
+    "ask": ask,
+    "craft": craft,
+    "announce": announce,
+    "pose": pose,
+    "flood": flood,
+}
 COMMANDS[sys.argv[1]](*sys.argv[2:])
