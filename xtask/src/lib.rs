@@ -17,6 +17,7 @@ pub mod old_release;
 pub mod package;
 pub mod packages;
 mod process;
+pub mod python;
 mod qemu;
 pub mod released_types;
 mod shipped;

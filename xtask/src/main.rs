@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use xtask::{bench, demo, deny, ebpf, engines, fuzz, package, packages, released_types, sim, storm, test, ui};
+use xtask::{bench, demo, deny, ebpf, engines, fuzz, package, packages, python, released_types, sim, storm, test, ui};
 
 #[derive(Parser)]
 #[command(name = "cargo xtask", about = "Builds, shows, tests and measures netd")]
@@ -34,6 +34,8 @@ enum Verb {
     },
     /// Check the licences and bans of the dependencies.
     Deny,
+    /// Lint the Python of the tests and examples, and check its types.
+    Python,
     /// Check that Rust programs of each release still compile.
     ReleasedTypes(released_types::Args),
     /// Build the .deb, the .rpm and the tarball.
@@ -56,6 +58,7 @@ fn main() -> ExitCode {
         Verb::Fuzz(args) => fuzz::run(&args),
         Verb::Ebpf { check } => ebpf::run(check),
         Verb::Deny => deny::run(),
+        Verb::Python => python::run(),
         Verb::ReleasedTypes(args) => released_types::run(&args),
         Verb::Package(args) => package::run(&args),
         Verb::Packages { docker } => install(docker),

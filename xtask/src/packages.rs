@@ -205,6 +205,20 @@ pub const PACKAGING: &[Package] = &[
     },
 ];
 
+/// Packages for `cargo xtask python`.
+pub const PYTHON_CHECKS: &[Package] = &[
+    Package {
+        name: "pyflakes3",
+        program: "pyflakes3",
+        purpose: "linting Python",
+    },
+    Package {
+        name: "mypy",
+        program: "mypy",
+        purpose: "checking Python's types",
+    },
+];
+
 /// Packages that build for arm64 on another machine.
 pub const CROSS_ARM64: &[Package] = &[
     Package {
