@@ -12,7 +12,8 @@ pub(super) fn stay_closed_for_the_uplink(lab: &Lab) -> Result<()> {
         return Ok(());
     }
 
-    n2.sh("nft 'add table inet other; add chain inet other forward { type filter hook forward priority 0; policy drop; }'")?.ok()?;
+    let chain = "add chain inet other forward { type filter hook forward priority 0; policy drop; }";
+    n2.script(r#"nft add table inet other; nft "$1""#, &[chain])?;
     let mut rules = String::new();
     eventually("netd's accepting rules", LIMIT, || {
         rules = n2.sh("nft list table inet other")?.ok()?.stdout;
