@@ -8,6 +8,8 @@ use core::ops::Range;
 /// The preferred ports of moved flows, in host byte order. They lie below Linux's ephemeral range, so that they take
 /// no port from the client's later flows.
 pub const MOVED_PORTS: Range<u16> = 1024..32_768;
+/// The same for flows from a privileged port, which a backend may require.
+const MOVED_PRIVILEGED_PORTS: Range<u16> = 512..1024;
 
 /// Flag of a [`RevVal`](crate::RevVal): the flow goes straight to its task, and only its client port is translated.
 pub const REV_DIRECT: u16 = 0x800;
@@ -16,11 +18,6 @@ pub const REV_DIRECT: u16 = 0x800;
 pub const MAX_DESTINATIONS: usize = 524_288;
 /// Cells of the flow program's arrays `watched` and `has_moved`.
 pub const ADDRESS_CELLS: usize = 1 << 14;
-
-/// The cell of the array `port_timeouts` with the seconds for which IPVS may remember a closed TCP connection.
-pub const CLOSED_TCP_CELL: u32 = 0;
-/// The same for an idle UDP flow.
-pub const IDLE_UDP_CELL: u32 = 1;
 
 /// Value of the map `destinations`: where the flows to an address, or to one of its ports, can end.
 ///
@@ -33,7 +30,9 @@ pub struct Destination {
     /// The port at the task, or 0 if it stays unchanged.
     pub target: u16,
     /// 1 if the address is a task's own, else 0.
-    pub is_task: u16,
+    pub is_task: u8,
+    /// 1 if some tasks have another target, as during an update. No claim covers these, so each new flow moves.
+    pub has_other_targets: u8,
 }
 
 const _: () = assert!(size_of::<Destination>() == 8);
@@ -57,8 +56,17 @@ pub const fn hash_address(address: &[u32; 4], word: u32) -> u32 {
 /// to one destination do not compete.
 #[inline(always)]
 pub const fn preferred_port(own_port: u16, salt: u32) -> u16 {
-    let first = MOVED_PORTS.start as u32;
-    let count = MOVED_PORTS.end as u32 - first;
+    if u16::from_be(own_port) < MOVED_PRIVILEGED_PORTS.end {
+        shift_into(MOVED_PRIVILEGED_PORTS, own_port, salt)
+    } else {
+        shift_into(MOVED_PORTS, own_port, salt)
+    }
+}
+
+#[inline(always)]
+const fn shift_into(ports: Range<u16>, own_port: u16, salt: u32) -> u16 {
+    let first = ports.start as u32;
+    let count = ports.end as u32 - first;
     let distance = 1 + salt % (count - 1);
     let position = (u16::from_be(own_port) as u32 + count - first + distance) % count;
     ((first + position) as u16).to_be()
@@ -81,7 +89,12 @@ mod tests {
             let mut is_taken = [false; MOVED_PORTS.end as usize];
             for own in 0..=u16::MAX {
                 let moved = u16::from_be(preferred_port(own.to_be(), salt));
-                assert!(moved != own && MOVED_PORTS.contains(&moved), "{own} moves to {moved}");
+                let expected = if own < 1024 {
+                    MOVED_PRIVILEGED_PORTS
+                } else {
+                    MOVED_PORTS
+                };
+                assert!(moved != own && expected.contains(&moved), "{own} moves to {moved}");
                 if (32_768..61_000).contains(&own) {
                     assert!(!core::mem::replace(&mut is_taken[usize::from(moved)], true));
                 }

@@ -27,6 +27,7 @@ pub mod nat64;
 pub mod options;
 pub mod policy;
 pub mod port_ranges;
+pub mod port_tables;
 pub mod probe_cookie;
 pub mod sockets;
 pub mod underlay;

@@ -61,14 +61,20 @@ impl<'a> Entries<'a> {
 
     /// Calls `visit` with each key and value. May miss entries that are added or deleted meanwhile, but never
     /// sees a torn one.
-    pub(super) fn read(self, mut visit: impl FnMut(&[u8], &[u8])) -> io::Result<()> {
+    pub(super) fn read(self, visit: impl FnMut(&[u8], &[u8])) -> io::Result<()> {
+        self.read_from(0, visit)
+    }
+
+    /// Like [`Entries::read`]. `first_bucket` must be 0 unless the map is a hash.
+    fn read_from(self, first_bucket: u32, mut visit: impl FnMut(&[u8], &[u8])) -> io::Result<()> {
         let mut size = BATCH_SIZE;
         let mut keys = vec![0; size * self.key];
         let mut values = vec![0; size * self.value];
         // The cursor is the kernel's: a bucket number for hashes, a key for others.
-        let mut cursor = [0u64; 32];
+        let mut cursor = [0u32; 64];
+        cursor[0] = first_bucket;
         let mut next = cursor;
-        let mut is_first_batch = true;
+        let mut is_first_batch = first_bucket == 0;
 
         loop {
             let mut attr = BatchAttr {
@@ -192,8 +198,17 @@ impl<'a> Entries<'a> {
 }
 
 /// [`Entries::read`] with types.
-pub(super) fn read_all<K: Plain, V: Plain>(map: BorrowedFd<'_>, mut visit: impl FnMut(K, V)) -> io::Result<()> {
-    Entries::of::<K, V>(map).read(|key, value| {
+pub(super) fn read_all<K: Plain, V: Plain>(map: BorrowedFd<'_>, visit: impl FnMut(K, V)) -> io::Result<()> {
+    read_from_bucket(map, 0, visit)
+}
+
+/// Like [`read_all`], but skips the buckets of a hash map that come before `first_bucket`.
+pub(super) fn read_from_bucket<K: Plain, V: Plain>(
+    map: BorrowedFd<'_>,
+    first_bucket: u32,
+    mut visit: impl FnMut(K, V),
+) -> io::Result<()> {
+    Entries::of::<K, V>(map).read_from(first_bucket, |key, value| {
         // SAFETY: the slices have the sizes of the types, and any bytes are a valid `Plain`.
         unsafe {
             visit(

@@ -8,8 +8,9 @@ use std::{
 
 use ebpf_abi::{
     Addr,
-    client_ports::{CLOSED_TCP_CELL, Destination, IDLE_UDP_CELL, address_cell},
+    client_ports::{Destination, address_cell},
     ipvs::TargetKey,
+    port_tables::{CLOSED_TCP_CELL, IDLE_UDP_CELL},
 };
 use mesh::ipvs::{DestinationKey, Destinations, Lowered};
 

@@ -30,6 +30,7 @@ use super::{
     ipvs_destinations::{self, DestinationMaps, address_words},
     multicast::{self, GroupMaps},
     pinned_program::PinnedProgram,
+    port_tables::{self, PortTables},
     sys::{self, Plain},
 };
 use crate::rtnl::tc::FLOW_PROGRAM;
@@ -57,10 +58,7 @@ static PINNED: PinnedProgram = PinnedProgram {
         ipvs_destinations::DESTINATIONS,
         ipvs_destinations::WATCHED,
         ipvs_destinations::TIMEOUTS,
-        "open_ports",
-        "moved_ports",
-        "recent_ports",
-        "datagram_ports",
+        port_tables::TABLES,
         PORT_DROPS,
         "has_moved",
         multicast::NETWORKS,
@@ -106,7 +104,10 @@ pub struct FlowProgram {
 impl FlowProgram {
     /// Adopts or creates the pins in `dir`.
     pub fn open(dir: &Path) -> Result<FlowProgram, BpfError> {
-        let program = PINNED.open(dir, || write_factors(dir))?;
+        let program = PINNED.open(dir, || {
+            open_port_tables(dir)?.create_missing()?;
+            write_factors(dir)
+        })?;
         Ok(FlowProgram {
             id: sys::program_id(program.as_fd()).map_err(|e| bpffs::path_error("examine the program in", dir, e))?,
             _program: program,
@@ -251,6 +252,19 @@ fn write_factors(dir: &Path) -> Result<(), BpfError> {
     let (cells, factors): (Vec<u32>, Vec<u32>) = (0..).zip(ebpf_abi::crc32c::factors()).take(CRC_FACTORS).unzip();
     let (_, written) = batch::update_all(PINNED.map(dir, FACTORS)?.as_fd(), &cells, &factors);
     written.map_err(map_error(FACTORS, "write"))
+}
+
+/// Opens the port tables of the flow program in `dir`. Returns `None` if that is not loaded.
+pub fn find_port_tables(dir: &Path) -> Result<Option<PortTables>, BpfError> {
+    let exists = PINNED.map_pin(dir, port_tables::TABLES).exists();
+    exists.then(|| open_port_tables(dir)).transpose()
+}
+
+fn open_port_tables(dir: &Path) -> Result<PortTables, BpfError> {
+    Ok(PortTables {
+        tables: PINNED.map(dir, port_tables::TABLES)?,
+        timeouts: PINNED.map(dir, ipvs_destinations::TIMEOUTS)?,
+    })
 }
 
 /// Like [`multicast::read_rate_drops`], for the flow program's pins in `dir`.

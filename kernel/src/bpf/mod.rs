@@ -30,6 +30,7 @@ pub mod nat64;
 mod object;
 mod pinned_program;
 pub mod policy;
+pub mod port_tables;
 pub mod probe;
 pub mod socket_events;
 mod stale_flows;

@@ -22,6 +22,7 @@ use std::{
 };
 
 // Commands of `enum bpf_cmd`, without the prefix `BPF_`.
+pub(super) const MAP_CREATE: libc::c_int = 0;
 pub(super) const MAP_LOOKUP_ELEM: libc::c_int = 1;
 pub(super) const MAP_UPDATE_ELEM: libc::c_int = 2;
 const MAP_DELETE_ELEM: libc::c_int = 3;
@@ -29,6 +30,7 @@ const PROG_LOAD: libc::c_int = 5;
 const OBJ_PIN: libc::c_int = 6;
 const OBJ_GET: libc::c_int = 7;
 pub(super) const PROG_TEST_RUN: libc::c_int = 10;
+const MAP_GET_FD_BY_ID: libc::c_int = 14;
 const OBJ_GET_INFO_BY_FD: libc::c_int = 15;
 const LINK_CREATE: libc::c_int = 28;
 const LINK_UPDATE: libc::c_int = 29;
@@ -77,6 +79,7 @@ plain!(
     ebpf_abi::policy::Range,
     ebpf_abi::policy::RangeKey,
     ebpf_abi::policy::RuleKey,
+    ebpf_abi::port_tables::PortEntry,
     ebpf_abi::NodeCfg,
     ebpf_abi::SvcKey,
     ebpf_abi::SvcVal,
@@ -136,7 +139,7 @@ pub(super) unsafe fn bpf<T>(cmd: libc::c_int, attr: &mut T) -> io::Result<libc::
 ///
 /// # Safety
 /// As for [`bpf`]. In addition, `cmd` must be a command that returns a new descriptor.
-unsafe fn bpf_open<T>(cmd: libc::c_int, attr: &mut T) -> io::Result<OwnedFd> {
+pub(super) unsafe fn bpf_open<T>(cmd: libc::c_int, attr: &mut T) -> io::Result<OwnedFd> {
     // SAFETY: the caller guarantees that the addresses inside `attr` are valid.
     let fd = unsafe { bpf(cmd, attr) }?;
     // SAFETY: the command has succeeded, so the descriptor is open and has no other owner.
@@ -327,6 +330,16 @@ pub(super) fn shape(fd: BorrowedFd<'_>) -> io::Result<Shape> {
         value,
         entries,
     })
+}
+
+pub(super) fn create_map(shape: Shape) -> io::Result<OwnedFd> {
+    // SAFETY: the attributes hold no address. The command returns a new descriptor.
+    unsafe { bpf_open(MAP_CREATE, &mut [shape.kind, shape.key, shape.value, shape.entries]) }
+}
+
+pub(super) fn open_map_by_id(id: u32) -> io::Result<OwnedFd> {
+    // SAFETY: the attributes hold no address. The command returns a new descriptor.
+    unsafe { bpf_open(MAP_GET_FD_BY_ID, &mut [id, 0, 0]) }
 }
 
 /// Id of an open program (`struct bpf_prog_info`).

@@ -33,6 +33,7 @@ mod outcome;
 mod pass;
 mod pass_inputs;
 mod pass_loop;
+mod port_table_growth;
 mod problem_names;
 mod released_addresses;
 mod reserved_ports;

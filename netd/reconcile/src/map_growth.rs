@@ -31,14 +31,8 @@ pub(crate) struct MapGrowth {
 
 impl MapGrowth {
     pub(crate) fn new(config: &Config) -> MapGrowth {
-        let machine = netd_agent::hardware::capacity();
         MapGrowth {
-            sizing: Sizing {
-                memory: machine.memory,
-                cpus: (machine.cpu_milli / 1000) as u32,
-                flows: config.datapath.flows,
-                lookup_cells: config.datapath.lookup_cells,
-            },
+            sizing: read_sizing(config),
             preparing: None,
             failure: None,
         }
@@ -174,6 +168,17 @@ impl Drop for MapGrowth {
     /// Waits for the thread, so that it cannot touch the pinned maps after someone else has opened them.
     fn drop(&mut self) {
         drop(self.preparing.take().map(JoinHandle::join));
+    }
+}
+
+/// Reads the facts of this machine, and the settings, that the sizes of maps follow from.
+pub(crate) fn read_sizing(config: &Config) -> Sizing {
+    let machine = netd_agent::hardware::capacity();
+    Sizing {
+        memory: machine.memory,
+        cpus: (machine.cpu_milli / 1000) as u32,
+        flows: config.datapath.flows,
+        lookup_cells: config.datapath.lookup_cells,
     }
 }
 

@@ -43,6 +43,7 @@ use crate::{
     nat64::Nat64Program,
     outcome::PassOutcome,
     pass_inputs::PassInputs,
+    port_table_growth::PortTableGrowth,
     released_addresses::ReleasedAddresses,
     reserved_ports::{PublishedPortNumbers, ReservedPorts, TaskReservedPorts},
     stale::ConntrackSweep,
@@ -68,6 +69,7 @@ pub struct KernelHandles {
     dirs: DatapathDirs,
     chosen: ChosenDatapath,
     datapath: DatapathHandles,
+    port_tables: PortTableGrowth,
     encryption: Encryption,
     guards: Guards,
     multicast: Multicast,
@@ -179,6 +181,7 @@ impl KernelHandles {
             dirs,
             chosen,
             datapath,
+            port_tables: PortTableGrowth::new(config),
             encryption: Encryption::open(config),
             foreign_chains: ForeignChains::default(),
             address_grace: AddressGrace::default(),
@@ -224,6 +227,7 @@ impl KernelHandles {
     /// Makes the next pass read the kernel instead of trusting its cached copy.
     pub fn invalidate_caches(&mut self) {
         self.multicast.invalidate_caches();
+        self.port_tables.clear_failure();
         match &mut self.datapath {
             DatapathHandles::Ebpf(ebpf) => ebpf.invalidate_caches(),
             DatapathHandles::Ipvs(ipvs) => ipvs.invalidate_caches(),
@@ -282,7 +286,10 @@ impl KernelHandles {
         let foreign_changed = self.foreign_chains.needs_polling() && self.foreign_chains.recheck();
         let datapath_changed = match &mut self.datapath {
             DatapathHandles::Ebpf(ebpf) => ebpf.is_pass_due(),
-            DatapathHandles::Ipvs(ipvs) => ipvs.invalidate_if_changed(),
+            DatapathHandles::Ipvs(ipvs) => {
+                let warning_changed = self.port_tables.poll();
+                ipvs.invalidate_if_changed() || warning_changed
+            }
         };
         let sweep_needs_pass = self.sweep_stale_flows();
         self.encryption.poll() || datapath_changed || foreign_changed || sweep_needs_pass
@@ -482,6 +489,7 @@ impl KernelHandles {
             self.conntrack.note_view(&pass.view());
         }
         outcome.warnings.extend(self.conntrack.warning());
+        outcome.warnings.extend(self.port_tables.warning());
 
         self.nat64
             .pass(&mut self.rtnl, desired::nat64::is_active(intent, &pass.host), outcome);

@@ -11,7 +11,7 @@ use std::{
 use kernel::sysctl::{self, SysctlError};
 use overlay::Sysctl;
 
-/// The sysctls to restore, by the last part of their key.
+/// The sysctls of devices to restore, by the last part of their key.
 const RESTORED: [&str; 3] = ["accept_local", "route_localnet", "send_redirects"];
 
 /// The original values, saved in the state directory to survive a restart.
@@ -91,7 +91,7 @@ fn is_restored(key: &str) -> bool {
     let mut parts = key.split('/').rev();
     let last = parts.next().unwrap_or_default();
     let device = parts.next().unwrap_or_default();
-    RESTORED.contains(&last) && matches!(device, "lo" | "all")
+    key == overlay::ipvs::EARLY_DEMUX || (RESTORED.contains(&last) && matches!(device, "lo" | "all"))
 }
 
 /// Records the original of a sysctl that changes from `current` to `ours`.

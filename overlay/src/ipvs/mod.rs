@@ -47,6 +47,8 @@ use crate::{
 
 /// `RT_TABLE_LOCAL`.
 const LOCAL_TABLE: u32 = 255;
+/// The sysctl that lets Linux find a packet's socket before it routes the packet, in both families.
+pub const EARLY_DEMUX: &str = "net/ipv4/ip_early_demux";
 /// The host's end of its veth to a sandbox, `fe80::a`.
 pub const HOST_END: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0xa);
 /// The sandbox's end, `fe80::b`.
@@ -141,6 +143,11 @@ fn add_host_routing(host: &mut WantedNamespace, desired: &DesiredOverlay, node: 
         // Hairpin traffic leaves through its input device. The kernel sends ICMP redirects for that if either
         // `all` or the device enables them.
         set_device_sysctl(host, "ipv4", "all", "send_redirects", Sysctl::is("0"));
+    }
+    if desired.networks.values().any(|network| network.subnet6.is_some()) {
+        // Linux 6.1 would pick an IPv6 reply's socket before it undoes the host's DNAT. A reply from a published port
+        // would then reach a socket that is connected to the VIP from the same port.
+        host.sysctls.insert(EARLY_DEMUX.to_owned(), Sysctl::is("0"));
     }
 
     if desired.nat64 {

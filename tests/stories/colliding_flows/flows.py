@@ -4,9 +4,10 @@
     pairs PORT TO...         tries each ordered pair of destinations, from PORT and the following ports
     refused PORT TO...       each destination must refuse a datagram from PORT
     kept PORT TO...          the task behind each destination must see PORT itself
-    peers PORT VIP TASK      joins through the VIP from the served port, and then talks to the task as its peer
+    peers PORT VIP TASK      talks from the served port to the VIP, and to the task as its peer
+    crowded PORT VIP TASK    uses the same flows before and after more others than an idle IPVS node has room for
     forge PORT SOURCE TO     sends a datagram from another task's address
-    evict 0                  empties the flow program's maps that ordinary TCP connections can fill
+    evict 0                  empties the flow program's tables that ordinary TCP connections can fill
     hold PORT FILE TO...     uses the same flows before and after FILE, which it creates, is removed
 """
 
@@ -20,14 +21,20 @@ import sys
 import threading
 import time
 from socket import SOCK_DGRAM, SOCK_STREAM
+from typing import Any, Callable
+
+Address = tuple[str, int]
+Pair = tuple[Address, ...]
 
 SERVED = 7
 TIMEOUT = 15
 # An argument with this prefix names a destination that takes no fragments.
 NO_FRAGMENTS = "small:"
+# Cells of the flow program's map `port_tables`.
+OPEN_TABLE, RECENT_TABLE, DATAGRAM_TABLE = 0, 2, 3
 
 
-def bound(host, kind, port):
+def bound(host: str, kind: int, port: int) -> socket.socket:
     """Returns a socket of the family of `host`, on a port that other sockets may have too."""
     sock = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, kind)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -36,13 +43,13 @@ def bound(host, kind, port):
     return sock
 
 
-def connect(kind, port, to):
+def connect(kind: int, port: int, to: Address) -> socket.socket:
     sock = bound(to[0], kind, port)
     sock.connect(to)
     return sock
 
 
-def is_refused(sock):
+def is_refused(sock: socket.socket) -> bool:
     try:
         sock.send(b"anybody?")
         sock.recv(100)
@@ -51,13 +58,13 @@ def is_refused(sock):
     return False
 
 
-def serve_connection(sock, peer):
+def serve_connection(sock: socket.socket, peer: Address) -> None:
     with sock:
         while (request := sock.recv(100)) not in (b"", b"close"):
             sock.send(b"%d %s" % (peer[1], request))
 
 
-def serve_datagrams(sock):
+def serve_datagrams(sock: socket.socket) -> None:
     while True:
         request, peer = sock.recvfrom(9000)
         if request.startswith(b"refused? "):
@@ -66,7 +73,7 @@ def serve_datagrams(sock):
         sock.sendto(b"%d %s" % (peer[1], request), peer)
 
 
-def serve():
+def serve() -> None:
     datagrams = bound("::", SOCK_DGRAM, SERVED)
     datagrams.settimeout(None)
     threading.Thread(target=serve_datagrams, args=[datagrams]).start()
@@ -77,7 +84,7 @@ def serve():
         threading.Thread(target=serve_connection, args=listener.accept()).start()
 
 
-def ask(sock, request=b"hello"):
+def ask(sock: socket.socket, request: bytes = b"hello") -> int:
     """Returns the client port that the task sees."""
     sock.send(request)
     seen, echo = sock.recv(9000).split(b" ", 1)
@@ -85,14 +92,14 @@ def ask(sock, request=b"hello"):
     return int(seen)
 
 
-def close(sock):
+def close(sock: socket.socket) -> None:
     """Lets the task close first, so that it is the one to keep the ports in TIME-WAIT."""
     sock.send(b"close")
     assert sock.recv(100) == b""
     sock.close()
 
 
-def two_connections(port, pair):
+def two_connections(port: int, pair: Pair) -> None:
     older = connect(SOCK_STREAM, port, pair[0])
     seen = ask(older)
     newer = connect(SOCK_STREAM, port, pair[1])
@@ -102,16 +109,16 @@ def two_connections(port, pair):
     close(newer)
 
 
-def one_connection_after_the_other(port, pair):
+def one_connection_after_the_other(port: int, pair: Pair) -> None:
     for to in pair:
         sock = connect(SOCK_STREAM, port, to)
         ask(sock)
         close(sock)
 
 
-def one_socket_in_turns(port, pair):
+def one_socket_in_turns(port: int, pair: Pair) -> None:
     large = 1 if WITHOUT_FRAGMENTS.intersection(pair) else 3000
-    seen = {}
+    seen: dict[Address, bytes] = {}
     with bound(pair[0][0], SOCK_DGRAM, port) as sock:
         for length in (1, large, 1):
             requests = {pair[0]: b"a" * length, pair[1]: b"b" * length}
@@ -124,7 +131,7 @@ def one_socket_in_turns(port, pair):
                 assert seen.setdefault(sender, seen_port) == seen_port, "the flow has changed its port"
 
 
-def error_of_the_client(port, pair):
+def error_of_the_client(port: int, pair: Pair) -> None:
     with connect(SOCK_DGRAM, port, pair[0]) as older:
         ask(older)
         with connect(SOCK_DGRAM, port, pair[1]) as newer:
@@ -132,7 +139,7 @@ def error_of_the_client(port, pair):
         ask(older, b"refused? %d" % seen)
 
 
-def pairs(first_port, *destinations):
+def pairs(first_port: int, *destinations: str) -> None:
     checks = [two_connections, one_connection_after_the_other, one_socket_in_turns, error_of_the_client]
     cases = itertools.product(checks, itertools.permutations(map(parse, destinations), 2))
     for port, (check, pair) in enumerate(cases, first_port):
@@ -142,45 +149,77 @@ def pairs(first_port, *destinations):
             raise AssertionError(f"{check.__name__} from port {port} to {pair}") from error
 
 
-def refused(port, *destinations):
+def refused(port: int, *destinations: str) -> None:
     for sock in [connect(SOCK_DGRAM, port, parse(to)) for to in destinations]:
         assert is_refused(sock), sock
 
 
-def connect_all(port, destinations):
+def connect_all(port: int, destinations: tuple[str, ...]) -> list[socket.socket]:
     return [connect(kind, port, parse(to)) for kind in (SOCK_STREAM, SOCK_DGRAM) for to in destinations]
 
 
-def kept(port, *destinations):
+def kept(port: int, *destinations: str) -> None:
     for sock in connect_all(port, destinations):
         assert ask(sock) == port, sock
 
 
-def peers(_port, vip, task):
-    with bound(parse(vip)[0], SOCK_DGRAM, SERVED) as sock:
-        for to in (vip, task, vip, task):
-            sock.connect(parse(to))
-            seen = ask(sock)
-            assert to == vip or seen == SERVED, seen
+def peers(_port: int, vip: str, task: str) -> None:
+    one_socket_in_turns(SERVED, (parse(vip), parse(task)))
+    with connect(SOCK_DGRAM, SERVED, parse(task)) as sock:
+        assert ask(sock) == SERVED
+    with connect(SOCK_DGRAM, SERVED, parse(vip)) as sock:
+        assert ask(sock) < 1024, "the port is no longer privileged"
 
 
-def forge(port, source, to):
+def query_map(*words: str) -> Any:
+    return json.loads(subprocess.check_output(["bpftool", "-j", "map", *words]))
+
+
+def find_table(cell: int) -> str:
+    """Returns the id of the map that is this port table at present."""
+    [pin] = glob.glob("/sys/fs/bpf/**/*port_tables*", recursive=True)
+    value = query_map("lookup", "pinned", pin, "key", *map(str, cell.to_bytes(4, sys.byteorder)))["value"]
+    return str(int.from_bytes(bytes(int(byte, 16) for byte in value), sys.byteorder))
+
+
+def open_flows(host: str, ports: range) -> None:
+    with bound(host, SOCK_DGRAM, 0) as sock:
+        for port in ports:
+            sock.sendto(b"", (host, port))
+
+
+def crowded(port: int, vip: str, task: str) -> None:
+    socks = connect_all(port, (vip, task))
+    seen = {sock: ask(sock) for sock in socks}
+
+    host, _ = parse(task)
+    open_flows(host, range(1000, 3000))
+    deadline = time.monotonic() + TIMEOUT
+    while query_map("show", "id", find_table(DATAGRAM_TABLE))["max_entries"] < 131072:
+        assert time.monotonic() < deadline, "the table does not grow"
+        time.sleep(0.1)
+    open_flows(host, range(3000, 45000))
+
+    # A moved flow that was forgotten would now take the older one's port.
+    assert {sock: ask(sock) for sock in reversed(socks)} == seen
+
+
+def forge(port: int, source: str, to: str) -> None:
     with socket.socket(socket.AF_INET, SOCK_DGRAM) as sock:
         sock.setsockopt(socket.SOL_IP, socket.IP_TRANSPARENT, 1)
         sock.bind((source, port))
         sock.sendto(b"forged", parse(to))
 
 
-def evict(_port):
-    for name in ("open_ports", "recent_ports"):
-        [pin] = glob.glob(f"/sys/fs/bpf/**/*{name}*", recursive=True)
-        entries = json.loads(subprocess.check_output(["bpftool", "-j", "map", "dump", "pinned", pin]))
-        assert entries, name
-        lines = [f"map delete pinned {pin} key {' '.join(entry['key'])}\n" for entry in entries]
+def evict(_port: int) -> None:
+    for table in map(find_table, (OPEN_TABLE, RECENT_TABLE)):
+        entries = query_map("dump", "id", table)
+        assert entries, table
+        lines = [f"map delete id {table} key {' '.join(entry['key'])}\n" for entry in entries]
         subprocess.run(["bpftool", "batch", "file", "-"], input="".join(lines), text=True, check=True)
 
 
-def hold(port, file, *destinations):
+def hold(port: int, file: str, *destinations: str) -> None:
     socks = connect_all(port, destinations)
     seen = [ask(sock) for sock in socks]
     open(file, "w").close()
@@ -189,7 +228,7 @@ def hold(port, file, *destinations):
     assert [ask(sock) for sock in socks] == seen
 
 
-def parse(argument):
+def parse(argument: str) -> Address:
     host, port = argument.removeprefix(NO_FRAGMENTS).rsplit(":", 1)
     return host.strip("[]"), int(port)
 
@@ -204,5 +243,6 @@ for setting in ("ipv4/icmp_ratemask", "ipv6/icmp/ratemask"):
 if sys.argv[1] == "serve":
     serve()
 else:
-    commands = {command.__name__: command for command in (pairs, refused, kept, peers, forge, evict, hold)}
+    functions: list[Callable[..., None]] = [pairs, refused, kept, peers, crowded, forge, evict, hold]
+    commands = {function.__name__: function for function in functions}
     commands[sys.argv[1]](int(sys.argv[2]), *sys.argv[3:])

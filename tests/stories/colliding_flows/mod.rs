@@ -70,6 +70,9 @@ pub(crate) fn all_steps(lab: &Lab) -> anyhow::Result<()> {
 
     let [web, _] = &web;
     scene.forged_source_claims_no_port(web, &other[0])?;
+    if scene.uses_ipvs(n2)? {
+        scene.run_in_task(n2, "crowded", &web.both_ways(TARGET))?;
+    }
 
     n1.netctl("policy allow network:app web:7")?.ok()?;
     n1.netctl("policy allow network:app web:7/udp")?.ok()?;
@@ -155,10 +158,6 @@ impl Scene<'_> {
             // With eBPF, a host has routes only to its own tasks.
             if self.uses_ipvs(node)? {
                 ways.extend([at(web.task, TARGET), at(web.vip, INGRESS)]);
-                if web.vip.is_ipv6() {
-                    // Linux 6.1 picks an IPv6 socket before it undoes the host's DNAT to this very VIP and port.
-                    node.sh("sysctl -w net.ipv4.ip_early_demux=0")?.ok()?;
-                }
             } else if node.name() == self.n2.name() {
                 ways.push(at(web.task, TARGET));
             }
@@ -193,18 +192,12 @@ impl Scene<'_> {
         }
         self.run_in_task(node, "pairs", &ways)?;
 
-        // With IPVS on Linux 6.1, a local backend's ICMPv6 error is lost also without a second flow.
-        let loses_errors = web.vip.is_ipv6() && node.name() == self.n2.name() && self.uses_ipvs(node)?;
-        if !loses_errors {
-            let mut closed = web.both_ways(CLOSED);
-            self.run_in_task(node, "refused", &closed)?;
-            closed.reverse();
-            self.run_in_task(node, "refused", &closed)?;
-        }
+        let mut closed = web.both_ways(CLOSED);
+        self.run_in_task(node, "refused", &closed)?;
+        closed.reverse();
+        self.run_in_task(node, "refused", &closed)?;
 
-        if !self.uses_ipvs(node)? {
-            self.run_in_task(node, "peers", &web.both_ways(TARGET))?;
-        }
+        self.run_in_task(node, "peers", &web.both_ways(TARGET))?;
 
         // Flows to different services cannot meet.
         for to in other.both_ways(TARGET) {

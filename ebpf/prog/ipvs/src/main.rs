@@ -18,6 +18,7 @@ mod gateway;
 mod maps;
 mod neighbour;
 mod port_claims;
+mod port_tables;
 mod rewrite;
 mod shortcut;
 
@@ -79,6 +80,7 @@ pub fn netd_flows(ctx: TcContext) -> i32 {
     match packet.class_id() {
         role::FROM_VETH.. if content == Content::Other => return neighbour::answer(packet, &headers),
         role::FROM_VETH.. => {
+            rewrite::skip_icmpv6_checksum(packet, content);
             // What the shortcut redirects never meets IPVS.
             return match shortcut::from_task(packet, &headers, content) {
                 verdict @ (PASS | NEXT) => client_ports::translate(packet, &headers, content, verdict),
@@ -107,7 +109,10 @@ pub fn netd_flows(ctx: TcContext) -> i32 {
             None if gateway::is_gateway_frame(packet) => {
                 return gateway::receive_from_tunnel(packet, &headers, content);
             }
-            None => return NEXT,
+            None => {
+                rewrite::skip_icmpv6_checksum(packet, content);
+                return NEXT;
+            }
         },
         role::FROM_GATEWAY => return gateway::receive_from_gateway(packet, &headers, content),
         role::GATEWAY_REQUESTS => return gateway::watch_from_host(packet, &headers, content),

@@ -10,26 +10,25 @@
 //! | way back | a moved flow with its port in the sandbox | the client's own port |
 //! | claim | client, port in the sandbox, service and target port | who holds it |
 //!
-//! The entries of established TCP connections stand in [`OPEN`] or [`MOVED`], where short flows cannot evict them. All
-//! others stand in [`RECENT`] or [`DATAGRAMS`], and count until IPVS has certainly forgotten their flow.
+//! The entries stand in the [`PortTable`] for their state, and count until IPVS has certainly forgotten their flow.
 //!
 //! The larger steps are global functions, which the verifier checks only once. They share the per-CPU [`Work`].
 
 use aya_ebpf::{
     bindings::BPF_F_NO_PREALLOC,
-    btf_maps::{Array, HashMap, LruHashMap, PerCpuArray},
+    btf_maps::{Array, HashMap, PerCpuArray},
     macros::btf_map,
 };
 use ebpf_abi::{
     client_ports::{
-        ADDRESS_CELLS, CLOSED_TCP_CELL, Destination, IDLE_UDP_CELL, MAX_DESTINATIONS, MOVED_PORTS, address_cell,
-        hash_address, preferred_port,
+        ADDRESS_CELLS, Destination, MAX_DESTINATIONS, MOVED_PORTS, address_cell, hash_address, preferred_port,
     },
     ipvs::{FlowKey, TargetKey},
+    port_tables::{CLOSED, ESTABLISHED, PortEntry, PortTable, UNANSWERED, UNCONFIRMED, idle_lifetime},
 };
 use packet::{ACK, FIN, RST, SYN, TCP, UDP};
 
-use crate::clock::now;
+use crate::{clock::now, port_tables};
 
 /// The event of a packet that must change no entry, such as an ICMP error. Any other event holds the packet's TCP flags.
 pub(crate) const LOOK_UP: u32 = 0x100;
@@ -45,49 +44,24 @@ const CLAIM: u32 = 0x400;
 /// The holder of a claim for flows that go straight to tasks. Other holders are hashes of a destination.
 const TASKS: u32 = 0;
 const PORT_ATTEMPTS: u32 = 16;
-/// IPVS keeps a connection in TIME-WAIT, and an SCTP association, for these times. No setting changes them.
-const TIME_WAIT_S: u32 = 120;
-const SCTP_S: u32 = 900;
 
-// The states of a flow.
-/// A TCP handshake, or a flow of another protocol.
-const UNCONFIRMED: u16 = 0;
-const ESTABLISHED: u16 = 1;
-const CLOSED: u16 = 2;
-/// A moved TCP connection whose peer has sent nothing yet. So a client cannot fill [`MOVED`] on its own.
-const UNANSWERED: u16 = 3;
-
-// The argument of `open_flow`. A global function takes only integers.
-const KEEP_PORT: u32 = 0;
-const MAY_MOVE: u32 = 1;
+// What a new flow may do with its port. These are no ports, since a global function passes only integers.
+const KEEP_PORT: u32 = 0x1_0000;
+const MAY_MOVE: u32 = 0x1_0001;
+const MUST_MOVE: u32 = 0x1_0002;
 
 // The values of a cell of `HAS_MOVED`, besides 0.
 const PEER_WAS_UNWATCHED: u32 = 1;
 const PEER_WAS_WATCHED: u32 = 2;
 
-/// A flow. Its way back and its claim are copies with the differences that the fields name.
-#[repr(C)]
-#[derive(Clone, Copy)]
-struct Entry {
-    last_seen: u32,
-    service: u32,
-    holder: u32,
-    target: u16,
-    /// The port in the sandbox. In a way back, the client's own.
-    port: u16,
-    state: u16,
-    /// In a claim in [`OPEN`]: how many connections share it.
-    connections: u16,
-}
-
 #[repr(C)]
 struct Work {
     /// The flow at hand.
     key: FlowKey,
-    flow: Entry,
+    flow: PortEntry,
     /// Room for one of its other entries.
     other_key: FlowKey,
-    other: Entry,
+    other: PortEntry,
     /// Not 0 from [`require_move`] until the next filter has handled the same packet.
     must_move: u32,
 }
@@ -96,17 +70,6 @@ struct Work {
 static DESTINATIONS: HashMap<TargetKey, Destination, MAX_DESTINATIONS, { BPF_F_NO_PREALLOC as usize }> = HashMap::new();
 #[btf_map(name = "port_timeouts")]
 static TIMEOUTS: Array<u32, 2> = Array::new();
-#[btf_map(name = "open_ports")]
-static OPEN: LruHashMap<FlowKey, Entry, 65_536> = LruHashMap::new();
-/// Flow and way back of established connections that are moved. Unlike others, these break if they lose an entry.
-#[btf_map(name = "moved_ports")]
-static MOVED: LruHashMap<FlowKey, Entry, 16_384> = LruHashMap::new();
-/// The entries of UDP and SCTP.
-#[btf_map(name = "datagram_ports")]
-static DATAGRAMS: LruHashMap<FlowKey, Entry, 65_536> = LruHashMap::new();
-/// The entries of TCP connections that are not established yet, or closed.
-#[btf_map(name = "recent_ports")]
-static RECENT: LruHashMap<FlowKey, Entry, 131_072> = LruHashMap::new();
 /// Not 0 in the cell of each peer to which a flow was ever moved. Tasks' flows have cells of their own, so that
 /// they do not slow down the traffic from outside.
 #[btf_map(name = "has_moved")]
@@ -191,9 +154,30 @@ pub(crate) fn require_move(last_word: u32) {
 }
 
 /// Tracks a client's packet. Returns its client port in the sandbox, or [`NO_PORT`].
+#[inline(always)]
+pub(crate) fn port_for_peer(event: u32) -> u32 {
+    open_if_new(track_from_client(event))
+}
+
+/// Tracks a packet to a client. Returns the client's own port.
+#[inline(always)]
+pub(crate) fn port_for_client(event: u32) -> u32 {
+    open_if_new(track_to_client(event))
+}
+
+/// The tracking functions do not call [`open_flow`] themselves, so that the stack frames do not add up.
+#[inline(always)]
+fn open_if_new(tracked: u32) -> u32 {
+    match tracked {
+        KEEP_PORT..=MUST_MOVE => open_flow(tracked),
+        port => port,
+    }
+}
+
+/// Returns the port in the sandbox, or for a new flow the argument of [`open_flow`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(crate) extern "C" fn port_for_peer(event: u32) -> u32 {
+extern "C" fn track_from_client(event: u32) -> u32 {
     let Some(work) = work() else { return NO_PORT };
     let own_port = work.key.client_port;
     let is_tcp = is_tcp(&work.key);
@@ -223,13 +207,19 @@ pub(crate) extern "C" fn port_for_peer(event: u32) -> u32 {
     if event == LOOK_UP || (is_midstream && !is_adoptable) {
         return own_port.into();
     }
-    open_flow(if is_midstream { KEEP_PORT } else { MAY_MOVE }, must_move)
+    if is_midstream {
+        KEEP_PORT
+    } else if must_move != 0 {
+        MUST_MOVE
+    } else {
+        MAY_MOVE
+    }
 }
 
-/// Tracks a packet to a client. Returns the client's own port.
+/// Returns the client's own port, or for a new flow [`KEEP_PORT`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(crate) extern "C" fn port_for_client(event: u32) -> u32 {
+extern "C" fn track_to_client(event: u32) -> u32 {
     let Some(work) = work() else { return NO_PORT };
     let arrived_port = work.key.client_port;
     let is_tcp = is_tcp(&work.key);
@@ -259,9 +249,7 @@ pub(crate) extern "C" fn port_for_client(event: u32) -> u32 {
             }
         }
         // The peer has addressed the client's own port, and expects the answer from there.
-        _ if !is_tcp && own_port == arrived_port => {
-            open_flow(KEEP_PORT, 0);
-        }
+        _ if !is_tcp && own_port == arrived_port => return KEEP_PORT,
         _ => {}
     }
     own_port.into()
@@ -274,7 +262,7 @@ fn flow_port() -> u32 {
 
 /// Records a further packet of `flow`, of which [`Work`] must have a copy.
 #[inline(always)]
-fn continue_flow(flow: &Entry, is_tcp: bool, event: u32) {
+fn continue_flow(flow: &PortEntry, is_tcp: bool, event: u32) {
     let state = if event as u8 & (FIN | RST) != 0 {
         CLOSED
     } else if is_tcp && flow.state == UNCONFIRMED {
@@ -287,27 +275,28 @@ fn continue_flow(flow: &Entry, is_tcp: bool, event: u32) {
     }
 }
 
-/// Enters a new flow, and moves it if it must and `freedom` is [`MAY_MOVE`]. Returns its port in the sandbox, or
-/// [`NO_PORT`]. Unless `must_move` is 0, the flow's own port counts as taken.
+/// Enters a new flow. `freedom` is [`KEEP_PORT`], [`MAY_MOVE`] or [`MUST_MOVE`]. Returns its port in the sandbox, or
+/// [`NO_PORT`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn open_flow(freedom: u32, must_move: u32) -> u32 {
+extern "C" fn open_flow(freedom: u32) -> u32 {
     let Some(work) = work() else { return NO_PORT };
     let own_port = work.key.client_port;
-    if !work.describe_new_flow() {
+    let Some(destination) = work.describe_new_flow() else {
         // The destination may have belonged to a service when an earlier flow had these ports.
         if has_moved_flows(work.key.task[3], work.key.protocol) {
             remove_recent(&work.key);
         }
         return own_port.into();
-    }
+    };
 
+    let must_move = freedom == MUST_MOVE || destination.has_other_targets != 0 || work.is_from_peer_port();
     let mut port = own_port;
-    if freedom == MAY_MOVE && (must_move != 0 || is_port_free(own_port.into()) == 0) {
+    if freedom != KEEP_PORT && (must_move || is_port_free(own_port.into()) == 0) {
         port = find_other_port(own_port, work.flow.holder);
         // Without another port the flow takes its chance, unless it could break an established connection.
         work.select_claim(own_port);
-        if port == own_port && OPEN.get_ptr(&work.other_key).is_some() {
+        if port == own_port && port_tables::get(PortTable::Open, &work.other_key).is_some() {
             if let Some(drops) = DROPS.get_ptr_mut(0) {
                 // SAFETY: the cell is this CPU's own.
                 unsafe { *drops += 1 };
@@ -414,51 +403,41 @@ extern "C" fn save_flow(state: u32) -> u32 {
     0
 }
 
-/// Writes an entry to the map for its state. An established connection's entry hides its older copy in [`RECENT`],
-/// which stays so that another CPU always finds one of them.
+/// Writes an entry to the table for its state. An established connection's entry hides its older copy in
+/// [`PortTable::Recent`], which stays so that another CPU always finds one of them.
 #[inline(never)]
-fn store(key: &FlowKey, entry: &Entry, was_open: bool) {
-    if !is_tcp(key) {
-        return write_entry(&DATAGRAMS, key, entry);
-    }
-
+fn store(key: &FlowKey, entry: &PortEntry, was_open: bool) {
     let is_moved = key.protocol & CLAIM == 0 && entry.port != key.client_port;
-    if entry.state != ESTABLISHED {
-        write_entry(&RECENT, key, entry);
-        if was_open {
-            let _ = if is_moved { MOVED.remove(key) } else { OPEN.remove(key) };
-        }
-    } else if is_moved {
-        write_entry(&MOVED, key, entry);
-    } else {
-        write_entry(&OPEN, key, entry);
+    let while_open = if is_moved { PortTable::Moved } else { PortTable::Open };
+    if entry.state == ESTABLISHED {
+        return port_tables::write(while_open, key, entry);
+    }
+
+    port_tables::write(recent_table(key), key, entry);
+    if was_open {
+        port_tables::remove(while_open, key);
     }
 }
 
-/// Overwrites in place if it can, since each insertion into a full map evicts an entry.
-#[inline(always)]
-fn write_entry<const SIZE: usize>(map: &LruHashMap<FlowKey, Entry, SIZE>, key: &FlowKey, entry: &Entry) {
-    if let Some(present) = map.get_ptr_mut(key) {
-        // SAFETY: the memory of an LRU map's value stays valid for this run.
-        unsafe { *present = *entry };
-    } else {
-        let _ = map.insert(key, entry, 0);
-    }
-}
-
-#[inline(always)]
+#[inline(never)]
 fn remove_recent(key: &FlowKey) {
-    let _ = if is_tcp(key) {
-        RECENT.remove(key)
+    port_tables::remove(recent_table(key), key);
+}
+
+/// The table for an entry that is not [`ESTABLISHED`].
+#[inline(always)]
+fn recent_table(key: &FlowKey) -> PortTable {
+    if is_tcp(key) {
+        PortTable::Recent
     } else {
-        DATAGRAMS.remove(key)
-    };
+        PortTable::Datagrams
+    }
 }
 
 impl Work {
-    /// Fills `flow` from the flow's destination. Returns false if that belongs to no service.
+    /// Fills `flow` from the flow's destination, and returns that. Returns `None` if it belongs to no service.
     #[inline(always)]
-    fn describe_new_flow(&mut self) -> bool {
+    fn describe_new_flow(&mut self) -> Option<&'static Destination> {
         let mut key = TargetKey {
             address: self.key.task,
             port: self.key.task_port,
@@ -468,10 +447,9 @@ impl Work {
             key.port = 0;
             key.protocol = 0;
             DESTINATIONS.get_ptr(&key)
-        });
-        let Some(destination) = found else { return false };
+        })?;
         // SAFETY: the kernel frees a removed entry only after an RCU grace period, so it outlives this run.
-        let destination = unsafe { &*destination };
+        let destination = unsafe { &*found };
 
         self.flow.service = destination.service;
         self.flow.state = UNCONFIRMED;
@@ -483,7 +461,15 @@ impl Work {
             0 => hash_address(&self.key.task, self.key.task_port.into()) | 1,
             _ => TASKS,
         };
-        true
+        Some(destination)
+    }
+
+    /// Whether a task sends UDP through a service from the target's own port number, as peers in gossip do. If the
+    /// flow kept that port, all that its backend sends to this peer would pass as a reply.
+    #[inline(always)]
+    fn is_from_peer_port(&self) -> bool {
+        // With the flag `BEHIND_HOST`, the protocol differs.
+        self.key.protocol == u32::from(UDP) && self.flow.holder != TASKS && self.key.client_port == self.flow.target
     }
 
     /// Sets `other_key` to the flow from another port of this client to the same peer.
@@ -514,47 +500,39 @@ fn is_tcp(key: &FlowKey) -> bool {
 }
 
 #[inline(always)]
-fn find(key: &FlowKey) -> Option<&'static Entry> {
-    let entry = if is_tcp(key) {
-        OPEN.get_ptr(key)
+fn find(key: &FlowKey) -> Option<&'static PortEntry> {
+    if is_tcp(key) {
+        port_tables::get(PortTable::Open, key)
             .or_else(|| find_moved(key))
-            .or_else(|| RECENT.get_ptr(key))
+            .or_else(|| port_tables::get(PortTable::Recent, key))
     } else {
-        DATAGRAMS.get_ptr(key)
-    };
-    // SAFETY: the memory of an LRU map's value stays valid for this run.
-    entry.map(|entry| unsafe { &*entry })
+        port_tables::get(PortTable::Datagrams, key)
+    }
 }
 
 #[inline(always)]
-fn find_moved(key: &FlowKey) -> Option<*const Entry> {
+fn find_moved(key: &FlowKey) -> Option<&'static PortEntry> {
     if has_moved_flows(key.task[3], key.protocol) {
-        MOVED.get_ptr(key)
+        port_tables::get(PortTable::Moved, key)
     } else {
         None
     }
 }
 
 #[inline(always)]
-fn find_live(key: &FlowKey) -> Option<&'static Entry> {
+fn find_live(key: &FlowKey) -> Option<&'static PortEntry> {
     find(key).filter(|entry| is_live(key, entry))
 }
 
 /// Whether IPVS or the backend may still know the entry's flow.
 #[inline(always)]
-fn is_live(key: &FlowKey, entry: &Entry) -> bool {
+fn is_live(key: &FlowKey, entry: &PortEntry) -> bool {
     if entry.state == ESTABLISHED {
         return true;
     }
 
-    let seconds = match key.protocol as u8 {
-        TCP => TIMEOUTS
-            .get(CLOSED_TCP_CELL)
-            .map_or(0, |seconds| *seconds)
-            .max(TIME_WAIT_S),
-        UDP => TIMEOUTS.get(IDLE_UDP_CELL).map_or(0, |seconds| *seconds),
-        _ => SCTP_S,
-    };
-    // The kernel's timers fire up to an eighth late.
-    now().saturating_sub(entry.last_seen) <= seconds + seconds / 8 + 1
+    let lifetime = idle_lifetime(key.protocol as u8, |cell| {
+        TIMEOUTS.get(cell).map_or(0, |seconds| *seconds)
+    });
+    now().saturating_sub(entry.last_seen) <= lifetime
 }

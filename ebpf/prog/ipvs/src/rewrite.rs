@@ -4,10 +4,10 @@
 //! the packet could not be changed, and must be dropped.
 
 use aya_ebpf::{
-    bindings::{BPF_F_MARK_MANGLED_0, BPF_F_RECOMPUTE_CSUM},
-    helpers::generated::bpf_l4_csum_replace,
+    bindings::{BPF_CSUM_LEVEL_INC, BPF_F_MARK_MANGLED_0, BPF_F_RECOMPUTE_CSUM},
+    helpers::generated::{bpf_csum_level, bpf_l4_csum_replace},
 };
-use packet::{Headers, Packet, SCTP, UDP};
+use packet::{Content, ETH_P_IPV6, Headers, Packet, SCTP, UDP};
 
 use crate::maps::FACTORS;
 
@@ -42,6 +42,18 @@ pub(crate) fn client_port(packet: Packet, headers: &Headers, is_source: bool, po
         return None;
     }
     packet.write(offset, &port, 0)
+}
+
+/// Marks the checksum of an ICMPv6 error as verified.
+///
+/// IPVS in Linux 6.1 verifies it without the pseudo-header, and so drops a backend's correct error
+/// (`handle_response_icmp`, net/netfilter/ipvs/ip_vs_core.c).
+#[inline(always)]
+pub(crate) fn skip_icmpv6_checksum(packet: Packet, content: Content) {
+    if content == Content::Error && packet.ethertype() == ETH_P_IPV6 {
+        // SAFETY: the call takes no pointer but the context.
+        unsafe { bpf_csum_level(packet.0, BPF_CSUM_LEVEL_INC.into()) };
+    }
 }
 
 /// Updates SCTP's checksum. A CRC is linear: changing the first of n words by `changed` changes it by

@@ -29,6 +29,12 @@ const MAX_ENTRIES: u64 = 1 << 27;
 /// The bounds for the size of the flow maps on a busy node.
 const MIN_FULL_FLOWS: u64 = 1 << 16;
 const MAX_FULL_FLOWS: u64 = 1 << 20;
+/// The least room of a busy port table for a burst of flows, and for the time in which netd is stopped.
+const SPARE_PORT_ENTRIES: u64 = 1 << 16;
+/// A flow has an entry of its own in a port table, and one for its claim.
+const PORT_ENTRIES_PER_FLOW: u64 = 2;
+/// The size that a port table may reach on any machine.
+const GUARANTEED_PORT_ENTRIES: u32 = 1 << 17;
 
 /// A map that grows when it is full.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -98,7 +104,7 @@ pub struct Sizing {
     /// In bytes.
     pub memory: u64,
     pub cpus: u32,
-    /// The setting `datapath.flows`, which fixes the size of the flow maps.
+    /// The setting `datapath.flows`, which fixes the size of the flow maps, and limits that of port tables.
     pub flows: Option<u32>,
     /// The setting `datapath.lookup_cells`, the minimum size of `lut`.
     pub lookup_cells: Option<u32>,
@@ -128,6 +134,25 @@ impl Sizing {
             return None;
         }
         Some(Sizes { flows, ..current })
+    }
+
+    /// The size for a port table of IPVS that has `live` entries in use: a power of two, and at least `current`.
+    pub fn for_port_table(&self, current: u32, live: u32) -> u32 {
+        let limit = match self.flows {
+            Some(flows) => (u64::from(flows) * PORT_ENTRIES_PER_FLOW).next_power_of_two(),
+            None => {
+                // The kernel keeps some memory for itself. Without the eighth, 4 GiB would round down like 2 GiB.
+                let entries = self.max_entries(GUARANTEED_PORT_ENTRIES, ENTRY_BYTES);
+                1 << (entries + entries / 8).ilog2()
+            }
+        };
+
+        let mut wanted = u64::from(self.cpus * FLOWS_PER_CPU);
+        if u64::from(live) >= BUSY_FLOW_ENTRIES {
+            // The kernel evicts only roughly by age, so half of a table is left to expired entries.
+            wanted = wanted.max(2 * u64::from(live) + SPARE_PORT_ENTRIES);
+        }
+        current.max(wanted.next_power_of_two().min(limit) as u32)
     }
 
     /// Grows the maps that a plan has found full. Returns `None` if none is full, or the memory allows no more.
@@ -220,6 +245,23 @@ mod tests {
             cpus: 4,
             flows: None,
             lookup_cells: None,
+        }
+    }
+
+    #[test]
+    fn a_port_table_follows_its_flows_up_to_the_memory_or_the_setting() {
+        for (gib, flows, current, live, expected) in [
+            (4, None, 1 << 14, 2000, 1 << 14),
+            (4, None, 1 << 14, 2048, 1 << 17),
+            (4, None, 1 << 17, 100_000, 1 << 19),
+            (4, None, 1 << 19, 0, 1 << 19),
+            (4, None, 1 << 19, 1 << 19, 1 << 20),
+            (32, None, 1 << 22, 1 << 22, 1 << 23),
+            (4, Some(1 << 20), 1 << 20, 1 << 20, 1 << 21),
+            (4, Some(8192), 1 << 14, 1 << 14, 1 << 14),
+        ] {
+            let sizing = Sizing { flows, ..machine(gib) };
+            assert_eq!(sizing.for_port_table(current, live), expected, "{sizing:?}, {live}");
         }
     }
 

@@ -61,8 +61,7 @@ impl Destinations {
     fn add_service(&mut self, index: u32, service: &MeshService, node_addresses: &BTreeSet<IpAddr>) {
         let same_port = Destination {
             service: index,
-            target: 0,
-            is_task: 0,
+            ..Destination::default()
         };
         for address in service.backends.values().flat_map(Backend::addresses) {
             self.add(
@@ -81,15 +80,21 @@ impl Destinations {
         // A port that is published on several addresses appears once for each.
         let mut targets = BTreeMap::new();
         for port in served_ports(service) {
+            let has_other_targets = service.others.keys().any(|id| service.target(id, port) != port.target);
+            let destination = Destination {
+                target: port.target.to_be(),
+                has_other_targets: has_other_targets.into(),
+                ..same_port
+            };
             let of_node = node_addresses
                 .iter()
                 .filter(|ip| port.on.as_ref().is_none_or(|on| on.contains(ip)));
             for address in of_node.chain(vips.iter().filter(|_| !port.host)) {
-                targets.insert((*address, Some((port.proto, port.published))), port.target.to_be());
+                targets.insert((*address, Some((port.proto, port.published))), destination);
             }
         }
-        for (key, target) in targets {
-            self.add(key, Destination { target, ..same_port });
+        for (key, destination) in targets {
+            self.add(key, destination);
         }
     }
 
@@ -191,6 +196,18 @@ mod tests {
     }
 
     #[test]
+    fn only_the_port_whose_target_an_update_changes_has_other_targets() {
+        let mut web = service(&[(80, 8080, false), (443, 443, false)]);
+        let old_task = web.backends.keys().next().unwrap().clone();
+        let changed = web.ports.first().unwrap().clone();
+        web.others.insert(old_task, [(changed, 80)].into());
+
+        let entries = destinations_of(vec![web]).entries;
+        let found = [80, 443].map(|port| entries[&(IpAddr::from(VIP), Some((Proto::Tcp, port)))].has_other_targets);
+        assert_eq!(found, [1, 0]);
+    }
+
+    #[test]
     fn outside_clients_are_watched_only_where_two_ports_can_meet() {
         for (ports, is_watched) in [
             ([(80, 80, false), (443, 443, false)], false),
@@ -224,6 +241,7 @@ mod tests {
                     service: 1,
                     target: u16::to_be(target),
                     is_task,
+                    has_other_targets: 0,
                 },
             )
         });

@@ -1,0 +1,153 @@
+//! Lets the tables in which an IPVS node remembers client ports grow with its flows, and warns if they cannot.
+//!
+//! A full table forgets flows, which may then collide. See docs/design/colliding-flows.md, "Sizes".
+
+use std::{
+    collections::BTreeMap,
+    error::Error,
+    path::PathBuf,
+    thread::{Builder, JoinHandle},
+};
+
+use ebpf_abi::port_tables::PortTable;
+use kernel::bpf::{
+    BpfError, ipvs_flows,
+    port_tables::{PortTables, TableUsage},
+};
+use mesh::ebpf::Sizing;
+use model::error::chain;
+use netd_config::Config;
+
+use crate::map_growth;
+
+pub(crate) struct PortTableGrowth {
+    pin_dir: PathBuf,
+    sizing: Sizing,
+    /// The thread that enlarges tables. That may take seconds, which must not delay a pass.
+    growing: Option<JoinHandle<Result<(), BpfError>>>,
+    /// Why a table did not grow. It holds back further attempts.
+    failure: Option<String>,
+    /// The sizes of the tables that are nearly full, and at their limit.
+    crowded: BTreeMap<PortTable, u32>,
+}
+
+impl PortTableGrowth {
+    pub(crate) fn new(config: &Config) -> Self {
+        PortTableGrowth {
+            pin_dir: config.ipvs_pin_dir(),
+            sizing: map_growth::read_sizing(config),
+            growing: None,
+            failure: None,
+            crowded: BTreeMap::new(),
+        }
+    }
+
+    /// Measures the tables, and starts a growth that is due. Returns whether [`Self::warning`] has changed.
+    pub(crate) fn poll(&mut self) -> bool {
+        let before = self.warning();
+        if let Some(thread) = self.growing.take_if(|thread| thread.is_finished())
+            && let Err(e) = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        {
+            self.record_failure(&e);
+        }
+
+        if self.growing.is_none()
+            && self.failure.is_none()
+            && let Err(e) = self.start_due_growth()
+        {
+            self.record_failure(&e);
+        }
+        self.warning() != before
+    }
+
+    pub(crate) fn warning(&self) -> Option<String> {
+        self.failure.clone().or_else(|| {
+            // A flow takes two entries, so this setting doubles the table.
+            let flows = self.crowded.values().max()?;
+            Some(format!(
+                "this node can hardly remember more flows, so two from one source port to one task may collide; \
+                 hint: set datapath.flows = {flows} in netd.toml, and restart netd"
+            ))
+        })
+    }
+
+    pub(crate) fn clear_failure(&mut self) {
+        self.failure = None;
+    }
+
+    fn start_due_growth(&mut self) -> Result<(), BpfError> {
+        let Some(tables) = ipvs_flows::find_port_tables(&self.pin_dir)? else {
+            self.crowded.clear();
+            return Ok(());
+        };
+
+        let mut due = Vec::new();
+        for table in PortTable::ALL {
+            let usage = tables.usage(table)?;
+            let size = self.sizing.for_port_table(usage.size, usage.live);
+            let was_crowded = self.crowded.remove(&table).is_some();
+            if size > usage.size || usage.is_growing {
+                due.push((table, size));
+            } else if is_crowded(usage, was_crowded) {
+                self.crowded.insert(table, size);
+            }
+        }
+
+        if !due.is_empty() {
+            let builder = Builder::new().name("map-growth".into());
+            match builder.spawn(move || grow_tables(&tables, &due)) {
+                Ok(thread) => self.growing = Some(thread),
+                Err(e) => self.record_failure(&e),
+            }
+        }
+        Ok(())
+    }
+
+    fn record_failure(&mut self, e: &(dyn Error + 'static)) {
+        self.failure = Some(format!(
+            "the tables of client ports cannot grow: {}; hint: check this host's memory: free -m",
+            chain(e)
+        ));
+    }
+}
+
+impl Drop for PortTableGrowth {
+    /// Waits for the thread, so that two growths never overlap.
+    fn drop(&mut self) {
+        drop(self.growing.take().map(JoinHandle::join));
+    }
+}
+
+fn grow_tables(tables: &PortTables, sizes: &[(PortTable, u32)]) -> Result<(), BpfError> {
+    for &(table, size) in sizes {
+        tables.grow(table, size)?;
+        tracing::info!(?table, size, "a table of client ports has grown");
+    }
+    Ok(())
+}
+
+/// The warning begins at 6/8 of the size and ends at 5/8, so that the estimate's noise does not make it flap.
+fn is_crowded(usage: TableUsage, was_crowded: bool) -> bool {
+    let eighths = if was_crowded { 5 } else { 6 };
+    usage.live > usage.size / 8 * eighths
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_warning_ends_at_a_lower_use_than_it_begins() {
+        for (live, expected) in [(500, [false, false]), (600, [false, true]), (601, [true, true])] {
+            let usage = TableUsage {
+                size: 800,
+                live,
+                is_growing: false,
+            };
+            assert_eq!(
+                [false, true].map(|was_crowded| is_crowded(usage, was_crowded)),
+                expected
+            );
+        }
+    }
+}
