@@ -218,7 +218,7 @@ impl<'a, N: Nodes> Coordinator<'a, N> {
                 probe.from.ip(),
                 self.wait
             );
-            let hint = "connect while the trace waits; behind NAT, give the client's public address";
+            let hint = "connect while the trace waits; behind NAT, give the client's public address; behind a gateway, use a VIP";
             return Ok(vec![failed(HopKind::Ingress, &name, "no_client", detail, hint)]);
         };
 

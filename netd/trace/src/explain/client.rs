@@ -17,7 +17,7 @@ use model::{
         HopKind::{self, Forward, Ingress, Reply, Socket},
     },
 };
-use overlay::names::is_netd_device;
+use overlay::names::{is_netd_device, is_task_veth};
 
 use super::{Next, Walk, with_sighting};
 use crate::{
@@ -90,11 +90,19 @@ impl Walk<'_> {
         }
     }
 
-    pub(super) fn has_left_client_node(&self) -> bool {
-        self.plan
-            .source
-            .node()
-            .is_some_and(|node| self.find_request(node, leaves_node).is_some())
+    /// Whether the sightings contradict a `drop` that was predicted from the client's routes.
+    pub(super) fn has_escaped(&self, drop: &Hop) -> bool {
+        let Source::Task(node, ref id) = self.plan.source else {
+            return false;
+        };
+        let departure = self.find_request(node, |sighting| {
+            sighting.place == Place::Task(id.clone()) && sighting.outgoing
+        });
+        let is_translated =
+            departure.is_some_and(|sighting| sighting.packet.from.ip() != self.observations.probe.from.ip());
+
+        (is_translated && drop.reason.as_deref() == Some("foreign_source"))
+            || self.find_request(node, leaves_node).is_some()
     }
 
     /// Fails if a task that has only internal networks addresses its own `node`.
@@ -145,6 +153,15 @@ impl Walk<'_> {
         let name = self.hostname(node);
         let to = self.observations.probe.to;
         match self.find_request(node, |sighting| sighting.place == Place::Host && !sighting.outgoing) {
+            Some(sighting) if is_task_veth(&sighting.device) && !self.was_answered() => {
+                let detail =
+                    format!("a task forwards the probe with its client's address, which may not reach {name} itself");
+                let hint = "let the client use a VIP, or let the gateway masquerade it";
+                self.add_hop(with_sighting(
+                    sighting,
+                    failed(Forward, name, "gateway_source", detail, hint),
+                ))
+            }
             Some(sighting) => self.add_hop(with_sighting(
                 sighting,
                 passed(Ingress, name, format!("arrives on {}", sighting.device)),

@@ -88,7 +88,7 @@ impl<'a> Walk<'a> {
         match &self.plan.detour {
             Some(Detour::Gateway(gateway)) => return self.explain_gateway(gateway),
             // The task's own rules may have translated or rerouted the probe.
-            Some(Detour::Dropped(hop)) if !self.was_answered() && !self.has_left_client_node() => {
+            Some(Detour::Dropped(hop)) if !self.was_answered() && !self.has_escaped(hop) => {
                 return self.add_hop(Hop::clone(hop));
             }
             _ => {}

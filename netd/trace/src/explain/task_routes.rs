@@ -72,7 +72,12 @@ impl<'a> Walk<'a> {
             Some(route) if sent_back.is_none() && self.got_no_reaction() => {
                 let client = arrival.packet.from.ip();
                 let detail = format!("the routes of {id} lead the answer for {client} {route}");
-                let hint = format!("in the task, add a route to {client} through {}", arrival.device);
+                let hint = match &self.plan.entry_gateway {
+                    Some(gateway) if gateway.address == backend.address.ip() => {
+                        format!("let the clients behind {id} use its own address, not its VIP")
+                    }
+                    _ => format!("in the task, add a route to {client} through {}", arrival.device),
+                };
                 self.add_hop(failed(Reply, self.hostname(node), reason::TASK_ROUTE, detail, hint))
             }
             _ => Continue(()),

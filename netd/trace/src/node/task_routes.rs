@@ -49,6 +49,11 @@ fn describe_own_device(rtnl: &mut Rtnl, device: &str) -> Option<String> {
 
 /// Describes the route of an answer, unless it leads through the device on which the probe has arrived.
 fn describe_way_back(rtnl: &mut Rtnl, task: SocketAddr, client: SocketAddr, arrival: &str) -> Option<String> {
+    // A gateway does not answer what it forwards.
+    if rtnl.route_to(task.ip()).is_ok_and(|route| !route.local) {
+        return None;
+    }
+
     match rtnl.route_from(Some(task.ip()), client.ip()) {
         Ok(route) if route.local || route.link.name == arrival => None,
         Ok(route) => Some(format!("into {}", route.link.name)),
