@@ -386,6 +386,13 @@ impl<'a> Scene<'a> {
             }
         }
 
+        // With masquerading, the site also reaches the gateway's own VIP.
+        all_answered(
+            self.vpn.host,
+            Some("site"),
+            &format!("--to {} -n 1", port_80(self.vpn.vips[0])),
+        )?;
+
         // The node reaches a task that exempts it from that route.
         let n1 = self.near.host;
         self.near

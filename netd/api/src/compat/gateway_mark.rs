@@ -30,5 +30,7 @@ pub(crate) fn check(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Result<
 /// Whether the label is present, and says yes.
 fn has_label(spec: &ServiceSpec) -> bool {
     let value = spec.labels.get(LABEL).or(spec.run().container_labels.get(LABEL));
-    value.is_some_and(|value| !matches!(value.trim(), "false" | "no" | "off" | "0" | ""))
+    // The readers of stack files and of Docker's requests ignore case and quotes too.
+    let word = value.map(|value| value.trim().trim_matches(['"', '\'']).to_ascii_lowercase());
+    word.is_some_and(|word| !matches!(word.as_str(), "false" | "no" | "off" | "0" | ""))
 }
