@@ -398,6 +398,13 @@ pub fn replace_route(route: &Route) -> Request {
     request(Message::NewRoute(route_message(route)), NLM_F_CREATE | NLM_F_REPLACE)
 }
 
+/// Like [`replace_route`], for an IPv6 route that the kernel removes after `seconds`.
+pub(crate) fn set_expiring_route(route: &Route, seconds: u32) -> Request {
+    let mut message = route_message(route);
+    message.attributes.push(RouteAttribute::Expires(seconds));
+    request(Message::NewRoute(message), NLM_F_CREATE | NLM_F_REPLACE)
+}
+
 pub fn delete_route(route: &Route) -> Request {
     request(Message::DelRoute(route_message(route)), 0)
 }

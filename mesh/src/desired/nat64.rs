@@ -9,7 +9,7 @@ use std::{
 };
 
 use ipnet::IpNet;
-use model::{Proto, row::Ipv4Ports};
+use model::row::Ipv4Ports;
 
 use super::{Backend, BackendId, BackendState, MeshPort, MeshRange, MeshService};
 use crate::family::Family;
@@ -39,12 +39,8 @@ impl MeshService {
     /// Whether a backend listens on the target of `port` for IPv4 alone.
     pub(crate) fn refuses_ipv6(&self, id: &BackendId, port: &MeshPort) -> bool {
         let target = self.target(id, port);
-        self.refuses_ipv6_on(id, port.proto, target..=target)
-    }
-
-    fn refuses_ipv6_on(&self, id: &BackendId, proto: Proto, ports: RangeInclusive<u16>) -> bool {
         let ipv4_ports = self.nat64.as_ref().and_then(|nat64| nat64.ipv4_ports.get(id));
-        ipv4_ports.is_some_and(|ipv4_ports| ipv4_ports.covers(proto, ports))
+        ipv4_ports.is_some_and(|ipv4_ports| ipv4_ports.covers(port.proto, target..=target))
     }
 
     /// Whether new IPv6 flows to `port` are translated.
@@ -54,11 +50,54 @@ impl MeshService {
             && !backends.any(|(id, backend)| self.takes_new_flows_in(Family::V6, id, backend, port))
     }
 
-    /// Whether new IPv6 flows to `range` are translated. A range leads to all backends, so one that refuses is enough.
-    pub(crate) fn translates_range(&self, range: &MeshRange) -> bool {
-        self.lacks_ipv6(range.host, |id| {
-            self.refuses_ipv6_on(id, range.proto, range.first..=range.last)
-        })
+    /// The parts of `range` whose new IPv6 flows are translated, in ascending order. A range leads to all backends, so
+    /// one that refuses a port is enough.
+    pub(crate) fn translated_parts(&self, range: &MeshRange) -> Vec<MeshRange> {
+        let Some(nat64) = &self.nat64 else { return Vec::new() };
+        if self.lacks_ipv6(range.host, |_| false) {
+            return vec![range.clone()];
+        }
+
+        let runs = self
+            .ipv6_backends(range.host)
+            .filter_map(|(id, _)| nat64.ipv4_ports.get(id))
+            .flat_map(|ports| ports.runs_within(range.proto, range.first..=range.last));
+        let mut parts: Vec<MeshRange> = Vec::new();
+        for (first, last) in BTreeSet::from_iter(runs.map(RangeInclusive::into_inner)) {
+            match parts.last_mut() {
+                Some(part) if first <= part.last.saturating_add(1) => part.last = part.last.max(last),
+                _ => parts.push(MeshRange {
+                    first,
+                    last,
+                    ..range.clone()
+                }),
+            }
+        }
+        parts
+    }
+
+    /// The parts of `range` that the clients of `family` reach without translation.
+    pub(crate) fn native_parts(&self, range: &MeshRange, family: Family) -> Vec<MeshRange> {
+        let mut rest = range.clone();
+        if family == Family::V4 {
+            return vec![rest];
+        }
+
+        let mut parts = Vec::new();
+        for translated in self.translated_parts(range) {
+            if rest.first < translated.first {
+                parts.push(MeshRange {
+                    last: translated.first - 1,
+                    ..rest.clone()
+                });
+            }
+            if translated.last == rest.last {
+                return parts;
+            }
+            rest.first = translated.last + 1;
+        }
+        parts.push(rest);
+        parts
     }
 
     /// Whether translation is on, and the backends in reach have no IPv6 address, or the active ones have none, or

@@ -30,9 +30,12 @@ pub fn is_needed(service: &Service, place: &PortRange, rows: &[&EndpointRow]) ->
     let proto = place.proto;
     let mut ports = service.ports.values();
     let Some(port) = ports.find(|port| place.has(port.spec.proto, port.spec.published)) else {
-        return with_ipv6
-            .iter()
-            .any(|row| row.ports_without_ipv6().covers(proto, place.first..=place.last));
+        return with_ipv6.iter().any(|row| {
+            row.ports_without_ipv6()
+                .runs_within(proto, place.first..=place.last)
+                .next()
+                .is_some()
+        });
     };
 
     let mut any_refuses = false;

@@ -177,9 +177,13 @@ pub(crate) fn large_packets_pass(lab: &Lab) -> anyhow::Result<()> {
     let client = lab.client()?;
     let places = Vec::from_iter(lab.nodes().iter().map(|node| node.at_v6(8080)));
     wait_for(client, &places, TRANSLATED)?;
-    for size in ["5000", "1450"] {
-        exchange(client, None, size, &places, TRANSLATED)?;
+    exchange(client, None, "5000", &places, TRANSLATED)?;
+    // A client learns an MTU only from the error for a datagram that is lost.
+    for node in lab.nodes() {
+        let route = client.sh(&format!("ip route get {}", node.v6()))?.ok()?.stdout;
+        ensure!(!route.contains("mtu"), "a fragment was too big: {route}");
     }
+    exchange(client, None, "1450", &places, TRANSLATED)?;
 
     let n1 = lab.host("n1")?;
     exchange(n1, None, "5000", &places, TRANSLATED)?;
@@ -260,16 +264,28 @@ fn listeners_on_ipv6_see_the_client(lab: &Lab) -> anyhow::Result<()> {
     let client = lab.client()?;
     let own_address = client.v6().to_string();
     create_app_network(n1)?;
-    let ports = publish_flags("--publish", &["84", "86"]);
+    let ports = publish_flags("--publish", &["84", "86", "20000-22000"]);
     n1.netctl(&format!(
         "service create dual --network app --allow-from {own_address} {ports}"
     ))?
     .ok()?;
     n2.attach("first", "app", Some("dual"))?;
-    n2.serve_in_netns("first", "first", &peer(&["serve", "0.0.0.0:84", "[::]:86"]))?;
+    let serve = [
+        "serve",
+        "0.0.0.0:84",
+        "[::]:86",
+        "0.0.0.0:21000",
+        "[::]:21001",
+        "0.0.0.0:21002",
+    ];
+    n2.serve_in_netns("first", "first", &peer(&serve))?;
 
-    wait_for(client, &[n1.at_v6(86), n2.at_v6(86)], &own_address)?;
-    wait_for(client, &[n1.at_v6(84), n2.at_v6(84)], TRANSLATED)?;
+    wait_for(
+        client,
+        &[n1.at_v6(84), n2.at_v6(84), n1.at_v6(21_000), n2.at_v6(21_002)],
+        TRANSLATED,
+    )?;
+    wait_for(client, &[n1.at_v6(86), n2.at_v6(86), n1.at_v6(21_001)], &own_address)?;
     // The allow list does not apply to a task of the service's network.
     exchange(n2, Some("first"), "9", &[n2.at_v6(84)], TRANSLATED)?;
     // It does under policy, which cannot tell a translated task from an outside client.

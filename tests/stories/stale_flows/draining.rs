@@ -34,9 +34,9 @@ pub(super) fn finish_with_draining_task(lab: &Lab) -> anyhow::Result<()> {
     // With IPVS, a sticky service has one virtual server for TCP and UDP. Its flows remain there when it stops being
     // sticky, as do those that release 0.4 has balanced.
     if by_ipvs() {
-        for change in [None, Some("service update game --sticky none")] {
+        for change in [None, Some("service update game --sticky none --detach")] {
             follow_in_time(|| {
-                n1.netctl("service update game --sticky source-ip")?.ok()?;
+                n1.netctl("service update game --sticky source-ip --detach")?.ok()?;
                 drain_and_close(lab, change)
             })
             .with_context(|| format!("sticky, then {change:?}"))?;

@@ -116,8 +116,8 @@ fn follow_backends(lab: &Lab) -> anyhow::Result<()> {
         Ok(leaving.max(returning))
     })?;
 
-    n2.netctl("endpoint drain far")?.ok()?;
     n1.netctl("service update first --sticky source-ip --lb rr")?.ok()?;
+    n2.netctl("endpoint drain far")?.ok()?;
     let sticky = clients_of_port(lab, 6000)?.with(lab.client()?, None, &node_ports(n1, 10_000))?;
     sticky.reach("near", "turning sticky")?;
     n2.netctl("endpoint undrain far")?.ok()?;

@@ -139,12 +139,13 @@ impl IpHeader {
         (self.fragment & OFFSET_MASK == 0).then_some(IpHeader { fragment: 0, ..self })
     }
 
-    /// As in IPv6, a packet or fragment that is too big will cause an error, if that can make its sender send less.
+    /// As in IPv6, a whole packet that is too big will cause an error, if that can make its sender send less.
+    /// A fragment may be split further (RFC 7915 5.1.1).
     #[inline(always)]
     pub(crate) fn build_ipv4(&self) -> [u32; 5] {
         let can_shrink = self.len + self.payload_len > IPV6_MIN_MTU && !self.ignores_path_mtu;
         let id_and_fragment = if self.is_fragment() {
-            self.fragment_id << 16 | self.fragment | if can_shrink { DONT_FRAGMENT } else { 0 }
+            self.fragment_id << 16 | self.fragment
         } else if can_shrink {
             DONT_FRAGMENT
         } else {

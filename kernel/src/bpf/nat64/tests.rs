@@ -80,7 +80,7 @@ fn cases() -> Vec<(&'static str, Vec<u8>, Vec<u8>)> {
     // As a datagram, it has no checksum.
     let data = Vec::from_iter((0..1301u32).map(|index| (index / 8) as u8));
     let with_options = [&[TCP, 0, 1, 4, 0, 0, 0, 0], &data[..]].concat();
-    let fragment = [&[UDP, 0, 0, 0x29, 0, 0, 0x12, 0x34], &data[..64]].concat();
+    let fragment = [&[UDP, 0, 0, 0x29, 0, 0, 0x12, 0x34], &data[..1296]].concat();
     let [request4, reply4] = [REQUEST, REPLY].map(|ends| ipv4(ends, TCP, DONT_FRAGMENT, &data));
     let [request6, reply6] = [REQUEST, REPLY].map(|ends| ipv6(ends, TCP, &data));
 
@@ -95,11 +95,11 @@ fn cases() -> Vec<(&'static str, Vec<u8>, Vec<u8>)> {
         (
             "client's fragment",
             ipv6(REQUEST, FRAGMENT, &fragment),
-            ipv4(REQUEST, UDP, 0x1234_2005, &data[..64]),
+            ipv4(REQUEST, UDP, 0x1234_2005, &data[..1296]),
         ),
         (
             "task's fragment",
-            ipv4(REPLY, UDP, 0x1234_2005, &data[..64]),
+            ipv4(REPLY, UDP, 0x1234_2005, &data[..1296]),
             ipv6(REPLY, FRAGMENT, &fragment),
         ),
         (

@@ -295,18 +295,17 @@ impl ServiceBuilder<'_> {
             if host_keeps_port(candidates, range.host, family) {
                 continue;
             }
-            if family == Family::V6 && self.service.translates_range(range) {
-                continue;
-            }
             let entry = ServiceEntry {
                 service: self.index,
                 tport: KEEP_PORT,
                 flags: flags | options::published_flags(self.service, range.host),
                 set,
             };
-            for addr in published_keys::listen_addresses(self.wanted, range.on.as_ref(), family, vni) {
-                self.maps
-                    .add_range(WirePort::WILDCARD.service_key(addr, vni), range, entry);
+            for part in self.service.native_parts(range, family) {
+                for addr in published_keys::listen_addresses(self.wanted, range.on.as_ref(), family, vni) {
+                    self.maps
+                        .add_range(WirePort::WILDCARD.service_key(addr, vni), &part, entry);
+                }
             }
         }
     }

@@ -5,6 +5,7 @@
 
 use std::{
     collections::BTreeMap,
+    ops::RangeInclusive,
     path::{Path, PathBuf},
     sync::Mutex,
 };
@@ -75,7 +76,8 @@ impl Endpoint {
     /// The targets of published and mapped ports on which it listens for IPv4 alone. Without any IPv6 listener that
     /// is every port, since those that it opens later will hardly differ.
     ///
-    /// A range counts as a whole, if it has listeners and none of them accepts IPv6.
+    /// A range counts as a whole, if it has listeners and none of them accepts IPv6. In a range with listeners of
+    /// both kinds, each run of those for IPv4 counts.
     pub fn ports_without_ipv6(&self, intent: &Intent) -> Ipv4Ports {
         if are_all_ipv4(self.listeners_by_family.values()) {
             return Ipv4Ports::all();
@@ -87,17 +89,32 @@ impl Endpoint {
             .find_service(intent)
             .into_iter()
             .flat_map(|service| &service.spec.fields.port_ranges);
-        ranges
-            .map(|range| (range.proto, range.first..=range.last))
-            .chain(targets.into_iter().map(|(proto, port)| (proto, port..=port)))
-            .filter(|(proto, ports)| {
-                let listeners = self
-                    .listeners_by_family
-                    .range((*proto, *ports.start())..=(*proto, *ports.end()));
-                are_all_ipv4(listeners.map(|(_, accepts_ipv6)| accepts_ipv6))
-            })
-            .collect()
+        let ranges = ranges.map(|range| (range.proto, range.first..=range.last));
+
+        let mut whole = Vec::new();
+        let mut partial = Vec::new();
+        for (proto, ports) in ranges.chain(targets.into_iter().map(|(proto, port)| (proto, port..=port))) {
+            let listeners = self
+                .listeners_by_family
+                .range((proto, *ports.start())..=(proto, *ports.end()));
+            if are_all_ipv4(listeners.clone().map(|(_, accepts_ipv6)| accepts_ipv6)) {
+                whole.push((proto, ports));
+            } else {
+                let listeners = Vec::from_iter(listeners.map(|((_, port), accepts_ipv6)| (*port, *accepts_ipv6)));
+                partial.extend(find_ipv4_runs(&listeners).map(|run| (proto, run)));
+            }
+        }
+
+        // A row has room for few runs, and one range must not take them all.
+        whole.into_iter().chain(partial).collect()
     }
+}
+
+/// Joins the listeners for IPv4 between which none accepts IPv6. Each listener is a port, and whether it accepts IPv6.
+fn find_ipv4_runs(listeners: &[(u16, bool)]) -> impl Iterator<Item = RangeInclusive<u16>> {
+    listeners
+        .split(|(_, accepts_ipv6)| *accepts_ipv6)
+        .filter_map(|run| Some(run.first()?.0..=run.last()?.0))
 }
 
 /// Whether there are listeners, and none of them accepts IPv6.

@@ -52,7 +52,7 @@ impl TranslatedPorts {
                 }
             }
 
-            for range in service.ranges.iter().filter(|range| service.translates_range(range)) {
+            for range in service.ranges.iter().flat_map(|range| service.translated_parts(range)) {
                 translated.ranges.insert(PublishedRange {
                     transport: range.proto.into(),
                     first: range.first,
@@ -105,7 +105,7 @@ impl<'a> ServiceBuilder<'a> {
             }
         }
 
-        for range in service.ranges.iter().filter(|range| service.translates_range(range)) {
+        for range in service.ranges.iter().flat_map(|range| service.translated_parts(range)) {
             let candidates = self.ipv4_candidates(range.host);
             let entry = ServiceEntry {
                 service: self.index,
@@ -115,7 +115,7 @@ impl<'a> ServiceBuilder<'a> {
             };
             let address = encode_address(range_address(self.index).into());
             self.maps
-                .add_range(WirePort::WILDCARD.service_key(address, ANY_NETWORK), range, entry);
+                .add_range(WirePort::WILDCARD.service_key(address, ANY_NETWORK), &range, entry);
         }
     }
 

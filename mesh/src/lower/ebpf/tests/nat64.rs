@@ -82,6 +82,31 @@ fn a_port_is_translated_only_while_no_backend_takes_ipv6() {
 }
 
 #[test]
+fn a_range_is_split_at_the_ports_on_which_a_backend_has_only_ipv4() {
+    let range = crate::MeshRange {
+        first: 1000,
+        last: 65_535,
+        proto: Proto::Tcp,
+        host: false,
+        on: None,
+    };
+    for (ipv4_ports, expected) in [
+        ([80, 81], ["", "1000-65535"]),
+        ([2001, 2000], ["2000-2001", "1000-1999 2002-65535"]),
+        ([1000, 65_535], ["1000-1000 65535-65535", "1001-65534"]),
+    ] {
+        let mesh = mesh_with("80", &ipv4_ports.map(Task::Ipv4On));
+        let service = &mesh.services[&7];
+        let found = [
+            service.translated_parts(&range),
+            service.native_parts(&range, crate::family::Family::V6),
+        ]
+        .map(|parts| Vec::from_iter(parts.iter().map(|part| format!("{}-{}", part.first, part.last))).join(" "));
+        assert_eq!(found, expected);
+    }
+}
+
+#[test]
 fn the_host_judges_the_client_and_the_entry_admits_only_the_translator() {
     let mut mesh = mesh_with("[2001:db8::1]:80:8080", &[Task::OnIpv4Network]);
     let allowed = BTreeSet::from(["2001:db8:1::/48".parse().unwrap()]);

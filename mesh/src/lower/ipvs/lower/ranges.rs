@@ -14,7 +14,7 @@ use model::{Proto, Vni, spec::SourceIp};
 use super::{
     super::{
         rules::{Allow, PublishedRange},
-        table::TargetRange,
+        table::{Family, TargetRange},
     },
     Lowering, PortTargets, Sandbox, idle_timeout,
 };
@@ -24,19 +24,12 @@ impl Lowering {
     /// Publishes each range of `service` in the address families in which it has a destination.
     pub(super) fn publish_ranges(&mut self, service: &MeshService, by_family: &[PortTargets<'_>; 2]) {
         for range in &service.ranges {
-            let [v4, mut v6] = by_family.each_ref().map(|targets| range_destination(range, targets));
-            if let Some(IpAddr::V4(v4)) = v4
-                && service.translates_range(range)
-            {
-                v6 = Some(nat64::embed(v4).into());
-            }
-
-            for to in v4.into_iter().chain(v6) {
+            for (part, to) in split_by_destination(service, range, by_family) {
                 let backend_networks = service.backends.values().map(|backend| backend.vni);
                 let mut published = PublishedRange {
                     transport: range.proto.into(),
-                    first: range.first,
-                    last: range.last,
+                    first: part.first,
+                    last: part.last,
                     on: range.on.clone(),
                     to,
                     allow: Allow::of(&service.traffic),
@@ -62,6 +55,33 @@ impl Lowering {
             }
         }
     }
+}
+
+/// The parts of a range in both families, each with its destination.
+fn split_by_destination(
+    service: &MeshService,
+    range: &MeshRange,
+    by_family: &[PortTargets<'_>; 2],
+) -> Vec<(MeshRange, IpAddr)> {
+    let mut parts = Vec::new();
+    for to in by_family.iter().filter_map(|targets| range_destination(range, targets)) {
+        parts.extend(
+            service
+                .native_parts(range, Family::of(to))
+                .into_iter()
+                .map(|part| (part, to)),
+        );
+        if let IpAddr::V4(v4) = to {
+            let translator = IpAddr::V6(nat64::embed(v4));
+            parts.extend(
+                service
+                    .translated_parts(range)
+                    .into_iter()
+                    .map(|part| (part, translator)),
+            );
+        }
+    }
+    parts
 }
 
 /// The address to which the host translates a range: the VIP, or in host mode a local backend, if possible active.
