@@ -13,6 +13,7 @@ use model::{
 
 use crate::{
     frozen::FrozenGuard,
+    gateways::{Route, add_passages},
     party::Party,
     rule::{End, Port, Ports, Rule},
     rule_set::RuleSet,
@@ -35,11 +36,13 @@ impl RuleSet<'_> {
     ///
     /// If the ends share several networks, a denial on one of them counts, since a name may resolve to that one.
     /// The answer also mentions a node among `frozen` that may decide otherwise, because its policy is outdated.
+    /// `route` is the client's way to the [`asked_address`].
     pub fn check(
         &self,
         question: &PolicyQuestion,
         service_at: impl Fn(IpAddr) -> Option<Name>,
         frozen: &[FrozenGuard],
+        route: &Route,
     ) -> Result<PolicyAnswer, ApiError> {
         let (asked, port) = parse_question(question)?;
         let clients = self.resolve_parties(&asked.from, &service_at)?;
@@ -58,8 +61,13 @@ impl RuleSet<'_> {
         };
         let Judgement { client, server, .. } = best;
         let is_to_group = server.is_group_of(self.intent, client);
-        if !is_to_group && server.network.is_none() && clients.iter().all(|client| self.is_on_internal_network(client))
-        {
+        let passages = Vec::from_iter(
+            judgements
+                .iter()
+                .flat_map(|pair| self.judge_gateways(pair.client, pair.server, port, route)),
+        );
+        let is_shut_in = server.network.is_none() && clients.iter().all(|client| self.is_on_internal_network(client));
+        if !is_to_group && is_shut_in && passages.is_empty() {
             return Ok(unreachable_answer(format!(
                 "{} is only on internal networks",
                 asked.from
@@ -72,6 +80,10 @@ impl RuleSet<'_> {
                 "{} may send to its whole network; each receiver's policy-in judges its own copy",
                 asked.from
             );
+        } else if answer.passes {
+            let needs_gateway =
+                is_shut_in || matches!(route, Route::Gateway { .. }) || self.is_behind_gateway(server, port);
+            add_passages(&mut answer, &passages, needs_gateway);
         }
         if let Some(guard) = frozen
             .iter()
@@ -133,6 +145,14 @@ impl RuleSet<'_> {
                 "{end} stands for many; name one service or address"
             ))),
         }
+    }
+}
+
+/// The server's address, if the question names the server by one.
+pub fn asked_address(question: &PolicyQuestion) -> Option<IpAddr> {
+    match parse_question(question).ok()?.0.to {
+        End::Range(range) => Some(range.addr()),
+        _ => None,
     }
 }
 

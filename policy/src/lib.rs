@@ -14,6 +14,7 @@ pub mod admission;
 mod check;
 pub mod edges;
 pub mod frozen;
+mod gateways;
 pub mod identity;
 pub mod labels;
 pub mod lower;
@@ -27,6 +28,8 @@ mod tests;
 mod verdict;
 mod warnings;
 
+pub use check::asked_address;
+pub use gateways::Route;
 pub use party::Party;
 pub use rule::{End, ParseEndError, Port, Ports, Rule};
 pub use rule_set::{Origin, RuleSet};

@@ -380,6 +380,81 @@ fn a_rule_is_marked_unless_its_server_enforces() {
 }
 
 #[test]
+fn a_rule_is_judged_on_the_networks_that_its_ends_share() {
+    let mut intent = cluster();
+    let mut fields = model::fields::NetworkFields::default();
+    fields.policy_in = Some(PolicyMode::Enforce);
+    intent.fields.networks.insert(name("app"), fields);
+    let mut on_both = intent.services.get(&name("db")).unwrap().clone();
+    on_both.spec.networks.push(name("open"));
+    intent.services.insert(name("db"), on_both);
+
+    for (rule, mark) in [
+        ("web db:5432", None),
+        ("db db:5432", Some("needed, but partly enforced: db has policy-in off")),
+    ] {
+        intent.fields.cluster.policy_rules = [rule.to_owned()].into();
+        let set = RuleSet::new(&intent);
+        let (stored, origin) = &set.rules[0];
+        assert_eq!(set.unenforced(stored, origin).as_deref(), mark, "{rule}");
+    }
+}
+
+#[test]
+fn a_check_includes_the_guard_of_a_gateway() {
+    use crate::Route::{Direct, Gateway, Unknown};
+
+    let via = Gateway {
+        service: name("vpn"),
+        network: name("app"),
+    };
+    for (is_internal, from, to, route, passes, text) in [
+        (false, "web", "192.0.2.1:80", &via, false, "vpn, which has policy-in"),
+        (false, "web", "192.0.2.1:443", &via, true, "admits it"),
+        (false, "web", "192.0.2.1:80", &Direct, true, "off at both ends"),
+        (false, "web", "outside:80", &Unknown, true, "the rule \"web vpn:80\""),
+        (true, "web", "outside:80", &Unknown, false, "vpn, which has policy-in"),
+        (true, "web", "outside:443", &Unknown, true, "needs a route"),
+        (true, "web", "192.0.2.1:443", &Direct, false, "internal"),
+        (
+            false,
+            "192.0.2.1",
+            "db:80",
+            &Unknown,
+            false,
+            "vpn, which has policy-out",
+        ),
+        (false, "192.0.2.1", "db:443", &Unknown, true, "admits it"),
+        (false, "web", "db:80", &Unknown, true, "off at both ends"),
+    ] {
+        let mut intent = cluster();
+        let mut network = intent.networks.get(&name("app")).unwrap().clone();
+        network.internal = is_internal;
+        intent.networks.insert(name("app"), network);
+        let mut spec = labelled(&[(labels::IN, "enforce"), (labels::OUT, "enforce")]);
+        spec.fields.gateway = true;
+        intent.services.insert(
+            name("vpn"),
+            Service {
+                spec,
+                ..Service::default()
+            },
+        );
+        intent.fields.cluster.policy_rules = ["web vpn:443", "vpn db:443"].map(str::to_owned).into();
+
+        let question = model::api::PolicyQuestion {
+            from: from.to_owned(),
+            to: to.to_owned(),
+        };
+        let answer = RuleSet::new(&intent).check(&question, |_| None, &[], route).unwrap();
+        assert!(
+            answer.passes == passes && answer.why.contains(text),
+            "{from} {to} {route:?}: {answer:?}"
+        );
+    }
+}
+
+#[test]
 fn a_frozen_guard_denies_the_new_tasks_that_it_knows_by_address() {
     let guard = crate::frozen::FrozenGuard {
         node: model::NodeId(2),

@@ -107,24 +107,43 @@ impl RuleSet<'_> {
     /// Explains that a rule restricts nothing, if the end that should enforce it has a weaker mode.
     ///
     /// That end is the server. Only for a server outside the networks, which has no mode, it is the client.
+    /// The text tells a rule that some guard needs all the same from one that none needs.
     pub fn unenforced(&self, rule: &Rule, origin: &Origin) -> Option<String> {
         // netd writes these rules itself, whether or not the user wants policy.
         if matches!(origin, Origin::Https(_)) {
             return None;
         }
 
-        if self.is_outside(&rule.to) {
-            let (client, mode) = self.weakest_mode(&rule.from, |modes| modes.outward)?;
-            return (mode != Enforce).then(|| format!("not enforced: {client} has policy-out {mode}"));
-        }
-        let (server, mode) = self.weakest_mode(&rule.to, |modes| modes.inward)?;
-        (mode != Enforce).then(|| format!("not enforced: {server} has policy-in {mode}"))
+        let clients = self.list_modes(&rule.from, &rule.to, |modes| modes.outward);
+        let servers = self.list_modes(&rule.to, &rule.from, |modes| modes.inward);
+        let (flag, enforcers) = if self.is_outside(&rule.to) {
+            ("policy-out", &clients)
+        } else {
+            ("policy-in", &servers)
+        };
+        let (open, mode) = enforcers
+            .iter()
+            .filter(|(_, mode)| *mode != Enforce)
+            .min_by_key(|(_, mode)| *mode)?;
+
+        let is_needed = clients.iter().chain(&servers).any(|(_, mode)| *mode == Enforce);
+        let mark = if is_needed {
+            "needed, but partly enforced"
+        } else {
+            "not enforced"
+        };
+        Some(format!("{mark}: {open} has {flag} {mode}"))
     }
 
-    /// The most open of the services or the network that `end` matches, with its mode in one direction.
-    fn weakest_mode(&self, end: &End, direction: fn(modes::Modes) -> PolicyMode) -> Option<(End, PolicyMode)> {
+    /// The services or the network that `end` matches, with their mode in one direction on each network on which they
+    /// can meet `peer`.
+    fn list_modes(&self, end: &End, peer: &End, direction: fn(modes::Modes) -> PolicyMode) -> Vec<(End, PolicyMode)> {
+        let peer_networks = self.networks_of(peer);
+        let mut networks = self.networks_of(end);
+        networks.retain(|network| peer_networks.is_empty() || peer_networks.contains(network));
+
         let mut found = Vec::new();
-        for network in self.networks_of(end) {
+        for network in networks {
             if matches!(end, End::Network(_) | End::Range(_)) {
                 let modes = modes::of_endpoint(self.intent, None, network, &[]);
                 found.push((End::Network(network.clone()), direction(modes)));
@@ -141,7 +160,7 @@ impl RuleSet<'_> {
                 }
             }
         }
-        found.into_iter().min_by_key(|(_, mode)| *mode)
+        found
     }
 
     /// The networks on which `end` matches something.

@@ -15,10 +15,12 @@ mod next_hop;
 mod node;
 pub mod packet;
 mod plan;
+mod route;
 mod rules;
 mod source;
 mod step;
 
 pub use coordinator::trace;
 pub use node::perform;
+pub use route::find_route;
 pub use step::{Nodes, Step};

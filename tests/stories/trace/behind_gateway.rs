@@ -49,5 +49,16 @@ pub(super) fn trace_office(lab: &Lab) -> anyhow::Result<()> {
             )
         },
         || connect(&standby),
-    )
+    )?;
+
+    // `policy check` counts the gateway's guard once the client routes via it.
+    let task = n1.attach("t2", "app", None)?.v4;
+    let check = format!("policy check {task} {CLIENT}:80");
+    n1.netctl("service update vpn --policy-in enforce")?.ok()?;
+    n1.netctl(&check)?.ok()?;
+    n1.sh_in(Some("t2"), &format!("ip route add {CLIENT} via {standby}"))?
+        .ok()?;
+    let denied = n1.netctl(&check)?;
+    ensure!(denied.code == 5 && denied.stderr.contains("vpn:80"), "{denied:?}");
+    Ok(())
 }

@@ -73,9 +73,9 @@ pub(crate) async fn step(
 }
 
 /// Gives the coordinator access to the nodes, on behalf of the client.
-struct RemoteNodes {
-    daemon: ApiState,
-    caller: Caller,
+pub(super) struct RemoteNodes {
+    pub(super) daemon: ApiState,
+    pub(super) caller: Caller,
 }
 
 impl RemoteNodes {

@@ -14,10 +14,11 @@ use model::{
 };
 use netd_lifecycle::ClusterMember;
 use netd_peer::{Caller, NodeCall};
-use policy::{RuleSet, edges, frozen, modes};
+use policy::{Route, RuleSet, edges, frozen, modes};
 
 use crate::{
     ApiState,
+    handlers::trace::RemoteNodes,
     http::{
         answer::{Answer, Fail},
         body::Body,
@@ -147,16 +148,25 @@ fn complete_view(intent: &Intent, mut view: PolicyView) -> PolicyView {
 /// Says whether the rules would allow a connection.
 pub(crate) async fn check(
     State(daemon): State<ApiState>,
+    Extension(caller): Extension<Caller>,
     Body(question): Body<PolicyQuestion>,
 ) -> Result<Answer<PolicyAnswer>, Fail> {
     let member = daemon.cluster()?;
     let intent = member.intent();
     let facts = member.facts();
 
+    // Reading a task's routes is a step of a trace, and needs its role.
+    let route = match policy::asked_address(&question) {
+        Some(to) if caller.may(CallerRole::Operate) => {
+            netd_trace::find_route(&member, &RemoteNodes { daemon, caller }, &question.from, to).await
+        }
+        _ => None,
+    };
+
     let verdict = run_blocking(move || {
         let frozen = frozen::find_guards(&intent, outage::frozen_endpoints(&facts));
         let service_at = |address| view::service_at(&intent, &facts, address).cloned();
-        RuleSet::new(&intent).check(&question, service_at, &frozen)
+        RuleSet::new(&intent).check(&question, service_at, &frozen, &route.unwrap_or(Route::Unknown))
     });
     Ok(Answer(verdict.await??))
 }
