@@ -104,10 +104,8 @@ pub struct FlowProgram {
 impl FlowProgram {
     /// Adopts or creates the pins in `dir`.
     pub fn open(dir: &Path) -> Result<FlowProgram, BpfError> {
-        let program = PINNED.open(dir, || {
-            open_port_tables(dir)?.create_missing()?;
-            write_factors(dir)
-        })?;
+        PINNED.provide_map(dir, port_tables::TABLES, port_tables::create_array)?;
+        let program = PINNED.open(dir, || write_factors(dir))?;
         Ok(FlowProgram {
             id: sys::program_id(program.as_fd()).map_err(|e| bpffs::path_error("examine the program in", dir, e))?,
             _program: program,
@@ -256,7 +254,9 @@ fn write_factors(dir: &Path) -> Result<(), BpfError> {
 
 /// Opens the port tables of the flow program in `dir`. Returns `None` if that is not loaded.
 pub fn find_port_tables(dir: &Path) -> Result<Option<PortTables>, BpfError> {
-    let exists = PINNED.map_pin(dir, port_tables::TABLES).exists();
+    let exists = [port_tables::TABLES, ipvs_destinations::TIMEOUTS]
+        .iter()
+        .all(|map| PINNED.map_pin(dir, map).exists());
     exists.then(|| open_port_tables(dir)).transpose()
 }
 

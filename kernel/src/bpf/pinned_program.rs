@@ -5,7 +5,7 @@
 //! program keeps the existing maps, and no netd opens a map with a layout that it does not know.
 
 use std::{
-    fs,
+    fs, io,
     os::fd::{AsFd as _, OwnedFd},
     path::{Path, PathBuf},
 };
@@ -67,6 +67,26 @@ impl PinnedProgram {
             Self::load_program(&mut loaded, self.program, &pin)?;
         }
         open_pin(&pin)
+    }
+
+    /// Pins the result of `create` as `map`, unless that exists. [`PinnedProgram::open`] then adopts it.
+    pub(super) fn provide_map(
+        &self,
+        dir: &Path,
+        map: &str,
+        create: fn() -> io::Result<OwnedFd>,
+    ) -> Result<(), BpfError> {
+        bpffs::ensure_dir(dir)?;
+        let pin = self.map_pin(dir, map);
+        if pin.exists() {
+            return Ok(());
+        }
+
+        // A pinned program does not know the new map, so it must be loaded again.
+        let maps = Vec::from_iter(self.maps.iter().map(|map| self.map_pin(dir, map)));
+        unpin_except(dir, &maps)?;
+        let created = create().map_err(|e| object::syscall_error("create BPF maps", e, dir))?;
+        sys::pin(created.as_fd(), &pin).map_err(|e| bpffs::path_error("pin a map at", &pin, e))
     }
 
     pub(super) fn map_pin(&self, dir: &Path, map: &str) -> PathBuf {

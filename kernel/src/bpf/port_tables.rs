@@ -7,7 +7,9 @@ use std::{
 
 use ebpf_abi::{
     ipvs::FlowKey,
-    port_tables::{CLOSED_TCP_CELL, ESTABLISHED, IDLE_UDP_CELL, INITIAL_ENTRIES, PortEntry, PortTable, idle_lifetime},
+    port_tables::{
+        CLOSED_TCP_CELL, ESTABLISHED, IDLE_UDP_CELL, INITIAL_ENTRIES, PortEntry, PortTable, TABLE_CELLS, idle_lifetime,
+    },
 };
 
 use super::{
@@ -44,18 +46,6 @@ pub struct PortTables {
 }
 
 impl PortTables {
-    /// Creates the tables that do not exist yet.
-    pub(super) fn create_missing(&self) -> Result<(), BpfError> {
-        let failed = map_error(TABLES, "fill");
-        for table in PortTable::ALL {
-            if self.open_cell(table.cell()).map_err(&failed)?.is_none() {
-                let map = create_table(INITIAL_ENTRIES).map_err(&failed)?;
-                self.set_cell(table.cell(), &map).map_err(&failed)?;
-            }
-        }
-        Ok(())
-    }
-
     /// Measures a table, at a cost that does not depend on its size.
     pub fn usage(&self, table: PortTable) -> Result<TableUsage, BpfError> {
         self.sample(table).map_err(map_error(TABLES, "read"))
@@ -68,7 +58,7 @@ impl PortTables {
         self.drain_former(table)
             .and_then(|()| self.install_successor(table, size))
             .and_then(|()| self.drain_former(table))
-            .map_err(map_error(TABLES, "enlarge"))
+            .map_err(map_error(TABLES, "enlarge a table"))
     }
 
     fn sample(&self, table: PortTable) -> io::Result<TableUsage> {
@@ -138,6 +128,20 @@ impl PortTables {
     }
 }
 
+/// Creates the map `port_tables` with its first tables.
+///
+/// The loader would give its template BTF. Linux 6.1 then refuses each table without BTF, since their `timer_off`
+/// differs (`bpf_map_meta_equal`, kernel/bpf/map_in_map.c).
+pub(super) fn create_array() -> io::Result<OwnedFd> {
+    let template = create_table(1)?;
+    let array = sys::create_array_of_maps(TABLE_CELLS as u32, template.as_fd())?;
+    for table in PortTable::ALL {
+        let map = create_table(INITIAL_ENTRIES)?;
+        sys::update(array.as_fd(), &table.cell(), &sys::raw(map.as_fd()))?;
+    }
+    Ok(array)
+}
+
 fn create_table(entries: u32) -> io::Result<OwnedFd> {
     sys::create_map(Shape {
         kind: BPF_MAP_TYPE_LRU_HASH,
@@ -152,25 +156,19 @@ mod tests {
     use super::*;
 
     const BPF_MAP_TYPE_ARRAY: u32 = 2;
-    const BPF_MAP_TYPE_ARRAY_OF_MAPS: u32 = 12;
     const TABLE: PortTable = PortTable::Open;
 
     fn create_tables() -> PortTables {
-        let template = create_table(1).unwrap();
-        let mut attr = [BPF_MAP_TYPE_ARRAY_OF_MAPS, 4, 4, 8, 0, sys::raw(template.as_fd())];
         let timeouts = Shape {
             kind: BPF_MAP_TYPE_ARRAY,
             key: 4,
             value: 4,
             entries: 2,
         };
-        let tables = PortTables {
-            // SAFETY: the attributes hold no address. The command returns a new descriptor.
-            tables: unsafe { sys::bpf_open(sys::MAP_CREATE, &mut attr) }.unwrap(),
+        PortTables {
+            tables: create_array().unwrap(),
             timeouts: sys::create_map(timeouts).unwrap(),
-        };
-        tables.create_missing().unwrap();
-        tables
+        }
     }
 
     /// Enters connections from `client_ports`, all with `port` in the sandbox.
@@ -207,7 +205,6 @@ mod tests {
         enter_connections(&tables, 0..2, 1);
         tables.install_successor(TABLE, 32_768).unwrap();
         enter_connections(&tables, 1..3, 2);
-        tables.create_missing().unwrap();
         assert!(tables.usage(TABLE).unwrap().is_growing);
 
         tables.grow(TABLE, 65_536).unwrap();

@@ -22,7 +22,7 @@ use std::{
 };
 
 // Commands of `enum bpf_cmd`, without the prefix `BPF_`.
-pub(super) const MAP_CREATE: libc::c_int = 0;
+const MAP_CREATE: libc::c_int = 0;
 pub(super) const MAP_LOOKUP_ELEM: libc::c_int = 1;
 pub(super) const MAP_UPDATE_ELEM: libc::c_int = 2;
 const MAP_DELETE_ELEM: libc::c_int = 3;
@@ -36,6 +36,7 @@ const LINK_CREATE: libc::c_int = 28;
 const LINK_UPDATE: libc::c_int = 29;
 const LINK_DETACH: libc::c_int = 34;
 
+const BPF_MAP_TYPE_ARRAY_OF_MAPS: u32 = 12;
 const BPF_PROG_TYPE_SCHED_CLS: u32 = 3;
 /// Ingress of a device, as a link (Linux 6.6).
 const BPF_TCX_INGRESS: u32 = 46;
@@ -139,7 +140,7 @@ pub(super) unsafe fn bpf<T>(cmd: libc::c_int, attr: &mut T) -> io::Result<libc::
 ///
 /// # Safety
 /// As for [`bpf`]. In addition, `cmd` must be a command that returns a new descriptor.
-pub(super) unsafe fn bpf_open<T>(cmd: libc::c_int, attr: &mut T) -> io::Result<OwnedFd> {
+unsafe fn bpf_open<T>(cmd: libc::c_int, attr: &mut T) -> io::Result<OwnedFd> {
     // SAFETY: the caller guarantees that the addresses inside `attr` are valid.
     let fd = unsafe { bpf(cmd, attr) }?;
     // SAFETY: the command has succeeded, so the descriptor is open and has no other owner.
@@ -335,6 +336,15 @@ pub(super) fn shape(fd: BorrowedFd<'_>) -> io::Result<Shape> {
 pub(super) fn create_map(shape: Shape) -> io::Result<OwnedFd> {
     // SAFETY: the attributes hold no address. The command returns a new descriptor.
     unsafe { bpf_open(MAP_CREATE, &mut [shape.kind, shape.key, shape.value, shape.entries]) }
+}
+
+/// Creates an array whose cells take maps with the type, key and value of `template`.
+pub(super) fn create_array_of_maps(cells: u32, template: BorrowedFd<'_>) -> io::Result<OwnedFd> {
+    const WORD: u32 = 4;
+    const NO_FLAGS: u32 = 0;
+    let mut attr = [BPF_MAP_TYPE_ARRAY_OF_MAPS, WORD, WORD, cells, NO_FLAGS, raw(template)];
+    // SAFETY: the attributes hold no address. The command returns a new descriptor.
+    unsafe { bpf_open(MAP_CREATE, &mut attr) }
 }
 
 pub(super) fn open_map_by_id(id: u32) -> io::Result<OwnedFd> {
