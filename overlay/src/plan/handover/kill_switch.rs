@@ -66,13 +66,10 @@ pub(super) fn adapt_to_task(
                 adapted.withhold_default(&table);
                 continue;
             };
-            // Without that rule, the reply hop would take the packets that `main` leads.
-            if record.removed.contains(&ObjectKey::rule(table.main_rule)) {
-                continue;
-            }
-
             if exit.link == table.via_node.link {
-                adapted.adapt_table_of_exit(&table, exit, ours, observed);
+                if !table.hides_main(record) {
+                    adapted.adapt_table_of_exit(&table, exit, ours, observed);
+                }
                 continue;
             }
             if exit.link != ours.link && wanted.links.contains_key(exit.link) {
@@ -97,6 +94,16 @@ struct SourceTable<'a> {
     via_node: Route,
     /// The rule that lets routes of `main` win over the table's default route.
     main_rule: &'a Rule,
+    /// The later rule that leads to the table.
+    table_rule: &'a Rule,
+}
+
+impl SourceTable<'_> {
+    /// Whether the task has deleted only the first of the two rules, so that the table gets all packets of the address.
+    fn hides_main(&self, record: &Handover) -> bool {
+        record.removed.contains(&ObjectKey::rule(self.main_rule))
+            && !record.removed.contains(&ObjectKey::rule(self.table_rule))
+    }
 }
 
 /// Lists the tables in the family of `key`, which is netd's default route `ours` in `main`.
@@ -113,6 +120,7 @@ fn find_source_tables<'a>(key: &RouteKey, ours: &Route, wanted: &'a WantedNamesp
                 // Only the table of the interface with `ours` may lack a default route.
                 via_node: wanted.routes.get(&default).unwrap_or(ours).clone(),
                 default,
+                table_rule: rule,
                 main_rule: with_priority(on_link::OWN_ROUTE_PRIORITY).find(|other| other.from == rule.from)?,
             })
         })
