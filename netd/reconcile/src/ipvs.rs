@@ -52,7 +52,7 @@ pub(crate) struct Ipvs {
     netns_dir: PathBuf,
     /// Folder of the flow program's pins.
     pin_dir: PathBuf,
-    /// Loaded for the node's first endpoint or published port, since its maps take about 78 MiB.
+    /// Loaded for the node's first endpoint or published port, since its maps take about 52 MiB.
     flows: Option<FlowProgram>,
     abilities: Abilities,
     host: NamespaceFirewall<rules::HostRules>,

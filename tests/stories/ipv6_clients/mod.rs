@@ -178,10 +178,11 @@ pub(crate) fn large_packets_pass(lab: &Lab) -> anyhow::Result<()> {
     let places = Vec::from_iter(lab.nodes().iter().map(|node| node.at_v6(8080)));
     wait_for(client, &places, TRANSLATED)?;
     exchange(client, None, "5000", &places, TRANSLATED)?;
-    // A client learns an MTU only from the error for a datagram that is lost.
+    // A client learns an MTU only from the error for a datagram that is lost. eBPF cannot split a fragment.
     for node in lab.nodes() {
         let route = client.sh(&format!("ip route get {}", node.v6()))?.ok()?.stdout;
-        ensure!(!route.contains("mtu"), "a fragment was too big: {route}");
+        let has_ebpf = node.sh("ip link show nx0")?.success();
+        ensure!(has_ebpf || !route.contains("mtu"), "a fragment was too big: {route}");
     }
     exchange(client, None, "1450", &places, TRANSLATED)?;
 

@@ -27,7 +27,8 @@ pub(super) fn keep_flows_beside_new_port(lab: &Lab) -> anyhow::Result<()> {
     known(lab, "calls", 2)?;
     n1.netctl("endpoint update busy --weight 0")?.ok()?;
     n1.netctl("service publish calls 5060:80/udp")?.ok()?;
-    early.reach("idle", "publishing their port")?;
+    // With eBPF, a flow keeps its task and only gets the new target.
+    early.reach(if by_ipvs() { "idle" } else { "busy" }, "publishing their port")?;
     calls.stay_with("busy", "weight 0 or another port")
 }
 

@@ -1,7 +1,7 @@
 //! Prepares IPv4 fragments for a backend on an IPVS node.
 //!
-//! IPVS reassembles the fragments that its sandbox forwards. If they have "don't fragment", the whole datagram is
-//! then too big for the task's veth, however small the fragments were.
+//! IPVS reassembles the fragments that its sandbox forwards. If they have "don't fragment", as those of translated
+//! IPv6 clients do, the whole datagram is then too big for the task's veth, however small the fragments were.
 
 use aya_ebpf::{bindings::__sk_buff, helpers::generated::bpf_l3_csum_replace};
 

@@ -3,7 +3,7 @@
 //! Headers are handled as the 32-bit words in which RFC 791 3.1 and RFC 8200 3 draw them.
 
 use aya_ebpf::helpers::generated::bpf_get_prandom_u32;
-use ebpf_abi::nat64::PREFIX;
+use ebpf_abi::nat64::{PREFIX, port_address};
 use packet::Packet;
 
 use crate::checksum;
@@ -23,6 +23,9 @@ const MAX_EXTENSIONS: u32 = 3;
 const DONT_FRAGMENT: u32 = 0x4000;
 const MORE_FRAGMENTS: u32 = 0x2000;
 const OFFSET_MASK: u32 = 0x1fff;
+
+/// The first octet of the addresses at which the eBPF data path takes translated packets.
+const EBPF_TARGET_OCTET: u32 = port_address(0).to_bits() >> 24;
 
 /// [`PREFIX`] as on the wire.
 const PREFIX_WORDS: [u32; 3] = [
@@ -140,12 +143,14 @@ impl IpHeader {
     }
 
     /// As in IPv6, a whole packet that is too big will cause an error, if that can make its sender send less.
-    /// A fragment may be split further (RFC 7915 5.1.1).
+    /// A fragment may be split further (RFC 7915 5.1.1), but only a node with IPVS can do that.
     #[inline(always)]
     pub(crate) fn build_ipv4(&self) -> [u32; 5] {
         let can_shrink = self.len + self.payload_len > IPV6_MIN_MTU && !self.ignores_path_mtu;
         let id_and_fragment = if self.is_fragment() {
-            self.fragment_id << 16 | self.fragment
+            // With eBPF the tunnel's packets would be split instead, and the last fragment would overtake the first.
+            let must_fit = can_shrink && u32::from_be(self.destination) >> 24 == EBPF_TARGET_OCTET;
+            self.fragment_id << 16 | self.fragment | if must_fit { DONT_FRAGMENT } else { 0 }
         } else if can_shrink {
             DONT_FRAGMENT
         } else {
