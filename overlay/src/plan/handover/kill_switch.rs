@@ -62,6 +62,9 @@ pub(super) fn adapt_to_task(
         }
 
         for table in find_source_tables(key, ours, wanted) {
+            let neighbour = (table.via_node.link.clone(), table.reply_hop());
+            adapted.wanted.neighbours.insert(neighbour, REPLY_HOP_MAC);
+
             let WayOut::Open(exit) = &way_out else {
                 adapted.withhold_default(&table);
                 continue;
@@ -99,6 +102,14 @@ struct SourceTable<'a> {
 }
 
 impl SourceTable<'_> {
+    fn reply_hop(&self) -> IpAddr {
+        if self.default.to.addr().is_ipv4() {
+            REPLY_HOP4.into()
+        } else {
+            REPLY_HOP6.into()
+        }
+    }
+
     /// Whether the task has deleted only the first of the two rules, so that the table gets all packets of the address.
     fn hides_main(&self, record: &Handover) -> bool {
         record.removed.contains(&ObjectKey::rule(self.main_rule))
@@ -172,16 +183,10 @@ impl Adapted {
     }
 
     fn carry_only_replies(&mut self, table: &SourceTable<'_>) {
-        let hop: IpAddr = if table.default.to.addr().is_ipv4() {
-            REPLY_HOP4.into()
-        } else {
-            REPLY_HOP6.into()
-        };
         let route = Route {
-            via: Some(hop),
+            via: Some(table.reply_hop()),
             ..table.via_node.clone()
         };
-        self.wanted.neighbours.insert((route.link.clone(), hop), REPLY_HOP_MAC);
         self.wanted.routes.insert(table.default.clone(), route);
     }
 
