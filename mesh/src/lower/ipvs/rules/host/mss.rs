@@ -18,20 +18,26 @@ impl HostRules {
             return;
         };
 
-        clamp_at(rules, &self.network_devices(), widest);
+        self.clamp_at(rules, &self.network_devices(), widest);
         for network in self.networks.iter().filter(|network| network.mtu < widest) {
-            clamp_at(rules, &Device::named(&network.device), network.mtu);
+            self.clamp_at(rules, &Device::named(&network.device), network.mtu);
         }
     }
-}
 
-fn clamp_at(rules: &mut Rules, device: &Device, mtu: u32) {
-    // The MSS excludes the headers of IP and TCP, but not their options (RFC 6691).
-    for (family, headers) in [(Family::V4, 40), (Family::V6, 60)] {
-        let mss = u16::try_from(mtu.saturating_sub(headers)).unwrap_or(u16::MAX);
-        for direction in [Match::In(device.clone()), Match::Out(device.clone())] {
-            let matches = [Match::InFamily(family), direction];
-            rules.add(TableName::Filter, Hook::Forward, matches, Action::ClampMss(mss));
+    fn clamp_at(&self, rules: &mut Rules, device: &Device, mtu: u32) {
+        // The MSS excludes the headers of IP and TCP, but not their options (RFC 6691).
+        for (family, headers) in [(Family::V4, 40), (Family::V6, 60)] {
+            // Each rule costs every new connection, also one of the other family.
+            let mut pools = self.networks.iter().flat_map(|network| &network.pools);
+            if !pools.any(|pool| Family::of(pool.addr()) == family) {
+                continue;
+            }
+
+            let mss = u16::try_from(mtu.saturating_sub(headers)).unwrap_or(u16::MAX);
+            for direction in [Match::In(device.clone()), Match::Out(device.clone())] {
+                let matches = [Match::InFamily(family), direction];
+                rules.add(TableName::Filter, Hook::Forward, matches, Action::ClampMss(mss));
+            }
         }
     }
 }
