@@ -115,6 +115,7 @@ fn view() -> ViewInputs {
             local_routes: Default::default(),
             direct_tunnel: false,
             unused_networks: Default::default(),
+            released: Default::default(),
             floating: Default::default(),
             protection: Default::default(),
             addresses: BTreeSet::new(),
