@@ -66,7 +66,7 @@ impl PortTableGrowth {
             let flows = self.crowded.values().max()?;
             Some(format!(
                 "this node can hardly remember more flows, so two from one source port to one task may collide; \
-                 hint: set datapath.flows = {flows} in netd.toml, and restart netd"
+                 hint: set datapath.flows = {flows} in this node's configuration file, and restart netd"
             ))
         })
     }
