@@ -126,7 +126,7 @@ impl ConntrackSweep {
 
     fn sweep(&mut self) {
         let began = Instant::now();
-        let follows_change = std::mem::take(&mut self.has_changed);
+        let follows_change = self.has_changed;
         let translations = self.describe_host();
         let result = kernel::conntrack::delete_flows(|flow| {
             let reason = translations.judge(flow)?;
@@ -147,6 +147,7 @@ impl ConntrackSweep {
             Ok(deleted) => {
                 tracing::debug!(deleted, "checked the conntrack table");
                 self.released.clear();
+                self.has_changed = false;
                 self.schedule_follow_up();
                 self.warning = None;
             }
