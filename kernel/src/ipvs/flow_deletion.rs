@@ -75,8 +75,8 @@ pub fn delete_udp_flows(is_stale: impl Fn(SocketAddr, SocketAddr) -> bool) -> Re
     let empty = IpvsTable::default();
     let temporary = build_temporary_table(&flows);
     let replaced = change_table(&mut ipvs, &empty, &temporary).and_then(|()| replace_flows(&mut ipvs, &flows));
-    change_table(&mut ipvs, &temporary, &empty)?;
-    replaced.map(|()| flows.len())
+    let removed = change_table(&mut ipvs, &temporary, &empty);
+    replaced.and(removed).map(|()| flows.len())
 }
 
 /// IPVS silently drops a client's packet to a loopback address. At any other address it could be refused.
