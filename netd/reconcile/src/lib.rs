@@ -6,7 +6,7 @@
 //! The view consists of the intent (the configuration in the Raft log), the facts (the rows that nodes gossip) and
 //! this node's endpoints. Most passes trust what the last one wrote. A resync reads the kernel's objects again.
 //!
-//! - `pass_loop` decides when a pass runs, woken by the agent and by `kernel_events`. `pass` runs it.
+//! - `pass_loop` decides when a pass runs, woken by the agent and by `kernel_events`. `handles::pass` runs it.
 //! - [`desired`] computes the wanted state without I/O.
 //! - `ebpf` and `ipvs` are the two data paths, of which a node uses one.
 //! - `encryption`, `guards` (network policy), `multicast`, `reserved_ports` and `foreign_chains` serve both.
@@ -22,6 +22,7 @@ mod encryption;
 mod error;
 mod foreign_chains;
 mod guards;
+mod handles;
 mod held_overlay;
 mod ipvs;
 mod kernel_events;
@@ -30,7 +31,6 @@ mod multicast;
 mod nat64;
 mod network_timeouts;
 mod outcome;
-mod pass;
 mod pass_inputs;
 mod pass_loop;
 mod port_table_growth;
@@ -68,8 +68,8 @@ use netd_sync::watch;
 use pass_loop::PassLoop;
 use wake::{ResyncHandle, Wake};
 
+pub use handles::KernelHandles;
 pub use outcome::PassOutcome;
-pub use pass::KernelHandles;
 
 /// One pending wake covers all changes since the pass began. The rest is room for requests (counters, stop).
 const WAKE_QUEUE_LEN: usize = 8;

@@ -27,8 +27,8 @@ use netd_sync::watch;
 use netd_util::Backoff;
 
 use crate::{
+    handles::KernelHandles,
     outcome::PassOutcome,
-    pass::KernelHandles,
     problem_names,
     wake::{RESYNC_INTERVAL, Wake},
 };

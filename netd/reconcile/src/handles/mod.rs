@@ -1,0 +1,340 @@
+//! Owns the handles to the kernel state that the reconciler writes.
+//!
+//! This file opens them, polls them between passes, and unloads them. `pass` has the stages of a pass.
+
+mod pass;
+
+use std::{
+    collections::BTreeMap,
+    net::IpAddr,
+    path::PathBuf,
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
+
+use cluster::port_set::PortSet;
+use kernel::{fabric::NamespaceCache, firewall::FirewallKind, rtnl::Rtnl};
+use model::{Intent, Map};
+use netd_agent::{
+    datapath::ChosenDatapath,
+    datapath_choice::{self, DatapathLeftovers, DatapathSupport, LastDatapath},
+    endpoints::{Endpoints, Scope},
+    host,
+};
+use netd_config::Config;
+
+use crate::{
+    address_grace::AddressGrace,
+    collisions::Collisions,
+    ebpf::Ebpf,
+    encryption::Encryption,
+    error::KernelError,
+    foreign_chains::ForeignChains,
+    guards::Guards,
+    ipvs::Ipvs,
+    map_growth::MapGrowth,
+    multicast::{GroupHandles, Multicast},
+    nat64::Nat64Program,
+    port_table_growth::PortTableGrowth,
+    released_addresses::ReleasedAddresses,
+    reserved_ports::{PublishedPortNumbers, ReservedPorts, TaskReservedPorts},
+    stale::ConntrackSweep,
+    sysctl_restore::SysctlRestore,
+    task_namespaces::TaskNamespaces,
+    unused_networks::UnusedNetworks,
+};
+
+/// Handles to all kernel state that the reconciler writes.
+pub struct KernelHandles {
+    rtnl: Rtnl,
+    reserved_ports: ReservedPorts,
+    /// The ports that `reserved_ports` was last synced with. `None` forces another sync.
+    reserved_for: Option<PortSet>,
+    task_reserved_ports: TaskReservedPorts,
+    published_ports: PublishedPortNumbers,
+    sysctl_restore: SysctlRestore,
+    last_datapath: LastDatapath,
+    dirs: DatapathDirs,
+    chosen: ChosenDatapath,
+    datapath: DatapathHandles,
+    port_tables: PortTableGrowth,
+    encryption: Encryption,
+    guards: Guards,
+    multicast: Multicast,
+    nat64: Nat64Program,
+    foreign_chains: ForeignChains,
+    address_grace: AddressGrace,
+    conntrack: ConntrackSweep,
+    pub(crate) collisions: Collisions,
+    released: ReleasedAddresses,
+    unused_networks: UnusedNetworks,
+    namespaces: NamespaceCache,
+    pub(crate) task_namespaces: TaskNamespaces,
+    /// The host as last read, with its data-path address. Each change of it raises an event, and so a resync.
+    cached_host: Option<(IpAddr, host::Host)>,
+}
+
+/// The directories of the data paths.
+struct DatapathDirs {
+    /// Folder of the sandboxes.
+    netns: PathBuf,
+    /// Folder of the pins.
+    bpffs: PathBuf,
+    ipvs_pins: PathBuf,
+}
+
+/// The data path in use.
+enum DatapathHandles {
+    Ebpf(Box<Ebpf>),
+    Ipvs(Box<Ipvs>),
+}
+
+impl DatapathHandles {
+    /// Returns `None` while no program is loaded.
+    fn groups(&mut self) -> Option<GroupHandles<'_>> {
+        match self {
+            DatapathHandles::Ebpf(ebpf) => ebpf.groups(),
+            DatapathHandles::Ipvs(ipvs) => ipvs.groups(),
+        }
+    }
+
+    /// Tells the sweep which ports the host's rules forward, if these rules have changed.
+    fn report_changed_ports(&mut self, sweep: &mut ConntrackSweep) {
+        let changed = match self {
+            DatapathHandles::Ebpf(ebpf) => ebpf.take_changed_ports(),
+            DatapathHandles::Ipvs(ipvs) => ipvs.take_changed_ports(),
+        };
+        if let Some(ports) = changed {
+            sweep.note_ports(ports);
+        }
+    }
+}
+
+impl KernelHandles {
+    pub(crate) fn set_probe_key(&mut self, key: Option<model::row::ProbeKey>) {
+        self.guards.probe_key = key;
+    }
+
+    /// Chooses and opens the data path in the calling thread's namespace, adopting existing objects. For `only_add`,
+    /// see [`netd_agent::datapath::DatapathInputs::only_add`].
+    pub fn open(config: &Config, only_add: bool) -> Result<KernelHandles, KernelError> {
+        let state = &config.node.state_dir;
+        let mut last_datapath = LastDatapath::open(state);
+        // A read error can be ignored here: the agent opens the same table shortly, and reports it.
+        let endpoints = Endpoints::open(state).map(|e| e.all().values().filter(|e| e.netns.exists()).count());
+        let leftovers = DatapathLeftovers {
+            last: last_datapath.last(),
+            endpoints: endpoints.unwrap_or_default(),
+            only_add,
+        };
+
+        let (chosen, support) = ChosenDatapath::new(config.datapath.mode, leftovers).map_err(KernelError::NoIpvs)?;
+        tracing::info!("data path: {}", chosen.why);
+        if leftovers.endpoints > 0 && leftovers.last != chosen.datapath {
+            tracing::warn!(
+                "the data path changes from {} to {} under {} endpoints: they keep their addresses, and connections through virtual addresses and published ports are cut; hint: drain the node before the next change: netctl node drain NODE",
+                datapath_choice::config_name(leftovers.last),
+                datapath_choice::config_name(chosen.datapath),
+                leftovers.endpoints
+            );
+        }
+        last_datapath.begin_switch(chosen.datapath)?;
+
+        let dirs = DatapathDirs {
+            netns: config.netns_dir(),
+            bpffs: config.node.bpffs_dir.clone(),
+            ipvs_pins: config.ipvs_pin_dir(),
+        };
+        let datapath = match support {
+            DatapathSupport::Ipvs(support) => {
+                DatapathHandles::Ipvs(Box::new(Ipvs::open(&dirs.netns, &dirs.ipvs_pins, support)?))
+            }
+            DatapathSupport::Ebpf => {
+                let growth = MapGrowth::new(config);
+                DatapathHandles::Ebpf(Box::new(Ebpf::open(&dirs.bpffs, &dirs.netns, growth)?))
+            }
+        };
+
+        Ok(KernelHandles {
+            rtnl: Rtnl::open()?,
+            guards: Guards::new(config, chosen.datapath, only_add),
+            multicast: Multicast::default(),
+            nat64: Nat64Program::new(config.nat64_pin_dir()),
+            reserved_ports: ReservedPorts::open(state),
+            reserved_for: None,
+            task_reserved_ports: TaskReservedPorts::open(state),
+            published_ports: PublishedPortNumbers::default(),
+            sysctl_restore: SysctlRestore::open(state),
+            last_datapath,
+            dirs,
+            chosen,
+            datapath,
+            port_tables: PortTableGrowth::new(config),
+            encryption: Encryption::open(config),
+            foreign_chains: ForeignChains::default(),
+            address_grace: AddressGrace::default(),
+            conntrack: ConntrackSweep::default(),
+            collisions: Collisions::default(),
+            released: ReleasedAddresses::default(),
+            unused_networks: UnusedNetworks::default(),
+            namespaces: NamespaceCache::default(),
+            task_namespaces: TaskNamespaces::open(config).map_err(KernelError::TaskWatch)?,
+            cached_host: None,
+        })
+    }
+
+    /// The data path in use, and why.
+    pub fn chosen(&self) -> &ChosenDatapath {
+        &self.chosen
+    }
+
+    /// Makes the next pass read the kernel instead of trusting its cached copy.
+    pub fn invalidate_caches(&mut self) {
+        self.multicast.invalidate_caches();
+        self.port_tables.clear_failure();
+        match &mut self.datapath {
+            DatapathHandles::Ebpf(ebpf) => ebpf.invalidate_caches(),
+            DatapathHandles::Ipvs(ipvs) => ipvs.invalidate_caches(),
+        }
+    }
+
+    /// Makes the next pass resync all objects, including unchanged ones.
+    pub fn request_resync(&mut self) {
+        self.namespaces.forget_host();
+        self.cached_host = None;
+        self.nat64.request_resync();
+        self.reserved_for = None;
+        self.encryption.request_resync();
+        match &mut self.datapath {
+            DatapathHandles::Ebpf(ebpf) => ebpf.request_resync(),
+            DatapathHandles::Ipvs(ipvs) => ipvs.request_resync(),
+        }
+    }
+
+    /// Requests a resync if anything has changed in the kernel since the last one.
+    pub(crate) fn resync_if_changed(&mut self) {
+        // Sysctls and WireGuard raise no events.
+        self.reserved_for = None;
+        self.encryption.request_resync();
+        if self.namespaces.has_changes()
+            || matches!(&self.datapath, DatapathHandles::Ebpf(ebpf) if ebpf.has_broken_link())
+        {
+            self.request_resync();
+        }
+    }
+
+    /// Requests a resync that also enters the tasks that have raised no event.
+    pub(crate) fn request_full_resync(&mut self) {
+        self.namespaces = NamespaceCache::default();
+        self.task_reserved_ports.request_resync();
+        self.request_resync();
+    }
+
+    /// Whether the data path detects changes to its own rules through `poll_for_changes`.
+    pub fn polls_own_rules(&self) -> bool {
+        matches!(self.datapath, DatapathHandles::Ipvs(_))
+    }
+
+    /// Whether `poll_for_changes` must be called periodically.
+    pub fn needs_polling(&self) -> bool {
+        self.polls_own_rules()
+            || self.encryption.needs_polling()
+            || self.conntrack.is_pending()
+            || self.foreign_chains.needs_polling()
+            || matches!(&self.datapath, DatapathHandles::Ebpf(ebpf) if ebpf.needs_polling())
+    }
+
+    /// Whether something that raises no event needs a pass: another program's change to our objects, or the first
+    /// traffic.
+    pub fn poll_for_changes(&mut self) -> bool {
+        let foreign_changed = self.foreign_chains.needs_polling() && self.foreign_chains.recheck();
+        let datapath_changed = match &mut self.datapath {
+            DatapathHandles::Ebpf(ebpf) => ebpf.is_pass_due(),
+            DatapathHandles::Ipvs(ipvs) => {
+                let warning_changed = self.port_tables.poll();
+                ipvs.invalidate_if_changed() || warning_changed
+            }
+        };
+        let sweep_needs_pass = self.sweep_stale_flows();
+        self.encryption.poll() || datapath_changed || foreign_changed || sweep_needs_pass
+    }
+
+    /// Makes the kernel forget the flows that recent passes have outdated. Returns whether a pass is due.
+    fn sweep_stale_flows(&mut self) -> bool {
+        let needs_pass = match &mut self.datapath {
+            DatapathHandles::Ebpf(ebpf) => ebpf.move_udp_flows(),
+            DatapathHandles::Ipvs(ipvs) => ipvs.move_udp_flows(),
+        };
+        self.conntrack.sweep_if_due() || needs_pass
+    }
+
+    /// The flag to set when another program changes its packet filter.
+    pub fn foreign_chains_changed(&self) -> Arc<AtomicBool> {
+        self.foreign_chains.changed_flag()
+    }
+
+    /// Handles such a change. Returns whether a pass is needed to update the status.
+    pub fn recheck_foreign_chains(&mut self) -> bool {
+        self.foreign_chains.recheck()
+    }
+
+    /// Counters of the data path that are not 0.
+    pub fn counters(&mut self) -> Result<BTreeMap<String, u64>, KernelError> {
+        let mut counters = match &mut self.datapath {
+            DatapathHandles::Ebpf(ebpf) => ebpf.counters()?,
+            DatapathHandles::Ipvs(ipvs) => ipvs.counters()?,
+        };
+        if let Some(groups) = self.datapath.groups() {
+            counters.extend(groups.maps.counters()?);
+        }
+        Ok(counters)
+    }
+
+    /// Replaces the entries about colliding addresses in `problems` by ones that are no older than `max_age`.
+    pub(crate) fn report_collisions(
+        &mut self,
+        config: &Config,
+        intent: &Intent,
+        max_age: Duration,
+        problems: &mut Vec<String>,
+    ) {
+        let firewall = match &self.datapath {
+            DatapathHandles::Ipvs(ipvs) if ipvs.uses_shared_chains() => FirewallKind::Iptables,
+            _ => FirewallKind::Nftables,
+        };
+        problems.retain(|problem| !self.collisions.problems.contains(problem));
+        self.collisions.refresh(
+            intent,
+            firewall,
+            &config.dns.resolv_conf,
+            &self.released.in_use,
+            max_age,
+        );
+        problems.extend_from_slice(&self.collisions.problems);
+    }
+
+    /// Removes all of netd's kernel objects.
+    pub fn unload(&mut self) -> Result<(), KernelError> {
+        self.namespaces = NamespaceCache::default();
+        self.task_namespaces.release_unwanted(&Default::default(), &Map::new());
+        self.rtnl.remove_floating_addresses(|_| true)?;
+        // Syncing with no ports releases all reservations.
+        let no_ports = PortSet::default();
+        self.reserved_ports.sync(&no_ports)?;
+        let mut ignored_problems = Vec::new();
+        self.task_reserved_ports
+            .sync(&no_ports, &Scope::All, &BTreeMap::new(), &mut ignored_problems);
+        match &mut self.datapath {
+            DatapathHandles::Ebpf(ebpf) => ebpf.unload()?,
+            DatapathHandles::Ipvs(ipvs) => ipvs.unload()?,
+        }
+        self.conntrack.release_all();
+        self.guards.unload()?;
+        self.multicast.invalidate_caches();
+        self.nat64.unload()?;
+        self.foreign_chains.remove_rules()?;
+        self.sysctl_restore.restore_unwanted(&BTreeMap::new())?;
+        self.encryption.remove()?;
+        Ok(())
+    }
+}
