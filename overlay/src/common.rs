@@ -47,8 +47,6 @@ pub(crate) fn add_endpoints(
     abilities: Abilities,
     mut add_near_side: impl FnMut(&mut WantedObjects, &EndpointId, &OverlayEndpoint, u32),
 ) {
-    objects.host_address = node.own4;
-
     let mut claimed = ClaimedResources::default();
     let mut by_task: BTreeMap<&PathBuf, Vec<Attachment<'_>>> = BTreeMap::new();
     for (id, endpoint) in &desired.endpoints {

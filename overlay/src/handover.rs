@@ -23,11 +23,6 @@ pub struct Handover {
     pub(crate) runtime_defaults: BTreeMap<ObjectKey, String>,
     /// Whether a deleted veth counts as damage if netd has not seen at which end it was deleted.
     pub repairs_veths: bool,
-    /// Whether the task's service asks for the right to change the namespace.
-    pub asks_for_net_admin: bool,
-    /// Whether only `main` leads new flows to the outside, whatever their source. It is decided when the namespace is
-    /// set up, so that an upgrade ends no connection.
-    pub(crate) confines_bound_sockets: bool,
     /// Whether this run of netd has read the namespace. Before that, another release may have rewritten it.
     #[serde(skip)]
     pub(crate) is_from_this_run: bool,

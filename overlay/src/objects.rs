@@ -8,7 +8,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
-    net::{IpAddr, Ipv4Addr},
+    net::IpAddr,
     path::PathBuf,
 };
 
@@ -326,8 +326,6 @@ pub struct WantedObjects {
     pub handovers: BTreeMap<PathBuf, Handover>,
     /// The endpoints whose veth was deleted from outside their task. `None` if netd cannot tell.
     pub unplugged_by_host: Option<BTreeSet<EndpointId>>,
-    /// The address from which the host's programs reach tasks.
-    pub host_address: Option<Ipv4Addr>,
     /// The packet filter.
     pub filter: Option<Filter>,
     /// `table inet netd` belongs to another plan: it is neither read nor changed.

@@ -53,10 +53,10 @@ pub(super) fn follow_the_tasks_routes(lab: &Lab) -> Result<()> {
     let shared = Task::find(lab, "joint", 8082)?;
 
     shared.run("ip link del lan")?;
-    for (subject, source) in [(&task, &task.endpoints[0]), (&shared, &shared.endpoints[1])] {
+    for subject in [&task, &shared] {
         eventually("a way out", LIMIT, || {
             let sources = subject.find_leaks()?;
-            Ok(addresses(source)?
+            Ok(addresses(&subject.endpoints[1])?
                 .iter()
                 .all(|address| sources.contains(&address.to_string())))
         })?;
@@ -65,7 +65,12 @@ pub(super) fn follow_the_tasks_routes(lab: &Lab) -> Result<()> {
     let [second_address, _] = addresses(&task.endpoints[1])?;
     all_answered(n1, None, &format!("--to {second_address}:80 -n 1"))?;
 
-    // A task that has asked for the capability needs no reaction of netd.
+    // Once netd has seen a route via a gateway, further changes need no reaction of netd.
+    task.route_via(&shared.endpoints[0])?;
+    eventually("both reply hops", LIMIT, || {
+        let routes = task.run(&format!("ip route show table all dev {}", task.endpoints[1].interface))?;
+        Ok(routes.contains("via 169.254.1.3 ") && routes.contains("via fe80::3 "))
+    })?;
     n1.kill_netd()?;
     task.run("ip route del default; ip -6 route del default")?;
     task.leaks_nothing()?;

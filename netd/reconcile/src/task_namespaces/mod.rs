@@ -73,8 +73,6 @@ impl TaskNamespaces {
             if record.is_some() || endpoints_in(space, endpoints).any(|endpoint| ownership.may_change(endpoint)) {
                 let mut record = record.cloned().unwrap_or_default();
                 record.repairs_veths = !endpoints_in(space, endpoints).any(|endpoint| ownership.may_unplug(endpoint));
-                record.asks_for_net_admin =
-                    endpoints_in(space, endpoints).any(|endpoint| ownership.asks_for_net_admin(endpoint));
                 wanted.handovers.insert(path.clone(), record);
             }
         }

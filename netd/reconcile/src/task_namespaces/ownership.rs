@@ -35,17 +35,6 @@ impl<'a> Ownership<'a> {
         self.has_right(endpoint, may_be_granted_net_admin)
     }
 
-    /// Whether the endpoint belongs to a task whose service names the capability, or is privileged.
-    pub(super) fn asks_for_net_admin(&self, endpoint: &Endpoint) -> bool {
-        let service = endpoint
-            .service
-            .as_ref()
-            .and_then(|name| self.intent.services.get(name));
-        service
-            .zip(endpoint.slot)
-            .is_some_and(|(service, slot)| grants_net_admin(service.template(slot).0))
-    }
-
     fn has_right(&self, endpoint: &Endpoint, is_given_by: fn(&ServiceSpec) -> bool) -> bool {
         let (Some(name), Some(slot)) = (&endpoint.service, endpoint.slot) else {
             return true;

@@ -35,13 +35,8 @@ pub(super) struct Adapted {
     pub(super) bypasses: BTreeSet<RouteKey>,
 }
 
-/// Adapts `wanted` to the task's routes. `host` is the address from which the host's programs reach tasks.
-pub(super) fn adapt_to_task(
-    record: &mut Handover,
-    wanted: &WantedNamespace,
-    observed: &ObservedNamespace,
-    host: Option<Ipv4Addr>,
-) -> Adapted {
+/// Adapts `wanted` to the task's routes.
+pub(super) fn adapt_to_task(record: &mut Handover, wanted: &WantedNamespace, observed: &ObservedNamespace) -> Adapted {
     // A runtime that disconnects one of its networks removes the device too. netd's fallback is meant for that case.
     record
         .runtime_defaults
@@ -80,10 +75,8 @@ pub(super) fn adapt_to_task(
             }
             if exit.uses_gateway {
                 adapted.carry_only_replies(&table);
-            } else if record.confines_bound_sockets {
-                adapted.carry_only_replies(&table);
-                adapted.keep_host_reachable(&table, host);
             } else {
+                // Programs written for earlier releases may bind to this address to reach the outside.
                 adapted.wanted.routes.insert(table.default, table.via_node);
             }
         }
@@ -188,16 +181,6 @@ impl Adapted {
             ..table.via_node.clone()
         };
         self.wanted.routes.insert(table.default.clone(), route);
-    }
-
-    fn keep_host_reachable(&mut self, table: &SourceTable<'_>, host: Option<Ipv4Addr>) {
-        if let Some(host) = host.map(IpAddr::V4).filter(|host| table.default.to.contains(host)) {
-            let key = RouteKey {
-                table: table.default.table,
-                to: host.into(),
-            };
-            self.wanted.routes.insert(key, table.via_node.clone());
-        }
     }
 
     /// Keeps replies from following `main` out of another of netd's interfaces, where their source is forged.

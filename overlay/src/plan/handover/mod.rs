@@ -50,7 +50,7 @@ impl Planner<'_> {
             return self.plan_namespace(&ns, wanted, observed);
         };
 
-        let adapted = kill_switch::adapt_to_task(&mut record, wanted, observed, self.wanted.host_address);
+        let adapted = kill_switch::adapt_to_task(&mut record, wanted, observed);
         let wanted = &adapted.wanted;
         let first_step = self.staged.len();
         self.plan_namespace(&ns, wanted, observed);

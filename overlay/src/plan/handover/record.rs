@@ -32,14 +32,9 @@ impl Handover {
         let mut record = if self.cookie == Some(observed.cookie) && !self.predates_downgrade(wanted, observed) {
             self.clone()
         } else {
-            let adopted = Handover::adopt(wanted, observed, all_wanted);
-            Handover {
-                confines_bound_sockets: self.asks_for_net_admin && adopted.interfaces.is_empty(),
-                ..adopted
-            }
+            Handover::adopt(wanted, observed, all_wanted)
         };
         record.repairs_veths = self.repairs_veths;
-        record.asks_for_net_admin = self.asks_for_net_admin;
         record.is_from_this_run = true;
 
         let mut lost = BTreeSet::new();

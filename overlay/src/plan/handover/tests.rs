@@ -325,22 +325,6 @@ fn behind_a_gateway_the_tables_carry_only_replies() {
 }
 
 #[test]
-fn net_admin_closes_the_tables_of_a_new_namespace_only() {
-    let mut node = Node::new(true, false);
-    node.record = Handover {
-        asks_for_net_admin: true,
-        ..Handover::default()
-    };
-    node.settle();
-    assert_eq!(node.open_tables(), ["eth1"]);
-
-    node.kernel = Kernel::new(&[TASK]);
-    node.task().cookie = 2;
-    node.settle();
-    assert!(node.open_tables().is_empty());
-}
-
-#[test]
 fn the_route_to_a_vpn_server_is_no_way_out() {
     let cover_default: Change = |node| {
         node.add_route("0.0.0.0/1", Some("tun"));
