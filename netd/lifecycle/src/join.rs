@@ -256,7 +256,8 @@ impl Daemon {
         };
         Ok(ClusterJoined {
             member: answer,
-            warning: nat_warning.or(peer_warning),
+            warning: nat_warning,
+            peer_warning,
         })
     }
 

@@ -389,7 +389,8 @@ async fn join_cluster(cx: &Context, body: &ClusterJoin, behind_nat: bool, timeou
     let joined: ClusterJoined = post_with_progress(cx, timeout, &status, path, body).await?;
 
     datapath::print_choice(cx).await;
-    if let Some((warning, hint)) = joined.warning.as_deref().map(model::hint::split) {
+    for text in joined.warning.iter().chain(&joined.peer_warning) {
+        let (warning, hint) = model::hint::split(text);
         crate::output::stderr(&format!("warning: {warning}\nhint: {hint}\n"));
     }
 
