@@ -21,6 +21,7 @@ use netd_sync::watch;
 use tokio::{
     net::{TcpListener, TcpStream},
     runtime::Handle,
+    sync::Semaphore,
     task::{JoinHandle, JoinSet},
     time::{sleep, timeout},
 };
@@ -51,6 +52,8 @@ const DOCKER_LOCAL_TIMEOUT: Duration = Duration::from_secs(1);
 const DOCKER_FOREIGN_TIMEOUT: Duration = Duration::from_millis(4500);
 /// Time after which a name without a dot is denied. It outlasts one dead resolver, but not the 5 s that clients wait.
 const DOTLESS_TIMEOUT: Duration = Duration::from_secs(3);
+/// Lookups on this node that may continue after [`DOTLESS_TIMEOUT`]. They no longer count towards [`FORWARDED_MAX`].
+const OVERDUE_MAX: usize = 64;
 
 /// The networks whose names a listener answers. `None` stands for the host, which sees all networks.
 type SharedView = Arc<ArcSwapOption<View>>;
@@ -98,6 +101,8 @@ pub(super) struct Context {
     pub(super) prepared: Arc<PreparedTable>,
     udp_thread: UdpThread,
     forwarder: Arc<DnsForwarder>,
+    /// Enforces [`OVERDUE_MAX`].
+    overdue_lookups: Arc<Semaphore>,
     /// Advances with each query, to vary the order of addresses in answers.
     rotation: AtomicU32,
     pub(super) stats: Counters,
@@ -110,6 +115,7 @@ impl Context {
             prepared: Arc::new(PreparedTable::new()),
             udp_thread: UdpThread::default(),
             forwarder: Arc::new(forwarder),
+            overdue_lookups: Arc::new(Semaphore::new(OVERDUE_MAX)),
             rotation: AtomicU32::new(0),
             stats: Counters::default(),
         }
@@ -146,7 +152,7 @@ impl Context {
     }
 
     /// Replaces the table's reply in `out` if a resolver has a better one.
-    async fn forward(&self, lookup: Lookup, query: &[u8], transport: Transport, out: &mut Vec<u8>) {
+    async fn forward(self: &Arc<Self>, lookup: Lookup, query: &[u8], transport: Transport, out: &mut Vec<u8>) {
         match lookup {
             Lookup::OtherContainer(docker) => {
                 // `answer` has already counted the table's reply to this query.
@@ -162,13 +168,11 @@ impl Context {
                 {
                     *out = reply;
                 } else if let Some(query) = UpstreamQuery::parse(query, transport) {
-                    let resolved = self.forwarder.resolve(query, &servers, &self.stats, out);
                     if denial.is_empty() {
-                        resolved.await;
-                    } else if matches!(
-                        timeout(DOTLESS_TIMEOUT, resolved).await,
-                        Err(_) | Ok(Some(Failure::NoResponse))
-                    ) {
+                        self.forwarder.resolve(query, &servers, &self.stats, out).await;
+                    } else if let Some(reply) = self.resolve_dotless(query, servers).await {
+                        *out = reply;
+                    } else {
                         tracing::debug!("no resolver has answered for a name without a dot");
                         dns::extended_error::add_network_error(&mut denial);
                     }
@@ -180,6 +184,32 @@ impl Context {
                 self.stats.count_reply(out);
             }
         }
+    }
+
+    /// Returns the reply for a name without a dot, or `None` if no resolver responds within [`DOTLESS_TIMEOUT`].
+    async fn resolve_dotless(self: &Arc<Self>, query: UpstreamQuery, servers: Vec<Resolver>) -> Option<Vec<u8>> {
+        let context = self.clone();
+        let mut lookup = netd_sync::boxed(async move {
+            let mut reply = Vec::new();
+            let failure = context
+                .forwarder
+                .resolve(query, &servers, &context.stats, &mut reply)
+                .await;
+            (failure != Some(Failure::NoResponse)).then_some(reply)
+        });
+        if let Ok(reply) = timeout(DOTLESS_TIMEOUT, &mut lookup).await {
+            return reply;
+        }
+
+        // The forwarder learns which resolvers are dead only when a later one responds. If the lookup ended here,
+        // the next one would spend its time on the same dead resolvers.
+        if let Ok(permit) = self.overdue_lookups.clone().try_acquire_owned() {
+            netd_sync::spawn(async move {
+                lookup.await;
+                drop(permit);
+            });
+        }
+        None
     }
 }
 

@@ -341,3 +341,24 @@ fn a_denial_is_marked_only_if_no_resolver_responds() {
         }
     });
 }
+
+#[test]
+fn a_name_without_a_dot_gets_past_two_dead_resolvers() {
+    let lab = Lab::new();
+    let task = lab.netns("task");
+    lab.host(|| async {
+        resolver().await;
+        let _dead = ["127.0.0.2:53", "127.0.0.3:53"].map(|address| UdpSocket::bind(address).unwrap());
+        let conf = "nameserver 127.0.0.2\nnameserver 127.0.0.3\nnameserver 127.0.0.1\noptions timeout:2 attempts:1\n";
+        let (server, _tables) = server(lab.file("resolv.conf", conf));
+        assert!(server.sync(wanted(&[(&task, &[APP])])).await.is_empty());
+
+        // The first query is denied before the third resolver has its turn.
+        let mut denials = 0;
+        while udp(&task, "nas.").await != "192.0.2.1" {
+            denials += 1;
+            assert!(denials < 5, "the third resolver is never asked");
+        }
+        assert_eq!(udp(&task, "printer.").await, "192.0.2.1");
+    });
+}
