@@ -119,7 +119,7 @@ impl Task {
             (Phase::Draining | Phase::Stopping { .. }, TaskEvent::NoProcessLeft) => self.detach(out),
             (Phase::Draining, TaskEvent::Drained) => self.stop(now, None, out),
             (Phase::Detaching, TaskEvent::Detached) => self.on_detached(now, out),
-            (Phase::Detaching, TaskEvent::NotRenewed) => {
+            (Phase::Detaching, TaskEvent::NotRenewed) if self.attached => {
                 self.renews_namespace = false;
                 if self.is_outdated() {
                     self.detach(out);
@@ -127,7 +127,11 @@ impl Task {
                     self.start(now, out);
                 }
             }
-            (Phase::Detaching, TaskEvent::NotDetached(_)) => {
+            (Phase::Detaching, TaskEvent::NotDetached(_) | TaskEvent::NotRenewed) => {
+                // The failed request may still take effect, so the task must not restart in its old namespace.
+                if self.renews_namespace {
+                    self.attached = false;
+                }
                 let until = now + self.attach_backoff.next_delay();
                 self.phase = Phase::DetachPause { until };
             }

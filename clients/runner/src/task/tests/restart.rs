@@ -177,3 +177,33 @@ fn a_task_with_net_admin_restarts_in_a_new_namespace_and_its_attempts_count() {
     task.handle(ms(1005), TaskEvent::NoProcessLeft);
     assert!(task.final_status.is_some_and(|status| status.exhausted));
 }
+
+#[test]
+fn without_netd_a_task_reuses_its_namespace_unless_it_has_asked_to_detach() {
+    let renewing_task = || {
+        let mut order = order(1);
+        order.task.run.cap_add.push("NET_ADMIN".into());
+        let mut task = running(1);
+        task.current = Some(order.clone());
+        for event in [wanted(order), bad("exit status 1"), TaskEvent::NoProcessLeft] {
+            task.handle(ms(5), event);
+        }
+        play(&mut task, &[(1000, TaskEvent::Tick, &["detach"])]);
+        task
+    };
+
+    play(
+        &mut renewing_task(),
+        &[(1001, TaskEvent::NotRenewed, &["Starting", "start 1"])],
+    );
+    play(
+        &mut renewing_task(),
+        &[
+            (1001, TaskEvent::NotDetached("timed out".into()), &[]),
+            (2000, TaskEvent::Tick, &["detach"]),
+            (2001, TaskEvent::NotRenewed, &[]),
+            (3000, TaskEvent::Tick, &["detach"]),
+            (3001, TaskEvent::Detached, &["Preparing", "attach"]),
+        ],
+    );
+}
