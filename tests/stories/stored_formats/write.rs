@@ -15,7 +15,7 @@ use super::fields::{
 };
 use super::fixture::{
     ALL_DATA, CLUSTER, FIELDS, FILES_AND_JOBS, KEY, NAMED_FACTS, NODE, NODE_FIELDS, NODE_RECORD, RECORDS, RECOVERY,
-    back_up, restore, tar, told,
+    back_up, restore, tar, told, wait_for_stored_intent,
 };
 
 /// The folder that a release writes into.
@@ -49,6 +49,9 @@ fn write() {
         n1.netctl(&format!("cluster init --advertise-addr eth0 {settings}"))?
             .ok()?;
         set_fields_of_format_5(n1)?;
+        // An outside machine in the subnet of `app`. The leader records it before it allocates an address.
+        n1.sh("ip neighbour add 10.77.200.9 lladdr 02:00:00:00:00:01 dev eth0")?
+            .ok()?;
         for line in [
             "network create app --subnet 10.77.0.0/16 --ipv6",
             "network create back --internal",
@@ -61,6 +64,7 @@ fn write() {
             n1.netctl(line)?.ok()?;
         }
         n1.attach("own", "app", Some("web"))?;
+        wait_for_stored_intent(n1, r#""outside_peers":["10.77.200.9"]"#)?;
         let key = n1.folder().join("key");
         fs::write(&key, KEY)?;
         annotate(n1)?;
