@@ -20,7 +20,7 @@ use nix::errno::Errno;
 
 use super::{
     Ipvs, IpvsError, StepError,
-    flows::{Connection, find_udp_flows},
+    flows::Connection,
     genl::netlink_error,
     message::{command, top},
 };
@@ -61,22 +61,16 @@ pub enum DeletionError {
     Step(#[from] StepError),
 }
 
-/// Deletes the UDP flows of the calling thread's namespace that `is_stale` selects by destination and backend.
+/// Deletes UDP flows of the calling thread's namespace, which needs the sysctl `expire_nodest_conn`.
 ///
-/// Returns how many it has found, and writes nothing if that is none. A busy kernel may miss some, so the caller
-/// should check again later. It reads the whole table, and needs the sysctl `expire_nodest_conn`.
-pub fn delete_udp_flows(is_stale: impl Fn(SocketAddr, SocketAddr) -> bool) -> Result<usize, DeletionError> {
-    let flows = find_udp_flows(is_stale).map_err(DeletionError::Read)?;
-    if flows.is_empty() {
-        return Ok(0);
-    }
-
+/// A busy kernel may miss some, so the caller should check again later.
+pub fn delete_udp_flows(flows: &[Connection]) -> Result<(), DeletionError> {
     let mut ipvs = Ipvs::open()?;
     let empty = IpvsTable::default();
-    let temporary = build_temporary_table(&flows);
-    let replaced = change_table(&mut ipvs, &empty, &temporary).and_then(|()| replace_flows(&mut ipvs, &flows));
+    let temporary = build_temporary_table(flows);
+    let replaced = change_table(&mut ipvs, &empty, &temporary).and_then(|()| replace_flows(&mut ipvs, flows));
     let removed = change_table(&mut ipvs, &temporary, &empty);
-    replaced.and(removed).map(|()| flows.len())
+    replaced.and(removed)
 }
 
 /// IPVS silently drops a client's packet to a loopback address. At any other address it could be refused.

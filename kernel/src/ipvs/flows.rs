@@ -9,11 +9,13 @@ use std::{
 use model::Proto;
 
 /// One entry of the connection table.
-pub(super) struct Connection {
+pub struct Connection {
     proto: Proto,
     pub(super) client: SocketAddr,
-    pub(super) destination: SocketAddr,
-    backend: SocketAddr,
+    /// The address that the client has sent to.
+    pub destination: SocketAddr,
+    /// The address that IPVS has chosen.
+    pub backend: SocketAddr,
 }
 
 /// Returns the backend that IPVS has chosen for one of `flows`, which are pairs of client and destination.
@@ -31,15 +33,17 @@ pub fn backend_of(proto: Proto, flows: &[(SocketAddr, SocketAddr)]) -> io::Resul
     Ok(None)
 }
 
-/// Lists the UDP flows of the calling thread's namespace that `is_wanted` selects by destination and backend.
-pub(super) fn find_udp_flows(is_wanted: impl Fn(SocketAddr, SocketAddr) -> bool) -> io::Result<Vec<Connection>> {
+/// Lists the UDP flows of the calling thread's namespace.
+///
+/// This can take minutes on a busy node: kernels without commit 178883fd039d walk the table from its start for each
+/// page that is read.
+pub fn list_udp_flows() -> io::Result<Vec<Connection>> {
     let mut flows = Vec::new();
     for line in BufReader::new(File::open("/proc/thread-self/net/ip_vs_conn")?).lines() {
         // An entry without a client's port is the template of a sticky client.
         if let Some(connection) = parse_connection(&line?)
             && connection.proto == Proto::Udp
             && connection.client.port() != 0
-            && is_wanted(connection.destination, connection.backend)
         {
             flows.push(connection);
         }

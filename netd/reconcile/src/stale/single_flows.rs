@@ -4,16 +4,23 @@
 //! - A VIP's *shared* service has TCP connections, and may have UDP flows: those of a sticky service, and those that
 //!   release 0.4 has balanced.
 //!
-//! The table of flows is slow to read, so only these two cases cause a sweep.
+//! The table of flows is slow to read, so only these two cases cause a sweep, and a thread reads it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     path::Path,
+    sync::mpsc::{self, Receiver, RecvTimeoutError},
     time::{Duration, Instant},
 };
 
-use kernel::netns::{self, Netns};
+use kernel::{
+    ipvs::{
+        DeletionError, delete_udp_flows,
+        flows::{Connection, list_udp_flows},
+    },
+    netns::{self, Netns},
+};
 use mesh::ipvs::{
     BY_ADDRESS, DestKey, Family, IpvsTable, Sandbox, ServiceKey, Target, is_refusing_address,
     rules::{Destination, SandboxRules, Transport},
@@ -23,9 +30,13 @@ use model::{Proto, error::chain};
 use super::REPLY_GRACE;
 use crate::error::KernelError;
 
-/// A deletion can miss a flow, so sweeps go on until one finds none, but at most this often.
+/// A deletion can miss a flow, so sweeps go on until one finds none. After this many, they pause.
 const MAX_SWEEPS: u32 = 10;
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a sweep waits for the table at first, so that the flows of a small one move without another poll.
+const FIRST_WAIT: Duration = Duration::from_millis(50);
+
+type FlowListing = Result<Vec<Connection>, KernelError>;
 
 /// The reasons to sweep the flows of one sandbox.
 #[derive(Default)]
@@ -34,6 +45,8 @@ pub(crate) struct SingleFlowSweep {
     shared: BTreeMap<ServiceKey, SharedService>,
     due_at: BTreeSet<Instant>,
     sweeps_left: u32,
+    /// The result of the thread that is reading the table.
+    listing: Option<Receiver<FlowListing>>,
     warning: Option<String>,
 }
 
@@ -106,7 +119,8 @@ impl SingleFlowSweep {
         table: &IpvsTable,
         now: Instant,
     ) -> bool {
-        if self.due_at.first().is_some_and(|due| *due <= now) {
+        // A listing that is under way may lack the newest flows, so a further reason waits for its end.
+        if self.listing.is_none() && self.due_at.first().is_some_and(|due| *due <= now) {
             self.due_at.retain(|due| *due > now);
             self.sweeps_left = MAX_SWEEPS;
         }
@@ -114,12 +128,23 @@ impl SingleFlowSweep {
             return false;
         }
 
+        let Some(listing) = self.poll_listing(sandbox) else {
+            return false;
+        };
+        let deleted = listing.and_then(|mut flows| {
+            flows.retain(|flow| self.is_stale(rules, table, flow.destination, flow.backend, now));
+            delete_flows(sandbox, &flows).map(|()| flows.len())
+        });
+
         let former_warning = self.warning.take();
-        match delete_flows(sandbox, |to, backend| self.is_stale(rules, table, to, backend, now)) {
+        match deleted {
             Ok(0) => self.sweeps_left = 0,
             Ok(deleted) => {
                 tracing::debug!(deleted, ?sandbox, "deleted single UDP flows");
                 self.sweeps_left -= 1;
+                if self.sweeps_left == 0 {
+                    self.due_at.insert(now + RETRY_INTERVAL);
+                }
             }
             Err(e) => {
                 self.sweeps_left = 0;
@@ -128,6 +153,26 @@ impl SingleFlowSweep {
             }
         }
         self.warning != former_warning
+    }
+
+    /// Starts to read the table, unless that is under way. Returns its UDP flows once they are complete.
+    fn poll_listing(&mut self, sandbox: &Path) -> Option<FlowListing> {
+        let (listing, timeout) = match self.listing.take() {
+            Some(listing) => (listing, Duration::ZERO),
+            None => match start_listing(sandbox) {
+                Ok(listing) => (listing, FIRST_WAIT),
+                Err(e) => return Some(Err(e)),
+            },
+        };
+
+        match listing.recv_timeout(timeout) {
+            Ok(flows) => Some(flows),
+            Err(RecvTimeoutError::Timeout) => {
+                self.listing = Some(listing);
+                None
+            }
+            Err(e) => Some(Err(DeletionError::Read(std::io::Error::other(e)).into())),
+        }
     }
 
     /// Whether the service that gets the new flows to `to` lacks `backend`, or has it only for its connections.
@@ -157,12 +202,27 @@ impl SingleFlowSweep {
     }
 }
 
-fn delete_flows(
-    sandbox: &Path,
-    is_stale: impl Fn(SocketAddr, SocketAddr) -> bool + Send,
-) -> Result<usize, KernelError> {
+fn start_listing(sandbox: &Path) -> Result<Receiver<FlowListing>, KernelError> {
     let netns = Netns::open(sandbox)?;
-    Ok(netns::run_in(&netns, || kernel::ipvs::delete_udp_flows(is_stale))??)
+    let (sender, receiver) = mpsc::sync_channel(1);
+    std::thread::Builder::new()
+        .name("ipvs-flows".into())
+        // Nobody receives if the network has been removed meanwhile.
+        .spawn(move || drop(sender.send(list_flows(&netns))))
+        .map_err(DeletionError::Read)?;
+    Ok(receiver)
+}
+
+fn list_flows(netns: &Netns) -> FlowListing {
+    Ok(netns::visit(netns, list_udp_flows)?.map_err(DeletionError::Read)?)
+}
+
+fn delete_flows(sandbox: &Path, flows: &[Connection]) -> Result<(), KernelError> {
+    if flows.is_empty() {
+        return Ok(());
+    }
+    let netns = Netns::open(sandbox)?;
+    Ok(netns::run_in(&netns, || delete_udp_flows(flows))??)
 }
 
 fn find_udp_service(rules: &SandboxRules, to: SocketAddr) -> Option<ServiceKey> {
@@ -187,4 +247,24 @@ fn find_udp_service(rules: &SandboxRules, to: SocketAddr) -> Option<ServiceKey> 
             mark => ServiceKey::by_mark(mark, Family::of(address)),
         },
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_listing_blocks_no_poll_and_starts_no_second_one() {
+        let sandbox = Path::new("/nonexistent");
+        let (sender, receiver) = mpsc::sync_channel(1);
+        let mut sweep = SingleFlowSweep {
+            listing: Some(receiver),
+            ..SingleFlowSweep::default()
+        };
+        assert!(sweep.poll_listing(sandbox).is_none());
+
+        sender.send(Ok(Vec::new())).unwrap();
+        assert!(matches!(sweep.poll_listing(sandbox), Some(Ok(_))));
+        assert!(matches!(sweep.poll_listing(sandbox), Some(Err(_))));
+    }
 }
