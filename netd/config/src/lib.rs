@@ -137,7 +137,7 @@ pub struct DatapathSection {
     /// UDP port of VXLAN in a cluster made on this node. Default 4789 (RFC 7348). Later `netctl cluster update
     /// data-path-port=N` changes it, on all nodes.
     pub port: u16,
-    /// eBPF: flows that the node remembers, 8,192 to 16,777,216, rounded up to a power of two. Default: by memory.
+    /// Flows that the node remembers, 8,192 to 16,777,216, rounded up to a power of two. Default: by memory.
     pub flows: Option<u32>,
     /// eBPF: least size of the table that spreads flows over tasks, up to 134,217,728. Default: it grows on demand.
     pub lookup_cells: Option<u32>,

@@ -165,9 +165,9 @@ def kept(port: int, *destinations: str) -> None:
 
 def peers(_port: int, vip: str, task: str) -> None:
     one_socket_in_turns(SERVED, (parse(vip), parse(task)))
-    with connect(SOCK_DGRAM, SERVED, parse(task)) as sock:
-        assert ask(sock) == SERVED
     with connect(SOCK_DGRAM, SERVED, parse(vip)) as sock:
+        assert ask(sock) == SERVED, "the older flow has lost its port"
+    with connect(SOCK_DGRAM, SERVED, parse(task)) as sock:
         assert ask(sock) < 1024, "the port is no longer privileged"
 
 

@@ -25,7 +25,7 @@ use crate::{
     direct_flows, flow_counters, gateway_maps,
     maps::{FORWARD, REVERSE, SERVICES, Scratch, TARGETS, config, scratch},
     options,
-    parse::{Packet, TCP, UDP, same_addr},
+    parse::{Packet, TCP, same_addr},
     probation, reverse_entry,
     routes::{in_pools, route_of},
     skb::same_mac,
@@ -107,8 +107,7 @@ pub(crate) extern "C" fn record_reverse() -> u32 {
         step = match check_client(scratch) {
             ClientCheck::Forged => Step::Dropped,
             check => {
-                let must_move =
-                    check == ClientCheck::MustMove || is_from_host_to_local_task(scratch) || is_from_peer_port(scratch);
+                let must_move = check == ClientCheck::MustMove || is_from_host_to_local_task(scratch);
                 claim_port(scratch, must_move)
             }
         };
@@ -253,17 +252,6 @@ fn is_from_host_to_local_task(scratch: &Scratch) -> bool {
     is_host
         && u32::from(u16::from_be(scratch.reverse.cport)) >= FIRST_UNPRIVILEGED_PORT
         && route_of(scratch.reply_flow.vni(), &scratch.reply_flow.saddr).is_some_and(|route| route.kind == ROUTE_LOCAL)
-}
-
-/// Whether a task sends UDP through a service from the target's own port number, as peers in gossip do. If the flow
-/// kept that port, all that its backend sends to this peer would pass as a reply.
-#[inline(never)]
-fn is_from_peer_port(scratch: &Scratch) -> bool {
-    let reply = &scratch.reply_flow;
-    reply.proto() == UDP
-        && reply.sport == scratch.reverse.cport
-        && !same_addr(&scratch.reverse.oaddr, &reply.saddr)
-        && route_of(reply.vni(), &scratch.reverse.caddr).is_some()
 }
 
 /// A published port that leads to the flow's target. An IPVS node has already replaced the one that the client used.

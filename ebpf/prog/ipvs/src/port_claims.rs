@@ -26,7 +26,7 @@ use ebpf_abi::{
     ipvs::{FlowKey, TargetKey},
     port_tables::{CLOSED, ESTABLISHED, PortEntry, PortTable, UNANSWERED, UNCONFIRMED, idle_lifetime},
 };
-use packet::{ACK, FIN, RST, SYN, TCP, UDP};
+use packet::{ACK, FIN, RST, SYN, TCP};
 
 use crate::{clock::now, port_tables};
 
@@ -290,7 +290,7 @@ extern "C" fn open_flow(freedom: u32) -> u32 {
         return own_port.into();
     };
 
-    let must_move = freedom == MUST_MOVE || destination.has_other_targets != 0 || work.is_from_peer_port();
+    let must_move = freedom == MUST_MOVE || destination.has_other_targets != 0;
     let mut port = own_port;
     if freedom != KEEP_PORT && (must_move || is_port_free(own_port.into()) == 0) {
         port = find_other_port(own_port, work.flow.holder);
@@ -462,14 +462,6 @@ impl Work {
             _ => TASKS,
         };
         Some(destination)
-    }
-
-    /// Whether a task sends UDP through a service from the target's own port number, as peers in gossip do. If the
-    /// flow kept that port, all that its backend sends to this peer would pass as a reply.
-    #[inline(always)]
-    fn is_from_peer_port(&self) -> bool {
-        // With the flag `BEHIND_HOST`, the protocol differs.
-        self.key.protocol == u32::from(UDP) && self.flow.holder != TASKS && self.key.client_port == self.flow.target
     }
 
     /// Sets `other_key` to the flow from another port of this client to the same peer.
