@@ -57,9 +57,10 @@ pub(super) fn released_vip_leaks_nothing(lab: &Lab, outside: &Process) -> Result
     let vip = vip_of(n1, "first")?.v4.to_string();
     let is_routed_inside = || anyhow::Ok(n1.sh(&format!("ip route get {vip}"))?.stdout.contains("nvh"));
     // With eBPF, a host's programs never reach a VIP.
-    if !is_routed_inside()? {
+    if tests::inspect_node(n1, "n1")?.datapath != Some(model::row::Datapath::Ipvs) {
         return Ok(());
     }
+    eventually("the route to the VIP", LIMIT, is_routed_inside)?;
 
     add_machine(lab, &vip)?;
     let script = format!("exec 3<>/dev/udp/{vip}/7000; netctl service rm first && echo released >&3");
