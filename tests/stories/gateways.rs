@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use lab::{Host, Lab, OUTSIDE_V4, OUTSIDE_V6, eventually};
-use model::api::HopKind::{Device, Forward};
+use model::api::HopKind::{Device, Forward, Name};
 use tests::encryption::{provide_wireguard, set_encryption};
 use tests::{
     address_kept, all_answered, answers_ping, create_app_network, fetch_whole, in_lab, tally, trace_fails, trace_passes,
@@ -46,6 +46,7 @@ fn tasks_route_through_a_gateway() {
         scene.policy_sees_the_real_addresses()?;
         scene.an_allow_list_holds_for_the_site(lab)?;
         scene.a_default_route_leads_through_masquerading(lab)?;
+        scene.traces_blame_the_gateways_outward_policy()?;
         scene.the_vip_follows_the_ready_task()
     });
 }
@@ -363,6 +364,20 @@ impl<'a> Scene<'a> {
         // The listed client still gets through, and so does a node from an address that it does not announce.
         address_kept(client, None, &format!("--to {} -n 1", n1.at(8080)))?;
         all_answered(n1, None, &format!("--to [{}]:8080 -n 1", n1.v6())).map(drop)
+    }
+
+    /// The gateway must already masquerade.
+    fn traces_blame_the_gateways_outward_policy(&self) -> Result<()> {
+        let n1 = self.vpn.host;
+        let to = format!("{OUTSIDE_V4}:80");
+        self.netctl("service update vpn --policy-out enforce")?;
+        eventually("policy to deny the way out", WAIT, || Ok(!self.near.reaches(&to)?))?;
+
+        trace_fails(n1, &format!("near {to}"), (Forward, "n1", "policy_out"), "vpn")?;
+        trace_fails(n1, "vpn nas:80", (Name, "n1", "policy_out"), "no outside resolver")?;
+
+        self.netctl("service update vpn --policy-out off")?;
+        eventually("the way out to open", WAIT, || self.near.reaches(&to)).map(drop)
     }
 
     fn a_default_route_leads_through_masquerading(&self, lab: &Lab) -> Result<()> {

@@ -19,6 +19,7 @@ use netd_util::text::and_more;
 use crate::{
     hop::{failed, passed},
     plan::{are_all_internal, vip_owner},
+    rules::blame_policy_for_name,
     source::{Source, View, address_of},
     step::{Nodes, Resolved, Step},
 };
@@ -282,10 +283,7 @@ impl<N: Nodes> Lookup<'_, N> {
         let mut hop = match self.nodes.ask(self.client_node(), step).await? {
             Resolved::Failed(why) => failed(HopKind::Name, &node, "resolver_failed", why, self.resolver_hint().await),
             Resolved::Records(records) => match records.split_first() {
-                None => {
-                    let detail = format!("{name} has no {kind} record{}", self.why_no_record());
-                    failed(HopKind::Name, &node, "no_record", detail, "netctl service ls")
-                }
+                None => self.explain_missing_record(&node, kind),
                 Some((first, rest)) => {
                     address = Some(*first);
                     let records = and_more(first, rest.len());
@@ -299,6 +297,20 @@ impl<N: Nodes> Lookup<'_, N> {
             node: None,
             hop: Some(hop),
         })
+    }
+
+    /// Returns the failed hop of a lookup that has found no record of the type `kind`.
+    fn explain_missing_record(&self, node: &str, kind: &str) -> Hop {
+        let why = self.why_no_record();
+        if why.is_empty()
+            && self.service().is_none()
+            && let Some(hop) = blame_policy_for_name(self.view, self.source, self.name)
+        {
+            return hop;
+        }
+
+        let detail = format!("{} has no {kind} record{why}", self.name);
+        failed(HopKind::Name, node, "no_record", detail, "netctl service ls")
     }
 
     /// Says how to examine the client's resolvers. The doctor checks only those of the hosts.

@@ -104,7 +104,7 @@ pub(crate) fn resolve(view: View<'_>, client: EndpointFact<'_>, via: IpAddr, vip
         (None, None) => (
             "no_gateway",
             "no task has that address".to_owned(),
-            "route via the VIP of a service with --gateway, which outlasts its tasks".to_owned(),
+            "route via the VIP of a service with --gateway; if that was created anew, restart this client".to_owned(),
         ),
     };
     let detail = format!("{} routes the probe via {via}, but {fault}", client.id);

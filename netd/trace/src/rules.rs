@@ -10,7 +10,7 @@ use cluster::{
     view::{node_row, service_at},
 };
 use model::{
-    NodeId,
+    NodeId, Proto,
     api::{Hop, HopKind, HopState},
     reasons::v0_4::POLICY_EVIDENCE,
     spec::PolicyMode,
@@ -20,7 +20,7 @@ use policy::{Party, Port, RuleSet, Verdict, frozen};
 use crate::{
     explain::Observations,
     hop::{failed, passed, reason},
-    source::{Source, View},
+    source::{Source, View, address_of},
     step::{Place, Response, Sighting},
 };
 
@@ -28,7 +28,7 @@ use crate::{
 #[derive(Clone, Copy)]
 enum Direction {
     Outward,
-    /// The outward check of a gateway, for a client behind it.
+    /// The outward check of a gateway, for a client behind it or one that it masquerades.
     Forwarded,
     Inward,
 }
@@ -53,6 +53,32 @@ pub(crate) fn add_policy_hops(view: View<'_>, observations: &Observations, hops:
     if let Some(verdict) = judge_inward(view, observations, &rules) {
         insert_verdict(hops, Direction::Inward, &verdict, has_failed);
     }
+    if let Some(verdict) = judge_masqueraded(view, observations, &rules) {
+        insert_verdict(hops, Direction::Forwarded, &verdict, has_failed);
+    }
+}
+
+/// Returns the failed lookup of `name`, if policy lets the client reach nothing outside. netd forwards no query then.
+pub(crate) fn blame_policy_for_name(view: View<'_>, source: &Source, name: &str) -> Option<Hop> {
+    let Source::Task(node, task) = source else { return None };
+    let endpoints = view.task_endpoints(*node, task);
+    let addresses = endpoints.iter().filter_map(|endpoint| address_of(endpoint, false));
+    let parties = Vec::from_iter(addresses.map(|address| party_at(view, address)));
+
+    let rules = RuleSet::new(view.intent);
+    let outside = Party::default();
+    let verdict = rules.judge(parties.first()?, &outside, Port::new(Proto::Udp, 53));
+    if verdict.outward != PolicyMode::Enforce || parties.iter().any(|party| rules.leads_outside(party)) {
+        return None;
+    }
+
+    let client = &verdict.needed.from;
+    let detail = format!(
+        "{name} has no record in the cluster, and policy-out lets {client} ask no outside resolver, \
+         since none of its rules leads outside"
+    );
+    let hint = format!("netctl policy allow {client} ADDRESS:PORT");
+    Some(failed(HopKind::Name, &view.hostname(*node), "policy_out", detail, hint))
 }
 
 /// Identifies who has `address`, in the terms of policy rules.
@@ -77,6 +103,26 @@ fn judge_outward(view: View<'_>, observations: &Observations, rules: &RuleSet) -
         _ => probe.to.port(),
     };
     Some(rules.judge(&client, &server, Port::new(probe.proto, port)))
+}
+
+/// Judges the probe as the client's gateway has masqueraded it into a network, where it is the gateway's own
+/// connection. Returns `None` if it left another way, such as by a VPN's tunnel, which has no guard.
+fn judge_masqueraded(view: View<'_>, observations: &Observations, rules: &RuleSet) -> Option<Verdict> {
+    let probe = &observations.probe;
+    let gateway = observations.plan.gateway()?;
+    let place = Place::Task(gateway.id.clone());
+    let report = observations.reports.get(&gateway.node)?.as_ref().ok()?;
+    let mut requests = report.requests.iter();
+    let packet = requests
+        .find(|sighting| sighting.place == place && sighting.outgoing)?
+        .packet;
+
+    let client = party_at(view, packet.from.ip());
+    if packet.from.ip() == probe.from.ip() || client.network.is_none() {
+        return None;
+    }
+    let server = party_at(view, packet.to.ip());
+    Some(rules.judge(&client, &server, Port::new(probe.proto, packet.to.port())))
 }
 
 /// Judges the probe as it arrived in a task. Returns `None` if it reached none, or came from that task or its host.
