@@ -68,6 +68,8 @@ pub(crate) async fn set(
     let prepare = async { Ok(Command::SetFields { patch, command: None }) };
     let revision = commit(&member, &Condition::None, prepare).await?.revision;
 
+    // Clients encode `@2` as `n+2` in a path.
+    let node_name = model::NodeId::certain(&node_name).map_or(node_name, |id| id.to_string());
     let mut message = match own {
         Some(role) => format!("{node_name} has the access {}", role.name()),
         None => format!("{node_name} follows worker-access"),
