@@ -164,11 +164,16 @@ def kept(port: int, *destinations: str) -> None:
 
 
 def peers(_port: int, vip: str, task: str) -> None:
+    def port_seen_by(to: str) -> int:
+        with connect(SOCK_DGRAM, SERVED, parse(to)) as sock:
+            return ask(sock)
+
+    assert port_seen_by(vip) == SERVED, "the flow has moved without a collision"
+
+    # The data paths differ in which of the two flows moves.
+    own, moved = sorted([port_seen_by(task), port_seen_by(vip)])
+    assert own == SERVED and SERVED < moved < 1024, (own, moved)
     one_socket_in_turns(SERVED, (parse(vip), parse(task)))
-    with connect(SOCK_DGRAM, SERVED, parse(vip)) as sock:
-        assert ask(sock) == SERVED, "the older flow has lost its port"
-    with connect(SOCK_DGRAM, SERVED, parse(task)) as sock:
-        assert ask(sock) < 1024, "the port is no longer privileged"
 
 
 def query_map(*words: str) -> Any:

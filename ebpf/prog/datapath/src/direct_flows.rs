@@ -118,7 +118,7 @@ fn must_move(packet: &Packet, scratch: &Scratch) -> bool {
 
     if let Some(entry) = REVERSE.get(&scratch.reply_flow) {
         // Peers that talk from and to one port, as in gossip, know each other by their source. Their flow to the VIP
-        // has that port only if release 0.4 has recorded it, and moves at its next datagram.
+        // therefore gives up that port, and moves at its next datagram.
         let is_between_peers = packet.proto() == UDP && packet.flow.sport == packet.flow.dport;
         if !is_between_peers && !options::has_expired(net_proto, entry.state(), ticks_since(entry.ts, now())) {
             return true;
