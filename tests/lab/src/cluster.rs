@@ -105,6 +105,13 @@ impl Host {
             self.ask_for_operate()?;
             added = self.netctl(&line)?;
         }
+        // All nodes of a guest share one slow CPU, where a network's first endpoint can exceed netd's limit.
+        // netd-run tries again then, too.
+        let is_slow_guest = std::env::var("NETD_LANE").is_ok_and(|lane| lane == "ipvs" || lane.starts_with("kernel"));
+        if is_slow_guest && added.stderr.contains("not set up in the kernel within") {
+            added = self.netctl(&line)?;
+        }
+
         let seen: Value = added.json()?;
         let text = |key: &str| seen[key].as_str().map(str::to_owned);
         Ok(Attached {
