@@ -132,6 +132,7 @@ fn has_fields_of_format_5(host: &Host) -> anyhow::Result<()> {
     let register = tests::managers::fresh(host, "/v1/volumes/register")?;
     ensure!(register.contains(r#""unnamed_target":"/mnt""#), "{register}");
 
+    wait_for_stored_intent(host, r#""outside_peers":["10.77.200.9"]"#)?;
     wait_for_stored_intent(host, r#""older_sharers":{"twin1":"#)
 }
 
