@@ -34,6 +34,9 @@ struct BatchAttr {
 
 /// Entries per batch.
 const BATCH_SIZE: usize = 4096;
+/// Entries per batch for a sample of buckets. Samples are frequent and mostly empty, so clearing large buffers would be
+/// their main cost.
+const SAMPLE_BATCH_SIZE: usize = 128;
 
 /// Whether the error means that the map does not support batches.
 fn is_batch_unsupported(e: &io::Error) -> bool {
@@ -67,7 +70,11 @@ impl<'a> Entries<'a> {
 
     /// Like [`Entries::read`]. `first_bucket` must be 0 unless the map is a hash.
     fn read_from(self, first_bucket: u32, mut visit: impl FnMut(&[u8], &[u8])) -> io::Result<()> {
-        let mut size = BATCH_SIZE;
+        let mut size = if first_bucket == 0 {
+            BATCH_SIZE
+        } else {
+            SAMPLE_BATCH_SIZE
+        };
         let mut keys = vec![0; size * self.key];
         let mut values = vec![0; size * self.value];
         // The cursor is the kernel's: a bucket number for hashes, a key for others.
