@@ -181,7 +181,7 @@ pub(crate) fn large_packets_pass(lab: &Lab) -> anyhow::Result<()> {
     // A client learns an MTU only from the error for a datagram that is lost. eBPF cannot split a fragment.
     for node in lab.nodes() {
         let route = client.sh(&format!("ip route get {}", node.v6()))?.ok()?.stdout;
-        let has_ebpf = node.sh("ip link show nx0")?.success();
+        let has_ebpf = tests::inspect_node(lab.host("n1")?, node.name())?.datapath == Some(model::row::Datapath::Ebpf);
         ensure!(has_ebpf || !route.contains("mtu"), "a fragment was too big: {route}");
     }
     exchange(client, None, "1450", &places, TRANSLATED)?;
