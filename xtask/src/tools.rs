@@ -60,9 +60,15 @@ fn unpack(tool: Tool, scratch: &Path) -> anyhow::Result<PathBuf> {
             Ok(root.join("usr/bin").join(tool.name()))
         }
         Tool::Caddy => from_conda_forge("caddy", "2.11", &root),
-        Tool::Pebble => {
-            Apt::default().unpack(&["pebble"], &root)?;
-            Ok(root.join("usr/bin/pebble"))
+        Tool::Pebble => go_program_from_sid("pebble", scratch),
+        Tool::Lego => go_program_from_sid("lego", scratch),
+        Tool::Grpcurl => from_conda_forge("grpcurl", "1", &root),
+        Tool::Haproxy => with_debian_libraries(tool, "haproxy", &root),
+        Tool::Knot => with_debian_libraries(tool, "knot", &root),
+        Tool::Node => {
+            let packages = empty_packages_directory(tool)?;
+            from_conda_forge("nodejs", "22", &packages)?;
+            link_with_libraries(&packages.join("bin/node"), &packages.join("lib"), &root)
         }
         Tool::Compose => from_conda_forge("docker-compose", "5", &root),
         Tool::Nomad => from_conda_forge("nomad", "1", &root),
@@ -82,6 +88,42 @@ fn unpack(tool: Tool, scratch: &Path) -> anyhow::Result<PathBuf> {
         }
         Tool::Traefik => from_conda_forge("traefik", "3", &root),
     }
+}
+
+/// Unpacks a program from Debian unstable. Programs in Go need only a C library, and this machine's is new enough.
+fn go_program_from_sid(program: &str, scratch: &Path) -> anyhow::Result<PathBuf> {
+    let root = scratch.join("root");
+    Apt::of("sid", scratch)?.unpack(&[&format!("{program}/sid")], &root)?;
+    Ok(root.join("usr/bin").join(program))
+}
+
+/// Unpacks a server's package with the libraries that this machine lacks. Installing it would start the server.
+fn with_debian_libraries(tool: Tool, package: &str, link: &Path) -> anyhow::Result<PathBuf> {
+    let packages = empty_packages_directory(tool)?;
+    let mut names = Apt::default().missing_for(&[package])?;
+    names.push(package.into());
+    Apt::default().unpack(&Vec::from_iter(names.iter().map(String::as_str)), &packages)?;
+
+    let libraries = packages.join(format!("usr/lib/{}-linux-gnu", std::env::consts::ARCH));
+    link_with_libraries(&packages.join("usr/sbin").join(tool.name()), &libraries, link)
+}
+
+/// Returns the permanent place for the packages of a tool, without the remains of an interrupted attempt.
+fn empty_packages_directory(tool: Tool) -> anyhow::Result<PathBuf> {
+    let directory = tool.path().with_extension("packages");
+    if directory.exists() {
+        fs::remove_dir_all(&directory).with_context(|| format!("removing {}", directory.display()))?;
+    }
+    Ok(directory)
+}
+
+/// Makes `program` search the absolute path `libraries`, so that a copy in an image works too, and links to it.
+fn link_with_libraries(program: &Path, libraries: &Path, link: &Path) -> anyhow::Result<PathBuf> {
+    packages::ensure(packages::PATCHELF)?;
+    let set_path = ["--force-rpath", "--set-rpath"];
+    output(Command::new("patchelf").args(set_path).arg(libraries).arg(program))?;
+    std::os::unix::fs::symlink(program, link)?;
+    Ok(link.to_owned())
 }
 
 fn from_conda_forge(program: &str, release: &str, root: &Path) -> anyhow::Result<PathBuf> {

@@ -11,8 +11,16 @@ pub enum Tool {
     Caddy,
     Compose,
     DockerPy,
+    Grpcurl,
+    Haproxy,
+    /// `knotd`, an authoritative DNS server that accepts dynamic updates (RFC 2136).
+    Knot,
+    /// The ACME client that netd runs for DNS challenges.
+    Lego,
+    /// Node.js.
+    Node,
     Nomad,
-    /// Let's Encrypt's CA for tests.
+    /// Let's Encrypt's CA for tests, in a release that has renewal information (RFC 9773).
     Pebble,
     /// The newest release that Debian has, with netavark.
     Podman,
@@ -24,11 +32,16 @@ pub enum Tool {
 }
 
 impl Tool {
-    pub const ALL: [Tool; 10] = [
+    pub const ALL: [Tool; 15] = [
         Tool::Caddy,
         Tool::Pebble,
         Tool::Compose,
         Tool::DockerPy,
+        Tool::Grpcurl,
+        Tool::Haproxy,
+        Tool::Knot,
+        Tool::Lego,
+        Tool::Node,
         Tool::Nomad,
         Tool::Podman,
         Tool::Prometheus,
@@ -40,9 +53,15 @@ impl Tool {
     pub fn name(self) -> &'static str {
         match self {
             Tool::Caddy => "caddy",
-            Tool::Pebble => "pebble",
+            // An older cache holds release 2.4 under the name `pebble`.
+            Tool::Pebble => "pebble-ari",
             Tool::Compose => "compose",
             Tool::DockerPy => "docker_py",
+            Tool::Grpcurl => "grpcurl",
+            Tool::Haproxy => "haproxy",
+            Tool::Knot => "knotd",
+            Tool::Lego => "lego",
+            Tool::Node => "node",
             Tool::Nomad => "nomad",
             Tool::Podman => "podman",
             Tool::Prometheus => "prometheus",
@@ -56,6 +75,7 @@ impl Tool {
     pub fn tests(self) -> String {
         match self {
             Tool::Pebble => Tool::Caddy.tests(),
+            Tool::Knot => Tool::Lego.tests(),
             _ => format!("the_real_{}", self.name()),
         }
     }
