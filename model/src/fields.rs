@@ -104,6 +104,10 @@ field_set! {
         #[since(0, 5)]
         #[cfg_attr(feature = "schema", schemars(with = "serde_json::Value"))]
         pub unnamed_volumes: Map<Name, UnnamedVolumes>,
+        /// The ports to which the HTTPS proxy may connect, by service. The leader keeps them for longer than their routes.
+        #[since(0, 5)]
+        #[cfg_attr(feature = "schema", schemars(with = "serde_json::Value"))]
+        pub proxy_ports: Map<Name, std::collections::BTreeSet<crate::proxy_port::ProxyPort>>,
         /// The setting `nat64`. A cluster from before release 0.5 has none, which counts as off.
         #[since(0, 5)]
         pub nat64: Option<bool>,

@@ -22,6 +22,7 @@ pub mod json_text;
 pub mod ledger;
 pub mod map;
 mod outage;
+pub mod proxy_port;
 pub mod register;
 mod release;
 pub mod row;
