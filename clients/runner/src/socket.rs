@@ -107,6 +107,9 @@ async fn serve_connection(
                 targets.map_err(|why| ApiError::new(Code::Unavailable, why, format!("docker pull {}", question.image)));
             reply(&mut stream, targets.map(|targets| DeclaredVolumes { targets })).await
         }
+        RunnerRequest::EngineSettings => {
+            reply(&mut stream, container::read_settings(checker.engine.docker()).await).await
+        }
         RunnerRequest::Volume {
             name,
             of_docker,

@@ -29,7 +29,7 @@ pub use join::ClusterJoined;
 pub use policy::*;
 pub use recovery::*;
 pub use released_model::api::*;
-pub use runner::{KeptVolumes, Leases, RunnerRequest, VolumeAction, VolumeFacts, archive_frame};
+pub use runner::{EngineSettings, KeptVolumes, Leases, RunnerRequest, VolumeAction, VolumeFacts, archive_frame};
 pub use service_view::{BackendView, ServiceView, TaskView};
 pub use status::{Status, StatusSummary};
 pub use task_logs::Logs;

@@ -25,6 +25,8 @@ pub enum RunnerRequest {
     Data { search: DataSearch },
     /// Asks which volumes an image declares. The answer is a [`super::DeclaredVolumes`].
     DeclaredVolumes { question: ImageQuestion },
+    /// Asks for the settings of the node's Docker engine. The answer is an [`EngineSettings`].
+    EngineSettings,
     /// Acts on a volume of Docker, or of process tasks.
     Volume {
         name: String,
@@ -46,6 +48,14 @@ pub enum RunnerRequest {
         path: String,
         bytes: usize,
     },
+}
+
+/// The settings of a Docker engine that decide whether its tasks survive a restart of dockerd.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EngineSettings {
+    pub has_live_restore: bool,
+    /// Swarm mode forbids live-restore.
+    pub is_in_swarm: bool,
 }
 
 /// The names of unnamed volumes, by task and then by target. A task without such volumes has no entry.
