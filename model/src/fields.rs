@@ -115,6 +115,28 @@ field_set! {
         /// them before it allocates an address.
         #[since(0, 5)]
         pub outside_peers: std::collections::BTreeSet<IpAddr>,
+        /// The setting `trusted-proxies`.
+        #[since(0, 5)]
+        #[cfg_attr(feature = "schema", schemars(with = "Vec<String>"))]
+        pub trusted_proxies: Vec<IpNet>,
+        /// The setting `acme-dns-provider`.
+        #[since(0, 5)]
+        pub acme_dns_provider: Option<String>,
+        /// The setting `acme-dns-secret`: the name of a secret.
+        #[since(0, 5)]
+        pub acme_dns_secret: Option<String>,
+        /// The setting `acme-dns-image`.
+        #[since(0, 5)]
+        pub acme_dns_image: Option<String>,
+        /// The setting `acme-dns-resolvers`.
+        #[since(0, 5)]
+        pub acme_dns_resolvers: Vec<String>,
+        /// The setting `acme-eab-secret`: the name of a secret.
+        #[since(0, 5)]
+        pub acme_eab_secret: Option<String>,
+        /// Whether the setting `site-update-order` is `start-first`.
+        #[since(0, 5)]
+        pub sites_start_first: bool,
     }
 }
 

@@ -182,12 +182,12 @@ fn add_service_rules(rules: &mut Vec<(Rule, Origin)>, intent: &Intent, name: &Na
         rules.push((rule, Origin::Label(name.clone())));
     }
 
-    for route in spec.fields.https.values() {
+    for port in model::https::routed_ports(spec) {
         let Ok(proxy) = PROXY.parse() else { continue };
         let rule = Rule {
             from: proxy,
             to: End::Service(name.clone()),
-            ports: Port::new(Proto::Tcp, route.port).narrowest_ports(),
+            ports: Port::new(Proto::Tcp, port).narrowest_ports(),
         };
         rules.push((rule, Origin::Https(name.clone())));
     }

@@ -60,7 +60,7 @@ impl Monitor {
         let uses_https = status
             .services
             .iter()
-            .any(|view| !view.service.spec.fields.https.is_empty());
+            .any(|view| model::https::has_routes(&view.service.spec));
         if has_leader && uses_https {
             overview.https = self.client.get("/v1/https").await.unwrap_or_default();
         }

@@ -44,7 +44,7 @@ pub use file_kind::FileKind;
 pub use gpus::GpuRequest;
 pub use health::{Health, Probe};
 pub use host_access::{HostAccess, HostDevice, IpcMode};
-pub use https_route::HttpsRoute;
+pub use https_route::{AcmeChallenge, HttpsRoute, HttpsRouteSpec, UpstreamProtocol};
 pub use job::Job;
 pub use lb::Lb;
 pub use limits::Limits;

@@ -5,9 +5,9 @@
 
 use std::{collections::BTreeMap, io};
 
-use model::{ApiError, Intent, Name};
+use model::{ApiError, Intent, Name, https::RouteKey, spec::HttpsRouteSpec};
 
-use crate::{Route, Routes, caddy, proxy::CONFIG_FILE};
+use crate::{Certificate, Routes, caddy, proxy::CONFIG_FILE};
 
 /// The files of one proxy task.
 pub struct Bundle {
@@ -17,28 +17,39 @@ pub struct Bundle {
     pub revision: u64,
     /// The thumbprint of the ACME account key, with which the task answers challenges.
     thumbprint: Option<String>,
-    /// The routes whose services share a network with the task, by host name.
-    reachable_routes: BTreeMap<String, Route>,
+    /// The routes that the task can serve, each with its service.
+    routes: BTreeMap<RouteKey, (Name, HttpsRouteSpec)>,
+    /// The certificate of each host name, if it has one yet.
+    certificates: BTreeMap<String, Option<Certificate>>,
 }
 
 impl Bundle {
     /// Builds the files for a task that is attached to `networks`.
     pub fn new(intent: &Intent, routes: &Routes, networks: &[Name]) -> Result<Bundle, ApiError> {
         let config = caddy::config(intent, routes, networks).to_string();
-        let certificates = routes
-            .by_name
-            .iter()
-            .filter_map(|(name, route)| Some((caddy::certificate_file_name(name), &route.certificate.as_ref()?.pem)));
-        let tar = pack_tar(certificates.chain([(CONFIG_FILE.to_owned(), &config)]));
+        let placeholder = routes.placeholder.as_ref();
+        let mut files = vec![(CONFIG_FILE.to_owned(), &config)];
+        files.extend(placeholder.map(|pem| (caddy::PLACEHOLDER_FILE.to_owned(), pem)));
 
-        let mut reachable_routes = routes.by_name.clone();
-        reachable_routes.retain(|_, route| caddy::service_and_shared_networks(intent, route, networks).is_some());
+        let mut certificates = BTreeMap::new();
+        for (name, site) in &routes.by_name {
+            let pem = site.certificate.as_ref().map(|certificate| &certificate.pem);
+            files.extend(pem.or(placeholder).map(|pem| (caddy::certificate_file_name(name), pem)));
+            certificates.insert(name.clone(), site.certificate.clone());
+        }
+
+        let servable_routes = routes
+            .by_key
+            .iter()
+            .filter(|(_, route)| caddy::is_servable(intent, route, networks))
+            .map(|(key, route)| (key.clone(), (route.service.clone(), route.spec.clone())));
 
         Ok(Bundle {
-            tar: tar.map_err(|e| ApiError::internal("packing the files of the proxy", e))?,
+            tar: pack_tar(files).map_err(|e| ApiError::internal("packing the files of the proxy", e))?,
             revision: intent.revision,
             thumbprint: routes.account.as_ref().map(|key| key.thumbprint.clone()),
-            reachable_routes,
+            routes: servable_routes.collect(),
+            certificates,
         })
     }
 
@@ -47,17 +58,22 @@ impl Bundle {
         self.thumbprint.as_ref() == routes.account.as_ref().map(|key| &key.thumbprint)
     }
 
-    /// Whether a task with these files serves `name` with the service, port and certificate of `route`.
-    pub fn serves(&self, name: &str, route: &Route) -> bool {
-        self.reachable_routes.get(name).is_some_and(|packed| {
-            packed.service == route.service
-                && packed.spec.port == route.spec.port
-                && packed.certificate == route.certificate
-        })
+    /// Whether a task with these files completes a handshake for `name`, be it with the placeholder certificate.
+    pub fn knows_name(&self, name: &str) -> bool {
+        self.certificates.contains_key(name)
+    }
+
+    /// Whether a task with these files serves `key` with the service, options and certificate that `routes` has for it.
+    pub fn serves(&self, key: &RouteKey, routes: &Routes) -> bool {
+        let (Some((service, spec)), Some(route)) = (self.routes.get(key), routes.by_key.get(key)) else {
+            return false;
+        };
+        let certificate = routes.by_name.get(&key.name).map(|site| &site.certificate);
+        *service == route.service && *spec == route.spec && self.certificates.get(&key.name) == certificate
     }
 }
 
-fn pack_tar<'a>(files: impl Iterator<Item = (String, &'a String)>) -> io::Result<Vec<u8>> {
+fn pack_tar(files: Vec<(String, &String)>) -> io::Result<Vec<u8>> {
     let mut archive = tar::Builder::new(Vec::new());
     for (name, text) in files {
         let mut header = tar::Header::new_gnu();

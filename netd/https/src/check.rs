@@ -1,22 +1,46 @@
 //! Validates a new or changed service, and refuses it if one of its HTTPS routes could not be served.
 //!
-//! A *route* leads from a public host name to a port of a service. The leader runs these checks against the
+//! A *route* leads from a public host name, or a path below it, to a service. The leader runs these checks against the
 //! [`Intent`], the cluster's desired state, before it stores the change.
+
+use std::collections::BTreeSet;
 
 use model::{
     ApiError, Code, Intent, Name, PortRange, ServiceSpec,
-    https::{PROXY, parse_name},
-    spec::{HttpsRoute, PortList},
+    https::{
+        PROXY, RouteKey, RouteSpecs, has_routes,
+        options::{Redirect, check_route},
+        routed_ports, routes_from_labels, routes_of,
+    },
+    spec::{HttpsRouteSpec, PortList},
 };
 
 use crate::{
-    Secrets,
+    Secrets, password,
     proxy::{self, MAX_NETWORKS, OWNER_ANNOTATION},
-    routes::{format_time, read_user_certificate},
+    site::{check_certificate_source, format_time, read_user_certificate},
 };
 
-/// The limit for a whole cluster. The certificates of all routes must fit into the files of one proxy task.
-const MAX_ROUTES: usize = 250;
+/// The limits for a whole cluster. All certificates and routes must fit into the files of one proxy task.
+const MAX_NAMES: usize = 250;
+const MAX_ROUTES: usize = 500;
+/// Browsers give up after about so many redirects in a row.
+const MAX_REDIRECTS: usize = 20;
+
+/// What to do about a route that another service has already.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TakenRoutes {
+    Refuse,
+    /// Accept it, because the client removes it from the other service next. So the route is served throughout.
+    Share,
+}
+
+/// A route of the cluster, as it would be after the change.
+struct Claim<'a> {
+    service: &'a Name,
+    key: RouteKey,
+    route: HttpsRouteSpec,
+}
 
 fn invalid(message: String, hint: impl Into<String>) -> Result<(), ApiError> {
     Err(ApiError::new(Code::Invalid, message, hint))
@@ -24,41 +48,46 @@ fn invalid(message: String, hint: impl Into<String>) -> Result<(), ApiError> {
 
 /// Returns the routes that `spec` adds or changes. Only these are checked, so that an expired certificate
 /// blocks no other change.
-fn new_routes<'a>(intent: &Intent, service: &Name, spec: &'a ServiceSpec) -> Vec<(&'a String, &'a HttpsRoute)> {
-    let stored_route = |name: &str| intent.services.get(service)?.spec.fields.https.get(name);
-    spec.fields
-        .https
-        .iter()
-        .filter(|(name, route)| stored_route(name) != Some(route))
-        .collect()
+fn new_routes(intent: &Intent, service: &Name, spec: &ServiceSpec) -> RouteSpecs {
+    let stored = intent.services.get(service).map(|stored| routes_of(&stored.spec));
+    let stored = stored.unwrap_or_default();
+    let mut routes = routes_of(spec);
+    routes.retain(|key, route| stored.get(key) != Some(route));
+    routes
 }
 
 /// Checks a new or changed service against the others and the settings.
-pub fn validate_service(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
+pub fn validate_service(intent: &Intent, name: &Name, spec: &ServiceSpec, taken: TakenRoutes) -> Result<(), ApiError> {
     if name.as_str() == PROXY {
         return check_proxy_change(intent, spec);
     }
-    if spec.fields.https.is_empty() {
+    if !has_routes(spec) {
         return Ok(());
     }
+    check_stored_form(spec)?;
 
+    // The service itself comes first, so that its claim counts if it shares a route.
     let others = intent.services.iter().filter(|(other, _)| *other != name);
-    let services = Vec::from_iter(
-        others
-            .map(|(other, service)| (other, &service.spec))
-            .chain([(name, spec)]),
-    );
-    let count: usize = services.iter().map(|(_, spec)| spec.fields.https.len()).sum();
-    if count > MAX_ROUTES {
-        return invalid(
-            format!("the cluster would have {count} names for HTTPS, more than {MAX_ROUTES}"),
-            "use a wildcard with a certificate of your own",
+    let mut services = vec![(name, spec)];
+    services.extend(others.map(|(other, service)| (other, &service.spec)));
+    let mut claims = Vec::new();
+    for (service, spec) in &services {
+        claims.extend(
+            routes_of(spec)
+                .into_iter()
+                .map(|(key, route)| Claim { service, key, route }),
         );
     }
+    check_limits(&claims)?;
 
-    for (host, route) in new_routes(intent, name, spec) {
-        check_route(intent, host, route)?;
-        check_host_is_free(&services, name, host)?;
+    for (key, route) in new_routes(intent, name, spec) {
+        check_route(&key, &route)?;
+        if taken == TakenRoutes::Refuse {
+            check_route_is_free(intent, &claims, name, &key)?;
+        }
+        let of_name = claims.iter().filter(|claim| claim.key.name == key.name);
+        check_certificate_source(intent, &key.name, &Vec::from_iter(of_name.map(|claim| &claim.route)))?;
+        check_redirects_end(&claims, &key)?;
     }
 
     if spec.job.is_some() {
@@ -68,7 +97,8 @@ pub fn validate_service(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Res
         );
     }
     let has_overlay = spec.networks.is_empty() || !proxy::overlay_networks(intent, spec).is_empty();
-    if spec.run().host_network || spec.fields.joins.network.is_some() || !has_overlay {
+    let lacks_address = spec.run().host_network || spec.fields.joins.network.is_some() || !has_overlay;
+    if lacks_address && !routed_ports(spec).is_empty() {
         return invalid(
             format!("the proxy cannot reach {name}, which has no address of its own on an overlay network"),
             "give the name to a service that has one",
@@ -87,48 +117,102 @@ pub fn validate_service(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Res
     Ok(())
 }
 
-/// Fails if a service other than `claimant` has a route for `host`.
-fn check_host_is_free(services: &[(&Name, &ServiceSpec)], claimant: &Name, host: &str) -> Result<(), ApiError> {
-    let conflict = services
+/// Checks that each key is normalized and stands in the right field. Only a client of the API can get that wrong.
+fn check_stored_form(spec: &ServiceSpec) -> Result<(), ApiError> {
+    let fields = &spec.fields;
+    for text in fields.https.keys().chain(fields.https_routes.keys()) {
+        let normalized = RouteKey::parse(text)?.to_string();
+        if normalized != *text {
+            return invalid(format!("{text:?} is not a route"), format!("write {normalized}"));
+        }
+    }
+
+    for text in fields.https.keys() {
+        if text.contains('/') {
+            return invalid(
+                format!("the field https takes whole names, but {text} has a path"),
+                "put the route into https_routes",
+            );
+        }
+        if fields.https_routes.contains_key(text) {
+            return invalid(
+                format!("https://{text} has options in the field https_routes, and cannot also stand in https"),
+                "change it in https_routes, or with netctl 0.5 or later",
+            );
+        }
+    }
+    Ok(())
+}
+
+fn check_limits(claims: &[Claim<'_>]) -> Result<(), ApiError> {
+    let names = BTreeSet::from_iter(claims.iter().map(|claim| &claim.key.name)).len();
+    if names > MAX_NAMES {
+        return invalid(
+            format!("the cluster would have {names} names for HTTPS, more than {MAX_NAMES}"),
+            "use a wildcard, such as *.example.com",
+        );
+    }
+
+    let routes = BTreeSet::from_iter(claims.iter().map(|claim| &claim.key)).len();
+    if routes > MAX_ROUTES {
+        return invalid(
+            format!("the cluster would have {routes} routes for HTTPS, more than {MAX_ROUTES}"),
+            "route a shorter path to a proxy of your own",
+        );
+    }
+    Ok(())
+}
+
+/// Fails if a service other than `claimant` has the route `key`.
+fn check_route_is_free(intent: &Intent, claims: &[Claim<'_>], claimant: &Name, key: &RouteKey) -> Result<(), ApiError> {
+    let conflict = claims
         .iter()
-        .find(|(name, spec)| *name != claimant && spec.fields.https.contains_key(host));
-    let Some((owner, spec)) = conflict else {
+        .find(|claim| claim.service != claimant && claim.key == *key);
+    let Some(Claim { service: owner, .. }) = conflict else {
         return Ok(());
     };
 
-    let hint = match model::https::routes_from_labels(spec) {
-        Ok(labelled) if labelled.contains_key(host) => format!("first take it out of the label netd.https of {owner}"),
-        _ => format!("netctl service unpublish {owner} https://{host}"),
+    let labelled = intent.services.get(*owner).map(|owner| routes_from_labels(&owner.spec));
+    let hint = match labelled {
+        Some(Ok(labelled)) if labelled.contains_key(key) => {
+            format!("first take it out of the label netd.https of {owner}")
+        }
+        _ => format!("netctl service publish {claimant} https://{key} --move"),
     };
-    let message = format!("https://{host} leads to the service {owner}");
+    let message = format!("https://{key} leads to the service {owner}");
     Err(ApiError::new(Code::Conflict, message, hint)
         .because("in_use")
         .about("service", owner))
 }
 
-/// Checks that a route is well-formed, and that it has a certificate or netd can order one.
-fn check_route(intent: &Intent, name: &str, route: &HttpsRoute) -> Result<(), ApiError> {
-    let normalized = parse_name(name)?;
-    if normalized != name || route.port == 0 {
-        invalid(
-            format!("{name:?} with port {} is not a route", route.port),
-            format!("write {normalized}, and a port from 1"),
-        )
-    } else if route.certificate.is_some() {
-        Ok(())
-    } else if name.starts_with('*') {
-        invalid(
-            format!("netd cannot order a certificate for the wildcard {name}"),
-            "give it a certificate of your own, with --certificate SECRET",
-        )
-    } else if intent.fields.cluster.acme_email.is_none() {
-        invalid(
-            format!("a certificate for {name} needs your mail address, with which you accept the terms of the CA"),
-            "netctl cluster update acme-email=ADDRESS",
-        )
-    } else {
-        Ok(())
+/// Follows a request for `start` through the cluster's redirects, and fails if they never end.
+fn check_redirects_end(claims: &[Claim<'_>], start: &RouteKey) -> Result<(), ApiError> {
+    let mut name = start.name.clone();
+    let mut path = start.path.clone();
+    for _ in 0..MAX_REDIRECTS {
+        let matching = claims.iter().filter(|claim| claim.key.covers(&name, &path));
+        let Some(claim) = matching.min_by_key(|claim| claim.key.precedence()) else {
+            return Ok(());
+        };
+        let Some(Ok(target)) = claim.route.redirect.as_deref().map(Redirect::parse) else {
+            return Ok(());
+        };
+        if target.port.is_some_and(|port| port != 80 && port != 443) {
+            return Ok(());
+        }
+
+        let rest = if target.is_complete() {
+            ""
+        } else {
+            &path[claim.key.path.len()..]
+        };
+        path = format!("{}{rest}", target.path().trim_end_matches('/').to_lowercase());
+        name = target.name;
     }
+    invalid(
+        format!("https://{start} would redirect in a circle"),
+        "first give the redirect's target a route to a service",
+    )
 }
 
 /// Checks that the proxy can be created: no service may have its name or publish one of its ports.
@@ -172,7 +256,7 @@ fn same_managed_fields(old: &ServiceSpec, new: &ServiceSpec) -> bool {
 
 /// Refuses a change to the proxy's own service that the leader would undo at once.
 fn check_proxy_change(intent: &Intent, spec: &ServiceSpec) -> Result<(), ApiError> {
-    if spec.fields.https.is_empty() && proxy::find(intent).is_none_or(|proxy| same_managed_fields(&proxy.spec, spec)) {
+    if !has_routes(spec) && proxy::find(intent).is_none_or(|proxy| same_managed_fields(&proxy.spec, spec)) {
         return Ok(());
     }
     invalid(
@@ -181,17 +265,24 @@ fn check_proxy_change(intent: &Intent, spec: &ServiceSpec) -> Result<(), ApiErro
     )
 }
 
-/// Checks the user's own certificates. `now` is in seconds since 1970.
-pub fn validate_certificates(
+/// Checks the secrets with the user's own certificates and passwords. `now` is in seconds since 1970.
+pub fn validate_secrets(
     intent: &Intent,
     secrets: &dyn Secrets,
     service: &Name,
     spec: &ServiceSpec,
     now: u64,
 ) -> Result<(), ApiError> {
-    for (name, route) in new_routes(intent, service, spec) {
+    for (key, route) in new_routes(intent, service, spec) {
+        if let Some(secret) = &route.password {
+            password::read_users(secrets, secret).map_err(|error| ApiError {
+                message: format!("https://{key}: {}", error.message),
+                ..error
+            })?;
+        }
+
         let Some(secret) = &route.certificate else { continue };
-        let why = match read_user_certificate(secrets, secret, name) {
+        let why = match read_user_certificate(secrets, secret, &key.name) {
             Ok(certificate) if (certificate.issued_at..certificate.expires_at).contains(&now) => continue,
             Ok(certificate) => format!(
                 "the certificate in the secret {secret} is valid from {} to {}",
@@ -208,10 +299,14 @@ pub fn validate_certificates(
     Ok(())
 }
 
-/// Each secret that holds a certificate, with a service that uses it.
+/// Each secret that holds a certificate or passwords, with a service that uses it.
 pub fn used_secrets(intent: &Intent) -> impl Iterator<Item = (&str, &Name)> {
     intent.services.iter().flat_map(|(name, service)| {
-        let routes = service.spec.fields.https.values();
-        routes.filter_map(move |route| Some((route.certificate.as_deref()?, name)))
+        let fields = &service.spec.fields;
+        let of_plain_routes = fields.https.values().map(|route| &route.certificate);
+        let of_others = fields.https_routes.values();
+        let of_others = of_others.flat_map(|route| [&route.certificate, &route.password]);
+        let secrets = of_plain_routes.chain(of_others).flatten();
+        secrets.map(move |secret| (secret.as_str(), name))
     })
 }

@@ -1,7 +1,7 @@
 //! Publishes services under public host names, with HTTPS (docs/design/https.md).
 //!
-//! A *route* leads from a host name to a port of a service. An unmodified Caddy, the *proxy*, serves all routes,
-//! and the cluster's leader orders their certificates.
+//! A *route* leads from a host name, or a path below it, to a service. An unmodified Caddy, the *proxy*, serves all
+//! routes, and the cluster's leader orders their certificates.
 //!
 //! - [`check`] validates a service's routes, and [`Routes`] collects those of the cluster.
 //! - [`proxy`] defines the proxy's service, and [`Bundle`] packs its configuration and certificates.
@@ -15,12 +15,17 @@ mod caddy;
 mod certificate;
 pub mod check;
 mod order_record;
+pub mod password;
+pub mod placeholder;
 pub mod proxy;
 mod routes;
+mod site;
 #[cfg(test)]
 mod tests;
+mod upstream;
 
 pub use bundle::Bundle;
 pub use certificate::Certificate;
 pub use order_record::{Authority, OpenOrder, OrderFailure, OrderRecord};
 pub use routes::{Route, Routes, Secrets, has_routes};
+pub use site::Site;

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use model::{
     ApiError, Intent, Name, NodeId, ServiceSpec,
     api::EngineDescription,
-    https::{DEFAULT_CONSTRAINT, DEFAULT_IMAGE, PROXY},
+    https::{DEFAULT_CONSTRAINT, DEFAULT_IMAGE_BEFORE_0_5, PROXY, routed_ports},
     intent::{ObjectKey, Role, Service},
 };
 use serde_json::json;
@@ -61,7 +61,7 @@ pub(crate) fn overlay_networks<'a>(intent: &Intent, spec: &'a ServiceSpec) -> Ve
 
 /// Chooses the proxy's networks: its own, and at least one of each routed service.
 pub(crate) fn networks<'a>(intent: &Intent, specs: impl Iterator<Item = &'a ServiceSpec>) -> Vec<Name> {
-    let routed = specs.filter(|spec| !spec.fields.https.is_empty());
+    let routed = specs.filter(|spec| !routed_ports(spec).is_empty());
     let mut unreached = Vec::from_iter(routed.map(|spec| overlay_networks(intent, spec)));
     let mut chosen = vec![name()];
 
@@ -96,7 +96,7 @@ pub fn desired_spec(intent: &Intent) -> Result<ServiceSpec, ApiError> {
     let mut spec = find(intent).map_or_else(initial_spec, |proxy| Ok(proxy.spec.clone()))?;
     let settings = &intent.fields.cluster;
 
-    let image = settings.https_image.as_deref().unwrap_or(DEFAULT_IMAGE);
+    let image = settings.https_image.as_deref().unwrap_or(DEFAULT_IMAGE_BEFORE_0_5);
     let previous_image = spec.annotations.insert(OWNER_ANNOTATION.into(), image.into());
     if previous_image.as_deref() != Some(image) {
         spec.run_mut().image = Some(image.into());

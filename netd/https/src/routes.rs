@@ -1,14 +1,25 @@
-//! Collects the cluster's HTTPS routes with their certificates, and reports the status of each to users.
+//! Collects the cluster's HTTPS routes and their names, and reports the status of each route to users.
 //!
-//! A *route* leads from a public host name to a port of a service. Its certificate is either supplied by the
-//! user in a secret, or ordered by netd from an ACME CA. [`Routes`] is a snapshot, which the leader reads
-//! from the cluster's desired state ([`Intent`]) and secrets.
+//! A *route* leads from a public host name, or from a path below it, to a port of a service or to a redirect. All routes
+//! of one name share a [`Site`], which has the certificate. [`Routes`] is a snapshot, which the leader reads from the
+//! cluster's desired state ([`Intent`]) and secrets.
 
 use std::collections::BTreeMap;
 
-use model::{Intent, Name, api::HttpsView, hint, spec::HttpsRoute};
+use model::{
+    Intent, Name,
+    api::HttpsView,
+    hint,
+    https::{RouteKey, routes_of},
+    spec::HttpsRouteSpec,
+};
 
-use crate::{Authority, Certificate, OrderRecord, acme::AccountKey};
+use crate::{
+    Authority, Site,
+    acme::AccountKey,
+    password::{self, User},
+    placeholder,
+};
 
 /// Read access to the secrets that the managers replicate.
 pub trait Secrets {
@@ -18,203 +29,131 @@ pub trait Secrets {
     fn of_users(&self, name: &str) -> Option<&[u8]>;
 }
 
+/// Whether any service has a route, so that the cluster needs the proxy.
 pub fn has_routes(intent: &Intent) -> bool {
-    intent
-        .services
-        .values()
-        .any(|service| !service.spec.fields.https.is_empty())
+    let mut services = intent.services.values();
+    services.any(|service| model::https::has_routes(&service.spec))
 }
 
 #[derive(Clone)]
 pub struct Route {
     pub service: Name,
-    pub spec: HttpsRoute,
-    pub certificate: Option<Certificate>,
-    pub record: OrderRecord,
-    /// An unusable secret or a duplicate name. [`crate::check`] refuses both, but changes can race with it.
-    config_error: Option<String>,
+    pub spec: HttpsRouteSpec,
+    /// The users who may pass, if the route has a password.
+    pub(crate) users: Vec<User>,
+    /// Why the proxy answers 503 in place of serving the route. [`crate::check`] refuses such a route, but the
+    /// removal of a secret can race with it.
+    pub(crate) fault: Option<String>,
+    /// Another service that has the same route. That is so while the route moves.
+    rival: Option<Name>,
+}
+
+impl Route {
+    fn read(secrets: &dyn Secrets, key: &RouteKey, service: &Name, spec: HttpsRouteSpec) -> Route {
+        let users = model::https::options::check_route(key, &spec).and_then(|()| match &spec.password {
+            Some(secret) => password::read_users(secrets, secret),
+            None => Ok(Vec::new()),
+        });
+        let fault = users.as_ref().err().map(|e| hint::inline(&e.message, &e.hint));
+
+        Route {
+            service: service.clone(),
+            spec,
+            users: users.unwrap_or_default(),
+            fault,
+            rival: None,
+        }
+    }
+
+    fn problem(&self, key: &RouteKey) -> Option<String> {
+        let duplicate = self
+            .rival
+            .as_ref()
+            .map(|rival| format!("{rival} has this route too; try: netctl service unpublish {rival} https://{key}"));
+        self.fault.clone().or(duplicate)
+    }
 }
 
 #[derive(Clone, Default)]
 pub struct Routes {
-    pub by_name: BTreeMap<String, Route>,
+    pub by_key: BTreeMap<RouteKey, Route>,
+    /// Has an entry for the name of each route.
+    pub by_name: BTreeMap<String, Site>,
     /// `None` until the user has set `acme-email`.
     pub authority: Option<Authority>,
     pub account: Option<AccountKey>,
-}
-
-/// Reads the certificate for the host `name` that the user has supplied in `secret`.
-pub(crate) fn read_user_certificate(secrets: &dyn Secrets, secret: &str, name: &str) -> Result<Certificate, String> {
-    let bytes = secrets
-        .of_users(secret)
-        .ok_or_else(|| format!("there is no secret {secret:.80}"))?;
-    Certificate::parse(bytes, name).map_err(|why| format!("the secret {secret} {why}"))
-}
-
-impl Route {
-    fn read(secrets: &dyn Secrets, name: &str, service: &Name, spec: &HttpsRoute) -> Route {
-        let record = secrets.of_managers(&format!("{}{name}", OrderRecord::SECRET_PREFIX));
-        let record = record.map(OrderRecord::decode).unwrap_or_default();
-
-        let (certificate, config_error) = match spec
-            .certificate
-            .as_ref()
-            .map(|secret| read_user_certificate(secrets, secret, name))
-        {
-            Some(Ok(own)) => (Some(own), None),
-            Some(Err(why)) => (None, Some(hint::inline(&why, "netctl secret ls"))),
-            None => (record.certificate(name), None),
-        };
-
-        Route {
-            service: service.clone(),
-            spec: spec.clone(),
-            certificate,
-            record,
-            config_error,
-        }
-    }
+    /// The [`placeholder`] certificate with its key, as PEM. `None` until the leader has made it.
+    pub placeholder: Option<String>,
 }
 
 impl Routes {
-    /// Reads all routes. If two services claim one name, the one with the lower index gets it.
+    /// Reads all routes. If two services have the same one, the service with the lower index gets it.
     pub fn read(intent: &Intent, secrets: &dyn Secrets) -> Routes {
-        let mut by_name = BTreeMap::<String, Route>::new();
-        let mut services = Vec::from_iter(
-            intent
-                .services
-                .iter()
-                .filter(|(_, service)| !service.spec.fields.https.is_empty()),
-        );
+        let services = intent.services.iter();
+        let mut services = Vec::from_iter(services.filter(|(_, service)| model::https::has_routes(&service.spec)));
         services.sort_by_key(|(_, service)| service.index);
 
+        let mut by_key = BTreeMap::<RouteKey, Route>::new();
         for (service, stored) in services {
-            for (name, spec) in &stored.spec.fields.https {
-                match by_name.get_mut(name) {
-                    Some(first) => {
-                        first.config_error = Some(format!(
-                            "{service} has this name too; try: netctl service unpublish {service} https://{name}"
-                        ))
-                    }
-                    None => {
-                        by_name.insert(name.clone(), Route::read(secrets, name, service, spec));
-                    }
+            for (key, spec) in routes_of(&stored.spec) {
+                if let Some(first) = by_key.get_mut(&key) {
+                    first.rival = Some(service.clone());
+                } else {
+                    let route = Route::read(secrets, &key, service, spec);
+                    by_key.insert(key, route);
                 }
             }
         }
+
+        let mut specs_by_name = BTreeMap::<&str, Vec<&HttpsRouteSpec>>::new();
+        for (key, route) in &by_key {
+            specs_by_name.entry(&key.name).or_default().push(&route.spec);
+        }
+        let by_name = specs_by_name
+            .into_iter()
+            .map(|(name, specs)| (name.to_owned(), Site::read(secrets, name, &specs)))
+            .collect();
 
         let account = secrets.of_managers(AccountKey::SECRET).and_then(AccountKey::from_pkcs8);
         let authority = Authority::of(
             &intent.fields.cluster,
             account.as_ref().map_or("", |key| &key.thumbprint),
         );
+        let placeholder = secrets.of_managers(placeholder::SECRET);
         Routes {
+            by_key,
             by_name,
             authority,
             account,
+            placeholder: placeholder.map(|pem| String::from_utf8_lossy(pem).into_owned()),
         }
-    }
-
-    /// Returns the CA to order from, or `None` if none is configured or the user supplies the certificate.
-    fn authority_for(&self, route: &Route) -> Option<&Authority> {
-        match route.spec.certificate {
-            Some(_) => None,
-            None => self.authority.as_ref(),
-        }
-    }
-
-    /// Returns when to order a certificate, or `None` if netd orders none for this route. 0 means at once.
-    pub fn due_at(&self, route: &Route) -> Option<u64> {
-        let authority = self.authority_for(route)?;
-        Some(route.record.due_at(authority, route.certificate.as_ref()))
     }
 
     /// Returns each route's status for the API. `is_loaded` says whether the proxy has the route's current state.
-    pub fn views(&self, now: u64, is_loaded: impl Fn(&str, &Route) -> bool) -> Vec<HttpsView> {
-        let view = |(name, route): (&String, &Route)| {
-            let certificate = route.certificate.as_ref();
-            HttpsView {
-                name: name.clone(),
+    pub fn views(&self, now: u64, is_loaded: impl Fn(&RouteKey) -> bool) -> Vec<HttpsView> {
+        let mut views = Vec::new();
+        for (key, route) in &self.by_key {
+            let site = &self.by_name[&key.name];
+            let certificate = site.certificate.as_ref();
+            let has_valid_certificate = certificate.is_some_and(|certificate| now < certificate.expires_at);
+            let problem = route.problem(key);
+
+            views.push(HttpsView {
+                name: key.name.clone(),
+                path: key.path.clone(),
                 service: route.service.clone(),
-                port: route.spec.port,
-                certificate: route.spec.certificate.clone(),
-                served: certificate.is_some_and(|certificate| now < certificate.expires_at) && is_loaded(name, route),
+                port: route.spec.port.unwrap_or(0),
+                spec: route.spec.clone(),
+                certificate: site.secret.clone(),
+                served: has_valid_certificate && route.fault.is_none() && is_loaded(key),
                 issued_at: certificate.map(|certificate| certificate.issued_at),
                 expires_at: certificate.map(|certificate| certificate.expires_at),
-                next_order_at: self.due_at(route).map(|at| if at == 0 { now } else { at }),
-                order_failed: self.failure(route).is_some(),
-                problem: self.problem(name, route, now),
-            }
-        };
-        self.by_name.iter().map(view).collect()
-    }
-
-    fn failure<'a>(&self, route: &'a Route) -> Option<&'a str> {
-        route.record.failure(self.authority_for(route)?)
-    }
-
-    /// Describes what needs the user's attention: a near expiry, then its cause or remedy.
-    fn problem(&self, name: &str, route: &Route, now: u64) -> Option<String> {
-        let expiry = expiry_warning(route, now);
-        let cause = if route.config_error.is_some() {
-            route.config_error.clone()
-        } else if route.spec.certificate.is_none() {
-            self.order_problem(route)
-        } else if expiry.is_some() {
-            Some(format!(
-                "try: netctl service publish {} https://{name} --certificate SECRET",
-                route.service
-            ))
-        } else {
-            None
-        };
-
-        match (expiry, cause) {
-            (Some(expiry), Some(cause)) => Some(format!("{expiry}; {cause}")),
-            (expiry, cause) => expiry.or(cause),
+                next_order_at: self.due_at(site).map(|at| if at == 0 { now } else { at }),
+                order_failed: self.order_failure(site).is_some(),
+                problem: problem.or_else(|| self.certificate_problem(key, &route.service, now)),
+                warning: None,
+            });
         }
+        views
     }
-
-    /// Describes why netd cannot get a certificate for a route that needs one from the CA.
-    fn order_problem(&self, route: &Route) -> Option<String> {
-        let Some(due_at) = self.due_at(route) else {
-            return Some(
-                "netd orders and renews nothing without acme-email; try: netctl cluster update acme-email=ADDRESS"
-                    .into(),
-            );
-        };
-
-        let (why, advice) = hint::split(self.failure(route)?);
-        let message = format!(
-            "the order failed: {why}; the next attempt is at {}",
-            format_time(due_at)
-        );
-        Some(hint::inline(&message, advice))
-    }
-}
-
-fn expiry_warning(route: &Route, now: u64) -> Option<String> {
-    let certificate = route.certificate.as_ref()?;
-    if !certificate.is_near_expiry(now) {
-        return None;
-    }
-
-    let verb = if now < certificate.expires_at {
-        "expires"
-    } else {
-        "expired"
-    };
-    Some(format!(
-        "its certificate {verb} at {}",
-        format_time(certificate.expires_at)
-    ))
-}
-
-/// Formats seconds since 1970 as RFC 3339, or as a plain number if they are out of range.
-pub(crate) fn format_time(at: u64) -> String {
-    let time = i64::try_from(at)
-        .ok()
-        .and_then(|at| time::OffsetDateTime::from_unix_timestamp(at).ok());
-    let text = time.and_then(|time| time.format(&time::format_description::well_known::Rfc3339).ok());
-    text.unwrap_or_else(|| at.to_string())
 }

@@ -153,7 +153,7 @@ fn a_bad_certificate_concerns_only_its_own_name() {
     );
     let bundle = Bundle::new(&intent, &routes, &["app".parse().unwrap()]).unwrap();
     for (day, good) in [(1, (true, false)), (80, (true, true)), (91, (false, true))] {
-        let views = routes.views(day * DAY, |name, route| bundle.serves(name, route));
+        let views = routes.views(day * DAY, |key| bundle.serves(key, &routes));
         assert!(
             views
                 .iter()
@@ -186,7 +186,10 @@ fn the_proxy_keeps_its_networks_until_it_can_join_no_more() {
         (routed("*.new.test", &["net1"], None), Some("wildcard")),
         (routed("New.test", &["net1"], Some("pem")), Some("not a route")),
     ] {
-        match (check::validate_service(&intent, &"new".parse().unwrap(), &spec), cause) {
+        match (
+            check::validate_service(&intent, &"new".parse().unwrap(), &spec, check::TakenRoutes::Refuse),
+            cause,
+        ) {
             (Ok(()), None) => {}
             (Err(e), Some(cause)) if e.message.contains(cause) => {}
             other => panic!("{other:?}"),

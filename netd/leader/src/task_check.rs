@@ -8,6 +8,7 @@ use cluster::{
     upgrade,
 };
 use model::{ApiError, Intent, Name, Release, ServiceSpec, api::TaskCheck, pushed_image};
+use netd_https::check::TakenRoutes;
 use netd_lifecycle::ClusterMember;
 use netd_manager::without_binds;
 
@@ -18,9 +19,20 @@ pub struct CheckQuery {
     resolve_image: Option<bool>,
     /// Whether to refuse a container's relative mount path, and a bind source that no eligible node has. Default: true.
     check_mounts: Option<bool>,
+    /// Whether to accept an HTTPS route that another service has. Remove it there next: so a route moves without a gap.
+    /// Default: false.
+    take_routes: Option<bool>,
 }
 
 impl CheckQuery {
+    /// What to do about an HTTPS route that another service has.
+    pub fn taken_routes(self) -> TakenRoutes {
+        match self.take_routes {
+            Some(true) => TakenRoutes::Share,
+            _ => TakenRoutes::Refuse,
+        }
+    }
+
     /// Whether a request of netctl 0.2 or 0.3 comes from `stack deploy`, which always sends `resolve_image`.
     /// `service update` sends it only with `--no-resolve-image`.
     pub fn is_of_older_deployment(self, release: Release) -> bool {

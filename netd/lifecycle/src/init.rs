@@ -89,7 +89,11 @@ impl Daemon {
         let mut defaults = ClusterFields::default();
         defaults.format = initial_format(request.settings.remove("format"))?;
         defaults.worker_access = Some(worker_access::DEFAULT);
-        defaults.nat64 = (defaults.format >= Some(Release(0, 5))).then_some(true);
+        if defaults.format >= Some(Release(0, 5)) {
+            // These defaults are stored, because an upgraded cluster keeps its older ones.
+            defaults.nat64 = Some(true);
+            defaults.https_image = Some(model::https::DEFAULT_IMAGE.to_owned());
+        }
         let SettingsChange {
             changes, mut fields, ..
         } = SettingsChange::parse(request.settings, &defaults)?;

@@ -131,7 +131,8 @@ fn add_services(host: &Host) -> anyhow::Result<()> {
     put(
         host,
         "/v1/services/stays",
-        json!({"networks": ["app"], "volumes": "stay", "stay_all": true, "gateway": true}),
+        json!({"networks": ["app"], "volumes": "stay", "stay_all": true, "gateway": true,
+               "https_routes": {"shop.test/api": {"port": 80, "strip_prefix": true, "upstream": "h2c"}}}),
     )?;
     lab::eventually("the proxy", LIMIT, || service(host, "netd-proxy").map(|_| true))?;
     let specs = SERVICES.iter().map(|name| Ok(service(host, name)?["spec"].take()));

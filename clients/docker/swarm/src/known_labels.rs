@@ -24,6 +24,12 @@ const OF_SERVICES: &[&str] = &[
     "netd.gpus",
     "netd.https",
     "netd.https.certificate",
+    "netd.https.challenge",
+    "netd.https.headers",
+    "netd.https.password",
+    "netd.https.redirect",
+    "netd.https.strip-prefix",
+    "netd.https.upstream",
     "netd.ip",
     "netd.ipc",
     "netd.network",
@@ -120,9 +126,9 @@ impl Labelled {
 
     fn knows(self, key: &str, lower_case: &str) -> bool {
         // Only the labels of HTTPS are read in any case, since they contain DNS names.
-        let is_https = lower_case == "netd.https"
-            || lower_case == "netd.https.certificate"
-            || lower_case.starts_with("netd.https.certificate.");
+        let mut https_options = model::https::OPTION_LABELS.iter();
+        let is_https =
+            lower_case == model::https::LABEL || https_options.any(|option| option.route_of(lower_case).is_some());
 
         self.known().contains(&key)
             || UNLISTED.contains(&key)

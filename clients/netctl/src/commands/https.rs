@@ -11,7 +11,7 @@ use model::{
     ApiError, Code, ServiceSpec,
     api::{ChangeAnswer, Done, HttpsView, ServiceView},
     hint,
-    https::PROXY,
+    https::{PROXY, RouteKey},
     reasons::FailingReason,
 };
 use netd_util::clock::unix_secs;
@@ -52,7 +52,7 @@ async fn list(cx: &Context, args: &ListArgs) -> CommandResult {
     let views: Vec<HttpsView> = cx.client.get("/v1/https").await?;
     cx.out.print_table(&table(&views), &args.filter)?;
     for (view, problem) in views.iter().filter_map(|view| Some((view, view.problem.as_ref()?))) {
-        stderr(&format!("warning: https://{}: {problem}\n", view.name));
+        stderr(&format!("warning: https://{}: {problem}\n", view.key()));
     }
     Ok(())
 }
@@ -81,7 +81,7 @@ pub(super) fn table(views: &[HttpsView]) -> Table {
             (false, Some(_)) => Cell::toned("failed", Tone::Bad),
         };
         let cells = vec![
-            cell(&view.name),
+            cell(view.key()),
             cell(&view.service),
             cell(view.port),
             state,
@@ -89,22 +89,48 @@ pub(super) fn table(views: &[HttpsView]) -> Table {
             optional_cell(view.next_order_at.map(format_time)),
             cell(view.certificate.as_deref().unwrap_or_default()),
         ];
-        table.row(&view.name, cells, view);
+        table.row(view.key().to_string(), cells, view);
     }
     table
 }
 
+/// Formats a route and where it leads: `https://shop.example.com/api -> api:8080`.
+pub(super) fn describe_target(view: &HttpsView) -> String {
+    match &view.spec.redirect {
+        Some(target) => format!("https://{} redirects to {target}", view.key()),
+        None => format!("https://{} -> {}:{}", view.key(), view.service, view.port),
+    }
+}
+
 pub(super) fn describe_route(view: &HttpsView) -> String {
     let until = view.expires_at.map(format_time).unwrap_or_default();
+    let password = if view.spec.password.is_some() {
+        "a password and "
+    } else {
+        ""
+    };
     format!(
-        "https://{} -> {}:{}, with a certificate until {until:.10}",
-        view.name, view.service, view.port
+        "{}, with {password}a certificate until {until:.10}",
+        describe_target(view)
     )
 }
 
-/// Asks the leader to repeat a failed order soon, since the user may have fixed its cause.
-pub(super) async fn retry_order(cx: &Context, name: &str) -> Result<HttpsView, ApiError> {
-    cx.client.post(&format!("/v1/https/{name}/retry"), &Done {}).await
+/// Asks the leader to repeat a failed order soon, since the user may have fixed its cause. Returns the route's state.
+pub(super) async fn retry_order(cx: &Context, key: &RouteKey) -> Result<HttpsView, ApiError> {
+    let path = format!("/v1/https/{}/retry", key.name);
+    let first_of_name: HttpsView = cx.client.post(&path, &Done {}).await?;
+    if first_of_name.key() == *key {
+        return Ok(first_of_name);
+    }
+
+    let views: Vec<HttpsView> = cx.client.get("/v1/https").await?;
+    let view = views.into_iter().find(|view| view.key() == *key);
+    view.ok_or_else(|| removed_meanwhile(key))
+}
+
+fn removed_meanwhile(key: &RouteKey) -> ApiError {
+    let message = format!("somebody has removed https://{key}");
+    ApiError::new(Code::NotFound, message, "netctl https ls")
 }
 
 /// Retries the orders for the names in the labels of these services, and waits until all are served.
@@ -117,8 +143,9 @@ pub(super) async fn wait_for_labelled_names<'a>(
     for spec in specs {
         // Release 0.3 stored these labels unchecked. If such a label is wrong or cannot be served, netd makes no
         // route of it, and there is nothing to wait for.
+        let stored = model::https::routes_of(spec);
         for name in model::https::routes_from_labels(spec).unwrap_or_default().keys() {
-            if spec.fields.https.contains_key(name) {
+            if stored.contains_key(name) {
                 states.push(retry_order(cx, name).await?);
             } else {
                 stderr(&format!(
@@ -143,7 +170,7 @@ pub(super) async fn wait_until_served(
     args: &WaitArgs,
     retried: &HttpsView,
 ) -> Result<HttpsView, ApiError> {
-    let name = retried.name.as_str();
+    let name = retried.key();
     let mut poller = Poller::new(args.timeout);
     let mut progress = Progress::new(cx.out);
     let mut last_state = String::new();
@@ -156,7 +183,7 @@ pub(super) async fn wait_until_served(
         let views = cx.client.get::<Vec<HttpsView>>("/v1/https").await;
         let mut timeout = args.timeout;
         let mut is_progress = true;
-        let state = match views.map(|views| views.into_iter().find(|view| view.name == name)) {
+        let state = match views.map(|views| views.into_iter().find(|view| view.key() == name)) {
             Ok(Some(view)) if view.order_failed && view.next_order_at == retry_at => {
                 timeout += Duration::from_secs(MIN_ORDER_INTERVAL_SECS);
                 format!(
@@ -188,13 +215,7 @@ pub(super) async fn wait_until_served(
                 is_progress = pending.is_progress;
                 pending.message
             }
-            Ok(None) => {
-                return Err(ApiError::new(
-                    Code::NotFound,
-                    format!("somebody has removed https://{name}"),
-                    "netctl https ls",
-                ));
-            }
+            Ok(None) => return Err(removed_meanwhile(&name)),
             Err(e) if e.retryable => e.message,
             Err(e) => return Err(e),
         };

@@ -138,7 +138,7 @@ async fn fetch_status(cx: &Context) -> Result<(Status, Extras), ApiError> {
     let has_names = status
         .services
         .iter()
-        .any(|view| !view.service.spec.fields.https.is_empty());
+        .any(|view| model::https::has_routes(&view.service.spec));
     let has_volume_policies = status
         .services
         .iter()

@@ -3,19 +3,27 @@
 //! A *route* leads from a public host name to a service. The *proxy* is the service that terminates TLS for all
 //! routes. The cluster's leader *orders* certificates from an ACME CA, unless the user supplies one.
 
-use released_model::Name;
+use released_model::{Name, spec::HttpsRouteSpec};
 use serde::{Deserialize, Serialize};
 
-/// A public name. `GET /v1/https` returns a list of these. Times are in seconds since 1970.
+use crate::https::RouteKey;
+
+/// A route. `GET /v1/https` returns a list of these. Times are in seconds since 1970.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct HttpsView {
     /// The name, such as `shop.example.com`.
     pub name: String,
+    /// The prefix of the paths that the route is for, such as `/api`; empty: all paths.
+    #[serde(default)]
+    pub path: String,
     /// The service behind it.
     pub service: Name,
-    /// Port of the tasks.
+    /// Port of the tasks; 0 for a redirect.
     pub port: u16,
+    /// The route as the service has it, with all options. A leader of release 0.4 leaves it empty.
+    #[serde(default)]
+    pub spec: HttpsRouteSpec,
     /// The secret with the user's own certificate; null: netd orders one.
     pub certificate: Option<String>,
     /// Whether every ready task of the proxy has loaded this route and a valid certificate.
@@ -30,6 +38,19 @@ pub struct HttpsView {
     pub order_failed: bool,
     /// What is wrong, with a hint.
     pub problem: Option<String>,
+    /// What may trouble some clients, with a hint. It does not fail `netctl status`.
+    #[serde(default)]
+    pub warning: Option<String>,
+}
+
+impl HttpsView {
+    /// Returns the route's name and path.
+    pub fn key(&self) -> RouteKey {
+        RouteKey {
+            name: self.name.clone(),
+            path: self.path.clone(),
+        }
+    }
 }
 
 /// Answer to `GET /v1/https/proxy`.

@@ -243,6 +243,10 @@ json! {
         /// the cluster.
         #[since(0, 5)]
         pub gateway: bool,
+        /// Routes with a path or an option, by `NAME` or `NAME/PATH` in lower case. None may also stand in `https`. The
+        /// labels `netd.https.*` add to them.
+        #[since(0, 5)]
+        pub https_routes: BTreeMap<String, spec::HttpsRouteSpec>,
     }
 }
 

@@ -618,7 +618,9 @@ impl Endpoint {
     /// own listener.
     pub fn serves(&self, intent: &Intent) -> bool {
         let service = self.find_service(intent);
-        if service.is_some_and(|service| service.spec.ports_optional && service.spec.fields.https.is_empty()) {
+        if service
+            .is_some_and(|service| service.spec.ports_optional && model::https::routed_ports(&service.spec).is_empty())
+        {
             return true;
         }
         let expected = self.expected_ports(intent);

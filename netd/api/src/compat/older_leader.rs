@@ -5,14 +5,26 @@
 
 use cluster::{upgrade, view::node_row};
 use model::{
-    ApiError, Release,
+    ApiError, Intent, Name, Release, ServiceSpec,
     fields::{FieldSet, ServiceFields},
     format::{self, CURRENT},
+    https,
 };
 use netd_lifecycle::ClusterMember;
 use serde_json::Value;
 
 use crate::http::repeatable::Repeatable;
+
+const SETTINGS_OF_0_5: [&str; 8] = [
+    "nat64",
+    "trusted-proxies",
+    "site-update-order",
+    "acme-dns-provider",
+    "acme-dns-secret",
+    "acme-dns-image",
+    "acme-dns-resolvers",
+    "acme-eab-secret",
+];
 
 /// Fails if `req` uses a feature that the leader's release lacks.
 pub(crate) fn check(member: &ClusterMember, req: &Repeatable) -> Result<(), ApiError> {
@@ -36,8 +48,10 @@ pub(crate) fn check(member: &ClusterMember, req: &Repeatable) -> Result<(), ApiE
     if uses_policy(req) {
         upgrade::require(&intent, policy::modes::RELEASE, "policy")?;
     }
-    if req.path == "/v1/cluster/update" && sets_nat64(&req.body) {
-        upgrade::require(&intent, Release(0, 5), "the setting nat64")?;
+    if req.path == "/v1/cluster/update"
+        && let Some(key) = find_setting_of_0_5(&req.body)
+    {
+        upgrade::require(&intent, Release(0, 5), &format!("the setting {key}"))?;
     }
     if req.path == "/v1/cluster/update" && sets_stay_all(&req.body) {
         upgrade::require(&intent, model::task_data::RELEASE, "the policy stay-all")?;
@@ -54,9 +68,24 @@ pub(crate) fn check(member: &ClusterMember, req: &Repeatable) -> Result<(), ApiE
             && let Ok(spec) = serde_json::from_value(spec.clone())
         {
             super::gateway_mark::check(&intent, &name, &spec)?;
+            if has_new_route_labels(&intent, &name, &spec) {
+                upgrade::require(&intent, Release(0, 5), "a path or option in the labels of HTTPS")?;
+            }
         }
     }
     Ok(())
+}
+
+/// Returns whether `spec` has labels for a route that release 0.4 cannot store.
+fn has_new_route_labels(intent: &Intent, name: &Name, spec: &ServiceSpec) -> bool {
+    let stored = intent.services.get(name);
+    if stored.is_some_and(|stored| https::has_dormant_labels(spec, &stored.spec)) {
+        return false;
+    }
+    let routes = https::routes_from_labels(spec).unwrap_or_default();
+    routes
+        .iter()
+        .any(|(key, route)| !key.path.is_empty() || route.to_plain().is_none())
 }
 
 fn uses_policy(req: &Repeatable) -> bool {
@@ -67,9 +96,10 @@ fn uses_policy(req: &Repeatable) -> bool {
     req.path == "/v1/policy/rules" || network_action == Some("policy") || has_policy_label(req)
 }
 
-fn sets_nat64(body: &[u8]) -> bool {
+/// Returns a setting in the body that release 0.4 would call unknown.
+fn find_setting_of_0_5(body: &[u8]) -> Option<&'static str> {
     let body: Value = serde_json::from_slice(body).unwrap_or_default();
-    body["set"].get("nat64").is_some()
+    SETTINGS_OF_0_5.into_iter().find(|key| body["set"].get(key).is_some())
 }
 
 /// Returns whether the body sets `volumes=stay-all`, which release 0.4 would call invalid.

@@ -63,7 +63,7 @@ async fn read_settled(daemon: &ApiState) -> Result<(Files, Arc<Intent>), ApiErro
     Ok(manager.store.with(|state| (state.files().clone(), state.intent())))
 }
 
-/// Maps each file to the services that use it, in their tasks or as a certificate.
+/// Maps each file to the services that use it, in their tasks or for a route.
 fn services_by_file(intent: &Intent, kind: FileKind) -> BTreeMap<&str, BTreeSet<&Name>> {
     let mut users = cluster::files::users(intent, kind);
     if kind == FileKind::Secret {
@@ -74,17 +74,17 @@ fn services_by_file(intent: &Intent, kind: FileKind) -> BTreeMap<&str, BTreeSet<
     users
 }
 
-/// Fails if `command` removes a secret that serves as an HTTPS certificate.
+/// Fails if `command` removes a secret that has the certificate or the passwords of an HTTPS route.
 ///
 /// The state machine itself only protects the files that tasks use.
-fn refuse_removing_certificate(intent: &Intent, command: &Command) -> Result<(), ApiError> {
+fn refuse_removing_route_secret(intent: &Intent, command: &Command) -> Result<(), ApiError> {
     if let Command::RemoveFile {
         kind: FileKind::Secret,
         name,
     } = command
         && let Some((_, service)) = netd_https::check::used_secrets(intent).find(|(secret, _)| secret == name)
     {
-        let message = format!("the secret {name} is in use by: {service}, as a certificate for HTTPS");
+        let message = format!("the secret {name} is in use by: {service}, for a route of HTTPS");
         return Err(ApiError::new(model::Code::Conflict, message, "netctl https ls")
             .because("in_use")
             .about("secret", name));
@@ -206,7 +206,7 @@ async fn commit_change(
 ) -> Result<Answer<ChangeAnswer>, Fail> {
     let member = daemon.cluster()?;
     let prepare = async {
-        refuse_removing_certificate(&member.intent(), &command)?;
+        refuse_removing_route_secret(&member.intent(), &command)?;
         Ok(command)
     };
     let Changed { revision, applied, .. } = commit(&member, condition, prepare).await?;

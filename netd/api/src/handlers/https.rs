@@ -1,7 +1,7 @@
 //! Handles `/v1/https`, and validates the HTTPS settings of services.
 //!
-//! A *route* maps a public host name to a service. netd runs a proxy that serves these names, and the leader
-//! orders their certificates by ACME. The handlers of services call [`admit`] before they store a
+//! A *route* maps a public host name, or a path below it, to a service. netd runs a proxy that serves the routes,
+//! and the leader orders their certificates by ACME. The handlers of services call [`admit`] before they store a
 //! specification.
 
 use axum::extract::{Path, State};
@@ -9,10 +9,15 @@ use cluster::state::{Command, Secret};
 use model::{
     ApiError, Code, Name, Release, ServiceSpec,
     api::{ChangeAnswer, HttpsView, ProxyView},
-    https::{PROXY, follow_labels, has_dormant_labels, parse_name},
+    https::{PROXY, follow_labels, has_dormant_labels, has_routes, parse_name},
     reasons::v0_4,
 };
-use netd_https::{OrderRecord, acme::AccountKey, check, proxy};
+use netd_https::{
+    OrderRecord,
+    acme::AccountKey,
+    check::{self, TakenRoutes},
+    proxy,
+};
 use netd_leader::https::{controller, orders, stored::Stored};
 use netd_lifecycle::ClusterMember;
 use netd_manager::{Condition, Manager};
@@ -24,7 +29,7 @@ use crate::{
     http::answer::{Answer, Fail},
 };
 
-/// Lists the public names with the state of their certificates.
+/// Lists the routes with the state of their certificates.
 pub(crate) async fn list(State(daemon): State<ApiState>) -> Result<Answer<Vec<HttpsView>>, Fail> {
     let member = daemon.cluster()?;
     Ok(Answer(controller::route_views(&member, &*member.manager()?)))
@@ -74,40 +79,53 @@ pub(crate) async fn rotate(State(daemon): State<ApiState>) -> Result<Answer<Chan
 
 /// Lists the problems of the proxy and of each public name. Must run on the leader.
 pub(crate) fn problems(member: &ClusterMember, manager: &Manager) -> Vec<String> {
-    let views = Stored::read(manager)
-        .routes()
-        .views(unix_secs(), |_, _| false)
-        .into_iter();
-    let of_names = views.filter_map(|view| Some(v0_4::describe_public_name_problem(&view.name, &view.problem?)));
+    let views = Stored::read(manager).routes().views(unix_secs(), |_| false).into_iter();
+    let of_names = views.filter_map(|view| {
+        Some(v0_4::describe_public_name_problem(
+            &view.key().to_string(),
+            &view.problem?,
+        ))
+    });
     controller::proxy_problem(member).into_iter().chain(of_names).collect()
 }
 
 /// Turns the labels of `spec` into routes, and checks them.
 ///
-/// Unlike [`admit`], it does not require the secrets of certificates, which a deployment may still create.
-pub(crate) async fn preview(manager: &Manager, name: &Name, spec: &mut ServiceSpec) -> Result<(), ApiError> {
+/// Unlike [`admit`], it does not require the secrets of certificates and passwords, which a deployment may still create.
+pub(crate) async fn preview(
+    manager: &Manager,
+    name: &Name,
+    spec: &mut ServiceSpec,
+    taken: TakenRoutes,
+) -> Result<(), ApiError> {
     let intent = manager.store.intent().borrow().clone();
     let empty_spec = ServiceSpec::default();
     let stored_spec = intent.services.get(name).map_or(&empty_spec, |service| &service.spec);
-    let routes_before = spec.fields.https.clone();
+    let plain_routes_before = spec.fields.https.clone();
+    let other_routes_before = spec.fields.https_routes.clone();
     follow_labels(spec, stored_spec)?;
 
     // Release 0.3 stored HTTPS labels without acting on them. Such dormant labels must not block an update, so
     // they become routes only once those are valid.
-    if has_dormant_labels(spec, stored_spec) && check_routes_and_certificates(manager, name, spec).await.is_err() {
-        spec.fields.https = routes_before;
+    if has_dormant_labels(spec, stored_spec) && check_routes_and_secrets(manager, name, spec).await.is_err() {
+        spec.fields.https = plain_routes_before;
+        spec.fields.https_routes = other_routes_before;
     }
-    check_routes(manager, name, spec).await
+    check_routes(manager, name, spec, taken).await
 }
 
-async fn check_routes(manager: &Manager, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
+async fn check_routes(manager: &Manager, name: &Name, spec: &ServiceSpec, taken: TakenRoutes) -> Result<(), ApiError> {
     let intent = manager.store.intent().borrow().clone();
-    if spec.fields.https.is_empty() {
-        return check::validate_service(&intent, name, spec);
+    if !has_routes(spec) {
+        return check::validate_service(&intent, name, spec, taken);
     }
 
     cluster::upgrade::require(&intent, Release(0, 4), "HTTPS")?;
-    check::validate_service(&intent, name, spec)?;
+    if let Some(key) = spec.fields.https_routes.keys().next() {
+        let what = format!("the path or option of https://{key:.300}");
+        cluster::upgrade::require(&intent, Release(0, 5), &what)?;
+    }
+    check::validate_service(&intent, name, spec, taken)?;
 
     // The cluster's first route creates the proxy, whose ports must be free.
     if !netd_https::has_routes(&intent) && proxy::find(&intent).is_none() {
@@ -122,27 +140,32 @@ async fn check_routes(manager: &Manager, name: &Name, spec: &ServiceSpec) -> Res
 }
 
 /// Completes and fully checks the routes of a new or changed service.
-pub(crate) async fn admit(manager: &Manager, name: &Name, spec: &mut ServiceSpec) -> Result<(), ApiError> {
-    preview(manager, name, spec).await?;
-    check_certificates(manager, name, spec)
+pub(crate) async fn admit(
+    manager: &Manager,
+    name: &Name,
+    spec: &mut ServiceSpec,
+    taken: TakenRoutes,
+) -> Result<(), ApiError> {
+    preview(manager, name, spec, taken).await?;
+    check_secrets(manager, name, spec)
 }
 
 /// Checks that the routes of a service's previous specification are still valid.
 pub(crate) async fn admit_rollback(manager: &Manager, name: &Name, previous: &ServiceSpec) -> Result<(), ApiError> {
-    check_routes_and_certificates(manager, name, previous).await
+    check_routes_and_secrets(manager, name, previous).await
 }
 
-async fn check_routes_and_certificates(manager: &Manager, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
-    check_routes(manager, name, spec).await?;
-    check_certificates(manager, name, spec)
+async fn check_routes_and_secrets(manager: &Manager, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
+    check_routes(manager, name, spec, TakenRoutes::Refuse).await?;
+    check_secrets(manager, name, spec)
 }
 
-fn check_certificates(manager: &Manager, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
-    if spec.fields.https.is_empty() {
+fn check_secrets(manager: &Manager, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
+    if !has_routes(spec) {
         return Ok(());
     }
     let stored = Stored::read(manager);
-    check::validate_certificates(&stored.intent, &stored, name, spec, unix_secs())
+    check::validate_secrets(&stored.intent, &stored, name, spec, unix_secs())
 }
 
 /// Refuses a value of `https-constraints` that would stop every task of the proxy.

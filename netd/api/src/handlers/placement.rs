@@ -56,7 +56,8 @@ pub(crate) async fn preview(
             netd_leader::volumes::stay_all::preview(&daemon.cluster()?.intent(), &name, &mut spec)?;
             crate::compat::gateway_mark::check(&daemon.cluster()?.intent(), &name, &spec)?;
             policy::admission::admit_service(&daemon.cluster()?.intent(), &name, &mut spec)?;
-            crate::handlers::https::preview(&*daemon.cluster()?.manager()?, &name, &mut spec).await?;
+            let manager = daemon.cluster()?.manager()?;
+            crate::handlers::https::preview(&manager, &name, &mut spec, netd_https::check::TakenRoutes::Refuse).await?;
             task_check::check_new_host_access(&*daemon.cluster()?, &name, &spec)?;
             Proposal::Spec(spec)
         }

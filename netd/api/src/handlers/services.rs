@@ -260,7 +260,7 @@ pub(crate) async fn create(
         stay_all::complete_policy(&mut spec, None);
         crate::compat::gateway_mark::check(&member.intent(), &name, &spec)?;
         policy::admission::admit_service(&member.intent(), &name, &mut spec)?;
-        https::admit(&manager, &name, &mut spec).await?;
+        https::admit(&manager, &name, &mut spec, query.taken_routes()).await?;
         task_check::before_create(&member, &name, &mut spec, stored.as_ref(), query).await?;
         spec.fields.behaviour =
             cluster::behaviour::to_store(&spec, stored.as_ref(), model::format::of(&member.intent()));

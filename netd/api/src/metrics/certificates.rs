@@ -10,7 +10,9 @@ use super::exposition::Exposition;
 /// Writes one series for each name. Does nothing on a worker, since the certificates are in the managers' log.
 pub(super) fn write(out: &mut Exposition, member: &ClusterMember) {
     let Some(manager) = member.manager_now() else { return };
-    let views = Stored::read(&manager).routes().views(unix_secs(), |_, _| false);
+    let mut views = Stored::read(&manager).routes().views(unix_secs(), |_| false);
+    // The routes of one name share its certificate. The first has the shortest path.
+    views.dedup_by(|route, first| route.name == first.name);
 
     out.gauge(
         "netd_https_issue_timestamp_seconds",

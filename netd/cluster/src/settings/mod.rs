@@ -6,6 +6,7 @@
 mod table;
 #[cfg(test)]
 mod tests;
+mod trusted_proxies;
 
 use std::collections::BTreeMap;
 

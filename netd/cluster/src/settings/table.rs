@@ -8,11 +8,12 @@ use model::{
     api::{CallerRole, worker_access},
     encryption::DEFAULT_PORT,
     fields::ClusterFields,
-    https::{DEFAULT_CONSTRAINT, DEFAULT_DIRECTORY, DEFAULT_IMAGE},
+    https::{DEFAULT_CONSTRAINT, DEFAULT_DIRECTORY, DEFAULT_IMAGE, DEFAULT_IMAGE_BEFORE_0_5},
     spec::VolumePolicy,
     text::unquoted,
 };
 
+use super::trusted_proxies;
 use crate::placement::constraint::Constraint;
 
 const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
@@ -177,16 +178,38 @@ pub(super) const TABLE: &[Setting] = &[
         check: |_, _| Ok(()),
     },
     Setting {
+        key: "trusted-proxies",
+        range: "up to 256 addresses or prefixes, or none",
+        default: "none",
+        example: "192.0.2.10,198.51.100.0/24",
+        help: "the proxies in front of netd's, whose forwarded headers and PROXY protocol name the client",
+        set: |fields, value| {
+            fields.trusted_proxies = trusted_proxies::parse(value)?;
+            Some(())
+        },
+        show: |fields| Some(trusted_proxies::show(&fields.trusted_proxies)),
+        check: |fields, _| trusted_proxies::check(&fields.trusted_proxies),
+    },
+    Setting {
         key: "https-image",
         range: "the name of an image",
         default: DEFAULT_IMAGE,
         example: DEFAULT_IMAGE,
         help: "image of the proxy, with Caddy 2.11 or later, sh and tar",
         set: |fields, value| {
-            fields.https_image = parse_word(value, DEFAULT_IMAGE, |_| true)?;
+            let image = parse_word(value, DEFAULT_IMAGE, |_| true)?;
+            fields.https_image = Some(image.unwrap_or_else(|| DEFAULT_IMAGE.to_owned()));
             Some(())
         },
-        show: |fields| Some(fields.https_image.as_deref().unwrap_or(DEFAULT_IMAGE).to_owned()),
+        show: |fields| {
+            Some(
+                fields
+                    .https_image
+                    .as_deref()
+                    .unwrap_or(DEFAULT_IMAGE_BEFORE_0_5)
+                    .to_owned(),
+            )
+        },
         check: |_, _| Ok(()),
     },
     Setting {

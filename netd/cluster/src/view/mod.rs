@@ -225,7 +225,8 @@ pub fn describe_silent_ports(intent: &Intent, facts: &Facts, node: NodeId, task:
 
 /// The ports of a service's tasks to which the cluster's proxy connects.
 pub fn routed_ports(service: &Service) -> impl Iterator<Item = (Proto, u16)> {
-    service.spec.fields.https.values().map(|route| (Proto::Tcp, route.port))
+    let ports = model::https::routed_ports(&service.spec);
+    ports.into_iter().map(|port| (Proto::Tcp, port))
 }
 
 /// The ports on which an endpoint should listen: the targets of published ports, and the [`routed_ports`].

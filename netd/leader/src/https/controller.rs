@@ -50,7 +50,7 @@ pub async fn run(daemon: Arc<Daemon>) {
     .await;
 }
 
-/// Returns the status of each public name. Only the leader knows whether a name is served.
+/// Returns the status of each route. Only the leader knows whether a route is served.
 pub fn route_views(member: &ClusterMember, manager: &Manager) -> Vec<HttpsView> {
     let stored = Stored::read(manager);
     let routes = stored.routes();
@@ -58,7 +58,7 @@ pub fn route_views(member: &ClusterMember, manager: &Manager) -> Vec<HttpsView> 
 
     let shared = STATE.get(member);
     let state = shared.lock();
-    let mut views = routes.views(unix_secs(), |name, route| state.all_serve(&tasks, name, route));
+    let mut views = routes.views(unix_secs(), |key| state.all_serve(&tasks, key, &routes));
     let problem = state.problem(&stored.intent);
     for view in views.iter_mut().filter(|view| !view.served && view.problem.is_none()) {
         view.problem.clone_from(&problem);
@@ -223,8 +223,8 @@ impl BundleController {
         let (Some(authority), Some(key)) = (&self.routes.authority, &self.routes.account) else {
             return;
         };
-        for (name, route) in &self.routes.by_name {
-            let is_due = self.routes.due_at(route).is_some_and(|due_at| due_at <= unix_secs());
+        for (name, site) in &self.routes.by_name {
+            let is_due = self.routes.due_at(site).is_some_and(|due_at| due_at <= unix_secs());
             let has_capacity = self.names_being_ordered.len() < MAX_CONCURRENT_ORDERS;
             if is_due && has_capacity && self.names_being_ordered.insert(name.clone()) {
                 self.orders

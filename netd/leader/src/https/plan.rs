@@ -4,8 +4,11 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use model::{Intent, https::PROXY};
-use netd_https::{Bundle, Route, Routes, proxy};
+use model::{
+    Intent,
+    https::{PROXY, RouteKey},
+};
+use netd_https::{Bundle, Routes, proxy};
 
 use super::proxy_tasks::ProxyTask;
 
@@ -69,12 +72,12 @@ impl ProxyState {
                 .all(|load| load.answers_challenges(routes) || load.failures > 0)
     }
 
-    /// Whether there are `tasks`, and all of them serve `name` with its current route and certificate.
-    pub(super) fn all_serve(&self, tasks: &[ProxyTask], name: &str, route: &Route) -> bool {
+    /// Whether there are `tasks`, and all of them serve the route `key` with its current options and certificate.
+    pub(super) fn all_serve(&self, tasks: &[ProxyTask], key: &RouteKey, routes: &Routes) -> bool {
         !tasks.is_empty()
             && tasks
                 .iter()
-                .all(|task| self.bundle_of(task).is_some_and(|bundle| bundle.serves(name, route)))
+                .all(|task| self.bundle_of(task).is_some_and(|bundle| bundle.serves(key, routes)))
     }
 
     /// Returns the oldest revision that one of `tasks` has loaded. A task without a bundle counts as 0.

@@ -16,7 +16,7 @@ use model::{
 use netd_https::{
     Secrets,
     acme::AccountKey,
-    has_routes,
+    has_routes, placeholder,
     proxy::{self, OWNER_ANNOTATION},
 };
 use netd_lifecycle::ClusterMember;
@@ -36,6 +36,10 @@ pub(super) async fn reconcile(member: &ClusterMember, manager: &Manager) -> Resu
     let stored = Stored::read(manager);
     if !has_routes(&stored.intent) {
         return remove_proxy(member, manager, &stored).await;
+    }
+
+    if stored.of_managers(placeholder::SECRET).is_none() {
+        write_secret(manager, placeholder::SECRET.into(), Some(placeholder::generate()?)).await?;
     }
 
     let wanted = proxy::desired_spec(&stored.intent)?;

@@ -1,4 +1,4 @@
-//! The fuzz target for the label `netd.https`, users' certificates, and the names and configs of pushed images.
+//! The fuzz target for the labels of HTTPS, users' certificates and passwords, and the names and configs of pushed images.
 
 use model::{ServiceSpec, https, pushed_image};
 
@@ -6,17 +6,24 @@ use super::sure;
 
 pub(super) fn open(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
-    let spec = ServiceSpec {
-        labels: [(https::LABEL.to_owned(), text.to_string())].into(),
-        ..ServiceSpec::default()
-    };
-    for name in https::routes_from_labels(&spec).unwrap_or_default().keys() {
-        // It becomes a part of Caddy's configuration, and the name of a file.
-        assert!(
-            !name.starts_with(['.', '-']) && !name.contains(['/', '{', '_', ' ']),
-            "{name:?}"
-        );
+    // The text up to the first `|` lists the routes. Each further part is an option, as `LABEL>VALUE`.
+    let mut parts = text.split('|');
+    let mut spec = ServiceSpec::default();
+    spec.labels
+        .extend(parts.next().map(|list| (https::LABEL.to_owned(), list.to_owned())));
+    for (label, value) in parts.filter_map(|part| part.split_once('>')) {
+        spec.labels
+            .insert(format!("{}.{label}", https::LABEL), value.to_owned());
     }
+    for key in https::routes_from_labels(&spec).unwrap_or_default().keys() {
+        // Both become a part of Caddy's configuration, and the name is also that of a file.
+        assert!(
+            !key.name.starts_with(['.', '-']) && !key.name.contains(['/', '{', '_', ' ']),
+            "{key:?}"
+        );
+        assert!(!key.path.contains(['{', '*', '%', '?', '[', '\\']), "{key:?}");
+    }
+    let _ = netd_https::password::count_users(bytes);
     assert!(text.starts_with(pushed_image::short_name(&text)));
     let _ = netd_https::Certificate::parse(bytes, "a.test");
     let _ = netd_https::OrderRecord::decode(bytes);
@@ -26,6 +33,8 @@ pub(super) fn open(bytes: &[u8]) {
 pub(super) fn seeds() -> Vec<Vec<u8>> {
     let examples = [
         "shop.test=80, 'https://*.Shop.test./=81'",
+        "a.test/api=80|strip-prefix>true|headers.a.test/api>X-A: 1\nServer:|redirect.b.test>http://a.test:81/x?y|upstream>h2c",
+        "ann:secret\n# a hash\nbob:$2y$05$abcdefghijklmnopqrstuuWG29KuyeAicPCJODk1zjyGvyQUU2awu",
         &pushed_image::name("shop", &"0".repeat(64)),
         r#"{"os":"linux","architecture":"amd64","rootfs":{"diff_ids":["sha256:00"]}}"#,
         "-----BEGIN CERTIFICATE-----\nMAA=\n-----END CERTIFICATE-----\n-----BEGIN PRIVATE KEY-----\nMAA=\n-----END PRIVATE KEY-----",

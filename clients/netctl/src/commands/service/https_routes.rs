@@ -1,31 +1,114 @@
-//! `netctl service publish` and `unpublish` with `https://NAME`.
+//! `netctl service publish` and `unpublish` with `https://NAME[/PATH]`.
 //!
-//! A *route* in a service's spec makes netd's HTTPS proxy forward a public name to one port of that
-//! service.
+//! A *route* in a service's spec makes netd's HTTPS proxy forward a public name, or a path below it, to one port of that
+//! service, or redirect it.
 
 use std::collections::BTreeSet;
 
 use model::{
     ApiError, Code, Name, Proto, ServiceSpec,
-    api::{ChangeAnswer, ServiceView},
-    https::{self as label, PROXY},
-    spec::HttpsRoute,
+    api::{ChangeAnswer, ProxyView, ServiceView},
+    https::{self as routes, PROXY, RouteKey, routes_of},
+    spec::HttpsRouteSpec,
 };
-use serde_json::json;
+use serde_json::{Value, json};
 
+use super::route_flags::RouteFlags;
 use crate::{
     CommandResult,
     commands::https,
     context::{Context, WaitArgs},
     output::stderr,
-    wait::Poller,
+    progress::Progress,
+    wait::{self, Poller},
 };
 
 /// How long to wait for new tasks to listen, if the user gives no port.
 const PORT_DETECTION_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
-/// Returns `service` if given. Otherwise finds the service that has the public `name`, or the only service.
-async fn find_service(cx: &Context, service: Option<&str>, name: &str) -> Result<ServiceView, ApiError> {
+/// Adds, changes or moves a route, and waits until it is served. An omitted port or option keeps its value.
+pub(super) async fn publish(
+    cx: &Context,
+    service: Option<&str>,
+    url: &str,
+    flags: &RouteFlags,
+    wait: &WaitArgs,
+) -> CommandResult {
+    let (key, port) = routes::parse_route(url)?;
+    let view = find_service(cx, service, &key).await?;
+    let mut holders = Vec::new();
+    if flags.take_over {
+        holders = find_other_holders(cx, &view.name, &key).await?;
+    }
+
+    let mut route = starting_route(&view, &holders, &key);
+    flags.apply(&mut route, port)?;
+    if route.port.is_none() && route.redirect.is_none() {
+        route.port = Some(detect_port(cx, &view.name, &key, wait).await?);
+    }
+
+    refuse_contradicting_label(&view, &key, Some(&route))?;
+    for holder in &holders {
+        refuse_contradicting_label(holder, &key, None)?;
+    }
+    if !holders.is_empty() && route.port.is_some() {
+        wait::service_ready(cx, wait, &view.name, &mut Progress::new(cx.out)).await?;
+    }
+
+    // A moving route is added first and removed second, so that the proxy has it at every moment.
+    store_route(cx, &view, &key, Some(&route), !holders.is_empty()).await?;
+    for holder in &holders {
+        store_route(cx, holder, &key, None, false).await?;
+    }
+    warn_without_listener(&view, &route);
+
+    let state = https::retry_order(cx, &key).await?;
+    if wait.detach {
+        let sentence = format!("{}; not waiting for its certificate", https::describe_target(&state));
+        return cx.out.print_result(&sentence, view.name.as_str(), &state);
+    }
+    let state = https::wait_until_served(cx, wait, &state).await?;
+    cx.out
+        .print_result(&https::describe_route(&state), view.name.as_str(), &state)
+}
+
+/// Removes a route, and waits until the proxy has dropped it.
+pub(super) async fn unpublish(cx: &Context, service: Option<&str>, url: &str, wait: &WaitArgs) -> CommandResult {
+    let (key, _) = routes::parse_route(url)?;
+    let view = find_service(cx, service, &key).await?;
+    if route_of(&view, &key).is_none() {
+        return Err(ApiError::new(
+            Code::NotFound,
+            format!("https://{key} does not lead to {}", view.name),
+            "netctl https ls",
+        ));
+    }
+
+    refuse_contradicting_label(&view, &key, None)?;
+    let changed = store_route(cx, &view, &key, None, false).await?;
+    let mut poller = Poller::new(wait.timeout);
+    while !wait.detach && cx.client.get::<ProxyView>("/v1/https/proxy").await?.revision < changed.revision {
+        if !poller.wait().await {
+            return Err(wait::not_converged(
+                format!("https://{key} is removed, but a task of {PROXY} may still serve it"),
+                "netctl status",
+            ));
+        }
+    }
+
+    cx.out.print_result(
+        &format!("https://{key} no longer leads to {}", view.name),
+        view.name.as_str(),
+        &changed,
+    )
+}
+
+fn route_of(view: &ServiceView, key: &RouteKey) -> Option<HttpsRouteSpec> {
+    routes_of(&view.service.spec).remove(key)
+}
+
+/// Returns `service` if given. Otherwise finds the service that has the route, or the only service.
+async fn find_service(cx: &Context, service: Option<&str>, key: &RouteKey) -> Result<ServiceView, ApiError> {
     if let Some(service) = service {
         return cx
             .client
@@ -38,22 +121,52 @@ async fn find_service(cx: &Context, service: Option<&str>, name: &str) -> Result
     if let [only] = services.as_slice() {
         return Ok(only.clone());
     }
-    match services
-        .iter()
-        .find(|view| view.service.spec.fields.https.contains_key(name))
-    {
-        Some(view) => Ok(view.clone()),
-        None => Err(ApiError::new(
+    let holder = services.into_iter().find(|view| route_of(view, key).is_some());
+    holder.ok_or_else(|| {
+        ApiError::new(
             Code::Invalid,
-            format!("no service has https://{name}, so name one before it"),
+            format!("no service has https://{key}, so name one before it"),
             "netctl service ls",
-        )),
+        )
+    })
+}
+
+async fn find_other_holders(cx: &Context, taker: &Name, key: &RouteKey) -> Result<Vec<ServiceView>, ApiError> {
+    let mut services: Vec<ServiceView> = cx.client.get("/v1/services").await?;
+    services.retain(|view| view.name != *taker && route_of(view, key).is_some());
+    Ok(services)
+}
+
+/// Returns the route that the flags change: the service's own, else the one that it takes over, else a new one.
+fn starting_route(view: &ServiceView, holders: &[ServiceView], key: &RouteKey) -> HttpsRouteSpec {
+    if let Some(own) = route_of(view, key) {
+        return own;
+    }
+
+    // The options move along, above all the password. The port is a matter of the other service's tasks.
+    let moving = holders.first().and_then(|holder| route_of(holder, key));
+    let mut route = moving.unwrap_or_default();
+    route.port = route.port.filter(|port| listens_on(view, *port));
+    route
+}
+
+fn listens_on(view: &ServiceView, port: u16) -> bool {
+    let mut backends = view.backends.iter();
+    backends.any(|backend| backend.listening.contains(&(Proto::Tcp, port)))
+}
+
+fn warn_without_listener(view: &ServiceView, route: &HttpsRouteSpec) {
+    if let Some(port) = route.port.filter(|port| !listens_on(view, *port)) {
+        stderr(&format!(
+            "warning: no task of {} listens on port {port} now\n",
+            view.name
+        ));
     }
 }
 
 /// Returns the one TCP port on which the service's tasks listen. Fails if there are several, or none in
 /// time.
-async fn detect_port(cx: &Context, service: &Name, name: &str, wait: &WaitArgs) -> Result<u16, ApiError> {
+async fn detect_port(cx: &Context, service: &Name, key: &RouteKey, wait: &WaitArgs) -> Result<u16, ApiError> {
     let mut poller = Poller::new(wait.timeout.min(PORT_DETECTION_TIMEOUT));
     loop {
         let view: ServiceView = cx.client.get(&format!("/v1/services/{service}")).await?;
@@ -71,7 +184,7 @@ async fn detect_port(cx: &Context, service: &Name, name: &str, wait: &WaitArgs) 
             ref several => format!("the ports {several:?}"),
         };
         let hint = format!(
-            "netctl service publish {service} https://{name}={}",
+            "netctl service publish {service} https://{key}={}",
             ports.first().unwrap_or(&8080)
         );
         return Err(ApiError::new(
@@ -82,114 +195,104 @@ async fn detect_port(cx: &Context, service: &Name, name: &str, wait: &WaitArgs) 
     }
 }
 
-/// Sets the route of `name`, or removes it for `None`. Refuses to contradict a route that a label defines.
-async fn store_route(
-    cx: &Context,
-    service: &Name,
-    spec: &ServiceSpec,
-    name: &str,
-    route: Option<&HttpsRoute>,
-) -> Result<ChangeAnswer, ApiError> {
+/// Fails if a label of the service defines the route otherwise than `wanted`, since the label would undo the change.
+fn refuse_contradicting_label(view: &ServiceView, key: &RouteKey, wanted: Option<&HttpsRouteSpec>) -> CommandResult {
     // An invalid label defines no route, so there is nothing to contradict.
-    let labelled = label::routes_from_labels(spec).unwrap_or_default();
-    if labelled.contains_key(name) && labelled.get(name) != route {
-        let message = format!("https://{name} comes from the label {} of {service}", label::LABEL);
+    let labelled = routes::routes_from_labels(&view.service.spec).unwrap_or_default();
+    if labelled.contains_key(key) && labelled.get(key) != wanted {
         return Err(ApiError::new(
             Code::Conflict,
-            message,
+            format!("https://{key} comes from the label {} of {}", routes::LABEL, view.name),
             "change that label, or the file that sets it",
         ));
     }
-
-    // In a merge patch, `null` removes the route.
-    let route = route.map(|route| json!({"port": route.port, "certificate": route.certificate}));
-    cx.client
-        .patch(&format!("/v1/services/{service}"), &json!({"https": {name: route}}))
-        .await
+    Ok(())
 }
 
-/// Adds or changes a route, and waits until it is served. An omitted port or certificate keeps its value.
-///
-/// An empty `certificate` drops the user's own, so that netd orders one.
-pub(super) async fn publish(
+/// Sets a route, or removes it for `None`. With `is_taken`, another service may have it too.
+async fn store_route(
     cx: &Context,
-    service: Option<&str>,
-    url: &str,
-    certificate: Option<&str>,
-    wait: &WaitArgs,
-) -> CommandResult {
-    let (name, port) = label::parse_route(url)?;
-    let view = find_service(cx, service, &name).await?;
-
-    let existing = view.service.spec.fields.https.get(&name);
-    let port = match port.or(existing.map(|existing| existing.port)) {
-        Some(port) => port,
-        None => detect_port(cx, &view.name, &name, wait).await?,
-    };
-    let certificate = certificate
-        .or(existing.and_then(|existing| existing.certificate.as_deref()))
-        .filter(|secret| !secret.is_empty());
-    let route = HttpsRoute::new(port, certificate.map(str::to_owned));
-    store_route(cx, &view.name, &view.service.spec, &name, Some(&route)).await?;
-
-    let has_listener = view
-        .backends
-        .iter()
-        .any(|backend| backend.listening.contains(&(Proto::Tcp, port)));
-    if !has_listener {
-        stderr(&format!(
-            "warning: no task of {} listens on port {port} now\n",
-            view.name
-        ));
+    view: &ServiceView,
+    key: &RouteKey,
+    route: Option<&HttpsRouteSpec>,
+    is_taken: bool,
+) -> Result<ChangeAnswer, ApiError> {
+    let before = &view.service.spec;
+    let mut after = before.clone();
+    match route {
+        Some(route) => routes::set_route(&mut after, key, route.clone()),
+        None => routes::remove_route(&mut after, key),
     }
 
-    let state = https::retry_order(cx, &name).await?;
-    if wait.detach {
-        return cx.out.print_result(
-            &format!(
-                "https://{name} -> {}:{port}; not waiting for its certificate",
-                view.name
-            ),
-            view.name.as_str(),
-            &state,
-        );
-    }
-    let state = https::wait_until_served(cx, wait, &state).await?;
-    cx.out
-        .print_result(&https::describe_route(&state), view.name.as_str(), &state)
+    let query = if is_taken { "?take_routes=true" } else { "" };
+    let path = format!("/v1/services/{}{query}", view.name);
+    cx.client.patch(&path, &route_patch(before, &after, key)).await
 }
 
-/// Removes a route, and waits until the proxy has dropped it.
-pub(super) async fn unpublish(cx: &Context, service: Option<&str>, url: &str, wait: &WaitArgs) -> CommandResult {
-    let (name, _) = label::parse_route(url)?;
-    let view = find_service(cx, service, &name).await?;
-    if !view.service.spec.fields.https.contains_key(&name) {
-        return Err(ApiError::new(
-            Code::NotFound,
-            format!("https://{name} does not lead to {}", view.name),
-            "netctl https ls",
-        ));
-    }
+/// Returns the merge patch (RFC 7396) that turns the route `key` of `before` into that of `after`.
+///
+/// It names the field `https_routes` only if the route has to do with it, since release 0.4 refuses that field.
+fn route_patch(before: &ServiceSpec, after: &ServiceSpec, key: &RouteKey) -> Value {
+    let key = key.to_string();
+    let (before, after) = (json!(before), json!(after));
 
-    let changed = store_route(cx, &view.name, &view.service.spec, &name, None).await?;
-    let mut poller = Poller::new(wait.timeout);
-    while !wait.detach && proxy_revision(cx).await? < changed.revision {
-        if !poller.wait().await {
-            return Err(crate::wait::not_converged(
-                format!("https://{name} is removed, but a task of {PROXY} may still serve it"),
-                "netctl status",
-            ));
+    let mut patch = json!({});
+    for field in ["https", "https_routes"] {
+        let (old, new) = (&before[field][&key], &after[field][&key]);
+        if !old.is_null() || !new.is_null() {
+            patch[field] = json!({&key: replacing_patch(old, new)});
         }
     }
-
-    cx.out.print_result(
-        &format!("https://{name} no longer leads to {}", view.name),
-        view.name.as_str(),
-        &changed,
-    )
+    patch
 }
 
-async fn proxy_revision(cx: &Context) -> Result<u64, ApiError> {
-    let proxy: model::api::ProxyView = cx.client.get("/v1/https/proxy").await?;
-    Ok(proxy.revision)
+/// Returns `new`, with a null for each key of `old` that it lacks. In a merge patch, that removes the key.
+fn replacing_patch(old: &Value, new: &Value) -> Value {
+    let (Value::Object(old), Value::Object(new)) = (old, new) else {
+        return new.clone();
+    };
+    let mut patch = new.clone();
+    for (key, old_value) in old {
+        let new_value = new.get(key).unwrap_or(&Value::Null);
+        patch.insert(key.clone(), replacing_patch(old_value, new_value));
+    }
+    Value::Object(patch)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_patch_replaces_one_route_and_names_only_its_fields() {
+        let key = RouteKey::parse("a.test").unwrap();
+        let with = |route: Value| {
+            let mut spec = ServiceSpec::default();
+            routes::set_route(&mut spec, &key, serde_json::from_value(route).unwrap());
+            spec
+        };
+        let plain = with(json!({"port": 80}));
+        let two_headers = with(json!({"port": 80, "password": "staff", "headers": {"A": "1", "B": "2"}}));
+        let one_header = with(json!({"port": 80, "headers": {"A": "1"}}));
+
+        for (before, after, patch) in [
+            (
+                &ServiceSpec::default(),
+                &plain,
+                json!({"https": {"a.test": {"port": 80}}}),
+            ),
+            (
+                &one_header,
+                &plain,
+                json!({"https": {"a.test": {"port": 80}}, "https_routes": {"a.test": null}}),
+            ),
+            (
+                &two_headers,
+                &one_header,
+                json!({"https_routes": {"a.test": {"port": 80, "password": null, "headers": {"A": "1", "B": null}}}}),
+            ),
+        ] {
+            assert_eq!(route_patch(before, after, &key), patch);
+        }
+    }
 }

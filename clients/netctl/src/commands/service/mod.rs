@@ -16,6 +16,7 @@ mod push_flags;
 mod rebalance;
 mod registry;
 mod remove;
+mod route_flags;
 mod run_lists;
 mod update;
 
@@ -119,12 +120,12 @@ pub(crate) enum Verb {
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Publish a service's port on every node.
+    /// Publish a service's port on every node, or at a public name with HTTPS.
     #[command(
         override_usage = "netctl service publish [OPTIONS] [SERVICE] PORT",
-        after_help = "Examples:\n  netctl service publish 80            the service whose tasks listen on 80, or the only one\n  netctl service publish web 80:8080\n  netctl service publish dns 53/udp\n  netctl service publish web auto:80   a free port of 30000-32767, kept over updates\n  netctl service publish web 192.0.2.1:80:8080\n  netctl service publish web 80 --mode host"
+        after_help = "Examples:\n  netctl service publish 80            the service whose tasks listen on 80, or the only one\n  netctl service publish web 80:8080\n  netctl service publish dns 53/udp\n  netctl service publish web auto:80   a free port of 30000-32767, kept over updates\n  netctl service publish web 192.0.2.1:80:8080\n  netctl service publish web 80 --mode host\n  netctl service publish web https://shop.example.com\n  netctl service publish api https://shop.example.com/api=9000 --strip-prefix\n  netctl service publish web https://www.example.com --redirect https://shop.example.com"
     )]
-    Publish(publish::Ports),
+    Publish(publish::PublishArgs),
     /// Remove a published port.
     #[command(
         override_usage = "netctl service unpublish [OPTIONS] [SERVICE] PORT",

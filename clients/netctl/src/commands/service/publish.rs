@@ -12,7 +12,7 @@ use model::{
     spec::PortList,
 };
 
-use super::{https_routes, list_flags::PortChange, update};
+use super::{https_routes, list_flags::PortChange, route_flags::RouteFlags, update};
 use crate::{
     CommandResult,
     context::{Context, WaitArgs},
@@ -25,8 +25,8 @@ pub(crate) struct Ports {
     /// Service name; may be omitted if only one service fits the port.
     service: Option<String>,
     /// Port, e.g. 80, 80:8080 (node port:task port), 53/udp, auto:80 (a free port in 30000-32767), 192.0.2.1:80,
-    /// 10000-30000/udp, eth0:80 or published=80,target=8080,mode=host. Or https://NAME[=PORT], for a public name with a
-    /// certificate.
+    /// 10000-30000/udp, eth0:80 or published=80,target=8080,mode=host. Or https://NAME[/PATH][=PORT], for a public name
+    /// with a certificate.
     port: Option<String>,
     /// Where the port is open: on every node, balanced over all tasks (ingress), or only on nodes with a task, reaching
     /// that task (host).
@@ -38,11 +38,17 @@ pub(crate) struct Ports {
     /// Publish only on the addresses of this network interface.
     #[arg(long, value_name = "NAME")]
     interface: Option<Device>,
-    /// With https://NAME: the secret that holds your own chain and key as PEM; "" lets netd order a certificate.
-    #[arg(long, value_name = "SECRET")]
-    certificate: Option<String>,
     #[command(flatten)]
     wait: WaitArgs,
+}
+
+/// The arguments of `publish`, which has the options of routes too.
+#[derive(Debug, Args)]
+pub(crate) struct PublishArgs {
+    #[command(flatten)]
+    ports: Ports,
+    #[command(flatten)]
+    route: RouteFlags,
 }
 
 impl Ports {
@@ -63,8 +69,26 @@ impl Ports {
         match self.port_argument().filter(|word| word.contains("://")) {
             Some(_) if has_port_flags => Err(misplaced_flag("--mode, --address and --interface apply only to ports")),
             Some(url) => Ok(Some((self.service_argument(), url))),
-            None if self.certificate.is_some() => Err(misplaced_flag("--certificate applies only to https://NAME")),
-            None => Ok(None),
+            None => self.refuse_bare_name().map(|()| None),
+        }
+    }
+
+    /// Fails if the port argument is a host name, for which the user has left out `https://`.
+    fn refuse_bare_name(&self) -> CommandResult {
+        let Some(word) = self.port_argument() else {
+            return Ok(());
+        };
+        // `eth0.5:80` and `192.0.2.1:80` do not parse as routes, and a service's name has no dot.
+        match model::https::parse_route(word) {
+            Ok((key, _)) if key.name.contains('.') && word.parse::<PortList>().is_err() => {
+                let service = self.service_argument().unwrap_or("SERVICE");
+                Err(ApiError::new(
+                    Code::Invalid,
+                    format!("{word:?} is not a port, and a public name begins with https://"),
+                    format!("netctl service publish {service} https://{word}"),
+                ))
+            }
+            _ => Ok(()),
         }
     }
 
@@ -193,9 +217,16 @@ async fn find_service_for_range(
     Err(ApiError::new(Code::Invalid, message, "netctl service ls"))
 }
 
-pub(super) async fn publish(cx: &Context, ports: Ports) -> CommandResult {
+pub(super) async fn publish(cx: &Context, PublishArgs { ports, route }: PublishArgs) -> CommandResult {
     if let Some((service, url)) = ports.https_target()? {
-        return https_routes::publish(cx, service, url, ports.certificate.as_deref(), &ports.wait).await;
+        return https_routes::publish(cx, service, url, &route, &ports.wait).await;
+    }
+    if route != RouteFlags::default() {
+        return Err(ApiError::new(
+            Code::Invalid,
+            "--certificate and the other options of routes apply only to https://NAME",
+            "leave the flag out",
+        ));
     }
     if let Some(range) = ports.range_argument() {
         return change_range(cx, &ports, range, PortChange::Add).await;
@@ -229,13 +260,6 @@ pub(super) async fn publish(cx: &Context, ports: Ports) -> CommandResult {
 }
 
 pub(super) async fn unpublish(cx: &Context, ports: Ports) -> CommandResult {
-    if ports.certificate.is_some() {
-        return Err(ApiError::new(
-            Code::Invalid,
-            "--certificate applies only to publish",
-            "leave the flag out",
-        ));
-    }
     if let Some((service, url)) = ports.https_target()? {
         return https_routes::unpublish(cx, service, url, &ports.wait).await;
     }
@@ -364,7 +388,6 @@ mod tests {
         };
         let word = |n: usize| words.get(n).map(|w| (*w).to_owned());
         Ports {
-            certificate: None,
             service: word(0),
             port: word(1),
             mode: None,
@@ -392,9 +415,35 @@ mod tests {
     }
 
     #[test]
+    fn a_host_name_is_answered_with_its_url() {
+        for (word, hint) in [
+            ("shop.test", Some("netctl service publish web https://shop.test")),
+            (
+                "shop.test/api=80",
+                Some("netctl service publish web https://shop.test/api=80"),
+            ),
+            ("eth0.5:443", None),
+            ("192.0.2.1:443", None),
+            ("53/udp", None),
+        ] {
+            let ports = Ports {
+                service: Some("web".into()),
+                port: Some(word.into()),
+                mode: None,
+                address: None,
+                interface: None,
+                wait: WaitArgs {
+                    detach: false,
+                    timeout: std::time::Duration::ZERO,
+                },
+            };
+            assert_eq!(ports.https_target().err().map(|e| e.hint).as_deref(), hint, "{word}");
+        }
+    }
+
+    #[test]
     fn flags_and_syntax_say_the_same() {
         let mut p = Ports {
-            certificate: None,
             service: Some("web".into()),
             port: Some("80:8080".into()),
             mode: Some(PublishMode::Host),

@@ -201,11 +201,17 @@ fn note_side_effects_of_rollback(current: &ServiceSpec, previous: &ServiceSpec) 
     if policy::modes::of_service(previous) != policy::modes::of_service(current) {
         stderr("note: the last change set a mode of policy, so this rollback undoes that\n");
     }
-    for name in current.fields.https.keys() {
-        if !previous.fields.https.contains_key(name) {
-            stderr(&format!(
-                "note: the last change added https://{name}, so this rollback removes it\n"
-            ));
+
+    let previous_routes = model::https::routes_of(previous);
+    for (key, route) in model::https::routes_of(current) {
+        match previous_routes.get(&key) {
+            None => stderr(&format!(
+                "note: the last change added https://{key}, so this rollback removes it\n"
+            )),
+            Some(before) if before.password.is_none() && route.password.is_some() => stderr(&format!(
+                "warning: the last change gave https://{key} its password, so this rollback removes that\n"
+            )),
+            Some(_) => {}
         }
     }
 }

@@ -249,7 +249,7 @@ impl<'a> Planner<'a> {
         if plan
             .services
             .iter()
-            .any(|planned| !planned.spec.fields.https.is_empty())
+            .any(|planned| model::https::has_routes(&planned.spec))
         {
             public_names::check_conflicts(&specs)?;
         }

@@ -38,11 +38,11 @@ fn conflicting_proxy_port(spec: &ServiceSpec) -> Option<u16> {
 
 /// Whether `holder` has one of the names of `taker`, or a port that the proxy needs to serve them.
 pub(super) fn is_blocked_by(taker: &ServiceSpec, holder: &ServiceSpec) -> bool {
-    let names = &taker.fields.https;
-    if names.is_empty() {
+    let wanted = https::routes_of(taker);
+    if wanted.is_empty() {
         return false;
     }
-    names.keys().any(|name| holder.fields.https.contains_key(name)) || conflicting_proxy_port(holder).is_some()
+    https::routes_of(holder).keys().any(|key| wanted.contains_key(key)) || conflicting_proxy_port(holder).is_some()
 }
 
 /// Removes the names from a spec that is about to be previewed, if another service still blocks one of
@@ -52,10 +52,9 @@ pub(super) fn is_blocked_by(taker: &ServiceSpec, holder: &ServiceSpec) -> bool {
 pub(super) fn remove_contested_names(name: &Name, spec: &mut ServiceSpec, services: &[ServiceInfo]) {
     let mut routed = spec.clone();
     // An invalid label is ignored here, since the leader reports it.
-    routed
-        .fields
-        .https
-        .extend(https::routes_from_labels(spec).unwrap_or_default());
+    for (key, route) in https::routes_from_labels(spec).unwrap_or_default() {
+        https::set_route(&mut routed, &key, route);
+    }
 
     let mut others = services
         .iter()
@@ -65,6 +64,7 @@ pub(super) fn remove_contested_names(name: &Name, spec: &mut ServiceSpec, servic
         spec.labels.retain(is_unrelated);
         spec.run_mut().container_labels.retain(is_unrelated);
         spec.fields.https.clear();
+        spec.fields.https_routes.clear();
     }
 }
 
@@ -81,8 +81,8 @@ pub(super) fn check_conflicts(services: &[(&Name, &ServiceSpec)]) -> CommandResu
             let message = format!("HTTPS needs port {port}, which the service {service} publishes");
             return Err(ApiError::new(Code::Conflict, message, "take that port from it"));
         }
-        for name in spec.fields.https.keys() {
-            if let Some(holder) = holders.insert(name, service) {
+        for name in https::routes_of(spec).into_keys() {
+            if let Some(holder) = holders.insert(name.clone(), service) {
                 let message = format!("service {service}: https://{name} leads to the service {holder}");
                 return Err(ApiError::new(
                     Code::Conflict,

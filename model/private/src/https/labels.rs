@@ -1,0 +1,287 @@
+//! Reads the routes that a service's labels define, and keeps its stored routes in step with them.
+//!
+//! [`LABEL`] lists the routes to the service's ports. Each option has a label `netd.https.OPTION` for all routes
+//! that it suits, and `netd.https.OPTION.ROUTE` for one.
+
+use std::collections::BTreeMap;
+
+use released_model::{ApiError, Code, ServiceSpec, spec::HttpsRouteSpec, text::unquoted};
+
+use super::{
+    RouteSpecs,
+    key::{RouteKey, invalid_text, parse_route},
+    options::{Redirect, check_route, parse_challenge, parse_header, parse_upstream},
+    remove_route, routes_of, set_route,
+};
+
+/// Holds `NAME[/PATH]=PORT`, or several with commas between them.
+pub const LABEL: &str = "netd.https";
+
+/// The label of one option of routes.
+pub struct OptionLabel {
+    /// The label without a route, such as `netd.https.password`.
+    pub key: &'static str,
+    /// Whether the label without a route applies to this route.
+    suits: fn(&RouteKey, &HttpsRouteSpec) -> bool,
+    /// Parses the label's value into a route.
+    set: fn(&mut HttpsRouteSpec, &str) -> Result<(), ApiError>,
+}
+
+/// A label of this option defines its route, which then needs no entry in [`LABEL`].
+const REDIRECT_LABEL: &str = "netd.https.redirect";
+/// A label of these options with a bare name applies to all paths of that name, since they share one certificate.
+const LABELS_OF_NAMES: [&str; 2] = ["netd.https.certificate", "netd.https.challenge"];
+
+/// The options, in the order in which they are applied. A later row's `suits` may depend on an earlier row.
+pub const OPTION_LABELS: &[OptionLabel] = &[
+    OptionLabel {
+        key: REDIRECT_LABEL,
+        suits: |_, route| route.port.is_none() && route.redirect.is_none(),
+        set: |route, value| {
+            route.redirect = Some(Redirect::parse(value)?.to_string());
+            Ok(())
+        },
+    },
+    OptionLabel {
+        key: "netd.https.certificate",
+        suits: |_, _| true,
+        set: |route, value| {
+            route.certificate = Some(unquoted(value).to_owned());
+            Ok(())
+        },
+    },
+    OptionLabel {
+        key: "netd.https.challenge",
+        suits: |_, route| route.certificate.is_none(),
+        set: |route, value| {
+            route.challenge = Some(parse_challenge(value)?);
+            Ok(())
+        },
+    },
+    OptionLabel {
+        key: "netd.https.strip-prefix",
+        suits: |key, route| !key.path.is_empty() && route.redirect.is_none(),
+        set: |route, value| {
+            route.strip_prefix = parse_boolean(value)?;
+            Ok(())
+        },
+    },
+    OptionLabel {
+        key: "netd.https.password",
+        suits: |_, _| true,
+        set: |route, value| {
+            // An empty value is most likely a variable that was not set. It must not leave the site open.
+            route.password = match unquoted(value) {
+                "" => {
+                    let hint = "name a secret, or write none for a route that everybody may use";
+                    return Err(ApiError::new(Code::Invalid, "its value is empty", hint));
+                }
+                "none" => None,
+                secret => Some(secret.to_owned()),
+            };
+            Ok(())
+        },
+    },
+    OptionLabel {
+        key: "netd.https.headers",
+        suits: |_, _| true,
+        set: |route, value| {
+            for line in value.lines().filter(|line| !line.trim().is_empty()) {
+                let (name, value) = parse_header(unquoted(line))?;
+                route.headers.insert(name, value);
+            }
+            Ok(())
+        },
+    },
+    OptionLabel {
+        key: "netd.https.upstream",
+        suits: |_, route| route.redirect.is_none(),
+        set: |route, value| {
+            route.upstream = Some(parse_upstream(value)?);
+            Ok(())
+        },
+    },
+];
+
+impl OptionLabel {
+    /// If `label`, in lower case, belongs to this option, returns its route. That is empty for all routes.
+    pub fn route_of<'a>(&self, label: &'a str) -> Option<&'a str> {
+        match label.strip_prefix(self.key)? {
+            "" => Some(""),
+            suffix => suffix.strip_prefix('.').filter(|route| !route.is_empty()),
+        }
+    }
+}
+
+fn parse_boolean(text: &str) -> Result<bool, ApiError> {
+    match unquoted(text).to_ascii_lowercase().as_str() {
+        "true" | "yes" | "on" | "1" => Ok(true),
+        "false" | "no" | "off" | "0" => Ok(false),
+        _ => Err(invalid_text(text, "is not true or false", "write true or false")),
+    }
+}
+
+fn in_label(label: &str) -> impl Fn(ApiError) -> ApiError {
+    move |error| ApiError {
+        message: format!("label {label:.300}: {}", error.message),
+        ..error
+    }
+}
+
+/// Returns a service's labels of HTTPS, with their keys in lower case.
+///
+/// Those of the containers count too, since Compose's `labels` go there. Those of the service take precedence.
+fn labels_of_https(spec: &ServiceSpec) -> BTreeMap<String, &str> {
+    let mut labels = BTreeMap::new();
+    for (key, value) in spec.labels.iter().chain(&spec.run().container_labels) {
+        let key = key.to_lowercase();
+        if key == LABEL || key.starts_with("netd.https.") {
+            labels.entry(key).or_insert(value.as_str());
+        }
+    }
+    labels
+}
+
+/// Reads the value of [`LABEL`]. A route without a port must get a redirect from another label.
+fn parse_route_list(text: &str) -> Result<RouteSpecs, ApiError> {
+    let mut routes = RouteSpecs::new();
+    let entries = unquoted(text).split([',', '\n']);
+    for entry in entries.filter(|entry| !entry.trim().is_empty()) {
+        let (key, port) = parse_route(entry)?;
+        let mut route = HttpsRouteSpec::default();
+        route.port = port;
+        if routes
+            .insert(key.clone(), route)
+            .is_some_and(|other| other.port != port)
+        {
+            let message = format!("{key} has two ports");
+            return Err(ApiError::new(Code::Invalid, message, "name it once"));
+        }
+    }
+    Ok(routes)
+}
+
+/// The routes that the labels define, and the labels that had no effect on any of them.
+struct Labelled {
+    routes: RouteSpecs,
+    unused_labels: Vec<String>,
+}
+
+fn read_labels(spec: &ServiceSpec) -> Result<Labelled, ApiError> {
+    let mut labels = labels_of_https(spec);
+    let mut routes = parse_route_list(labels.remove(LABEL).unwrap_or_default()).map_err(in_label(LABEL))?;
+
+    let mut used_labels = Vec::new();
+    for option in OPTION_LABELS {
+        // The keys are sorted, so the label for all routes comes first, and those for single routes override it.
+        for (label, value) in &labels {
+            let Some(target) = option.route_of(label) else { continue };
+            if apply_label(option, target, value, &mut routes).map_err(in_label(label))? {
+                used_labels.push(label);
+            }
+        }
+    }
+
+    for (key, route) in &routes {
+        check_route(key, route).map_err(in_label(LABEL))?;
+    }
+    let unused_labels = labels.keys().filter(|label| !used_labels.contains(label));
+    Ok(Labelled {
+        routes,
+        unused_labels: unused_labels.cloned().collect(),
+    })
+}
+
+/// Sets an option in the route `target`, or in all that it suits if `target` is empty. Returns whether there was one.
+fn apply_label(option: &OptionLabel, target: &str, value: &str, routes: &mut RouteSpecs) -> Result<bool, ApiError> {
+    let target = match target {
+        "" => None,
+        text => Some(RouteKey::parse(text)?),
+    };
+    if let Some(target) = &target
+        && option.key == REDIRECT_LABEL
+    {
+        routes.entry(target.clone()).or_default();
+    }
+
+    let mut is_used = false;
+    for (key, route) in routes {
+        let applies = match &target {
+            None => (option.suits)(key, route),
+            Some(target) if target.path.is_empty() && LABELS_OF_NAMES.contains(&option.key) => target.name == key.name,
+            Some(target) => target == key,
+        };
+        if applies {
+            (option.set)(route, value)?;
+            is_used = true;
+        }
+    }
+    Ok(is_used)
+}
+
+/// Returns the routes that a service's labels define.
+pub fn routes_from_labels(spec: &ServiceSpec) -> Result<RouteSpecs, ApiError> {
+    Ok(read_labels(spec)?.routes)
+}
+
+/// Like [`routes_from_labels`], but also refuses a label that applies to none of the routes.
+///
+/// If a misspelt label were ignored, a site would lack its password, or a public CA would learn a private name.
+pub fn check_labels(spec: &ServiceSpec) -> Result<RouteSpecs, ApiError> {
+    let Labelled { routes, unused_labels } = read_labels(spec)?;
+    let Some(label) = unused_labels.first() else {
+        return Ok(routes);
+    };
+
+    let message = format!(
+        "the label {:.300} applies to no name in the label {LABEL}",
+        label.escape_debug().to_string()
+    );
+    let hint = match OPTION_LABELS.iter().find(|option| option.route_of(label).is_some()) {
+        Some(option) => format!("remove it, or write {}.ROUTE with a route of {LABEL}", option.key),
+        None => {
+            let known = Vec::from_iter(OPTION_LABELS.iter().map(|option| option.key));
+            format!("remove it, or write one of {}", known.join(", "))
+        }
+    };
+    Err(ApiError::new(Code::Invalid, message, hint))
+}
+
+/// Updates the stored routes from the labels, for a service whose specification was `previous`.
+///
+/// Routes that came from no label are kept, so a deployment does not remove those that netctl has added.
+pub fn follow_labels(spec: &mut ServiceSpec, previous: &ServiceSpec) -> Result<(), ApiError> {
+    let routes = match check_labels(spec) {
+        Err(_) if has_dormant_labels(spec, previous) => return Ok(()),
+        routes => routes?,
+    };
+
+    let labelled_before = routes_from_labels(previous).unwrap_or_default();
+    for key in labelled_before.keys() {
+        remove_route(spec, key);
+    }
+
+    let stored_before = routes_of(previous);
+    for (key, route) in routes {
+        // A label that takes over a route of netctl replaces all its options. It must not drop a password unnoticed.
+        let had_password = stored_before.get(&key).is_some_and(|stored| stored.password.is_some());
+        if had_password && route.password.is_none() && !labelled_before.contains_key(&key) {
+            return Err(ApiError::new(
+                Code::Conflict,
+                format!("https://{key} has a password, which the label {LABEL} would remove"),
+                format!("add the label netd.https.password.{key}, or first unpublish the route"),
+            ));
+        }
+        set_route(spec, &key, route);
+    }
+    Ok(())
+}
+
+/// Whether the service's HTTPS labels are unchanged, and have never taken effect.
+///
+/// Release 0.3 stored any label without checking it, and such a service must remain updatable.
+pub fn has_dormant_labels(spec: &ServiceSpec, previous: &ServiceSpec) -> bool {
+    let stored = routes_of(previous);
+    let are_in_effect = check_labels(previous).is_ok_and(|routes| routes.keys().all(|key| stored.contains_key(key)));
+    !are_in_effect && labels_of_https(spec) == labels_of_https(previous)
+}

@@ -1,0 +1,102 @@
+//! The handler that forwards a request to a service's tasks, and the headers that it gives them.
+
+use model::{
+    ServiceSpec,
+    https::RouteKey,
+    spec::{HttpsRouteSpec, UpstreamProtocol},
+};
+use serde_json::{Value, json};
+
+use crate::upstream::Upstream;
+
+/// The address of the client, as a trusted front proxy has told it, or else the peer of the connection.
+const CLIENT_IP: &str = "{http.vars.client_ip}";
+const HOST: &str = "{http.request.hostport}";
+
+const START_ALLOWANCE_MS: u64 = 30_000;
+/// Cloudflare and most clients give up soon after this.
+const MAX_WAIT_MS: u64 = 90_000;
+
+/// Headers by which a client could claim another origin, and that the proxy does not set itself. Some servers read `_`
+/// as `-`, so those spellings go too. Caddy takes a final `*` for any text.
+const FORGEABLE_HEADERS: &[&str] = &[
+    "X-Forwarded-Port",
+    "X-Forwarded-Protocol",
+    "X-Forwarded-Scheme",
+    "X-Forwarded-Ssl",
+    "X_Forwarded*",
+    "X-Forwarded_*",
+    "X_Real_Ip",
+    "X_Real-Ip",
+    "X-Real_Ip",
+];
+
+pub(super) fn handler(key: &RouteKey, spec: &HttpsRouteSpec, service: &ServiceSpec, upstream: &Upstream) -> Value {
+    json!({
+        "handler": "reverse_proxy",
+        "upstreams": Value::from_iter(upstream.addresses.iter().map(|address| json!({"dial": address}))),
+        "transport": transport(spec, upstream),
+        "headers": {"request": request_headers(key, spec)},
+        "load_balancing": {
+            "try_duration": format!("{}ms", wait_for_task_ms(service)),
+            "try_interval": "250ms",
+            // A request that has reached a task may be what killed it, so it gets one more try.
+            "retry_match": [{"method": ["GET", "HEAD"], "vars": {"{http.reverse_proxy.retries}": ["0"]}}],
+        },
+        // Otherwise each new route would close all WebSockets.
+        "stream_close_delay": "8760h",
+    })
+}
+
+/// How long a request waits for a ready task: long enough for the only task of a service to stop and start.
+fn wait_for_task_ms(service: &ServiceSpec) -> u64 {
+    service
+        .stop_grace_ms
+        .saturating_add(START_ALLOWANCE_MS)
+        .min(MAX_WAIT_MS)
+}
+
+fn transport(spec: &HttpsRouteSpec, upstream: &Upstream) -> Value {
+    let keep_alive = json!({"enabled": upstream.keep_alive, "idle_timeout": "1s", "max_idle_conns_per_host": 256});
+    let mut transport = json!({"protocol": "http", "dial_timeout": "500ms", "keep_alive": keep_alive});
+    match spec.upstream {
+        Some(UpstreamProtocol::H2c) => transport["versions"] = json!(["h2c"]),
+        // Such applications bring a self-signed certificate. netd's data path decides which tasks the proxy reaches.
+        Some(UpstreamProtocol::Tls) => {
+            transport["tls"] = json!({"insecure_skip_verify": true, "server_name": "{http.request.host}"});
+        }
+        _ => {}
+    }
+    transport
+}
+
+/// Replaces all that a request says about its origin with what the proxy has found out.
+fn request_headers(key: &RouteKey, spec: &HttpsRouteSpec) -> Value {
+    let mut set = json!({
+        "X-Forwarded-For": [CLIENT_IP],
+        "X-Forwarded-Host": [HOST],
+        "X-Forwarded-Proto": ["https"],
+        "X-Real-Ip": [CLIENT_IP],
+        "Forwarded": [format!("for={CLIENT_IP};host=\"{HOST}\";proto=https")],
+    });
+    let mut delete = FORGEABLE_HEADERS.to_vec();
+
+    if spec.strip_prefix {
+        set["X-Forwarded-Prefix"] = json!([key.path]);
+    } else {
+        delete.push("X-Forwarded-Prefix");
+    }
+    if spec.password.is_some() {
+        // The application learns the user, but never the password, which it might log.
+        set["X-Forwarded-User"] = json!(["{http.auth.user.id}"]);
+        delete.push("Authorization");
+    }
+    if spec.upstream == Some(UpstreamProtocol::Tls) {
+        // Over TLS, Caddy would send the upstream's address instead.
+        set["Host"] = json!([HOST]);
+    }
+
+    // An IPv6 address stands in brackets and quotes (RFC 7239 6).
+    let quote_ipv6 = json!({"search_regexp": "^for=([0-9a-f]*:[^;]*);", "replace": "for=\"[$1]\";"});
+    json!({"set": set, "delete": delete, "replace": {"Forwarded": [quote_ipv6]}})
+}

@@ -1,0 +1,214 @@
+//! Reads the users of a route from its secret, and hashes their passwords for the proxy.
+//!
+//! The secret has a line `USER:PASSWORD` for each user. In place of the password it may have a bcrypt hash, as
+//! `htpasswd -B` writes it. No error quotes any part of the secret.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Mutex,
+};
+
+use model::{ApiError, Code};
+use netd_util::IgnorePoison;
+use ring::digest::{SHA256, digest};
+
+use crate::Secrets;
+
+const MAX_USERS: usize = 100;
+const MAX_USER_BYTES: usize = 128;
+/// bcrypt ignores all further bytes.
+const MAX_PASSWORD_BYTES: usize = 72;
+/// The default of `htpasswd -B`, about 2 ms. Each wrong guess of a stranger costs the proxy of all sites that much.
+/// A higher cost would protect little: the hash exists only beside the keys of all certificates.
+const COST: u32 = 5;
+/// The highest cost of a user's own hash, about 0.2 s for each guess.
+const MAX_COST: u32 = 12;
+const MAX_CACHED_HASHES: usize = 10_000;
+/// The starts of the hashes that htpasswd and crypt(3) write, and that Caddy cannot check.
+const OTHER_HASHES: [&str; 6] = ["$apr1$", "{SHA}", "$1$", "$5$", "$6$", "$argon2"];
+
+/// It has no `Debug`, since it holds a password.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct User {
+    pub(crate) name: String,
+    password: Password,
+}
+
+#[derive(Clone, PartialEq, Eq)]
+enum Password {
+    Plain { text: String, salt: [u8; 16] },
+    Hashed(String),
+}
+
+/// Why a secret is no list of users. Each message completes the sentence "the secret NAME ...".
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UsersError {
+    #[error("is not text in UTF-8")]
+    NotText,
+    #[error("has no user")]
+    Empty,
+    #[error("has more than {MAX_USERS} users")]
+    TooMany,
+    #[error("has no USER:PASSWORD in line {0}")]
+    NoPair(usize),
+    #[error("has a user of more than {MAX_USER_BYTES} bytes, or with a control character, in line {0}")]
+    BadUser(usize),
+    #[error("repeats a user in line {0}")]
+    Repeated(usize),
+    #[error("has a password of more than {MAX_PASSWORD_BYTES} bytes in line {0}")]
+    LongPassword(usize),
+    #[error("has a hash in line {0} that is not bcrypt with a cost from 4 to {MAX_COST}")]
+    OtherHash(usize),
+}
+
+/// Reads the users in the secret of this name.
+pub(crate) fn read_users(secrets: &dyn Secrets, secret: &str) -> Result<Vec<User>, ApiError> {
+    let hint = "create a secret with a line USER:PASSWORD for each user, or with the output of htpasswd -nB USER";
+    // The name is not repeated, because a user may have typed the password itself in its place.
+    let bytes = secrets.of_users(secret).ok_or_else(|| {
+        ApiError::new(
+            Code::Invalid,
+            "the password must be the name of an existing secret",
+            hint,
+        )
+    })?;
+    parse_users(bytes, secret).map_err(|why| ApiError::new(Code::Invalid, format!("the secret {secret} {why}"), hint))
+}
+
+/// Checks the content of a secret, and returns the number of its users.
+pub fn count_users(bytes: &[u8]) -> Result<usize, UsersError> {
+    Ok(parse_users(bytes, "")?.len())
+}
+
+fn parse_users(bytes: &[u8], secret: &str) -> Result<Vec<User>, UsersError> {
+    let text = model::text::decode(bytes).map_err(|_| UsersError::NotText)?;
+    let mut users = Vec::new();
+    let mut names = BTreeSet::new();
+
+    for (number, line) in (1..).zip(text.lines()) {
+        let line = line.trim();
+        if line.is_empty() || line.starts_with('#') {
+            continue;
+        }
+
+        let pair = line.split_once(':').map(|(name, text)| (name.trim(), text.trim()));
+        let (name, password) = pair
+            .filter(|(name, password)| !name.is_empty() && !password.is_empty())
+            .ok_or(UsersError::NoPair(number))?;
+        if name.len() > MAX_USER_BYTES || name.chars().any(char::is_control) {
+            return Err(UsersError::BadUser(number));
+        }
+        if !names.insert(name) {
+            return Err(UsersError::Repeated(number));
+        }
+        if users.len() == MAX_USERS {
+            return Err(UsersError::TooMany);
+        }
+
+        users.push(User {
+            name: name.to_owned(),
+            password: parse_password(password, number, derive_salt(secret, name))?,
+        });
+    }
+
+    if users.is_empty() {
+        return Err(UsersError::Empty);
+    }
+    Ok(users)
+}
+
+fn parse_password(text: &str, line: usize, salt: [u8; 16]) -> Result<Password, UsersError> {
+    if ["$2a$", "$2b$", "$2y$"].iter().any(|start| text.starts_with(start)) {
+        let cost = text.parse::<bcrypt::HashParts>().map(|parts| parts.get_cost());
+        return match cost {
+            Ok(4..=MAX_COST) => Ok(Password::Hashed(text.to_owned())),
+            _ => Err(UsersError::OtherHash(line)),
+        };
+    }
+    if OTHER_HASHES.iter().any(|start| text.starts_with(start)) {
+        return Err(UsersError::OtherHash(line));
+    }
+    if text.len() > MAX_PASSWORD_BYTES {
+        return Err(UsersError::LongPassword(line));
+    }
+
+    Ok(Password::Plain {
+        text: text.to_owned(),
+        salt,
+    })
+}
+
+/// The salt is not random, so that every manager writes the same configuration and an election reloads nothing.
+fn derive_salt(secret: &str, user: &str) -> [u8; 16] {
+    let digest = digest(&SHA256, format!("netd password\n{secret}\n{user}").as_bytes());
+    digest.as_ref().first_chunk().copied().unwrap_or_default()
+}
+
+impl User {
+    /// Returns the bcrypt hash of the password, or `None` if the library refuses it.
+    pub(crate) fn hash(&self) -> Option<String> {
+        /// The leader builds the configuration after each change of the log, and hashing is slow by design.
+        static CACHE: Mutex<BTreeMap<([u8; 16], String), String>> = Mutex::new(BTreeMap::new());
+
+        let (text, salt) = match &self.password {
+            Password::Hashed(hash) => return Some(hash.clone()),
+            Password::Plain { text, salt } => (text, *salt),
+        };
+        let key = (salt, text.clone());
+        if let Some(hash) = CACHE.lock().ignore_poison().get(&key) {
+            return Some(hash.clone());
+        }
+
+        let hash = bcrypt::hash_with_salt(text, COST, salt).ok()?.to_string();
+        let mut cache = CACHE.lock().ignore_poison();
+        if cache.len() >= MAX_CACHED_HASHES {
+            cache.clear();
+        }
+        cache.insert(key, hash.clone());
+        Some(hash)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_list_reads_the_same_however_it_was_saved() {
+        let plain = parse_users("ann:s3: {x}\nbö:two".as_bytes(), "staff").unwrap();
+        assert!(bcrypt::verify("s3: {x}", &plain[0].hash().unwrap()).unwrap());
+
+        for text in [
+            "ann:s3: {x}\r\nbö:two\r\n\r\n",
+            "\u{feff}# The staff\n ann : s3: {x} \n\nbö: two\n",
+        ] {
+            assert!(parse_users(text.as_bytes(), "staff").unwrap() == plain, "{text:?}");
+        }
+    }
+
+    #[test]
+    fn a_hash_of_bcrypt_is_passed_on() {
+        let hash = bcrypt::hash_with_salt("pw", 4, [7; 16]).unwrap();
+        let hash = hash.format_for_version(bcrypt::Version::TwoY);
+        let users = parse_users(format!("ann:{hash}\n").as_bytes(), "staff").unwrap();
+        assert_eq!(users[0].hash(), Some(hash));
+    }
+
+    #[test]
+    fn anything_else_is_refused_with_its_line() {
+        let many = String::from_iter((0..=MAX_USERS).map(|number| format!("u{number}:pw\n")));
+        for (text, expected) in [
+            ("\n# nobody\n", UsersError::Empty),
+            ("only-a-password", UsersError::NoPair(1)),
+            ("ann:pw\nbob:", UsersError::NoPair(2)),
+            ("ann:a\nann:b", UsersError::Repeated(2)),
+            ("a\u{1b}n:pw", UsersError::BadUser(1)),
+            ("ann:$apr1$salt$hash", UsersError::OtherHash(1)),
+            ("ann:$2y$05$short", UsersError::OtherHash(1)),
+            (&format!("ann:{}", "p".repeat(73)), UsersError::LongPassword(1)),
+            (&many, UsersError::TooMany),
+        ] {
+            assert_eq!(count_users(text.as_bytes()), Err(expected), "{text:.40}");
+        }
+    }
+}
