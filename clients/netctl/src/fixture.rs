@@ -212,6 +212,7 @@ pub(crate) fn service() -> ServiceView {
         failed: 0,
         failing: None,
         failing_reason: None,
+        site_orders: None,
     }
 }
 

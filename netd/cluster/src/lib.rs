@@ -50,6 +50,7 @@ pub mod rows;
 pub mod seal;
 pub mod settings;
 mod sightings;
+pub mod site_order;
 pub mod state;
 pub mod testing;
 pub mod upgrade;

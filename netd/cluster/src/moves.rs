@@ -17,9 +17,19 @@ use model::{
     spec::{Mode, Order, Unplaced},
 };
 
-use crate::{behaviour, rows::Facts};
+use crate::{behaviour, rows::Facts, site_order};
+
+/// Like [`order`], for a service as the log has it: the setting `site-update-order` may change its default.
+pub fn order_in(intent: &Intent, name: &Name, service: &Service) -> Order {
+    match order(service) {
+        Order::StartFirst => Order::StartFirst,
+        Order::StopFirst => order(&site_order::in_effect(intent, name, service)),
+    }
+}
 
 /// Returns whether a moving slot of `service` first starts its new task, or first stops its old one.
+///
+/// `service` must come from [`site_order::in_effect`].
 pub fn order(service: &Service) -> Order {
     // The new node may lack the devices of the old task, and so be unable to run it.
     if is_changing_host_access(service) {
@@ -95,7 +105,7 @@ impl<'a> Moves<'a> {
             return false;
         }
 
-        let stops_first = self.stops_first(service);
+        let stops_first = self.stops_first(name, service);
         if is_placed(self.intent, name, slot) {
             return stops_first;
         }
@@ -103,8 +113,8 @@ impl<'a> Moves<'a> {
         service.spec.policies().unplaced == Unplaced::Stop && (stops_first || drained)
     }
 
-    fn stops_first(&self, service: &Service) -> bool {
-        if order(service) == Order::StopFirst {
+    fn stops_first(&self, name: &Name, service: &Service) -> bool {
+        if order_in(self.intent, name, service) == Order::StopFirst {
             return true;
         }
 
@@ -120,7 +130,7 @@ impl<'a> Moves<'a> {
         let facts = self.facts;
         let service = intent.services.get(name)?;
         let spec = &service.spec;
-        if spec.mode == Mode::Global || order(service) == Order::StartFirst {
+        if spec.mode == Mode::Global || order_in(intent, name, service) == Order::StartFirst {
             return None;
         }
 

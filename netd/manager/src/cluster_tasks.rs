@@ -127,7 +127,7 @@ impl ClusterTasks {
         let stops_first = intent
             .services
             .get(name)
-            .is_some_and(|service| cluster::moves::order(service) == Order::StopFirst);
+            .is_some_and(|service| cluster::moves::order_in(&intent, name, service) == Order::StopFirst);
         let was_leaving = before.slots(name, from).is_none_or(|slots| !slots.contains(slot));
         if was_leaving && stops_first && !lost {
             // A stop-first move waits for the old task's end, so the node has reported that already.

@@ -122,6 +122,7 @@ impl RolloutDriver {
         let Some(service) = intent.services.get(name) else {
             return;
         };
+        let service = &*cluster::site_order::in_effect(intent, name, service);
         let served = self.served.entry(name.clone()).or_default();
         let slots = observe_slots(manager, intent, facts, name, service, served);
         self.rollouts.differs_by_slot = cluster::rollout::differs_by_slot(intent, &service.spec);

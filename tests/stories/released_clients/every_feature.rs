@@ -132,6 +132,7 @@ fn add_services(host: &Host) -> anyhow::Result<()> {
         host,
         "/v1/services/stays",
         json!({"networks": ["app"], "volumes": "stay", "stay_all": true, "gateway": true,
+               "update_stops_first": true, "rollback_stops_first": true,
                "https_routes": {"shop.test/api": {"port": 80, "strip_prefix": true, "upstream": "h2c"}}}),
     )?;
     lab::eventually("the proxy", LIMIT, || service(host, "netd-proxy").map(|_| true))?;

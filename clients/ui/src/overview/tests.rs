@@ -35,6 +35,7 @@ fn web(backends: Vec<BackendView>) -> ServiceView {
         failed: 0,
         failing: None,
         failing_reason: None,
+        site_orders: None,
         meta: Default::default(),
     }
 }

@@ -32,7 +32,7 @@ pub use policy::*;
 pub use recovery::*;
 pub use released_model::api::*;
 pub use runner::{EngineSettings, KeptVolumes, Leases, RunnerRequest, VolumeAction, VolumeFacts, archive_frame};
-pub use service_view::{BackendView, ServiceView, TaskView};
+pub use service_view::{BackendView, ServiceView, SiteOrders, TaskView};
 pub use status::{Status, StatusSummary};
 pub use task_logs::Logs;
 pub use task_status::{TaskHistory, TaskStatus};

@@ -10,6 +10,7 @@ use std::{
 use netd_util::text::{and_more_in_parens, list_at_most};
 use released_model::{
     EndpointId, EndpointState, Meta, Name, NodeId, Proto, Vni, api::TaskState, intent::Service, row::describe_silence,
+    spec::Order,
 };
 use serde::{Deserialize, Serialize};
 
@@ -57,6 +58,24 @@ pub struct ServiceView {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.5")))]
     pub failing_reason: Option<FailingReason>,
+    /// What the cluster's setting `site-update-order=start-first` means for this service. Null without that setting,
+    /// and for a service without an HTTPS route: the orders of its specification then apply.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.5")))]
+    pub site_orders: Option<SiteOrders>,
+}
+
+/// The orders in which the tasks of a service with an HTTPS route are replaced.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct SiteOrders {
+    /// The order of updates and restarts.
+    pub update: Order,
+    /// The order of rollbacks.
+    pub rollback: Order,
+    /// Why one of them is `stop-first`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stops_first_because: Option<String>,
 }
 
 impl ServiceView {

@@ -247,6 +247,13 @@ json! {
         /// labels `netd.https.*` add to them.
         #[since(0, 5)]
         pub https_routes: BTreeMap<String, spec::HttpsRouteSpec>,
+        /// Whether `stop-first` in `update.order` is the user's choice, and not just the default. The cluster's setting
+        /// `site-update-order` then applies neither to updates nor to rollbacks.
+        #[since(0, 5)]
+        pub update_stops_first: bool,
+        /// The same for `rollback.order`, and for rollbacks alone.
+        #[since(0, 5)]
+        pub rollback_stops_first: bool,
     }
 }
 

@@ -20,6 +20,7 @@ pub(crate) mod https;
 pub(crate) mod images;
 pub(crate) mod internal;
 pub(crate) mod leader_problems;
+mod named_orders;
 pub(crate) mod networks;
 pub(crate) mod node_access;
 pub(crate) mod nodes;

@@ -29,7 +29,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use tokio::{sync::Mutex, time::timeout};
 
-use super::services::unknown_service;
+use super::{named_orders, services::unknown_service};
 use crate::{
     ApiState,
     compat::older_client,
@@ -86,7 +86,9 @@ pub(crate) async fn patch(
             let stored = read_service(&member, &name).await?;
             let mut spec = to_client_json(&stored.spec);
             merge_patch(&mut spec, &patch);
-            prepare_replacement(&daemon, &name, &stored, decode(spec.to_string().as_bytes())?, query).await
+            let mut spec = decode(spec.to_string().as_bytes())?;
+            named_orders::record(&member.intent(), &patch, &mut spec);
+            prepare_replacement(&daemon, &name, &stored, spec, query).await
         };
         match commit(&member, &condition, prepare).await {
             Err(Fail(e)) if e.reason == "changed" && tries_left > 1 => tries_left -= 1,
@@ -130,6 +132,7 @@ pub(crate) async fn replace(
             }
         }
 
+        named_orders::record(&member.intent(), &json["spec"], &mut spec);
         prepare_replacement(&daemon, &name, &stored, spec, query).await
     };
     Ok(describe_outcome(&name, &commit(&member, &condition, prepare).await?))

@@ -33,6 +33,7 @@ use netd_manager::Changed;
 use netd_peer::Caller;
 
 use super::https;
+use super::named_orders;
 use crate::{
     ApiState,
     feed::{self, Resource, Sources},
@@ -42,7 +43,7 @@ use crate::{
     },
     http::{
         answer::{Answer, Fail, parse_segment},
-        body::Body,
+        body::{Body, BodyWithJson},
         page::{ListQuery, Page},
         parameters::Query,
     },
@@ -158,6 +159,7 @@ pub(crate) fn service_view(
     Some(ServiceView {
         meta: intent.meta(&ObjectKey::Service(name.clone())),
         name: name.clone(),
+        site_orders: cluster::site_order::orders(intent, name, &service),
         // Only a job shows this count. For any other service, `failing` explains the failures.
         failed: if service.spec.job.is_some() { failed } else { 0 },
         service,
@@ -242,7 +244,7 @@ pub(crate) async fn create(
     IfNoneMatch(condition): IfNoneMatch,
     path: Path<String>,
     Query(query): Query<task_check::CheckQuery>,
-    Body(mut spec): Body<ServiceSpec>,
+    BodyWithJson(mut spec, json): BodyWithJson<ServiceSpec>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
     let name: Name = parse_segment(path)?;
     let member = daemon.cluster()?;
@@ -257,6 +259,7 @@ pub(crate) async fn create(
             .get(&name)
             .map(|stored| stored.spec.clone());
 
+        named_orders::record_at_creation(&member.intent(), &json, &mut spec, stored.as_ref());
         stay_all::complete_policy(&mut spec, None);
         crate::compat::gateway_mark::check(&member.intent(), &name, &spec)?;
         policy::admission::admit_service(&member.intent(), &name, &mut spec)?;

@@ -120,6 +120,32 @@ pub(super) const TABLE: &[Setting] = &[
         check: |_, _| Ok(()),
     },
     Setting {
+        key: "site-update-order",
+        range: "start-first or stop-first",
+        default: "stop-first",
+        example: "start-first",
+        help: "order of updates for services with an HTTPS route and without data, unless they name one",
+        set: |fields, value| {
+            fields.sites_start_first = match value.to_ascii_lowercase().as_str() {
+                "start-first" => true,
+                "stop-first" => false,
+                _ => return None,
+            };
+            Some(())
+        },
+        show: |fields| {
+            Some(
+                if fields.sites_start_first {
+                    "start-first"
+                } else {
+                    "stop-first"
+                }
+                .to_owned(),
+            )
+        },
+        check: |_, _| Ok(()),
+    },
+    Setting {
         key: worker_access::KEY,
         range: "read, operate or administer",
         default: "operate",

@@ -19,6 +19,7 @@ mod label_warnings;
 mod labels;
 mod merge;
 mod mounts;
+mod named_orders;
 mod networks;
 mod operations;
 mod options;

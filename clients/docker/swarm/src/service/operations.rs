@@ -18,7 +18,9 @@ use super::{
     credentials::{self, credentials_of},
     deployment::Deployment,
     doubts::{self, Doubts},
-    field_labels, networks, port_addresses, render, request,
+    field_labels,
+    named_orders::SentOrders,
+    networks, port_addresses, render, request,
     wire::Spec,
 };
 use crate::{
@@ -62,7 +64,15 @@ pub async fn create(netd: &Client, body: &Value, options: &Options) -> Result<Ou
     if swarm.name.is_empty() {
         swarm.name = format!("service_{:.8}", random_id()?);
     }
-    write_service(netd, &check::parse_name(&swarm.name)?, swarm, None, options).await
+    write_service(
+        netd,
+        &check::parse_name(&swarm.name)?,
+        swarm,
+        &SentOrders::of(body),
+        None,
+        options,
+    )
+    .await
 }
 
 /// Updates a service for a client of Docker's API. Unlike [`apply`], it keeps the addresses of a stack's ports.
@@ -80,7 +90,7 @@ pub async fn update(netd: &Client, name: &str, body: &Value, options: &Options) 
     } else {
         port_addresses::keep_in_stack(&mut swarm, &stored.service.spec)
     };
-    let mut outcome = write_service(netd, &stored.name, swarm, Some(&stored), options).await?;
+    let mut outcome = write_service(netd, &stored.name, swarm, &SentOrders::of(body), Some(&stored), options).await?;
     outcome.warnings.extend(kept_label_warning);
     Ok(outcome)
 }
@@ -89,7 +99,10 @@ pub async fn update(netd: &Client, name: &str, body: &Value, options: &Options) 
 pub async fn apply(netd: &Client, body: &Value, options: &Options) -> Result<Outcome> {
     let name = json::field(body, "Name").as_str().unwrap_or_default();
     match fetch_service(netd, name, options.version).await {
-        Ok(stored) => write_service(netd, &stored.name, request::parse_body(body)?, Some(&stored), options).await,
+        Ok(stored) => {
+            let swarm = request::parse_body(body)?;
+            write_service(netd, &stored.name, swarm, &SentOrders::of(body), Some(&stored), options).await
+        }
         Err(e) if e.status == 404 => create(netd, body, options).await,
         Err(e) => Err(e),
     }
@@ -103,7 +116,7 @@ pub async fn dry_run(netd: &Client, body: &Value) -> Result<(Name, ServiceSpec)>
         Err(e) if e.status == 404 => None,
         stored => Some(stored?),
     };
-    let (spec, doubts) = build_spec(netd, &name, &swarm, stored.as_ref()).await?;
+    let (spec, doubts) = build_spec(netd, &name, &swarm, &SentOrders::of(body), stored.as_ref()).await?;
     refuse_serious_doubts(&doubts)?;
     Ok((name, spec))
 }
@@ -153,12 +166,13 @@ async fn write_service(
     netd: &Client,
     name: &Name,
     mut swarm: Spec,
+    orders: &SentOrders,
     stored: Option<&ServiceInfo>,
     options: &Options,
 ) -> Result<Outcome> {
     let networks = network::list(netd).await?;
     request::resolve_networks(&mut swarm, &networks)?;
-    let (mut spec, doubts) = build_spec(netd, name, &swarm, stored).await?;
+    let (mut spec, doubts) = build_spec(netd, name, &swarm, orders, stored).await?;
     if !options.lenient {
         refuse_serious_doubts(&doubts)?;
     }
@@ -249,6 +263,7 @@ async fn build_spec(
     netd: &Client,
     name: &Name,
     swarm: &Spec,
+    orders: &SentOrders,
     stored: Option<&ServiceInfo>,
 ) -> Result<(ServiceSpec, Doubts)> {
     let stored = stored.map(|stored| &stored.service);
@@ -260,6 +275,18 @@ async fn build_spec(
 
     let mut spec = request::build_spec(name, swarm, stored, &nodes)?;
     let mut doubts = doubts::find(swarm, &spec, stored, &nodes);
+
+    // An older format cannot store a named order. It has no setting that would override the order either.
+    let mut with_orders = spec.clone();
+    orders.record(
+        name.as_str(),
+        swarm,
+        &mut with_orders,
+        stored.map(|stored| &stored.spec),
+    );
+    if with_orders != spec && cluster_format(netd).await? >= Release(0, 5) {
+        spec = with_orders;
+    }
 
     // A cluster in an older format would refuse the whole update for a newer field, even if the label that sets the
     // field is unchanged. Such fields are left out, with a warning.

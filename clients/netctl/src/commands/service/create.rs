@@ -72,6 +72,7 @@ fn no_command_note(name: &Name) -> String {
 
 pub(super) async fn run(cx: &Context, args: Create) -> CommandResult {
     let mut spec = build_spec(&args)?;
+    super::orders::fit_to_format(cx, &mut spec).await?;
     args.push.apply(cx, &args.name, &mut spec, args.dry_run).await?;
     if !spec.has_tasks() && args.flags.asks_for_tasks() {
         return Err(no_command_error(&args.name, &shell_words::typed_arguments()));

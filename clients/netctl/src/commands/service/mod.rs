@@ -11,6 +11,7 @@ mod guard_notes;
 mod help;
 mod https_routes;
 mod list_flags;
+mod orders;
 mod publish;
 mod push_flags;
 mod rebalance;
@@ -139,7 +140,7 @@ pub(crate) enum Verb {
 struct Inspected {
     #[serde(flatten)]
     view: ServiceView,
-    policies: model::spec::Policies,
+    policies: orders::PoliciesInEffect,
 }
 
 /// An argument of `service scale`, such as `web=5`.
@@ -186,7 +187,7 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> CommandResult {
         Verb::Logs { args, name } => logs::run(cx, &format!("/v1/services/{name}/logs"), &args).await,
         Verb::Inspect { name } => {
             let view: ServiceView = cx.client.get(&format!("/v1/services/{name}")).await?;
-            let policies = view.service.spec.policies();
+            let policies = orders::PoliciesInEffect::of(&view);
             cx.out.print_object(name.as_str(), &Inspected { view, policies })
         }
         Verb::Update(args) => update::update(cx, *args).await,

@@ -85,6 +85,7 @@ pub(super) async fn update(cx: &Context, args: Update) -> CommandResult {
     let path = format!("/v1/services/{}", args.name);
     let view: ServiceView = cx.client.get(&path).await?;
     let (mut spec, notes) = apply_flags(&args, view.service.spec.clone())?;
+    super::orders::fit_to_format(cx, &mut spec).await?;
     args.push.apply(cx, &args.name, &mut spec, args.dry_run).await?;
 
     let protection_notes = super::guard_notes::notes_for_change(&view.service.spec, &spec);

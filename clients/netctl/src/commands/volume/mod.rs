@@ -85,7 +85,7 @@ pub(super) async fn has_register(cx: &Context) -> Result<bool, ApiError> {
 }
 
 /// Whether the cluster has finished its upgrade to `needed`, or to a later release.
-async fn has_format(cx: &Context, needed: Release) -> Result<bool, ApiError> {
+pub(super) async fn has_format(cx: &Context, needed: Release) -> Result<bool, ApiError> {
     match cx.client.get::<UpgradeView>("/v1/cluster/upgrade").await {
         Err(e) if e.code == Code::NotFound => Ok(false),
         view => Ok(Release::read(&view?.format) >= Some(needed)),

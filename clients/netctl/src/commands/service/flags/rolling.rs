@@ -20,7 +20,8 @@ pub(super) struct RollingFlags {
     #[arg(long, value_parser = parse_duration, value_name = "TIME")]
     update_delay: Option<Duration>,
     /// Order of replacement: stop-first drains and stops a task before starting the new one; start-first keeps the
-    /// requested number of tasks ready; default: stop-first.
+    /// requested number of tasks ready; default: stop-first, but the cluster's site-update-order for a service with an
+    /// HTTPS route and without data.
     #[arg(long, value_name = "ORDER")]
     update_order: Option<OrderArg>,
     /// How long to watch new tasks for failure once they are ready; default: 5s, but 1s between batches after the
@@ -53,10 +54,11 @@ pub(super) struct RollingFlags {
     rollback_failure_action: Option<RollbackActionArg>,
 }
 
-#[derive(Debug, Clone, Copy, ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum OrderArg {
     StopFirst,
     StartFirst,
+    Default,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -75,7 +77,7 @@ enum RollbackActionArg {
 impl From<OrderArg> for Order {
     fn from(order: OrderArg) -> Order {
         match order {
-            OrderArg::StopFirst => Order::StopFirst,
+            OrderArg::StopFirst | OrderArg::Default => Order::StopFirst,
             OrderArg::StartFirst => Order::StartFirst,
         }
     }
@@ -159,6 +161,14 @@ impl RollingFlags {
             action: self.rollback_failure_action.map(FailureAction::from),
         }
         .apply(&mut spec.rollback);
+
+        // `order` alone cannot tell a chosen stop-first from the default.
+        if let Some(order) = self.update_order {
+            spec.fields.update_stops_first = order == OrderArg::StopFirst;
+        }
+        if let Some(order) = self.rollback_order {
+            spec.fields.rollback_stops_first = order == OrderArg::StopFirst;
+        }
         Ok(())
     }
 }

@@ -1,0 +1,156 @@
+//! Records whether a client has asked for `stop-first`, which netd's setting `site-update-order` must then respect.
+//!
+//! A stack file without `order` sends an empty `Order`. Swarm stores `stop-first` for that, and `docker service update`
+//! sends back what is stored. So in such an edited copy, only an order that differs from the shown one is a choice.
+
+use model::{ServiceSpec, https::has_routes};
+use serde_json::Value;
+
+use super::{
+    labels::find_label,
+    request::is_edited_copy,
+    spec_annotation,
+    wire::{Spec, UpdateConfig},
+};
+use crate::json;
+
+const STOP_FIRST: &str = "stop-first";
+
+/// The orders of a request, before Swarm's defaults are filled in. An empty one is not named.
+pub(super) struct SentOrders {
+    update: String,
+    rollback: String,
+    is_edited_copy: bool,
+}
+
+impl SentOrders {
+    pub(super) fn of(body: &Value) -> Self {
+        let sent = json::from_value::<Spec>(body).unwrap_or_default();
+        SentOrders {
+            update: order_of(sent.update_config.as_ref()),
+            rollback: order_of(sent.rollback_config.as_ref()),
+            is_edited_copy: is_edited_copy(body),
+        }
+    }
+
+    /// Sets the fields of `spec`, the translation of `swarm`, and the next specification of `stored`.
+    pub(super) fn record(&self, name: &str, swarm: &Spec, spec: &mut ServiceSpec, stored: Option<&ServiceSpec>) {
+        let shown = stored
+            .map(|stored| spec_annotation::restore(name, stored))
+            .unwrap_or_default();
+        let fields = &mut spec.fields;
+        self.record_one(
+            &self.update,
+            shown.update_config.as_ref(),
+            &mut fields.update_stops_first,
+        );
+        self.record_one(
+            &self.rollback,
+            shown.rollback_config.as_ref(),
+            &mut fields.rollback_stops_first,
+        );
+
+        // If a site showed `stop-first` for an order that it has not named, a later
+        // `docker service update --update-order stop-first` would look like no change.
+        if has_routes(spec) || find_label(spec, &["netd.https"]).is_some() {
+            let mut to_show = swarm.clone();
+            clear_if_unnamed(&mut to_show.update_config, &self.update);
+            clear_if_unnamed(&mut to_show.rollback_config, &self.rollback);
+            spec_annotation::store(name, spec, &to_show);
+        }
+    }
+
+    fn record_one(&self, sent: &str, shown: Option<&UpdateConfig>, stops_first: &mut bool) {
+        if sent != order_of(shown) {
+            *stops_first = sent == STOP_FIRST;
+        } else if !self.is_edited_copy {
+            // An unchanged file does not take back what netctl has set.
+            *stops_first |= sent == STOP_FIRST;
+        }
+    }
+}
+
+fn order_of(config: Option<&UpdateConfig>) -> String {
+    config
+        .map(|config| config.order.to_ascii_lowercase())
+        .unwrap_or_default()
+}
+
+fn clear_if_unnamed(config: &mut Option<UpdateConfig>, sent: &str) {
+    if let Some(config) = config
+        && sent.is_empty()
+    {
+        config.order.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use model::intent::Service;
+    use serde_json::json;
+
+    use super::{super::request, *};
+
+    /// Translates a request for a site whose `UpdateConfig` is `config`.
+    fn send(stored: Option<&ServiceSpec>, runtime: &str, config: Value) -> ServiceSpec {
+        let body = json!({
+            "Name": "web",
+            "Labels": {"netd.https": "shop.test"},
+            "TaskTemplate": {"Runtime": runtime, "ContainerSpec": {"Image": "web"}},
+            "UpdateConfig": config,
+        });
+        let service = stored.map(|spec| Service {
+            spec: spec.clone(),
+            ..Service::default()
+        });
+
+        let swarm = request::parse_body(&body).unwrap();
+        let mut spec = request::build_spec(&"web".parse().unwrap(), &swarm, service.as_ref(), &[]).unwrap();
+        SentOrders::of(&body).record("web", &swarm, &mut spec, stored);
+        spec
+    }
+
+    fn deploy(stored: Option<&ServiceSpec>, order: &str) -> ServiceSpec {
+        send(stored, "", json!({"Parallelism": 2, "Order": order}))
+    }
+
+    /// As `docker service update`, with or without `--update-order`.
+    fn edit(stored: &ServiceSpec, order: Option<&str>) -> ServiceSpec {
+        let mut config = json!(spec_annotation::restore("web", stored).update_config);
+        if let Some(order) = order {
+            config["Order"] = order.into();
+        }
+        send(Some(stored), "container", config)
+    }
+
+    #[test]
+    fn a_stack_file_names_an_order_until_the_line_is_removed() {
+        assert!(!send(None, "", Value::Null).fields.update_stops_first);
+        let unnamed = deploy(None, "");
+        assert!(!unnamed.fields.update_stops_first);
+        assert_eq!(deploy(Some(&unnamed), ""), unnamed);
+
+        let named = deploy(Some(&unnamed), STOP_FIRST);
+        assert!(named.fields.update_stops_first && !named.fields.rollback_stops_first);
+        assert_eq!(deploy(Some(&named), STOP_FIRST), named);
+        assert!(!deploy(Some(&named), "").fields.update_stops_first);
+    }
+
+    #[test]
+    fn the_docker_command_names_an_order_only_with_its_flag() {
+        let unnamed = edit(&deploy(None, ""), None);
+        assert!(!unnamed.fields.update_stops_first);
+
+        let named = edit(&unnamed, Some(STOP_FIRST));
+        assert!(named.fields.update_stops_first);
+        assert!(edit(&named, None).fields.update_stops_first);
+        assert!(!edit(&named, Some("start-first")).fields.update_stops_first);
+    }
+
+    #[test]
+    fn an_unchanged_file_keeps_the_order_that_netctl_has_named() {
+        let mut stored = deploy(None, "");
+        stored.fields.update_stops_first = true;
+        assert!(deploy(Some(&stored), "").fields.update_stops_first);
+    }
+}

@@ -1,0 +1,43 @@
+//! Notices that a request's JSON asks for `stop-first`, so that the setting `site-update-order` does not override it.
+//!
+//! `stop-first` is also the default. A client that serialises a typed specification, or sends back what it has read,
+//! writes all keys of `update` and `rollback`, so its `order` says nothing; such a client sets `update_stops_first`
+//! itself. An object with only some of the keys has been written on purpose.
+
+use model::{Intent, Release, ServiceSpec, spec::RollingUpdate};
+use serde_json::{Value, json};
+
+/// Sets the fields of `spec` for the orders that `sent`, a specification or a patch, names.
+pub(super) fn record(intent: &Intent, sent: &Value, spec: &mut ServiceSpec) {
+    // An older format cannot store these fields, and has no such setting either.
+    if model::format::of(intent) >= Release(0, 5) {
+        spec.fields.update_stops_first |= names_stop_first(&sent["update"]);
+        spec.fields.rollback_stops_first |= names_stop_first(&sent["rollback"]);
+    }
+}
+
+/// Like [`record`], for a creation. `stored` is the service that an earlier, perhaps identical request has created.
+pub(super) fn record_at_creation(intent: &Intent, sent: &Value, spec: &mut ServiceSpec, stored: Option<&ServiceSpec>) {
+    // A request that was first made before the upgrade to 0.5 must still find its service unchanged.
+    if stored.is_none_or(|stored| stored.fields.update_stops_first || stored.fields.rollback_stops_first) {
+        record(intent, sent, spec);
+    }
+}
+
+fn names_stop_first(rules: &Value) -> bool {
+    let key_count = |object: &Value| object.as_object().map_or(0, |keys| keys.len());
+    rules["order"] == "stop-first" && key_count(rules) < key_count(&json!(RollingUpdate::default()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_serialised_default_names_no_order() {
+        assert!(names_stop_first(&json!({"order": "stop-first", "parallelism": 2})));
+        for unnamed in [json!(RollingUpdate::default()), json!({"parallelism": 2}), Value::Null] {
+            assert!(!names_stop_first(&unnamed), "{unnamed}");
+        }
+    }
+}
