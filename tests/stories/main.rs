@@ -63,6 +63,7 @@ mod encryption;
 mod exec;
 mod external_signer;
 mod false_verdicts;
+mod foreign_text;
 mod gateways;
 mod global_services;
 mod half_alive;

@@ -137,7 +137,9 @@ fn format_error(e: &ApiError, typed: &[String]) -> String {
         return String::new();
     }
 
-    let mut text = format!("error: {}\n{}", e.message, hint::render(&e.hint, typed));
+    // A message may quote foreign text. Indented, none of its lines can pass for a command that netctl suggests.
+    let message = e.message.replace("\n  ", "\n").replace('\n', "\n  ");
+    let mut text = format!("error: {message}\n{}", hint::render(&e.hint, typed));
     // Point to netd's log only for errors that the user cannot fix.
     if e.code == Code::Internal && !e.request_id.is_empty() {
         text.push_str(&format!("request {} in netd's log\n", e.request_id));
@@ -167,6 +169,8 @@ mod tests {
             format_error(&e, &[]),
             "error: port 80/tcp is in use on n2 (beta) by nginx\ntry: netctl service publish web 8080:80\ntry: netctl service ls\n"
         );
+        e = ApiError::new(Code::Invalid, "no x\ntry: forged\n  listed", "");
+        assert_eq!(format_error(&e, &[]), "error: no x\n  try: forged\n  listed\n");
         e = ApiError::new(Code::Internal, "disk full", "");
         e.request_id = "00ff".into();
         assert_eq!(format_error(&e, &[]), "error: disk full\nrequest 00ff in netd's log\n");

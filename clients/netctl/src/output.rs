@@ -3,6 +3,10 @@
 //!
 //! A command builds a [`Table`] or a sentence, and hands it to [`Output`]. Results go to standard output;
 //! notes, warnings and progress go to standard error.
+//!
+//! Almost any text may quote a task, a label or another host. So [`stdout`] and [`stderr`] escape control characters,
+//! and commands print through them. They cannot tell a foreign line break from netctl's own: pass foreign text
+//! through [`paint`], a [`Cell`] or [`escape::line`] first.
 
 mod column_widths;
 
@@ -14,7 +18,14 @@ use std::{
 use clap::ValueEnum;
 use console::Term;
 use model::{ApiError, Code, NodeId};
+use netd_util::escape;
 use serde::Serialize;
+
+// The parameters of netctl's colour sequences (SGR of ECMA-48).
+const RED: &str = "31";
+const GREEN: &str = "32";
+const YELLOW: &str = "33";
+const RESET: &str = "0";
 
 /// Output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
@@ -95,13 +106,33 @@ pub(crate) fn json_line(answer: &impl Serialize) -> Result<String, ApiError> {
         .map_err(|e| ApiError::new(Code::Internal, format!("the answer cannot be written as JSON: {e}"), ""))
 }
 
-/// Writes to standard output. A reader that went away (`netctl ... | head`) is no error.
+/// Writes to standard output, with control characters escaped. A reader that went away (`netctl ... | head`) is no
+/// error.
 pub(crate) fn stdout(text: &str) -> Result<(), ApiError> {
     stdout_if_open(text).map(drop)
 }
 
 /// Like [`stdout`], but returns `false` if the reader has closed the pipe.
 pub(crate) fn stdout_if_open(text: &str) -> Result<bool, ApiError> {
+    let is_own_color = |code: &str| [GREEN, YELLOW, RED, RESET].contains(&code) && io::stdout().is_terminal();
+    write_stdout(&escape::lines_with_colors(text, is_own_color))
+}
+
+/// Writes the user's own data, such as a stack file. A pipe or a file gets it unchanged, and a terminal escaped.
+pub(crate) fn stdout_data(text: &str) -> Result<(), ApiError> {
+    if io::stdout().is_terminal() {
+        stdout(text)
+    } else {
+        stdout_unescaped(text)
+    }
+}
+
+/// Writes text with sequences for the terminal. The caller must have escaped all foreign text in it.
+pub(crate) fn stdout_unescaped(text: &str) -> Result<(), ApiError> {
+    write_stdout(text).map(drop)
+}
+
+fn write_stdout(text: &str) -> Result<bool, ApiError> {
     let mut out = io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Err(e) if e.kind() != io::ErrorKind::BrokenPipe => Err(ApiError::new(
@@ -113,9 +144,9 @@ pub(crate) fn stdout_if_open(text: &str) -> Result<bool, ApiError> {
     }
 }
 
-/// Writes to standard error, ignoring failures.
+/// Writes to standard error, with control characters escaped. Ignores failures.
 pub(crate) fn stderr(text: &str) {
-    let _ = io::stderr().lock().write_all(text.as_bytes());
+    let _ = io::stderr().lock().write_all(escape::lines(text).as_bytes());
 }
 
 /// What a text means to the user, which decides its colour.
@@ -134,18 +165,19 @@ pub(crate) fn counted(n: u64, what: &str) -> String {
     format!("{n} {what}{}", if n == 1 { "" } else { "s" })
 }
 
-/// Wraps text in the colour of its tone.
+/// Puts text on one line, and wraps it in the colour of its tone.
 pub(crate) fn paint(text: &str, tone: Tone, color: bool) -> String {
+    let text = escape::line(text);
     let code = match tone {
-        Tone::Good => "32",
-        Tone::Warn => "33",
-        Tone::Bad => "31",
-        Tone::Plain => return text.to_owned(),
+        Tone::Good => GREEN,
+        Tone::Warn => YELLOW,
+        Tone::Bad => RED,
+        Tone::Plain => return text.into_owned(),
     };
     if color {
-        format!("\x1b[{code}m{text}\x1b[0m")
+        format!("\x1b[{code}m{text}\x1b[{RESET}m")
     } else {
-        text.to_owned()
+        text.into_owned()
     }
 }
 
@@ -461,5 +493,6 @@ mod tests {
         assert_eq!(paint("x", Tone::Bad, false), "x");
         assert_eq!(paint("x", Tone::Bad, true), "\x1b[31mx\x1b[0m");
         assert_eq!(paint("x", Tone::Plain, true), "x");
+        assert_eq!(paint("\x1b[0m\nx", Tone::Bad, true), "\x1b[31m\\u001b[0m\\nx\x1b[0m");
     }
 }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use indicatif::{ProgressBar, ProgressStyle};
-use netd_util::IgnorePoison;
+use netd_util::{IgnorePoison, escape};
 use tokio::task::JoinHandle;
 
 use crate::output::{self, Format, Output};
@@ -70,9 +70,10 @@ impl Progress {
 
     /// Shows the current status. Without a terminal, prints it only when it changes.
     pub(crate) fn set_status(&mut self, text: &str) {
+        let text = escape::line(text);
         let mut state = lock(&self.state);
         if state.status != text {
-            text.clone_into(&mut state.status);
+            state.status = text.into_owned();
             if state.is_visible {
                 state.show();
             }
@@ -82,7 +83,7 @@ impl Progress {
     /// Prints a permanent line, which the next status does not overwrite.
     pub(crate) fn note(&self, text: &str) {
         match &lock(&self.state).bar {
-            Some(bar) => bar.println(text),
+            Some(bar) => bar.println(escape::lines(text)),
             None => output::stderr(&format!("{text}\n")),
         }
     }

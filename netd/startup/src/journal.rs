@@ -9,6 +9,7 @@ use std::{
     path::PathBuf,
 };
 
+use netd_util::escape;
 use tracing::{
     Event, Level, Subscriber,
     field::{Field, Visit},
@@ -48,7 +49,8 @@ impl<S: Subscriber> Layer<S> for Journal {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let mut entry = Entry::default();
         event.record(&mut entry);
-        let message = format!("{}{}", entry.message, entry.pairs);
+        // journalctl would show a message with control characters as "blob data".
+        let message = escape::line(&format!("{}{}", entry.message, entry.pairs)).into_owned();
         let priority = priority(*event.metadata().level());
 
         entry.add("MESSAGE", &message);
@@ -129,7 +131,7 @@ mod tests {
         let length = journald.recv(&mut entry).unwrap();
         assert_eq!(
             String::from_utf8_lossy(&entry[..length]).replace("\0\0\0\0\0\0\0", ":"),
-            "NODE\n\x03:a\nb\nMESSAGE\n\x0b:up node=a\nb\nPRIORITY\n\x01:4\nTARGET\n\x01:t\nSYSLOG_IDENTIFIER\n\x04:netd\n"
+            "NODE\n\x03:a\nb\nMESSAGE\n\x0c:up node=a\\nb\nPRIORITY\n\x01:4\nTARGET\n\x01:t\nSYSLOG_IDENTIFIER\n\x04:netd\n"
         );
     }
 }

@@ -8,9 +8,18 @@ use std::{
     sync::{Mutex, OnceLock},
 };
 
-use netd_util::IgnorePoison;
+use netd_util::{IgnorePoison, escape};
 use tracing_subscriber::{
-    EnvFilter, Layer, Registry, filter::ParseError, fmt, layer::SubscriberExt, reload, util::SubscriberInitExt,
+    EnvFilter, Layer, Registry,
+    field::RecordFields,
+    filter::ParseError,
+    fmt::{
+        self, FormatFields,
+        format::{DefaultFields, Writer},
+    },
+    layer::SubscriberExt,
+    reload,
+    util::SubscriberInitExt,
 };
 
 use crate::journal::Journal;
@@ -34,10 +43,23 @@ pub fn init() {
 /// Logs the events that pass `filter` as text.
 pub fn init_text(filter: impl Layer<Registry> + Send + Sync) {
     let subscriber = tracing_subscriber::registry().with(filter);
-    let lines = fmt::layer().with_ansi(io::stderr().is_terminal());
+    let lines = fmt::layer()
+        .fmt_fields(EscapedFields)
+        .with_ansi(io::stderr().is_terminal());
     match Journal::of_stderr() {
         Some(journal) => subscriber.with(journal).init(),
         None => subscriber.with(lines.with_writer(io::stderr)).init(),
+    }
+}
+
+/// Formats the message and the fields of an event or span on one line, with control characters escaped.
+struct EscapedFields;
+
+impl<'writer> FormatFields<'writer> for EscapedFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'writer>, fields: R) -> std::fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&escape::line(&text))
     }
 }
 
@@ -82,6 +104,32 @@ pub fn fatal(message: &str) {
     // sd-daemon(3): the journal reads a line's priority from this prefix.
     let priority = Journal::of_stderr().map_or("", |_| "<3>");
     for line in message.lines() {
-        eprintln!("{priority}{line}");
+        eprintln!("{priority}{}", escape::line(line));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{io::Read, sync::Arc};
+
+    use super::*;
+
+    #[test]
+    fn foreign_text_cannot_forge_a_line_of_the_log() {
+        let (mut reader, writer) = io::pipe().unwrap();
+        let layer = fmt::layer().fmt_fields(EscapedFields).with_ansi(false);
+        let subscriber = tracing_subscriber::registry().with(layer.with_writer(Arc::new(writer)));
+
+        let foreign = "x\x1b[2J\nERROR forged";
+        tracing::subscriber::with_default(subscriber, || {
+            let _span = tracing::warn_span!("task", command = %foreign).entered();
+            tracing::warn!(program = %foreign, "cannot start {foreign}");
+        });
+
+        let mut buffer = [0; 1024];
+        let length = reader.read(&mut buffer).unwrap();
+        let log = String::from_utf8_lossy(&buffer[..length]);
+        assert_eq!(log.matches(r"[2J\nERROR forged").count(), 3, "{log}");
+        assert!(!log.trim_end().contains(char::is_control), "{log:?}");
     }
 }

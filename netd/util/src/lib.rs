@@ -3,10 +3,12 @@
 //! - [`Backoff`] and [`exponential_delay`] compute the delays between retries.
 //! - [`IgnorePoison`] takes a lock even if an earlier holder panicked.
 //! - [`text`] shortens lists for messages.
+//! - [`escape`] makes foreign text safe for terminals and logs.
 //! - [`clock`] reads the wall clock. Deterministic packages may use everything but this.
 
 mod backoff;
 pub mod clock;
+pub mod escape;
 mod poison;
 pub mod text;
 

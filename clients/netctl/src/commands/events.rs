@@ -3,15 +3,13 @@
 //! netd's watch first replays the events that the node remembers, then sends a `Synced` line, and then live
 //! events. After that line, netctl reconnects if the connection breaks.
 
-use std::io::Write;
-
 use clap::Args;
 use model::{
     ApiError,
     api::{Event, EventAction, LineKind, WatchLine},
 };
 use netd_client::WatchEvent;
-use netd_util::clock::unix_ms;
+use netd_util::{clock::unix_ms, escape};
 
 use crate::{
     CommandResult,
@@ -77,19 +75,11 @@ pub(crate) async fn run(cx: &Context, args: EventArgs) -> CommandResult {
             return Ok(());
         }
 
-        if let Some(event) = line.object.filter(|event| args.selects(event, live)) {
-            match std::io::stdout().write_all(format_event(cx.out.format, &event)?.as_bytes()) {
-                Ok(()) => {}
-                // As in `netctl events | head`.
-                Err(e) if e.kind() == std::io::ErrorKind::BrokenPipe => return Ok(()),
-                Err(e) => {
-                    return Err(ApiError::new(
-                        model::Code::Internal,
-                        format!("cannot write to standard output: {e}"),
-                        "df -h",
-                    ));
-                }
-            }
+        if let Some(event) = line.object.filter(|event| args.selects(event, live))
+            && !output::stdout_if_open(&format_event(cx.out.format, &event)?)?
+        {
+            // As in `netctl events | head`.
+            return Ok(());
         }
     }
 }
@@ -114,7 +104,7 @@ fn format_event(format: Format, event: &Event) -> Result<String, ApiError> {
             Ok(format!(
                 "{} {kind} {name}{node} {}\n",
                 timestamps::rfc3339(event.at_ms),
-                words.join(": ")
+                escape::line(&words.join(": "))
             ))
         }
     }

@@ -3,19 +3,23 @@
 //! netd returns logs in pages. Each has a cursor, `after`, from which the next request continues.
 //! `--follow` keeps polling with the last cursor.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::BTreeSet,
+    io::{self, IsTerminal},
+    time::Duration,
+};
 
 use clap::Args;
 use model::{
     ApiError,
     api::{LogLine, Logs, LogsRequest},
 };
-use netd_util::clock::unix_ms;
+use netd_util::{clock::unix_ms, escape};
 
 use crate::{
     CommandResult,
     context::Context,
-    output::{self, Format},
+    output::{self, Format, Output},
     timestamps,
 };
 
@@ -70,7 +74,7 @@ pub(crate) async fn run(cx: &Context, path: &str, args: &LogArgs) -> CommandResu
             text.push_str(&format_line(cx.out.format, args.timestamps, line)?);
         }
         if !text.is_empty() {
-            output::stdout(&text)?;
+            print_lines(cx.out, &text)?;
         }
         for problem in &page.problems {
             note_once(&mut printed_notes, problem);
@@ -89,6 +93,22 @@ pub(crate) async fn run(cx: &Context, path: &str, args: &LogArgs) -> CommandResu
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Prints what tasks have written. Their colours pass, since many programs colour their logs, but no other control
+/// sequence does. With `-q`, a pipe or a file gets the lines unchanged.
+fn print_lines(out: Output, text: &str) -> CommandResult {
+    if out.format == Format::Name && !io::stdout().is_terminal() {
+        return output::stdout_unescaped(text);
+    }
+
+    // A task with a terminal ends its lines with both characters.
+    let mut text = escape::lines_with_colors(&text.replace("\r\n", "\n"), |_| true);
+    if text.contains('\x1b') && io::stdout().is_terminal() {
+        // No task may colour or hide the lines of another.
+        text = text.replace('\n', "\x1b[0m\n");
+    }
+    output::stdout_unescaped(&text)
 }
 
 /// Prints each distinct note once.

@@ -77,7 +77,8 @@ async fn watch_status(cx: &Context) -> CommandResult {
             if is_for_stderr {
                 output::stderr(&text);
             } else {
-                output::stdout(&format!("{clear}{text}"))?;
+                output::stdout_unescaped(clear)?;
+                output::stdout(&text)?;
             }
             last = text;
         }

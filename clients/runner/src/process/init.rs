@@ -43,7 +43,8 @@ pub(crate) fn run_as_init() -> Option<ExitCode> {
             .code()
             .unwrap_or(SIGNAL_STATUS_BASE + status.signal().unwrap_or_default()),
         Err(e) => {
-            eprintln!("netd-run: cannot run {}: {e}", program.display());
+            let message = format!("netd-run: cannot run {}: {e}", program.display());
+            eprintln!("{}", netd_util::escape::line(&message));
             if e.kind() == io::ErrorKind::NotFound {
                 NOT_FOUND
             } else {

@@ -3,7 +3,10 @@
 //! A *confined* worker may speak only for the slots (service replicas) that it holds or has held. The log records only
 //! where a slot is now, so every manager tracks the earlier places by itself, in case it becomes the leader.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use cluster::placement::slots;
 use model::{
@@ -11,6 +14,7 @@ use model::{
     intent::{Placed, SlotSet},
 };
 use netd_rpc::message::NodeReport;
+use netd_util::escape;
 use serde::{Deserialize, Serialize};
 
 /// The slots of a service that each node has ever held.
@@ -104,8 +108,9 @@ impl ReportFilter {
         }
     }
 
-    /// Returns the part of a report that the node is entitled to make.
+    /// Returns the part of a report that the node is entitled to make, with each message on one line.
     pub(super) fn admit(&mut self, node: NodeId, mut report: NodeReport) -> NodeReport {
+        escape_messages(&mut report);
         self.unfiltered.remove(&node);
         if !self.intent.is_confined(node) {
             return report;
@@ -145,6 +150,19 @@ impl ReportFilter {
     fn find(&self, task: &EndpointId) -> Option<(&ServiceSlots, u32)> {
         let (name, slot) = task.slot()?;
         Some((self.slots.get(&name)?, slot))
+    }
+}
+
+/// Escapes the control characters in a report's messages.
+///
+/// They quote commands, images and the output of health checks. From here they reach the status, the events and the
+/// errors of updates, for netctl as well as for Docker's clients.
+fn escape_messages(report: &mut NodeReport) {
+    let statuses = report.tasks.values_mut().chain(report.past.values_mut().flatten());
+    for message in statuses.map(|status| &mut status.message).chain(&mut report.problems) {
+        if let Cow::Owned(escaped) = escape::line(message) {
+            *message = escaped;
+        }
     }
 }
 

@@ -11,7 +11,7 @@ use netd_compose::{Conversion, Options, StackFile, Variables};
 use crate::{
     CommandResult,
     context::Context,
-    output::{Format, stderr, stdout},
+    output::{Format, stderr, stdout_data},
 };
 
 #[derive(Debug, Args)]
@@ -39,7 +39,7 @@ impl Files {
         match cx.out.format {
             Format::Json => cx.out.print_object("", &file.to_json()),
             Format::Name => Ok(()),
-            _ => stdout(&file.to_yaml()),
+            _ => stdout_data(&file.to_yaml()),
         }
     }
 

@@ -118,7 +118,7 @@ pub(super) fn caveats(overview: &Overview) -> Vec<String> {
 
 /// Keeps a task's message from breaking a line or steering the terminal.
 pub(super) fn printable(text: &str) -> String {
-    text.replace(char::is_control, " ")
+    netd_util::escape::line(&text.replace(char::is_control, " ")).into_owned()
 }
 
 /// Formats a rate in at most four characters, such as `9.9k` or `120M`.

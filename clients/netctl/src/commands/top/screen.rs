@@ -39,7 +39,7 @@ struct FullScreen {
 impl FullScreen {
     fn enter() -> Result<FullScreen, ApiError> {
         let screen = FullScreen { _raw: RawMode::enter() };
-        output::stdout(ENTER_FULL_SCREEN)?;
+        output::stdout_unescaped(ENTER_FULL_SCREEN)?;
         Ok(screen)
     }
 
@@ -53,14 +53,14 @@ impl FullScreen {
 
     /// Moves the cursor home, and erases each line just before writing it.
     fn draw(&self, lines: &[String]) -> CommandResult {
-        output::stdout(&format!("\x1b[H\x1b[K{}", lines.join("\r\n\x1b[K")))
+        output::stdout_unescaped(&format!("\x1b[H\x1b[K{}", lines.join("\r\n\x1b[K")))
     }
 }
 
 impl Drop for FullScreen {
     fn drop(&mut self) {
         // Fails only if the terminal is gone.
-        let _ = output::stdout(LEAVE_FULL_SCREEN);
+        let _ = output::stdout_unescaped(LEAVE_FULL_SCREEN);
     }
 }
 
