@@ -75,6 +75,7 @@ mod ipv6_underlay;
 mod ipvs;
 mod join_and_leave;
 mod kernel_names;
+mod last_task;
 mod managers;
 mod map_sizes;
 mod mesh;

@@ -92,25 +92,34 @@ impl Netd {
 
         let client = self.client.clone().with_timeout(DRAIN_TIMEOUT);
         let path = format!("/v1/endpoints/{id}/drain");
-        let retry_until = Instant::now() + DRAIN_RETRY_PERIOD;
+        let mut retry_until = None;
         loop {
             let body = EndpointDrain {
                 timeout_ms: Some(timeout_ms),
             };
-            let answer = client.post::<serde_json::Value>(&path, &body).await;
-            match answer {
-                Ok(answer) => {
-                    tracing::debug!("{id}: drained: {answer}");
-                    return;
-                }
-                Err(e) if e.retryable && Instant::now() < retry_until => {
-                    sleep(DRAIN_RETRY_DELAY).await;
-                }
-                Err(e) => {
-                    tracing::warn!("{id}: stopped without a drain: {e}");
-                    return;
-                }
+            let error = match client.post::<serde_json::Value>(&path, &body).await {
+                Ok(answer) => return tracing::debug!("{id}: drained: {answer}"),
+                Err(e) => e,
+            };
+
+            // The period begins at the first failure, since netd may restart late in a long drain.
+            let retry_until = *retry_until.get_or_insert(Instant::now() + DRAIN_RETRY_PERIOD);
+            if !error.retryable || Instant::now() >= retry_until {
+                return tracing::warn!("{id}: stopped without a drain: {error}");
             }
+            sleep(DRAIN_RETRY_DELAY).await;
+        }
+    }
+
+    /// Offers netd a drained task that goes on running. If its service has no other task, netd sends it connections
+    /// for `time`, and then drains it again.
+    pub(crate) async fn serve_and_drain_again(&self, id: &EndpointId, time: Duration) {
+        let client = self.client.clone().with_timeout(DRAIN_TIMEOUT);
+        let path = format!("/v1/endpoints/{id}/drain?serve_ms={}", time.as_millis());
+
+        // A netd before 0.5 refuses the parameter, and the task stays drained.
+        if let Err(e) = client.post::<serde_json::Value>(&path, &EndpointDrain::default()).await {
+            tracing::debug!("{id}: takes no connections until it is killed: {e}");
         }
     }
 }

@@ -146,9 +146,18 @@ fn dump(proto: Proto, states: u32) -> Result<Vec<(Listener, SocketAddr)>, Netlin
     Ok(found)
 }
 
-/// Counts unfinished TCP and SCTP connections on the local `ports` in the calling thread's namespace. Excludes those
+/// Tells one of the [`connections`] from the others, for as long as it is open.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ConnectionId {
+    /// The local and the remote address.
+    Tcp(SocketAddr, SocketAddr),
+    /// The local and the remote port, and the socket's inode.
+    Sctp(u16, u16, u32),
+}
+
+/// Lists unfinished TCP and SCTP connections on the local `ports` in the calling thread's namespace. Excludes those
 /// with both ends inside it.
-pub fn connections(ports: &BTreeSet<(Proto, u16)>) -> Result<usize, SockDiagError> {
+pub fn connections(ports: &BTreeSet<(Proto, u16)>) -> Result<BTreeSet<ConnectionId>, SockDiagError> {
     let ends = Vec::from_iter(
         list(Proto::Tcp, UNFINISHED)?
             .into_iter()
@@ -161,7 +170,8 @@ pub fn connections(ports: &BTreeSet<(Proto, u16)>) -> Result<usize, SockDiagErro
     let from_outside = ends
         .iter()
         .filter(|(at, remote)| ports.contains(&(Proto::Tcp, at.port())) && !local.contains(&canonical(*remote)));
-    Ok(from_outside.count() + count_associations(ports))
+    let tcp = from_outside.map(|(local, remote)| ConnectionId::Tcp(*local, *remote));
+    Ok(tcp.chain(list_associations(ports)).collect())
 }
 
 /// A connected socket of TCP or UDP.
@@ -217,12 +227,13 @@ fn list_remote_addresses(tcp_states: u32) -> Result<BTreeSet<IpAddr>, SockDiagEr
 }
 
 /// The SCTP part of [`connections`].
-fn count_associations(ports: &BTreeSet<(Proto, u16)>) -> usize {
+fn list_associations(ports: &BTreeSet<(Proto, u16)>) -> Vec<ConnectionId> {
     let all = sctp::associations();
     all.iter()
         .filter(|association| ports.contains(&(Proto::Sctp, association.port)) && association.is_active())
         .filter(|association| !all.iter().any(|other| other.is_other_end_of(association)))
-        .count()
+        .map(|association| ConnectionId::Sctp(association.port, association.remote_port, association.inode))
+        .collect()
 }
 
 /// The ports of [`listeners`], by who can reach them.
@@ -472,7 +483,7 @@ mod tests {
             assert!(done.unwrap().unwrap().success());
         }
         let ports = BTreeSet::from([(Proto::Tcp, 8080)]);
-        let count = || netns::run_in(&task, || connections(&ports)).unwrap().unwrap();
+        let count = || netns::run_in(&task, || connections(&ports)).unwrap().unwrap().len();
         let (server, other) = netns::run_in(&task, || {
             (
                 TcpListener::bind("[::]:8080").unwrap(),

@@ -20,7 +20,7 @@ const ACTIVE_STATES: std::ops::RangeInclusive<u32> = 3..=4;
 pub(super) struct Association {
     pub(super) port: u16,
     pub(super) remote_port: u16,
-    inode: u32,
+    pub(super) inode: u32,
     active: bool,
 }
 

@@ -35,6 +35,7 @@ pub mod gossip;
 pub mod ipam;
 pub mod job;
 pub mod key_rotation;
+pub mod last_task;
 pub mod membership;
 pub mod moves;
 pub mod nat;

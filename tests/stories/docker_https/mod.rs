@@ -2,6 +2,7 @@
 
 mod bad_input;
 mod guide;
+mod one_task;
 mod under_load;
 
 use std::time::Duration;

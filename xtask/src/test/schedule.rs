@@ -35,6 +35,7 @@ const ON_IPVS: &[&str] = &[
     "gateways",
     "host_traffic",
     "ipv6_clients",
+    "last_task",
     "multicast",
     "stale_flows",
     "task_namespaces",

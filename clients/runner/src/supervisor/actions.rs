@@ -36,8 +36,14 @@ impl Supervisor {
             TaskAction::CheckData => self.check_data(id, Inspection::default()),
             TaskAction::Start { order, restarts } => self.start(id.clone(), *order, restarts),
             TaskAction::Drain { timeout_ms } => self.drain(id, timeout_ms),
-            TaskAction::Terminate if slot.container.is_some() => slot.terminate_container(&self.engine),
-            TaskAction::Terminate => slot.terminate_processes(),
+            TaskAction::Terminate => {
+                if slot.container.is_some() {
+                    slot.terminate_container(&self.engine);
+                } else {
+                    slot.terminate_processes();
+                }
+                self.serve_if_signal_is_ignored(id);
+            }
             TaskAction::Kill if slot.container.is_some() => slot.stop_container(&self.engine, "SIGKILL"),
             TaskAction::Kill => slot.kill_processes(),
             TaskAction::Detach => self.detach(id.clone()),

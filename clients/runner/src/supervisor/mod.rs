@@ -11,6 +11,7 @@ mod adopt;
 mod containers;
 mod data_check;
 mod generic_resources;
+mod ignored_signal;
 mod partners;
 mod processes;
 mod shown_health;

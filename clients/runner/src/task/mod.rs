@@ -518,7 +518,8 @@ impl Task {
         out.push(TaskAction::Terminate);
     }
 
-    fn stop_grace(&self) -> Duration {
+    /// The time between the stop signal and SIGKILL.
+    pub(crate) fn stop_grace(&self) -> Duration {
         let grace = self.current.as_ref().map_or(0, |order| order.task.stop_grace_ms);
         Duration::from_millis(grace).min(MAX_GRACE)
     }

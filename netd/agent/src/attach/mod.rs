@@ -271,6 +271,7 @@ impl Agent {
             ended: false,
             draining: false,
             cancelled_drains: 0,
+            drained_as_last: false,
             attachment: None,
             healthy: None,
             running: self.tasks.is_running(id),

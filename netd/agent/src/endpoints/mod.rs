@@ -108,6 +108,9 @@ pub struct Endpoint {
     /// Lets a waiting drain notice its cancellation even if another drain has begun since.
     #[serde(skip)]
     pub cancelled_drains: u64,
+    /// Whether it has taken connections during its drain, as [its service's last task](cluster::last_task).
+    #[serde(skip)]
+    pub drained_as_last: bool,
     /// The health in its task's last report. Persisted, so that a restart of netd withdraws nothing.
     #[serde(default)]
     pub healthy: Option<bool>,

@@ -52,6 +52,7 @@ pub(super) fn endpoint(vni: Vni, offset: u32) -> Endpoint {
         dns: Vec::new(),
         ended: false,
         cancelled_drains: 0,
+        drained_as_last: false,
         attachment: None,
     }
 }

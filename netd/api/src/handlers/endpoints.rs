@@ -3,6 +3,8 @@
 //! An endpoint is the interface and address of a network namespace on one of the cluster's networks. The
 //! handlers parse the request and delegate to the node's agent.
 
+use std::time::Duration;
+
 use axum::extract::{Path, State};
 use model::{
     Code, EndpointId, Name,
@@ -82,14 +84,24 @@ pub(crate) async fn detach(
     Ok(Answer(EndpointRemoved { removed: existed }))
 }
 
+#[derive(serde::Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct DrainQuery {
+    /// For a second drain of a task that has ignored its stop signal: if it is its service's last task, it first takes
+    /// new flows again for so many ms.
+    serve_ms: Option<u64>,
+}
+
 /// Stops sending new flows to an endpoint, and waits for its open ones.
 pub(crate) async fn drain(
     State(daemon): State<ApiState>,
     path: Path<String>,
+    Query(query): Query<DrainQuery>,
     Body(req): Body<EndpointDrain>,
 ) -> Result<Answer<EndpointDrained>, Fail> {
     let id: EndpointId = parse_segment(path)?;
-    Ok(Answer(daemon.cluster()?.drain(&id, &req).await?))
+    let serve_for = query.serve_ms.map(Duration::from_millis);
+    Ok(Answer(daemon.cluster()?.drain(&id, &req, serve_for).await?))
 }
 
 pub(crate) async fn undrain(State(daemon): State<ApiState>, path: Path<String>) -> Result<Answer<EndpointView>, Fail> {

@@ -58,6 +58,7 @@ fn an_endpoint_of_ours_is_in_the_maps_before_its_row_is() {
         dns: Vec::new(),
         ended: false,
         cancelled_drains: 0,
+        drained_as_last: false,
         attachment: None,
     };
     let own = model::Map::from_iter([(id.clone(), endpoint)]);

@@ -252,6 +252,7 @@ fn the_health_of_an_own_endpoint_changes_its_service_and_no_object() {
         ended: false,
         draining: false,
         cancelled_drains: 0,
+        drained_as_last: false,
         attachment: None,
         healthy: None,
         running: None,
