@@ -58,10 +58,48 @@ pub struct Member {
 pub struct Demand {
     /// The nodes with a task that runs it, or will.
     pub nodes: BTreeSet<NodeId>,
-    /// A service that runs it; `None` if only a rollback or a push needs it.
+    /// A service that runs it; `None` if no task does.
     pub service: Option<String>,
+    /// What would miss it. These count only while no task runs it.
+    pub later_uses: BTreeSet<LaterUse>,
     /// After a change of this number, only new answers of the nodes count.
     pub version: u64,
+}
+
+/// A need for an image that no task runs. Docker regards such an image as unused, so a prune removes it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LaterUse {
+    /// This service names the image, and has no task at present.
+    IdleService(String),
+    /// A rollback of this service would return to the image.
+    Rollback(String),
+    /// The setting `https-image` names the image.
+    Proxy,
+}
+
+impl LaterUse {
+    /// Tells the user that `image` is gone, and what to do.
+    fn describe_loss(&self, image: &str) -> String {
+        let image = short_name(image);
+        match self {
+            LaterUse::IdleService(service) => describe_lost_image(service, image),
+            LaterUse::Rollback(service) => hint::inline(
+                &format!("{service} cannot roll back: no living node lists its previous image {image}"),
+                &format!("push it again with netctl image push, or give it up with netctl service restart {service}"),
+            ),
+            LaterUse::Proxy => hint::inline(
+                &format!("no living node lists the image {image} of the setting https-image"),
+                "push it again with netctl image push",
+            ),
+        }
+    }
+}
+
+fn describe_lost_image(service: &str, short_name: &str) -> String {
+    hint::inline(
+        &format!("{service}: no living node lists its image {short_name}"),
+        "push it again with netctl image push, or deploy with --build",
+    )
 }
 
 /// Work for the caller of [`Copies::plan`].
@@ -433,17 +471,20 @@ impl Copies {
         }
     }
 
-    /// Describes each service whose image is lost, or cannot be copied to a node that should have it.
+    /// Describes each lost image that is still needed, and each running one that cannot be copied to a node that
+    /// should have it.
     pub fn problems(&self) -> Vec<String> {
         let mut problems = Vec::new();
         for (image, (demand, _)) in &self.demands {
-            let Some(service) = &demand.service else { continue };
+            let Some(service) = &demand.service else {
+                // Nothing waits for this image, so a node that fails to answer is no reason for an alarm.
+                if self.is_lost(image) && self.members.keys().all(|node| self.lacks(image, *node)) {
+                    problems.extend(demand.later_uses.iter().map(|usage| usage.describe_loss(image)));
+                }
+                continue;
+            };
             if self.is_lost(image) {
-                let message = format!("{service}: no living node lists its image {}", short_name(image));
-                problems.push(hint::inline(
-                    &message,
-                    "push it again with netctl image push, or deploy with --build",
-                ));
+                problems.push(describe_lost_image(service, short_name(image)));
             }
 
             let targets = self.targets(image, demand, &self.holders(image)).into_iter();

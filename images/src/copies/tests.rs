@@ -30,6 +30,7 @@ impl World {
                 nodes: self.tasks.iter().map(|id| NodeId(*id)).collect(),
                 service: Some("web".into()),
                 version: 1,
+                ..Demand::default()
             };
             let members = (1..=5).map(|id| (NodeId(id), member(id))).collect();
             let steps = self.copies.plan(self.now, members, [(IMAGE.into(), demand)].into());

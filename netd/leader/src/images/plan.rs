@@ -10,7 +10,7 @@ use model::{
     intent::{Placed, Rollout, Service, SlotSet},
     pushed_image,
 };
-use netd_images::copies::{Copies, Demand};
+use netd_images::copies::{Copies, Demand, LaterUse};
 use netd_manager::{ImageGate, ImageGates};
 
 /// Returns the demand for each pushed image that the cluster refers to.
@@ -28,13 +28,23 @@ pub(super) fn image_demands(intent: &Intent) -> BTreeMap<String, Demand> {
                     demand.service.get_or_insert_with(|| name.to_string());
                 }
             }
+
+            if pushed_image::of_spec(&service.spec) == Some(image) {
+                demand.later_uses.insert(LaterUse::IdleService(name.to_string()));
+            } else if service.previous.as_deref().and_then(pushed_image::of_spec) == Some(image) {
+                demand.later_uses.insert(LaterUse::Rollback(name.to_string()));
+            }
         }
     }
 
     if let Some(image) = &intent.fields.cluster.https_image
         && pushed_image::digest(image).is_some()
     {
-        demands.entry(image.clone()).or_default();
+        demands
+            .entry(image.clone())
+            .or_default()
+            .later_uses
+            .insert(LaterUse::Proxy);
     }
     demands
 }
@@ -194,6 +204,23 @@ mod tests {
                 "{state:?}"
             );
         }
+    }
+
+    #[test]
+    fn a_pruned_image_is_a_problem_even_if_no_task_runs_it() {
+        let mut intent = updating(RolloutState::Completed, 7);
+        let problems = copies_after(&intent, Some("new")).problems();
+        assert_eq!(problems.len(), 1, "{problems:?}");
+        assert!(problems[0].starts_with("web cannot roll back"), "{problems:?}");
+
+        // The service is scaled to 0.
+        intent.placements = Default::default();
+        let problems = copies_after(&intent, Some("old")).problems();
+        assert_eq!(problems.len(), 1, "{problems:?}");
+        assert!(problems[0].starts_with("web: no living node lists"), "{problems:?}");
+
+        let of_silent_node = copies_after(&intent, None).problems();
+        assert!(of_silent_node.is_empty(), "{of_silent_node:?}");
     }
 
     #[test]
