@@ -59,6 +59,10 @@ fn unpack(tool: Tool, scratch: &Path) -> anyhow::Result<PathBuf> {
             Apt::default().unpack(&["prometheus"], &root)?;
             Ok(root.join("usr/bin").join(tool.name()))
         }
+        Tool::Buildx => {
+            Apt::of("sid", scratch)?.unpack(&["docker-buildx/sid"], &root)?;
+            Ok(root.join("usr/libexec/docker/cli-plugins/docker-buildx"))
+        }
         Tool::Caddy => from_conda_forge("caddy", "2.11", &root),
         Tool::Pebble => go_program_from_sid("pebble", scratch),
         Tool::Lego => go_program_from_sid("lego", scratch),

@@ -3,18 +3,22 @@
 //! netctl exports the image from the Docker that the `docker` command uses, and uploads it to one node. It
 //! then waits until the leader has had it copied to a second one.
 
+pub(crate) mod build;
+mod save;
+
 use std::{
+    env::consts::ARCH,
     io,
-    process::{Command, Stdio},
+    process::Command,
     time::{Duration, Instant},
 };
 
 use model::{
     ApiError, Code,
-    api::{IMAGE_PROTOCOL, ImageCopies, ImagePush},
+    api::{IMAGE_PROTOCOL, ImageCopies, ImagePush, NodeView},
     pushed_image,
 };
-use netd_images::{Archive, spool_file, transfer};
+use netd_images::{Archive, transfer};
 use serde::Serialize;
 use serde_json::json;
 use tokio::{io::BufReader, time::sleep};
@@ -84,25 +88,8 @@ pub(crate) fn local_id(image: &str) -> Result<Option<String>, ApiError> {
     }
 }
 
-/// Runs a build, whose output goes to standard error.
-pub(crate) fn run_build(command: &mut Command) -> Result<(), ApiError> {
-    let status = command
-        .stdin(Stdio::null())
-        .stdout(io::stderr())
-        .status()
-        .map_err(docker_spawn_error)?;
-    if status.success() {
-        return Ok(());
-    }
-    Err(ApiError::new(
-        Code::Invalid,
-        format!("the build failed ({status}), so nothing was changed"),
-        "see Docker's output above",
-    ))
-}
-
 /// Exports an image to a temporary file, and derives the name that it gets in the cluster.
-async fn save_image(local: &str) -> Result<(ImagePush, Archive), ApiError> {
+async fn save_image(cx: &Context, local: &str) -> Result<(ImagePush, Archive), ApiError> {
     let missing = || {
         ApiError::new(
             Code::NotFound,
@@ -113,27 +100,9 @@ async fn save_image(local: &str) -> Result<(ImagePush, Archive), ApiError> {
     // `docker save` gets the id, since a name without a tag would save all tags.
     let id = local_id(local)?.ok_or_else(missing)?;
 
-    let saved = async {
-        let file = spool_file()?;
-        let mut docker = tokio::process::Command::new("docker");
-        let docker = docker
-            .args(["save", &id])
-            .stdout(file.try_clone()?)
-            .stderr(Stdio::piped())
-            .kill_on_drop(true);
-        let output = docker.spawn()?.wait_with_output().await?;
-        if !output.status.success() {
-            return Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim()));
-        }
-        Archive::open(file)
-    };
-    let archive = saved.await.map_err(|e| {
-        ApiError::new(
-            Code::Unavailable,
-            format!("cannot save the image {local}: {e}"),
-            "it needs room in /var/tmp, or in $TMPDIR",
-        )
-    })?;
+    let nodes = cx.client.list::<NodeView>("/v1/nodes").await?.items;
+    let architectures = nodes.iter().map(|node| node.machine.arch.as_str());
+    let archive = save::export(local, &id, &save::preferred_platforms(architectures, ARCH)).await?;
 
     let config = &archive.config;
     Ok((
@@ -148,7 +117,7 @@ async fn save_image(local: &str) -> Result<(ImagePush, Archive), ApiError> {
 /// Pushes an image for `--push` or `--build`. A dry run only finds the name that the image would get.
 pub(crate) async fn for_service(cx: &Context, local: &str, dry_run: bool) -> Result<ImagePush, ApiError> {
     if dry_run {
-        return Ok(save_image(local).await?.0);
+        return Ok(save_image(cx, local).await?.0);
     }
     let pushed = push_image(cx, local).await?;
     stderr(&format!("{}\n", pushed.sentence(local)));
@@ -159,7 +128,7 @@ pub(crate) async fn for_service(cx: &Context, local: &str, dry_run: bool) -> Res
 pub(crate) async fn push_image(cx: &Context, local: &str) -> Result<Pushed, ApiError> {
     let mut progress = Progress::new(cx.out);
     progress.set_status(&format!("{local}: reading it from Docker"));
-    let (image, mut archive) = save_image(local).await?;
+    let (image, mut archive) = save_image(cx, local).await?;
 
     let mut stream = cx.client.upgrade("/v1/images/upload", IMAGE_PROTOCOL, &image).await?;
     let (reader, writer) = stream.split();

@@ -8,6 +8,8 @@ use crate::Engine;
 
 #[derive(Debug, Clone, Copy)]
 pub enum Tool {
+    /// The plug-in behind `docker build`.
+    Buildx,
     Caddy,
     Compose,
     DockerPy,
@@ -32,7 +34,8 @@ pub enum Tool {
 }
 
 impl Tool {
-    pub const ALL: [Tool; 15] = [
+    pub const ALL: [Tool; 16] = [
+        Tool::Buildx,
         Tool::Caddy,
         Tool::Pebble,
         Tool::Compose,
@@ -52,6 +55,7 @@ impl Tool {
 
     pub fn name(self) -> &'static str {
         match self {
+            Tool::Buildx => "buildx",
             Tool::Caddy => "caddy",
             // An older cache holds release 2.4 under the name `pebble`.
             Tool::Pebble => "pebble-ari",

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use lab::{Engine, Host, Lab, eventually};
+use lab::{Engine, Host, Lab, Tool, eventually};
 use model::api::TaskState;
 use serde_json::json;
 use tests::containers::{form_docker_cluster, in_task};
@@ -172,6 +172,100 @@ fn a_faulty_or_lost_image_stops_no_task_and_an_unused_one_goes() {
             Ok(!pushed_tags(n1)?.iter().any(|tag| tag.contains("forged")))
         })?;
         ensure!(pushed_tags(n1)?.len() == 2, "a rollback needs its image");
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "lane docker"]
+fn a_pruned_image_of_a_rollback_is_a_problem_until_the_user_gives_it_up() {
+    tests::in_lab("images-prune", 1, |lab| {
+        form_docker_cluster(lab, false)?;
+        let n1 = lab.host("n1")?;
+        n1.script(BUILD, &["1", "one"])?;
+        ok(n1, &format!("{CREATE} --push"))?;
+        n1.script(BUILD, &["1", "two"])?;
+        ok(n1, "service update web --push")?;
+
+        n1.docker("system prune -af")?.ok()?;
+        status_says(n1, "web cannot roll back")?;
+        ok(n1, "service restart web")?;
+        tests::no_problems(n1, SOON)
+    });
+}
+
+#[test]
+#[ignore = "lane docker"]
+fn an_image_for_several_platforms_is_pushed_for_that_of_the_nodes() {
+    tests::in_lab("images-platform", 1, |lab| {
+        let n1 = lab.host("n1")?;
+        n1.install_docker(Engine::V28)?;
+        n1.configure_docker(json!({"storage-driver": "overlayfs", "features": {"containerd-snapshotter": true}}))?;
+        form_docker_cluster(lab, false)?;
+        let own = n1.docker("version --format {{.Server.Arch}}")?.stdout.trim().to_owned();
+
+        let load = r#"python3 -c "$1" "$2" "$3" "$4" | docker load"#;
+        let archive = include_str!("two_platforms.py");
+        n1.script(load, &[archive, "foreign:1", &own, "s390x"])?;
+        let refused = n1.netctl("image push foreign:1")?;
+        println!("{}", refused.all());
+        ensure!(
+            !refused.success() && !refused.stderr.contains("/var/tmp"),
+            "{refused:?}"
+        );
+        ensure!(refused.stderr.contains(&format!("linux/{own}")), "{refused:?}");
+
+        n1.script(load, &[archive, "native:1", &own, &own])?;
+        let pushed: serde_json::Value = n1.netctl("image push native:1 -o json")?.json()?;
+        ensure!(pushed["platform"] == format!("linux/{own}"), "{pushed}");
+        Ok(())
+    });
+}
+
+/// Makes the builder `apart`, which keeps its results to itself as a container builder does. `$1` is buildx.
+///
+/// The lab cannot pull BuildKit's image. So the builder has the driver `remote`, and its server is dockerd's BuildKit.
+const SEPARATE_BUILDER: &str = r#"
+ln -s "$1" "$DOCKER_CONFIG/cli-plugins/docker-buildx"
+docker buildx create --name apart --driver remote unix:///run/buildkit.sock
+"#;
+const BUILDKIT_RELAY: &str = r#"
+import socket, subprocess
+server = socket.create_server("/run/buildkit.sock", family=socket.AF_UNIX)
+print("ready", flush=True)
+while True:
+    with server.accept()[0] as client:
+        subprocess.Popen(["docker", "buildx", "--builder=default", "dial-stdio"], stdin=client, stdout=client)
+"#;
+
+#[test]
+#[ignore = "lane docker"]
+fn the_real_buildx_deploys_the_new_image_from_a_separate_builder() {
+    tests::in_lab("images-builder", 1, |lab| {
+        let n1 = lab.host("n1")?;
+        n1.install_docker(Engine::V28)?;
+        n1.configure_docker(json!({"storage-driver": "overlayfs", "features": {"containerd-snapshotter": true}}))?;
+        form_docker_cluster(lab, false)?;
+        n1.script(BUILD, &["1", "one"])?;
+        ok(n1, &format!("{CREATE} --push"))?;
+
+        let mut relay = n1.spawn("relay", &["python3", "-c", BUILDKIT_RELAY])?;
+        relay.line("ready", SOON)?;
+        n1.script(SEPARATE_BUILDER, &[&Tool::Buildx.find()?])?;
+        let with_builder = |line: &str| n1.sh(&format!("cd /run/shop; export BUILDX_BUILDER=apart; {line}"));
+
+        // Docker alone leaves the old image under the tag.
+        with_builder("echo two >version; docker build -t shop:1 .")?.ok()?;
+        let tagged = n1.docker("run --rm --network none shop:1 cat /version")?.ok()?.stdout;
+        ensure!(tagged == "one\n", "{tagged}");
+
+        with_builder("netctl service update web --build")?.ok()?;
+        all_run(n1, 1, "two")?;
+
+        let project = json!({"services": {"web": {"build": {"platforms": ["linux/amd64", "linux/arm64"]}}}});
+        let deploy = format!("echo '{project}' >compose.yaml; netctl stack deploy --spec compose --build");
+        let refused = with_builder(&deploy)?;
+        ensure!(refused.stderr.contains("would keep the image of web"), "{refused:?}");
         Ok(())
     });
 }

@@ -106,6 +106,18 @@ impl Project {
             .collect()
     }
 
+    /// The services whose `build` lists several platforms.
+    pub fn multi_platform_builds(&self) -> Vec<&str> {
+        entries(&self.document["services"])
+            .filter(|(_, service)| {
+                service["build"]["platforms"]
+                    .as_array()
+                    .is_some_and(|all| all.len() > 1)
+            })
+            .map(|(key, _)| key.as_str())
+            .collect()
+    }
+
     /// Gives each service with `build` and without `image` the name under which Compose builds it.
     pub fn name_built_images(&mut self) {
         let project = self.name().to_owned();

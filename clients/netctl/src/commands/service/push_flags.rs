@@ -1,7 +1,7 @@
 //! `--push` and `--build` of `service create` and `update`, which copy an image from this host into the
 //! cluster.
 
-use std::{path::PathBuf, process::Command};
+use std::path::PathBuf;
 
 use clap::Args;
 use model::{ApiError, Code, Name, ServiceSpec, pushed_image, spec::image::without_digest};
@@ -47,11 +47,7 @@ impl PushFlags {
             }
         };
         if let Some(directory) = &self.build {
-            push::run_build(
-                Command::new("docker")
-                    .args(["build", &format!("--tag={local}"), "--"])
-                    .arg(directory),
-            )?;
+            push::build::build_directory(directory, &local)?;
         }
 
         let image = push::for_service(cx, &local, dry_run).await?;

@@ -103,7 +103,7 @@ impl Loaded {
 /// Runs `docker compose build`.
 pub(super) fn build(files: &[PathBuf], args: &ComposeArgs, project: &str) -> Result<(), ApiError> {
     let mut command = Plugin::find()?.command();
-    crate::push::run_build(
+    crate::push::build::run(
         command
             .args(args.to_arguments(files))
             .args([&format!("--project-name={project}"), "build"]),

@@ -63,6 +63,7 @@ impl PushArgs {
         if self.build && built.is_empty() {
             stderr("note: no service has `build`; --push copies images that this host has already\n");
         } else if self.build {
+            push::build::check_compose_loads(&loaded.project.multi_platform_builds())?;
             compose::build(files, args, loaded.project.name())?;
         }
         Ok(built)
