@@ -160,6 +160,14 @@ async fn serve(config: Config) -> anyhow::Result<()> {
         "the HTTPS controller",
         netd_leader::https::controller::run(daemon.clone()),
     ));
+    let https_requests = netd_sync::spawn(watch_task(
+        "the access log of HTTPS",
+        netd_api::run_https_traffic(daemon.clone()),
+    ));
+    let https_figures = netd_sync::spawn(watch_task(
+        "the figures of HTTPS routes",
+        netd_leader::https::traffic::run(daemon.clone()),
+    ));
     let images = netd_sync::spawn(watch_task(
         "the image controller",
         netd_leader::images::controller::run(daemon.clone()),
@@ -187,6 +195,8 @@ async fn serve(config: Config) -> anyhow::Result<()> {
     metrics.abort();
     volumes.abort();
     https.abort();
+    https_requests.abort();
+    https_figures.abort();
     images.abort();
     streams.abort();
     api.abort();

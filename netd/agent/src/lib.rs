@@ -65,7 +65,7 @@ pub mod runner_presence;
 pub mod runner_socket;
 mod task_check;
 pub mod task_history_file;
-mod task_logs;
+pub mod task_logs;
 pub mod task_tracker;
 mod verdict;
 

@@ -11,7 +11,8 @@
 //! 4. `forward` sends the request to another node, usually the leader, if the route requires that.
 //! 5. `handlers` respond. Watches are served by `feed`, and Prometheus by `metrics`.
 //!
-//! `http` has the types that these modules share, and `compat` the support for older releases.
+//! `http` has the types that these modules share, and `compat` the support for older releases. `https_traffic`
+//! follows the access log of this node's HTTPS proxy, for the handlers and the metrics.
 //!
 //! Handlers read two kinds of state. The *intent* is the desired state in the managers' Raft log, numbered by
 //! *revisions*. The *facts* are what the nodes observe and gossip, such as endpoints and health.
@@ -23,6 +24,7 @@ mod forward;
 pub mod fuzz;
 mod handlers;
 mod http;
+mod https_traffic;
 mod metrics;
 mod pipeline;
 mod routes;
@@ -34,6 +36,7 @@ use netd_lifecycle::Daemon;
 
 pub use feed::run_feeds;
 pub use forward::stream_query::query;
+pub use https_traffic::run_https_traffic;
 pub use metrics::run_metrics;
 pub use routes::router;
 pub use server::{

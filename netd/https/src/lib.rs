@@ -6,6 +6,7 @@
 //! - [`check`] validates a service's routes, and [`Routes`] collects those of the cluster.
 //! - [`proxy`] defines the proxy's service, and [`Bundle`] packs its configuration and certificates.
 //! - [`OrderRecord`] schedules the orders for a name, and [`acme`] places them with the CA.
+//! - [`traffic`] counts the requests of each route, from the proxy's access log.
 //!
 //! Only [`acme`] does I/O. The loop that drives all this is `https` in `netd-leader`.
 
@@ -22,6 +23,7 @@ mod routes;
 mod site;
 #[cfg(test)]
 mod tests;
+pub mod traffic;
 mod upstream;
 
 pub use bundle::Bundle;

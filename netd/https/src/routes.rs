@@ -144,6 +144,7 @@ impl Routes {
                 service: route.service.clone(),
                 port: route.spec.port.unwrap_or(0),
                 spec: route.spec.clone(),
+                traffic: None,
                 certificate: site.secret.clone(),
                 served: has_valid_certificate && route.fault.is_none() && is_loaded(key),
                 issued_at: certificate.map(|certificate| certificate.issued_at),

@@ -59,6 +59,9 @@ pub use backup::{backup, preview_backup};
 pub use member::ClusterMember;
 pub use membership::MemberLocal;
 
+/// The directory with the access log of HTTPS, below the state directory.
+pub const HTTPS_LOG_DIR: &str = "https-log";
+
 /// Entry points of the packages that this one does not depend on. The program supplies them.
 #[derive(Clone, Copy)]
 pub struct Plugins {

@@ -4,7 +4,7 @@ use std::{fs, io, sync::atomic::Ordering};
 
 use model::ApiError;
 
-use crate::{Daemon, intent_file, log_dir};
+use crate::{Daemon, HTTPS_LOG_DIR, intent_file, log_dir};
 
 impl Daemon {
     /// Deletes the Raft log and its key, such as those that an interrupted init has left.
@@ -20,7 +20,7 @@ impl Daemon {
         self.wipe_log()?;
         self.vault.wipe()?;
 
-        for folder in [state.join("gossip"), self.watch_dir()] {
+        for folder in [state.join("gossip"), state.join(HTTPS_LOG_DIR), self.watch_dir()] {
             check_removed(fs::remove_dir_all(folder))?;
         }
         for name in [

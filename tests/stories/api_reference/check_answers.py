@@ -24,7 +24,7 @@ REFUSED_ONLY.add(("POST", "/v1/nodes/{id}/stream"))
 # This one needs Docker. The story `docker_compose` has it.
 REFUSED_ONLY.add(("POST", "/v1/volumes/declared"))
 # These need Docker too. The stories `docker_images` and `docker_https` have them.
-REFUSED_ONLY |= {("POST", "/v1/images/upload"), ("POST", "/v1/https/{name}/retry")}
+REFUSED_ONLY |= {("POST", "/v1/images/upload"), ("POST", "/v1/https/{name}/retry"), ("POST", "/v1/https/logs")}
 answered = set()
 
 
@@ -204,6 +204,7 @@ def move_volume():
         call(f"GET /v1/policy{end}")
         call(f"POST /v1/policy/reset{end}")
     call("POST /v1/networks/default/policy", {"policy_in": "off"})
+    call("POST /v1/https/logs", {}, status=404)
     call("POST /v1/https/rotate")
     call("POST /v1/https/shop.test/retry", status=404)
     call("DELETE /v1/services/db")

@@ -41,6 +41,9 @@ pub struct HttpsView {
     /// What may trouble some clients, with a hint. It does not fail `netctl status`.
     #[serde(default)]
     pub warning: Option<String>,
+    /// Its recent requests; null: no node of the proxy has reported any figures.
+    #[serde(default)]
+    pub traffic: Option<super::RouteTraffic>,
 }
 
 impl HttpsView {

@@ -38,7 +38,7 @@ pub(crate) struct LogSource {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ReadLimits {
+pub struct ReadLimits {
     /// The earliest time to include, in ms since 1970. Lines without a timestamp count as older. If a file has no
     /// timestamps at all, its last write decides.
     pub since_ms: Option<u64>,
@@ -117,7 +117,7 @@ impl Lines {
 }
 
 /// Reads a piece of a log. The result says where to continue, and whether more is there already.
-pub(crate) fn read(path: &Path, from: LogFrom, limits: ReadLimits) -> io::Result<LogPart> {
+pub fn read(path: &Path, from: LogFrom, limits: ReadLimits) -> io::Result<LogPart> {
     let rotated_path = aside(path);
     let cut = cut_of(path)?;
     let max = limits.max.max(MIN_CHUNK);

@@ -320,6 +320,15 @@ impl TaskTracker {
             .map(|status| status.state == TaskState::Running)
     }
 
+    /// Returns the process id of a task, if its runner reports it as running.
+    pub fn running_pid(&self, id: &EndpointId) -> Option<u32> {
+        let statuses = self.statuses.borrow();
+        statuses
+            .get(id)
+            .filter(|status| status.state == TaskState::Running)?
+            .pid
+    }
+
     /// Whether the slot has had a task on this node.
     pub(crate) fn has_run(&self, id: &EndpointId) -> bool {
         self.statuses.borrow().last_end(id).is_some()

@@ -79,8 +79,9 @@ pub(crate) async fn rotate(State(daemon): State<ApiState>) -> Result<Answer<Chan
 
 /// Lists the problems of the proxy and of each public name. Must run on the leader.
 pub(crate) fn problems(member: &ClusterMember, manager: &Manager) -> Vec<String> {
-    let views = Stored::read(manager).routes().views(unix_secs(), |_| false).into_iter();
-    let of_names = views.filter_map(|view| {
+    let mut views = Stored::read(manager).routes().views(unix_secs(), |_| true);
+    netd_leader::https::traffic::describe(member, &mut views);
+    let of_names = views.into_iter().filter_map(|view| {
         Some(v0_4::describe_public_name_problem(
             &view.key().to_string(),
             &view.problem?,

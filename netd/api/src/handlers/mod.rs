@@ -17,6 +17,7 @@ pub(crate) mod exec;
 pub(crate) mod files;
 pub(crate) mod flows;
 pub(crate) mod https;
+pub(crate) mod https_traffic;
 pub(crate) mod images;
 pub(crate) mod internal;
 pub(crate) mod leader_problems;

@@ -9,6 +9,7 @@ mod convergence;
 mod denials;
 mod exposition;
 mod families;
+mod https_requests;
 mod in_tasks;
 mod listener;
 mod traffic;
@@ -18,7 +19,7 @@ use std::future::pending;
 use axum::{Router, extract::State, routing::get};
 
 use self::{convergence::ConvergenceTimes, exposition::Exposition, traffic::TrafficTotals};
-use crate::ApiState;
+use crate::{ApiState, https_traffic::LocalTraffic};
 
 /// Collects all metrics of this node.
 pub(crate) async fn scrape(State(daemon): State<ApiState>) -> Exposition {
@@ -27,6 +28,7 @@ pub(crate) async fn scrape(State(daemon): State<ApiState>) -> Exposition {
     if let Some(member) = daemon.cluster_now() {
         families::write_member(&mut out, &member);
         certificates::write(&mut out, &member);
+        https_requests::write(&mut out, &LocalTraffic::of(&daemon, &member));
         denials::write(&mut out, &member).await;
         ConvergenceTimes::of(&member).write(&mut out);
         TrafficTotals::of(&member).write(&mut out, &member).await;

@@ -13,6 +13,7 @@ mod front_proxy;
 mod password;
 mod reverse_proxy;
 mod route;
+mod telemetry;
 
 use model::{Intent, Name};
 use serde_json::{Value, json};
@@ -41,6 +42,7 @@ pub(crate) fn config(intent: &Intent, routes: &Routes, networks: &[Name]) -> Val
     let files = json!({"handle": [{"handler": "file_server", "root": RUN_DIR}]});
     json!({
         "admin": {"listen": format!("unix/{RUN_DIR}/.admin.sock"), "config": {"persist": false}},
+        "logging": telemetry::logging(),
         "apps": {
             "tls": {"automation": {
                 "policies": certificate_policies(routes),
@@ -78,6 +80,7 @@ fn public_server(intent: &Intent, routes: &Routes, networks: &[Name]) -> Value {
     server["read_header_timeout"] = json!(READ_HEADER_TIMEOUT);
     server["idle_timeout"] = json!(IDLE_TIMEOUT);
     front_proxy::trust(&mut server, trusted_proxies);
+    telemetry::log_requests(&mut server);
     server
 }
 
@@ -130,9 +133,8 @@ fn literal(text: &str) -> String {
 
 /// Answers health checks and ACME challenges. Other paths below `/.well-known` go on to the sites.
 fn own_paths(routes: &Routes) -> Value {
-    let mut answers = vec![
-        json!({"match": [{"path": [HEALTH_PATH]}], "handle": [{"handler": "vars", "log_skip": true}, text_response("ok\n")]}),
-    ];
+    let mut answers =
+        vec![json!({"match": [{"path": [HEALTH_PATH]}], "handle": [telemetry::skip_log(), text_response("ok\n")]})];
 
     // The answer follows from the token alone (RFC 8555 8.3), so any task can give it.
     if let Some(account) = &routes.account {

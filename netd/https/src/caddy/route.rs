@@ -11,7 +11,9 @@ use model::{
 };
 use serde_json::{Value, json};
 
-use super::{literal, password::require_password, redirect_response, reverse_proxy, static_response, subroute};
+use super::{
+    literal, password::require_password, redirect_response, reverse_proxy, static_response, subroute, telemetry,
+};
 use crate::{Route, Routes, upstream};
 
 /// Returns Caddy's route for a task that is attached to `networks`.
@@ -24,7 +26,8 @@ pub(super) fn caddy_route(intent: &Intent, key: &RouteKey, route: &Route, networ
         matcher["path"] = json!([key.path, format!("{}/*", key.path)]);
     }
 
-    let handlers = handlers(intent, key, route, networks).unwrap_or_else(|| vec![static_response(503)]);
+    let mut handlers = handlers(intent, key, route, networks).unwrap_or_else(|| vec![static_response(503)]);
+    handlers.insert(0, telemetry::name_route(key));
     json!({"match": [matcher], "handle": handlers})
 }
 

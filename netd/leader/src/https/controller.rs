@@ -63,6 +63,7 @@ pub fn route_views(member: &ClusterMember, manager: &Manager) -> Vec<HttpsView> 
     for view in views.iter_mut().filter(|view| !view.served && view.problem.is_none()) {
         view.problem.clone_from(&problem);
     }
+    super::traffic::describe(member, &mut views);
     views
 }
 

@@ -10,5 +10,6 @@ mod plan;
 mod proxy_service;
 mod proxy_tasks;
 pub mod stored;
+pub mod traffic;
 
 pub use stored::Stored;

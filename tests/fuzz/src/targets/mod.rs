@@ -13,6 +13,7 @@ mod exec;
 mod gossip;
 mod host_files;
 mod https_and_images;
+mod https_traffic;
 mod image_transfer;
 mod neighbours;
 mod node_state;
@@ -156,6 +157,11 @@ pub fn all() -> Vec<FuzzTarget> {
             name: "https-and-images",
             seeds: https_and_images::seeds,
             open: https_and_images::open,
+        },
+        FuzzTarget {
+            name: "https-traffic",
+            seeds: https_traffic::seeds,
+            open: https_traffic::open,
         },
         FuzzTarget {
             name: "image-transfer",
