@@ -9,17 +9,18 @@ use std::time::Duration;
 use clap::Subcommand;
 use model::{
     ApiError, Code, ServiceSpec,
-    api::{ChangeAnswer, Done, HttpsView, ServiceView},
+    api::{ChangeAnswer, Done, HttpsView, RouteTraffic, ServiceView},
     hint,
     https::{PROXY, RouteKey},
     reasons::FailingReason,
 };
 use netd_util::clock::unix_secs;
 
+use super::https_logs::{self, AccessLogArgs, format_latency};
 use crate::{
     CommandResult,
     context::{Context, ListArgs, WaitArgs},
-    output::{Cell, Column, Table, Tone, cell, column, optional, optional_cell, stderr},
+    output::{Cell, Column, Table, Tone, cell, column, optional, optional_cell, stderr, wide},
     progress::Progress,
     timestamps::rfc3339,
     wait::{Poller, not_converged},
@@ -30,9 +31,14 @@ const MIN_ORDER_INTERVAL_SECS: u64 = 60;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// List the names, their services and their certificates.
+    /// List the routes with their services, their certificates, and their requests of the last 5 minutes.
     #[command(visible_alias = "list", after_help = "Example:\n  netctl https ls")]
     Ls(ListArgs),
+    /// Show the requests that the proxy has answered, from all its nodes.
+    #[command(
+        after_help = "Examples:\n  netctl https logs -f\n  netctl https logs shop.example.com --errors --tail 20"
+    )]
+    Logs(AccessLogArgs),
     /// Replace the key of the account at the CA, and order all certificates anew, after a leak or a revocation.
     #[command(after_help = "Example:\n  netctl https rotate")]
     Rotate,
@@ -41,6 +47,7 @@ pub(crate) enum Verb {
 pub(crate) async fn run(cx: &Context, verb: Verb) -> CommandResult {
     match verb {
         Verb::Ls(args) => list(cx, &args).await,
+        Verb::Logs(args) => https_logs::run(cx, args).await,
         Verb::Rotate => {
             let changed: ChangeAnswer = cx.client.post("/v1/https/rotate", &Done {}).await?;
             cx.out.print_result(&changed.message, "", &changed)
@@ -51,6 +58,13 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> CommandResult {
 async fn list(cx: &Context, args: &ListArgs) -> CommandResult {
     let views: Vec<HttpsView> = cx.client.get("/v1/https").await?;
     cx.out.print_table(&table(&views), &args.filter)?;
+    let traffic = views.iter().find_map(|view| view.traffic.as_ref());
+    if let Some(traffic) = traffic.filter(|traffic| !traffic.missing_nodes.is_empty()) {
+        let nodes = traffic.missing_nodes.join(", ");
+        stderr(&format!(
+            "note: the requests of {nodes} are missing; try: netctl node ls\n"
+        ));
+    }
     for (view, problem) in views.iter().filter_map(|view| Some((view, view.problem.as_ref()?))) {
         stderr(&format!("warning: https://{}: {problem}\n", view.key()));
     }
@@ -69,29 +83,57 @@ const COLUMNS: &[Column] = &[
     column("EXPIRES"),
     column("NEXT ORDER"),
     optional("SECRET"),
+    optional("REDIRECT"),
+    optional("REQUESTS"),
+    optional("2XX"),
+    wide("3XX"),
+    optional("4XX"),
+    optional("5XX"),
+    wide("P50"),
+    optional("P95"),
+    wide("P99"),
 ];
 
 pub(super) fn table(views: &[HttpsView]) -> Table {
     let mut table = Table::new(COLUMNS);
     for view in views {
+        let is_failing = view.traffic.as_ref().is_some_and(|traffic| traffic.failing);
         let state = match (view.served, &view.problem) {
+            _ if is_failing => Cell::toned("failing", Tone::Bad),
             (true, None) => Cell::toned("served", Tone::Good),
             (true, Some(_)) => Cell::toned("at risk", Tone::Warn),
             (false, None) => Cell::toned("pending", Tone::Warn),
             (false, Some(_)) => Cell::toned("failed", Tone::Bad),
         };
-        let cells = vec![
+        let mut cells = vec![
             cell(view.key()),
             cell(&view.service),
-            cell(view.port),
+            optional_cell(view.spec.redirect.is_none().then_some(view.port)),
             state,
             optional_cell(view.expires_at.map(format_time)),
             optional_cell(view.next_order_at.map(format_time)),
             cell(view.certificate.as_deref().unwrap_or_default()),
+            optional_cell(view.spec.redirect.as_ref()),
         ];
+        cells.extend(view.traffic.iter().flat_map(traffic_cells));
+        cells.resize(COLUMNS.len(), Cell::default());
         table.row(view.key().to_string(), cells, view);
     }
     table
+}
+
+/// Returns the cells from `REQUESTS` on.
+fn traffic_cells(traffic: &RouteTraffic) -> Vec<Cell> {
+    let mut cells = vec![cell(traffic.requests)];
+    for class in ["2xx", "3xx", "4xx", "5xx"] {
+        let count = traffic.statuses.get(class).copied().unwrap_or_default();
+        let is_alarming = class == "5xx" && count > 0;
+        cells.push(Cell::toned(count, if is_alarming { Tone::Bad } else { Tone::Plain }));
+    }
+    for latency in [traffic.p50_us, traffic.p95_us, traffic.p99_us] {
+        cells.push(optional_cell(latency.map(format_latency)));
+    }
+    cells
 }
 
 /// Formats a route and where it leads: `https://shop.example.com/api -> api:8080`.

@@ -42,7 +42,7 @@ pub(crate) struct LogArgs {
     timestamps: bool,
 }
 
-fn parse_since(text: &str) -> Result<u64, String> {
+pub(super) fn parse_since(text: &str) -> Result<u64, String> {
     timestamps::parse_since(text, unix_ms())
 }
 
@@ -54,14 +54,48 @@ pub(crate) async fn run(cx: &Context, path: &str, args: &LogArgs) -> CommandResu
         follow: args.follow,
         ..LogsRequest::default()
     };
-    let mut printed_notes = BTreeSet::new();
 
+    print_pages(cx, args.follow, async move || {
+        let page: Logs = cx.client.post(path, &request).await?;
+        request.after = page.after;
+        // `--tail` applies to the backlog. Tasks that start later are read from their beginning.
+        if !request.after.is_empty() && !page.more {
+            request.tail = None;
+        }
+
+        let lines = page
+            .lines
+            .iter()
+            .map(|line| format_line(cx.out.format, args.timestamps, line));
+        Ok(Page {
+            text: lines.collect::<Result<_, _>>()?,
+            problems: page.problems,
+            more: page.more,
+        })
+    })
+    .await
+}
+
+/// A formatted piece of a log.
+pub(super) struct Page {
+    pub(super) text: String,
+    pub(super) problems: Vec<String>,
+    /// Whether the next page is there already.
+    pub(super) more: bool,
+}
+
+/// Prints the pages that `next_page` fetches, until the log ends. With `follow`, it then polls for new ones.
+pub(super) async fn print_pages(
+    cx: &Context,
+    follow: bool,
+    mut next_page: impl AsyncFnMut() -> Result<Page, ApiError>,
+) -> CommandResult {
+    let mut printed_notes = BTreeSet::new();
     loop {
-        let page: Result<Logs, ApiError> = cx.client.post(path, &request).await;
-        let page = match page {
+        let page = match next_page().await {
             Ok(page) => page,
             // Retry through a leader change; no output is lost.
-            Err(e) if args.follow && e.retryable => {
+            Err(e) if follow && e.retryable => {
                 note_once(&mut printed_notes, &e.message);
                 tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
@@ -69,10 +103,7 @@ pub(crate) async fn run(cx: &Context, path: &str, args: &LogArgs) -> CommandResu
             Err(e) => return Err(e),
         };
 
-        let mut text = String::new();
-        for line in &page.lines {
-            text.push_str(&format_line(cx.out.format, args.timestamps, line)?);
-        }
+        let text = page.text;
         if !text.is_empty() {
             print_lines(cx.out, &text)?;
         }
@@ -80,15 +111,10 @@ pub(crate) async fn run(cx: &Context, path: &str, args: &LogArgs) -> CommandResu
             note_once(&mut printed_notes, problem);
         }
 
-        request.after = page.after;
-        // `--tail` applies to the backlog. Tasks that start later are read from their beginning.
-        if !request.after.is_empty() && !page.more {
-            request.tail = None;
-        }
         if page.more {
             continue;
         }
-        if !args.follow {
+        if !follow {
             return Ok(());
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -19,6 +19,7 @@ mod exec;
 mod files;
 mod flows;
 mod https;
+mod https_logs;
 mod identity;
 mod image;
 mod import;
