@@ -25,7 +25,8 @@ export function verdict({ nodes, addresses, services, https = [], agreeing }) {
   const counts = {
     node: nodes.filter(trouble).length,
     service: services.filter(severity).length,
-    "public name": https.filter(({ problem }) => problem).length,
+    // A route that answers only 502 counts as a problem of its service.
+    route: https.filter(({ problem, failing }) => problem && !failing).length,
   };
   const parts = Object.entries(counts).flatMap(([noun, n]) => (n ? counted(n, noun) : []));
   if (!parts.length) return { tone: "good", text: "All nodes and services are ready" };

@@ -11,6 +11,8 @@ export const byteRate = (n) => `${scaled(n).join("\u00a0")}B/s`;
 export const counted = (n, noun) => `${n} ${noun}${n === 1 ? "" : "s"}`;
 export const sentence = (text) => `${text.charAt(0).toUpperCase()}${text.slice(1)}.`;
 
+export const filterWords = (filter) => filter.toLowerCase().split(/\s+/).filter(Boolean);
+
 export const bytes = (rates) => rates.bytes_in + rates.bytes_out;
 export const drops = (rates) => Object.values(rates.drops).reduce((sum, n) => sum + n, 0);
 
@@ -23,4 +25,9 @@ export function age(ms) {
   const seconds = Math.floor(ms / 1000);
   if (seconds < 120) return `${seconds} s`;
   return seconds < 7200 ? `${Math.floor(seconds / 60)} min` : `${Math.floor(seconds / 3600)} h`;
+}
+
+export function latency(microseconds) {
+  const ms = microseconds / 1000;
+  return ms < 999.5 ? `${ms.toFixed(ms < 9.95 ? 1 : 0)}\u00a0ms` : `${(ms / 1000).toFixed(1)}\u00a0s`;
 }

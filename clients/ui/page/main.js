@@ -27,6 +27,7 @@ const view = {
   order: "backends",
   node: null,
   allNodes: false,
+  allRoutes: false,
   open: new Set(),
   allBackends: new Set(),
 
@@ -55,7 +56,7 @@ function render() {
   patch(byId("matches"), `${services.length}${of}`, view.node !== null && ` on ${view.nodeName(view.node)}`);
   patch(byId("services"), serviceTable(services, view));
   patch(byId("footnotes"), footnotes(overview));
-  patch(byId("https"), httpsSection(overview));
+  patch(byId("https"), httpsSection(view));
   patch(byId("policy"), policySection(overview));
   patch(byId("networks"), networkSection(overview));
 }

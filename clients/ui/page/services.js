@@ -1,12 +1,14 @@
 // The table of services.
 
 import { h, spoken } from "./dom.js";
-import { byteRate, bytes, dropReasons, drops, short } from "./format.js";
+import { byteRate, bytes, dropReasons, drops, filterWords, short } from "./format.js";
+import { routeLink } from "./https.js";
 import { dot, notable, sparkline } from "./marks.js";
 import { path } from "./path.js";
 
 const MAX_DOTS = 60;
 const MAX_PORTS = 2;
+const MAX_ROUTES = 3;
 
 /** A column with a `weight` can order the table, heaviest first. It needs a window `from` pixels wide. */
 const COLUMNS = [
@@ -36,15 +38,16 @@ function figure(id, title, from, of, format) {
   return { id, title, from, weight, cell };
 }
 
-/** "bad" if no backend serves, "warn" for any other problem, else `null`. */
-export function severity({ ready, wanted, problem, activity }) {
+/** "bad" if no backend serves or a route answers only 502, "warn" for any other problem, else `null`. */
+export function severity({ ready, wanted, problem, activity, failing_route }) {
+  if (failing_route) return "bad";
   if (activity !== "job" && ready < wanted) return ready ? "warn" : "bad";
   return problem ? "warn" : null;
 }
 
 /** The services that pass the filter and the chosen node, in the chosen order. */
 export function matching({ overview, filter, node, order }) {
-  const words = filter.toLowerCase().split(/\s+/).filter(Boolean);
+  const words = filterWords(filter);
   const { weight } = COLUMNS.find((column) => column.id === order);
   return overview.services
     .filter((service) => node === null || service.backends.some((backend) => backend.node === node))
@@ -52,8 +55,9 @@ export function matching({ overview, filter, node, order }) {
     .sort((a, b) => weight(b) - weight(a));
 }
 
-function searchable({ name, ports, vips, backends }) {
-  const parts = [name, ports, vips.map((vip) => [vip.v4, vip.v6]), backends.map((b) => [b.name, b.addresses])];
+function searchable({ name, routes, ports, vips, backends }) {
+  const urls = routes.map((route) => `https://${route}/`);
+  const parts = [name, urls, ports, vips.map((vip) => [vip.v4, vip.v6]), backends.map((b) => [b.name, b.addresses])];
   return parts.flat(Infinity).join(" ").toLowerCase();
 }
 
@@ -88,9 +92,18 @@ function rows(service, columns, view) {
     "tbody",
     { key: service.name, "data-severity": severity(service), class: open ? "open" : null },
     h("tr", { class: "service", onclick }, cells),
+    service.routes.length > 0 && across("names", routeLinks(service.routes, open, view)),
     service.problem && across("problem", h("p", { class: severity(service) }, service.problem)),
     open && across("details", path(service, view)),
   );
+}
+
+/** A closed row shows a few routes, and first those that the filter has found. */
+function routeLinks(routes, open, { filter }) {
+  const words = filterWords(filter);
+  const isFound = (route) => words.some((word) => `https://${route}/`.includes(word));
+  const shown = open ? routes : routes.toSorted((a, b) => isFound(b) - isFound(a)).slice(0, MAX_ROUTES);
+  return h("p", {}, shown.map(routeLink), more(routes.length - shown.length));
 }
 
 function opener({ name, activity }, view) {

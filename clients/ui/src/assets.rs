@@ -18,6 +18,7 @@ pub(crate) const ASSETS: &[(&str, &str, &str)] = &[
     ("/feed.js", JS, include_str!("../page/feed.js")),
     ("/format.js", JS, include_str!("../page/format.js")),
     ("/https.js", JS, include_str!("../page/https.js")),
+    ("/https.css", CSS, include_str!("../page/https.css")),
     ("/policy.css", CSS, include_str!("../page/policy.css")),
     ("/policy.js", JS, include_str!("../page/policy.js")),
     ("/keyboard.js", JS, include_str!("../page/keyboard.js")),

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, time::Duration};
 use futures_util::future::join_all;
 use model::{
     ApiError, Code, Name,
-    api::{AddressView, Flows, ServiceView, Status, TaskView},
+    api::{AddressView, Flows, HttpsView, ServiceView, Status, TaskView},
 };
 use netd_client::{Client, Target};
 
@@ -62,7 +62,8 @@ impl Monitor {
             .iter()
             .any(|view| model::https::has_routes(&view.service.spec));
         if has_leader && uses_https {
-            overview.https = self.client.get("/v1/https").await.unwrap_or_default();
+            let routes: Vec<HttpsView> = self.client.get("/v1/https").await.unwrap_or_default();
+            overview.set_routes(&routes);
         }
         overview.policy = policy.ok().as_ref().and_then(PolicyGraph::new);
         self.add_history(&mut overview);

@@ -8,6 +8,7 @@ mod backend;
 mod network;
 mod node;
 mod policy_graph;
+mod route;
 mod service;
 mod traffic;
 
@@ -18,7 +19,7 @@ use std::collections::BTreeMap;
 
 use model::{
     Name,
-    api::{NetworkView, NodeHealth, Status, TaskView},
+    api::{HttpsView, NetworkView, NodeHealth, Status, TaskView},
 };
 use serde::Serialize;
 
@@ -27,6 +28,7 @@ pub use backend::{Backend, BackendState};
 pub use network::Network;
 pub use node::Node;
 pub use policy_graph::PolicyGraph;
+pub use route::Route;
 pub use service::{Ingress, Service, Vip};
 pub use traffic::Rates;
 pub(crate) use traffic::Traffic;
@@ -53,7 +55,7 @@ pub struct Overview {
     pub subnets: BTreeMap<Name, Vec<String>>,
     pub nodes: Vec<Node>,
     pub addresses: Vec<Address>,
-    pub https: Vec<model::api::HttpsView>,
+    pub https: Vec<Route>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub policy: Option<PolicyGraph>,
     pub networks: Vec<Network>,
@@ -93,6 +95,23 @@ impl Overview {
                 .iter()
                 .map(|view| Service::new(view, tasks, traffic))
                 .collect(),
+        }
+    }
+
+    /// Fills in `https`. A route that answers only 502 also becomes a problem of its service.
+    pub(crate) fn set_routes(&mut self, views: &[HttpsView]) {
+        self.https = views.iter().map(Route::new).collect();
+        for route in self.https.iter().filter(|route| route.failing) {
+            let Some(service) = self.services.iter_mut().find(|service| service.name == route.service) else {
+                continue;
+            };
+            service.failing_route = true;
+            // A problem of the tasks is the likely cause, so it stays.
+            let problem = route
+                .problem
+                .as_ref()
+                .map(|why| format!("https://{}: {why}", route.name));
+            service.problem = service.problem.take().or(problem);
         }
     }
 }

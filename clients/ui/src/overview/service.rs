@@ -8,6 +8,7 @@ use std::{
 use model::{
     Name, NodeId,
     api::{ServiceView, TaskView},
+    https::routes_of,
     spec::Locality,
 };
 use netd_util::text::and_more_in_parens;
@@ -28,6 +29,10 @@ pub struct Service {
     pub vips: Vec<Vip>,
     /// Published ports, as `--publish` takes them.
     pub ports: Vec<String>,
+    /// Its HTTPS routes, as `NAME` or `NAME/PATH`.
+    pub routes: Vec<String>,
+    /// Whether one of them answers only 502.
+    pub failing_route: bool,
     /// The load-balancing algorithm.
     pub lb: &'static str,
     pub prefer: Vec<Locality>,
@@ -78,6 +83,8 @@ impl Service {
             networks: service.spec.networks.clone(),
             vips: vips.collect(),
             ports: service.published().texts(),
+            routes: routes_of(&service.spec).keys().map(ToString::to_string).collect(),
+            failing_route: false,
             lb: service.spec.traffic.lb.word(),
             prefer: service.spec.fields.prefer.clone(),
             ready,
