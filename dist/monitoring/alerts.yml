@@ -135,3 +135,13 @@ groups:
         annotations:
           summary: "The certificate of {{ $labels.name }} expires in {{ $value | humanizeDuration }}"
           description: "Try: netctl https ls"
+
+      # A route with less than one failure a minute does not count, so that a single error on a quiet site wakes nobody.
+      - alert: NetdHttpsRouteFails
+        expr: sum by (route) (rate(netd_https_requests_total{status="5xx"}[5m]))
+          > clamp_min(0.05 * sum by (route) (rate(netd_https_requests_total[5m])), 1 / 60)
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "More than 5 % of the requests for https://{{ $labels.route }} fail"
+          description: "Try: netctl https logs --errors --tail 10 '{{ $labels.route }}'"

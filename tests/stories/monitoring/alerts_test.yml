@@ -19,6 +19,8 @@ tests:
       - {series: 'netd_https_order_failed{job="netd", name="a.test"}', values: 0+0x30 1+0x30}
       - {series: 'netd_https_issue_timestamp_seconds{job="netd", name="a.test"}', values: 0+0x30 0+0x30}
       - {series: 'netd_https_expiry_timestamp_seconds{job="netd", name="a.test"}', values: 3600+0x30 3600+0x30}
+      - {series: 'netd_https_requests_total{job="netd", route="a.test", status="2xx"}', values: 0+600x30 18600+600x30}
+      - {series: 'netd_https_requests_total{job="netd", route="a.test", status="5xx"}', values: 0+6x30 186+60x30}
       - {series: 'netd_vip_backends{job="netd", service="web", state="ready"}', values: 2+0x30 0+0x30}
       - {series: 'netd_service_tasks{job="netd", service="web", state="ready"}', values: 2+0x30 0+0x30}
       - {series: 'netd_service_tasks{job="netd", service="web", state="desired"}', values: 2+0x30 2+0x30}
@@ -30,4 +32,4 @@ tests:
       - {eval_time: 30m, expr: ALERTS, exp_samples: []}
       - eval_time: 60m
         expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
-        exp_samples: [{labels: "{}", value: 16}]
+        exp_samples: [{labels: "{}", value: 17}]

@@ -146,7 +146,13 @@ fn every_panel_has_data(server: &Host) -> anyhow::Result<()> {
         serde_json::from_str(&DASHBOARD.replace("$service", ".*").replace("$__rate_interval", "1m"))?;
     for panel in list(&dashboard["panels"])? {
         for target in list(&panel["targets"])? {
-            has_result(server, target["expr"].as_str().context("no query")?)?;
+            let query = target["expr"].as_str().context("no query")?;
+            if query.contains("netd_https_") {
+                // This cluster has no public name. The story `docker_https::traffic` checks that these series exist.
+                api(server, "query", &format!("query={query}"))?;
+            } else {
+                has_result(server, query)?;
+            }
         }
     }
     selectors_match(server, &dashboard["templating"].to_string())
