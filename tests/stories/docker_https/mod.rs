@@ -3,6 +3,7 @@
 mod bad_input;
 mod guide;
 mod one_task;
+pub(crate) mod traffic;
 mod under_load;
 
 use std::time::Duration;

@@ -58,3 +58,12 @@ fn chromium_at_fifty_nodes() {
         chromium::run(lab, lab.host("n1")?, "fifty_nodes.js")
     });
 }
+
+#[test]
+#[ignore = "lane operations"]
+fn chromium_at_thirty_routes_of_the_real_caddy_and_the_real_node() {
+    tests::in_lab("page-routes", 1, |lab| {
+        crate::docker_https::traffic::thirty_routes(lab)?;
+        chromium::run(lab, lab.host("n1")?, "routes.js")
+    });
+}
