@@ -1,15 +1,26 @@
 //! `netd-proxy`, beside the same Caddy with a Caddyfile that keeps connections to the tasks' own addresses.
+//!
+//! Both log each request and count it. The Caddy by hand logs to a file in memory, which is its cheapest output. netd
+//! does a part of that work in its daemon, which competes for the same cores.
 
-use std::path::Path;
+use std::{path::Path, time::Duration};
 
 use anyhow::{Context, ensure};
-use lab::{Engine, Host, Lab, Options};
+use lab::{Engine, Host, Lab, Options, eventually};
 use model::https::DEFAULT_IMAGE;
 use tests::https::{import_caddy, self_signed, set_names};
 use xtask::engines;
 
 use crate::Effort;
 use crate::figure::Figure;
+
+/// netd reads the access log four times a second.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
+
+struct Load {
+    requests: u64,
+    per_second: f64,
+}
 
 pub(super) fn run(programs: &Path, effort: Effort) -> anyhow::Result<Vec<Figure>> {
     engines::ensure(&[Engine::of_environment()?])?;
@@ -26,7 +37,15 @@ pub(super) fn run(programs: &Path, effort: Effort) -> anyhow::Result<Vec<Figure>
     ] {
         let (mut rounds, seconds) = (Vec::new(), (2.0 * effort.seconds) as u64);
         for round in 1..=effort.rounds {
-            let (own, other) = (measure(client, 443, seconds)?, measure(client, 444, seconds)?);
+            let counted_before = counted_requests(n1)?;
+            let own = measure(client, 443, seconds)?;
+            // A rate counts only if netd has kept up. The wait also keeps netd's work out of the other's round.
+            eventually("netd's count of all requests", COUNT_TIMEOUT, || {
+                Ok(counted_requests(n1)? >= counted_before + own.requests)
+            })?;
+            let other = measure(client, 444, seconds)?;
+
+            let (own, other) = (own.per_second, other.per_second);
             eprintln!("{metric}, round {round}: netd {own:.0}/s, by hand {other:.0}/s");
             rounds.push((own, other));
         }
@@ -52,16 +71,43 @@ fn start_proxies(n1: &Host) -> anyhow::Result<()> {
         .iter()
         .filter_map(|backend| Some(format!(" {}:8080", backend.v4?)))
         .collect();
-    let caddyfile = format!("shop.test {{\ntls /run/secrets/pem /run/secrets/pem\nreverse_proxy{tasks}\n}}");
+    let caddyfile = format!(
+        "{{
+            metrics {{
+                per_host
+            }}
+        }}
+        shop.test {{
+            tls /run/secrets/pem /run/secrets/pem
+            log {{
+                output file /log/access.log {{
+                    roll_size 4MiB
+                    roll_keep 3
+                    roll_uncompressed
+                }}
+            }}
+            reverse_proxy{tasks}
+        }}"
+    );
     n1.script(r#"echo "$1" | netctl config create Caddyfile -"#, &[&caddyfile])?;
-    let flags = "--constraint node.role==manager --publish 444:443 --secret pem --config Caddyfile";
+    let flags = "--constraint node.role==manager --publish 444:443 --secret pem --config Caddyfile \
+                 --mount type=tmpfs,target=/log";
     n1.netctl(&format!("{create} by-hand {flags} -- caddy run --config /Caddyfile"))?
         .ok()
         .map(drop)
 }
 
+/// Returns the successful requests in the metrics of the proxy's node.
+fn counted_requests(node: &Host) -> anyhow::Result<u64> {
+    let scrape = "curl -fsS --unix-socket /run/netd/netd.sock http://netd/v1/metrics";
+    let metrics = node.sh(scrape)?.ok()?.stdout;
+    let series = r#"netd_https_requests_total{route="shop.test",service="web",status="2xx"} "#;
+    let count = metrics.lines().find_map(|line| line.strip_prefix(series));
+    Ok(count.context("netd does not count the route")?.parse()?)
+}
+
 /// On 64 connections that stay open.
-fn requests(client: &Host, port: u16, seconds: u64) -> anyhow::Result<f64> {
+fn requests(client: &Host, port: u16, seconds: u64) -> anyhow::Result<Load> {
     let report = client
         .sh(&format!("wrk -t1 -c64 -d{seconds} https://shop.test:{port}/"))?
         .ok()?
@@ -71,11 +117,15 @@ fn requests(client: &Host, port: u16, seconds: u64) -> anyhow::Result<f64> {
         "{report}"
     );
     let rate = report.lines().find_map(|line| line.strip_prefix("Requests/sec:"));
-    Ok(rate.context("wrk prints no rate")?.trim().parse()?)
+    let count = report.lines().find_map(|line| line.split_once(" requests in "));
+    Ok(Load {
+        requests: count.context("wrk prints no count")?.0.trim().parse()?,
+        per_second: rate.context("wrk prints no rate")?.trim().parse()?,
+    })
 }
 
 /// Each request has a new connection, and resumes no session. 64 run at a time.
-fn handshakes(client: &Host, port: u16, seconds: u64) -> anyhow::Result<f64> {
+fn handshakes(client: &Host, port: u16, seconds: u64) -> anyhow::Result<Load> {
     let (count, began) = (500 * seconds, std::time::Instant::now());
     let flags = "--http1.1 --no-sessionid -H Connection:close --parallel --parallel-immediate --parallel-max 64";
     let output = client.sh(&format!(
@@ -86,5 +136,8 @@ fn handshakes(client: &Host, port: u16, seconds: u64) -> anyhow::Result<f64> {
         "{:.1000}",
         output.stderr
     );
-    Ok(count as f64 / began.elapsed().as_secs_f64())
+    Ok(Load {
+        requests: count,
+        per_second: count as f64 / began.elapsed().as_secs_f64(),
+    })
 }
