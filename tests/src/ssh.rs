@@ -23,9 +23,10 @@ cd /run/ssh
 ssh-keygen -q -t ed25519 -N '' -f key
 echo "$4 $(cat key.pub)" >>"$2/ssh/known_hosts"
 printf 'Host %s\n  HostName %s\n' "$3" "$4" >>"$2/ssh/config"
-printf '%s\n' 'root:*:0:0::/run/ssh/home:/bin/bash' 'sshd:*:999:65534::/run/sshd:/bin/false' >passwd
+printf '%s\n' 'root:*:0:0::/run/ssh/home:/bin/bash' 'me@corp.example:*:0:0::/run/ssh/home:/bin/bash' \
+    'sshd:*:999:65534::/run/sshd:/bin/false' >passwd
 mount --bind passwd /etc/passwd
-echo 'root:*:::::::' >shadow
+printf '%s:*:::::::\n' root me@corp.example >shadow
 mount --bind shadow /etc/shadow
 printf '%s\n' 'HostKey /run/ssh/key' "AuthorizedKeysFile $2/ssh/key.pub" 'StrictModes no' 'PidFile none' \
     'AuthenticationMethods publickey' 'Port 22' 'Port 2222' "SetEnv \"PATH=$PATH\"" >config
@@ -38,7 +39,8 @@ LD_LIBRARY_PATH=$1/usr/lib/$(uname -m)-linux-gnu exec "$1/usr/sbin/sshd" -D -e -
 
 /// Starts sshd on the ports 22 and 2222 of each server, so that `ssh root@NAME` works on `client`.
 ///
-/// Start Docker first, since that mounts another `/etc`. Root's home is `/run/ssh/home`.
+/// Start Docker first, since that mounts another `/etc`. Root's home is `/run/ssh/home`, and `me@corp.example` is
+/// another name for root.
 pub fn allow_ssh(client: &Host, servers: &[Host]) -> anyhow::Result<()> {
     let (sshd, folder) = (Tool::Sshd.find()?, client.folder().display().to_string());
     client.script(CLIENT, &[&folder])?;

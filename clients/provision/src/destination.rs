@@ -1,4 +1,4 @@
-//! Parses the hosts on the command line of `netctl node add`, and turns them into arguments for ssh.
+//! Parses the hosts on the command line of `netctl node add` and `setup`, and turns them into arguments for ssh.
 
 use std::{fmt, net::Ipv6Addr, str::FromStr};
 
@@ -58,6 +58,9 @@ mod tests {
             ("ssh://me@n2:2222", Some("-l me -p 2222 n2")),
             ("me@2001:db8::2", Some("-l me 2001:db8::2")),
             ("[2001:db8::2]:22", Some("-p 22 2001:db8::2")),
+            ("me@corp.example@n2", Some("-l me@corp.example n2")),
+            ("me@corp.example@2001:db8::2", Some("-l me@corp.example 2001:db8::2")),
+            (r"CORP\me@n2:2222", Some(r"-l CORP\me -p 2222 n2")),
             ("", None),
             ("-v", None),
             ("me@-v", None),

@@ -107,7 +107,7 @@ impl Ssh {
 
         // These become arguments of ssh, and the path becomes an argument of a remote shell. So only harmless
         // characters pass.
-        if !is_safe_argument(host, "-._:") || user.is_some_and(|user| !is_safe_argument(user, "-._")) {
+        if !is_safe_argument(host, "-._:") || user.is_some_and(|user| !is_safe_user(user)) {
             return Err("has no host or user of letters, digits and -._");
         }
         let path = match path {
@@ -171,6 +171,12 @@ fn is_safe_argument(word: &str, punctuation: &str) -> bool {
         && word
             .chars()
             .all(|c| c.is_ascii_alphanumeric() || punctuation.contains(c))
+}
+
+/// Also admits the accounts of a directory service: `me@corp.example`, `CORP\me` and `CORP+me`.
+fn is_safe_user(user: &str) -> bool {
+    // ssh may paste the name into a ProxyCommand, where a final backslash would escape the next character.
+    is_safe_argument(user, "-._@+\\") && !user.ends_with('\\')
 }
 
 pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -278,6 +284,9 @@ mod tests {
             ("ssh://h/run/x.sock", "-T -- h netctl --socket /run/x.sock dial-stdio"),
             ("ssh://h/", "-T -- h netctl dial-stdio"),
             ("ssh://[2001:db8::1]:22", "-T -p 22 -- 2001:db8::1 netctl dial-stdio"),
+            ("ssh://me@corp.example@h", "-T -l me@corp.example -- h netctl"),
+            (r"ssh://CORP\me@h", r"-T -l CORP\me -- h netctl"),
+            (r"ssh://me\@h", "no host or user"),
             ("ssh://", "no host"),
             ("ssh://-oProxyCommand=x", "no host"),
             ("ssh://-l@h", "no host or user"),
