@@ -34,12 +34,13 @@ impl Check {
     pub const PREFER: Check = Check("prefer");
     pub const RUNNER: Check = Check("runner");
     pub const WORKERS: Check = Check("workers");
+    pub const SAFETY: Check = Check("safety");
     pub const IMAGES: Check = Check("images");
     pub const HTTPS: Check = Check("https");
     pub const STATUS: Check = Check("status");
 
     /// The order of a report, in which causes come before their usual effects.
-    const ORDER: [Check; 22] = [
+    const ORDER: [Check; 23] = [
         Check::NETD,
         Check::KERNEL,
         Check::ADDRESS,
@@ -59,10 +60,16 @@ impl Check {
         Check::PREFER,
         Check::RUNNER,
         Check::WORKERS,
+        Check::SAFETY,
         Check::IMAGES,
         Check::HTTPS,
         Check::STATUS,
     ];
+
+    /// The name, as a [`Finding`] has it.
+    pub fn name(self) -> &'static str {
+        self.0
+    }
 
     pub fn ok(self, reason: impl Into<String>) -> Finding {
         self.finding(DoctorVerdict::Ok, reason, "")

@@ -5,7 +5,7 @@
 //! - [`host`] looks at one host: its kernel, disk, firewall, ports and resolvers.
 //! - [`links`] probes the ports and the MTU between nodes.
 //! - [`members`] and [`clock`] compare what the nodes report about themselves.
-//! - [`prefer`] and [`size`] look at the cluster as a whole.
+//! - [`prefer`], [`safety`] and [`size`] look at the cluster as a whole.
 //! - [`Check`] names the checks, and [`report`] orders their findings.
 
 mod check;
@@ -14,6 +14,7 @@ pub mod host;
 pub mod links;
 pub mod members;
 pub mod prefer;
+pub mod safety;
 pub mod size;
 
 pub use check::{Check, assign_to_node, report};

@@ -15,10 +15,11 @@ pub(crate) fn run(host: &Host, flags: &str) -> Result<(i32, Vec<Finding>)> {
     Ok((output.code, report.findings))
 }
 
-/// The findings that blame something. The machine's own disk and neighbour table may earn a warning.
+/// The findings that blame something. The machine's own disk and neighbour table may earn a warning, and a
+/// lab's cluster lacks the choices of `netctl setup`.
 fn complaints(findings: &[Finding]) -> Vec<&Finding> {
     let complains = |f: &&Finding| match f.verdict {
-        DoctorVerdict::Warning => !["disk", "neighbours"].contains(&&*f.check),
+        DoctorVerdict::Warning => !["disk", "neighbours", "safety"].contains(&&*f.check),
         verdict => verdict == DoctorVerdict::Failed,
     };
     findings.iter().filter(complains).collect()

@@ -2,13 +2,14 @@
 //!
 //! The node that receives the request coordinates an `examination`, in which every node performs each `step`
 //! and checks its `own_host`. The checks in `networks`, `services` and `workers` concern the whole cluster, and
-//! run once.
+//! run once. `safety` has a part of each kind.
 
 mod examination;
 mod floating;
 mod nat64;
 mod networks;
 mod own_host;
+mod safety;
 mod services;
 pub(crate) mod step;
 mod workers;
@@ -78,7 +79,7 @@ pub(crate) async fn examine(
         services::examine(&member)
     );
 
-    let findings = [
+    let mut findings = [
         examination.members(),
         links,
         hosts,
@@ -87,8 +88,10 @@ pub(crate) async fn examine(
         workers,
         networks::examine(&member),
         services,
-    ];
-    Ok(Answer(netd_doctor::report(findings.concat())))
+    ]
+    .concat();
+    findings.extend(safety::examine_cluster(&member, &findings));
+    Ok(Answer(netd_doctor::report(findings)))
 }
 
 /// Applies the fixes that are safe to this host, and reports them.

@@ -26,7 +26,7 @@ use netd_doctor::{
 use netd_lifecycle::{ClusterMember, Daemon};
 use netd_rpc::message::NodeAnswer;
 
-use super::{blocking, floating, nat64};
+use super::{blocking, floating, nat64, safety};
 use crate::{ApiState, handlers::cluster::quorum_of};
 
 /// Addresses that a node in no cluster tests, since it has chosen none yet.
@@ -38,11 +38,11 @@ const RUNTIME_CHECK_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Runs all checks of this host.
 pub(super) async fn examine(daemon: ApiState) -> Result<Vec<Finding>, ApiError> {
-    let engine = check_container_runtime(&daemon).await;
+    let (engine, unsafe_choices) = tokio::join!(check_container_runtime(&daemon), safety::examine_engine(&daemon));
     blocking(move || {
         let cluster = daemon.cluster();
         let mut findings = match &cluster {
-            Ok(member) => examine_member(&daemon, member),
+            Ok(member) => [examine_member(&daemon, member), unsafe_choices].concat(),
             Err(why) => examine_standalone(&daemon, why),
         };
         findings.extend(engine);

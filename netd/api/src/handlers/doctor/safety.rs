@@ -1,0 +1,59 @@
+//! Gathers the facts for the doctor's check `safety`, which lists the choices of `netctl setup` that a cluster lacks.
+
+use std::{path::Path, time::Duration};
+
+use model::{
+    Release,
+    api::{EngineSettings, Finding, NodeHealth, RunnerRequest},
+    format,
+    intent::Role,
+};
+use netd_agent::runner_socket;
+use netd_doctor::{
+    assign_to_node,
+    safety::{self, ClusterFacts, DOCKER_SOCKET},
+};
+use netd_lifecycle::{ClusterMember, Daemon};
+
+/// Time for netd-run to ask dockerd.
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Checks the cluster's settings and its number of managers. Does not repeat a warning of `other_findings`.
+pub(super) fn examine_cluster(member: &ClusterMember, other_findings: &[Finding]) -> Vec<Finding> {
+    let intent = member.intent();
+    let facts = member.facts();
+
+    let mut managers = 0;
+    let mut promotable = Vec::new();
+    for (id, node) in &intent.nodes {
+        if node.role == Role::Manager {
+            managers += 1;
+        } else if facts.health.get(id) == Some(&NodeHealth::Ready) && !intent.fields.is_behind_nat(*id) {
+            promotable.push(node.hostname.clone());
+        }
+    }
+
+    let cluster = ClusterFacts {
+        // An older format stores `worker-access` elsewhere. Then only the check `workers` reports it.
+        settings: cluster::settings::views(&intent, intent.fields.cluster.worker_access),
+        has_chosen_nat64: intent.fields.cluster.nat64.is_some(),
+        has_format_0_5: format::of(&intent) >= Release(0, 5),
+        nodes: intent.nodes.len(),
+        managers,
+        promotable,
+    };
+    let findings = safety::judge_cluster(&cluster, other_findings);
+    assign_to_node(findings, &member.hostname, Some(member.me))
+}
+
+/// Checks this node's Docker. Returns nothing if the node has none, or if netd-run is down or of an older release.
+pub(super) async fn examine_engine(daemon: &Daemon) -> Vec<Finding> {
+    let request = RunnerRequest::EngineSettings;
+    match runner_socket::ask::<EngineSettings>(&daemon.config, None, &request, ENGINE_TIMEOUT).await {
+        Ok(engine) => safety::judge_engine(engine, Path::new(DOCKER_SOCKET).exists()),
+        Err(e) => {
+            tracing::debug!("the doctor leaves out Docker's settings: {}", e.message);
+            Vec::new()
+        }
+    }
+}
