@@ -53,6 +53,7 @@ mod docker_recordings;
 mod docker_renames;
 mod docker_scenarios;
 mod docker_services;
+mod docker_setup;
 mod docker_socket;
 mod docker_stacks;
 mod docker_storm;

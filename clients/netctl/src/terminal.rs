@@ -1,10 +1,30 @@
-//! The size and the raw mode of the user's terminal, for `netctl exec` and `netctl top`.
+//! The user's terminal: its size and raw mode for `netctl exec` and `top`, and the question before a plan is applied.
 
-use std::io::stdin;
+use std::io::{IsTerminal, stdin};
 
 use console::Term;
-use model::api::TerminalSize;
+use model::{ApiError, Code, api::TerminalSize};
 use nix::sys::termios::{SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
+
+use crate::{CommandResult, output::stderr};
+
+/// Asks the user to confirm the plan. Without a terminal, the answer is no.
+pub(crate) fn confirm_plan() -> CommandResult {
+    let mut answer = String::new();
+    if stdin().is_terminal() {
+        stderr("Apply this plan? [y/N] ");
+        // An unreadable answer is a no.
+        let _ = stdin().read_line(&mut answer);
+    }
+    match answer.trim().to_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err(ApiError::new(
+            Code::Invalid,
+            "the plan was not confirmed, so nothing has changed",
+            "--yes",
+        )),
+    }
+}
 
 /// Returns the terminal's size, or 24 rows by 80 columns if neither output stream is a terminal.
 pub(crate) fn size() -> TerminalSize {

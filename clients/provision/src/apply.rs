@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use model::{
     ApiError, Code, NodeId,
-    api::{RoleAnswer, RoleChange},
+    api::{ClusterInit, ClusterInitAnswer, RoleAnswer, RoleChange},
     intent::Role,
     reasons::v0_4,
 };
@@ -16,18 +16,26 @@ use crate::{
     options::Options,
     own_files,
     package::{Format, Package},
-    plan::{HostPlan, Step},
+    plan::{HostPlan, NewCluster, Step},
     release::Release,
     shell::Shell,
     user::User,
 };
 
+const INSTALL_SCRIPT: &str = concat!(include_str!("scripts/rpm_lock.sh"), include_str!("scripts/install.sh"));
+const INSTALL_ARCHIVER_SCRIPT: &str = concat!(
+    include_str!("scripts/rpm_lock.sh"),
+    include_str!("scripts/install_archiver.sh")
+);
 /// Starts the units, and prints the end of netd's journal if that fails.
 const START_SCRIPT: &str =
     "if ! systemctl enable --quiet --now netd netd-run; then journalctl -u netd -n 8 -o cat; exit 1; fi";
-/// Runs `setup-docker` from the directory `$1`, and fails if its output contains `$2`.
-const SET_UP_DOCKER_SCRIPT: &str = r#"output=$("$1/netd-run" setup-docker); echo "$output"
+/// Runs `setup-docker` from the directory `$1` with the flag `$3`, if any, and fails if its output contains `$2`.
+const SET_UP_DOCKER_SCRIPT: &str = r#"output=$("$1/netd-run" setup-docker $3); echo "$output"
 case $output in *"$2"*) exit 1 ;; esac"#;
+/// Starts the units behind netd's Docker socket, and prints the end of their journal if that fails.
+const DOCKER_SOCKET_SCRIPT: &str = "units='netd-docker-driver netd-docker-api.socket netd-docker-api'
+if ! systemctl enable --quiet --now $units; then journalctl -u 'netd-docker-*' -n 8 -o cat; exit 1; fi";
 /// Passes the token on standard input. `echo` is built into the shell, so the token appears in no process list.
 const JOIN_SCRIPT: &str = r#"bin=$1 token=$2; shift 2; echo "$token" | "$bin/netctl" cluster join - "$@""#;
 
@@ -51,9 +59,21 @@ impl Applier<'_> {
         for step in &plan.steps {
             user.progress(&format!("{}: {step} ...", plan.host));
             let result = match step {
-                Step::Install { package, prefix } => self.install(shell, package.as_ref(), prefix).await,
+                Step::InstallArchiver { package_manager } => {
+                    shell.run(INSTALL_ARCHIVER_SCRIPT, &[package_manager]).await.map(drop)
+                }
+                Step::Install {
+                    package,
+                    prefix,
+                    package_manager,
+                } => {
+                    self.install(shell, package.as_ref(), prefix, package_manager.as_deref())
+                        .await
+                }
                 Step::Start => shell.run(START_SCRIPT, &[]).await.map(drop),
-                Step::SetUpDocker { bin } => set_up_docker(shell, bin).await,
+                Step::SetUpDocker { bin, live_restore } => set_up_docker(shell, bin, *live_restore).await,
+                Step::EnableDockerSocket => shell.run(DOCKER_SOCKET_SCRIPT, &[]).await.map(drop),
+                Step::CreateCluster(cluster) => self.create_cluster(cluster).await.map(|id| node = Some(id)),
                 Step::Join { bin, manager, flags } => {
                     self.join(shell, bin, *manager, flags).await.map(|id| node = Some(id))
                 }
@@ -66,7 +86,13 @@ impl Applier<'_> {
     }
 
     /// Uploads and installs `package`, or this host's own files if it is `None`.
-    async fn install(&self, shell: &mut Shell, package: Option<&Package>, prefix: &str) -> Result<(), ApiError> {
+    async fn install(
+        &self,
+        shell: &mut Shell,
+        package: Option<&Package>,
+        prefix: &str,
+        package_manager: Option<&str>,
+    ) -> Result<(), ApiError> {
         if let Some(package) = package {
             let (file, size) = package.open()?;
             shell.upload(tokio::fs::File::from_std(file), size).await?;
@@ -77,11 +103,28 @@ impl Applier<'_> {
         }
 
         let format = package.map_or(Format::Tarball, |package| package.format);
-        let arguments = [format.extension(), prefix, &self.release.to_string()];
-        shell
-            .run(include_str!("scripts/install.sh"), &arguments)
-            .await
-            .map(drop)
+        let arguments = [
+            format.extension(),
+            prefix,
+            &self.release.to_string(),
+            package_manager.unwrap_or_default(),
+        ];
+        shell.run(INSTALL_SCRIPT, &arguments).await.map(drop)
+    }
+
+    async fn create_cluster(&self, cluster: &NewCluster) -> Result<NodeId, ApiError> {
+        let cluster = cluster.clone();
+        let request = ClusterInit {
+            advertise_addr: cluster.advertise_addr,
+            listen_addr: cluster.listen_addr,
+            data_path_addr: cluster.data_path_addr,
+            gossip_port: cluster.gossip_port,
+            announce: None,
+            settings: cluster.settings,
+        };
+        let client = self.client.clone().with_timeout(self.timeout);
+        let created: ClusterInitAnswer = client.post("/v1/cluster/init", &request).await?;
+        Ok(created.node)
     }
 
     async fn join(&self, shell: &mut Shell, bin: &str, manager: bool, flags: &[String]) -> Result<NodeId, ApiError> {
@@ -101,7 +144,7 @@ impl Applier<'_> {
         })
     }
 
-    async fn promote(&self, id: NodeId) -> Result<(), ApiError> {
+    pub(crate) async fn promote(&self, id: NodeId) -> Result<(), ApiError> {
         let change = RoleChange {
             role: Role::Manager,
             force: false,
@@ -114,8 +157,9 @@ impl Applier<'_> {
 /// Registers netd's runtime with the host's Docker, and fails if the engine is down.
 ///
 /// `setup-docker` itself succeeds then, without a test of the runtime. Only its output tells the two cases apart.
-async fn set_up_docker(shell: &mut Shell, bin: &str) -> Result<(), ApiError> {
-    let arguments = [bin, v0_4::DOCKER_DOES_NOT_ANSWER];
+async fn set_up_docker(shell: &mut Shell, bin: &str, live_restore: bool) -> Result<(), ApiError> {
+    let flag = if live_restore { "--live-restore" } else { "" };
+    let arguments = [bin, v0_4::DOCKER_DOES_NOT_ANSWER, flag];
     shell.run(SET_UP_DOCKER_SCRIPT, &arguments).await.map(drop)
 }
 

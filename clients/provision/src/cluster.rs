@@ -1,24 +1,30 @@
 //! Reads from a manager's socket what the planner must know about the cluster.
 
-use std::net::SocketAddr;
+use std::{collections::BTreeMap, net::SocketAddr};
 
 use model::{
     ApiError, Code, NodeId,
-    api::{ClusterView, EngineDescription, MemberView, NodeView, TokenAnswer, Version},
+    api::{ClusterView, EncryptionView, EngineDescription, MemberView, NodeHealth, NodeView, TokenAnswer, Version},
+    encryption,
     intent::Role,
 };
 use netd_client::Client;
+use netd_doctor::safety::{ENCRYPTION, SAFE_MANAGERS};
 
 use crate::release::Release;
 
 pub(crate) const DEFAULT_MANAGER_PORT: u16 = 2377;
 pub(crate) const DEFAULT_GOSSIP_PORT: u16 = 7946;
+pub(crate) const DEFAULT_DATA_PATH_PORT: u16 = 4789;
 
 /// The observed cluster. The fields from `manager_name` on describe the manager that was asked; new nodes copy it.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Cluster {
     pub(crate) id: String,
     pub(crate) nodes: Vec<Node>,
+    /// The value of each setting, as `netctl cluster inspect` shows it.
+    pub(crate) settings: BTreeMap<String, String>,
+    pub(crate) annotations: BTreeMap<String, String>,
     pub(crate) data_path_port: u16,
     pub(crate) manager_name: String,
     /// The address at which new nodes join.
@@ -28,15 +34,26 @@ pub(crate) struct Cluster {
     pub(crate) has_docker: bool,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Node {
     pub(crate) id: NodeId,
     pub(crate) name: String,
     pub(crate) role: Role,
+    /// Whether it is a worker that is ready, and not behind NAT.
+    pub(crate) is_promotable: bool,
 }
 
 pub(crate) fn role_word(manager: bool) -> &'static str {
     if manager { "manager" } else { "worker" }
+}
+
+/// Returns the port of the managers' RPC that a value of `--listen-addr` chooses.
+pub(crate) fn manager_port_in(listen_addr: Option<&str>) -> u16 {
+    // The last group of a bare IPv6 address is no port.
+    let with_port = listen_addr.filter(|text| text.parse::<std::net::IpAddr>().is_err());
+    with_port
+        .and_then(|text| text.rsplit_once(':')?.1.parse().ok())
+        .unwrap_or(DEFAULT_MANAGER_PORT)
 }
 
 /// Fetches the join token for managers or for workers, with the manager's address.
@@ -47,17 +64,9 @@ pub(crate) async fn token(client: &Client, manager: bool) -> Result<TokenAnswer,
 }
 
 impl Cluster {
-    /// Reads the cluster. Fails if the manager advertises an address that other hosts cannot reach, such as loopback.
     pub(crate) async fn observe(client: &Client) -> Result<Cluster, ApiError> {
         let address = token(client, false).await?.addr;
-        let manager = address
-            .parse()
-            .ok()
-            .filter(|address: &SocketAddr| !address.ip().is_loopback());
-        let manager = manager.ok_or_else(|| {
-            let message = format!("this manager advertises {address}, which other hosts cannot reach");
-            ApiError::new(Code::Conflict, message, "netctl cluster advertise ADDR")
-        })?;
+        let manager = address.parse().map_err(|_| unreachable_manager(&address))?;
 
         let view: ClusterView = client.get("/v1/cluster").await?;
         let version: Version = client.get("/v1/version").await?;
@@ -69,8 +78,15 @@ impl Cluster {
         let gossip = members.iter().find(|member| member.id == own_node.id);
         let gossip = gossip.and_then(|member| member.addr.as_ref()?.parse::<SocketAddr>().ok());
 
+        // Only an encrypted cluster has nodes behind NAT. A manager of an older release lacks the route.
+        let tunnels = client.get::<EncryptionView>("/v1/encryption").await;
+        let peers = tunnels.map(|tunnels| tunnels.peers).unwrap_or_default();
+        let behind_nat = Vec::from_iter(peers.iter().filter(|peer| peer.behind_nat).map(|peer| peer.node));
+
         Ok(Cluster {
             id: view.id,
+            settings: view.table.into_iter().map(|row| (row.key, row.value)).collect(),
+            annotations: view.annotations,
             data_path_port: view.settings.data_path_port,
             manager_name: own_node.hostname.clone(),
             manager,
@@ -81,7 +97,34 @@ impl Cluster {
                 id: node.id,
                 name: node.hostname,
                 role: node.role,
+                is_promotable: node.role == Role::Worker
+                    && node.health == NodeHealth::Ready
+                    && !behind_nat.contains(&node.id),
             })),
         })
     }
+
+    /// Fails if the manager advertises an address that other hosts cannot reach.
+    pub(crate) fn check_reachable(&self) -> Result<(), ApiError> {
+        if self.manager.ip().is_loopback() {
+            return Err(unreachable_manager(&self.manager.to_string()));
+        }
+        Ok(())
+    }
+
+    /// Returns WireGuard's port if the cluster is encrypted.
+    pub(crate) fn encryption_port(&self) -> Option<u16> {
+        let is_encrypted = self.settings.get(ENCRYPTION.key)? == ENCRYPTION.value;
+        let port = self.settings.get("encryption-port").and_then(|port| port.parse().ok());
+        is_encrypted.then_some(port.unwrap_or(encryption::DEFAULT_PORT))
+    }
+
+    pub(crate) fn has_safe_managers(&self) -> bool {
+        self.nodes.iter().filter(|node| node.role == Role::Manager).count() >= SAFE_MANAGERS
+    }
+}
+
+fn unreachable_manager(address: &str) -> ApiError {
+    let message = format!("this manager advertises {address}, which other hosts cannot reach");
+    ApiError::new(Code::Conflict, message, "netctl cluster advertise ADDR")
 }

@@ -6,16 +6,23 @@ use serde::Deserialize;
 use crate::{package::Format, release::Release, shell::Shell};
 
 /// What the planner must know about a host.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Host {
     /// The name that it has, or will have, as a node.
     pub(crate) name: String,
+    /// The random id that its kernel has chosen at boot.
+    boot_id: String,
     pub(crate) system: String,
     pub(crate) kernel: String,
     pub(crate) arch: String,
     pub(crate) has_systemd: bool,
     /// The package formats that it can install.
     pub(crate) formats: Vec<Format>,
+    /// The program that installs packages with their dependencies, such as `dnf`.
+    pub(crate) package_manager: Option<String>,
+    /// Whether it has tar and gzip.
+    pub(crate) has_archiver: bool,
+    pub(crate) has_wireguard: bool,
     /// The prefix for a new installation from a tarball.
     pub(crate) free_prefix: String,
     /// The ports that are in use.
@@ -24,6 +31,9 @@ pub(crate) struct Host {
     pub(crate) firewall: Option<String>,
     pub(crate) docker: Docker,
     pub(crate) is_in_swarm: bool,
+    /// Whether Docker's daemon.json sets `live-restore` to `false`.
+    pub(crate) refuses_live_restore: bool,
+    pub(crate) docker_socket: DockerSocket,
     pub(crate) netd: Option<Installation>,
     /// Whether its disk has the certificate of a node.
     pub(crate) has_identity: bool,
@@ -40,8 +50,19 @@ pub(crate) enum Docker {
     SetUp,
 }
 
+/// The state of the units netd-docker-api and netd-docker-driver, which together make netd's Docker socket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DockerSocket {
+    /// The host lacks systemd, the units or their programs.
+    NoUnits,
+    Masked,
+    /// A unit is stopped or disabled.
+    Off,
+    On,
+}
+
 /// A netd that is already on the host.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Installation {
     /// The directory of the programs.
     pub(crate) bin: String,
@@ -54,7 +75,7 @@ pub(crate) struct Installation {
 }
 
 /// The part of `netctl status` that every release has.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Clone, Deserialize)]
 pub(crate) struct Status {
     /// The host's node id, or `None` if it is in no cluster.
     pub(crate) me: Option<NodeId>,
@@ -66,16 +87,31 @@ impl Host {
         Ok(Host::parse(&shell.run(include_str!("scripts/observe.sh"), &[]).await?))
     }
 
+    /// Whether its netd answers, and is in a cluster.
+    pub(crate) fn is_member(&self) -> bool {
+        self.status.as_ref().is_some_and(|status| status.me.is_some())
+    }
+
+    /// Whether two logins have led to one host. Clones share a name, and containers a boot id, so both must match.
+    pub(crate) fn is_same_as(&self, other: &Host) -> bool {
+        self.name == other.name && self.boot_id == other.boot_id
+    }
+
     /// Parses the output of `observe.sh`.
     pub(crate) fn parse(text: &str) -> Host {
         let report = Report(text);
+        let formats = Vec::from_iter(report.values("format").filter_map(Format::from_extension));
         Host {
             name: report.text("name"),
+            boot_id: report.text("boot_id"),
             system: report.text("system"),
             kernel: report.text("kernel"),
             arch: report.text("arch"),
             has_systemd: report.value("systemd").is_some(),
-            formats: report.values("format").filter_map(Format::from_extension).collect(),
+            has_archiver: formats.contains(&Format::Tarball),
+            formats,
+            package_manager: report.value("package_manager").map(str::to_owned),
+            has_wireguard: report.value("wireguard").is_some(),
             free_prefix: report.text("free_prefix"),
             held_ports: report
                 .ports("tcp", Proto::Tcp)
@@ -88,6 +124,13 @@ impl Host {
                 Some(_) => Docker::Plain,
             },
             is_in_swarm: report.value("swarm").is_some(),
+            refuses_live_restore: report.value("live_restore") == Some("false"),
+            docker_socket: match report.value("docker_socket") {
+                None => DockerSocket::NoUnits,
+                Some("masked") => DockerSocket::Masked,
+                Some("on") => DockerSocket::On,
+                Some(_) => DockerSocket::Off,
+            },
             netd: report.value("bin").map(|bin| Installation {
                 bin: bin.to_owned(),
                 release: report.value("release").and_then(Release::parse),

@@ -4,6 +4,8 @@
 //! executes them through one `shell` on each host, and `verify` checks the new nodes. The installed files come from a
 //! `package`, or from this host's `own_files`.
 //!
+//! [`Setup`] implements `netctl setup` with the same parts. It also creates the cluster, and chooses its settings.
+//!
 //! No progress is stored. A repeated run observes again, and plans only the steps that are still missing.
 
 mod apply;
@@ -17,11 +19,13 @@ mod package;
 mod plan;
 mod release;
 mod run;
+mod setup;
 mod shell;
 mod user;
 mod verify;
 
 pub use options::Options;
-pub use plan::{HostPlan, Plan, Step};
+pub use plan::{HostPlan, NewCluster, Plan, Step};
 pub use run::{Outcome, Run};
+pub use setup::{Request, Setup, SetupOptions, SetupPlan};
 pub use user::User;

@@ -11,6 +11,8 @@ use std::{
 use netd_util::clock::unix_secs;
 use tar::{Builder, EntryType, Header};
 
+use crate::{plan::OwnFiles, release::Release};
+
 const REQUIRED_PROGRAMS: [&str; 4] = ["netd", "netctl", "netd-run", "netd-runc"];
 const OPTIONAL_PROGRAMS: [&str; 3] = ["netd-cni", "netd-docker-api", "netd-docker-driver"];
 const PLUGIN_LINKS: [&str; 2] = ["lib/cni/netd-cni", "lib/netavark/netd"];
@@ -61,10 +63,26 @@ pub(crate) fn program_directory() -> PathBuf {
     std::env::current_exe().unwrap_or_default().with_file_name("")
 }
 
+/// Describes this host's installation for the planner.
+pub(crate) fn observe() -> OwnFiles {
+    OwnFiles {
+        release: Release::parse(env!("CARGO_PKG_VERSION")),
+        arch: std::env::consts::ARCH,
+        missing_program: missing_program(),
+        has_docker_programs: has_docker_programs(),
+    }
+}
+
 /// Returns a program that a node needs and this host lacks, as on a laptop with netctl alone.
-pub(crate) fn missing_program() -> Option<PathBuf> {
+fn missing_program() -> Option<PathBuf> {
     let programs = REQUIRED_PROGRAMS.map(|name| program_directory().join(name));
     programs.into_iter().find(|path| !path.is_file())
+}
+
+/// Whether this host has the programs behind netd's Docker socket. An installation with Cargo may lack them.
+fn has_docker_programs() -> bool {
+    let programs = ["netd-docker-api", "netd-docker-driver"];
+    programs.iter().all(|name| program_directory().join(name).is_file())
 }
 
 /// Returns a tar archive. It has nothing of this node's settings or state.

@@ -19,7 +19,7 @@ use crate::{
     host::{Docker, Host},
     options::Options,
     own_files,
-    plan::{HostPlan, OwnFiles, Plan, Planner, missing_docker_setup},
+    plan::{HostPlan, Plan, Planner, missing_docker_setup, refusal},
     release::Release,
     shell::Shell,
     user::User,
@@ -48,6 +48,7 @@ impl<'a> Run<'a> {
     /// Observes and plans, and changes nothing. Logs in to one host at a time, since ssh and sudo may ask questions.
     pub async fn prepare(client: &'a Client, options: &Options, user: &mut dyn User) -> Result<Run<'a>, ApiError> {
         let mut cluster = Cluster::observe(client).await?;
+        cluster.check_reachable()?;
         options.check()?;
 
         let mut hosts = Vec::new();
@@ -69,11 +70,8 @@ impl<'a> Run<'a> {
         let planner = Planner {
             cluster: &cluster,
             options,
-            own_files: &OwnFiles {
-                release: Release::parse(env!("CARGO_PKG_VERSION")),
-                arch: std::env::consts::ARCH,
-                missing_program: own_files::missing_program(),
-            },
+            own_files: &own_files::observe(),
+            future_managers: &[],
         };
         let mut plan = planner.plan(&hosts);
         match manager {
@@ -102,15 +100,7 @@ impl<'a> Run<'a> {
 
     /// Returns an error that names the blocked hosts, if there are any.
     pub fn refusal(&self) -> Option<ApiError> {
-        let blocked = self.plan.hosts.iter().filter(|host| host.blocked.is_some());
-        let names = Vec::from_iter(blocked.map(|host| host.host.as_str())).join(", ");
-        if names.is_empty() {
-            return None;
-        }
-
-        let message = format!("cannot add {names}, so no host was changed");
-        let hint = "follow the hints in the plan, or name only the other hosts";
-        Some(ApiError::new(Code::Conflict, message, hint))
+        refusal(&self.plan.hosts, "add")
     }
 
     /// Applies the plan, unless a host is blocked. A host that fails does not stop the others.
@@ -143,7 +133,8 @@ impl<'a> Run<'a> {
 }
 
 impl Outcome {
-    async fn verify(&mut self, client: &Client, nodes: &[NodeId], timeout: Duration) {
+    /// Waits until the nodes are ready, and records what `netctl doctor` finds on them.
+    pub(crate) async fn verify(&mut self, client: &Client, nodes: &[NodeId], timeout: Duration) {
         for id in nodes {
             match verify::wait_until_ready(client, *id, timeout).await {
                 Ok(member) => self.ready.push(member),
@@ -176,7 +167,7 @@ impl Outcome {
     }
 }
 
-async fn observe_as_root(
+pub(crate) async fn observe_as_root(
     destination: &Destination,
     options: &Options,
     user: &mut dyn User,
@@ -197,12 +188,11 @@ async fn plan_for_manager(
     options: &Options,
     user: &mut dyn User,
 ) -> Result<Option<(Shell, HostPlan)>, ApiError> {
-    let mut shell = match target {
-        _ if options.no_docker => return Ok(None),
-        Target::Ssh(ssh) if ssh.path.is_none() => Shell::over_ssh(&Destination(ssh.clone()), &[]).await?,
-        local if *local == Target::default() => Shell::local(&cluster.manager_name).await?,
-        // Another socket may lead to another host.
-        _ => return Ok(None),
+    if options.no_docker {
+        return Ok(None);
+    }
+    let Some(mut shell) = Shell::on_host_of(target, &cluster.manager_name).await? else {
+        return Ok(None);
     };
 
     let host = Host::observe(&mut shell).await?;

@@ -13,6 +13,7 @@ use std::{
 };
 
 use model::{ApiError, Code};
+use netd_client::Target;
 use tokio::{
     io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader, copy_buf},
     process::{Child, ChildStdin, ChildStdout, Command},
@@ -78,6 +79,17 @@ impl Shell {
         let mut shell = Shell::spawn(name.into(), &mut Command::new("sh"))?;
         shell.execute(PRELUDE).await?;
         Ok(shell)
+    }
+
+    /// Opens a shell on the host of the netd at `target`, which gets `local_name` if it is this host.
+    ///
+    /// Returns `None` for another socket than the default one, because that may lead to any host.
+    pub(crate) async fn on_host_of(target: &Target, local_name: &str) -> Result<Option<Shell>, ApiError> {
+        match target {
+            Target::Ssh(ssh) if ssh.path.is_none() => Shell::over_ssh(&Destination(ssh.clone()), &[]).await.map(Some),
+            local if *local == Target::default() => Shell::local(local_name).await.map(Some),
+            _ => Ok(None),
+        }
     }
 
     /// Starts the process. It needs no kill: it ends when its input closes, after the current command.

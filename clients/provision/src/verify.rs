@@ -8,6 +8,7 @@ use model::{
     intent::Role,
 };
 use netd_client::Client;
+use netd_doctor::Check;
 use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -15,7 +16,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 const DOCTOR_ATTEMPTS: u32 = 4;
 const DOCTOR_RETRY_DELAY: Duration = Duration::from_secs(3);
 /// The same limit as `netctl doctor` has.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(180);
+pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Waits until a node is ready and, if it is a manager, votes.
 pub(crate) async fn wait_until_ready(client: &Client, id: NodeId, timeout: Duration) -> Result<MemberView, ApiError> {
@@ -42,10 +43,13 @@ pub(crate) async fn wait_until_ready(client: &Client, id: NodeId, timeout: Durat
     }
 }
 
-/// Whether a finding makes the command fail. The check `names` never does: a node without an upstream resolver, as in
-/// a closed network, still serves the cluster.
+/// Whether a finding makes the command fail.
+///
+/// The check `names` never does: a node without an upstream resolver, as in a closed network, still serves the cluster.
+/// Nor do the checks of what is deployed, whose faults the report assigns to the manager that was asked.
 pub(crate) fn is_failure(finding: &Finding) -> bool {
-    finding.verdict == DoctorVerdict::Failed && finding.check != "names"
+    let harmless = [Check::NAMES, Check::HTTPS, Check::IMAGES, Check::NETWORKS].map(Check::name);
+    finding.verdict == DoctorVerdict::Failed && !harmless.contains(&finding.check.as_str())
 }
 
 /// Returns the problems of these nodes, of the ports between them, and of the manager's own runner.

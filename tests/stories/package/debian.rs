@@ -14,7 +14,7 @@ pub(crate) const LIMIT: Duration = Duration::from_secs(60);
 /// Makes a root of this machine's release once, and prints its path. Another checkout may be making it too.
 const BOOTSTRAP: &str = r#"
 . /etc/os-release
-wanted=systemd,systemd-sysv,dbus,man-db,bash-completion,libnss-systemd,iproute2,rpm,passwd,apt,zsh
+wanted=systemd,systemd-sysv,dbus,man-db,bash-completion,libnss-systemd,iproute2,rpm,passwd,apt,zsh,dnf,createrepo-c
 cache=${NETD_LAB_CACHE:-/var/cache/netd-lab}/debian
 root=$cache/$VERSION_CODENAME-$(echo $wanted | cksum | cut -d' ' -f1)
 mkdir -p "$cache"
@@ -61,6 +61,11 @@ static PACKAGES: LazyLock<anyhow::Result<String>> = LazyLock::new(|| {
     Ok(out.display().to_string())
 });
 
+/// Returns the path of the Debian root, which nobody may write to.
+pub(crate) fn root() -> anyhow::Result<&'static str> {
+    ROOT.as_deref().map_err(|e| anyhow!("{e:#}"))
+}
+
 fn on_machine(script: &str, arguments: &[&Path]) -> anyhow::Result<String> {
     let done = Command::new("sh")
         .args(["-ec", script, "sh"])
@@ -88,8 +93,8 @@ pub(crate) fn on_debian(name: &str, nodes: u8, story: impl FnOnce(&Lab) -> anyho
 }
 
 fn boot(node: &Host) -> anyhow::Result<()> {
-    let [root, packages] = [&ROOT, &PACKAGES].map(|made| made.as_deref().map_err(|e| anyhow!("{e:#}")));
-    let mut systemd = node.spawn("systemd", &["boot-root", root?, packages?])?;
+    let packages = PACKAGES.as_deref().map_err(|e| anyhow!("{e:#}"))?;
+    let mut systemd = node.spawn("systemd", &["boot-root", root()?, packages])?;
     systemd.line("booting", LIMIT)?;
     node.keep(systemd)?;
     wait_for(node, "systemctl is-active multi-user.target")

@@ -169,7 +169,7 @@ fn the_deb_replaces_the_tarball() {
 #[ignore = "lane operations"]
 fn the_rpm_replaces_the_files_of_node_add() {
     on_debian("copied", 1, |lab| {
-        let script = include_str!("../../../clients/provision/src/scripts/install.sh");
+        let script = super::INSTALL_SCRIPT;
         let release = env!("CARGO_PKG_VERSION");
         let copy = format!(
             "(upload=$(echo /packages/netd-*-linux.tar.gz); set -- tar.gz /opt/netd {release}\n{script})

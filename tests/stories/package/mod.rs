@@ -4,12 +4,18 @@
 
 mod debian;
 mod life_cycle;
+mod rpm_host;
 mod units;
 
 use lab::Host;
 use tests::{create_app_network, running};
 
 const INSTALL: &str = "dpkg -i /packages/netd_*.deb";
+/// The script with which `netctl node add` installs a package.
+const INSTALL_SCRIPT: &str = concat!(
+    include_str!("../../../clients/provision/src/scripts/rpm_lock.sh"),
+    include_str!("../../../clients/provision/src/scripts/install.sh")
+);
 
 /// Starts the service `web`, and publishes its port 80.
 fn publish_web(manager: &Host, replicas: usize) -> anyhow::Result<()> {

@@ -310,8 +310,9 @@ fn run_stories(chosen: &[Suite], all: &[Suite], args: &Args, report: &Report) ->
         "xtask/src/test/schedule.rs lists {unknown:?}, but tests/stories has no such story"
     );
     crate::released_types::build_readers_for(chosen)?;
-    // The only story outside the lanes that needs one of the lane's tools.
-    if chosen.iter().any(|story| story.name == "docker_node_add") {
+    // The only stories outside the lanes that need one of the lane's tools.
+    let with_ssh = ["docker_first_cluster", "docker_node_add", "docker_setup"];
+    if chosen.iter().any(|story| with_ssh.contains(&&*story.name)) {
         crate::tools::ensure(lab::Tool::Sshd)?;
     }
     let seconds = stories::run(chosen, &Profile::Debug.output()?, report)?;

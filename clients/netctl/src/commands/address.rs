@@ -66,7 +66,7 @@ pub(crate) enum Verb {
 }
 
 /// Parses an IP address. Also accepts brackets, and keepalived's form with a prefix length.
-fn parse_address(text: &str) -> Result<IpAddr, String> {
+pub(super) fn parse_address(text: &str) -> Result<IpAddr, String> {
     let text = text.trim();
     let with_length = text.parse::<ipnet::IpNet>().map(|net| net.addr());
     let address = with_length.or_else(|_| text.trim_matches(['[', ']']).parse());
@@ -116,12 +116,27 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> CommandResult {
 
 /// Stores the address, and waits until a node holds it.
 async fn add(cx: &Context, address: IpAddr, spec: AddressSpec, args: &WaitArgs) -> CommandResult {
-    let changed: ChangeAnswer = cx.client.put(&address_path(address), &spec).await?;
+    let changed = store(cx, address, &spec).await?;
     if args.detach {
         return cx.out.print_result(&changed.message, &address.to_string(), &changed);
     }
 
-    wait::until_applied(cx, args, changed.revision, &mut Progress::new(cx.out)).await?;
+    let sentence = wait_for_holder(cx, address, changed.revision, args).await?;
+    cx.out.print_result(&sentence, &address.to_string(), &changed)
+}
+
+pub(super) async fn store(cx: &Context, address: IpAddr, spec: &AddressSpec) -> Result<ChangeAnswer, ApiError> {
+    cx.client.put(&address_path(address), spec).await
+}
+
+/// Waits until a node holds the address that was stored at `revision`. Returns a sentence that names the node.
+pub(super) async fn wait_for_holder(
+    cx: &Context,
+    address: IpAddr,
+    revision: u64,
+    args: &WaitArgs,
+) -> Result<String, ApiError> {
+    wait::until_applied(cx, args, revision, &mut Progress::new(cx.out)).await?;
 
     let mut poller = Poller::new(args.timeout);
     loop {
@@ -131,8 +146,7 @@ async fn add(cx: &Context, address: IpAddr, spec: AddressSpec, args: &WaitArgs) 
             .as_ref()
             .filter(|holder| holder.state == AddressState::Holding)
         {
-            let sentence = format!("address {address} is held by {}", holder.hostname);
-            return cx.out.print_result(&sentence, &address.to_string(), &changed);
+            return Ok(format!("address {address} is held by {}", holder.hostname));
         }
         if !poller.wait().await {
             return Err(not_settled_error(&view));

@@ -34,6 +34,7 @@ mod policy;
 mod recovery;
 pub(crate) mod service;
 mod settings;
+mod setup;
 mod stack;
 mod status;
 pub(crate) mod support_bundle;
@@ -53,8 +54,7 @@ use crate::context::{Common, Context};
 
 const EXAMPLES: &str = "\
 Examples:
-  netctl cluster init --set worker-access=read         on the first node
-  netctl cluster join TOKEN 198.51.100.1:2377          on the others
+  netctl setup root@n2 root@n3                         a cluster of this host and two others
   netctl network create app
   netctl service create web --network app --replicas 2 -- nginx -g 'daemon off;'
   netctl service publish 80                            :80 on every node
@@ -77,6 +77,8 @@ pub(crate) struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Noun {
+    /// Make a cluster with safe settings from this host and others, or add hosts to it.
+    Setup(setup::SetupArgs),
     /// Create, join, leave and manage the cluster.
     #[command(subcommand)]
     Cluster(cluster::Verb),
@@ -165,6 +167,7 @@ pub(crate) async fn run(cli: Cli) -> Result<ExitCode, ApiError> {
         Noun::Exec(args) => return exec::run(&context, args).await,
         Noun::Lab(args) => return lab::run(&context, args).await,
         Noun::SupportBundle(args) => support_bundle::run(&context, args).await,
+        Noun::Setup(args) => setup::run(&context, args).await,
         Noun::Cluster(verb) => cluster::run(&context, verb).await,
         Noun::Node(verb) => node::run(&context, verb).await,
         Noun::Network(verb) => network::run(&context, verb).await,

@@ -1,7 +1,7 @@
 //! `netctl node add`: installs netd on hosts over ssh, and joins them to the cluster.
 //!
 //! The package `netd-provision` plans and does the work. This module prints its plan and outcome, and asks
-//! the user for sudo's password.
+//! the user for sudo's password. `netctl setup` shares those parts.
 
 use std::{
     io::{IsTerminal, stdin},
@@ -9,7 +9,8 @@ use std::{
 };
 
 use model::{ApiError, Code};
-use netd_provision::{Options, Outcome, Plan, User};
+use netd_provision::{Options, Outcome, User};
+use serde::Serialize;
 use serde_json::json;
 
 use crate::{
@@ -33,10 +34,7 @@ pub(crate) struct AddArgs {
 }
 
 pub(crate) async fn run(cx: &Context, args: AddArgs) -> CommandResult {
-    let mut terminal = Terminal {
-        is_quiet: cx.out.format == Format::Name,
-        piped_password: None,
-    };
+    let mut terminal = Terminal::new(cx);
     let mut run = netd_provision::Run::prepare(&cx.client, &args.options, &mut terminal).await?;
     match cx.out.format {
         Format::Table | Format::Wide => stdout(&run.plan().to_string())?,
@@ -54,21 +52,24 @@ pub(crate) async fn run(cx: &Context, args: AddArgs) -> CommandResult {
         run.apply(args.timeout, &mut terminal).await
     };
     print_outcome(cx, run.plan(), &outcome)?;
+    combine_errors(&outcome, run.refusal().is_none())
+}
 
-    // Several hosts may have failed. Their errors become one, with the code of the first.
+/// Turns the errors of several hosts into one, with the code of the first. `has_begun` means that steps have run.
+pub(super) fn combine_errors(outcome: &Outcome, has_begun: bool) -> CommandResult {
     let Some(first) = outcome.errors.first() else {
         return Ok(());
     };
     let messages = Vec::from_iter(outcome.errors.iter().map(|e| e.message.as_str()));
     let mut hints = Vec::from_iter(outcome.errors.iter().map(|e| e.hint.as_str()));
     hints.dedup();
-    if run.refusal().is_none() {
+    if has_begun {
         hints.push("remove the cause and repeat the command, which continues where it stopped");
     }
     Err(ApiError::new(first.code, messages.join("\nerror: "), hints.join("\n")))
 }
 
-fn print_outcome(cx: &Context, plan: &Plan, outcome: &Outcome) -> CommandResult {
+pub(super) fn print_outcome(cx: &Context, plan: &impl Serialize, outcome: &Outcome) -> CommandResult {
     for warning in &outcome.warnings {
         stderr(&format!("warning: {warning}\n"));
     }
@@ -89,10 +90,19 @@ fn print_outcome(cx: &Context, plan: &Plan, outcome: &Outcome) -> CommandResult 
 
 /// The user as `netd-provision` sees them: progress goes to standard error, passwords come from standard
 /// input.
-struct Terminal {
+pub(super) struct Terminal {
     is_quiet: bool,
     /// Standard input can be read only once, so its password serves all hosts.
     piped_password: Option<String>,
+}
+
+impl Terminal {
+    pub(super) fn new(cx: &Context) -> Terminal {
+        Terminal {
+            is_quiet: cx.out.format == Format::Name,
+            piped_password: None,
+        }
+    }
 }
 
 impl User for Terminal {

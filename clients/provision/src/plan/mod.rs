@@ -11,15 +11,16 @@ mod tests;
 
 use std::fmt;
 
-use model::{NodeId, intent::Role};
+use model::{ApiError, Code, NodeId, intent::Role};
 use serde::Serialize;
 
 pub(crate) use self::source::OwnFiles;
-pub use self::step::Step;
+pub use self::step::{NewCluster, Step};
 use crate::{
     cluster::{Cluster, Node},
     host::{Docker, Host, Status},
     options::Options,
+    package::Format,
     release::Release,
 };
 
@@ -44,6 +45,28 @@ pub struct HostPlan {
     pub blocked: Option<String>,
 }
 
+impl HostPlan {
+    /// Withdraws the steps, because the host cannot be added for `reason`.
+    pub(crate) fn block(&mut self, reason: String) {
+        self.steps.clear();
+        self.notes.clear();
+        self.blocked = Some(reason);
+    }
+}
+
+/// Returns an error that names the blocked hosts, if there are any. `action` is a verb, such as `add`.
+pub(crate) fn refusal(hosts: &[HostPlan], action: &str) -> Option<ApiError> {
+    let blocked = hosts.iter().filter(|host| host.blocked.is_some());
+    let names = Vec::from_iter(blocked.map(|host| host.host.as_str())).join(", ");
+    if names.is_empty() {
+        return None;
+    }
+
+    let message = format!("cannot {action} {names}, so no host was changed");
+    let hint = "follow the hints in the plan, or name only the other hosts";
+    Some(ApiError::new(Code::Conflict, message, hint))
+}
+
 /// A host as the user named it, with its state or the reason why that is unknown.
 pub(crate) type Observed = (String, Result<Host, String>);
 
@@ -51,6 +74,8 @@ pub(crate) struct Planner<'a> {
     pub(crate) cluster: &'a Cluster,
     pub(crate) options: &'a Options,
     pub(crate) own_files: &'a OwnFiles,
+    /// The names of hosts that become managers by a later step, and so need a manager's port.
+    pub(crate) future_managers: &'a [String],
 }
 
 impl Planner<'_> {
@@ -129,9 +154,10 @@ impl Planner<'_> {
         let Planner { cluster, options, .. } = *self;
         check_system(host)?;
         self.check_name(&host.name, earlier)?;
+        let is_manager = options.manager || self.future_managers.contains(&host.name);
         // An installed netd may have other ports in its settings, and checks them when it joins.
         if host.netd.is_none() {
-            ports::check_free(host, cluster, options)?;
+            ports::check_free(host, cluster, options, is_manager)?;
         }
 
         let mut plan = HostPlan::default();
@@ -148,7 +174,10 @@ impl Planner<'_> {
                 .push("Docker does not run there, so its tasks must be processes".into()),
             // A host on which an earlier setup has failed also looks like `SetUp`. The step tests the runtime, so it
             // runs in both cases.
-            Docker::Plain | Docker::SetUp => plan.steps.push(Step::SetUpDocker { bin: bin.clone() }),
+            Docker::Plain | Docker::SetUp => plan.steps.push(Step::SetUpDocker {
+                bin: bin.clone(),
+                live_restore: false,
+            }),
         }
 
         plan.steps.push(Step::Join {
@@ -160,7 +189,8 @@ impl Planner<'_> {
         if host.is_in_swarm {
             plan.notes.push("it stays in its swarm too".into());
         }
-        plan.notes.extend(ports::firewall_note(host, cluster, options));
+        plan.notes
+            .extend(ports::firewall_note(host, cluster, options, is_manager));
         Ok(plan)
     }
 
@@ -184,7 +214,18 @@ impl Planner<'_> {
 
         let (package, prefix) = source::choose(host, release, &self.options.packages, self.own_files)?;
         let bin = format!("{prefix}/bin");
-        plan.steps.extend([Step::Install { package, prefix }, Step::Start]);
+        let is_tarball = package.as_ref().is_none_or(|package| package.format == Format::Tarball);
+        if is_tarball && !host.has_archiver {
+            let package_manager = host.package_manager.clone().ok_or(source::NO_TAR)?;
+            plan.steps.push(Step::InstallArchiver { package_manager });
+        }
+
+        let install = Step::Install {
+            package,
+            prefix,
+            package_manager: host.package_manager.clone(),
+        };
+        plan.steps.extend([install, Step::Start]);
         if let Some(old) = host.netd.as_ref().and_then(|netd| netd.release) {
             plan.notes.push(format!("this replaces its netd {old}"));
         }
@@ -220,7 +261,10 @@ impl Planner<'_> {
 /// Returns the step that sets up Docker, if the host has netd, and a Docker without netd's runtime.
 pub(crate) fn missing_docker_setup(host: &Host) -> Option<Step> {
     let bin = host.netd.as_ref()?.bin.clone();
-    (host.docker == Docker::Plain).then_some(Step::SetUpDocker { bin })
+    (host.docker == Docker::Plain).then_some(Step::SetUpDocker {
+        bin,
+        live_restore: false,
+    })
 }
 
 fn check_system(host: &Host) -> Result<(), String> {
@@ -232,17 +276,21 @@ fn check_system(host: &Host) -> Result<(), String> {
     Ok(())
 }
 
+impl fmt::Display for HostPlan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "Plan for {}:", self.host)?;
+        match &self.blocked {
+            Some(reason) => writeln!(f, "  blocked: {reason}")?,
+            None if self.steps.is_empty() => writeln!(f, "  nothing to do")?,
+            None => self.steps.iter().try_for_each(|step| writeln!(f, "  {step}"))?,
+        }
+        self.notes.iter().try_for_each(|note| writeln!(f, "  note: {note}"))
+    }
+}
+
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for host in &self.hosts {
-            writeln!(f, "Plan for {}:", host.host)?;
-            match &host.blocked {
-                Some(reason) => writeln!(f, "  blocked: {reason}")?,
-                None if host.steps.is_empty() => writeln!(f, "  nothing to do")?,
-                None => host.steps.iter().try_for_each(|step| writeln!(f, "  {step}"))?,
-            }
-            host.notes.iter().try_for_each(|note| writeln!(f, "  note: {note}"))?;
-        }
+        self.hosts.iter().try_for_each(|host| write!(f, "{host}"))?;
         self.notes.iter().try_for_each(|note| writeln!(f, "note: {note}"))
     }
 }

@@ -5,7 +5,7 @@
 use model::Proto;
 
 use crate::{
-    cluster::{Cluster, DEFAULT_GOSSIP_PORT, DEFAULT_MANAGER_PORT},
+    cluster::{Cluster, DEFAULT_GOSSIP_PORT, DEFAULT_MANAGER_PORT, manager_port_in},
     host::Host,
     options::Options,
 };
@@ -30,7 +30,7 @@ pub(super) fn inherited_flags(cluster: &Cluster, options: &Options) -> Vec<Strin
     flags
 }
 
-fn needed_ports(cluster: &Cluster, options: &Options) -> Vec<NeededPort> {
+fn needed_ports(cluster: &Cluster, options: &Options, is_manager: bool) -> Vec<NeededPort> {
     let mut ports = Vec::new();
     for proto in [Proto::Tcp, Proto::Udp] {
         ports.push(NeededPort {
@@ -42,9 +42,20 @@ fn needed_ports(cluster: &Cluster, options: &Options) -> Vec<NeededPort> {
     ports.push(NeededPort {
         number: cluster.data_path_port,
         proto: Proto::Udp,
-        alternative: "`netctl cluster update data-path-port=14789`",
+        alternative: if cluster.nodes.is_empty() {
+            "--data-path-port 14789"
+        } else {
+            "`netctl cluster update data-path-port=14789`"
+        },
     });
-    if options.manager {
+    if let Some(number) = cluster.encryption_port() {
+        ports.push(NeededPort {
+            number,
+            proto: Proto::Udp,
+            alternative: "the setting encryption-port=17947",
+        });
+    }
+    if is_manager {
         ports.push(NeededPort {
             number: manager_port(cluster, options),
             proto: Proto::Tcp,
@@ -55,13 +66,10 @@ fn needed_ports(cluster: &Cluster, options: &Options) -> Vec<NeededPort> {
 }
 
 fn manager_port(cluster: &Cluster, options: &Options) -> u16 {
-    let Some(address) = &options.listen_addr else {
-        return cluster.manager.port();
-    };
-    address
-        .rsplit_once(':')
-        .and_then(|(_, port)| port.parse().ok())
-        .unwrap_or(DEFAULT_MANAGER_PORT)
+    match &options.listen_addr {
+        Some(address) => manager_port_in(Some(address)),
+        None => cluster.manager.port(),
+    }
 }
 
 fn format_ports(ports: &[NeededPort]) -> String {
@@ -69,8 +77,8 @@ fn format_ports(ports: &[NeededPort]) -> String {
 }
 
 /// Fails with a message for the user if a needed port is in use on the host.
-pub(super) fn check_free(host: &Host, cluster: &Cluster, options: &Options) -> Result<(), String> {
-    let mut conflicts = needed_ports(cluster, options);
+pub(super) fn check_free(host: &Host, cluster: &Cluster, options: &Options, is_manager: bool) -> Result<(), String> {
+    let mut conflicts = needed_ports(cluster, options, is_manager);
     conflicts.retain(|port| host.held_ports.contains(&(port.number, port.proto)));
     if conflicts.is_empty() {
         return Ok(());
@@ -91,12 +99,12 @@ pub(super) fn check_free(host: &Host, cluster: &Cluster, options: &Options) -> R
 }
 
 /// Returns a reminder to open the ports, if the host has a firewall. A node behind NAT needs no open ports.
-pub(super) fn firewall_note(host: &Host, cluster: &Cluster, options: &Options) -> Option<String> {
+pub(super) fn firewall_note(host: &Host, cluster: &Cluster, options: &Options, is_manager: bool) -> Option<String> {
     if options.behind_nat {
         return None;
     }
     let firewall = host.firewall.as_ref()?;
-    let ports = format_ports(&needed_ports(cluster, options));
+    let ports = format_ports(&needed_ports(cluster, options, is_manager));
     Some(format!(
         "{firewall} is on, and must accept {ports} from the other nodes"
     ))

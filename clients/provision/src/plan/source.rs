@@ -8,7 +8,7 @@ use crate::{
     release::Release,
 };
 
-const NO_TAR: &str = "it lacks tar or gzip; hint: install both there";
+pub(super) const NO_TAR: &str = "it lacks tar or gzip; hint: install both there";
 
 /// The installation of which this program is a part.
 #[derive(Debug)]
@@ -16,6 +16,7 @@ pub(crate) struct OwnFiles {
     pub(crate) release: Option<Release>,
     pub(crate) arch: &'static str,
     pub(crate) missing_program: Option<PathBuf>,
+    pub(crate) has_docker_programs: bool,
 }
 
 impl OwnFiles {
@@ -34,7 +35,12 @@ impl OwnFiles {
 /// Returns the formats that may be installed on the host, and the prefix for a tarball.
 fn formats_and_prefix(host: &Host, release: Release) -> Result<(Vec<Format>, &str), String> {
     let Some(old) = &host.netd else {
-        return Ok((host.formats.clone(), &host.free_prefix));
+        let mut formats = host.formats.clone();
+        // The plan installs tar and gzip first if they are missing.
+        if host.package_manager.is_some() {
+            formats.push(Format::Tarball);
+        }
+        return Ok((formats, &host.free_prefix));
     };
     let Some(format) = old.format else {
         return Err(format!(

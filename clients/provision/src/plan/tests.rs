@@ -30,10 +30,13 @@ fn plan_with(hosts: &[&str], flags: &str, change: fn(&mut Cluster, &mut OwnFiles
         id: serde_json::from_str(id).unwrap(),
         name: name.into(),
         role,
+        is_promotable: role == Role::Worker,
     };
     let mut cluster = Cluster {
         id: "ours".into(),
         nodes: vec![node("1", "n1", Role::Manager), node("3", "n3", Role::Worker)],
+        settings: Default::default(),
+        annotations: Default::default(),
         data_path_port: 4789,
         manager_name: "n1".into(),
         manager: "192.0.2.1:2377".parse().unwrap(),
@@ -45,18 +48,23 @@ fn plan_with(hosts: &[&str], flags: &str, change: fn(&mut Cluster, &mut OwnFiles
         release: Some(cluster.release),
         arch: "x86_64",
         missing_program: None,
+        has_docker_programs: true,
     };
     change(&mut cluster, &mut own_files);
     let observed = hosts.iter().map(|facts| {
-        let facts = STATES.iter().fold(format!("{FRESH} {facts}"), |text, (short, long)| {
+        let mut facts = STATES.iter().fold(format!("{FRESH} {facts}"), |text, (short, long)| {
             text.replace(short, long)
         });
+        if facts.contains("NO_TAR") {
+            facts = facts.replace("format=tar.gz", "");
+        }
         ("host".to_owned(), Ok(Host::parse(&facts.replace(' ', "\n"))))
     });
     let planner = Planner {
         cluster: &cluster,
         options: &Line::parse_from(format!("add host {flags}").split_whitespace()).options,
         own_files: &own_files,
+        future_managers: &[],
     };
     planner.plan(&Vec::from_iter(observed))
 }
@@ -109,6 +117,25 @@ fn the_files_fit_the_host() {
     for (facts, files) in rows {
         assert_says(&plan(facts, ARM), &format!("install {files}\n"));
     }
+}
+
+#[test]
+fn a_host_without_tar_gets_it_from_its_package_manager() {
+    let without_tar = |facts: &str, flags: &str| plan(&format!("NO_TAR format=rpm {facts}"), flags);
+    assert_says(
+        &without_tar("package_manager=dnf", ""),
+        ":\n  install tar and gzip with dnf\n  install this host's netd",
+    );
+    // The .rpm depends on tar.
+    assert_says(
+        &without_tar("package_manager=dnf", "--package netd-0.4.0-1.x86_64.rpm"),
+        ":\n  install netd-0.4.0-1.x86_64.rpm",
+    );
+    assert_says(&without_tar("", ""), "blocked: it lacks tar or gzip");
+    assert_says(
+        &without_tar("RUNNING release=0.3.0", ""),
+        "blocked: it lacks tar or gzip",
+    );
 }
 
 #[test]

@@ -1,5 +1,6 @@
 # Installs the file $upload, of the format $1 and the release $3, under the prefix $2.
-format=$1 prefix=$2 release=$3
+# $4 is the host's package manager, if it has one. rpm_lock.sh must come before this script.
+format=$1 prefix=$2 release=$3 manager=$4
 
 check_release() {
     found=$("$1/bin/netd" --version) || {
@@ -33,6 +34,18 @@ install_files() {
     rm "$prefix/lib/netd/unfinished"
 }
 
+# Plain rpm comes first, because it needs no repository that answers.
+install_rpm() {
+    mv "$upload" "$upload.rpm"
+    if [ -z "$manager" ] || rpm -U --replacepkgs --test "$upload.rpm" >/dev/null 2>&1; then
+        with_rpm_lock rpm -U --replacepkgs "$upload.rpm"
+    elif [ "$manager" = zypper ]; then
+        with_rpm_lock env ZYPP_LOCK_TIMEOUT=600 zypper --quiet --non-interactive install --allow-unsigned-rpm "$upload.rpm"
+    else
+        with_rpm_lock "$manager" -q -y install "$upload.rpm"
+    fi
+}
+
 case $format in
 deb)
     mv "$upload" "$upload.deb"
@@ -40,7 +53,7 @@ deb)
     DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-remove -o APT::Sandbox::User=root \
         -o DPkg::Lock::Timeout=600 -o Dpkg::Options::=--force-confold "$upload.deb"
     ;;
-rpm) rpm -U --replacepkgs "$upload" ;;
+rpm) install_rpm ;;
 *) install_files ;;
 esac
 check_release "$prefix"

@@ -8,10 +8,19 @@ echo "kernel=$(uname -r)"
 echo "arch=$(uname -m)"
 name=$(sed -n 's/^name *= *"\([^"]*\)".*/\1/p' /etc/netd/config.toml)
 echo "name=${name:-$(uname -n)}"
+echo "boot_id=$(cat /proc/sys/kernel/random/boot_id)"
+for manager in dnf yum zypper apt-get; do
+    has $manager && echo package_manager=$manager && break
+done
 has apt-get && echo format=deb
 rpm -q rpm >/dev/null && echo format=rpm
 has tar && has gzip && echo format=tar.gz
 [ -w /usr/local/bin ] && echo free_prefix=/usr/local || echo free_prefix=/opt/netd
+# The module is loaded or built in, or modprobe would load it, or wireguard-go stands in for it.
+if [ -d /sys/module/wireguard ] || modprobe -nv wireguard | grep -q '^insmod .*/wireguard\.ko' ||
+    [ -S /run/wireguard/nw0.sock ]; then
+    echo wireguard=yes
+fi
 # The states are LISTEN and, for UDP, unconnected.
 cat /proc/net/tcp /proc/net/tcp6 | sed -n 's/^ *[0-9]*: [^:]*:\(....\) [^ ]* 0A .*/tcp=\1/p'
 cat /proc/net/udp /proc/net/udp6 | sed -n 's/^ *[0-9]*: [^:]*:\(....\) [^ ]* 07 .*/udp=\1/p'
@@ -23,6 +32,7 @@ if [ -S /run/docker.sock ]; then
         echo docker=plain
     fi
     [ -e /var/lib/docker/swarm/docker-state.json ] && echo swarm=yes
+    tr -d ' \t\r\n' </etc/docker/daemon.json | grep -qF '"live-restore":false' && echo live_restore=false
 fi
 
 bin=
@@ -34,6 +44,16 @@ if [ -d /run/systemd/system ]; then
     for unit in ${bin:+netd netd-run}; do
         systemctl --quiet is-active $unit && systemctl --quiet is-enabled $unit || echo idle_units=yes
     done
+    if [ -n "$bin" ] && [ -x "$bin/netd-docker-api" ] && [ -x "$bin/netd-docker-driver" ]; then
+        states=$(for unit in netd-docker-api.socket netd-docker-api netd-docker-driver; do
+            echo "$(systemctl is-enabled $unit):$(systemctl is-active $unit)"
+        done | sort -u)
+        case $states in
+        *masked*) echo docker_socket=masked ;;
+        enabled:active) echo docker_socket=on ;;
+        *abled*) echo docker_socket=off ;;
+        esac
+    fi
 fi
 
 [ -e /var/lib/netd/identity/credentials.json ] && echo identity=yes

@@ -13,11 +13,7 @@ mod source;
 mod step;
 mod swarm;
 
-use std::{
-    io::{self, IsTerminal},
-    path::PathBuf,
-    time::Duration,
-};
+use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
 use model::{ApiError, Code};
@@ -78,7 +74,7 @@ pub(crate) async fn run(cx: &Context, Verb::Swarm(args): Verb) -> CommandResult 
         return refuse_blocked(&plan);
     }
     if !args.yes {
-        confirm()?;
+        crate::terminal::confirm_plan()?;
     }
 
     let importer = Importer {
@@ -141,22 +137,4 @@ fn refuse_blocked(plan: &Plan) -> CommandResult {
         "some services cannot be imported yet; the swarm is unchanged",
         "resolve the lines under Blocked, or name only the other services, and repeat the command",
     ))
-}
-
-/// Asks the user to confirm the plan. Without a terminal, the answer is no.
-fn confirm() -> CommandResult {
-    let mut answer = String::new();
-    if io::stdin().is_terminal() {
-        stderr("Apply this plan? [y/N] ");
-        // An unreadable answer is a no.
-        let _ = io::stdin().read_line(&mut answer);
-    }
-    match answer.trim().to_lowercase().as_str() {
-        "y" | "yes" => Ok(()),
-        _ => Err(ApiError::new(
-            Code::Invalid,
-            "the plan was not confirmed, so nothing has changed",
-            "--yes",
-        )),
-    }
 }

@@ -1,0 +1,338 @@
+//! Decides what `netctl setup` does, from the observed state and without any I/O.
+//!
+//! The planner of `netctl node add` decides each host's steps. This module adds to them, and plans the cluster.
+//!
+//! A repeated run must not undo what the operator has chosen since the first one. So each choice is made at a moment
+//! that never comes again: the settings when the cluster is created, and Docker's options before a host joins. For
+//! the managers, see [`choose_managers`].
+
+use std::{collections::BTreeMap, net::IpAddr};
+
+use model::{
+    api::{DoctorVerdict, Finding},
+    hint::inline,
+    intent::Role,
+};
+use netd_doctor::{
+    Check,
+    safety::{ENCRYPTION, SAFE_MANAGERS, SETTINGS},
+};
+use serde::Serialize;
+
+use super::options::{DATA_PATH_PORT_KEY, EMAIL_KEY, Request, SetupOptions};
+use crate::{
+    cluster::{Cluster, DEFAULT_DATA_PATH_PORT, DEFAULT_GOSSIP_PORT, Node, manager_port_in},
+    host::{Docker, DockerSocket, Host},
+    plan::{HostPlan, NewCluster, Observed, OwnFiles, Planner, Step},
+    release::Release,
+    verify,
+};
+
+/// The cluster has this annotation from before its third node joins until setup has promoted the managers.
+pub(super) const PROMOTION_PENDING: &str = "netd.setup.promotion-pending";
+
+/// Every stack has a network, and the default /17 divides the pool into only 64. A /20 gives 512.
+pub(super) const SMALLER_NETWORKS: (&str, &str) = ("default-addr-pool-mask-length", "20");
+
+/// The ratios are those of "Counted instructions" in docs/reference/benchmarks.md.
+const ENCRYPTION_COST: &str = "between nodes, encryption about doubles the CPU cost of a request, and multiplies that \
+    of a download by 20; --no-encryption declines it";
+const LOOPBACK_PORTS: &str = "`netctl stack deploy` keeps a port such as 127.0.0.1:5432:5432 private. `docker stack \
+    deploy` drops the address before netd sees it, and so opens the port, unless the service has the label \
+    netd.publish.address";
+
+/// The state before the run.
+pub(super) struct Observation {
+    /// The host of the netd that netctl talks to. It is, or becomes, the first manager.
+    pub(super) first_host: Host,
+    pub(super) further_hosts: Vec<Observed>,
+    /// `None` if the first host is in no cluster.
+    pub(super) cluster: Option<Cluster>,
+    /// The cluster's floating addresses.
+    pub(super) addresses: Vec<IpAddr>,
+    /// The report of `netctl doctor` on a first host that is in no cluster.
+    pub(super) findings: Vec<Finding>,
+}
+
+#[derive(Debug, Default, PartialEq, Eq, Serialize)]
+pub struct SetupPlan {
+    /// The first host, and then the further ones in the order of the command line.
+    pub hosts: Vec<HostPlan>,
+    /// The settings of a new cluster, or those that an existing one gets.
+    pub settings: BTreeMap<String, String>,
+    /// The names of the nodes that become managers once they have joined.
+    pub promotions: Vec<String>,
+    /// The floating addresses to add.
+    pub addresses: Vec<IpAddr>,
+    pub notes: Vec<String>,
+}
+
+impl SetupPlan {
+    pub fn changes_nothing(&self) -> bool {
+        self.hosts.iter().all(|host| host.steps.is_empty())
+            && self.settings.is_empty()
+            && self.promotions.is_empty()
+            && self.addresses.is_empty()
+    }
+}
+
+/// Returns the release that new nodes get: that of the cluster, or for a new cluster the newest one at hand.
+pub(super) fn release_to_install(observed: &Observation, own_files: &OwnFiles) -> Release {
+    if let Some(cluster) = &observed.cluster {
+        return cluster.release;
+    }
+    let installed = observed.first_host.netd.as_ref().and_then(|netd| netd.release);
+    installed.max(own_files.release).unwrap_or(Release(0, 0, 0))
+}
+
+pub(super) fn plan(observed: &Observation, request: &Request<'_>, own_files: &OwnFiles) -> SetupPlan {
+    let first_host = &observed.first_host;
+    let mut hosts = vec![(first_host.name.clone(), Ok(first_host.clone()))];
+    hosts.extend(observed.further_hosts.iter().cloned());
+
+    let mut plan = SetupPlan::default();
+    let mut cluster = match &observed.cluster {
+        Some(cluster) => {
+            plan_existing_settings(cluster, request, &mut plan);
+            cluster.clone()
+        }
+        None => {
+            plan_new_settings(&hosts, request, &mut plan);
+            future_cluster(observed, request.options, &plan.settings, own_files)
+        }
+    };
+    // In a young cluster the runner may not have described its engine yet.
+    cluster.has_docker |= first_host.docker != Docker::Absent;
+    plan.promotions = choose_managers(observed);
+
+    let planner = Planner {
+        cluster: &cluster,
+        options: &request.options.for_further_hosts(),
+        own_files,
+        future_managers: &[plan.promotions.as_slice(), std::slice::from_ref(&first_host.name)].concat(),
+    };
+    let planned = planner.plan(&hosts);
+    plan.hosts = planned.hosts;
+    plan.notes.extend(planned.notes);
+
+    for (host_plan, (_, host)) in plan.hosts.iter_mut().zip(&hosts) {
+        if let Ok(host) = host {
+            add_docker_choices(host, own_files, host_plan);
+            require_wireguard(host, &cluster, host_plan);
+        }
+    }
+    if observed.cluster.is_none() {
+        create_instead_of_joining(request.options, &plan.settings, &mut plan.hosts[0]);
+        add_findings(&observed.findings, request, &mut plan.hosts[0]);
+        if cluster.has_docker && !request.options.no_docker {
+            plan.notes.push(LOOPBACK_PORTS.into());
+        }
+    }
+
+    // Adding an address again would replace the constraints that it may have got since.
+    for address in request.addresses {
+        if !observed.addresses.contains(address) && !plan.addresses.contains(address) {
+            plan.addresses.push(*address);
+        }
+    }
+    plan
+}
+
+fn plan_new_settings(hosts: &[Observed], request: &Request<'_>, plan: &mut SetupPlan) {
+    plan.settings = request.all_settings();
+
+    let reachable = hosts.iter().filter_map(|(_, host)| host.as_ref().ok());
+    let lacking = Vec::from_iter(reachable.filter(|host| !host.has_wireguard).map(|host| &*host.name));
+    if !lacking.is_empty() && !plan.settings.contains_key(ENCRYPTION.key) {
+        plan.settings.insert(ENCRYPTION.key.into(), "off".into());
+        plan.notes.push(format!(
+            "the tasks' traffic between nodes stays unencrypted, because WireGuard is missing on {}",
+            lacking.join(", ")
+        ));
+    }
+
+    for setting in &SETTINGS {
+        plan.settings.entry(setting.key.into()).or_insert(setting.value.into());
+    }
+    let (key, value) = SMALLER_NETWORKS;
+    plan.settings.entry(key.into()).or_insert(value.into());
+
+    if plan.settings[ENCRYPTION.key] == ENCRYPTION.value {
+        plan.notes.push(ENCRYPTION_COST.into());
+    }
+    if !plan.settings.contains_key(EMAIL_KEY) {
+        plan.notes
+            .push("certificates from Let's Encrypt need --email, which a later run can add".into());
+    }
+}
+
+/// Plans the only setting that an existing cluster can get, which is its first mail address.
+fn plan_existing_settings(cluster: &Cluster, request: &Request<'_>, plan: &mut SetupPlan) {
+    for (key, wanted) in request.all_settings() {
+        match cluster.settings.get(&key).map(String::as_str) {
+            Some(current) if current == wanted => {}
+            Some("none") if key == EMAIL_KEY => {
+                plan.settings.insert(key, wanted);
+            }
+            _ => {
+                // A certificate has many lines.
+                let value = if wanted.contains('\n') { "FILE" } else { &wanted };
+                plan.notes.push(format!(
+                    "the cluster exists and keeps its {key}; to change that: netctl cluster update {key}={value}"
+                ));
+            }
+        }
+    }
+
+    let flags = request.options.first_host_flags().join(" ");
+    if !flags.is_empty() {
+        plan.notes.push(format!(
+            "{} is a member already, so {flags} changes nothing",
+            cluster.manager_name
+        ));
+    }
+}
+
+/// Describes the cluster as it will be once it is created, so that the hosts can be planned before that.
+fn future_cluster(
+    observed: &Observation,
+    options: &SetupOptions,
+    settings: &BTreeMap<String, String>,
+    own_files: &OwnFiles,
+) -> Cluster {
+    let data_path_port = settings.get(DATA_PATH_PORT_KEY).and_then(|port| port.parse().ok());
+    Cluster {
+        id: String::new(),
+        nodes: Vec::new(),
+        settings: settings.clone(),
+        annotations: BTreeMap::new(),
+        data_path_port: data_path_port.unwrap_or(DEFAULT_DATA_PATH_PORT),
+        manager_name: observed.first_host.name.clone(),
+        // The planner reads only the port.
+        manager: ([0, 0, 0, 0], manager_port_in(options.listen_addr.as_deref())).into(),
+        gossip_port: options.gossip_port.unwrap_or(DEFAULT_GOSSIP_PORT),
+        release: release_to_install(observed, own_files),
+        has_docker: false,
+    }
+}
+
+/// Returns the names of the nodes to promote, so that the cluster has three managers.
+///
+/// Only the run that brings the cluster to three nodes promotes, or one that repeats it after a failure. A larger
+/// cluster with fewer managers is its operator's choice. All hosts join as workers first, because a host that failed
+/// to join would otherwise leave two managers, which are less safe than one.
+fn choose_managers(observed: &Observation) -> Vec<String> {
+    let mut nodes: &[Node] = &[];
+    let mut managers = 1;
+    if let Some(cluster) = &observed.cluster {
+        if cluster.nodes.len() >= SAFE_MANAGERS && !cluster.annotations.contains_key(PROMOTION_PENDING) {
+            return Vec::new();
+        }
+        nodes = &cluster.nodes;
+        managers = nodes.iter().filter(|node| node.role == Role::Manager).count();
+    }
+
+    // The hosts of the command line come first, in its order.
+    let named = observed.further_hosts.iter().filter_map(|(_, host)| host.as_ref().ok());
+    let names = named.map(|host| &host.name).chain(nodes.iter().map(|node| &node.name));
+    let mut candidates = Vec::new();
+    for name in names {
+        let member = nodes.iter().find(|node| node.name == *name);
+        if member.is_none_or(|node| node.is_promotable) && !candidates.contains(name) {
+            candidates.push(name.clone());
+        }
+    }
+
+    let missing = SAFE_MANAGERS.saturating_sub(managers);
+    candidates.get(..missing).unwrap_or_default().to_vec()
+}
+
+/// Adds live-restore and netd's Docker socket, if the host's Docker is about to be set up.
+fn add_docker_choices(host: &Host, own_files: &OwnFiles, plan: &mut HostPlan) {
+    let is_docker_step = |step: &Step| matches!(step, Step::SetUpDocker { .. });
+    let Some(position) = plan.steps.iter().position(is_docker_step) else {
+        return;
+    };
+
+    if host.is_in_swarm {
+        plan.notes
+            .push("Docker's live-restore stays off, because swarm mode forbids it".into());
+    } else if host.refuses_live_restore {
+        plan.notes
+            .push("Docker's live-restore stays off, as /etc/docker/daemon.json says".into());
+    } else if let Step::SetUpDocker { live_restore, .. } = &mut plan.steps[position] {
+        *live_restore = true;
+    }
+
+    let gets_docker_programs = plan.steps.iter().any(|step| match step {
+        Step::Install { package, .. } => package.is_some() || own_files.has_docker_programs,
+        _ => false,
+    });
+    match host.docker_socket {
+        DockerSocket::On => {}
+        DockerSocket::Masked => plan
+            .notes
+            .push("netd's Docker socket stays off, because one of its units is masked".into()),
+        DockerSocket::NoUnits if !gets_docker_programs => plan.notes.push(
+            "netd's Docker socket has no unit there; for the docker command, run netd-docker-driver and netd-docker-api"
+                .into(),
+        ),
+        DockerSocket::NoUnits | DockerSocket::Off => plan.steps.insert(position + 1, Step::EnableDockerSocket),
+    }
+}
+
+/// Blocks a host without WireGuard that is to enter an encrypted cluster.
+fn require_wireguard(host: &Host, cluster: &Cluster, plan: &mut HostPlan) {
+    let enters = plan.node.is_none() && plan.blocked.is_none();
+    if enters && cluster.encryption_port().is_some() && !host.has_wireguard {
+        plan.block(
+            "it lacks WireGuard, and the cluster is encrypted; hint: use a kernel with the module wireguard, \
+             or turn the setting encryption off"
+                .into(),
+        );
+    }
+}
+
+fn create_instead_of_joining(options: &SetupOptions, settings: &BTreeMap<String, String>, plan: &mut HostPlan) {
+    for step in &mut plan.steps {
+        if matches!(step, Step::Join { .. }) {
+            *step = Step::CreateCluster(NewCluster {
+                advertise_addr: options.advertise_addr.clone(),
+                listen_addr: options.listen_addr.clone(),
+                data_path_addr: options.data_path_addr.clone(),
+                gossip_port: options.gossip_port,
+                settings: settings.clone(),
+            });
+        }
+    }
+}
+
+/// Blocks the first host if `netctl doctor` finds a failure there, and notes its warnings.
+fn add_findings(findings: &[Finding], request: &Request<'_>, plan: &mut HostPlan) {
+    let options = request.options;
+    let chooses_ports = options.listen_addr.is_some()
+        || options.gossip_port.is_some()
+        || request.all_settings().contains_key(DATA_PATH_PORT_KEY);
+    let sets_up_docker = plan.steps.iter().any(|step| matches!(step, Step::SetUpDocker { .. }));
+
+    let mut failures = Vec::new();
+    for finding in findings {
+        // The doctor tries the default ports. netd checks the chosen ones when it creates the cluster.
+        let is_about_other_ports = finding.check == Check::LISTENERS.name() && chooses_ports;
+        let is_mended_by_plan = finding.check == Check::RUNNER.name() && sets_up_docker;
+        if finding.verdict < DoctorVerdict::Warning || is_about_other_ports || is_mended_by_plan {
+            continue;
+        }
+
+        let text = inline(&finding.reason, &finding.fix).replace(char::is_control, " ");
+        if verify::is_failure(finding) {
+            failures.push(text);
+        } else {
+            plan.notes.push(text);
+        }
+    }
+
+    if !failures.is_empty() && plan.blocked.is_none() {
+        plan.block(failures.join("\n  blocked: "));
+    }
+}
