@@ -1,4 +1,4 @@
-# The README's steps give a cluster on IPVS whose stack answers on every node, with the client's address.
+# The steps by hand give a cluster on IPVS whose stack answers on every node, with the client's address.
 for_both install_netd
 both 'netd-run setup-docker --live-restore; systemctl enable --quiet --now netd-docker-driver netd-docker-api'
 say installed

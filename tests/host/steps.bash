@@ -106,6 +106,11 @@ END
         tar -C image -c . | engine import -c "CMD [\"httpd\", \"-f\", \"-h\", \"/www\"]" - web:1 >/dev/null'
 }
 
+# Sends the command $2... to the Redis on n1's loopback, and compares the first line of the reply with $1.
+database_answers() {
+    is "$1" n1 "timeout 60 bash -c 'exec 3<>/dev/tcp/127.0.0.1/6379; echo ${*:2} >&3; head -1 <&3' | tr -d '\r'"
+}
+
 install_netd() {
     "$1" 'cat >netd.deb' <"$INPUTS/netd.deb"
     "$1" 'apt-get install -qq -y ./netd.deb >/dev/null'

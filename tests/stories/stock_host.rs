@@ -1,6 +1,6 @@
 //! Two emulated hosts as users have them: Debian's kernel, systemd, cgroup v2 and Docker. One form adds AppArmor
-//! and ufw, another SELinux, firewalld and NetworkManager. In the third, one guest installs the other.
-//! The fourth has no netd: it records what Swarm does with IPVS and on overlays with IPv6.
+//! and ufw, another SELinux, firewalld and NetworkManager. In two more, one guest installs the other, with
+//! `netctl node add` or `netctl setup`. The last has no netd: it records what Swarm does with IPVS and on overlays with IPv6.
 //!
 //! The steps are the numbered scripts in `tests/host`. They run on the lab's client, and reach the guests by ssh.
 
@@ -86,6 +86,22 @@ fn node_add_installs_a_host_over_ssh() {
         kernel_options: "",
     };
     in_lab("ssh", 0, |lab| {
+        start_resolver(lab)?;
+        boot_guests(lab, &form)?;
+        run_steps(lab, &form)
+    });
+}
+
+#[test]
+#[ignore = "lane host"]
+fn setup_keeps_a_database_through_a_reboot() {
+    let form = Form {
+        name: "setup",
+        steps: "setup",
+        memory_mib: ["2048", "2048"],
+        kernel_options: "",
+    };
+    in_lab("setup-host", 0, |lab| {
         start_resolver(lab)?;
         boot_guests(lab, &form)?;
         run_steps(lab, &form)

@@ -18,9 +18,11 @@ pub(super) const PACKAGE_DIR: &str = "NETD_PACKAGE_DIR";
 pub(super) fn run(filter: Option<&str>, report: &Report) -> anyhow::Result<()> {
     let form = match filter {
         None => "apparmor",
-        Some(form @ ("apparmor" | "selinux" | "ssh" | "swarm")) => form,
+        Some(form @ ("apparmor" | "selinux" | "setup" | "ssh" | "swarm")) => form,
         Some(other) => {
-            bail!("the lane host has no form `{other}`; try: apparmor, which is the default, selinux, ssh or swarm")
+            bail!(
+                "the lane host has no form `{other}`; try: apparmor, which is the default, selinux, setup, ssh or swarm"
+            )
         }
     };
     ensure!(cfg!(target_arch = "x86_64"), "the lane's guests are for x86-64 alone");
@@ -37,6 +39,12 @@ pub(super) fn run(filter: Option<&str>, report: &Report) -> anyhow::Result<()> {
         output(Command::new(script).arg(system).stderr(Stdio::inherit()))
     })?;
     std::os::unix::fs::symlink(image.trim(), inputs.join("image"))?;
+    if form == "setup" {
+        let archive = report.prepare("database", || {
+            output(Command::new(build::root().join("tests/host/make-database")).stderr(Stdio::inherit()))
+        })?;
+        std::os::unix::fs::symlink(archive.trim(), inputs.join("database.tar"))?;
+    }
     // That form records real Swarm, and installs no netd.
     if form != "swarm" {
         report.prepare("package", || copy_packages(&inputs))?;
