@@ -5,12 +5,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use lab::{Engine, Host, Lab, eventually};
 use tests::docker_api::start_daemons;
-use tests::in_lab;
+use tests::{in_lab, ssh::allow_ssh, start_resolver};
 
 const README: &str = include_str!("../../README.md");
 const IMAGE: &str = "nginx:1.27";
-const CLUSTER_ID: &str = "5d3f0c1b2a4e6879900aabbccddeeff0";
-const TOKEN: &str = "NETD1-...";
 
 /// A line such as `n1# netctl status`, and the output below it.
 struct Example {
@@ -65,13 +63,20 @@ impl Session {
     fn compare(&self, example: &Example, printed: &str) -> Result<()> {
         let shown = self.in_lab(&example.output);
         let command = example.command;
-        ensure!(printed == shown, "`{command}` printed\n{printed}\nand not\n{shown}");
+        // A first line of dots stands for any beginning.
+        let matches = match shown.strip_prefix("...\n") {
+            Some(end) => printed.ends_with(end),
+            None => printed == shown,
+        };
+        ensure!(matches, "`{command}` printed\n{printed}\nand not\n{shown}");
         Ok(())
     }
 }
 
 fn story(lab: &Lab) -> Result<()> {
+    start_resolver(lab)?;
     start_daemons(lab)?;
+    allow_ssh(lab.host("n1")?, &lab.nodes()[1..])?;
     let (_, rest) = README.split_once("```yaml\n").context("the README has no stack file")?;
     let (stack, _) = rest.split_once("```").context("the stack file has no end")?;
     for node in lab.nodes() {
@@ -83,32 +88,27 @@ fn story(lab: &Lab) -> Result<()> {
     let mut session = Session {
         setup: format!("cd {}; PATH={}:$PATH", n1.folder().display(), client.display()),
         replacements: vec![
-            ("198.51.100.1", n1.v4().to_string()),
+            ("netctl setup", "netctl setup --yes".to_owned()),
             ("198.51.100.2", lab.host("n2")?.v4().to_string()),
             // The lab has no way to Docker Hub.
             ("stack deploy", "stack deploy --resolve-image never".to_owned()),
         ],
     };
     let examples = examples();
-    ensure!(examples.len() >= 6, "the README has only {} examples", examples.len());
+    ensure!(examples.len() >= 5, "the README has only {} examples", examples.len());
     let mut deployed = false;
     for example in &examples {
         let host = lab.host(example.host)?;
         if example.command.starts_with("export ") {
             session.setup += &format!("\n{}", example.command);
         } else if deployed {
-            // The deployment returns before its tasks run.
+            // The Docker socket follows the cluster with a short delay.
             eventually(example.command, Duration::from_secs(60), || {
                 session.compare(example, &session.run(host, example.command)?)?;
                 Ok(true)
             })?;
         } else {
             let printed = session.run(host, example.command)?;
-            if example.command.contains("cluster init") {
-                let id = printed.split(' ').nth(1).context("cluster init printed no id")?;
-                session.replacements.push((CLUSTER_ID, id.to_owned()));
-                session.replacements.push((TOKEN, host.join_token()?));
-            }
             session.compare(example, &printed)?;
             deployed = example.command.contains("stack deploy");
         }
@@ -118,5 +118,5 @@ fn story(lab: &Lab) -> Result<()> {
 
 #[test]
 fn the_readmes_commands_print_what_it_shows() {
-    in_lab("readme", 2, story);
+    in_lab("readme", 3, story);
 }

@@ -46,14 +46,16 @@ fn story(lab: &Lab) -> Result<()> {
     }
     let setup = format!("cd {}; export CURL_CA_BUNDLE={}", folder.display(), pebble.root);
     for (command, shown) in commands() {
-        let output = n1.script(&format!("{setup}; {}", command.replace("192.0.2.80", ADDRESS)), &[])?;
+        let typed = command.replace("192.0.2.80", ADDRESS);
+        let typed = typed.replace("netctl setup", "netctl setup --yes");
+        let output = n1.script(&format!("{setup}; {typed}"), &[])?;
         println!("n1# {command}\n{}", output.all());
         ensure!(
             shown.is_none_or(|shown| output.stdout.trim() == shown),
             "{command} printed {}",
             output.stdout
         );
-        if command.contains("cluster init") {
+        if command.contains("netctl setup") {
             ok(n1, &format!("cluster update {}", pebble.settings))?;
         }
     }
