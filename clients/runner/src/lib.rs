@@ -25,6 +25,7 @@ pub mod fuzz;
 mod health;
 mod images;
 mod leases;
+mod listener_handover;
 mod logs;
 mod messages;
 mod netd;

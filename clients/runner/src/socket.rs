@@ -24,7 +24,8 @@ use tokio::{
 };
 
 use crate::{
-    check::TaskChecker, container, data, exec, images, record::RecordStore, reply::reply, secret_files::SecretFiles,
+    check::TaskChecker, container, data, exec, images, listener_handover, record::RecordStore, reply::reply,
+    secret_files::SecretFiles,
 };
 
 /// More than netd opens. Further connections wait in the kernel's queue.
@@ -134,6 +135,7 @@ async fn serve_connection(
         RunnerRequest::RewriteSecret { task, path, bytes } => {
             rewrite_secret(stream, &secrets, &task, &path, bytes).await
         }
+        RunnerRequest::HandOverListeners { task } => listener_handover::serve(stream, &store, &task).await,
         RunnerRequest::Exec { task, exec } => match exec::start(&store, checker.engine.docker(), &task, exec).await {
             Ok(session) => {
                 let replied = reply(&mut stream, Ok(Done {})).await;

@@ -3,6 +3,7 @@
 //! netd uses this to find conflicts with published ports, to learn which ports a task listens on, and to
 //! wait until a draining task has no connections left.
 
+pub mod handover;
 mod proc_net;
 mod sctp;
 

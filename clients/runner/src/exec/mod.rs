@@ -53,7 +53,7 @@ pub(crate) async fn start(
 }
 
 /// Returns the task's record and main process, or `None` if it does not run.
-fn find_running(store: &RecordStore, task: &EndpointId) -> Option<(TaskRecord, Process)> {
+pub(crate) fn find_running(store: &RecordStore, task: &EndpointId) -> Option<(TaskRecord, Process)> {
     let record = store.get(task).ok()?;
     let leader = crate::process::find_main_process(Some(record.process.as_ref()?), &record.netns, task)?;
     Some((record, leader))

@@ -48,6 +48,9 @@ pub enum RunnerRequest {
         path: String,
         bytes: usize,
     },
+    /// Closes a task's listening sockets as soon as it has opened others for the same addresses, as in a reload. The
+    /// runner answers [`super::Done`] once it knows the present ones, and gives up when the stream ends.
+    HandOverListeners { task: EndpointId },
 }
 
 /// The settings of a Docker engine that decide whether its tasks survive a restart of dockerd.

@@ -11,9 +11,12 @@
 
 mod front_proxy;
 mod password;
+mod reload;
 mod reverse_proxy;
 mod route;
 mod telemetry;
+#[cfg(test)]
+mod tests;
 
 use model::{Intent, Name};
 use serde_json::{Value, json};
@@ -40,7 +43,7 @@ const IDLE_TIMEOUT: &str = "5m";
 /// Returns the configuration for a proxy task that is attached to `networks`.
 pub(crate) fn config(intent: &Intent, routes: &Routes, networks: &[Name]) -> Value {
     let files = json!({"handle": [{"handler": "file_server", "root": RUN_DIR}]});
-    json!({
+    let mut config = json!({
         "admin": {"listen": format!("unix/{RUN_DIR}/.admin.sock"), "config": {"persist": false}},
         "logging": telemetry::logging(),
         "apps": {
@@ -58,14 +61,20 @@ pub(crate) fn config(intent: &Intent, routes: &Routes, networks: &[Name]) -> Val
                 },
             },
         },
-    })
+    });
+    reload::pause_before_stop(&mut config);
+    config
 }
 
 fn public_server(intent: &Intent, routes: &Routes, networks: &[Name]) -> Value {
     let trusted_proxies = &intent.fields.cluster.trusted_proxies;
 
     // The first route that matches a request answers it.
-    let mut caddy_routes = vec![own_paths(routes), redirect_to_https(routes, trusted_proxies)];
+    let mut caddy_routes = vec![
+        reload::close_connections(),
+        own_paths(routes),
+        redirect_to_https(routes, trusted_proxies),
+    ];
     caddy_routes.extend(route::refuse_dot_segments(routes));
     let mut ordered = Vec::from_iter(&routes.by_key);
     ordered.sort_by_key(|(key, _)| key.precedence());

@@ -87,6 +87,7 @@ fn is_endpoint_ready(facts: &Facts, node: NodeId, id: &EndpointId) -> bool {
 pub(super) async fn load_bundle(member: &ClusterMember, task: &ProxyTask, bundle: &Bundle) -> Result<(), ApiError> {
     let load = async {
         write_bundle(member, task, bundle).await?;
+        let _handover = start_handover(member, task).await;
         reload_caddy(member, task).await
     };
     timeout(LOAD_TIMEOUT, load)
@@ -105,6 +106,18 @@ async fn write_bundle(member: &ClusterMember, task: &ProxyTask, bundle: &Bundle)
     stream.io.flush().await.map_err(stream_error)?;
     let Done {} = read_answer(&mut stream.io).await.map_err(stream_error)??;
     Ok(())
+}
+
+/// Has the runner close Caddy's old sockets during the reload that follows, for as long as the result is kept.
+///
+/// The reload must happen even without that, which costs only the connections that are in their handshake. A runner of
+/// release 0.4 refuses the request.
+async fn start_handover(member: &ClusterMember, task: &ProxyTask) -> Option<NodeStream> {
+    let request = RunnerRequest::HandOverListeners { task: task.id.clone() };
+    NodeStream::to_runner(member, task.node, Caller::leader(), AUDIT_PATH, &request)
+        .await
+        .inspect_err(|e| tracing::debug!("{} reloads without a handover: {}", task.id, e.message))
+        .ok()
 }
 
 async fn reload_caddy(member: &ClusterMember, task: &ProxyTask) -> Result<(), ApiError> {
