@@ -14,7 +14,7 @@ use super::{
     remove_route, routes_of, set_route,
 };
 
-/// Holds `NAME[/PATH]=PORT`, or several with commas between them.
+/// Holds `NAME[/PATH]=PORT`, or several with commas between them. With `none`, no label defines a route.
 pub const LABEL: &str = "netd.https";
 
 /// The label of one option of routes.
@@ -162,6 +162,7 @@ fn parse_route_list(text: &str) -> Result<RouteSpecs, ApiError> {
 }
 
 /// The routes that the labels define, and the labels that had no effect on any of them.
+#[derive(Default)]
 struct Labelled {
     routes: RouteSpecs,
     unused_labels: Vec<String>,
@@ -169,7 +170,11 @@ struct Labelled {
 
 fn read_labels(spec: &ServiceSpec) -> Result<Labelled, ApiError> {
     let mut labels = labels_of_https(spec);
-    let mut routes = parse_route_list(labels.remove(LABEL).unwrap_or_default()).map_err(in_label(LABEL))?;
+    let list = labels.remove(LABEL).unwrap_or_default();
+    if unquoted(list).eq_ignore_ascii_case("none") {
+        return Ok(Labelled::default());
+    }
+    let mut routes = parse_route_list(list).map_err(in_label(LABEL))?;
 
     let mut used_labels = Vec::new();
     for option in OPTION_LABELS {

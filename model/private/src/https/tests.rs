@@ -95,6 +95,12 @@ fn an_option_applies_to_the_routes_that_it_suits_unless_one_overrides_it() {
 }
 
 #[test]
+fn none_switches_all_labels_off() {
+    let labels = [(LABEL, "none"), ("netd.https.redirect.www.a.test", "a.test")];
+    assert_eq!(read(&labels), json!({}));
+}
+
+#[test]
 fn an_option_without_effect_is_refused() {
     for (label, value, cause) in [
         ("netd.https.pasword", "staff", "applies to no name"),

@@ -49,6 +49,8 @@ pub struct Options {
     pub lenient: bool,
     /// Set if the request is part of the deployment of a stack.
     pub deployment: Option<Arc<Deployment>>,
+    /// Accepts HTTPS routes that other services still have. The caller then takes the routes from those.
+    pub take_routes: bool,
 }
 
 /// Whether netd checks a service's mounts before it stores the service.
@@ -339,10 +341,13 @@ async fn send_spec(
     options: &Options,
     mount_check: MountCheck,
 ) -> Result<ChangeAnswer, ApiError> {
-    let query = match mount_check {
+    let mut query = match mount_check {
         MountCheck::Run => format!("resolve_image={}", options.resolve_image),
         MountCheck::Skip => format!("resolve_image={}&check_mounts=false", options.resolve_image),
     };
+    if options.take_routes {
+        query.push_str("&take_routes=true");
+    }
     let Some(ServiceInfo { service, .. }) = stored else {
         let netd = netd.with_header("if-none-match", "*");
         return netd.put(&format!("/v1/services/{name}?{query}"), &spec).await;

@@ -86,14 +86,8 @@ pub(super) async fn unpublish(cx: &Context, service: Option<&str>, url: &str, wa
 
     refuse_contradicting_label(&view, &key, None)?;
     let changed = store_route(cx, &view, &key, None, false).await?;
-    let mut poller = Poller::new(wait.timeout);
-    while !wait.detach && cx.client.get::<ProxyView>("/v1/https/proxy").await?.revision < changed.revision {
-        if !poller.wait().await {
-            return Err(wait::not_converged(
-                format!("https://{key} is removed, but a task of {PROXY} may still serve it"),
-                "netctl status",
-            ));
-        }
+    if !wait.detach {
+        wait_for_proxy(cx, wait, changed.revision, &format!("https://{key}")).await?;
     }
 
     cx.out.print_result(
@@ -101,6 +95,18 @@ pub(super) async fn unpublish(cx: &Context, service: Option<&str>, url: &str, wa
         view.name.as_str(),
         &changed,
     )
+}
+
+/// Waits until all tasks of the proxy have loaded `revision`, which removes the route that `what` names.
+pub(crate) async fn wait_for_proxy(cx: &Context, wait: &WaitArgs, revision: u64, what: &str) -> CommandResult {
+    let mut poller = Poller::new(wait.timeout);
+    while cx.client.get::<ProxyView>("/v1/https/proxy").await?.revision < revision {
+        if !poller.wait().await {
+            let message = format!("{what} is removed, but a task of {PROXY} may still serve it");
+            return Err(wait::not_converged(message, "netctl status"));
+        }
+    }
+    Ok(())
 }
 
 fn route_of(view: &ServiceView, key: &RouteKey) -> Option<HttpsRouteSpec> {

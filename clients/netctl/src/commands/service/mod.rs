@@ -22,6 +22,7 @@ mod run_lists;
 mod update;
 
 pub(super) use flags::Pair;
+pub(super) use https_routes::wait_for_proxy;
 pub(super) use remove::wait_for_tasks_to_end;
 
 use std::str::FromStr;

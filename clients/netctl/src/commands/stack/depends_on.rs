@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use model::{
-    ApiError, Code, ServiceSpec,
+    ApiError, Code, Name, ServiceSpec,
     api::{ServiceInfo, TaskState, TaskView},
     intent::RolloutState,
 };
@@ -62,7 +62,11 @@ impl<'a> Step<'a> {
         let mut warnings = Vec::new();
         for other in steps.iter().filter(|other| self.planned.comes_after(other.planned)) {
             let info = other.deployed.wait().await;
-            // Without a dependency, the other service only had to give up a port or a public name.
+            if other.planned.takes_routes_from.contains(&self.planned.name) {
+                wait_for_taker(cx, args, info, &self.planned.name).await?;
+            }
+
+            // Without a dependency, only a port or a route passes between the two services.
             let Some(dependency) = self.planned.dependency_on(&info.name) else {
                 continue;
             };
@@ -85,6 +89,15 @@ impl<'a> Step<'a> {
         }
         Ok(warnings)
     }
+}
+
+/// Waits until `taker` is ready to serve the routes that it takes from `holder`.
+pub(super) async fn wait_for_taker(cx: &Context, args: &WaitArgs, taker: &ServiceInfo, holder: &Name) -> CommandResult {
+    let ready = wait_for_condition(cx, args, taker, Condition::Healthy).await;
+    ready.map_err(|e| {
+        let message = format!("{holder} keeps its routes until {} is ready: {}", taker.name, e.message);
+        ApiError::new(Code::NotConverged, message, e.hint)
+    })
 }
 
 async fn wait_for_condition(cx: &Context, args: &WaitArgs, info: &ServiceInfo, condition: Condition) -> CommandResult {

@@ -6,7 +6,7 @@
 
 use clap::{Arg, ArgAction, Args, ValueEnum};
 use futures_util::{TryStreamExt, stream::FuturesUnordered};
-use model::{ApiError, Code, api::ServiceInfo};
+use model::{ApiError, Code, Release, api::ServiceInfo};
 use netd_compose::Conversion;
 use netd_swarm::{file, network, service};
 use serde_json::Value;
@@ -29,10 +29,15 @@ use super::{
     pushed_images::PushArgs,
     remove::remove_objects,
     report::{Action, Report, with_object_name},
+    route_moves,
 };
 use crate::{
     CommandResult,
-    commands::{https, service::wait_for_tasks_to_end, volume::has_register},
+    commands::{
+        https,
+        service::wait_for_tasks_to_end,
+        volume::{has_format, has_register},
+    },
     context::{Context, WaitArgs},
     docker_credentials, local_image,
     output::stderr,
@@ -124,6 +129,14 @@ pub(super) async fn run(cx: &Context, args: &Deploy) -> CommandResult {
     let mut plan = planner.plan(args.prune).await?;
     if args.spec == Some(Spec::Compose) {
         plan.find_ended(cx).await?;
+    }
+
+    let has_routes = plan
+        .services
+        .iter()
+        .any(|planned| model::https::has_routes(planned.spec()));
+    if has_routes && has_format(cx, Release(0, 5)).await? {
+        route_moves::arrange(&mut plan);
     }
 
     plan.deployment = data::describe_deployment(&stack, cluster, &plan, &args.data).into();
@@ -295,7 +308,11 @@ async fn apply_plan(
         }
     }
 
-    for info in &plan.pruned {
+    let (pruned_last, pruned_first): (Vec<&ServiceInfo>, Vec<_>) = plan
+        .pruned
+        .iter()
+        .partition(|info| route_moves::is_holder(plan, &info.name));
+    for info in pruned_first {
         report.add_outcome("service", Action::Removed, service::remove(netd, info).await?);
         data::note_adopted(info);
     }
@@ -303,7 +320,15 @@ async fn apply_plan(
     for info in plan.pruned.iter().filter(|info| plan.mounts_data_of(info)) {
         wait_for_tasks_to_end(cx, &info.name, &args.wait, &mut Progress::new(cx.out)).await?;
     }
-    apply_services(cx, args, plan, requests, report).await
+    let services = apply_services(cx, args, plan, requests, report).await?;
+
+    for info in pruned_last {
+        route_moves::wait_for_takers(cx, &args.wait, plan, &info.name, &services).await?;
+        route_moves::release_routes(cx, &args.wait, info).await?;
+        report.add_outcome("service", Action::Removed, service::remove(netd, info).await?);
+        data::note_adopted(info);
+    }
+    Ok(services)
 }
 
 fn pre_start<'a>(cx: &'a Context, args: &'a Deploy) -> PreStart<'a> {
@@ -412,6 +437,7 @@ fn build_request(
             Resolve::Never => false,
         },
         deployment: Some(plan.deployment.clone()),
+        take_routes: !planned.takes_routes_from.is_empty(),
         ..Default::default()
     };
     if args.with_registry_auth {

@@ -26,6 +26,7 @@ mod public_names;
 mod pushed_images;
 mod remove;
 mod report;
+mod route_moves;
 mod scale;
 
 use clap::Subcommand;

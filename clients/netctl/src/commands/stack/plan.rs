@@ -52,6 +52,8 @@ pub(super) struct PlannedService<'a> {
     spec: ServiceSpec,
     pub(super) hooks: &'a [Hook],
     pub(super) ended: Ended,
+    /// The services that keep a route until this one has it too, and is ready. See [`super::route_moves`].
+    pub(super) takes_routes_from: Vec<Name>,
 }
 
 impl Plan<'_> {
@@ -96,7 +98,12 @@ impl PlannedService<'_> {
     }
 
     pub(super) fn comes_after(&self, other: &PlannedService) -> bool {
-        takes_port_or_name_of(self, other) || self.dependency_on(&other.name).is_some()
+        if self.takes_routes_from.contains(&other.name) {
+            return false;
+        }
+        takes_port_or_name_of(self, other)
+            || self.dependency_on(&other.name).is_some()
+            || other.takes_routes_from.contains(&self.name)
     }
 
     /// Whether the service must restart even if its spec is unchanged, given the services whose tasks were
@@ -385,6 +392,7 @@ impl<'a> Planner<'a> {
                 spec,
                 hooks: self.check_hooks(body).await?,
                 ended: Ended::None,
+                takes_routes_from: Vec::new(),
             });
         }
         Ok(services)
@@ -525,11 +533,13 @@ fn sort_for_deployment(services: &mut [PlannedService]) -> CommandResult {
 
 /// Whether `taker` needs a port or a public name that `holder` has before the deployment.
 fn takes_port_or_name_of(taker: &PlannedService, holder: &PlannedService) -> bool {
-    let takes = |info: &ServiceInfo| {
-        PortList::of(&taker.spec).places().any(|port| publishes(info, &port))
-            || public_names::is_blocked_by(&taker.spec, &info.service.spec)
-    };
+    let takes =
+        |info: &ServiceInfo| takes_port_of(taker, info) || public_names::is_blocked_by(&taker.spec, &info.service.spec);
     taker.name != holder.name && holder.stored.is_some_and(takes)
+}
+
+pub(super) fn takes_port_of(taker: &PlannedService, holder: &ServiceInfo) -> bool {
+    PortList::of(&taker.spec).places().any(|port| publishes(holder, &port))
 }
 
 fn publishes(info: &ServiceInfo, port: &PortRange) -> bool {

@@ -27,7 +27,7 @@ pub(super) fn add_routes_from_labels(spec: &mut ServiceSpec, stored: Option<&Ser
 }
 
 /// Returns port 80 or 443 if `spec` publishes it, and so keeps it from the proxy.
-fn conflicting_proxy_port(spec: &ServiceSpec) -> Option<u16> {
+pub(super) fn conflicting_proxy_port(spec: &ServiceSpec) -> Option<u16> {
     let ports = PortList::of(spec);
     [80, 443].into_iter().find(|port| {
         ports
@@ -38,11 +38,12 @@ fn conflicting_proxy_port(spec: &ServiceSpec) -> Option<u16> {
 
 /// Whether `holder` has one of the names of `taker`, or a port that the proxy needs to serve them.
 pub(super) fn is_blocked_by(taker: &ServiceSpec, holder: &ServiceSpec) -> bool {
+    shares_route(taker, holder) || (https::has_routes(taker) && conflicting_proxy_port(holder).is_some())
+}
+
+pub(super) fn shares_route(taker: &ServiceSpec, holder: &ServiceSpec) -> bool {
     let wanted = https::routes_of(taker);
-    if wanted.is_empty() {
-        return false;
-    }
-    https::routes_of(holder).keys().any(|key| wanted.contains_key(key)) || conflicting_proxy_port(holder).is_some()
+    https::routes_of(holder).keys().any(|key| wanted.contains_key(key))
 }
 
 /// Removes the names from a spec that is about to be previewed, if another service still blocks one of
