@@ -1,4 +1,4 @@
-"""`client.py ROOT load|websocket|keep-alive` uses https://shop.test until SIGTERM, and then prints JSON."""
+"""`client.py ROOT KIND` uses https://shop.test until SIGTERM, and then prints JSON. The last lines list the kinds."""
 
 import http.client
 import json
@@ -58,6 +58,15 @@ def keep_alive() -> None:
     post(connection)
 
 
+def reconnecting() -> None:
+    """Like a pool of HTTP/1.1: sends requests without a pause, and connects again only when a response says so."""
+    connection = connect()
+    connection.auto_open = 1
+    print("ready", flush=True)
+    while not stop.wait(0.002):
+        post(connection)
+
+
 def websocket() -> None:
     sock = connect().sock
     sock.sendall(
@@ -73,7 +82,7 @@ def websocket() -> None:
 
 
 signal.signal(signal.SIGTERM, lambda *_: threading.Thread(target=stop.set).start())
-{"load": load, "keep-alive": keep_alive, "websocket": websocket}[sys.argv[2]]()
+{"load": load, "keep-alive": keep_alive, "reconnecting": reconnecting, "websocket": websocket}[sys.argv[2]]()
 outage = max(failed)[0] - min(failed)[0] if failed else 0
 errors = sorted({error for _, error in failed})
 counts = {"done": len(done), "failed": len(failed), "serials": len(serials)}

@@ -1,8 +1,10 @@
 //! HTTPS with the real Caddy and pebble. No test reaches a public CA.
 
 mod bad_input;
+mod front_proxy;
 mod guide;
 mod one_task;
+mod routes;
 pub(crate) mod traffic;
 mod under_load;
 

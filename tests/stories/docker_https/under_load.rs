@@ -6,16 +6,15 @@ use anyhow::{Context, Result, ensure};
 use lab::{Lab, Process, eventually};
 use nix::sys::signal::Signal;
 use serde_json::Value;
-use tests::https::{Pebble, set_names};
+use tests::https::set_names;
 
 use super::{QUARTER, SOON, cluster, expect_answer, ok, script, view};
 
 const ADDRESS: &str = "198.18.0.84";
 
-fn start(lab: &Lab, pebble: &Pebble, kind: &str) -> Result<Process> {
-    let mut client = lab
-        .client()?
-        .spawn(kind, &["python3", &script("client"), &pebble.root, kind])?;
+/// Starts `client.py`, which trusts the certificates in the file `root`.
+pub(super) fn start(lab: &Lab, root: &str, kind: &str) -> Result<Process> {
+    let mut client = lab.client()?.spawn(kind, &["python3", &script("client"), root, kind])?;
     client.line("ready", SOON)?;
     Ok(client)
 }
@@ -29,7 +28,7 @@ fn finish(what: &str, mut client: Process) -> Result<Value> {
     Ok(report)
 }
 
-fn lost_nothing(what: &str, client: Process) -> Result<Value> {
+pub(super) fn lost_nothing(what: &str, client: Process) -> Result<Value> {
     let report = finish(what, client)?;
     ensure!(report["failed"] == 0, "{what}: {report}");
     Ok(report)
@@ -45,10 +44,13 @@ fn the_real_caddy_loses_nothing_in_a_renewal_an_update_and_a_drain() {
             &format!("{} shop.test www.shop.test", lab.host("n2")?.v4()),
         )?;
         ok(n1, "service publish web https://shop.test")?;
-        let websocket = start(lab, &pebble, "websocket")?;
+        let websocket = start(lab, &pebble.root, "websocket")?;
         ok(n1, "service publish web https://www.shop.test")?;
 
-        let (load, kept) = (start(lab, &pebble, "load")?, start(lab, &pebble, "keep-alive")?);
+        let (load, kept) = (
+            start(lab, &pebble.root, "load")?,
+            start(lab, &pebble.root, "keep-alive")?,
+        );
         let first = view(n1, "shop.test")?.expires_at;
         eventually("the renewal", SOON, || {
             view(n1, "shop.test").map(|now| now.served && now.expires_at > first)
@@ -65,7 +67,7 @@ fn the_real_caddy_loses_nothing_in_a_renewal_an_update_and_a_drain() {
             "service scale web=1",
             "service restart web",
         ] {
-            let load = start(lab, &pebble, "load")?;
+            let load = start(lab, &pebble.root, "load")?;
             ok(n1, change)?;
             expect_answer(lab, &pebble.root, "https://shop.test", "web")?;
             lost_nothing(change, load)?;
@@ -100,7 +102,7 @@ fn the_real_caddy_gets_one_certificate_through_an_election_and_keeps_it_through_
         ok(n1, "service publish web https://shop.test")?;
         ensure!(pebble.counts() == [1, 1], "{:?}", pebble.counts());
 
-        let load = start(lab, &pebble, "load")?;
+        let load = start(lab, &pebble.root, "load")?;
         expect_answer(lab, &pebble.root, "https://shop.test/[1-20]", "web")?;
         n3.power_cut()?;
         eventually("the tasks to move", SOON, || {
