@@ -476,7 +476,10 @@ impl NameTable {
                 continue;
             };
             let on_network = names.by_network.entry(vni).or_default();
-            let Some(vip) = service.vips.get(network) else { continue };
+            // In the mode dnsrr, a VIP is for the HTTPS proxy alone.
+            let Some(vip) = service.vips.get(network).filter(|_| !names.resolves_to_tasks) else {
+                continue;
+            };
             on_network.vip.v4 = vec![vip.v4];
             on_network.vip_v6 = vip.v6;
 

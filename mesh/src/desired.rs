@@ -5,6 +5,7 @@
 //! *backend* is one task's interface on one network. On IPVS, a firewall *mark* leads a packet to its service.
 
 mod nat64;
+mod proxy;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,7 +14,10 @@ use std::{
 
 use model::{EndpointId, Mac, NodeId, Proto, Vni, intent::Vip, row::Datapath, spec::Traffic};
 
-pub use self::nat64::Nat64;
+pub use self::{
+    nat64::Nat64,
+    proxy::{ProxyAccess, ProxyPortState},
+};
 use crate::{distances::Distances, family::Family};
 
 /// All services that one node should balance.
@@ -116,6 +120,7 @@ pub struct MeshService {
     pub distances: Distances,
     /// Set if this node translates for IPv6 clients.
     pub nat64: Option<Nat64>,
+    pub proxy: ProxyAccess,
 }
 
 impl MeshService {

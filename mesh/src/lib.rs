@@ -19,7 +19,7 @@ pub mod stale;
 
 pub use desired::{
     Backend, BackendId, BackendLocation, BackendState, DesiredMesh, MeshNode, MeshPort, MeshProblem, MeshRange,
-    MeshService, Nat64,
+    MeshService, Nat64, ProxyAccess, ProxyPortState,
 };
 pub use distances::Distances;
 pub use lower::{ebpf, ipvs};

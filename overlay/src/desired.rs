@@ -158,6 +158,8 @@ pub struct OverlayEndpoint {
     /// Its DNS servers in 169.254.0.0/16. It may reach their port 53 alone, since a cloud's metadata may share the
     /// address.
     pub link_local_resolvers: BTreeSet<Ipv4Addr>,
+    /// It belongs to the HTTPS proxy, and may reach the routed ports of other networks.
+    pub is_proxy: bool,
 }
 
 impl OverlayEndpoint {

@@ -237,6 +237,9 @@ fn endpoint_flags(endpoint: &OverlayEndpoint, network: &OverlayNetwork) -> u16 {
     if !endpoint.extra.is_empty() {
         flags |= abi::EP_EXTRA;
     }
+    if endpoint.is_proxy {
+        flags |= abi::EP_PROXY;
+    }
     flags
 }
 

@@ -15,6 +15,7 @@ use crate::{
     frozen::FrozenGuard,
     gateways::{Route, add_passages},
     party::Party,
+    proxy,
     rule::{End, Port, Ports, Rule},
     rule_set::RuleSet,
     verdict::Verdict,
@@ -54,10 +55,14 @@ impl RuleSet<'_> {
             .iter()
             .max_by_key(|judgement| (judgement.verdict.passes(), judgement.verdict.permit.is_some()));
         let Some(best) = best else {
-            return Ok(unreachable_answer(format!(
+            let mut why = format!(
                 "{} and {} share no network, and no rule joins two",
                 asked.from, asked.to
-            )));
+            );
+            if clients.iter().any(proxy::is_proxy) {
+                why.push_str("; the proxy reaches only the port of an HTTPS route, at the service's VIP");
+            }
+            return Ok(unreachable_answer(why));
         };
         let Judgement { client, server, .. } = best;
         let is_to_group = server.is_group_of(self.intent, client);
@@ -94,12 +99,15 @@ impl RuleSet<'_> {
         Ok(answer)
     }
 
-    /// Judges each pair that is on the same network, or of which one side is outside all networks.
+    /// Judges each pair that is on the same network, or of which one side is outside all networks, or between which
+    /// an HTTPS route leads.
     fn judge_pairs<'p>(&self, clients: &'p [Party], servers: &'p [Party], port: Port) -> Vec<Judgement<'p>> {
         let mut judgements = Vec::new();
         for client in clients {
             for server in servers {
-                if client.network == server.network || client.network.is_none() || server.network.is_none() {
+                let is_outside = client.network.is_none() || server.network.is_none();
+                let is_routed = proxy::reaches(self.intent, client, server, port);
+                if client.network == server.network || is_outside || is_routed {
                     let verdict = self.judge(client, server, port);
                     judgements.push(Judgement {
                         verdict,

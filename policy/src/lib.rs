@@ -20,6 +20,7 @@ pub mod labels;
 pub mod lower;
 pub mod modes;
 mod party;
+mod proxy;
 mod published;
 mod rule;
 mod rule_set;

@@ -20,12 +20,13 @@ use ebpf_abi::{
     port_ranges::PortBlock,
 };
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use model::{Intent, Name, intent::Service, spec::PolicyMode};
+use model::{Intent, Name, https::PROXY, intent::Service, proxy_port::ProxyPort, proxy_reach, spec::PolicyMode};
 
 use crate::{
     identity,
     modes::Modes,
     party::{Party, enclosing_ranges, network_containing},
+    proxy,
     published::{Audience, published_targets},
     rule::{End, Port, Ports},
     rule_set::RuleSet,
@@ -210,9 +211,51 @@ impl Lowering<'_> {
             self.add_entries(side, FOREIGN, Some(ports), PUBLISHED);
         }
 
+        self.admit_proxy(side, local);
+
         for rule in ends.iter().flat_map(|end| set.rules_to(end)) {
             self.allow_peer(side, local, &rule.from, rule.ports, identity::of(rule));
         }
+    }
+
+    /// Opens the endpoint's routed ports to the network of the HTTPS proxy, if the endpoint is on another one.
+    fn admit_proxy(&mut self, side: Side, local: &Local) {
+        let intent = self.set.intent;
+        let Some(name) = &local.service else { return };
+        let Some(service) = intent.services.get(name) else {
+            return;
+        };
+        let Ok(proxy_network) = PROXY.parse() else { return };
+
+        let ports = proxy_reach::ports_across_networks(intent, name, service);
+        // Each port leads to the tasks on the networks of all ports.
+        if ports.iter().any(|port| port.network == local.network) {
+            for port in &ports {
+                self.add_proxy_port(side, &proxy_network, name, port);
+            }
+        }
+    }
+
+    /// Lets an endpoint of the HTTPS proxy send to the routed ports of other networks.
+    fn let_proxy_out(&mut self, side: Side) {
+        let intent = self.set.intent;
+        for (name, service) in &intent.services {
+            for port in proxy_reach::ports_across_networks(intent, name, service) {
+                self.add_proxy_port(side, &port.network, name, &port);
+            }
+        }
+    }
+
+    /// Allows one port of `service` between the endpoint and the network `peer`.
+    ///
+    /// A closed port has no rule any more. It stays allowed for its open connections, since the data path starts no
+    /// new one.
+    fn add_proxy_port(&mut self, side: Side, peer: &Name, service: &Name, port: &ProxyPort) {
+        let Some(rule) = proxy::rule_for(service, port.port) else {
+            return;
+        };
+        let rule_id = if port.closed { ALWAYS } else { identity::of(&rule) };
+        self.add_entries(side, identity::of_network(peer), rule.ports, rule_id);
     }
 
     fn open_target(&mut self, side: Side, local: &Local, ports: Ports, audience: Audience) {
@@ -246,6 +289,10 @@ impl Lowering<'_> {
             } else {
                 self.add_translated_ports(side, local, ends, name, service);
             }
+        }
+
+        if proxy::is_proxy(&local.party()) {
+            self.let_proxy_out(side);
         }
 
         for rule in ends.iter().flat_map(|end| set.rules_from(end)) {

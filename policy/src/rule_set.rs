@@ -9,12 +9,13 @@ use std::{
     fmt,
 };
 
-use model::{Intent, Name, Proto, ServiceSpec, https::PROXY, intent::Service};
+use model::{Intent, Name, ServiceSpec, intent::Service};
 
 use crate::{
     labels,
     party::{Party, enclosing_ranges, network_containing},
-    rule::{End, Port, Rule},
+    proxy,
+    rule::{End, Rule},
 };
 
 /// Where a rule comes from.
@@ -65,7 +66,7 @@ impl<'a> RuleSet<'a> {
             .flat_map(|text| Rule::parse(text).unwrap_or_default());
         let mut rules = Vec::from_iter(typed.map(|rule| (rule, Origin::Typed)));
         for (name, service) in &intent.services {
-            add_service_rules(&mut rules, intent, name, &service.spec);
+            add_service_rules(&mut rules, intent, name, service);
         }
         rules.sort_by(|(a, _), (b, _)| a.cmp(b));
         rules.dedup();
@@ -176,19 +177,14 @@ impl<'a> RuleSet<'a> {
 }
 
 /// Adds the rules in a service's labels, and those that let the HTTPS proxy reach it.
-fn add_service_rules(rules: &mut Vec<(Rule, Origin)>, intent: &Intent, name: &Name, spec: &ServiceSpec) {
+fn add_service_rules(rules: &mut Vec<(Rule, Origin)>, intent: &Intent, name: &Name, service: &Service) {
+    let spec = &service.spec;
     let labelled = labels::parse_rules(name, spec, |end| resolve_in_stack(intent, spec, &end).unwrap_or(end));
     for rule in labelled.unwrap_or_default() {
         rules.push((rule, Origin::Label(name.clone())));
     }
 
-    for port in model::https::routed_ports(spec) {
-        let Ok(proxy) = PROXY.parse() else { continue };
-        let rule = Rule {
-            from: proxy,
-            to: End::Service(name.clone()),
-            ports: Port::new(Proto::Tcp, port).narrowest_ports(),
-        };
+    for rule in proxy::rules(intent, name, service) {
         rules.push((rule, Origin::Https(name.clone())));
     }
 }

@@ -97,6 +97,7 @@ mod policy;
 mod policy_mixed;
 mod port_ranges;
 mod process_tasks;
+mod proxy_reach;
 mod published_ports;
 mod quiet_node;
 mod quorum_recovery;

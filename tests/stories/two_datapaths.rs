@@ -35,6 +35,12 @@ fn a_gateway_forwards_between_both() {
 
 #[test]
 #[ignore = "needs a kernel with both data paths: cargo xtask test --lane kernel61 --e2e"]
+fn the_proxy_reaches_tasks_on_both() {
+    crate::proxy_reach::cross_datapaths();
+}
+
+#[test]
+#[ignore = "needs a kernel with both data paths: cargo xtask test --lane kernel61 --e2e"]
 fn flows_from_one_port_cross_the_data_paths() {
     for modes in [["ebpf", "ipvs"], ["ipvs", "ebpf"]] {
         in_lab("collide-mixed", 2, |lab| {

@@ -118,6 +118,18 @@ impl TargetRangeKey {
             data: [address[0], address[1], address[2], address[3], block.word],
         }
     }
+
+    /// Builds the key for a single port of an IPv4 task that only some IPv4 clients may reach: those whose address
+    /// shares its first `client_bits` with `client`.
+    ///
+    /// The first word is that of a multicast address, so that no key of [`Self::new`] matches.
+    #[inline(always)]
+    pub const fn for_clients(task: u32, port: PortBlock, client: u32, client_bits: u32) -> Self {
+        TargetRangeKey {
+            prefix_len: 128 + client_bits,
+            data: [u32::MAX, 0, task, port.word, client],
+        }
+    }
 }
 
 /// Value of map `tasks`, by an address of a local task.

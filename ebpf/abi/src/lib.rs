@@ -175,6 +175,9 @@ pub const SVC_NETWORKS: u16 = 1;
 /// While the target port changes, some backends that this node translates for listen on a port other than `tport`. Map
 /// `targets` holds their ports under [`TARGET_HERE`].
 pub const SVC_TARGETS: u16 = 2;
+/// The entry is a routed port at a VIP, in the place of a published port. It exists only for the endpoints with
+/// [`EP_PROXY`]. All other clients are treated as if it were missing.
+pub const SVC_PROXY: u16 = 0x200;
 
 /// A cell of array `backends`.
 #[repr(C)]
@@ -275,6 +278,8 @@ pub const EP_INTERNAL: u16 = 1;
 pub const EP_BACKEND: u16 = 2;
 /// Has entries in `ep_extra`.
 pub const EP_EXTRA: u16 = 4;
+/// Belongs to the HTTPS proxy, and may use the entries with [`SVC_PROXY`].
+pub const EP_PROXY: u16 = 8;
 
 /// In [`EpExtraKey::ifindex`]: the address is no source, but a link-local destination that the interface may reach.
 pub const EXTRA_DESTINATION: u32 = 1 << 31;
@@ -504,6 +509,10 @@ pub const TARGET_HERE: u16 = 0x100;
 /// Flag in [`TargetKey::proto`]: the endpoint accepts packets that an IPVS node has already translated. The key holds
 /// the endpoint's own port, and [`TargetVal::tport`] a published port that leads there.
 pub const TARGET_EARLY: u16 = 0x200;
+
+/// Flag in [`TargetKey::proto`]: the HTTPS proxy may reach this port of the endpoint from another network. The key
+/// holds the endpoint's own port.
+pub const TARGET_PROXY: u16 = 0x400;
 
 /// Value of map `targets`.
 #[repr(C)]

@@ -231,7 +231,17 @@ fn range_keys(ranges: &BTreeMap<TargetRange, u32>) -> BTreeMap<TargetRangeKey, u
     let mut keys = BTreeMap::new();
     for (range, idle_s) in ranges {
         let blocks = PortBlock::covering(range.proto.number(), range.first, range.last);
-        keys.extend(blocks.map(|block| (TargetRangeKey::new(&address_words(range.address), block), *idle_s)));
+        let task = address_words(range.address);
+        for block in blocks {
+            let key = match range.clients {
+                None => TargetRangeKey::new(&task, block),
+                Some(subnet) => {
+                    let first_client = u32::from_ne_bytes(subnet.network().octets());
+                    TargetRangeKey::for_clients(task[3], block, first_client, subnet.prefix_len().into())
+                }
+            };
+            keys.insert(key, *idle_s);
+        }
     }
     keys
 }

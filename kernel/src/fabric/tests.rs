@@ -152,6 +152,7 @@ impl World {
             let ep = OverlayEndpoint {
                 open_link_local: Default::default(),
                 link_local_resolvers: Default::default(),
+                is_proxy: false,
                 vni: vni(*net),
                 netns: self.path(task),
                 interface: (*interface).to_owned(),

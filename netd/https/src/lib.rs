@@ -19,6 +19,8 @@ mod order_record;
 pub mod password;
 pub mod placeholder;
 pub mod proxy;
+#[cfg(test)]
+mod reach_tests;
 mod routes;
 mod site;
 #[cfg(test)]

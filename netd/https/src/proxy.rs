@@ -1,7 +1,8 @@
 //! Defines `netd-proxy`, the service that runs Caddy for all HTTPS routes.
 //!
-//! The leader creates it, and keeps its specification equal to [`desired_spec`]. The proxy must share a network with
-//! each *routed* service, which is one that has a public host name.
+//! The leader creates it, and keeps its specification equal to [`desired_spec`]. The proxy reaches the *routed*
+//! services, to which routes lead, from its own network. Only in an older cluster must it join theirs
+//! (docs/design/proxy-reach.md).
 
 use std::collections::BTreeMap;
 
@@ -10,6 +11,7 @@ use model::{
     api::EngineDescription,
     https::{DEFAULT_CONSTRAINT, DEFAULT_IMAGE_BEFORE_0_5, PROXY, routed_ports},
     intent::{ObjectKey, Role, Service},
+    proxy_reach::{self, running_specs},
 };
 use serde_json::json;
 
@@ -59,8 +61,43 @@ pub(crate) fn overlay_networks<'a>(intent: &Intent, spec: &'a ServiceSpec) -> Ve
         .collect()
 }
 
-/// Chooses the proxy's networks: its own, and at least one of each routed service.
+/// Chooses the proxy's networks in a cluster whose services have these specifications.
 pub(crate) fn networks<'a>(intent: &Intent, specs: impl Iterator<Item = &'a ServiceSpec>) -> Vec<Name> {
+    if !proxy_reach::is_on(intent) {
+        return cover_services(intent, specs);
+    }
+
+    // Only a service of an older cluster can lack a VIP, since each change gives it one.
+    let without_vip = intent.services.values().filter(|service| service.vips.is_empty());
+    let needed = cover_services(intent, without_vip.flat_map(running_specs));
+    match find(intent) {
+        Some(proxy) if may_keep_networks(intent, proxy, &needed) => proxy.spec.networks.clone(),
+        _ => needed,
+    }
+}
+
+/// Whether the proxy stays on the networks that it has joined in an older cluster, although only `needed` are of use.
+///
+/// Leaving them replaces its tasks, which ends the streams of all sites. So it leaves only when its tasks are being
+/// replaced anyway, or when it alone would keep a network from being removed.
+fn may_keep_networks(intent: &Intent, proxy: &Service, needed: &[Name]) -> bool {
+    let is_being_replaced = proxy.rollout.as_ref().is_some_and(|rollout| rollout.is_open());
+    let joined = &proxy.spec.networks;
+    if is_being_replaced || needed.iter().any(|network| !joined.contains(network)) {
+        return false;
+    }
+
+    let mut unneeded = joined.iter().filter(|network| !needed.contains(network));
+    unneeded.all(|network| has_other_service(intent, network))
+}
+
+fn has_other_service(intent: &Intent, network: &Name) -> bool {
+    let mut others = intent.services.iter().filter(|(name, _)| name.as_str() != PROXY);
+    others.any(|(_, service)| service.networks().any(|joined| joined == network))
+}
+
+/// Chooses the proxy's own network, and at least one of each routed service among `specs`.
+fn cover_services<'a>(intent: &Intent, specs: impl Iterator<Item = &'a ServiceSpec>) -> Vec<Name> {
     let routed = specs.filter(|spec| !routed_ports(spec).is_empty());
     let mut unreached = Vec::from_iter(routed.map(|spec| overlay_networks(intent, spec)));
     let mut chosen = vec![name()];
@@ -133,12 +170,6 @@ fn default_constraints(intent: &Intent) -> Vec<String> {
         constraints.extend(without_docker.iter().map(|id| format!("node.id!={id}")));
     }
     constraints
-}
-
-/// Returns the specifications that a service's tasks run, the newest first. There are several during an update.
-pub(crate) fn running_specs(service: &Service) -> impl Iterator<Item = &ServiceSpec> {
-    let pending = service.rollout.iter().flat_map(|rollout| &rollout.pending);
-    [&service.spec].into_iter().chain(pending.map(|pending| &*pending.spec))
 }
 
 /// Returns the specification of a new proxy, without its image, networks and constraints.

@@ -56,6 +56,10 @@ impl<N: Nodes> Lookup<'_, N> {
             });
         }
 
+        if let Some(destination) = self.address_for_proxy() {
+            return Ok(destination);
+        }
+
         match self.service() {
             // A task finds a service through the cluster's DNS. Any other client needs a published port.
             Some(_) if self.source.task().is_some() => return self.query_dns().await,
@@ -78,6 +82,15 @@ impl<N: Nodes> Lookup<'_, N> {
             }
             _ => self.query_dns().await,
         }
+    }
+
+    /// Finds the VIP that the HTTPS proxy dials, if it is the client. The service's name may not resolve in its tasks.
+    fn address_for_proxy(&self) -> Option<Destination> {
+        let ports = self.view.proxy_ports(self.source, &self.name.parse().ok()?);
+        let service = self.service()?;
+        let current = ports.iter().find(|port| service.vips.contains_key(&port.network))?;
+        let address = (!self.ipv6).then_some(current.address.into());
+        Some(self.known_destination(address, "a service with an HTTPS route"))
     }
 
     /// If `found` is a floating address, sets its node to the current holder and returns a hop that says so. Without

@@ -84,6 +84,8 @@ pub(crate) struct Plan {
     /// Set if a client outside the cluster has an address in a network's subnet.
     pub collision: Option<Collision>,
     pub service: Option<TargetService>,
+    /// The client is the HTTPS proxy, and may reach the destination although it is not on that network.
+    pub is_proxy_port: bool,
     pub candidates: Vec<Candidate>,
     pub nat64: Nat64,
     /// Depends on the client's routes, so the coordinator sets it later.
@@ -162,7 +164,13 @@ impl Plan {
             .filter_map(|name| view.intent.networks.get(name))
             .map(|network| network.vni);
 
+        let proxy_ports = service.map_or_else(Vec::new, |(name, _)| view.proxy_ports(&source, name));
+        let mut dialed = proxy_ports
+            .iter()
+            .map(|port| SocketAddr::from((port.address, port.port)));
+
         Plan {
+            is_proxy_port: proto == Proto::Tcp && dialed.any(|dialed| dialed == to),
             internal: are_all_internal(view.intent, &client_networks),
             nodes: nodes.map(|node| (node, view.hostname(node))).collect(),
             vnis: server_networks.chain(client_networks).collect(),

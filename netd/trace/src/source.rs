@@ -6,7 +6,7 @@ use cluster::{
     rows::Facts,
     view::{self, EndpointFact},
 };
-use model::{ApiError, Code, EndpointId, Intent, NodeId, Vni, reasons::v0_4};
+use model::{ApiError, Code, EndpointId, Intent, Name, NodeId, Vni, proxy_port::ProxyPort, proxy_reach, reasons::v0_4};
 
 use crate::step::Nodes;
 
@@ -88,6 +88,21 @@ impl<'a> View<'a> {
                 .collect(),
             _ => Vec::new(),
         }
+    }
+
+    /// The ports of `service` on other networks that the client may reach because it is the HTTPS proxy.
+    pub(crate) fn proxy_ports(self, source: &Source, service: &Name) -> Vec<ProxyPort> {
+        let Source::Task(node, id) = source else {
+            return Vec::new();
+        };
+        let is_proxy = self.task_endpoints(*node, id).iter().any(|endpoint| {
+            let network = self.intent.network_by_vni(endpoint.row.vni);
+            network.is_some_and(|(name, _)| proxy_reach::is_proxy_endpoint(endpoint.row.service.as_ref(), name))
+        });
+        if !is_proxy {
+            return Vec::new();
+        }
+        proxy_reach::open_ports(self.intent, service).collect()
     }
 
     /// Finds `TASK`, `NODE/TASK` or `NODE`. Fails if the text has several meanings.

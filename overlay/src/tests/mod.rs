@@ -73,6 +73,7 @@ pub(crate) fn endpoint(net: u32, n: u8, netns: &str, interface: &str) -> Overlay
     OverlayEndpoint {
         open_link_local: Default::default(),
         link_local_resolvers: Default::default(),
+        is_proxy: false,
         vni: vni(net),
         netns: PathBuf::from(netns),
         interface: interface.to_owned(),

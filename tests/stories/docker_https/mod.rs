@@ -3,6 +3,7 @@
 mod bad_input;
 mod front_proxy;
 mod guide;
+mod many_stacks;
 mod one_task;
 mod routes;
 pub(crate) mod traffic;

@@ -37,6 +37,7 @@ const ON_IPVS: &[&str] = &[
     "ipv6_clients",
     "last_task",
     "multicast",
+    "proxy_reach",
     "stale_flows",
     "task_namespaces",
 ];

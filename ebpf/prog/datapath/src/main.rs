@@ -73,6 +73,7 @@ mod options;
 mod parse;
 mod port_ranges;
 mod probation;
+mod proxy_ports;
 mod reply_check;
 mod reverse_entry;
 mod reverse_nat;

@@ -26,7 +26,7 @@ use crate::{
     maps::{FORWARD, REVERSE, SERVICES, Scratch, TARGETS, config, scratch},
     options,
     parse::{Packet, TCP, same_addr},
-    probation, reverse_entry,
+    probation, proxy_ports, reverse_entry,
     routes::{in_pools, route_of},
     skb::same_mac,
 };
@@ -165,7 +165,11 @@ pub(crate) fn describe_flow(packet: &Packet, client: &Client, scratch: &mut Scra
 #[inline(always)]
 fn is_internal_client(flow: &Flow, vni: u32) -> bool {
     let loopback = flow.daddr.is_v4() && u32::from_be(flow.daddr.w[3]) >> 24 == 127;
-    loopback || same_addr(&flow.saddr, &flow.daddr) || route_of(vni, &flow.saddr).is_some()
+    loopback
+        || same_addr(&flow.saddr, &flow.daddr)
+        || route_of(vni, &flow.saddr).is_some()
+        // Only the HTTPS proxy addresses a VIP from another network.
+        || (proxy_ports::is_overlay_address(&flow.daddr) && proxy_ports::is_overlay_address(&flow.saddr))
 }
 
 /// Continues a flow that already has another port.
@@ -293,6 +297,15 @@ enum ClientCheck {
     Forged,
 }
 
+/// Whether a new flow from another node comes from another network, and goes to a port that the HTTPS proxy may reach.
+#[inline(always)]
+fn is_from_proxy(scratch: &Scratch) -> bool {
+    let flow = &scratch.arrived.flow;
+    let reply = &scratch.reply_flow;
+    // A source in the backend's own network must belong to the sending node, which `may_open_flow` has checked.
+    route_of(reply.vni(), &flow.saddr).is_none() && proxy_ports::admits(flow, &reply.saddr, reply.sport)
+}
+
 /// Checks the source of a new flow.
 #[inline(always)]
 fn check_client(scratch: &Scratch) -> ClientCheck {
@@ -302,7 +315,7 @@ fn check_client(scratch: &Scratch) -> ClientCheck {
         if entry.ifindex == 0 || gateway_maps::find_client(flow).is_none() {
             return ClientCheck::Admitted;
         }
-    } else if may_open_flow(flow, scratch.reply_flow.vni(), entry.vtep) {
+    } else if may_open_flow(flow, scratch.reply_flow.vni(), entry.vtep) || is_from_proxy(scratch) {
         return ClientCheck::Admitted;
     } else if !gateway_maps::admits_flow_to_vip(flow, scratch.reply_flow.vni(), &entry.cmac) {
         count(D_SPOOF_MEMBER);

@@ -8,6 +8,7 @@
 use aya_ebpf::{bindings::BPF_NOEXIST, btf_maps::lpm_trie::Key};
 use ebpf_abi::{
     ipvs::{TargetKey, TargetRangeKey},
+    multicast::is_ipv4,
     port_ranges::PortBlock,
 };
 use packet::{FIN, RST, SYN, TCP};
@@ -213,8 +214,8 @@ fn close(key: &FlowKey, flow: &mut Flow, established: bool, tcp_flags: u8) {
     }
 }
 
-/// Returns the idle timeout of the key's task and port in seconds, or `None` if neither a published port nor a
-/// gateway of node `ingress` leads there.
+/// Returns the idle timeout of the key's task and port in seconds, or `None` if no published port, no route of the
+/// HTTPS proxy and no gateway of node `ingress` leads there.
 #[inline(always)]
 fn idle_timeout(key: &FlowKey, ingress: u32) -> Option<u32> {
     let mut target = TargetKey {
@@ -226,9 +227,18 @@ fn idle_timeout(key: &FlowKey, ingress: u32) -> Option<u32> {
         return Some(seconds);
     }
 
-    let range = TargetRangeKey::new(&key.task, PortBlock::single(key.protocol as u8, key.task_port));
+    let port = PortBlock::single(key.protocol as u8, key.task_port);
+    let mut range = TargetRangeKey::new(&key.task, port);
     if let Some(seconds) = TARGET_RANGES.get(&Key::new(range.prefix_len, range.data)) {
         return Some(*seconds);
+    }
+
+    // A routed port admits only the proxy's network. Otherwise the programs on every IPVS host would reach it.
+    if is_ipv4(&key.task) {
+        range = TargetRangeKey::for_clients(key.task[3], port, key.client[3], u32::BITS);
+        if let Some(seconds) = TARGET_RANGES.get(&Key::new(range.prefix_len, range.data)) {
+            return Some(*seconds);
+        }
     }
 
     if crate::gateway::admits_balanced_flow(key, ingress) {

@@ -99,6 +99,7 @@ fn host(ports: impl IntoIterator<Item = Published>) -> HostRules {
         nat64_device: None,
         open_link_local: Default::default(),
         link_local_resolvers: Default::default(),
+        proxy: None,
         addresses: Default::default(),
         tunnel: Some((ip("198.18.0.1"), 4789)),
         tunnel_device: None,

@@ -7,6 +7,7 @@
 //! translate *early* for its backends, and its own packets arrive already translated.
 
 mod nat64;
+mod proxy;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -245,6 +246,7 @@ impl ServiceBuilder<'_> {
                 self.add_port_overrides(id, backend);
             }
         }
+        self.add_proxy_ports();
         self.add_options();
     }
 

@@ -22,6 +22,7 @@ mod limits;
 mod nat64;
 mod nearest;
 mod ports;
+mod proxy;
 
 const ME: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 18, 0, 1));
 

@@ -8,13 +8,14 @@
 
 mod outline;
 mod ports;
+mod proxy;
 mod ranges;
 mod sandbox;
 mod service;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV4},
 };
 
 use model::{
@@ -48,8 +49,10 @@ pub struct Lowered {
     pub targets: BTreeMap<Target, u32>,
     /// Like `published`, for ranges.
     pub ranges: BTreeSet<PublishedRange>,
-    /// Like `targets`, for ranges.
+    /// Like `targets`, for ranges and for the ports that only the HTTPS proxy may reach.
     pub target_ranges: BTreeMap<TargetRange, u32>,
+    /// The ports to which the HTTPS proxy may connect, each with the VIP that serves it.
+    pub proxy_ports: BTreeMap<SocketAddrV4, Ipv4Addr>,
     /// A service sets timeouts, which count for the others on its networks too.
     pub has_custom_timeouts: bool,
     pub problems: Vec<MeshProblem>,
@@ -70,6 +73,7 @@ impl Lowered {
         let mut sandboxes = self.networks.values().zip(other.networks.values());
         same_ports
             && same_ranges
+            && self.proxy_ports == other.proxy_ports
             && same_networks
             && sandboxes.all(|(ours, theirs)| ours.differs_in_backends_alone(theirs))
     }
@@ -111,6 +115,7 @@ pub fn lower(wanted: &DesiredMesh) -> Lowered {
             lowering.publish_port(wanted, *index, service, port, &by_family);
         }
         lowering.publish_ranges(service, &by_family);
+        lowering.add_proxy_ports(service, &backends);
         lowering.note_udp_listeners(service);
     }
 
@@ -126,9 +131,13 @@ pub fn lower(wanted: &DesiredMesh) -> Lowered {
         }
     }
 
+    let mut target_ranges = ranges::local_target_ranges(wanted, &lowering.networks);
+    target_ranges.extend(proxy::local_targets(wanted, &lowering.networks));
+
     Lowered {
         targets: local_targets(wanted, &lowering.networks),
-        target_ranges: ranges::local_target_ranges(wanted, &lowering.networks),
+        target_ranges,
+        proxy_ports: lowering.proxy_ports,
         ranges: lowering.ranges,
         has_custom_timeouts: wanted
             .services
@@ -205,6 +214,7 @@ struct Lowering {
     sticky_by_address: BTreeMap<Vni, BTreeSet<ServiceKey>>,
     holders: BTreeMap<(Proto, u16), Vec<PortHolder>>,
     ranges: BTreeSet<PublishedRange>,
+    proxy_ports: BTreeMap<SocketAddrV4, Ipv4Addr>,
     problems: BTreeSet<MeshProblem>,
 }
 

@@ -46,6 +46,8 @@ pub struct TargetRange {
     pub proto: Proto,
     pub first: u16,
     pub last: u16,
+    /// The only sources that may reach it. If set, `address` is IPv4 and the range is a single port.
+    pub clients: Option<ipnet::Ipv4Net>,
 }
 
 /// Identifies a service by address family, and by packet mark or destination.

@@ -9,6 +9,7 @@ use model::{
     ApiError, Code, Intent, Name, NodeId, ServiceSpec,
     intent::Rollout,
     ledger::Owner,
+    proxy_reach::needs_vips,
     spec::{EndpointMode, Mode, Order},
 };
 
@@ -80,8 +81,14 @@ pub(crate) struct Demand {
 }
 
 impl Demand {
-    /// Computes the demand of `spec`, and of the older tasks that `rollout` has not replaced yet.
-    pub(crate) fn of(space: &AddressSpace<'_>, spec: &ServiceSpec, rollout: Option<&Rollout>) -> Demand {
+    /// Computes the demand of the service `name` with `spec`, and of the older tasks that `rollout` has not replaced yet.
+    pub(crate) fn of(
+        intent: &Intent,
+        space: &AddressSpace<'_>,
+        name: &Name,
+        spec: &ServiceSpec,
+        rollout: Option<&Rollout>,
+    ) -> Demand {
         let mut demand = Demand::default();
         let pending = rollout.into_iter().flat_map(|rollout| &rollout.pending);
         let templates = pending.map(|pending| &*pending.spec).chain([spec]);
@@ -89,7 +96,7 @@ impl Demand {
         for template in templates.filter(|template| template.networks.contains(space.name)) {
             // A VIP belongs to the service, not to a task. So the newest specification decides it, even on a network
             // that only older tasks still use.
-            if spec.endpoint_mode == EndpointMode::Vip {
+            if needs_vips(intent, name, spec) {
                 demand.vip = Some(
                     unique_offsets(space, &spec.fields.fixed_vips)
                         .pop()

@@ -192,7 +192,8 @@ impl State {
             let Some(network) = self.intent.networks.get(network_name) else {
                 continue;
             };
-            let demand = Demand::of(&AddressSpace::new(&self.intent, network_name, network), spec, rollout);
+            let space = AddressSpace::new(&self.intent, network_name, network);
+            let demand = Demand::of(&self.intent, &space, name, spec, rollout);
             if self.has_ledger(network.vni) || demand.needs_ledger() {
                 let mut allocator = self.allocator(index, network.vni)?;
                 if let Some(offset) = allocator.allocate_for_service(name, &demand)? {
@@ -212,7 +213,13 @@ impl State {
         for (vni, _) in ledgers.iter().filter(|(_, ledger)| ledger.grants.values().any(is_own)) {
             self.edit_ledger(index, *vni, |allocator| {
                 let demand = match allocator.intent.services.get(name) {
-                    Some(service) => Demand::of(&allocator.space, &service.spec, service.rollout.as_ref()),
+                    Some(service) => Demand::of(
+                        allocator.intent,
+                        &allocator.space,
+                        name,
+                        &service.spec,
+                        service.rollout.as_ref(),
+                    ),
                     None => Demand::default(),
                 };
                 allocator.release_surplus(name, &demand);

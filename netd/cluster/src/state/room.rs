@@ -177,7 +177,8 @@ impl State {
         let old = self.intent.services.get(name);
         spec.networks.iter().filter_map(move |network_name| {
             let network = self.intent.networks.get(network_name)?;
-            let demand = Demand::of(&AddressSpace::new(&self.intent, network_name, network), spec, None);
+            let space = AddressSpace::new(&self.intent, network_name, network);
+            let demand = Demand::of(&self.intent, &space, name, spec, None);
             let lacks_vip = demand.vip.is_some() && old.is_none_or(|old| !old.vips.contains_key(network_name));
             (lacks_vip || demand.needs_ledger()).then_some((network.vni, demand))
         })

@@ -10,7 +10,7 @@ use model::{
     Name, PublishMode, ServiceSpec,
     fields::FieldSet,
     intent::{Network, ObjectKey, PortKey, PublishedPort, Rollout, Service, Vip},
-    spec::EndpointMode,
+    proxy_reach::needs_vips,
 };
 
 use super::{Applied, Cause, CommandRefusal, State, listed, ports::AllocatedPorts, rollouts};
@@ -333,7 +333,7 @@ impl State {
 
         let mut allocated = AllocatedForService::default();
         let resources = self
-            .allocate_from_pools(spec, &networks, &addresses.vips, old, &mut allocated)
+            .allocate_from_pools(name, spec, &networks, &addresses.vips, old, &mut allocated)
             .inspect_err(|_| self.undo_allocations(&allocated))?;
 
         for ledger in addresses.allocated {
@@ -346,6 +346,7 @@ impl State {
     /// what to give back.
     fn allocate_from_pools(
         &mut self,
+        name: &Name,
         spec: &ServiceSpec,
         networks: &BTreeSet<Name>,
         ledger_vips: &BTreeMap<Name, u32>,
@@ -358,7 +359,7 @@ impl State {
         };
 
         let mut vips = BTreeMap::new();
-        if spec.endpoint_mode != EndpointMode::Dnsrr {
+        if needs_vips(&self.intent, name, spec) {
             for network in networks {
                 let vip = if let Some(offset) = ledger_vips.get(network) {
                     vip_at(self.network(network)?, *offset)

@@ -45,7 +45,11 @@ static STATE: MemberLocal<SharedState<ProxyState>> = MemberLocal::new();
 pub async fn run(daemon: Arc<Daemon>) {
     while_leading(&daemon, |member, manager| async move {
         *STATE.get(&member).lock() = ProxyState::default();
-        tokio::join!(maintain_service(&member, &manager), maintain_bundles(&member, &manager));
+        tokio::join!(
+            maintain_service(&member, &manager),
+            super::proxy_ports::maintain(&member, &manager),
+            maintain_bundles(&member, &manager)
+        );
     })
     .await;
 }

@@ -7,6 +7,7 @@
 pub mod controller;
 pub mod orders;
 mod plan;
+mod proxy_ports;
 mod proxy_service;
 mod proxy_tasks;
 pub mod stored;

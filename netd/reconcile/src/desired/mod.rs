@@ -14,6 +14,7 @@ mod network;
 mod packet_rules;
 pub(crate) mod peers;
 pub(crate) mod port_mappings;
+mod proxy;
 mod underlay;
 
 use std::{
@@ -62,7 +63,7 @@ pub struct HostFacts {
     pub local_routes: BTreeMap<ipnet::IpNet, String>,
     /// Host-side interface index of each attached endpoint.
     pub ifindex: Map<EndpointId, u32>,
-    /// On these networks, only services with published ports get backends.
+    /// On these networks, only services with published ports or HTTPS routes get backends.
     pub unused_networks: BTreeSet<Vni>,
     /// The released addresses to which the host's programs are still connected. Empty with eBPF.
     pub released: BTreeSet<IpAddr>,

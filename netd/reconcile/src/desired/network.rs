@@ -219,6 +219,7 @@ pub(crate) fn desired_endpoint(
         // namespace too, its own default route wins.
         via_host: endpoint.follows_swarm && !endpoint.docker && underlay::holds_ipv4(host),
         link_local_resolvers: link_local_resolvers.collect(),
+        is_proxy: model::proxy_reach::is_proxy_endpoint(endpoint.service.as_ref(), &endpoint.network),
         open_link_local: match service {
             Some(service) if !network.internal => service.spec.fields.allow_link_local.clone(),
             _ => Default::default(),

@@ -12,7 +12,7 @@ use mesh::ipvs::{Lowered, Sandbox, rules};
 use model::{NodeId, Proto, Vni};
 use overlay::{ipvs::marks::reply_by_table, names};
 
-use super::{HostFacts, underlay};
+use super::{HostFacts, proxy, underlay};
 
 /// Inputs of the rules in the host's namespace.
 pub(crate) fn host_rules(desired: &overlay::DesiredOverlay, lowered: &Lowered, host: &HostFacts) -> rules::HostRules {
@@ -67,6 +67,7 @@ pub(crate) fn host_rules(desired: &overlay::DesiredOverlay, lowered: &Lowered, h
         nat64_device: desired.nat64.then(|| names::NAT64.to_owned()),
         open_link_local: open_link_local.collect(),
         link_local_resolvers: link_local_resolvers.collect(),
+        proxy: proxy::host_rules(desired, lowered),
     }
 }
 

@@ -89,8 +89,11 @@ impl Ipvs {
         let mut endpoints = changed
             .iter()
             .filter_map(|(id, now)| now.as_ref().or(applied.desired.endpoints.get(id)));
-        // An endpoint that may reach link-local addresses appears in the host's rules, which are not updated here.
-        if endpoints.any(|endpoint| !endpoint.open_link_local.is_empty() || !endpoint.link_local_resolvers.is_empty()) {
+        // The HTTPS proxy, and an endpoint that may reach link-local addresses, appear in the host's rules. Those are
+        // not updated here.
+        if endpoints.any(|endpoint| {
+            endpoint.is_proxy || !endpoint.open_link_local.is_empty() || !endpoint.link_local_resolvers.is_empty()
+        }) {
             return None;
         }
 

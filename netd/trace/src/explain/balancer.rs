@@ -118,6 +118,9 @@ impl<'a> Walk<'a> {
             Some((network, _)) => format!("{} is the VIP of {} on {network}", probe.to.ip(), service.name),
             None => format!("{}/{} is published by {}", probe.to.port(), probe.proto, service.name),
         };
+        if self.plan.is_proxy_port {
+            detail.push_str(", where a route opens this port to the HTTPS proxy");
+        }
         if let Some(listener) = self.find_listener(node, &Place::Host, probe.to.ip()) {
             detail.push_str(&format!(", which hides {}", listener.text));
         }
@@ -246,7 +249,8 @@ impl<'a> Walk<'a> {
         let Some((network, subnets)) = &self.plan.network else {
             return Continue(());
         };
-        if self.plan.entry_gateway.is_some() || subnets.iter().any(|subnet| subnet.contains(&probe.from.ip())) {
+        let may_cross_networks = self.plan.entry_gateway.is_some() || self.plan.is_proxy_port;
+        if may_cross_networks || subnets.iter().any(|subnet| subnet.contains(&probe.from.ip())) {
             return Continue(());
         }
 

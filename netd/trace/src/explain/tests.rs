@@ -30,6 +30,7 @@ const WAY: [(&str, &str, &str, bool); 5] = [
 
 fn plan() -> Plan {
     Plan {
+        is_proxy_port: false,
         nat64: crate::plan::Nat64::NotNeeded,
         source: Client::Task(of("@1"), of("t1")),
         internal: false,

@@ -125,8 +125,12 @@ pub(super) fn services(cluster: &Cluster, info: &NetworkInfo) -> Map<String, Val
         let ports = ports
             .expanded()
             .map(|port| format!("Target: {}, Publish: {}", port.target, port.published));
+        // In the mode dnsrr, a VIP is for netd's HTTPS proxy alone.
+        let vip = service
+            .filter(|service| service.spec.endpoint_mode != model::spec::EndpointMode::Dnsrr)
+            .and_then(|service| service.vips.get(&info.name));
         let entry = json!({
-            "VIP": text_or_empty(service.and_then(|service| service.vips.get(&info.name)).map(|vip| vip.v4)),
+            "VIP": text_or_empty(vip.map(|vip| vip.v4)),
             "Ports": Vec::from_iter(ports),
             "LocalLBIndex": service.map_or(0, |service| service.index),
             "Tasks": tasks,

@@ -128,7 +128,9 @@ fn render_endpoint<'n>(service: &Service, swarm: &Spec, networks: impl Fn(&Name)
         .spec
         .networks
         .iter()
-        .filter(|name| has_ingress || !is_implicit(name));
+        .filter(|name| has_ingress || !is_implicit(name))
+        // In the mode dnsrr, a VIP is for netd's HTTPS proxy alone.
+        .filter(|_| service.spec.endpoint_mode != model::spec::EndpointMode::Dnsrr);
     let vips = shown.filter_map(|name| {
         let (network, vip) = (networks(name)?, service.vips.get(name)?);
         let address = network.network.with_prefix(vip.v4).to_string();

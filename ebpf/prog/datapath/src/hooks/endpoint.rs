@@ -22,7 +22,7 @@ use crate::{
     maps::{EP_BY_ADDR, EP_CONFIG, EP_EXTRA as EXTRA, REVERSE, config},
     mss, neighbour,
     parse::{ARP, Packet, Parsed, UDP, parse, same_addr},
-    reverse_entry,
+    proxy_ports, reverse_entry,
     reverse_nat::Client,
     routes::{in_pools, route_of},
     skb::{NEXT, SHOT, Skb, same_mac},
@@ -134,8 +134,8 @@ pub(crate) fn run(skb: Skb) -> i32 {
             if endpoint.flags & EP_INTERNAL != 0 {
                 return drop_packet(D_INTERNAL);
             }
-            // The destination is a published port of this node, or is reached through the host's stack.
-            // Published ports are keyed without a network, so the VNI is cleared.
+            // The destination is a published port of this node or a port for the HTTPS proxy, or is reached
+            // through the host's stack. Those ports are keyed without a network, so the VNI is cleared.
             packet.flow.net_proto &= 0xff;
             let published_service = if parsed == Parsed::Ports {
                 find_published_port(&packet.flow, endpoint.vni)
@@ -143,14 +143,14 @@ pub(crate) fn run(skb: Skb) -> i32 {
                 None
             };
             match published_service {
-                Some(service) => service,
-                None if in_pools(&packet.flow.daddr) => {
+                Some(service) if proxy_ports::is_usable_by(service, endpoint) => service,
+                _ if in_pools(&packet.flow.daddr) => {
                     // The host has routes to local tasks of every network. Passing this on would break network
                     // isolation.
                     count(D_NO_ROUTE);
                     return answer_unreachable(skb, &packet, parsed);
                 }
-                None => {
+                _ => {
                     count(C_EP_OUTSIDE);
                     return match parsed {
                         Parsed::Icmp => icmp_error::to_service(skb, cfg, &packet, 0),

@@ -12,6 +12,7 @@ use crate::{
     maps::config,
     nat,
     parse::{Packet, Parsed, parse},
+    proxy_ports,
     reverse_nat::Client,
     skb::{NEXT, Skb},
 };
@@ -31,6 +32,9 @@ pub(crate) fn run(skb: Skb) -> i32 {
     let Some(service) = find_service(&packet.flow, 0) else {
         return NEXT;
     };
+    if proxy_ports::is_reserved(service) {
+        return NEXT;
+    }
     let backend = match pick_backend(&packet, service, Origin::Host(skb)) {
         Picked::Backend(backend) => backend,
         Picked::NoBackend => return icmp_answer::refuse(skb, &packet),

@@ -14,6 +14,7 @@ use crate::{
     maps::config,
     member_check, mss,
     parse::{Packet, Parsed, UDP, parse},
+    proxy_ports,
     reverse_nat::Client,
     skb::{NEXT, Skb},
     tunnel_key,
@@ -66,6 +67,9 @@ pub(crate) fn run(skb: Skb) -> i32 {
     let Some(service) = find_service(&packet.flow, NO_NETWORK) else {
         return NEXT;
     };
+    if proxy_ports::is_reserved(service) {
+        return NEXT;
+    }
 
     // A client could forge a member's address and VXLAN port as its source. The backend's reply would then
     // go to that port, and pass there as this node's tunnel traffic.

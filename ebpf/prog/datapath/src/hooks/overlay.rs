@@ -24,7 +24,7 @@ use crate::{
     maps::{EP_BY_ADDR, EP_BY_MAC, REVERSE, TARGETS, Target, config, scratch},
     member_check, mss, nat,
     parse::{Packet, Parsed, addr_of_family, parse},
-    port_ranges, reply_check, reverse_entry,
+    port_ranges, proxy_ports, reply_check, reverse_entry,
     reverse_nat::Client,
     routes::route_of,
     skb::{NEXT, SHOT, Skb, same_mac},
@@ -64,8 +64,10 @@ pub(super) fn handle_inner_packet(skb: Skb, cfg: &NodeCfg, vni: u32, vtep: u32, 
             Err(endpoint) => endpoint,
         };
         match parsed {
-            Parsed::Ports if accepts_translated_requests(packet) || gateway::admits_translated_request(skb, packet) => {
-            }
+            Parsed::Ports
+                if accepts_translated_requests(packet)
+                    || proxy_ports::admits(&packet.flow, &packet.flow.daddr, packet.flow.dport)
+                    || gateway::admits_translated_request(skb, packet) => {}
             Parsed::Icmp => return handle_early_error(skb, cfg, packet, vtep, endpoint),
             _ => return drop_packet(packet.no_ports_drop_reason()),
         }

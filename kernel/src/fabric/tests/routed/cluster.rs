@@ -172,6 +172,7 @@ impl Cluster {
             let ep = OverlayEndpoint {
                 open_link_local: Default::default(),
                 link_local_resolvers: Default::default(),
+                is_proxy: false,
                 vni: vni(*net),
                 netns: self.folder.path().join(task),
                 interface: if *net == 4096 { "eth0" } else { "eth1" }.to_owned(),

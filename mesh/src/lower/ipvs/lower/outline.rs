@@ -20,6 +20,7 @@ impl Lowered {
             targets: self.targets.clone(),
             ranges: self.ranges.clone(),
             target_ranges: self.target_ranges.clone(),
+            proxy_ports: self.proxy_ports.clone(),
             has_custom_timeouts: self.has_custom_timeouts,
             problems: self.problems.clone(),
         }
@@ -55,6 +56,7 @@ impl Lowered {
         replace_entries(&mut self.published, &before.published, &after.published)?;
         replace_entries(&mut self.targets, &before.targets, &after.targets)?;
         replace_entries(&mut self.target_ranges, &before.target_ranges, &after.target_ranges)?;
+        replace_entries(&mut self.proxy_ports, &before.proxy_ports, &after.proxy_ports)?;
         self.ranges.retain(|range| !before.ranges.contains(range));
         self.ranges.extend(after.ranges.iter().cloned());
         Some(self)

@@ -145,7 +145,7 @@ pub(super) struct PortTargets<'w> {
 impl<'w> PortTargets<'w> {
     pub(super) fn new(service: &MeshService, backends: &UsableBackends<'w>, family: Family) -> Self {
         let candidates: Vec<_> = candidates_in(backends, family).collect();
-        let vip = choose_vip(service, &candidates, family);
+        let vip = choose_vip(service, &candidates, family, |_| true);
 
         // A task has a backend on each of its networks, all with its slot. Keep the one from which it replies.
         let mut tasks = BTreeSet::new();
@@ -177,11 +177,16 @@ impl<'w> PortTargets<'w> {
 }
 
 /// Chooses the VIP of the network with the most active backends, then the most backends, then the one from which
-/// tasks reply, then the lowest VNI.
-fn choose_vip(service: &MeshService, candidates: &[Candidate<'_>], family: Family) -> Option<IpAddr> {
+/// tasks reply, then the lowest VNI. Only the networks for which `is_eligible` holds take part.
+pub(super) fn choose_vip(
+    service: &MeshService,
+    candidates: &[Candidate<'_>],
+    family: Family,
+    is_eligible: impl Fn(Vni) -> bool,
+) -> Option<IpAddr> {
     let mut best = None;
     let mut best_score = None;
-    for (vni, vip) in &service.vips {
+    for (vni, vip) in service.vips.iter().filter(|(vni, _)| is_eligible(**vni)) {
         let Some(address) = vip_address(vip, family) else {
             continue;
         };

@@ -109,6 +109,7 @@ pub(super) fn local_target_ranges(
                         proto,
                         first,
                         last,
+                        clients: None,
                     };
                     targets.insert(target, timeout);
                 }

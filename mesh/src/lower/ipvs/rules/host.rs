@@ -6,6 +6,7 @@
 
 mod mss;
 mod nat64;
+mod proxy;
 mod ranges;
 mod subnets;
 
@@ -16,6 +17,7 @@ use std::{
 
 use ipnet::{IpNet, Ipv4Net};
 
+pub use self::proxy::ProxyRules;
 use super::{
     super::{Family, Mark},
     rule::{Action, Device, Hook, List, ListEntry, ListKey, ListValue, Match, Rules, TableName, Transport, ValueKind},
@@ -55,6 +57,8 @@ pub struct HostRules {
     pub open_link_local: BTreeSet<(Ipv4Addr, Ipv4Addr)>,
     /// The same for the tasks' link-local DNS servers, of which only port 53 is open.
     pub link_local_resolvers: BTreeSet<(Ipv4Addr, Ipv4Addr)>,
+    /// Set if the HTTPS proxy has an endpoint on this node.
+    pub proxy: Option<ProxyRules>,
 }
 
 /// A network on a node.
@@ -202,6 +206,10 @@ impl HostRules {
         self.guard_tunnel_port(&mut rules);
         self.translate_published_ports(&mut rules);
         self.publish_ranges(&mut rules);
+        if let Some(proxy) = &self.proxy {
+            proxy.translate_destinations(&mut rules);
+            proxy.keep_source(&mut rules);
+        }
         self.translate_sources(&mut rules);
 
         self.filter_forwarding(&mut rules);
@@ -491,7 +499,11 @@ impl HostRules {
 
         self.keep_subnet_sources_out(rules);
 
-        // A new flow may enter a network only through a published port, or as a hairpin from that network.
+        // A new flow may enter a network only from the HTTPS proxy, through a published port, or as a hairpin from
+        // that network.
+        if let Some(proxy) = &self.proxy {
+            proxy.accept_new_flows(rules, self.network_devices());
+        }
         rules.add(
             Filter,
             Forward,

@@ -77,7 +77,13 @@ impl Allocator<'_> {
         let Owner::Vip(name) = &self.ledger.grants.get(&offset)?.owner else {
             return None;
         };
-        let demand = Demand::of(&self.space, &self.intent.services.get(name)?.spec, None);
+        let demand = Demand::of(
+            self.intent,
+            &self.space,
+            name,
+            &self.intent.services.get(name)?.spec,
+            None,
+        );
         (demand.vip == Some(Need::Any)).then(|| name.clone())
     }
 

@@ -15,6 +15,7 @@ mod outages;
 mod placing;
 mod ports;
 mod properties;
+mod proxy_vips;
 mod records;
 mod refill;
 mod released_bytes;

@@ -25,7 +25,7 @@ use model::{
 };
 use netd_agent::endpoints::{Endpoint, endpoint_mac};
 
-use super::{HostFacts, nat64, port_mappings, routed_addresses, underlay};
+use super::{HostFacts, nat64, port_mappings, proxy, routed_addresses, underlay};
 
 /// The desired mesh. This node's endpoints (`own`) enter the maps as soon as they are attached, before their rows say
 /// ready. So the first packet from another node finds them.
@@ -155,6 +155,7 @@ impl<'a> MeshInputs<'a> {
             ranges: ranges.iter().map(|range| mesh_range(range, self.host)).collect(),
             nat64: nat64::for_service(self.intent, self.host, Some(name), service.networks()),
             reply_networks: reply_networks(self.intent, service),
+            proxy: proxy::access_to(self.intent, name, service),
             ..mesh::MeshService::default()
         };
 
@@ -196,9 +197,10 @@ impl<'a> MeshInputs<'a> {
             return;
         };
 
-        // Without local clients, only a published port can lead to the backend.
+        // Without local clients, only a published port or the HTTPS proxy can lead to the backend.
         let is_published = !draft.service.ports.is_empty() || !draft.service.ranges.is_empty();
-        let is_needed = is_published || !host.unused_networks.contains(&endpoint.row.vni);
+        let is_routed = !draft.service.proxy.ports.is_empty();
+        let is_needed = is_published || is_routed || !host.unused_networks.contains(&endpoint.row.vni);
         if !is_needed {
             return;
         }

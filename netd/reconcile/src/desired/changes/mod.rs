@@ -13,7 +13,7 @@ use cluster::{
     rows::Facts,
     view::{changed_node_rows, changed_services, gateways, service_of},
 };
-use model::{EndpointId, Intent, Map, Name, RowKey, Shared};
+use model::{EndpointId, Intent, Map, Name, RowKey, Shared, proxy_reach};
 use netd_agent::endpoints::Endpoint;
 
 use super::{HostFacts, balancing::MeshInputs};
@@ -103,11 +103,16 @@ impl ViewInputs {
         (self.host.same(&before.host) || stripped(&self.host) == stripped(&before.host))
             && self.intent.networks == before.intent.networks
             && super::nat64::has_same_settings(&before.intent, &self.intent)
+            && proxy_reach::is_on(&before.intent) == proxy_reach::is_on(&self.intent)
     }
 
     /// The services that differ in the log, or in this node's endpoints.
     fn services_changed(&self, before: &ViewInputs) -> BTreeSet<Name> {
         let mut services = changed_services(&before.intent, &self.intent);
+        let recorded_ports = &before.intent.fields.cluster.proxy_ports;
+        for (name, ..) in recorded_ports.diff(&self.intent.fields.cluster.proxy_ports) {
+            services.insert(name.clone());
+        }
         for (_, old, new) in before.endpoints.diff(&self.endpoints) {
             for endpoint in old.into_iter().chain(new) {
                 services.extend(endpoint.service.clone());

@@ -1,4 +1,5 @@
 mod change;
+mod proxy;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -44,6 +45,7 @@ fn host() -> HostRules {
         nat64_device: None,
         open_link_local: Default::default(),
         link_local_resolvers: Default::default(),
+        proxy: None,
         tunnel: Some((ip("198.18.0.1"), 4789)),
         tunnel_device: None,
         members: [ip("198.18.0.2"), ip("198.18.0.3")].into(),

@@ -1,0 +1,57 @@
+//! A service in the endpoint mode dnsrr gets VIPs for the HTTPS proxy.
+
+use model::{
+    Release,
+    fields::{ClusterFields, ObjectPatch, Patch},
+    spec::{EndpointMode, HttpsRoute},
+};
+
+use super::*;
+
+fn set_format(log: &mut Log, format: Release) {
+    let before = ClusterFields::clone(&log.state.intent().fields.cluster);
+    let mut after = before.clone();
+    after.format = Some(format);
+    let patch = ObjectPatch::Cluster(Patch::between(&before, &after));
+    log.ok(Command::SetFields { patch, command: None });
+}
+
+#[test]
+fn a_route_gives_a_dnsrr_service_a_vip_that_stays() {
+    // The smaller network allocates from a ledger, and the larger one from a pool.
+    for prefix in ["10.77.0.0/16", "10.77.0.0/28"] {
+        let mut log = Log::new(1);
+        set_format(&mut log, Release(0, 4));
+        log.ok(network("app", subnet(prefix)));
+        let spec = model::ServiceSpec {
+            networks: vec![name("app")],
+            endpoint_mode: EndpointMode::Dnsrr,
+            command: vec!["serve".into()],
+            ..Default::default()
+        };
+        for service in ["web", "plain"] {
+            log.ok(Command::CreateService {
+                name: name(service),
+                spec: spec.clone(),
+            });
+        }
+
+        log.edit("web", |spec| {
+            spec.fields.https.insert("shop.test".into(), HttpsRoute::new(80, None));
+        });
+        assert!(log.service("web").vips.is_empty(), "release 0.4 would allocate none");
+
+        set_format(&mut log, Release(0, 5));
+        let generation = log.service("web").generation;
+        log.ok(scale("web", 2));
+        log.ok(scale("plain", 2));
+        let vips = log.service("web").vips.clone();
+        assert_eq!(vips.len(), 1, "{prefix}");
+        assert!(log.service("plain").vips.is_empty());
+
+        log.edit("web", |spec| spec.fields.https.clear());
+        log.ok(scale("web", 3));
+        assert_eq!(log.service("web").vips, vips, "{prefix}");
+        assert_eq!(log.service("web").generation, generation, "no task is replaced");
+    }
+}
