@@ -121,6 +121,8 @@ const more = (n) => n > 0 && h("small", { class: "muted" }, `+${n}`);
 
 function dots(service, view) {
   const { ready, wanted, backends, activity } = service;
+  // A route can fail although all backends are in use.
+  const tone = service.failing_route && ready >= wanted ? null : severity(service);
   const marks = notable(backends, MAX_DOTS, view.node).map(({ name, node, state, why }) => {
     const title = `${name} on ${view.nodeName(node)}: ${why ?? "in use"}`;
     return dot(node, state, { title, faded: view.node !== null && view.node !== node });
@@ -130,7 +132,7 @@ function dots(service, view) {
     h(
       "div",
       { "aria-hidden": true },
-      h("span", { class: `count ${severity(service) ?? "muted"}` }, `${ready}/${wanted}`),
+      h("span", { class: `count ${tone ?? "muted"}` }, `${ready}/${wanted}`),
       h("span", { class: "dots" }, marks, more(backends.length - MAX_DOTS)),
     ),
   ];

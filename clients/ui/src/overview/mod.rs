@@ -107,11 +107,8 @@ impl Overview {
             };
             service.failing_route = true;
             // A problem of the tasks is the likely cause, so it stays.
-            let problem = route
-                .problem
-                .as_ref()
-                .map(|why| format!("https://{}: {why}", route.name));
-            service.problem = service.problem.take().or(problem);
+            let problem = format!("{} answers only 502; its row under HTTPS routes says why", route.name);
+            service.problem.get_or_insert(problem);
         }
     }
 }
