@@ -48,14 +48,19 @@ fn route(host: &Host, key: &str) -> Result<HttpsView> {
     found.with_context(|| format!("no route {key}"))
 }
 
-fn wait_until_served(host: &Host) -> Result<()> {
-    eventually("all routes", SOON, || Ok(routes(host)?.iter().all(|view| view.served))).map(drop)
+fn wait_until_served(lab: &Lab) -> Result<()> {
+    let n1 = lab.host("n1")?;
+    eventually("all routes on all nodes", SOON, || {
+        let proxies = tests::inspect_service(n1, "netd-proxy")?.ready as usize;
+        Ok(proxies == lab.nodes().len() && routes(n1)?.iter().all(|view| view.served))
+    })
+    .map(drop)
 }
 
 /// Sends the requests of curl's `arguments` to the proxy of `node`, and returns their statuses.
 fn curl(lab: &Lab, node: &Host, arguments: &str) -> Result<String> {
     let options = format!("-sSk --connect-to ::{}: -w '%{{stderr}}%{{http_code}} '", node.v4());
-    let output = lab.client()?.sh(&format!("curl {options} {arguments}"))?.ok()?;
+    let output = lab.client()?.script(&format!("curl {options} {arguments}"), &[])?;
     Ok(output.stderr.trim().to_owned())
 }
 
@@ -88,7 +93,7 @@ fn requests_through_the_real_caddy_to_the_real_node_are_logged_and_counted() {
         let n1 = lab.host("n1")?;
         form_cluster(lab)?;
         create_service(n1, "web", "shop.example.com=8080,shop.example.com/api=8080")?;
-        wait_until_served(n1)?;
+        wait_until_served(lab)?;
 
         each_route_has_its_own_figures(lab).context("figures")?;
         the_log_has_the_requests_of_both_nodes(lab).context("the log")?;
@@ -164,9 +169,15 @@ fn strangers_add_no_series(lab: &Lab) -> Result<()> {
     let series = r#"netd_https_requests_total{route="shop.example.com/api",service="web",status="5xx"} 1"#;
     ensure!(before.contains(series), "{before}");
 
-    curl(lab, n2, "'https://stranger[1-50].example.com/'")?;
+    for number in 1..=10 {
+        curl(
+            lab,
+            n2,
+            &format!("-H Host:stranger{number}.test https://shop.example.com/"),
+        )?;
+    }
     eventually("the count of unknown names", SOON, || {
-        Ok(metrics(n2)?.contains("netd_https_unrouted_requests_total 50\n"))
+        Ok(metrics(n2)?.contains("netd_https_unrouted_requests_total 10\n"))
     })?;
     ensure!(count_series(&metrics(n2)?) == count_series(&before));
 
@@ -229,7 +240,7 @@ fn no_log_holds_a_secret(lab: &Lab) -> Result<()> {
     let of_caddy = ok(n1, "service logs netd-proxy")?;
     ensure!(!of_caddy.contains("/apiary"), "requests crowd out Caddy's messages");
     let in_container = "docker exec $(docker ps -q -f name=netd-proxy) cat /run/proxy/.log/access.log";
-    let raw = n2.sh(in_container)?.ok()?.stdout;
+    let raw = n2.script(in_container, &[])?.stdout;
     ensure!(raw.contains("/absolute"), "{raw}");
 
     for log in [ok(n1, "https logs -o json")?, of_caddy, raw, n2.netd_log()?] {
@@ -255,8 +266,8 @@ fn no_request_is_lost_or_doubled(lab: &Lab) -> Result<()> {
     eventually("the requests without netd", SOON, || Ok(count("meanwhile")? == 3))?;
     ensure!(count("many")? == 1000);
 
-    ok(n1, "service update netd-proxy --force")?;
-    wait_until_served(n1)?;
+    ok(n1, "service restart netd-proxy")?;
+    wait_until_served(lab)?;
     curl(lab, n2, "https://shop.example.com/replaced")?;
     eventually("the new task's request", SOON, || Ok(count("replaced")? == 1))?;
     ensure!(count("many")? == 1000);
@@ -301,7 +312,7 @@ pub(crate) fn thirty_routes(lab: &Lab) -> Result<()> {
     )?;
     let redirect = "--redirect https://example.com --certificate pem";
     ok(n1, &format!("service publish shop https://www.example.com {redirect}"))?;
-    wait_until_served(n1)?;
+    wait_until_served(lab)?;
 
     for urls in [
         "shop.example.com/[1-1200]",
