@@ -14,8 +14,8 @@ use xtask::engines;
 use crate::Effort;
 use crate::figure::Figure;
 
-/// netd reads the access log four times a second.
-const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
+/// netd reads the access log four times a second. Each round prints how long it has really taken.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(5);
 
 struct Load {
     requests: u64,
@@ -40,13 +40,13 @@ pub(super) fn run(programs: &Path, effort: Effort) -> anyhow::Result<Vec<Figure>
             let counted_before = counted_requests(n1)?;
             let own = measure(client, 443, seconds)?;
             // A rate counts only if netd has kept up. The wait also keeps netd's work out of the other's round.
-            eventually("netd's count of all requests", COUNT_TIMEOUT, || {
+            let lag = eventually("netd's count of all requests", COUNT_TIMEOUT, || {
                 Ok(counted_requests(n1)? >= counted_before + own.requests)
             })?;
             let other = measure(client, 444, seconds)?;
 
             let (own, other) = (own.per_second, other.per_second);
-            eprintln!("{metric}, round {round}: netd {own:.0}/s, by hand {other:.0}/s");
+            eprintln!("{metric}, round {round}: netd {own:.0}/s, by hand {other:.0}/s; counted after {lag:.1?}");
             rounds.push((own, other));
         }
         figures.extend(Figure::from_rounds("https", metric, "caddy", "1/s", &rounds));
