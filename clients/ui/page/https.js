@@ -39,7 +39,10 @@ export function routeLink(name) {
   return h("a", { key: name, href: `https://${name}`, target: "_blank", rel: "noopener noreferrer" }, name);
 }
 
-/** Routes with a problem come first. The filter of the services applies here too. */
+/** A problem comes first, and a route without requests last. An order by rate would swap rows at each reading. */
+const rank = ({ problem, traffic }) => (problem ? 2 : Number(traffic?.requests > 0));
+
+/** The filter of the services applies here too. */
 export function httpsSection(view) {
   const all = view.overview.https;
   if (all.length === 0) return null;
@@ -47,7 +50,7 @@ export function httpsSection(view) {
   const words = filterWords(view.filter);
   const found = all
     .filter((route) => words.every((word) => `https://${route.name}/ ${route.service} ${route.port}`.includes(word)))
-    .sort((a, b) => Boolean(b.problem) - Boolean(a.problem));
+    .sort((a, b) => rank(b) - rank(a));
   const shown = found.filter((route, at) => view.allRoutes || at < MAX_ROWS || route.problem);
   const toggle = h(
     "button",
