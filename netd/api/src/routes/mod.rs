@@ -72,7 +72,7 @@ const FEATURES: &[&str] = &[
     "encryption", "behind-nat",
     "upgrade", "behaviour", "volumes", "volume-moves", "cut-off", "recovery", "verdicts", "log-level", "datapath",
     "drain-delay", "read-metrics", "task-bytes", "https", "images", "policy", "status-summary",
-    "stay-all", "gateway", "https-routes", "site-update-order",
+    "stay-all", "gateway", "https-routes", "https-traffic", "site-update-order",
 ];
 
 /// Lists the public routes. The columns are: request, answering node, required role, handler and summary.
