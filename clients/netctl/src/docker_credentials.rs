@@ -2,7 +2,7 @@
 //! `DOCKER_AUTH_CONFIG` comes before both.
 
 use std::{
-    env, fs,
+    env,
     io::{self, Write},
     path::PathBuf,
     process::{Command, Output, Stdio},
@@ -18,7 +18,7 @@ use model::{
 };
 use serde_json::{Value, json};
 
-use crate::output::stderr;
+use crate::{input, output::stderr};
 
 /// Docker Hub's key in a store of credentials.
 const HUB_ADDRESS: &str = "https://index.docker.io/v1/";
@@ -40,10 +40,11 @@ pub(crate) fn find(registry: &str) -> Result<Option<Value>, String> {
     let path = env::var_os("DOCKER_CONFIG")
         .map_or_else(home, PathBuf::from)
         .join("config.json");
-    let config: Value = match fs::read(&path).and_then(|text| Ok(serde_json::from_slice(&text)?)) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
-        config => config.map_err(|e| format!("cannot read {}: {e}", path.display()))?,
-    };
+    let config: Value =
+        match input::read_file(&path, input::MAX_TEXT_BYTES).and_then(|text| Ok(serde_json::from_slice(&text)?)) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
+            config => config.map_err(|e| format!("cannot read {}: {e}", path.display()))?,
+        };
 
     let helper = find_entry(&config["credHelpers"], address).unwrap_or(&config["credsStore"]);
     match helper.as_str() {

@@ -14,6 +14,7 @@ mod crash_loop;
 mod docker_credentials;
 pub mod fuzz;
 mod hint;
+mod input;
 mod local_image;
 mod output;
 mod progress;

@@ -22,6 +22,7 @@ use super::{recovery, upgrade::explain_older_netd};
 use crate::{
     CommandResult,
     context::{Context, parse_duration},
+    input,
     progress::Progress,
 };
 
@@ -29,6 +30,8 @@ use crate::{
 const PASSPHRASE_ENV: &str = "NETD_BACKUP_PASSPHRASE";
 /// Maximum size of a key file, in bytes.
 const MAX_KEY_BYTES: u64 = 64 << 10;
+/// In Base64, this fills the 256 MiB that netd accepts in a request to restore.
+const MAX_BACKUP_BYTES: u64 = 192 << 20;
 
 /// The key or passphrase that encrypts a backup.
 #[derive(Debug, Clone, Args)]
@@ -94,13 +97,11 @@ impl Secret {
 
         let text = match &self.passphrase_file {
             Some(path) if path.as_os_str() == "-" => {
-                let mut line = String::new();
-                io::stdin()
-                    .read_line(&mut line)
-                    .map_err(|e| file_error("read", path, &e))?;
-                line
+                input::read_first_line(io::stdin()).map_err(|e| file_error("read", path, &e))?
             }
-            Some(path) => fs::read_to_string(path).map_err(|e| file_error("read", path, &e))?,
+            Some(path) => File::open(path)
+                .and_then(input::read_first_line)
+                .map_err(|e| file_error("read", path, &e))?,
             None => std::env::var(PASSPHRASE_ENV).map_err(|_| {
                 ApiError::new(
                     Code::Invalid,
@@ -170,7 +171,7 @@ fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
 }
 
 pub(crate) async fn restore(cx: &Context, args: RestoreArgs) -> CommandResult {
-    let file = fs::read(&args.file).map_err(|e| file_error("read", &args.file, &e))?;
+    let file = input::read_file(&args.file, MAX_BACKUP_BYTES).map_err(|e| file_error("read", &args.file, &e))?;
     let body = Restore {
         secret: args.secret.read()?,
         file: BASE64.encode(file),

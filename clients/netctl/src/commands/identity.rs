@@ -24,15 +24,13 @@ use tokio::time::sleep;
 use crate::{
     CommandResult,
     context::{Context, WaitArgs, parse_duration},
-    output,
+    input, output,
     progress::Progress,
 };
 
 /// Poll interval during a CA rotation.
 const ROTATION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const TOKEN_PREFIX: &str = "NETD1-";
-/// Maximum size of a certificate file, in bytes.
-const MAX_PEM_BYTES: u64 = 64 << 10;
 const UNLOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Args)]
@@ -171,20 +169,13 @@ fn describe_phase(phase: &str) -> &'static str {
 }
 
 fn read_pem(path: PathBuf) -> Result<String, ApiError> {
-    let read_error = |why: String| {
+    input::read_pem(&path).map_err(|why| {
         ApiError::new(
             Code::Invalid,
             format!("the file {} cannot be read: {why}", path.display()),
             "netctl cluster ca rotate --ca-cert root.pem",
         )
-    };
-
-    let mut bytes = Vec::new();
-    let file = std::fs::File::open(&path).map_err(|e| read_error(e.to_string()))?;
-    file.take(MAX_PEM_BYTES)
-        .read_to_end(&mut bytes)
-        .map_err(|e| read_error(e.to_string()))?;
-    text::decode(&bytes).map_err(|e| read_error(e.to_string()))
+    })
 }
 
 fn describe_custody(custody: &CustodyView) -> String {

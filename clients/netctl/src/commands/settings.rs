@@ -14,6 +14,7 @@ use model::{
 use crate::{
     CommandResult,
     context::{Context, ListArgs, WaitArgs},
+    input,
     output::{self, Column, Format, Table, cell, column, wide},
     progress::Progress,
     wait,
@@ -82,8 +83,7 @@ fn read_certificate(path: &str) -> Result<String, ApiError> {
             "external-ca=url=https://ca.example.net/sign,cacert=/etc/ssl/ca.pem",
         )
     };
-    let bytes = std::fs::read(path).map_err(|e| invalid(&e))?;
-    model::text::decode(&bytes).map_err(|e| invalid(&e))
+    input::read_pem(path).map_err(|e| invalid(&e))
 }
 
 /// Replaces a path in `acme-ca` by the file's certificates. An empty value, `system` and PEM stay as they
@@ -101,12 +101,13 @@ fn inline_acme_roots(value: String) -> Result<String, ApiError> {
             "name a file with certificates in PEM, or system",
         )
     };
-    let bytes = std::fs::read(path).map_err(|e| invalid(&e))?;
-    let pem = model::text::decode(&bytes).map_err(|e| invalid(&e))?;
+    let pem = input::read_pem(path).map_err(|e| invalid(&e))?;
     if pem.contains("PRIVATE KEY") || !pem.contains("BEGIN CERTIFICATE") {
         return Err(invalid(&"it must hold certificates, and no key"));
     }
 
+    // `cat` joins two files without a line end, or with a byte order mark between them.
+    let pem = pem.replace('\u{feff}', "").replace("-----BEGIN", "\n-----BEGIN");
     Ok(Vec::from_iter(pem.split(['\r', '\n']).map(str::trim).filter(|line| !line.is_empty())).join("\n"))
 }
 

@@ -109,8 +109,7 @@ async fn capture_output(mut command: Command) -> Result<String, String> {
 /// Reads netd's configuration without its comments, where people note passwords.
 fn read_configuration() -> Result<String, String> {
     let path = std::env::var("NETD_CONFIG").unwrap_or_else(|_| "/etc/netd/config.toml".to_owned());
-    let bytes = std::fs::read(&path).map_err(|e| format!("cannot read {path}: {e}"))?;
-    let text = model::text::decode(&bytes).map_err(|e| format!("cannot read {path}: {e}"))?;
+    let text = crate::input::read_text(&path).map_err(|e| format!("cannot read {path}: {e}"))?;
 
     let settings = text
         .lines()

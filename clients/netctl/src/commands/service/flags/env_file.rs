@@ -1,17 +1,15 @@
 //! Reads the files of `--env-file`, by Docker's rules.
 
-use std::{fs::File, io::Read, path::Path};
+use std::path::Path;
 
 use model::{ApiError, Code, text};
 
-use crate::output::stderr;
-
-/// A larger file would not fit in a request.
-const MAX_FILE_BYTES: u64 = 1 << 20;
+use crate::{input, output::stderr};
 
 /// Returns a file's variables in order. Prints a note for each value that a shell would read differently.
 pub(super) fn read(path: &Path) -> Result<Vec<(String, String)>, ApiError> {
-    let variables = read_text(path).and_then(|text| parse(&text, |name| std::env::var(name).ok()));
+    let text = input::read_text(path).map_err(|e| e.to_string());
+    let variables = text.and_then(|text| parse(&text, |name| std::env::var(name).ok()));
     for (name, value) in variables.iter().flatten() {
         if let Some(part) = part_a_shell_would_strip(value) {
             stderr(&format!(
@@ -42,15 +40,6 @@ fn part_a_shell_would_strip(value: &str) -> Option<&'static str> {
     } else {
         None
     }
-}
-
-fn read_text(path: &Path) -> Result<String, String> {
-    let mut bytes = Vec::new();
-    let read = File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
-    if read.map_err(|e| e.to_string())? as u64 > MAX_FILE_BYTES {
-        return Err("it is larger than 1 MiB".into());
-    }
-    text::decode(&bytes).map_err(|e| e.to_string())
 }
 
 /// Parses lines of `NAME=VALUE`. A bare `NAME` gets its value from `inherited`, or is skipped.

@@ -1,0 +1,67 @@
+//! Reads the files that users name, each with a limit.
+//!
+//! A path may lead to a device or to a disk image by mistake. Without a limit, netctl would fill the host's memory.
+
+use std::{
+    fs::File,
+    io::{self, BufRead, BufReader, Read},
+    path::Path,
+};
+
+use model::text::{self, NotText};
+
+/// The limit for configuration files, env files and PEM. A larger file would not fit into a request.
+pub(crate) const MAX_TEXT_BYTES: u64 = 1 << 20;
+
+/// Reads a whole file. Fails if it has more than `max_bytes`, which must be a multiple of 1 MiB.
+pub(crate) fn read_file(path: impl AsRef<Path>, max_bytes: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    File::open(path)?.take(max_bytes + 1).read_to_end(&mut bytes)?;
+    check_length(bytes.len(), max_bytes)?;
+    Ok(bytes)
+}
+
+/// Reads a text file as editors save it.
+pub(crate) fn read_text(path: impl AsRef<Path>) -> io::Result<String> {
+    text::decode(&read_file(path, MAX_TEXT_BYTES)?).map_err(io::Error::other)
+}
+
+/// Reads a file with PEM. The text around the blocks may be in any encoding, such as Latin-1.
+pub(crate) fn read_pem(path: impl AsRef<Path>) -> io::Result<String> {
+    let bytes = read_file(path, MAX_TEXT_BYTES)?;
+    let decoded = match text::decode(&bytes) {
+        Err(NotText::Encoding(_)) => text::decode(String::from_utf8_lossy(&bytes).as_bytes()),
+        decoded => decoded,
+    };
+    decoded.map_err(io::Error::other)
+}
+
+/// Reads the first line, with its line end.
+pub(crate) fn read_first_line(source: impl Read) -> io::Result<String> {
+    let mut line = String::new();
+    BufReader::new(source.take(MAX_TEXT_BYTES + 1)).read_line(&mut line)?;
+    check_length(line.len(), MAX_TEXT_BYTES)?;
+    Ok(line)
+}
+
+fn check_length(length: usize, max_bytes: u64) -> io::Result<()> {
+    if length as u64 <= max_bytes {
+        return Ok(());
+    }
+    let message = format!("it is larger than {} MiB", max_bytes >> 20);
+    Err(io::Error::new(io::ErrorKind::FileTooLarge, message))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_endless_file_is_refused() {
+        let endless = "/dev/zero";
+        for result in [read_text(endless), read_pem(endless), read_first_line(io::repeat(b'x'))] {
+            assert_eq!(result.unwrap_err().to_string(), "it is larger than 1 MiB");
+        }
+        assert_eq!(read_first_line(b"one\n".chain(io::repeat(0))).unwrap(), "one\n");
+    }
+}
