@@ -73,7 +73,7 @@ impl Bundle {
     }
 }
 
-fn pack_tar(files: Vec<(String, &String)>) -> io::Result<Vec<u8>> {
+pub(crate) fn pack_tar(files: Vec<(String, &String)>) -> io::Result<Vec<u8>> {
     let mut archive = tar::Builder::new(Vec::new());
     for (name, text) in files {
         let mut header = tar::Header::new_gnu();

@@ -5,22 +5,27 @@
 //!
 //! - [`check`] validates a service's routes, and [`Routes`] collects those of the cluster.
 //! - [`proxy`] defines the proxy's service, and [`Bundle`] packs its configuration and certificates.
-//! - [`OrderRecord`] schedules the orders for a name, and [`acme`] places them with the CA.
+//! - [`OrderRecord`] schedules the orders for a name, and [`acme`] places them with the CA. For a DNS challenge,
+//!   [`lego`] defines a job that places the order.
 //! - [`traffic`] counts the requests of each route, from the proxy's access log.
 //!
 //! Only [`acme`] does I/O. The loop that drives all this is `https` in `netd-leader`.
 
 pub mod acme;
+mod authority;
 mod bundle;
 mod caddy;
 mod certificate;
 pub mod check;
+pub mod env_file;
+pub mod lego;
 mod order_record;
 pub mod password;
 pub mod placeholder;
 pub mod proxy;
 #[cfg(test)]
 mod reach_tests;
+mod renewal;
 mod routes;
 mod site;
 #[cfg(test)]
@@ -28,8 +33,10 @@ mod tests;
 pub mod traffic;
 mod upstream;
 
+pub use authority::{Authority, check_settings};
 pub use bundle::Bundle;
-pub use certificate::Certificate;
-pub use order_record::{Authority, OpenOrder, OrderFailure, OrderRecord};
+pub use certificate::{Certificate, CertificateError};
+pub use order_record::{OpenOrder, OrderFailure, OrderRecord};
+pub use renewal::{RenewalInfo, RenewalWindow};
 pub use routes::{Route, Routes, Secrets, has_routes};
-pub use site::Site;
+pub use site::{CertificateWork, Site};

@@ -117,6 +117,7 @@ impl Routes {
         let account = secrets.of_managers(AccountKey::SECRET).and_then(AccountKey::from_pkcs8);
         let authority = Authority::of(
             &intent.fields.cluster,
+            secrets,
             account.as_ref().map_or("", |key| &key.thumbprint),
         );
         let placeholder = secrets.of_managers(placeholder::SECRET);
@@ -149,10 +150,10 @@ impl Routes {
                 served: has_valid_certificate && route.fault.is_none() && is_loaded(key),
                 issued_at: certificate.map(|certificate| certificate.issued_at),
                 expires_at: certificate.map(|certificate| certificate.expires_at),
-                next_order_at: self.due_at(site).map(|at| if at == 0 { now } else { at }),
-                order_failed: self.order_failure(site).is_some(),
+                next_order_at: self.due_at(&key.name).map(|at| if at == 0 { now } else { at }),
+                order_failed: self.order_failure(&key.name, now).is_some(),
                 problem: problem.or_else(|| self.certificate_problem(key, &route.service, now)),
-                warning: None,
+                warning: site.warning(),
             });
         }
         views

@@ -3,30 +3,9 @@ use std::collections::BTreeMap;
 use model::{Intent, ServiceSpec, intent::Service, spec::HttpsRoute};
 
 use super::*;
+use crate::certificate::tests::certificate;
 
 const DAY: u64 = 86_400;
-
-/// A certificate for the first 90 days of 1970, and its key.
-fn issue(name: &str) -> (String, String) {
-    let key = rcgen::KeyPair::generate().unwrap();
-    let mut params = rcgen::CertificateParams::new([name.to_owned()]).unwrap();
-    (params.not_before, params.not_after) = (rcgen::date_time_ymd(1970, 1, 1), rcgen::date_time_ymd(1970, 4, 1));
-    (params.self_signed(&key).unwrap().pem(), key.serialize_pem())
-}
-
-fn certificate(name: &str) -> Certificate {
-    let (leaf, key) = issue(name);
-    Certificate::parse((leaf + &key).as_bytes(), name).unwrap()
-}
-
-fn authority(directory: &str) -> Authority {
-    Authority {
-        directory: directory.into(),
-        email: "me@a.test".into(),
-        roots: None,
-        thumbprint: String::new(),
-    }
-}
 
 fn routed(name: &str, networks: &[&str], secret: Option<&str>) -> ServiceSpec {
     let mut spec = ServiceSpec {
@@ -56,89 +35,6 @@ impl Secrets for BTreeMap<&str, String> {
 
     fn of_users(&self, name: &str) -> Option<&[u8]> {
         self.get(name).map(String::as_bytes)
-    }
-}
-
-#[test]
-fn pem_is_read_as_people_have_it() {
-    let ((leaf, key), (root, _)) = (issue("*.a.test"), issue("root"));
-    let plain = format!("{leaf}{root}{key}");
-    let utf16 = format!("\u{feff}{plain}")
-        .encode_utf16()
-        .flat_map(u16::to_le_bytes)
-        .collect();
-    let texts = [
-        format!("{key}{root}{leaf}"),
-        format!("\u{feff}Bag Attributes\n{plain}").replace('\n', " \r\n  "),
-        [leaf.trim(), root.trim(), key.trim()].concat(),
-    ];
-    for bytes in texts.map(String::into_bytes).into_iter().chain([utf16]) {
-        assert_eq!(Certificate::parse(&bytes, "shop.a.test").unwrap().pem, plain);
-    }
-    for (text, name, cause) in [
-        (leaf.clone(), "b.a.test", "no private key"),
-        (key.clone(), "b.a.test", "no certificate"),
-        (root + &key, "b.a.test", "for its key"),
-        (plain.clone(), "a.test", "not for a.test"),
-        (plain.clone(), "c.b.a.test", "not for c.b.a.test"),
-        (plain.replace("PRIVATE", "ENCRYPTED PRIVATE"), "b.a.test", "passphrase"),
-    ] {
-        let why = Certificate::parse(text.as_bytes(), name).err().unwrap();
-        assert!(why.contains(cause), "{why}");
-    }
-}
-
-/// The seconds of a day at which a leader begins an attempt.
-fn attempts(mut after_each: impl FnMut(&mut OrderRecord, u64)) -> Vec<u64> {
-    let (ca, mut record, mut times) = (authority("one"), OrderRecord::default(), Vec::new());
-    for now in 0..DAY {
-        if record.due_at(&ca, None) <= now {
-            record.begin(&ca, now);
-            after_each(&mut record, now);
-            record = OrderRecord::decode(&record.encode());
-            times.push(now);
-        }
-    }
-    times
-}
-
-#[test]
-fn neither_failures_nor_elections_nor_users_make_a_storm() {
-    let fail = |record: &mut OrderRecord, now, pause| {
-        record.end(
-            &authority("one"),
-            Err(OrderFailure {
-                why: "no".into(),
-                is_final: true,
-                pause,
-            }),
-            now,
-        );
-    };
-    assert_eq!(
-        attempts(|record, now| fail(record, now, 0))[..6],
-        [0, 60, 300, 1260, 5100, 20_460]
-    );
-    assert_eq!(attempts(|_, _| {})[..6], [0, 1, 2, 3, 60, 61], "each leader dies");
-    for (demanded, pause) in [(0, 60), (7200, 7200)] {
-        let hurried = attempts(|record, now| {
-            fail(record, now, demanded);
-            record.shorten_backoff();
-        });
-        assert_eq!(hurried[..3], [0, pause, 2 * pause]);
-        assert!(hurried.len() <= 100);
-    }
-}
-
-#[test]
-fn a_certificate_is_renewed_after_two_thirds_or_for_another_ca() {
-    let (ca, issued) = (authority("one"), certificate("a.test"));
-    for (clock, due) in [(0, 60 * DAY), (400 * DAY, 430 * DAY)] {
-        let mut record = OrderRecord::default();
-        record.begin(&ca, clock);
-        record.end(&ca, Ok(issued.clone()), clock);
-        assert_eq!(record.due_at(&ca, Some(&issued)), due);
-        assert_eq!(record.due_at(&authority("two"), Some(&issued)), 0);
     }
 }
 

@@ -9,6 +9,7 @@
 //! - [`images`] copies pushed images to the nodes that need them.
 //! - [`task_check`] and [`network_check`] validate a service or network against the hosts before it enters the
 //!   log. The API uses them for clients' requests, and the HTTPS controller for the proxy.
+//! - [`job`] runs one container to its end on a manager, for a controller that needs another program.
 //!
 //! Each of the first three has a module `controller` with the loop, and a module `plan` with decisions that need
 //! no clock and no I/O.
@@ -17,7 +18,9 @@
 mod fixtures;
 pub mod https;
 pub mod images;
+pub mod job;
 mod leading;
+mod log_writes;
 pub mod network_check;
 pub mod task_check;
 pub mod volumes;

@@ -97,6 +97,7 @@ impl Daemon {
         let SettingsChange {
             changes, mut fields, ..
         } = SettingsChange::parse(request.settings, &defaults)?;
+        cluster::settings::check_no_secret_is_named(&fields)?;
         let v0_3_worker_access = take_v0_3_worker_access(defaults.format, &mut fields);
         if fields.encryption {
             netd_agent::encryption::check_host(&self.hostname).await?;

@@ -13,6 +13,7 @@ use model::{
     hint,
     https::{PROXY, RouteKey},
     reasons::FailingReason,
+    spec::AcmeChallenge,
 };
 use netd_util::clock::unix_secs;
 
@@ -28,6 +29,8 @@ use crate::{
 
 /// The leader keeps at least this many seconds between two attempts to order a certificate.
 const MIN_ORDER_INTERVAL_SECS: u64 = 60;
+/// The further wait for a DNS challenge. A provider may take minutes to bring a record to all its name servers.
+const DNS_CHALLENGE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
@@ -65,8 +68,10 @@ async fn list(cx: &Context, args: &ListArgs) -> CommandResult {
             "note: the requests of {nodes} are missing; try: netctl node ls\n"
         ));
     }
-    for (view, problem) in views.iter().filter_map(|view| Some((view, view.problem.as_ref()?))) {
-        stderr(&format!("warning: https://{}: {problem}\n", view.key()));
+    for view in &views {
+        for remark in view.problem.iter().chain(&view.warning) {
+            stderr(&format!("warning: https://{}: {remark}\n", view.key()));
+        }
     }
     Ok(())
 }
@@ -234,8 +239,8 @@ pub(super) async fn wait_until_served(
                 )
             }
             Ok(Some(view)) if is_served_after_retry(&view, retry_at) => {
-                if let Some(problem) = &view.problem {
-                    progress.note(&format!("warning: https://{name}: {problem}"));
+                for remark in view.problem.iter().chain(&view.warning) {
+                    progress.note(&format!("warning: https://{name}: {remark}"));
                 }
                 return Ok(view);
             }
@@ -251,6 +256,10 @@ pub(super) async fn wait_until_served(
                     format!("https://{name} is stored, but not served: {why}"),
                     advice,
                 ));
+            }
+            Ok(Some(view)) if uses_dns_challenge(&view) && is_order_due(&view) => {
+                timeout += DNS_CHALLENGE_TIMEOUT;
+                "ordering its certificate by a DNS challenge".to_owned()
             }
             Ok(Some(view)) => {
                 let pending = pending_step(cx, &view).await;
@@ -282,6 +291,10 @@ pub(super) async fn wait_until_served(
 fn is_served_after_retry(view: &HttpsView, retry_at: Option<u64>) -> bool {
     let is_retrying = retry_at.is_some() && is_order_due(view);
     view.served && !is_retrying
+}
+
+fn uses_dns_challenge(view: &HttpsView) -> bool {
+    view.name.starts_with('*') || view.spec.challenge == Some(AcmeChallenge::Dns)
 }
 
 fn is_order_due(view: &HttpsView) -> bool {

@@ -22,6 +22,8 @@ pub const PROXY: &str = "netd-proxy";
 
 /// The ACME directory of the default CA.
 pub const DEFAULT_DIRECTORY: &str = "https://acme-v02.api.letsencrypt.org/directory";
+/// The default of the setting `acme-dns-image`: the release of lego that the tests run.
+pub const DEFAULT_DNS_IMAGE: &str = "goacme/lego:v4.35.2";
 /// The release of Caddy that the tests run. `cluster init` stores it in the setting `https-image`.
 pub const DEFAULT_IMAGE: &str = "caddy:2.11.2";
 /// The proxy's image in a cluster that was made before release 0.5, and has not chosen another.

@@ -92,6 +92,24 @@ fn refuse_removing_route_secret(intent: &Intent, command: &Command) -> Result<()
     Ok(())
 }
 
+/// Fails if `command` removes a secret that a setting of the cluster names.
+fn refuse_removing_setting_secret(intent: &Intent, command: &Command) -> Result<(), ApiError> {
+    if let Command::RemoveFile {
+        kind: FileKind::Secret,
+        name,
+    } = command
+        && let Some((key, _)) =
+            cluster::settings::named_secrets(&intent.fields.cluster).find(|(_, secret)| secret == name)
+    {
+        let message = format!("the secret {name} is in use by the setting {key}");
+        let hint = format!("netctl cluster update {key}=");
+        return Err(ApiError::new(model::Code::Conflict, message, hint)
+            .because("in_use")
+            .about("secret", name));
+    }
+    Ok(())
+}
+
 /// Describes a file, without its content.
 fn file_view(
     intent: &Intent,
@@ -207,6 +225,7 @@ async fn commit_change(
     let member = daemon.cluster()?;
     let prepare = async {
         refuse_removing_route_secret(&member.intent(), &command)?;
+        refuse_removing_setting_secret(&member.intent(), &command)?;
         Ok(command)
     };
     let Changed { revision, applied, .. } = commit(&member, condition, prepare).await?;

@@ -12,6 +12,7 @@ use model::{
     api::{ChangeAnswer, ClusterUpdate, ClusterView},
     intent::{ObjectKey, Role},
 };
+use netd_leader::https::Stored;
 use netd_lifecycle::ClusterMember;
 use netd_manager::{Changed, Condition};
 
@@ -85,6 +86,8 @@ pub(crate) async fn update(
     let before = member.intent();
     let mut change = SettingsChange::parse(req.set.clone(), &before.fields.cluster)?;
     crate::handlers::https::check_constraints(&before, &change.fields)?;
+    let secrets = Stored::read(&*member.manager()?);
+    netd_https::check_settings(&before.fields.cluster, &change.fields, &secrets)?;
     netd_leader::volumes::stay_all::prepare_cluster(&daemon, &change.fields).await?;
 
     let mut summary = change.show();

@@ -96,5 +96,6 @@ fn read_files(
     let (files, intent) = manager.store.with(|state| (state.files().clone(), state.intent()));
     let mut delivered = files.deliver(&intent, node, id, generation, run.as_ref().map(EndpointId::as_str))?;
     netd_leader::https::Stored::insert_bundle(manager, id, &mut delivered)?;
+    netd_leader::job::insert_input(manager, id, &mut delivered);
     Ok(delivered)
 }

@@ -3,6 +3,7 @@
 //! There are two kinds. The original [`Key`]s are stored in `ClusterSettings`, whose format is frozen. Later settings
 //! are stored in [`ClusterFields`], and described in `table`. This module presents both as one list.
 
+mod dns_resolvers;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -89,6 +90,27 @@ impl SettingsChange {
         let patch = Patch::between(&self.before, &self.fields);
         Ok(Command::UpdateSettings(self.changes).with_fields(ObjectPatch::Cluster(patch)))
     }
+}
+
+/// Returns each setting that names a secret, with that secret's name.
+pub fn named_secrets(fields: &ClusterFields) -> impl Iterator<Item = (&'static str, &str)> {
+    let settings = [
+        ("acme-dns-secret", &fields.acme_dns_secret),
+        ("acme-eab-secret", &fields.acme_eab_secret),
+    ];
+    settings
+        .into_iter()
+        .filter_map(|(key, secret)| Some((key, secret.as_deref()?)))
+}
+
+/// Refuses the settings of a new cluster if one names a secret, since that cluster has none yet.
+pub fn check_no_secret_is_named(fields: &ClusterFields) -> Result<(), ApiError> {
+    let Some((key, _)) = named_secrets(fields).next() else {
+        return Ok(());
+    };
+    let message = format!("{key} names a secret, and a new cluster has none yet");
+    let hint = format!("create the cluster and the secret first, and then: netctl cluster update {key}=SECRET");
+    Err(ApiError::new(Code::Invalid, message, hint))
 }
 
 fn unknown_setting(key: &str) -> ApiError {

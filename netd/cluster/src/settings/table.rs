@@ -8,11 +8,12 @@ use model::{
     api::{CallerRole, worker_access},
     encryption::DEFAULT_PORT,
     fields::ClusterFields,
-    https::{DEFAULT_CONSTRAINT, DEFAULT_DIRECTORY, DEFAULT_IMAGE, DEFAULT_IMAGE_BEFORE_0_5},
+    https::{DEFAULT_CONSTRAINT, DEFAULT_DIRECTORY, DEFAULT_DNS_IMAGE, DEFAULT_IMAGE, DEFAULT_IMAGE_BEFORE_0_5},
     spec::VolumePolicy,
     text::unquoted,
 };
 
+use super::dns_resolvers;
 use super::trusted_proxies;
 use crate::placement::constraint::Constraint;
 
@@ -217,6 +218,71 @@ pub(super) const TABLE: &[Setting] = &[
         check: |fields, _| trusted_proxies::check(&fields.trusted_proxies),
     },
     Setting {
+        key: "acme-eab-secret",
+        range: "the name of a secret, or none",
+        default: "none",
+        example: "ca-account",
+        help: "the secret with EAB_KID and EAB_HMAC_KEY, for a CA that needs an external account binding",
+        set: |fields, value| {
+            fields.acme_eab_secret = parse_word(value, "none", |_| true)?;
+            Some(())
+        },
+        show: |fields| Some(fields.acme_eab_secret.as_deref().unwrap_or("none").to_owned()),
+        check: |_, _| Ok(()),
+    },
+    Setting {
+        key: "acme-dns-provider",
+        range: "one of lego's codes for an automatic DNS provider, or none",
+        default: "none",
+        example: "cloudflare",
+        help: "the provider through which lego answers DNS challenges, for wildcards and private names",
+        set: |fields, value| {
+            fields.acme_dns_provider = parse_word(&value.to_ascii_lowercase(), "none", is_dns_provider)?;
+            Some(())
+        },
+        show: |fields| Some(fields.acme_dns_provider.as_deref().unwrap_or("none").to_owned()),
+        check: |_, _| Ok(()),
+    },
+    Setting {
+        key: "acme-dns-secret",
+        range: "the name of a secret, or none",
+        default: "none",
+        example: "dns",
+        help: "the secret with lego's variables for acme-dns-provider, as lines of NAME=VALUE",
+        set: |fields, value| {
+            fields.acme_dns_secret = parse_word(value, "none", |_| true)?;
+            Some(())
+        },
+        show: |fields| Some(fields.acme_dns_secret.as_deref().unwrap_or("none").to_owned()),
+        check: |_, _| Ok(()),
+    },
+    Setting {
+        key: "acme-dns-image",
+        range: "the name of an image",
+        default: DEFAULT_DNS_IMAGE,
+        example: DEFAULT_DNS_IMAGE,
+        help: "image of the job for DNS challenges, with lego 4, sh, tar and awk",
+        set: |fields, value| {
+            fields.acme_dns_image = parse_word(value, DEFAULT_DNS_IMAGE, |_| true)?;
+            Some(())
+        },
+        show: |fields| Some(fields.acme_dns_image.as_deref().unwrap_or(DEFAULT_DNS_IMAGE).to_owned()),
+        check: |_, _| Ok(()),
+    },
+    Setting {
+        key: "acme-dns-resolvers",
+        range: "up to 8 IP addresses with optional ports and commas between them, or system",
+        default: "system",
+        example: "1.1.1.1,8.8.8.8",
+        help: "the resolvers through which lego finds the public zone of a name",
+        set: |fields, value| {
+            fields.acme_dns_resolvers = dns_resolvers::parse(value)?;
+            Some(())
+        },
+        show: |fields| Some(dns_resolvers::show(&fields.acme_dns_resolvers)),
+        check: |_, _| Ok(()),
+    },
+    Setting {
         key: "https-image",
         range: "the name of an image",
         default: DEFAULT_IMAGE,
@@ -277,6 +343,11 @@ fn is_mail_address(text: &str) -> bool {
         return false;
     };
     !user.is_empty() && host.contains('.') && !text.contains([',', '<', '?', ':'])
+}
+
+/// Only lego knows its providers, and they depend on the image. `manual` waits for a person at a terminal.
+fn is_dns_provider(code: &str) -> bool {
+    code != "manual" && code.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
 }
 
 /// Parses a value of one word into an optional field.

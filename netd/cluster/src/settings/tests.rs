@@ -24,6 +24,16 @@ fn settings_are_read_as_people_type_them() {
         ("default-addr-pool", pools, Some(pools)),
         ("acme-email", " 'Me@example.com'", Some("Me@example.com")),
         ("acme-email", "me", None),
+        ("acme-dns-provider", " Route53", Some("route53")),
+        ("acme-dns-provider", "manual", None),
+        ("acme-dns-provider", "a --b", None),
+        (
+            "acme-dns-resolvers",
+            "192.0.2.1, ::1 [::2]:5353",
+            Some("192.0.2.1:53,[::1]:53,[::2]:5353"),
+        ),
+        ("acme-dns-resolvers", "", Some("system")),
+        ("acme-dns-resolvers", "192.0.2.1:0", None),
         ("acme-directory", "http://ca.test/dir", None),
         (
             "acme-ca",

@@ -1,20 +1,18 @@
 //! The HTTPS client through which instant-acme talks to the CA.
 //!
-//! The library's own client takes roots only from a file, has no timeout, and hides `Retry-After`.
+//! The library's own client takes roots only from a file and has no timeout. The library also hides the status and
+//! the `Retry-After` of an error response, so this client turns such a response into an [`ErrorResponse`] itself.
 
 use std::{
     pin::Pin,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
 use hyper::{
-    Request, Uri,
+    Request, Response, Uri,
     body::Bytes,
-    header::{HOST, RETRY_AFTER},
+    header::{HOST, HeaderMap, HeaderValue, RETRY_AFTER, USER_AGENT},
 };
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient};
 use netd_http::BoxError;
@@ -22,66 +20,105 @@ use rustls::{
     ClientConfig, RootCertStore,
     pki_types::{CertificateDer, ServerName, pem::PemObject},
 };
+use serde::Deserialize;
 use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::TlsConnector;
 
-use crate::Authority;
+use super::failure::{BAD_NONCE, ErrorResponse};
+use crate::{Authority, OrderFailure};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for each of the CA's addresses. Hosts often have an IPv6 route that leads nowhere.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_RESPONSE_BYTES: usize = 256 << 10;
 
-/// Opens a new connection for each request. Clones share the recorded `Retry-After`.
+/// The parts of the CA's directory that netd uses without instant-acme.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Directory {
+    pub(super) new_nonce: String,
+    pub(super) new_account: String,
+    pub(super) renewal_info: Option<String>,
+}
+
+/// Opens a new connection for each request.
 #[derive(Clone)]
 pub(super) struct Connector {
     tls: TlsConnector,
-    retry_after_secs: Arc<AtomicU64>,
 }
 
 impl Connector {
-    pub(super) fn new(authority: &Authority) -> Result<Connector, String> {
+    pub(super) fn new(authority: &Authority) -> Result<Connector, OrderFailure> {
         // instant-acme would panic on a malformed URL.
-        authority
-            .directory
-            .parse::<Uri>()
-            .map_err(|e| format!("acme-directory is no URL: {e}"))?;
+        authority.directory.parse::<Uri>().map_err(|e| {
+            OrderFailure::new(
+                &format!("acme-directory is no URL: {e}"),
+                "netctl cluster update acme-directory=URL",
+            )
+        })?;
 
         let (certificates, error_if_empty) = match &authority.roots {
             Some(pem) => (
                 CertificateDer::pem_slice_iter(pem.as_bytes())
                     .map_while(Result::ok)
                     .collect(),
-                "acme-ca has no readable certificate; try: netctl cluster update acme-ca=FILE",
+                OrderFailure::new(
+                    "acme-ca has no readable certificate",
+                    "netctl cluster update acme-ca=FILE",
+                ),
             ),
             None => (
                 rustls_native_certs::load_native_certs().certs,
-                "the leader's host trusts no CA; hint: install the package ca-certificates on all managers",
+                OrderFailure::new(
+                    "the leader's host trusts no CA",
+                    "install the package ca-certificates on all managers",
+                ),
             ),
         };
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(certificates);
         if roots.is_empty() {
-            return Err(error_if_empty.into());
+            return Err(error_if_empty);
         }
 
         let config = ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
             .with_safe_default_protocol_versions()
-            .map_err(|e| e.to_string())?
+            .map_err(|e| OrderFailure::new(&e.to_string(), ""))?
             .with_root_certificates(roots)
             .with_no_client_auth();
         Ok(Connector {
             tls: Arc::new(config).into(),
-            retry_after_secs: Arc::default(),
         })
     }
 
-    /// Returns the latest `Retry-After` of an error response, or 0 if there was none.
-    pub(super) fn retry_after_secs(&self) -> u64 {
-        self.retry_after_secs.load(Ordering::Relaxed)
+    pub(super) async fn get(&self, url: &str) -> Result<Response<Bytes>, Error> {
+        self.exchange(Request::get(url).body(BodyWrapper::default())?).await
     }
 
-    async fn send(&self, mut request: Request<BodyWrapper<Bytes>>) -> Result<BytesResponse, BoxError> {
+    pub(super) async fn directory(&self, authority: &Authority) -> Result<Directory, Error> {
+        Ok(serde_json::from_slice(self.get(&authority.directory).await?.body())?)
+    }
+
+    /// Sends a request, and fails unless the response is a success.
+    pub(super) async fn exchange(&self, request: Request<BodyWrapper<Bytes>>) -> Result<Response<Bytes>, Error> {
+        let uri = request.uri().clone();
+        let method = request.method().clone();
+        let response = self.send_with_timeout(request).await?;
+        match ErrorResponse::of(&method, &uri, &response) {
+            Some(error) => Err(Error::Other(Box::new(error))),
+            None => Ok(response),
+        }
+    }
+
+    async fn send_with_timeout(&self, request: Request<BodyWrapper<Bytes>>) -> Result<Response<Bytes>, Error> {
+        let uri = request.uri().clone();
+        let response = timeout(REQUEST_TIMEOUT, self.send(request))
+            .await
+            .unwrap_or_else(|_| Err("no answer in time".into()));
+        response.map_err(|e| Error::Other(format!("cannot ask {uri}: {e}").into()))
+    }
+
+    async fn send(&self, mut request: Request<BodyWrapper<Bytes>>) -> Result<Response<Bytes>, BoxError> {
         let uri = request.uri().clone();
         let (Some("https"), Some(server)) = (uri.scheme_str(), uri.authority()) else {
             return Err("it is no https URL".into());
@@ -91,22 +128,12 @@ impl Connector {
         let tls = self.tls.connect(ServerName::try_from(host.to_owned())?, tcp).await?;
 
         request.headers_mut().insert(HOST, server.as_str().parse()?);
+        // RFC 8555 6.1 demands this header.
+        let agent = request.headers_mut().entry(USER_AGENT);
+        agent.or_insert(HeaderValue::from_static("netd"));
         *request.uri_mut() = uri.path_and_query().map_or("/", |path| path.as_str()).parse()?;
         let (parts, body) = netd_http::send(tls, request).await?;
-        if !parts.status.is_success()
-            && let Some(retry_after_secs) = parts
-                .headers
-                .get(RETRY_AFTER)
-                .and_then(|value| parse_retry_after(value.to_str().ok()?))
-        {
-            self.retry_after_secs.store(retry_after_secs, Ordering::Relaxed);
-        }
-
-        let body = body.read(MAX_RESPONSE_BYTES).await?;
-        Ok(BytesResponse {
-            parts,
-            body: Box::new(body),
-        })
+        Ok(Response::from_parts(parts, body.read(MAX_RESPONSE_BYTES).await?))
     }
 }
 
@@ -123,9 +150,10 @@ async fn connect(host: &str, port: u16) -> Result<TcpStream, BoxError> {
     Err(last_error)
 }
 
-/// Converts a `Retry-After`, which is a number or a date (RFC 9110 10.2.3), to seconds from now.
+/// Reads the `Retry-After`, which is a number or a date (RFC 9110 10.2.3), as seconds from now.
 #[allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
-fn parse_retry_after(text: &str) -> Option<u64> {
+pub(super) fn retry_after_secs(headers: &HeaderMap) -> Option<u64> {
+    let text = headers.get(RETRY_AFTER)?.to_str().ok()?;
     if let Ok(seconds) = text.trim().parse() {
         return Some(seconds);
     }
@@ -139,12 +167,22 @@ impl HttpClient for Connector {
         request: Request<BodyWrapper<Bytes>>,
     ) -> Pin<Box<dyn Future<Output = Result<BytesResponse, Error>> + Send>> {
         let connector = self.clone();
-        let uri = request.uri().clone();
         Box::pin(async move {
-            let response = timeout(REQUEST_TIMEOUT, connector.send(request))
-                .await
-                .unwrap_or_else(|_| Err("no answer in time".into()));
-            response.map_err(|e| Error::Other(format!("cannot ask {uri}: {e}").into()))
+            let uri = request.uri().clone();
+            let method = request.method().clone();
+            let response = connector.send_with_timeout(request).await?;
+
+            // The library repeats a request whose nonce was refused, so it must see that response.
+            if let Some(error) = ErrorResponse::of(&method, &uri, &response)
+                && error.kind() != BAD_NONCE
+            {
+                return Err(Error::Other(Box::new(error)));
+            }
+            let (parts, body) = response.into_parts();
+            Ok(BytesResponse {
+                parts,
+                body: Box::new(body),
+            })
         })
     }
 }

@@ -3,14 +3,10 @@
 //! One loop keeps the service `netd-proxy` in line with the routes and settings. The other orders certificates,
 //! and loads a *bundle*, which is Caddy's configuration with all certificates, into each task of that service.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use model::{ApiError, Intent, Name, ServiceSpec, api::HttpsView, hint, https::PROXY};
-use netd_https::{Authority, Bundle, OrderRecord, Routes, acme::AccountKey, has_routes, proxy};
+use netd_https::{Bundle, Routes, has_routes, proxy};
 use netd_lifecycle::{ClusterMember, Daemon, MemberLocal};
 use netd_manager::Manager;
 use netd_util::{Backoff, clock::unix_secs};
@@ -20,11 +16,11 @@ use tokio::{
 };
 
 use super::{
-    orders,
+    ordering::Ordering,
     plan::{LoadState, ProxyState},
     proxy_service,
     proxy_tasks::{self, ProxyTask},
-    stored::{Stored, write_secret},
+    stored::Stored,
 };
 use crate::leading::{SharedState, while_leading};
 
@@ -37,7 +33,6 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 const MAX_SETUP_DELAY: Duration = Duration::from_secs(60);
 /// The longest pause between attempts to load a bundle into one task.
 const MAX_LOAD_DELAY: Duration = Duration::from_secs(10);
-const MAX_CONCURRENT_ORDERS: usize = 4;
 
 static STATE: MemberLocal<SharedState<ProxyState>> = MemberLocal::new();
 
@@ -131,38 +126,31 @@ async fn maintain_bundles(member: &Arc<ClusterMember>, manager: &Arc<Manager>) {
         intents.mark_unchanged();
         controller.read_log(manager);
         let has_routes = !controller.routes.by_name.is_empty();
-        let answers_challenges = controller.start_loads(member, manager);
-        if answers_challenges {
-            controller.start_orders(manager);
-        }
-        controller.remove_one_obsolete_record(manager).await;
+        controller.start_loads(member, manager);
+        controller.start_orders(member, manager);
+        controller.ordering.clean_up(manager).await;
+        let must_poll = has_routes || controller.ordering.has_leftovers();
 
         sleep(MIN_ROUND_INTERVAL).await;
         tokio::select! {
             changed = intents.changed() => if changed.is_err() { return },
             Some(_) = controller.loads.join_next() => {}
-            Some(Ok(name)) = controller.orders.join_next() => {
-                controller.names_being_ordered.remove(&name);
-            }
-            () = sleep(POLL_INTERVAL), if has_routes => {}
+            () = controller.ordering.wait_for_end() => {}
+            () = sleep(POLL_INTERVAL), if must_poll => {}
         }
     }
 }
 
 #[derive(Default)]
 struct BundleController {
-    /// The intent's revision and the last change of the secrets. The next four fields are derived from that state.
+    /// The intent's revision and the last change of the secrets. The next three fields are derived from that state.
     log_version: (u64, u64),
     intent: Arc<Intent>,
     routes: Routes,
     /// A cache of bundles, by the networks that a task is attached to.
     bundles: BTreeMap<Vec<Name>, Arc<Bundle>>,
-    /// Names that have an order record but no route, sorted by the Unix time at which the record may be removed.
-    unrouted: BTreeSet<(u64, String)>,
     loads: JoinSet<()>,
-    /// The running orders. Each returns its name.
-    orders: JoinSet<String>,
-    names_being_ordered: BTreeSet<String>,
+    ordering: Ordering,
 }
 
 impl BundleController {
@@ -178,11 +166,7 @@ impl BundleController {
 
         let stored = Stored::read(manager);
         self.routes = stored.routes();
-        self.unrouted = stored
-            .records()
-            .filter(|(name, _)| !self.routes.by_name.contains_key(*name))
-            .map(|(name, record)| (record.obsolete_at(name), name.to_owned()))
-            .collect();
+        self.ordering.read_log(&stored, &self.routes);
         self.intent = stored.intent;
         self.bundles.clear();
     }
@@ -196,8 +180,8 @@ impl BundleController {
         Ok(bundle)
     }
 
-    /// Starts a load for each task whose bundle is outdated. Returns whether the proxy answers ACME challenges.
-    fn start_loads(&mut self, member: &Arc<ClusterMember>, manager: &Manager) -> bool {
+    /// Starts a load for each task whose bundle is outdated.
+    fn start_loads(&mut self, member: &Arc<ClusterMember>, manager: &Manager) {
         let tasks = proxy_tasks::find_ready(member, manager, &self.intent);
         let shared = STATE.get(member);
         let mut state = shared.lock();
@@ -221,40 +205,14 @@ impl BundleController {
                 Err(error) => state.failure = Some(error.message),
             }
         }
-        state.answers_challenges(&self.routes)
     }
 
-    fn start_orders(&mut self, manager: &Arc<Manager>) {
-        let (Some(authority), Some(key)) = (&self.routes.authority, &self.routes.account) else {
-            return;
-        };
-        for (name, site) in &self.routes.by_name {
-            let is_due = self.routes.due_at(site).is_some_and(|due_at| due_at <= unix_secs());
-            let has_capacity = self.names_being_ordered.len() < MAX_CONCURRENT_ORDERS;
-            if is_due && has_capacity && self.names_being_ordered.insert(name.clone()) {
-                self.orders
-                    .spawn(run_order(manager.clone(), name.clone(), authority.clone(), key.clone()));
-            }
-        }
+    fn start_orders(&mut self, member: &Arc<ClusterMember>, manager: &Arc<Manager>) {
+        let shared = STATE.get(member);
+        let answers_challenge = |name: &str| shared.lock().answers_challenge(&self.routes, name);
+        self.ordering
+            .start_due(member, manager, &self.routes, answers_challenge);
     }
-
-    async fn remove_one_obsolete_record(&mut self, manager: &Manager) {
-        if let Some((obsolete_at, name)) = self.unrouted.first()
-            && *obsolete_at <= unix_secs()
-        {
-            // After a failure, the next round tries again.
-            let _ = write_secret(manager, format!("{}{name}", OrderRecord::SECRET_PREFIX), None).await;
-        }
-    }
-}
-
-/// Orders a certificate for `name`. Returns `name` once another order for it may start.
-async fn run_order(manager: Arc<Manager>, name: String, authority: Authority, key: AccountKey) -> String {
-    if let Err(error) = orders::attempt_order(&manager, &name, &authority, &key).await {
-        tracing::warn!("the log does not take the order for {name}: {}", error.message);
-        sleep(RETRY_DELAY).await;
-    }
-    name
 }
 
 /// Loads `bundle` into `task`, and records the result in [`STATE`].

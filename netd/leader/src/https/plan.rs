@@ -44,10 +44,10 @@ impl LoadState {
         self.failures == 0 && self.bundle.as_ref().is_some_and(|loaded| loaded.tar == wanted.tar)
     }
 
-    fn answers_challenges(&self, routes: &Routes) -> bool {
+    fn answers_challenge(&self, routes: &Routes, name: &str) -> bool {
         self.bundle
             .as_ref()
-            .is_some_and(|bundle| bundle.answers_challenges(routes))
+            .is_some_and(|bundle| bundle.answers_challenges(routes) && bundle.knows_name(name))
     }
 }
 
@@ -60,16 +60,17 @@ pub(super) struct ProxyState {
 }
 
 impl ProxyState {
-    /// Whether the proxy can answer the CA's challenges, so that orders may start.
+    /// Whether the proxy can answer the CA's challenge for `name`, so that its order may start.
     ///
-    /// Every task must know the current ACME account. Tasks whose load has failed are excepted: a task that the
-    /// leader cannot reach must not stop the renewals for the others.
-    pub(super) fn answers_challenges(&self, routes: &Routes) -> bool {
-        self.tasks.values().any(|load| load.answers_challenges(routes))
+    /// Every task must know the current ACME account. It must know the name too, because a proxy in front may send the
+    /// challenge over TLS. Tasks whose load has failed are excepted: a task that the leader cannot reach must not stop
+    /// the renewals for the others.
+    pub(super) fn answers_challenge(&self, routes: &Routes, name: &str) -> bool {
+        self.tasks.values().any(|load| load.answers_challenge(routes, name))
             && self
                 .tasks
                 .values()
-                .all(|load| load.answers_challenges(routes) || load.failures > 0)
+                .all(|load| load.answers_challenge(routes, name) || load.failures > 0)
     }
 
     /// Whether there are `tasks`, and all of them serve the route `key` with its current options and certificate.
@@ -144,8 +145,27 @@ mod tests {
     use super::*;
     use crate::fixtures::{intent_with, rollout};
 
+    struct NoSecrets;
+
+    impl netd_https::Secrets for NoSecrets {
+        fn of_managers(&self, _: &str) -> Option<&[u8]> {
+            None
+        }
+
+        fn of_users(&self, _: &str) -> Option<&[u8]> {
+            None
+        }
+    }
+
+    /// Returns a bundle that knows the name `a.test`.
     fn bundle(files: &str) -> Arc<Bundle> {
-        let mut bundle = Bundle::new(&Intent::default(), &Routes::default(), &[]).unwrap();
+        let mut service = Service::default();
+        let route = model::spec::HttpsRoute::new(80, None);
+        service.spec.fields.https.insert("a.test".into(), route);
+        let mut intent = Intent::default();
+        intent.services.insert("web".parse().unwrap(), service);
+
+        let mut bundle = Bundle::new(&intent, &Routes::read(&intent, &NoSecrets), &[]).unwrap();
         bundle.tar = files.into();
         Arc::new(bundle)
     }
@@ -199,9 +219,14 @@ mod tests {
             ("one has failed", vec![load(Some("a"), 0), load(None, 1)], true),
             ("all have failed", vec![load(None, 1)], false),
         ] {
+            let proxy = proxy_with(loads);
             assert_eq!(
-                proxy_with(loads).answers_challenges(&Routes::default()),
+                proxy.answers_challenge(&Routes::default(), "a.test"),
                 expected,
+                "{case}"
+            );
+            assert!(
+                !proxy.answers_challenge(&Routes::default(), "not-loaded.test"),
                 "{case}"
             );
         }

@@ -20,10 +20,11 @@ use netd_https::{
     proxy::{self, OWNER_ANNOTATION},
 };
 use netd_lifecycle::ClusterMember;
-use netd_manager::{Condition, Manager};
+use netd_manager::Manager;
 
-use super::stored::{Stored, write_secret};
+use super::stored::Stored;
 use crate::{
+    log_writes::{commit, write_secret},
     network_check,
     task_check::{self, CheckQuery},
 };
@@ -187,10 +188,6 @@ fn is_network_used_by_others(member: &ClusterMember, intent: &Intent) -> bool {
 async fn set_network_removed(manager: &Manager, removed: bool) -> Result<(), ApiError> {
     let patch = ObjectPatch::removed(&proxy::name(), removed);
     commit(manager, Command::SetFields { patch, command: None }).await
-}
-
-async fn commit(manager: &Manager, command: Command) -> Result<(), ApiError> {
-    manager.change(&Condition::None, async { Ok(command) }).await.map(drop)
 }
 
 fn owner_labels() -> BTreeMap<String, String> {

@@ -1,14 +1,11 @@
-//! Reads and writes what the Raft log holds about HTTPS.
+//! Reads what the Raft log holds about HTTPS.
 //!
 //! The routes are part of the services' specifications. Certificates that users supply are ordinary secrets. The
 //! ACME account and the ordered certificates are secrets of the managers, whose names begin with `https.`.
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use cluster::{
-    files::Files,
-    state::{Command, Secret},
-};
+use cluster::{files::Files, state::Secret};
 use model::{
     ApiError, EndpointId, Intent,
     api::{FileKind, TaskFiles},
@@ -80,17 +77,4 @@ impl Stored {
         }
         Ok(())
     }
-}
-
-/// Sets a secret of the managers, or removes it if `content` is `None`.
-///
-/// The command is never forwarded to another manager, so a deposed leader overwrites nothing.
-pub(super) async fn write_secret(manager: &Manager, name: String, content: Option<Vec<u8>>) -> Result<(), ApiError> {
-    manager
-        .propose_here(
-            rand::random(),
-            Command::SetSecrets([(name, content.map(Secret))].into()),
-        )
-        .await?;
-    Ok(())
 }

@@ -27,11 +27,27 @@ pub(super) fn open(bytes: &[u8]) {
     assert!(text.starts_with(pushed_image::short_name(&text)));
     let _ = netd_https::Certificate::parse(bytes, "a.test");
     let _ = netd_https::OrderRecord::decode(bytes);
+    let _ = netd_https::acme::ExternalAccount::parse(bytes);
+    for name in netd_https::env_file::parse(bytes).unwrap_or_default().keys() {
+        // A shell reads it without quotes.
+        assert!(
+            name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_'),
+            "{name:?}"
+        );
+    }
+    let lines = Vec::from_iter(text.lines().map(str::to_owned));
+    assert!(
+        !netd_https::lego::explain_failure(&lines, "")
+            .why
+            .contains(char::is_control)
+    );
     let _ = netd_images::Config::parse(bytes.to_vec());
 }
 
 pub(super) fn seeds() -> Vec<Vec<u8>> {
     let examples = [
+        "# note\r\nexport EAB_KID = 'a\nb' # c\nEAB_HMAC_KEY=\"-_8\\\"\" \\\n",
+        "2026/01/02 03:04:05 Could not obtain certificates:\n\turn:ietf:params:acme:error:dns :: no record",
         "shop.test=80, 'https://*.Shop.test./=81'",
         "a.test/api=80|strip-prefix>true|headers.a.test/api>X-A: 1\nServer:|redirect.b.test>http://a.test:81/x?y|upstream>h2c",
         "ann:secret\n# a hash\nbob:$2y$05$abcdefghijklmnopqrstuuWG29KuyeAicPCJODk1zjyGvyQUU2awu",

@@ -6,11 +6,14 @@
 
 use std::time::Duration;
 
-use model::{fields::ClusterFields, https::DEFAULT_DIRECTORY};
+use model::{ApiError, hint, spec::AcmeChallenge};
 use netd_util::exponential_delay;
 use serde::{Deserialize, Serialize};
 
-use crate::Certificate;
+use crate::{
+    Authority, Certificate,
+    renewal::{RenewalInfo, RenewalSchedule},
+};
 
 /// The delay after a first failure.
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(60);
@@ -26,40 +29,10 @@ const MIN_SECS_AFTER_SUCCESS: u64 = 5;
 const DISCARD_ORDER_AT_ATTEMPT: u32 = 3;
 /// How many leaders in a row may work on one attempt without a delay.
 const MAX_LEADERS: u32 = 4;
-
-/// The settings that choose the CA, and the account there.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Authority {
-    /// The URL of the CA's ACME directory.
-    pub directory: String,
-    pub email: String,
-    /// The roots to trust for the connection to the CA, in PEM. `None` means the host's roots.
-    pub roots: Option<String>,
-    /// The thumbprint of the account's key.
-    pub thumbprint: String,
-}
-
-impl Authority {
-    /// Reads the cluster's settings. Returns `None` until the user accepts the CA's terms by setting `acme-email`.
-    pub fn of(fields: &ClusterFields, thumbprint: &str) -> Option<Authority> {
-        Some(Authority {
-            email: fields.acme_email.clone()?,
-            directory: fields.acme_directory.as_deref().unwrap_or(DEFAULT_DIRECTORY).to_owned(),
-            roots: fields.acme_ca.clone(),
-            thumbprint: thumbprint.to_owned(),
-        })
-    }
-
-    fn account(&self) -> String {
-        format!("{} {}", self.directory, self.thumbprint)
-    }
-
-    fn checksum(&self) -> [u8; 8] {
-        let all = [&self.account(), &self.email, self.roots.as_deref().unwrap_or_default()].join("\n");
-        let digest = ring::digest::digest(&ring::digest::SHA256, all.as_bytes());
-        digest.as_ref().first_chunk().copied().unwrap_or_default()
-    }
-}
+/// Later attempts do not name the certificate that they replace, in case that is what the CA objects to.
+const MAX_ATTEMPTS_WITH_REPLACES: u32 = 2;
+/// Messages of the CA and of lego are cut to this length.
+const MAX_MESSAGE_CHARS: usize = 500;
 
 /// An order that the CA has accepted. With its key, a later leader can finish it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,6 +52,29 @@ pub struct OrderFailure {
     pub pause: u64,
 }
 
+impl OrderFailure {
+    /// Words a failure that leaves the order resumable. `why` may quote a stranger's server, so it is sanitized.
+    pub fn new(why: &str, advice: &str) -> OrderFailure {
+        let why: String = why
+            .chars()
+            .map(|c| if c.is_control() { ' ' } else { c })
+            .take(MAX_MESSAGE_CHARS)
+            .collect();
+        OrderFailure {
+            // A semicolon would let the text pass for a hint of netd's.
+            why: hint::inline(&why.replace(';', ","), advice),
+            is_final: false,
+            pause: 0,
+        }
+    }
+}
+
+impl From<ApiError> for OrderFailure {
+    fn from(error: ApiError) -> OrderFailure {
+        OrderFailure::new(&error.message, &error.hint)
+    }
+}
+
 /// The state of one name's orders. The managers store it as JSON among their secrets, since it holds keys.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -87,7 +83,10 @@ pub struct OrderRecord {
     pub(crate) pem: Option<String>,
     /// The directory and the account that `pem` is from.
     issuer: String,
+    /// The open order with an HTTP challenge.
     pub order: Option<OpenOrder>,
+    /// The private key, in PEM, for whose CSR lego is getting a certificate in the current attempt.
+    pub dns_order_key: Option<String>,
     /// The checksum of the last attempt's [`Authority`].
     settings: [u8; 8],
     began_at: u64,
@@ -100,6 +99,12 @@ pub struct OrderRecord {
     /// When the CA's `Retry-After` ends.
     allowed_at: u64,
     failure: Option<String>,
+    /// The CA's renewal information about `pem`.
+    renewal: RenewalSchedule,
+    /// Whether the CA wants `pem` renewed within the first third of its lifetime.
+    is_renewed_early: bool,
+    /// How many certificates in a row before `pem` were renewed so early.
+    early_renewals: u32,
 }
 
 impl OrderRecord {
@@ -115,23 +120,30 @@ impl OrderRecord {
         serde_json::to_vec(self).unwrap_or_default()
     }
 
-    pub(crate) fn certificate(&self, name: &str) -> Option<Certificate> {
+    pub fn certificate(&self, name: &str) -> Option<Certificate> {
         Certificate::parse(self.pem.as_ref()?.as_bytes(), name).ok()
     }
 
     /// Whether an attempt has begun but not ended, and one more leader may take it over at once.
-    fn is_resumable(&self) -> bool {
+    pub(crate) fn is_resumable(&self) -> bool {
         (1..MAX_LEADERS).contains(&self.leaders)
     }
 
     /// Returns when the next attempt should begin. 0 means at once.
-    pub(crate) fn due_at(&self, authority: &Authority, certificate: Option<&Certificate>) -> u64 {
+    pub(crate) fn due_at(
+        &self,
+        authority: &Authority,
+        challenge: AcmeChallenge,
+        certificate: Option<&Certificate>,
+    ) -> u64 {
         let needed_at = match certificate {
-            Some(certificate) if self.issuer == authority.account() => certificate.renewal_at(),
+            Some(certificate) if self.issuer == authority.account() => {
+                self.renewal.renew_at.unwrap_or(certificate.default_renewal_at())
+            }
             _ => 0,
         };
 
-        let allowed_at = if self.settings != authority.checksum() {
+        let allowed_at = if self.settings != authority.checksum(challenge) {
             // New settings may have fixed the cause of a failure, so they end the backoff.
             0
         } else if self.is_resumable() {
@@ -143,21 +155,22 @@ impl OrderRecord {
     }
 
     /// Why the last attempt with these settings has failed.
-    pub(crate) fn failure(&self, authority: &Authority) -> Option<&str> {
+    pub(crate) fn failure(&self, authority: &Authority, challenge: AcmeChallenge) -> Option<&str> {
         let failure = self.failure.as_deref()?;
-        if self.settings != authority.checksum() {
+        if self.settings != authority.checksum(challenge) {
             return None;
         }
         Some(failure)
     }
 
     /// Starts an attempt, or takes over an interrupted one. Store the record before contacting the CA.
-    pub fn begin(&mut self, authority: &Authority, now: u64) {
-        if self.settings != authority.checksum() {
+    pub fn begin(&mut self, authority: &Authority, challenge: AcmeChallenge, now: u64) {
+        if self.settings != authority.checksum(challenge) {
             *self = OrderRecord {
                 pem: self.pem.take(),
                 issuer: std::mem::take(&mut self.issuer),
-                settings: authority.checksum(),
+                renewal: std::mem::take(&mut self.renewal),
+                settings: authority.checksum(challenge),
                 ..OrderRecord::default()
             };
         }
@@ -178,6 +191,7 @@ impl OrderRecord {
     /// Records the result of the current attempt.
     pub fn end(&mut self, authority: &Authority, result: Result<Certificate, OrderFailure>, now: u64) {
         self.leaders = 0;
+        self.dns_order_key = None;
         match result {
             Ok(certificate) => {
                 // With a wrong clock, the new certificate may seem due at once. This delay prevents a loop.
@@ -186,6 +200,12 @@ impl OrderRecord {
                 self.issuer = authority.account();
                 self.order = None;
                 self.attempts = 0;
+
+                self.renewal = RenewalSchedule::default();
+                self.early_renewals = match std::mem::take(&mut self.is_renewed_early) {
+                    true => self.early_renewals.saturating_add(1),
+                    false => 0,
+                };
             }
             Err(failure) => {
                 if failure.is_final || self.attempts >= DISCARD_ORDER_AT_ATTEMPT {
@@ -197,8 +217,46 @@ impl OrderRecord {
         }
     }
 
-    /// Shortens the backoff as far as the CA's rate limits allow, at the user's request.
+    /// Returns the certificate that the current attempt should name as the one it replaces (RFC 9773 5).
+    ///
+    /// A CA accepts only a certificate that it has issued to the same account.
+    pub fn replaced_certificate(&self, authority: &Authority, name: &str) -> Option<Certificate> {
+        if self.issuer != authority.account() || self.attempts > MAX_ATTEMPTS_WITH_REPLACES {
+            return None;
+        }
+        self.certificate(name)
+            .filter(|certificate| certificate.renewal_id.is_some())
+    }
+
+    /// Whether it is time to ask the CA for renewal information about `certificate`, which is this record's.
+    pub(crate) fn needs_renewal_info(&self, authority: &Authority, certificate: &Certificate, now: u64) -> bool {
+        let is_being_replaced = self.issuer != authority.account() || self.attempts > 0;
+        !is_being_replaced
+            && certificate.renewal_id.is_some()
+            && (self.renewal.check_at..certificate.expires_at).contains(&now)
+    }
+
+    /// Records the CA's answer about `certificate`. `random` is any random number.
+    pub fn follow_renewal_info(&mut self, certificate: &Certificate, info: &RenewalInfo, now: u64, random: u64) {
+        if self.pem.as_ref() != Some(&certificate.pem) {
+            return;
+        }
+        self.renewal.update(certificate, info, now, random);
+
+        // A revocation cannot wait for the end of the pause that follows a success. But a CA that wants each new
+        // certificate renewed at once must not cause a loop, so the pause grows with each such renewal.
+        if self.attempts == 0 && self.renewal.renew_at.is_some_and(|at| at < self.next_at) {
+            let longest = Duration::from_secs(certificate.lifetime());
+            let pause = exponential_delay(FIRST_RETRY_DELAY, RETRY_FACTOR, longest, self.early_renewals);
+            self.next_at = self.next_at.min(self.began_at + pause.as_secs());
+            self.is_renewed_early = true;
+        }
+    }
+
+    /// Shortens the backoff as far as the CA's rate limits allow, at the user's request. Also brings the next check
+    /// for renewal information forward.
     pub fn shorten_backoff(&mut self) {
+        self.renewal.check_soon();
         let delay = match self.attempts {
             0 => return,
             1..=3 => FIRST_RETRY_DELAY,
@@ -213,3 +271,6 @@ impl OrderRecord {
         expires_at.max(self.next_at.max(self.allowed_at) + MAX_RETRY_DELAY.as_secs())
     }
 }
+
+#[cfg(test)]
+mod tests;
