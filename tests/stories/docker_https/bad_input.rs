@@ -24,7 +24,7 @@ services:
 networks: {second: {}}
 "#;
 
-fn refused(host: &Host, line: &str, causes: &[&str]) -> Result<()> {
+pub(super) fn refused(host: &Host, line: &str, causes: &[&str]) -> Result<()> {
     let output = host.netctl(line)?;
     println!("$ netctl {line}\n{}", output.all());
     ensure!(

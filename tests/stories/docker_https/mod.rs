@@ -2,12 +2,14 @@
 
 mod bad_input;
 mod front_proxy;
+mod certificates;
 mod guide;
 mod many_stacks;
 mod one_task;
 mod routes;
 pub(crate) mod traffic;
 mod under_load;
+mod wildcard;
 
 use std::time::Duration;
 
@@ -29,7 +31,11 @@ fn ok(host: &Host, line: &str) -> Result<String> {
 
 /// All nodes are managers, and each runs a task of `web`.
 fn cluster(lab: &Lab, validity: Duration) -> Result<Pebble> {
-    let (n1, pebble) = (lab.host("n1")?, Pebble::start(lab, validity)?);
+    cluster_with(lab, Pebble::start(lab, validity)?)
+}
+
+fn cluster_with(lab: &Lab, pebble: Pebble) -> Result<Pebble> {
+    let n1 = lab.host("n1")?;
     tests::docker_api::form_cluster(lab)?;
     tests::create_app_network(n1)?;
     for node in lab.nodes() {
