@@ -1,8 +1,8 @@
 //! HTTPS with the real Caddy and pebble. No test reaches a public CA.
 
 mod bad_input;
-mod front_proxy;
 mod certificates;
+mod front_proxy;
 mod guide;
 mod many_stacks;
 mod one_task;
