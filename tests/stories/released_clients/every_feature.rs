@@ -127,6 +127,8 @@ fn add_services(host: &Host) -> anyhow::Result<()> {
         "cluster update acme-email=me@shop.test acme-directory=https://ca.test/ https-constraints=node.labels.edge==1",
     )?
     .ok()?;
+    host.netctl("cluster update acme-dns-provider=rfc2136 acme-dns-image=lego:4 acme-dns-resolvers=192.0.2.53")?
+        .ok()?;
     put(host, "/v1/services/native", native)?;
     put(
         host,
