@@ -107,7 +107,7 @@ impl Overview {
             };
             service.failing_route = true;
             // A problem of the tasks is the likely cause, so it stays.
-            let problem = format!("{} answers only 502; its row under HTTPS routes says why", route.name);
+            let problem = format!("{} answers only 502; try: netctl https ls", route.name);
             service.problem.get_or_insert(problem);
         }
     }
