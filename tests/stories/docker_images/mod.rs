@@ -215,6 +215,10 @@ fn an_image_for_several_platforms_is_pushed_for_that_of_the_nodes() {
         );
         ensure!(refused.stderr.contains(&format!("linux/{own}")), "{refused:?}");
 
+        // For nodes of that platform, netctl would run this.
+        n1.docker("save --platform=linux/s390x -o /run/foreign.tar foreign:1")?
+            .ok()?;
+
         n1.script(load, &[archive, "native:1", &own, &own])?;
         let pushed: serde_json::Value = n1.netctl("image push native:1 -o json")?.json()?;
         ensure!(pushed["platform"] == format!("linux/{own}"), "{pushed}");
@@ -252,7 +256,13 @@ fn the_real_buildx_deploys_the_new_image_from_a_separate_builder() {
         let mut relay = n1.spawn("relay", &["python3", "-c", BUILDKIT_RELAY])?;
         relay.line("ready", SOON)?;
         n1.script(SEPARATE_BUILDER, &[&Tool::Buildx.find()?])?;
-        let with_builder = |line: &str| n1.sh(&format!("cd /run/shop; export BUILDX_BUILDER=apart; {line}"));
+        let with_builder = |line: &str| {
+            n1.run(&[
+                "sh",
+                "-ec",
+                &format!("cd /run/shop; export BUILDX_BUILDER=apart; {line}"),
+            ])
+        };
 
         // Docker alone leaves the old image under the tag.
         with_builder("echo two >version; docker build -t shop:1 .")?.ok()?;
