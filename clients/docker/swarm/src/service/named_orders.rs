@@ -15,6 +15,9 @@ use super::{
 use crate::json;
 
 const STOP_FIRST: &str = "stop-first";
+/// Marks a service whose client has sent an empty `Order`. `spec_annotation` cannot hold that, because netctl 0.4
+/// reads it too, and would refuse the empty word.
+const OMITTED_ANNOTATION: &str = "docker.omits-order";
 
 /// The orders of a request, before Swarm's defaults are filled in. An empty one is not named.
 pub(super) struct SentOrders {
@@ -35,9 +38,7 @@ impl SentOrders {
 
     /// Sets the fields of `spec`, the translation of `swarm`, and the next specification of `stored`.
     pub(super) fn record(&self, name: &str, swarm: &Spec, spec: &mut ServiceSpec, stored: Option<&ServiceSpec>) {
-        let shown = stored
-            .map(|stored| spec_annotation::restore(name, stored))
-            .unwrap_or_default();
+        let shown = stored.map(|stored| show(name, stored)).unwrap_or_default();
         let fields = &mut spec.fields;
         self.record_one(
             &self.update,
@@ -50,13 +51,12 @@ impl SentOrders {
             &mut fields.rollback_stops_first,
         );
 
-        // If a site showed `stop-first` for an order that it has not named, a later
-        // `docker service update --update-order stop-first` would look like no change.
-        if has_routes(spec) || find_label(spec, &["netd.https"]).is_some() {
-            let mut to_show = swarm.clone();
-            clear_if_unnamed(&mut to_show.update_config, &self.update);
-            clear_if_unnamed(&mut to_show.rollback_config, &self.rollback);
-            spec_annotation::store(name, spec, &to_show);
+        let omits_order = (swarm.update_config.is_some() && self.update.is_empty())
+            || (swarm.rollback_config.is_some() && self.rollback.is_empty());
+        // The deployment of an unchanged file must not change an older service without need.
+        let may_be_marked = stored.is_none() || has_routes(spec) || find_label(spec, &["netd.https"]).is_some();
+        if omits_order && may_be_marked {
+            spec.annotations.insert(OMITTED_ANNOTATION.into(), "true".into());
         }
     }
 
@@ -76,12 +76,27 @@ fn order_of(config: Option<&UpdateConfig>) -> String {
         .unwrap_or_default()
 }
 
-fn clear_if_unnamed(config: &mut Option<UpdateConfig>, sent: &str) {
-    if let Some(config) = config
-        && sent.is_empty()
-    {
-        config.order.clear();
+/// Returns the specification that Docker's clients see. That of a site lacks the orders that its client has omitted.
+///
+/// If it showed `stop-first` for them, `docker service update --update-order stop-first` would look like no change.
+pub(super) fn show(name: &str, spec: &ServiceSpec) -> Spec {
+    let mut swarm = spec_annotation::restore(name, spec);
+    if !has_routes(spec) || !spec.annotations.contains_key(OMITTED_ANNOTATION) {
+        return swarm;
     }
+
+    for (config, is_named) in [
+        (&mut swarm.update_config, spec.fields.update_stops_first),
+        (&mut swarm.rollback_config, spec.fields.rollback_stops_first),
+    ] {
+        if let Some(config) = config
+            && config.order == STOP_FIRST
+            && !is_named
+        {
+            config.order.clear();
+        }
+    }
+    swarm
 }
 
 #[cfg(test)]
@@ -107,6 +122,8 @@ mod tests {
         let swarm = request::parse_body(&body).unwrap();
         let mut spec = request::build_spec(&"web".parse().unwrap(), &swarm, service.as_ref(), &[]).unwrap();
         SentOrders::of(&body).record("web", &swarm, &mut spec, stored);
+        // The leader derives this from the label.
+        spec.fields.https = serde_json::from_value(json!({"shop.test": {"port": 80}})).unwrap();
         spec
     }
 
@@ -116,7 +133,7 @@ mod tests {
 
     /// As `docker service update`, with or without `--update-order`.
     fn edit(stored: &ServiceSpec, order: Option<&str>) -> ServiceSpec {
-        let mut config = json!(spec_annotation::restore("web", stored).update_config);
+        let mut config = json!(show("web", stored).update_config);
         if let Some(order) = order {
             config["Order"] = order.into();
         }
@@ -145,6 +162,12 @@ mod tests {
         assert!(named.fields.update_stops_first);
         assert!(edit(&named, None).fields.update_stops_first);
         assert!(!edit(&named, Some("start-first")).fields.update_stops_first);
+    }
+
+    #[test]
+    fn an_older_netctl_finds_an_order_that_it_knows() {
+        let restored = spec_annotation::restore("web", &deploy(None, ""));
+        assert_eq!(order_of(restored.update_config.as_ref()), STOP_FIRST);
     }
 
     #[test]

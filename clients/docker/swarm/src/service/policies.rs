@@ -106,12 +106,7 @@ pub(super) fn restart_to_swarm(restart: &Restart) -> Option<RestartPolicy> {
 }
 
 pub(super) fn update_to_netd(config: Option<UpdateConfig>) -> Result<RollingUpdate> {
-    let mut config = config.unwrap_or_else(defaults::update_config);
-    // A site shows no order unless it has named one; see `named_orders`.
-    if config.order.is_empty() {
-        config.order = defaults::update_config().order;
-    }
-
+    let config = config.unwrap_or_else(defaults::update_config);
     let mut update = RollingUpdate {
         parallelism: config.parallelism,
         delay_ms: to_ms(config.delay),

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::{
     convert::is_implicit,
-    spec_annotation,
+    named_orders, spec_annotation,
     wire::{EndpointSpec, Port, Spec, to_word},
 };
 use crate::{network, time};
@@ -57,7 +57,7 @@ pub fn mode(spec: &ServiceSpec) -> &'static str {
 
 /// Renders the `Spec` of a service.
 pub fn spec(name: &Name, spec: &ServiceSpec, ids: &impl Ids) -> Value {
-    with_ids(spec_annotation::restore(name.as_str(), spec), ids)
+    with_ids(named_orders::show(name.as_str(), spec), ids)
 }
 
 /// Renders the `Spec` of a task.
@@ -93,7 +93,7 @@ fn add_file_ids(container: &mut Value, kind: FileKind, noun: &str, ids: &impl Id
 /// Renders the response of `GET /services/ID`.
 pub fn to_docker<'n>(info: &ServiceInfo, ids: &impl Ids, networks: impl Fn(&Name) -> Option<&'n NetworkInfo>) -> Value {
     let ServiceInfo { name, service, meta } = info;
-    let swarm = spec_annotation::restore(name.as_str(), &service.spec);
+    let swarm = named_orders::show(name.as_str(), &service.spec);
     let mut answer = json!({
         "ID": meta.id,
         "Version": {"Index": meta.version},
