@@ -81,14 +81,17 @@ pub(crate) fn networks<'a>(intent: &Intent, specs: impl Iterator<Item = &'a Serv
 /// Leaving them replaces its tasks, which ends the streams of all sites. So it leaves only when its tasks are being
 /// replaced anyway, or when it alone would keep a network from being removed.
 fn may_keep_networks(intent: &Intent, proxy: &Service, needed: &[Name]) -> bool {
-    let is_being_replaced = proxy.rollout.as_ref().is_some_and(|rollout| rollout.is_open());
     let joined = &proxy.spec.networks;
-    if is_being_replaced || needed.iter().any(|network| !joined.contains(network)) {
+    if is_being_replaced(proxy) || needed.iter().any(|network| !joined.contains(network)) {
         return false;
     }
 
     let mut unneeded = joined.iter().filter(|network| !needed.contains(network));
     unneeded.all(|network| has_other_service(intent, network))
+}
+
+fn is_being_replaced(proxy: &Service) -> bool {
+    proxy.rollout.as_ref().is_some_and(|rollout| rollout.is_open())
 }
 
 fn has_other_service(intent: &Intent, network: &Name) -> bool {
@@ -145,6 +148,13 @@ pub fn desired_spec(intent: &Intent) -> Result<ServiceSpec, ApiError> {
         .unwrap_or_else(|| default_constraints(intent));
     spec.networks = networks(intent, intent.services.values().flat_map(running_specs));
     spec.networks.truncate(MAX_NETWORKS);
+
+    // Go listens with Multipath TCP by default, and the kernel refuses to close such a socket for a reload. A proxy
+    // from before release 0.5 gets the variable only once its tasks are replaced anyway.
+    if find(intent).is_none_or(|proxy| is_being_replaced(proxy) || proxy.spec.replaces(&spec)) {
+        let godebug = spec.env.entry("GODEBUG".into());
+        godebug.or_insert_with(|| "multipathtcp=0".into());
+    }
     Ok(spec)
 }
 

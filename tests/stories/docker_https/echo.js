@@ -10,7 +10,9 @@ const https = require("node:https");
 function echo(request, response) {
   response.setHeader("X-Powered-By", "echo");
   if (request.method === "POST") {
-    request.pipe(response);
+    const chunks = [];
+    request.on("data", (chunk) => chunks.push(chunk));
+    request.on("end", () => response.end(Buffer.concat(chunks)));
     return;
   }
   const headers = Object.entries(request.headers).map(([name, value]) => `<${name}: ${value}>`);
