@@ -41,8 +41,7 @@ fn find_job(host: &Host) -> Result<Option<String>> {
 }
 
 fn expect_no_leftovers(lab: &Lab) -> Result<()> {
-    let list =
-        "netctl service ls; netctl secret ls; docker ps -a; find /run/netd* /var/lib/netd* -name '*lego*' || true";
+    let list = "netctl service ls; netctl secret ls; docker ps -a";
     for node in lab.nodes() {
         eventually("the job to leave nothing", SOON, || {
             let found = node.script(list, &[])?.stdout;
@@ -82,13 +81,17 @@ fn unix_secs() -> u64 {
 
 fn expect_no_secret_in_sight(lab: &Lab, job: &str) -> Result<()> {
     let look = r#"netctl service inspect $1 -o json; netctl service logs $1; netctl cluster inspect; netctl status || true
-        ps axww; docker ps -q | xargs -r docker inspect"#;
+        ps axww; docker ps -q | xargs -r docker inspect; find $2/log -name 'netd-lego-*' -exec cat {} +"#;
+    let mut has_seen_masked_value = false;
     for node in lab.nodes() {
-        let seen = node.script(look, &[job])?.all() + &node.netd_log()?;
+        let folder = node.folder().display().to_string();
+        let seen = node.script(look, &[job, &folder])?.all() + &node.netd_log()?;
+        has_seen_masked_value |= seen.contains("$HTTPREQ_ENDPOINT/cleanup");
         for secret in [TSIG_SECRET, EAB_HMAC_KEY, "hunter2", "PRIVATE KEY"] {
             ensure!(!seen.contains(secret), "{} shows {secret}", node.name());
         }
     }
+    ensure!(has_seen_masked_value, "the log of an earlier job is missing");
     Ok(())
 }
 

@@ -72,7 +72,11 @@ fn last_message(stderr: &[String]) -> String {
 
     let mut message = String::new();
     for line in &stderr[start..] {
-        let line = strip_stamp(line).unwrap_or(line).trim();
+        let mut line = strip_stamp(line).unwrap_or(line).trim();
+        // lego repeats the name in brackets, which netd's message has already.
+        while let Some((_, rest)) = line.strip_prefix('[').and_then(|rest| rest.split_once("] ")) {
+            line = rest;
+        }
         if !line.is_empty() && !PREAMBLES.contains(&line) {
             message.push_str(line);
             message.push(' ');

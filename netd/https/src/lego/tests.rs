@@ -79,8 +79,8 @@ fn a_failure_has_the_reason_of_lego_and_a_hint() {
                   \terror: one or more domains had a problem:\n";
     for (stderr, start, hint) in [
         (
-            format!("{obtain}[*.a.test] acme: error presenting token: dns: bad authentication"),
-            "lego says: [*.a.test] acme: error presenting token: dns: bad authentication;",
+            format!("{obtain}[*.a.test] [*.a.test] acme: error presenting token: dns: bad authentication"),
+            "lego says: acme: error presenting token: dns: bad authentication;",
             "the credentials",
         ),
         (
