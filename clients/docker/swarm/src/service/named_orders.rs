@@ -61,11 +61,8 @@ impl SentOrders {
     }
 
     fn record_one(&self, sent: &str, shown: Option<&UpdateConfig>, stops_first: &mut bool) {
-        if sent != order_of(shown) {
+        if !self.is_edited_copy || sent != order_of(shown) {
             *stops_first = sent == STOP_FIRST;
-        } else if !self.is_edited_copy {
-            // An unchanged file does not take back what netctl has set.
-            *stops_first |= sent == STOP_FIRST;
         }
     }
 }
@@ -171,9 +168,10 @@ mod tests {
     }
 
     #[test]
-    fn an_unchanged_file_keeps_the_order_that_netctl_has_named() {
+    fn an_order_that_netctl_has_named_lasts_until_the_next_deployment() {
         let mut stored = deploy(None, "");
         stored.fields.update_stops_first = true;
-        assert!(deploy(Some(&stored), "").fields.update_stops_first);
+        assert!(edit(&stored, None).fields.update_stops_first);
+        assert!(!deploy(Some(&stored), "").fields.update_stops_first);
     }
 }
