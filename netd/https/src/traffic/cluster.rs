@@ -1,7 +1,7 @@
 //! Adds up the reports of the proxy's nodes, and decides which routes answer only 502.
 
 use model::{
-    ServiceSpec,
+    Name, ServiceSpec,
     api::{HttpsView, RouteTraffic},
     hint,
     https::{LABEL, RouteKey, routes_from_labels},
@@ -88,16 +88,6 @@ fn newest_failure<'a>(reports: &[&'a RouteReport], target: &Target) -> Option<&'
 fn describe_failure(key: &RouteKey, spec: &ServiceSpec, report: &RouteReport) -> String {
     let Target { service, protocol, .. } = &report.target;
     let port = report.target.port.unwrap_or_default();
-    // netctl refuses to change a route that a label defines, since the next deployment would undo that.
-    let is_labelled = routes_from_labels(spec).is_ok_and(|routes| routes.contains_key(key));
-    let set_upstream = if is_labelled {
-        format!("give {service} the label {LABEL}.upstream.{key}=")
-    } else {
-        format!(
-            "netctl service publish {service} {} --upstream ",
-            shell_word(&key.to_string())
-        )
-    };
     let service_logs = format!("netctl service logs {service}");
 
     let (cause, advice) = match (report.finding, &report.error) {
@@ -106,7 +96,7 @@ fn describe_failure(key: &RouteKey, spec: &ServiceSpec, report: &RouteReport) ->
             let (description, value) = protocol_words(spoken);
             (
                 format!("port {port} of {service} speaks {description}"),
-                format!("{set_upstream}{value}"),
+                upstream_hint(service, spec, key, value),
             )
         }
         (Some(Finding::NoConnection), _) => (
@@ -117,10 +107,23 @@ fn describe_failure(key: &RouteKey, spec: &ServiceSpec, report: &RouteReport) ->
         // No probe has run: it is not due yet, or the proxy dials the service by its name.
         (None, Some(error)) => (
             describe_error(report, error),
-            format!("for a gRPC server, {set_upstream}h2c; for one that speaks only TLS, the same with tls"),
+            format!(
+                "for a gRPC server, {}; for one that speaks only TLS, the same with tls",
+                upstream_hint(service, spec, key, "h2c")
+            ),
         ),
     };
     hint::inline(&format!("it answers only 502, because {cause}"), &advice)
+}
+
+/// Says how to set the route's protocol to `value`.
+fn upstream_hint(service: &Name, spec: &ServiceSpec, key: &RouteKey, value: &str) -> String {
+    // netctl refuses to change a route that a label defines, since the next deployment would undo that.
+    if routes_from_labels(spec).is_ok_and(|routes| routes.contains_key(key)) {
+        return format!("give {service} the label {LABEL}.upstream.{key}={value}");
+    }
+    let url = shell_word(&key.to_string());
+    format!("netctl service publish {service} {url} --upstream {value}")
 }
 
 /// Quotes Caddy's error, which can hold bytes that a task has sent.
