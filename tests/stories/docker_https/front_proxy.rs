@@ -23,7 +23,7 @@ defaults
   timeout server 30s
   option httpchk GET /.well-known/netd-health
   option log-health-checks
-  log stdout format raw local0
+  log stdout format raw local0 notice
 ";
 
 struct Arrangement {
@@ -81,7 +81,7 @@ listen both
   bind :80
   bind :443 ssl crt PEM
   option forwardfor
-  http-request redirect scheme https unless { ssl_fc }
+  http-request redirect prefix https://%[req.hdr(host),field(1,:)] unless { ssl_fc }
   server n1 NODE:443 check ssl verify none sni req.hdr(host),field(1,:)
 ",
         names_client: true,
