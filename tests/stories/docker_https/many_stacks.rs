@@ -80,8 +80,10 @@ fn serve_shop_in_older_format(lab: &Lab) -> Result<String> {
     )?;
 
     let files = self_signed(n1, "sites", "DNS:shop.test,DNS:*.sites.test")?;
-    n1.sh(&format!("cat {files}.pem {files}.key | netctl secret create sites -"))?
-        .ok()?;
+    n1.script(
+        &format!("cat {files}.pem {files}.key | netctl secret create sites -"),
+        &[],
+    )?;
     set_names(lab.client()?, &format!("{} shop.test", n1.v4()))?;
 
     tests::create_app_network(n1)?;

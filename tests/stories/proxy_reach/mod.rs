@@ -145,8 +145,10 @@ impl<'a> Scene<'a> {
 
         // With a certificate of the user's, netd contacts no CA.
         let files = tests::https::self_signed(n1, "sites", "DNS:*.sites.test")?;
-        n1.sh(&format!("cat {files}.pem {files}.key | netctl secret create sites -"))?
-            .ok()?;
+        n1.script(
+            &format!("cat {files}.pem {files}.key | netctl secret create sites -"),
+            &[],
+        )?;
         scene.netctl("cluster update https-constraints=node.labels.proxy==yes")?;
         scene.netctl("network create shop --ipv6")?;
         scene.create_service("web", "--network shop")?;
@@ -159,6 +161,10 @@ impl<'a> Scene<'a> {
         );
         eventually("the proxy's service", WAIT, || inspect_service(n1, PROXY).map(|_| true))?;
 
+        // As netd creates it, the proxy's service accepts no endpoint but those of its tasks.
+        let path = format!("/v1/services/{PROXY}");
+        let (status, answer) = tests::managers::http(&n1.socket(), "PATCH", &path, None, r#"{"attachable":true}"#)?;
+        ensure!(status == 200, "{answer}");
         scene.proxy = n1.attach(STAND_IN, PROXY, Some(PROXY))?.v4;
         n1.serve_in_netns(STAND_IN, "serve-proxy", &["lab-tool", "serve", "--port", "80"])?;
         if init_flags.is_empty() {
@@ -177,7 +183,7 @@ impl<'a> Scene<'a> {
             "netctl service create {name} --replicas 2 --update-order start-first {flags} -- \
              sh -c '{tool} serve --port 81 & exec {tool} serve --port 80'"
         );
-        self.n1.sh(&line)?.ok().map(drop)
+        self.n1.script(&line, &[]).map(drop)
     }
 
     fn publish(&self, service: &str, port: u16) -> Result<()> {
@@ -436,7 +442,7 @@ impl<'a> Scene<'a> {
             self.stop_file()
         );
         let mut load = self.start_client("load", &words)?;
-        self.netctl("service update web --network-add next --network-rm shop")?;
+        self.netctl("service update web --network next")?;
         self.n1.sh(&format!("touch {}", self.stop_file()))?.ok()?;
         let seen: Tally = load.report(WAIT)?;
         ensure!(seen.errors() == 0 && seen.answered.len() > 2, "{seen}");
