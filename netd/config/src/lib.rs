@@ -18,6 +18,7 @@ pub mod registry_url;
 mod tests;
 
 use std::{
+    io::Read,
     net::{Ipv4Addr, SocketAddr},
     path::{Path, PathBuf},
     time::Duration,
@@ -35,6 +36,8 @@ pub use metrics::MetricsSection;
 /// The accepted values of `datapath.flows`.
 const FLOWS_RANGE: std::ops::RangeInclusive<u32> = 8192..=16_777_216;
 const MAX_LOOKUP_CELLS: u32 = 134_217_728;
+/// The path of the configuration may lead to a device by mistake.
+const MAX_FILE_BYTES: u64 = 1 << 20;
 
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
@@ -472,13 +475,22 @@ fn reject(key: &'static str, why: &str, hint: &'static str) -> Result<(), Config
     })
 }
 
+fn read_bounded(path: &Path) -> std::io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    let file = std::fs::File::open(path)?;
+    if file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)? as u64 > MAX_FILE_BYTES {
+        return Err(std::io::Error::other("it is larger than 1 MiB"));
+    }
+    Ok(bytes)
+}
+
 /// Parses a file. If it is not valid TOML, tries again with typographic quotes and spaces replaced.
 fn read_toml(path: &Path) -> Result<toml::Table, ConfigError> {
     let read_error = |source| ConfigError::Read {
         path: path.into(),
         source,
     };
-    let bytes = std::fs::read(path).map_err(read_error)?;
+    let bytes = read_bounded(path).map_err(read_error)?;
     let text = model::text::decode(&bytes).map_err(|e| read_error(std::io::Error::other(e)))?;
 
     let parsed = text

@@ -223,3 +223,9 @@ fn the_error_of_a_malformed_url_hides_its_token() {
         assert!(error.contains(shown) && !error.contains("secret"), "{error}");
     }
 }
+
+#[test]
+fn an_endless_file_is_refused() {
+    let error = crate::read_toml(std::path::Path::new("/dev/zero")).unwrap_err();
+    assert!(model::error::chain(&error).contains("larger than 1 MiB"), "{error:?}");
+}
