@@ -220,8 +220,9 @@ fn the_real_compose_and_stack_files_keep_loopback_ports_from_both_families() {
             ))
         };
         for (spec, flags, private, public) in [("swarm", "", 5001, 8001), ("compose", "--spec compose", 5002, 8002)] {
-            n1.netctl(&format!("{} {flags}", deploy_line(spec, private, public)?))?
-                .ok()?;
+            // Compose needs a working directory that exists on the host.
+            let line = deploy_line(spec, private, public)?;
+            n1.script(&format!("cd /; netctl {line} {flags}"), &[])?;
             for node in [n1, n2] {
                 wait_for_answer(node, &format!("127.0.0.1:{private}"))?;
                 wait_for_answer(client, &node.at_v6(public))?;

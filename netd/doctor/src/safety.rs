@@ -38,7 +38,7 @@ pub const ENCRYPTION: SafeSetting = SafeSetting {
     value: "on",
     benefit: "WireGuard encrypts the tasks' traffic between nodes",
     risk: "netd does not encrypt the tasks' traffic between nodes",
-    caution: Some("every node needs WireGuard, and traffic between nodes takes 2 to 20 times the CPU"),
+    caution: Some("encryption needs WireGuard on every node, and 2 to 20 times the CPU for that traffic"),
     needs_format_0_5: false,
     detailed_check: None,
 };
@@ -48,7 +48,7 @@ const NAT64: SafeSetting = SafeSetting {
     value: "on",
     benefit: "published ports answer IPv6 clients",
     risk: "IPv6 clients do not reach the published ports of tasks that have only IPv4",
-    caution: Some("check your IPv6 firewall first"),
+    caution: Some("check your IPv6 firewall before you change that"),
     needs_format_0_5: true,
     detailed_check: Some(Check::NAT64),
 };
@@ -143,8 +143,10 @@ impl SafeSetting {
             fix.push(FINISH_COMMAND);
         }
         fix.push(&command);
-        fix.extend(self.caution);
-        Check::SAFETY.warning(format!("{key} is {current}, so {risk}"), fix.join("\n"))
+
+        // The fix holds only commands, because `netctl setup` prints its lines as one.
+        let caution = self.caution.map(|text| format!(" ({text})")).unwrap_or_default();
+        Check::SAFETY.warning(format!("{key} is {current}, so {risk}{caution}"), fix.join("\n"))
     }
 }
 
