@@ -55,18 +55,25 @@ pub(crate) async fn run(cx: &Context, args: AddArgs) -> CommandResult {
     combine_errors(&outcome, run.refusal().is_none())
 }
 
-/// Turns the errors of several hosts into one, with the code of the first. `has_begun` means that steps have run.
+/// Prints all errors but the last, and returns that with the code of the first and the hints of all.
+///
+/// `has_begun` means that steps have run.
 pub(super) fn combine_errors(outcome: &Outcome, has_begun: bool) -> CommandResult {
-    let Some(first) = outcome.errors.first() else {
+    let Some((last, earlier)) = outcome.errors.split_last() else {
         return Ok(());
     };
-    let messages = Vec::from_iter(outcome.errors.iter().map(|e| e.message.as_str()));
+    // Each error starts a line of its own, where scripts look for it.
+    for error in earlier {
+        stderr(&format!("error: {}\n", error.message));
+    }
+
+    let first = earlier.first().unwrap_or(last);
     let mut hints = Vec::from_iter(outcome.errors.iter().map(|e| e.hint.as_str()));
     hints.dedup();
     if has_begun {
         hints.push("remove the cause and repeat the command, which continues where it stopped");
     }
-    Err(ApiError::new(first.code, messages.join("\nerror: "), hints.join("\n")))
+    Err(ApiError::new(first.code, &last.message, hints.join("\n")))
 }
 
 pub(super) fn print_outcome(cx: &Context, plan: &impl Serialize, outcome: &Outcome) -> CommandResult {

@@ -5,7 +5,8 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use model::{ApiError, Code};
+use ::cluster::settings::SettingsChange;
+use model::{ApiError, Code, fields::ClusterFields};
 use netd_doctor::safety::ENCRYPTION;
 
 use crate::{destination::Destination, options::Options, package::Package};
@@ -107,7 +108,13 @@ impl Request<'_> {
                 "turn it on afterwards: netctl cluster update autolock=true",
             ));
         }
-        self.options.check()
+        self.options.check()?;
+
+        // netd would refuse a wrong setting too, but only after the first host has been changed.
+        let mut settings = self.all_settings();
+        // Only `cluster init` knows this key, and checks it itself.
+        settings.remove("format");
+        SettingsChange::parse(settings, &ClusterFields::default()).map(drop)
     }
 }
 

@@ -298,6 +298,8 @@ fn contradictions_are_refused_before_any_login() {
         ("setup --advertise-addr 127.0.0.1 n2", "volumes", "cannot reach"),
         ("setup --no-encryption", "encryption", "given twice"),
         ("setup --email me@example.com", "acme-email", "given twice"),
+        ("setup", "foo", "is no setting"),
+        ("setup", "volumes", "is not move, stay or stay-all"),
         ("setup", "autolock", "does not set autolock"),
     ] {
         let request = Request {
