@@ -80,7 +80,8 @@ fn own_certificates(lab: &Lab, n1: &Host) -> Result<()> {
     expect_answer(lab, &format!("{own}.pem"), "https://a.own.test", " a.own.test")?;
     refused(n1, "secret rm own", &["in use by: web"])?;
     ok(n1, "service unpublish https://*.own.test")?;
-    expect_answer(lab, &format!("{own}.pem"), "https://a.own.test", "curl: (35)")
+    // A name without a route gets the placeholder certificate, which curl does not trust.
+    expect_answer(lab, &format!("{own}.pem"), "https://a.own.test", "curl: (60)")
 }
 
 fn a_stack_comes_and_goes(lab: &Lab, n1: &Host, pebble: &Pebble) -> Result<()> {
