@@ -201,6 +201,10 @@ fn check(state: &State) {
         let open = s.rollout.as_ref().filter(|r| r.is_open());
         let networks: Vec<&Name> = match s.spec.endpoint_mode {
             model::spec::EndpointMode::Vip => s.networks().collect(),
+            // From release 0.5 on, a route gives it VIPs for the HTTPS proxy.
+            model::spec::EndpointMode::Dnsrr if model::format::of(i) >= model::proxy_reach::RELEASE => {
+                s.networks().filter(|_| !s.vips.is_empty()).collect()
+            }
             model::spec::EndpointMode::Dnsrr => Vec::new(),
         };
         assert!(networks.iter().all(|n| s.vips.contains_key(*n)), "a VIP a network");

@@ -18,17 +18,18 @@ fn set_format(log: &mut Log, format: Release) {
 
 #[test]
 fn a_route_gives_a_dnsrr_service_a_vip_that_stays() {
-    // The smaller network allocates from a ledger, and the larger one from a pool.
-    for prefix in ["10.77.0.0/16", "10.77.0.0/28"] {
+    // Tasks that keep their addresses make the network allocate from a ledger instead of a pool.
+    for keep_ips in [false, true] {
         let mut log = Log::new(1);
         set_format(&mut log, Release(0, 4));
-        log.ok(network("app", subnet(prefix)));
-        let spec = model::ServiceSpec {
+        log.ok(network("app", subnet("10.77.0.0/16")));
+        let mut spec = model::ServiceSpec {
             networks: vec![name("app")],
             endpoint_mode: EndpointMode::Dnsrr,
             command: vec!["serve".into()],
             ..Default::default()
         };
+        spec.fields.keep_ips = keep_ips;
         for service in ["web", "plain"] {
             log.ok(Command::CreateService {
                 name: name(service),
@@ -46,12 +47,12 @@ fn a_route_gives_a_dnsrr_service_a_vip_that_stays() {
         log.ok(scale("web", 2));
         log.ok(scale("plain", 2));
         let vips = log.service("web").vips.clone();
-        assert_eq!(vips.len(), 1, "{prefix}");
+        assert_eq!(vips.len(), 1, "{keep_ips}");
         assert!(log.service("plain").vips.is_empty());
 
         log.edit("web", |spec| spec.fields.https.clear());
         log.ok(scale("web", 3));
-        assert_eq!(log.service("web").vips, vips, "{prefix}");
+        assert_eq!(log.service("web").vips, vips, "{keep_ips}");
         assert_eq!(log.service("web").generation, generation, "no task is replaced");
     }
 }
