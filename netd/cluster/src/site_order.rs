@@ -13,7 +13,8 @@ use model::{
     Intent, Name, PublishMode, ServiceSpec,
     api::SiteOrders,
     https::has_routes,
-    intent::Service,
+    intent::{Rollout, Service},
+    proxy_reach::running_specs,
     spec::{Mount, MountKind, Order, PortList},
     task_data::is_system_path,
 };
@@ -53,9 +54,10 @@ pub fn orders(intent: &Intent, name: &Name, service: &Service) -> Option<SiteOrd
     // Somebody who lets no update overlap does not want a rollback to overlap either.
     let update_obstacle = find_obstacle(intent, name, service);
     let rollback_obstacle = update_obstacle.clone().or_else(|| {
-        let is_named = abandoned_specs(service)
-            .chain([spec])
-            .any(names_stop_first_for_rollbacks);
+        // A rollback also takes back a named order, which the tasks that it replaces still have.
+        let is_rollback = service.rollout.as_ref().is_some_and(Rollout::is_rollback);
+        let is_named = names_stop_first_for_rollbacks(spec)
+            || (is_rollback && running_specs(service).any(names_stop_first_for_rollbacks));
         is_named.then_some(Obstacle::Named)
     });
 
@@ -89,18 +91,6 @@ fn order_with(obstacle: Option<&Obstacle>) -> Order {
     }
 }
 
-/// The older specifications that some tasks still run.
-fn pending_specs(service: &Service) -> impl Iterator<Item = &ServiceSpec> {
-    let pending = service.rollout.iter().flat_map(|rollout| &rollout.pending);
-    pending.map(|pending| &*pending.spec)
-}
-
-/// The specifications that a rollback in progress takes back. It has taken back their named orders too.
-fn abandoned_specs(service: &Service) -> impl Iterator<Item = &ServiceSpec> {
-    let is_rollback = service.rollout.as_ref().is_some_and(|rollout| rollout.is_rollback());
-    pending_specs(service).filter(move |_| is_rollback)
-}
-
 fn names_stop_first_for_updates(spec: &ServiceSpec) -> bool {
     let is_named = spec.fields.update_stops_first || spec.fields.move_order == Some(Order::StopFirst);
     is_named && spec.update.order == Order::StopFirst
@@ -116,8 +106,7 @@ fn find_obstacle(intent: &Intent, name: &Name, service: &Service) -> Option<Obst
     }
 
     // The new task would run beside an old one, so the old specifications count as well.
-    let mut specs = [&service.spec].into_iter().chain(pending_specs(service));
-    if let Some(obstacle) = specs.find_map(obstacle_in_spec) {
+    if let Some(obstacle) = running_specs(service).find_map(obstacle_in_spec) {
         return Some(obstacle);
     }
     if volumes::has_unnamed(intent, name, &service.spec) {
@@ -160,7 +149,7 @@ fn holds_writable_data(mount: &Mount) -> bool {
 #[cfg(test)]
 mod tests {
     use model::{
-        intent::{Pending, Rollout, RolloutState, SlotSet},
+        intent::{Pending, RolloutState, SlotSet},
         spec::Order::{StartFirst, StopFirst},
     };
     use serde_json::{Value, json};

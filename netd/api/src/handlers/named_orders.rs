@@ -4,8 +4,18 @@
 //! writes all keys of `update` and `rollback`, so its `order` says nothing; such a client sets `update_stops_first`
 //! itself. An object with only some of the keys has been written on purpose.
 
-use model::{Intent, Release, ServiceSpec, spec::RollingUpdate};
-use serde_json::{Value, json};
+use model::{Intent, Release, ServiceSpec};
+use serde_json::Value;
+
+/// The keys of `update` and `rollback` that the typed clients of every release write. Never add one.
+const SERIALISED_KEYS: [&str; 6] = [
+    "parallelism",
+    "delay_ms",
+    "order",
+    "monitor_ms",
+    "max_failure_permille",
+    "failure_action",
+];
 
 /// Sets the fields of `spec` for the orders that `sent`, a specification or a patch, names.
 pub(super) fn record(intent: &Intent, sent: &Value, spec: &mut ServiceSpec) {
@@ -25,12 +35,14 @@ pub(super) fn record_at_creation(intent: &Intent, sent: &Value, spec: &mut Servi
 }
 
 fn names_stop_first(rules: &Value) -> bool {
-    let key_count = |object: &Value| object.as_object().map_or(0, |keys| keys.len());
-    rules["order"] == "stop-first" && key_count(rules) < key_count(&json!(RollingUpdate::default()))
+    rules["order"] == "stop-first" && SERIALISED_KEYS.iter().any(|key| rules.get(key).is_none())
 }
 
 #[cfg(test)]
 mod tests {
+    use model::spec::RollingUpdate;
+    use serde_json::json;
+
     use super::*;
 
     #[test]
