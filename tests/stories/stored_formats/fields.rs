@@ -180,6 +180,34 @@ pub(super) fn set_access_fields(host: &Host) -> anyhow::Result<()> {
     host.netctl("policy allow -d web db:5432")?.ok().map(drop)
 }
 
+/// Sets the fields of routes, front proxies and DNS challenges. It follows [`set_access_fields`].
+pub(super) fn set_route_fields(host: &Host) -> anyhow::Result<()> {
+    host.script(
+        "echo ann:worthless | netctl secret create staff -; echo DNS_TOKEN=worthless | netctl secret create dns -; \
+         printf 'EAB_KID=id\nEAB_HMAC_KEY=d29ydGhsZXNz\n' | netctl secret create account -",
+        &[],
+    )?;
+    host.netctl(
+        "cluster update trusted-proxies=192.0.2.0/24 site-update-order=start-first acme-dns-provider=rfc2136 \
+         acme-dns-secret=dns acme-dns-image=lego:7 acme-dns-resolvers=192.0.2.53:53 acme-eab-secret=account",
+    )?
+    .ok()?;
+
+    let service = json!({
+        "networks": ["app"], "replicas": 0, "runner": "mine", "run": {"image": "web"},
+        "update_stops_first": true, "rollback_stops_first": true,
+        "https_routes": {
+            "shop.test/api": {
+                "port": 81, "strip_prefix": true, "password": "staff", "headers": {"X-A": "1"}, "upstream": "h2c",
+            },
+            "www.shop.test": {"redirect": "https://shop.test", "challenge": "http"},
+        },
+    });
+    let (status, answer) = http(&host.socket(), "PUT", "/v1/services/routed", None, &service.to_string())?;
+    ensure!(status == 200, "{answer}");
+    wait_for_stored_intent(host, r#""proxy_ports":{"routed":"#)
+}
+
 /// Annotates an object of each kind.
 pub(crate) fn annotate(host: &Host) -> anyhow::Result<()> {
     let service = json!({

@@ -79,7 +79,10 @@ pub(super) const NAMED_ANSWERS: &[(&str, &[&str])] = &[
     ),
 ];
 /// Since format 5.
-pub(super) const ALL_DATA: &[Asked] = &[("service inspect keeps -o json", &["/spec"])];
+pub(super) const ALL_DATA: &[Asked] = &[
+    ("service inspect keeps -o json", &["/spec"]),
+    ("service inspect routed -o json", &["/spec"]),
+];
 pub(super) const NODE_FIELDS: &[Asked] = &[
     ("node inspect n2 -o json", &["/access"]),
     (

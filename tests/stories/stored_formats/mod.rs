@@ -132,6 +132,21 @@ fn has_fields_of_format_5(host: &Host) -> anyhow::Result<()> {
     let register = tests::managers::fresh(host, "/v1/volumes/register")?;
     ensure!(register.contains(r#""unnamed_target":"/mnt""#), "{register}");
 
+    let cluster: model::api::ClusterView = host.netctl("cluster inspect -o json")?.json()?;
+    for (key, value) in [
+        ("trusted-proxies", "192.0.2.0/24"),
+        ("site-update-order", "start-first"),
+        ("acme-dns-provider", "rfc2136"),
+        ("acme-dns-secret", "dns"),
+        ("acme-dns-image", "lego:7"),
+        ("acme-dns-resolvers", "192.0.2.53:53"),
+        ("acme-eab-secret", "account"),
+    ] {
+        let is_kept = cluster.table.iter().any(|row| row.key == key && row.value == value);
+        ensure!(is_kept, "{key} is lost");
+    }
+
+    wait_for_stored_intent(host, r#""proxy_ports":{"routed":"#)?;
     wait_for_stored_intent(host, r#""outside_peers":["10.77.200.9"]"#)?;
     wait_for_stored_intent(host, r#""older_sharers":{"twin1":"#)
 }
