@@ -34,6 +34,12 @@ pub(crate) fn rules(intent: &Intent, name: &Name, service: &Service) -> impl Ite
     ports.into_iter().filter_map(|port| rule_for(name, port))
 }
 
+/// Whether `rule` is that of a port which the proxy reaches, although its ends share no network.
+pub(crate) fn has_way_for(intent: &Intent, rule: &Rule) -> bool {
+    let End::Service(service) = &rule.to else { return false };
+    proxy_reach::open_ports(intent, service).any(|open| rule_for(service, open.port).as_ref() == Some(rule))
+}
+
 /// Whether `party` is a task of the proxy, on the network from which it reaches others.
 pub(crate) fn is_proxy(party: &Party) -> bool {
     let network = party.network.as_ref();

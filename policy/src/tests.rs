@@ -671,3 +671,17 @@ fn a_check_knows_the_way_of_the_proxy() {
         );
     }
 }
+
+#[test]
+fn the_rule_of_a_route_needs_no_shared_network() {
+    let intent = routing_cluster();
+    let set = RuleSet::new(&intent);
+    for (text, has_problem) in [
+        ("netd-proxy web:80", false),
+        ("netd-proxy web:82", true),
+        ("neighbour web:80", true),
+    ] {
+        let rules = Rule::parse(text).unwrap();
+        assert_eq!(set.problem(&rules[0]).is_some(), has_problem, "{text}");
+    }
+}

@@ -16,6 +16,7 @@ use model::{
 use crate::{
     admission, modes,
     party::{is_group, network_containing},
+    proxy,
     published::{Audience, published_targets},
     rule::{End, Rule},
     rule_set::{Origin, RuleSet},
@@ -48,7 +49,8 @@ impl RuleSet<'_> {
                 });
             }
         }
-        if !from.is_empty() && !to.is_empty() && from.is_disjoint(&to) {
+        let are_apart = !from.is_empty() && !to.is_empty() && from.is_disjoint(&to);
+        if are_apart && !proxy::has_way_for(self.intent, rule) {
             return Some("its ends share no network".to_owned());
         }
 
