@@ -94,9 +94,21 @@ fn merge_piece(log: &mut AccessLog, node: NodeId, hostname: &str, piece: AccessL
 /// Returns the next piece of this node's access log.
 pub(crate) async fn local_log(
     State(daemon): State<ApiState>,
+    Extension(caller): Extension<Caller>,
     Body(request): Body<AccessLogRequest>,
 ) -> Result<Answer<AccessLog>, Fail> {
     let member = daemon.cluster()?;
+
+    // Any node can call this route directly, so it repeats the check of the public one.
+    let intent = member.intent();
+    if let Some(reader) = caller
+        .node
+        .filter(|node| *node != member.me && intent.is_confined(*node))
+    {
+        let hostname = intent.nodes.get(&reader).map_or("", |node| &node.hostname);
+        return Err(model::api::worker_access::confined(hostname, "read the access log of HTTPS").into());
+    }
+
     let traffic = LocalTraffic::of(&daemon, &member);
     let filter = AccessFilter::new(&request)?;
     let from = match (request.after.get(&member.me), request.tail) {
