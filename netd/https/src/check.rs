@@ -81,6 +81,7 @@ pub fn validate_service(intent: &Intent, name: &Name, spec: &ServiceSpec, taken:
     check_limits(&claims)?;
 
     for (key, route) in new_routes(intent, name, spec) {
+        check_punycode(&key.name)?;
         check_route(&key, &route)?;
         if taken == TakenRoutes::Refuse {
             check_route_is_free(intent, &claims, name, &key)?;
@@ -138,6 +139,21 @@ fn check_stored_form(spec: &ServiceSpec) -> Result<(), ApiError> {
             return invalid(
                 format!("https://{text} has options in the field https_routes, and cannot also stand in https"),
                 "change it in https_routes, or with netctl 0.5 or later",
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Checks each `xn--` label of `name`. Caddy decodes them, and refuses its whole configuration if one is wrong.
+fn check_punycode(name: &str) -> Result<(), ApiError> {
+    for encoded in name.split('.').filter_map(|label| label.strip_prefix("xn--")) {
+        let decoded = idna::punycode::decode_to_string(encoded).filter(|decoded| !decoded.is_ascii());
+        let encoded_again = decoded.and_then(|decoded| idna::punycode::encode_str(&decoded));
+        if encoded_again.as_deref() != Some(encoded) {
+            return invalid(
+                format!("xn--{encoded} in {name} is not valid Punycode"),
+                "copy the name from your registrar, or convert it with idn2",
             );
         }
     }

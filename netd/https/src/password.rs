@@ -148,13 +148,14 @@ impl User {
     /// Returns the bcrypt hash of the password, or `None` if the library refuses it.
     pub(crate) fn hash(&self) -> Option<String> {
         /// The leader builds the configuration after each change of the log, and hashing is slow by design.
-        static CACHE: Mutex<BTreeMap<([u8; 16], String), String>> = Mutex::new(BTreeMap::new());
+        static CACHE: Mutex<BTreeMap<Vec<u8>, String>> = Mutex::new(BTreeMap::new());
 
         let (text, salt) = match &self.password {
             Password::Hashed(hash) => return Some(hash.clone()),
             Password::Plain { text, salt } => (text, *salt),
         };
-        let key = (salt, text.clone());
+        // The cache outlives the secret, so its key is not the password itself.
+        let key = digest(&SHA256, &[&salt, text.as_bytes()].concat()).as_ref().to_vec();
         if let Some(hash) = CACHE.lock().ignore_poison().get(&key) {
             return Some(hash.clone());
         }

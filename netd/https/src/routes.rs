@@ -11,6 +11,7 @@ use model::{
     api::HttpsView,
     hint,
     https::{RouteKey, routes_of},
+    intent::Service,
     spec::HttpsRouteSpec,
 };
 
@@ -33,6 +34,17 @@ pub trait Secrets {
 pub fn has_routes(intent: &Intent) -> bool {
     let mut services = intent.services.values();
     services.any(|service| model::https::has_routes(&service.spec))
+}
+
+/// Returns the services that have routes, the one that was changed last at the end.
+///
+/// While a route moves, both services have it, and its taker was changed last. So the holder comes first, and serves
+/// the route until it gives it up.
+pub(crate) fn routed_services(intent: &Intent) -> Vec<(&Name, &Service)> {
+    let services = intent.services.iter();
+    let mut services = Vec::from_iter(services.filter(|(_, service)| model::https::has_routes(&service.spec)));
+    services.sort_by_key(|(_, service)| (service.changed, service.index));
+    services
 }
 
 #[derive(Clone)]
@@ -69,7 +81,7 @@ impl Route {
         let duplicate = self
             .rival
             .as_ref()
-            .map(|rival| format!("{rival} has this route too; try: netctl service unpublish {rival} https://{key}"));
+            .map(|rival| format!("{rival} has this route too; hint: repeat the deployment or the move, or take https://{key} from one of them"));
         self.fault.clone().or(duplicate)
     }
 }
@@ -87,14 +99,10 @@ pub struct Routes {
 }
 
 impl Routes {
-    /// Reads all routes. If two services have the same one, the service with the lower index gets it.
+    /// Reads all routes. If two services have the same one, the first in [`routed_services`] gets it.
     pub fn read(intent: &Intent, secrets: &dyn Secrets) -> Routes {
-        let services = intent.services.iter();
-        let mut services = Vec::from_iter(services.filter(|(_, service)| model::https::has_routes(&service.spec)));
-        services.sort_by_key(|(_, service)| service.index);
-
         let mut by_key = BTreeMap::<RouteKey, Route>::new();
-        for (service, stored) in services {
+        for (service, stored) in routed_services(intent) {
             for (key, spec) in routes_of(&stored.spec) {
                 if let Some(first) = by_key.get_mut(&key) {
                     first.rival = Some(service.clone());

@@ -55,9 +55,10 @@ fn settings_are_read_as_people_type_them() {
 
 #[test]
 fn a_new_cluster_has_the_defaults_of_the_table() {
-    // `init` stores this one, since an upgraded cluster must not get it.
+    // `init` stores these, since an upgraded cluster must not get them.
     let mut intent = Intent::default();
     intent.fields.cluster.nat64 = Some(true);
+    intent.fields.cluster.https_image = Some(model::https::DEFAULT_IMAGE.to_owned());
 
     let views = views(&intent, Some(worker_access::DEFAULT));
     for setting in TABLE {

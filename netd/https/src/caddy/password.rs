@@ -24,7 +24,9 @@ pub(super) fn require_password(users: &[User]) -> Value {
     // sites, so they are answered before that.
     let mut challenge = static_response(401);
     challenge["headers"] = json!({"WWW-Authenticate": [format!("Basic realm=\"{REALM}\"")]});
-    let names_a_user = json!({"header_regexp": {"Authorization": {"pattern": known_users_pattern(users)}}});
+    // The placeholder joins repeated headers, so the pattern sees the first, which is the one that Caddy checks.
+    let pattern = json!({"pattern": known_users_pattern(users)});
+    let names_a_user = json!({"vars_regexp": {"{http.request.header.Authorization}": pattern}});
 
     subroute(vec![
         json!({"match": [{"not": [names_a_user]}], "handle": [challenge]}),

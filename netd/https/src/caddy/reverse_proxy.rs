@@ -36,7 +36,7 @@ pub(super) fn handler(key: &RouteKey, spec: &HttpsRouteSpec, service: &ServiceSp
         "handler": "reverse_proxy",
         "upstreams": Value::from_iter(upstream.addresses.iter().map(|address| json!({"dial": address}))),
         "transport": transport(spec, upstream),
-        "headers": {"request": request_headers(key, spec)},
+        "headers": {"request": request_headers(key, spec, service)},
         "load_balancing": {
             "try_duration": format!("{}ms", wait_for_task_ms(service)),
             "try_interval": "250ms",
@@ -71,7 +71,7 @@ fn transport(spec: &HttpsRouteSpec, upstream: &Upstream) -> Value {
 }
 
 /// Replaces all that a request says about its origin with what the proxy has found out.
-fn request_headers(key: &RouteKey, spec: &HttpsRouteSpec) -> Value {
+fn request_headers(key: &RouteKey, spec: &HttpsRouteSpec, service: &ServiceSpec) -> Value {
     let mut set = json!({
         "X-Forwarded-For": [CLIENT_IP],
         "X-Forwarded-Host": [HOST],
@@ -90,6 +90,14 @@ fn request_headers(key: &RouteKey, spec: &HttpsRouteSpec) -> Value {
         // The application learns the user, but never the password, which it might log.
         set["X-Forwarded-User"] = json!(["{http.auth.user.id}"]);
         delete.push("Authorization");
+    } else if service
+        .fields
+        .https_routes
+        .values()
+        .any(|route| route.password.is_some())
+    {
+        // The tasks believe this header, since another of their routes sets it.
+        delete.push("X-Forwarded-User");
     }
     if spec.upstream == Some(UpstreamProtocol::Tls) {
         // Over TLS, Caddy would send the upstream's address instead.

@@ -28,7 +28,25 @@ pub(super) fn caddy_route(intent: &Intent, key: &RouteKey, route: &Route, networ
 
     let mut handlers = handlers(intent, key, route, networks).unwrap_or_else(|| vec![static_response(503)]);
     handlers.insert(0, telemetry::name_route(key));
-    json!({"match": [matcher], "handle": handlers})
+
+    let mut matchers = vec![matcher];
+    if route.spec.password.is_some() && !key.path.is_empty() {
+        matchers.push(json!({"host": [key.name], "path_regexp": {"pattern": with_path_parameters(&key.path)}}));
+    }
+    json!({"match": matchers, "handle": handlers})
+}
+
+/// Returns a regular expression for the spellings of the prefix `path` with parameters, such as `/;a/admin;b`.
+///
+/// Java's servers ignore those, so they must not get around the password of `/admin`.
+fn with_path_parameters(path: &str) -> String {
+    const PARAMETERS: &str = "(;[^/]*)?";
+    let mut pattern = "(?i)^".to_owned();
+    for segment in path.split('/').skip(1) {
+        // `\Q` and `\E` enclose literal text. A path has no backslash.
+        pattern.push_str(&format!(r"(/{PARAMETERS})+\Q{segment}\E{PARAMETERS}"));
+    }
+    pattern + "(/|$)"
 }
 
 /// Whether a task that is attached to `networks` can serve the route.
@@ -61,7 +79,7 @@ fn handlers(intent: &Intent, key: &RouteKey, route: &Route, networks: &[Name]) -
 
     if let Some(target) = &spec.redirect {
         handlers.push(redirect(key, &Redirect::parse(target).ok()?));
-    } else if service.mode == Mode::Replicated && service.replicas == 0 {
+    } else if service.has_tasks() && service.mode == Mode::Replicated && service.replicas == 0 {
         // No task will come, so a request need not wait for one.
         handlers.push(static_response(503));
     } else {

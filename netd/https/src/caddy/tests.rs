@@ -65,8 +65,9 @@ fn no_text_of_a_user_is_a_placeholder_and_no_password_is_plain() {
         "b.test": {"redirect": "https://a.test/{file./run/proxy/b.test}"},
     }));
     let text = json!(site_routes(&intent)).to_string();
-    assert_eq!(text.matches("{file.").count(), 3, "{text}");
-    assert_eq!(text.matches(r"\\{file.").count(), 3, "{text}");
+    // The header, the user, and the redirect's target for the exact path and for longer ones.
+    assert_eq!(text.matches("{file.").count(), 4, "{text}");
+    assert_eq!(text.matches(r"\\{file.").count(), 4, "{text}");
     assert!(!text.contains("env.HOME"), "{text}");
 }
 
@@ -110,6 +111,9 @@ fn a_route_that_conflicts_with_another_is_refused() {
         (json!({"a.test": {"redirect": "https://www.a.test"}}), Some("circle")),
         (json!({"a.test": {"redirect": "https://a.test/home"}}), Some("circle")),
         (json!({"a.test/API": {"port": 80}}), Some("not a route")),
+        (json!({"xn--mnchen-3ya.test": {"port": 80}}), None),
+        (json!({"xn--mnchen-3y.test": {"port": 80}}), Some("Punycode")),
+        (json!({"xn--abc-.test": {"port": 80}}), Some("not a DNS name")),
     ] {
         let message = refusal(&routes, TakenRoutes::Refuse);
         match cause {
@@ -120,4 +124,20 @@ fn a_route_that_conflicts_with_another_is_refused() {
             None => assert_eq!(message, None, "{routes}"),
         }
     }
+}
+
+#[test]
+fn the_holder_keeps_a_route_while_an_older_service_takes_it() {
+    let mut intent = Intent::default();
+    for (name, index, changed) in [("blue", 1, 9), ("green", 2, 5)] {
+        let service = Service {
+            spec: spec_with(json!({"a.test": {"port": 80}})),
+            index,
+            changed,
+            ..Service::default()
+        };
+        intent.services.insert(name.parse().unwrap(), service);
+    }
+    let routes = Routes::read(&intent, &BTreeMap::<&str, String>::new());
+    assert!(routes.by_key.values().map(|route| route.service.as_str()).eq(["green"]));
 }

@@ -27,7 +27,7 @@ pub struct Target {
 /// Returns the target of each route in the cluster, by `NAME` or `NAME/PATH`.
 pub fn targets_of(intent: &Intent) -> BTreeMap<String, Target> {
     let mut targets = BTreeMap::new();
-    for (name, service) in intent.services.iter() {
+    for (name, service) in crate::routes::routed_services(intent) {
         for (key, route) in routes_of(&service.spec) {
             targets.entry(key.to_string()).or_insert_with(|| Target {
                 service: name.clone(),
