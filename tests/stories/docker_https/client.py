@@ -38,16 +38,21 @@ def post(kept: http.client.HTTPSConnection | None = None) -> None:
         failed.append((began, repr(error)))
 
 
-def load() -> None:
-    """100 requests a second, each on a new connection."""
+def load(rate: int = 100) -> None:
+    """`rate` requests a second, each on a new connection."""
     threads: list[threading.Thread] = []
     began = time.monotonic()
     print("ready", flush=True)
-    while not stop.wait(began + len(threads) / 100 - time.monotonic()):
+    while not stop.wait(began + len(threads) / rate - time.monotonic()):
         threads.append(threading.Thread(target=post))
         threads[-1].start()
     for thread in threads:
         thread.join()
+
+
+def light_load() -> None:
+    """For a front proxy that ends TLS. With its handshakes, the full rate would overload two cores."""
+    load(30)
 
 
 def keep_alive() -> None:
@@ -82,7 +87,13 @@ def websocket() -> None:
 
 
 signal.signal(signal.SIGTERM, lambda *_: threading.Thread(target=stop.set).start())
-{"load": load, "keep-alive": keep_alive, "reconnecting": reconnecting, "websocket": websocket}[sys.argv[2]]()
+{
+    "load": load,
+    "light-load": light_load,
+    "keep-alive": keep_alive,
+    "reconnecting": reconnecting,
+    "websocket": websocket,
+}[sys.argv[2]]()
 outage = max(failed)[0] - min(failed)[0] if failed else 0
 errors = sorted({error for _, error in failed})
 counts = {"done": len(done), "failed": len(failed), "serials": len(serials)}

@@ -107,7 +107,7 @@ fn try_arrangement(lab: &Lab, pebble: &Pebble, own: &str, arrangement: &Arrangem
     )?;
 
     // The CA's challenge passes haproxy too, and the new name makes Caddy reload under the load.
-    let load = start(lab, &roots, "load")?;
+    let load = start(lab, &roots, "light-load")?;
     ok(
         n1,
         &format!("service publish guarded https://{}.test=8080", arrangement.name),

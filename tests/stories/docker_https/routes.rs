@@ -137,6 +137,9 @@ fn passwords_and_headers_are_data(lab: &Lab, n1: &Host, pebble: &Pebble) -> Resu
             ("-u ann:wrong https://shop.test/admin", "www-authenticate: Basic"),
             ("-u nobody:wrong https://shop.test/admin", "HTTP/2 401"),
             ("https://shop.test/ADMIN/", "HTTP/2 401"),
+            ("https://shop.test/admin;x/users", "HTTP/2 401"),
+            ("https://shop.test/;x/admin", "HTTP/2 401"),
+            ("https://shop.test/cart;x/admin", "site got /cart;x/admin"),
             ("https://shop.test//%61dmin", "HTTP/2 401"),
             ("-u {env.HOME}:other https://shop.test/admin", "site got /admin"),
             (&as_ann, "<x-forwarded-user: ann>"),
@@ -151,6 +154,13 @@ fn passwords_and_headers_are_data(lab: &Lab, n1: &Host, pebble: &Pebble) -> Resu
         "{}",
         seen.all()
     );
+
+    let claim = format!(
+        "curl -sS --cacert {} -H X-Forwarded-User:ann https://shop.test",
+        pebble.root
+    );
+    let seen = lab.client()?.sh(&claim)?.ok()?;
+    ensure!(!seen.stdout.contains("x-forwarded-user"), "{}", seen.all());
 
     let everything = "netctl service inspect site -o json; netctl https ls -o json; netctl service logs netd-proxy; \
                       docker exec $(docker ps -q -f name=netd-proxy) cat /run/proxy/_caddy.json";
@@ -253,6 +263,12 @@ fn the_real_caddy_loses_nothing_when_a_route_moves_to_the_real_node() {
         set_names(lab.client()?, &format!("{} shop.test", n1.v4()))?;
         create_echo(n1, "next", "")?;
         ok(n1, "service publish web https://shop.test --header X-Kept:yes")?;
+
+        let to_next = "service publish next https://shop.test";
+        expect_refusal(n1, &format!("{to_next}=81 --move --timeout 2s"), "has not moved")?;
+        ok(n1, "service update web --allow-from 198.18.0.0/15")?;
+        expect_refusal(n1, &format!("{to_next} --move"), "admits everybody")?;
+        ok(n1, "service update web --allow-from all")?;
 
         let websocket = start(lab, &pebble.root, "websocket")?;
         for service in ["next", "web", "next"] {

@@ -35,7 +35,7 @@ pub(super) async fn publish(
     wait: &WaitArgs,
 ) -> CommandResult {
     let (key, port) = routes::parse_route(url)?;
-    let view = find_service(cx, service, &key).await?;
+    let mut view = find_service(cx, service, &key).await?;
     let mut holders = Vec::new();
     if flags.take_over {
         holders = find_other_holders(cx, &view.name, &key).await?;
@@ -50,8 +50,10 @@ pub(super) async fn publish(
     refuse_contradicting_label(&view, &key, Some(&route))?;
     for holder in &holders {
         refuse_contradicting_label(holder, &key, None)?;
+        refuse_losing_allow_list(holder, &view, &key)?;
     }
-    if !holders.is_empty() && route.port.is_some() {
+    if let Some(port) = route.port.filter(|_| !holders.is_empty()) {
+        view = wait_for_listener(cx, &view.name, port, wait).await?;
         wait::service_ready(cx, wait, &view.name, &mut Progress::new(cx.out)).await?;
     }
 
@@ -159,6 +161,41 @@ fn starting_route(view: &ServiceView, holders: &[ServiceView], key: &RouteKey) -
 fn listens_on(view: &ServiceView, port: u16) -> bool {
     let mut backends = view.backends.iter();
     backends.any(|backend| backend.listening.contains(&(Proto::Tcp, port)))
+}
+
+/// Waits until a task of `service` listens on `port`, and returns the service. A task without routes or published
+/// ports counts as ready before it listens.
+async fn wait_for_listener(cx: &Context, service: &Name, port: u16, wait: &WaitArgs) -> Result<ServiceView, ApiError> {
+    let mut poller = Poller::new(wait.timeout);
+    let mut progress = Progress::new(cx.out);
+    loop {
+        let view: ServiceView = cx.client.get(&format!("/v1/services/{service}")).await?;
+        if listens_on(&view, port) {
+            return Ok(view);
+        }
+
+        progress.set_status(&format!("waiting until a task of {service} listens on port {port}"));
+        if !poller.wait().await {
+            let message = format!("the route has not moved, since no task of {service} listens on port {port}");
+            return Err(wait::not_converged(message, &format!("netctl service ps {service}")));
+        }
+    }
+}
+
+/// Fails if a move would open the route to everybody. An allow list belongs to its service, and does not move along.
+fn refuse_losing_allow_list(holder: &ServiceView, taker: &ServiceView, key: &RouteKey) -> CommandResult {
+    let has_list = |view: &ServiceView| !view.service.spec.traffic.allow_from.is_empty();
+    if has_list(holder) && !has_list(taker) {
+        return Err(ApiError::new(
+            Code::Conflict,
+            format!(
+                "only the allow list of {} may use https://{key}, but {} admits everybody",
+                holder.name, taker.name
+            ),
+            "give the new service a list with --allow-from, or first lift that of the old one",
+        ));
+    }
+    Ok(())
 }
 
 fn warn_without_listener(view: &ServiceView, route: &HttpsRouteSpec) {

@@ -252,13 +252,17 @@ impl<'a> Planner<'a> {
         }
 
         check_ports(&plan.services, ports)?;
+        let untouched = specs.len();
         specs.extend(plan.services.iter().map(|planned| (&planned.name, &planned.spec)));
         if plan
             .services
             .iter()
             .any(|planned| model::https::has_routes(&planned.spec))
         {
-            public_names::check_conflicts(&specs)?;
+            public_names::check_conflicts(&specs, untouched)?;
+            for planned in &plan.services {
+                public_names::check_passwords(&planned.name, &planned.spec, &self.cluster.services)?;
+            }
         }
 
         sort_for_deployment(&mut plan.services)?;

@@ -72,23 +72,48 @@ pub(super) fn remove_contested_names(name: &Name, spec: &mut ServiceSpec, servic
 /// Fails if two services have one name, or one blocks a port of the proxy.
 ///
 /// Call it only if the plan has a public name, and so needs the proxy. `services` are all services as they will be
-/// after the deployment, those of the plan last.
-pub(super) fn check_conflicts(services: &[(&Name, &ServiceSpec)]) -> CommandResult {
+/// after the deployment. The first `untouched` of them are not in the plan, and a route that two of those share, as
+/// after another stack's interrupted move, is no conflict of this deployment.
+pub(super) fn check_conflicts(services: &[(&Name, &ServiceSpec)], untouched: usize) -> CommandResult {
     // An existing proxy has its ports already, and the plan's check of published ports guards them.
     let has_proxy = services.iter().any(|(service, _)| service.as_str() == PROXY);
     let mut holders = BTreeMap::new();
-    for (service, spec) in services {
+    for (index, (service, spec)) in services.iter().enumerate() {
         if !has_proxy && let Some(port) = conflicting_proxy_port(spec) {
             let message = format!("HTTPS needs port {port}, which the service {service} publishes");
             return Err(ApiError::new(Code::Conflict, message, "take that port from it"));
         }
         for name in https::routes_of(spec).into_keys() {
-            if let Some(holder) = holders.insert(name.clone(), service) {
+            if let Some(holder) = holders.insert(name.clone(), service)
+                && index >= untouched
+            {
                 let message = format!("service {service}: https://{name} leads to the service {holder}");
                 return Err(ApiError::new(
                     Code::Conflict,
                     message,
                     "take the name from one of them, or add --prune if you have renamed it",
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Fails if `taker` gets a route without the password that `publish` has given it on another service.
+pub(super) fn check_passwords(name: &Name, taker: &ServiceSpec, deployed: &[ServiceInfo]) -> CommandResult {
+    let wanted = https::routes_of(taker);
+    for holder in deployed.iter().filter(|holder| holder.name != *name) {
+        let labelled = https::routes_from_labels(&holder.service.spec).unwrap_or_default();
+        for (key, route) in https::routes_of(&holder.service.spec) {
+            let would_be_open = wanted.get(&key).is_some_and(|wanted| wanted.password.is_none());
+            if would_be_open && route.password.is_some() && !labelled.contains_key(&key) {
+                return Err(ApiError::new(
+                    Code::Conflict,
+                    format!(
+                        "service {name}: https://{key} has a password on {}, and would lose it",
+                        holder.name
+                    ),
+                    format!("add the label netd.https.password.{key}, or first unpublish the route"),
                 ));
             }
         }
