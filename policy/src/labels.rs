@@ -21,7 +21,6 @@ pub const OUT: &str = "netd.policy.out";
 pub const FROM: &str = "netd.allow.from";
 /// The servers that the service may reach, each with its ports.
 pub const TO: &str = "netd.allow.to";
-const STACK: &str = "com.docker.stack.namespace";
 
 /// Looks a label up on the service, and then on its containers, where Compose's `labels` end up.
 pub(crate) fn label_value<'a>(spec: &'a ServiceSpec, key: &str) -> Option<&'a str> {
@@ -38,7 +37,7 @@ pub fn stack(spec: &ServiceSpec) -> Option<String> {
 
 /// The stack that the labels of a service or a network name.
 pub fn stack_in(labels: &BTreeMap<String, String>) -> Option<String> {
-    labels.get(STACK).map(|name| name.to_ascii_lowercase())
+    labels.get(model::STACK_LABEL).map(|name| name.to_ascii_lowercase())
 }
 
 /// What is wrong with a policy label. Equal values mean the same mistake in the same label.

@@ -8,7 +8,7 @@ use std::{
     path::Path,
 };
 
-use model::text::{self, NotText};
+use model::text;
 
 /// The limit for configuration files, env files and PEM. A larger file would not fit into a request.
 pub(crate) const MAX_TEXT_BYTES: u64 = 1 << 20;
@@ -28,12 +28,7 @@ pub(crate) fn read_text(path: impl AsRef<Path>) -> io::Result<String> {
 
 /// Reads a file with PEM. The text around the blocks may be in any encoding, such as Latin-1.
 pub(crate) fn read_pem(path: impl AsRef<Path>) -> io::Result<String> {
-    let bytes = read_file(path, MAX_TEXT_BYTES)?;
-    let decoded = match text::decode(&bytes) {
-        Err(NotText::Encoding(_)) => text::decode(String::from_utf8_lossy(&bytes).as_bytes()),
-        decoded => decoded,
-    };
-    decoded.map_err(io::Error::other)
+    text::decode_lossy(&read_file(path, MAX_TEXT_BYTES)?).map_err(io::Error::other)
 }
 
 /// Reads the first line, with its line end.

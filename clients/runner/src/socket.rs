@@ -32,8 +32,8 @@ use crate::{
 const MAX_CONNECTIONS: usize = 1024;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const LISTEN_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// The same limit as for all files of a task together.
-const MAX_SECRET_BYTES: usize = 8 << 20;
+/// Fits the HTTPS proxy's bundle at all limits at once: 250 certificates, and 500 routes with 100 users each.
+const MAX_SECRET_BYTES: usize = 64 << 20;
 
 /// Listens beside `netd_socket` until the task is dropped.
 pub(crate) async fn serve(netd_socket: PathBuf, checker: TaskChecker, store: RecordStore, secrets: SecretFiles) {

@@ -18,7 +18,11 @@ pub mod pushed_image;
 pub mod reasons;
 pub mod row;
 pub mod task_data;
+pub mod text;
 pub mod verdict;
 
 pub use released_model::*;
 pub use row::{EndpointRow, NodeRow, Row, RowBody};
+
+/// The label by which Docker marks the services, networks, secrets and configs of a stack. Its value is the stack's name.
+pub const STACK_LABEL: &str = "com.docker.stack.namespace";

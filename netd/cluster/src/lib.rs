@@ -61,5 +61,3 @@ pub mod volumes;
 
 /// The log target under which callers report the decisions of this package, at the level debug.
 pub const DECISIONS: &str = "netd::decisions";
-/// Docker's label for the stack of a service.
-const STACK_LABEL: &str = "com.docker.stack.namespace";

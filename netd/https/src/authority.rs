@@ -10,8 +10,7 @@ use model::{
 };
 
 use crate::{
-    Secrets,
-    acme::ExternalAccount,
+    ExternalAccount, Secrets,
     env_file::{self, Variables},
 };
 

@@ -6,11 +6,9 @@
 use std::collections::BTreeSet;
 
 use model::{
-    ApiError, Code, Intent, Name, PortRange, ServiceSpec,
+    ApiError, Code, Intent, Name, PortRange, STACK_LABEL, ServiceSpec,
     https::{
-        PROXY, RouteKey, RouteSpecs, has_routes,
-        options::{Redirect, check_route},
-        routed_ports, routes_from_labels, routes_of,
+        PROXY, RouteKey, RouteSpecs, has_routes, options::check_route, routed_ports, routes_from_labels, routes_of,
     },
     spec::{HttpsRouteSpec, PortList},
 };
@@ -18,14 +16,13 @@ use model::{
 use crate::{
     Secrets, password,
     proxy::{self, MAX_NETWORKS, OWNER_ANNOTATION},
+    redirects,
     site::{check_certificate_source, format_time, read_user_certificate},
 };
 
 /// The limits for a whole cluster. All certificates and routes must fit into the files of one proxy task.
 const MAX_NAMES: usize = 250;
 const MAX_ROUTES: usize = 500;
-/// Browsers give up after about so many redirects in a row.
-const MAX_REDIRECTS: usize = 20;
 
 /// What to do about a route that another service has already.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -193,7 +190,7 @@ fn check_route_is_free(intent: &Intent, claims: &[Claim<'_>], claimant: &Name, k
         Some(Ok(labelled)) if labelled.contains_key(key) => {
             format!("first take it out of the label netd.https of {owner}")
         }
-        _ => format!("netctl service publish {claimant} https://{key} --move"),
+        _ => format!("netctl service publish {claimant} {} --move", key.shell_word()),
     };
     let message = format!("https://{key} leads to the service {owner}");
     Err(ApiError::new(Code::Conflict, message, hint)
@@ -201,34 +198,15 @@ fn check_route_is_free(intent: &Intent, claims: &[Claim<'_>], claimant: &Name, k
         .about("service", owner))
 }
 
-/// Follows a request for `start` through the cluster's redirects, and fails if they never end.
 fn check_redirects_end(claims: &[Claim<'_>], start: &RouteKey) -> Result<(), ApiError> {
-    let mut name = start.name.clone();
-    let mut path = start.path.clone();
-    for _ in 0..MAX_REDIRECTS {
-        let matching = claims.iter().filter(|claim| claim.key.covers(&name, &path));
-        let Some(claim) = matching.min_by_key(|claim| claim.key.precedence()) else {
-            return Ok(());
-        };
-        let Some(Ok(target)) = claim.route.redirect.as_deref().map(Redirect::parse) else {
-            return Ok(());
-        };
-        if target.port.is_some_and(|port| port != 80 && port != 443) {
-            return Ok(());
-        }
-
-        let rest = if target.is_complete() {
-            ""
-        } else {
-            &path[claim.key.path.len()..]
-        };
-        path = format!("{}{rest}", target.path().trim_end_matches('/').to_lowercase());
-        name = target.name;
+    let routes = claims.iter().map(|claim| (&claim.key, &claim.route));
+    if redirects::is_endless(&routes, start) {
+        return invalid(
+            format!("https://{start} would redirect in a circle"),
+            "first give the redirect's target a route to a service",
+        );
     }
-    invalid(
-        format!("https://{start} would redirect in a circle"),
-        "first give the redirect's target a route to a service",
-    )
+    Ok(())
 }
 
 /// Checks that the proxy can be created: no service may have its name or publish one of its ports.
@@ -290,6 +268,9 @@ pub fn validate_secrets(
     now: u64,
 ) -> Result<(), ApiError> {
     for (key, route) in new_routes(intent, service, spec) {
+        for secret in route.password.iter().chain(&route.certificate) {
+            check_stack_prefix(secrets, spec, &key, secret)?;
+        }
         if let Some(secret) = &route.password {
             password::read_users(secrets, secret).map_err(|error| ApiError {
                 message: format!("https://{key}: {}", error.message),
@@ -310,6 +291,21 @@ pub fn validate_secrets(
         return invalid(
             why,
             "put the chain and its key into one secret: cat fullchain.pem privkey.pem | netctl secret create NAME -",
+        );
+    }
+    Ok(())
+}
+
+/// Fails if `secret` is the name that a stack file gives a secret, which exists only with the stack's name before it.
+fn check_stack_prefix(secrets: &dyn Secrets, spec: &ServiceSpec, key: &RouteKey, secret: &str) -> Result<(), ApiError> {
+    let Some(stack) = spec.labels.get(STACK_LABEL) else {
+        return Ok(());
+    };
+    let full_name = format!("{stack}_{secret}");
+    if secrets.of_users(secret).is_none() && secrets.of_users(&full_name).is_some() {
+        return invalid(
+            format!("https://{key}: there is no secret {secret}, but the stack has {full_name}"),
+            format!("write {full_name} in the label"),
         );
     }
     Ok(())

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use model::text::NotText;
+use model::text::{NotText, decode_lossy};
 
 /// The variables of a file, by name. Of two assignments to one name, the later counts.
 pub type Variables = BTreeMap<String, String>;
@@ -63,14 +63,6 @@ pub fn parse(bytes: &[u8]) -> Result<Variables, EnvFileError> {
         return Err(EnvFileError::Empty);
     }
     Ok(variables)
-}
-
-/// Like [`model::text::decode`], but bytes that are not UTF-8, as in a comment in Latin-1, become U+FFFD.
-pub(crate) fn decode_lossy(bytes: &[u8]) -> Result<String, NotText> {
-    match model::text::decode(bytes) {
-        Err(NotText::Encoding(_)) => model::text::decode(String::from_utf8_lossy(bytes).as_bytes()),
-        decoded => decoded,
-    }
 }
 
 /// Returns the variable's name, and all that follows its `=`.

@@ -1,4 +1,4 @@
-//! Collects the cluster's HTTPS routes and their names, and reports the status of each route to users.
+//! Collects the cluster's HTTPS routes and their names.
 //!
 //! A *route* leads from a public host name, or from a path below it, to a port of a service or to a redirect. All routes
 //! of one name share a [`Site`], which has the certificate. [`Routes`] is a snapshot, which the leader reads from the
@@ -7,28 +7,18 @@
 use std::collections::BTreeMap;
 
 use model::{
-    Intent, Name,
-    api::HttpsView,
-    hint,
+    Intent, Name, hint,
     https::{RouteKey, routes_of},
     intent::Service,
     spec::HttpsRouteSpec,
 };
 
 use crate::{
-    Authority, Site,
+    Authority, Secrets, Site,
     acme::AccountKey,
     password::{self, User},
     placeholder,
 };
-
-/// Read access to the secrets that the managers replicate.
-pub trait Secrets {
-    /// Looks up one of netd's internal secrets, which no task can mount.
-    fn of_managers(&self, name: &str) -> Option<&[u8]>;
-    /// Looks up a secret that a user has created.
-    fn of_users(&self, name: &str) -> Option<&[u8]>;
-}
 
 /// Whether any service has a route, so that the cluster needs the proxy.
 pub fn has_routes(intent: &Intent) -> bool {
@@ -57,7 +47,7 @@ pub struct Route {
     /// removal of a secret can race with it.
     pub(crate) fault: Option<String>,
     /// Another service that has the same route. That is so while the route moves.
-    rival: Option<Name>,
+    pub(crate) rival: Option<Name>,
 }
 
 impl Route {
@@ -75,14 +65,6 @@ impl Route {
             fault,
             rival: None,
         }
-    }
-
-    fn problem(&self, key: &RouteKey) -> Option<String> {
-        let duplicate = self
-            .rival
-            .as_ref()
-            .map(|rival| format!("{rival} has this route too; hint: repeat the deployment or the move, or take https://{key} from one of them"));
-        self.fault.clone().or(duplicate)
     }
 }
 
@@ -136,34 +118,5 @@ impl Routes {
             account,
             placeholder: placeholder.map(|pem| String::from_utf8_lossy(pem).into_owned()),
         }
-    }
-
-    /// Returns each route's status for the API. `is_loaded` says whether the proxy has the route's current state.
-    pub fn views(&self, now: u64, is_loaded: impl Fn(&RouteKey) -> bool) -> Vec<HttpsView> {
-        let mut views = Vec::new();
-        for (key, route) in &self.by_key {
-            let site = &self.by_name[&key.name];
-            let certificate = site.certificate.as_ref();
-            let has_valid_certificate = certificate.is_some_and(|certificate| now < certificate.expires_at);
-            let problem = route.problem(key);
-
-            views.push(HttpsView {
-                name: key.name.clone(),
-                path: key.path.clone(),
-                service: route.service.clone(),
-                port: route.spec.port.unwrap_or(0),
-                spec: route.spec.clone(),
-                traffic: None,
-                certificate: site.secret.clone(),
-                served: has_valid_certificate && route.fault.is_none() && is_loaded(key),
-                issued_at: certificate.map(|certificate| certificate.issued_at),
-                expires_at: certificate.map(|certificate| certificate.expires_at),
-                next_order_at: self.due_at(&key.name).map(|at| if at == 0 { now } else { at }),
-                order_failed: self.order_failure(&key.name, now).is_some(),
-                problem: problem.or_else(|| self.certificate_problem(key, &route.service, now)),
-                warning: site.warning(),
-            });
-        }
-        views
     }
 }

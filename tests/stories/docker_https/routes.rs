@@ -135,6 +135,7 @@ fn passwords_and_headers_are_data(lab: &Lab, n1: &Host, pebble: &Pebble) -> Resu
         &[
             ("https://shop.test/admin", "www-authenticate: Basic"),
             ("-u ann:wrong https://shop.test/admin", "www-authenticate: Basic"),
+            ("-u ann:wrong https://shop.test/admin", "x-note: {env.PATH}\r"),
             ("-u nobody:wrong https://shop.test/admin", "HTTP/2 401"),
             ("https://shop.test/ADMIN/", "HTTP/2 401"),
             ("https://shop.test/admin;x/users", "HTTP/2 401"),
@@ -150,7 +151,9 @@ fn passwords_and_headers_are_data(lab: &Lab, n1: &Host, pebble: &Pebble) -> Resu
         .client()?
         .sh(&format!("curl -gsSi --cacert {} {as_ann}", pebble.root))?;
     ensure!(
-        !seen.stdout.contains("authorization") && !seen.stdout.contains("x-powered-by"),
+        !seen.stdout.contains("authorization")
+            && !seen.stdout.contains("x-powered-by")
+            && seen.stdout.matches("x-note:").count() == 1,
         "{}",
         seen.all()
     );

@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpStream, UdpSocket};
 use anyhow::{Context, Result};
 use cluster::{gossip::ROWS_TAG, seal::Keyring};
 use lab::{Host, eventually};
-use model::{NodeId, NodeRow, Row, RowBody, RowKey, row::Datapath};
+use model::{NodeId, NodeRow, Row, RowBody, RowKey, api::CallerRole, row::Datapath};
 use netd_identity::{Credentials, NodeKey, Tls, Vault};
 use netd_rpc::{
     frame,
@@ -14,7 +14,7 @@ use netd_rpc::{
 };
 use serde_json::json;
 use tests::inspect_node;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
 
 pub(super) const SOON: std::time::Duration = std::time::Duration::from_secs(30);
 const GOSSIP_PORT: u16 = 7946;
@@ -71,6 +71,33 @@ impl<'a> Thief<'a> {
             let mut stream = self.connect(target, GOSSIP_PORT).await?;
             frame::write(&mut stream, &request).await?;
             Ok(frame::read(&mut stream, MAX_FRAME).await?)
+        })
+    }
+
+    /// Asks the netd of `target` for its own part of the access log, as another netd would. Returns the status line.
+    pub(super) fn read_access_log(&self, target: &Host, to: NodeId) -> Result<String> {
+        let request = StreamRequest {
+            from: NodeId(1),
+            to,
+            socket: LocalSocket::Api(CallerRole::Read),
+            caller: json!({"uid": 0, "role": "administer"}),
+            method: "POST".to_owned(),
+            path: "/internal/https/logs".to_owned(),
+        };
+        block_on(async {
+            let mut stream = self.connect(target, GOSSIP_PORT).await?;
+            frame::write(&mut stream, &request).await?;
+            frame::read::<StreamAnswer>(&mut stream, MAX_FRAME).await??;
+
+            let http = format!(
+                "POST {} HTTP/1.1\r\nhost: netd\r\ncontent-length: 2\r\n\r\n{{}}",
+                request.path
+            );
+            stream.write_all(http.as_bytes()).await?;
+            stream.flush().await?;
+            let mut status_line = String::new();
+            BufReader::new(stream).read_line(&mut status_line).await?;
+            Ok(status_line)
         })
     }
 

@@ -44,7 +44,11 @@ pub(crate) async fn wait_until_settled(cx: &Context, args: &WaitArgs, revision: 
     let mut is_applied = false;
 
     loop {
-        let state = match cx.client.get::<EncryptionProgress>("/v1/cluster/encryption").await {
+        let status = cx.client.get::<EncryptionProgress>("/v1/cluster/encryption").await;
+        let is_preparing = status
+            .as_ref()
+            .is_ok_and(|status| status.wanted && status.phase == EncryptionPhase::Prepare);
+        let state = match status {
             Ok(status) => match status.waits_for.first() {
                 Some(wait) => format!("encryption waits in the phase {}: {}", status.phase, wait.reason),
                 None if status.revision < revision || status.phase.step(status.wanted).is_some() => {
@@ -66,9 +70,14 @@ pub(crate) async fn wait_until_settled(cx: &Context, args: &WaitArgs, revision: 
         progress.set_status(state);
         if !poller.wait().await {
             let hint = if hint.is_empty() { "netctl status" } else { hint };
+            let way_back = if is_preparing {
+                "\nto give up: netctl cluster update encryption=off"
+            } else {
+                ""
+            };
             return Err(wait::not_converged(
                 format!("accepted as revision {revision}, but {state}"),
-                hint,
+                &format!("{hint}{way_back}"),
             ));
         }
     }

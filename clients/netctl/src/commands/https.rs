@@ -230,6 +230,7 @@ pub(super) async fn wait_until_served(
         let views = cx.client.get::<Vec<HttpsView>>("/v1/https").await;
         let mut timeout = args.timeout;
         let mut is_progress = true;
+        let mut next_command = "netctl https ls".to_owned();
         let state = match views.map(|views| views.into_iter().find(|view| view.key() == name)) {
             Ok(Some(view)) if view.order_failed && view.next_order_at == retry_at => {
                 timeout += Duration::from_secs(MIN_ORDER_INTERVAL_SECS);
@@ -264,6 +265,9 @@ pub(super) async fn wait_until_served(
             Ok(Some(view)) => {
                 let pending = pending_step(cx, &view).await;
                 is_progress = pending.is_progress;
+                if pending.proxy_fails {
+                    next_command = format!("netctl service logs {PROXY}");
+                }
                 pending.message
             }
             Ok(None) => return Err(removed_meanwhile(&name)),
@@ -278,7 +282,7 @@ pub(super) async fn wait_until_served(
         if !poller.wait().await {
             return Err(not_converged(
                 format!("https://{name} is stored, but not served yet: {state}"),
-                "netctl https ls",
+                &next_command,
             ));
         }
         last_state = state;
@@ -306,28 +310,27 @@ struct Pending {
     message: String,
     /// Whether a change to this message extends the timeout.
     is_progress: bool,
+    /// Whether the proxy's tasks end by themselves, so that their output has the cause.
+    proxy_fails: bool,
 }
 
 /// Derives from the proxy's service what the name waits for. A proxy that cannot be read counts as starting.
 async fn pending_step(cx: &Context, view: &HttpsView) -> Pending {
-    match cx.client.get::<ServiceView>(&format!("/v1/services/{PROXY}")).await {
-        // A task that keeps failing changes its message, but makes no progress.
-        Ok(proxy) if proxy.failing.is_some() => Pending {
-            is_progress: !proxy.is_failing_for(FailingReason::TaskFails),
-            message: proxy.failing.unwrap_or_default(),
-        },
-        Ok(proxy) if proxy.ready > 0 && view.expires_at.is_none() => Pending {
-            message: "ordering its certificate".into(),
-            is_progress: true,
-        },
-        Ok(proxy) if proxy.ready > 0 => Pending {
-            message: format!("waiting for each task of {PROXY} to load it"),
-            is_progress: true,
-        },
-        _ => Pending {
-            message: format!("{PROXY} is starting"),
-            is_progress: false,
-        },
+    let mut proxy_fails = false;
+    let (message, is_progress) = match cx.client.get::<ServiceView>(&format!("/v1/services/{PROXY}")).await {
+        Ok(proxy) if proxy.failing.is_some() => {
+            proxy_fails = proxy.is_failing_for(FailingReason::TaskFails);
+            // A task that keeps failing changes its message, but makes no progress.
+            (proxy.failing.unwrap_or_default(), !proxy_fails)
+        }
+        Ok(proxy) if proxy.ready > 0 && view.expires_at.is_none() => ("ordering its certificate".into(), true),
+        Ok(proxy) if proxy.ready > 0 => (format!("waiting for each task of {PROXY} to load it"), true),
+        _ => (format!("{PROXY} is starting"), false),
+    };
+    Pending {
+        message,
+        is_progress,
+        proxy_fails,
     }
 }
 

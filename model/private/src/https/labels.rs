@@ -29,6 +29,7 @@ pub struct OptionLabel {
 
 /// A label of this option defines its route, which then needs no entry in [`LABEL`].
 const REDIRECT_LABEL: &str = "netd.https.redirect";
+const STRIP_PREFIX_LABEL: &str = "netd.https.strip-prefix";
 /// A label of these options with a bare name applies to all paths of that name, since they share one certificate.
 const LABELS_OF_NAMES: [&str; 2] = ["netd.https.certificate", "netd.https.challenge"];
 
@@ -59,7 +60,7 @@ pub const OPTION_LABELS: &[OptionLabel] = &[
         },
     },
     OptionLabel {
-        key: "netd.https.strip-prefix",
+        key: STRIP_PREFIX_LABEL,
         suits: |key, route| !key.path.is_empty() && route.redirect.is_none(),
         set: |route, value| {
             route.strip_prefix = parse_boolean(value)?;
@@ -209,7 +210,8 @@ fn apply_label(option: &OptionLabel, target: &str, value: &str, routes: &mut Rou
         routes.entry(target.clone()).or_default();
     }
 
-    let mut is_used = false;
+    // A template may switch the option off for all routes, also where none of them has a path.
+    let mut is_used = option.key == STRIP_PREFIX_LABEL && target.is_none() && !parse_boolean(value)?;
     for (key, route) in routes {
         let applies = match &target {
             None => (option.suits)(key, route),

@@ -101,6 +101,12 @@ fn none_switches_all_labels_off() {
 }
 
 #[test]
+fn a_template_may_switch_stripping_off_where_no_route_has_a_path() {
+    let labels = [(LABEL, "a.test=80"), ("netd.https.strip-prefix", "false")];
+    assert_eq!(read(&labels), json!({"a.test": {"port": 80}}));
+}
+
+#[test]
 fn an_option_without_effect_is_refused() {
     for (label, value, cause) in [
         ("netd.https.pasword", "staff", "applies to no name"),

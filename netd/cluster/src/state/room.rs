@@ -13,11 +13,10 @@
 
 use std::borrow::Cow;
 
-use model::{ApiError, Name, Release, ServiceSpec, Vni, intent::ObjectKey};
+use model::{ApiError, Name, Release, STACK_LABEL, ServiceSpec, Vni, intent::ObjectKey};
 
 use super::{Command, State};
 use crate::{
-    STACK_LABEL,
     addresses::{self, AddressChange, AddressRequest, AddressSpace, Demand, Need, Observed, Step, Want},
     rows::Facts,
 };

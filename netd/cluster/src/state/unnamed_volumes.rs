@@ -8,16 +8,13 @@
 use std::collections::BTreeSet;
 
 use model::{
-    Name, NodeId, ServiceSpec, format,
+    Name, NodeId, STACK_LABEL, ServiceSpec, format,
     register::{CopyState, UnnamedVolume},
     task_data::{self, is_random_name, mount_at, normalize_target},
 };
 
 use super::{CommandRefusal, State, volumes::assign};
-use crate::{
-    STACK_LABEL,
-    volumes::{self, UnnamedUse, Use},
-};
+use crate::volumes::{self, UnnamedUse, Use};
 
 /// The maximum number of unnamed volumes of one slot. It bounds what a node can add to the log.
 const MAX_PER_SLOT: usize = 64;

@@ -6,12 +6,11 @@
 use std::collections::BTreeSet;
 
 use model::{
-    Intent, Name, NodeId, ServiceSpec,
+    Intent, Name, NodeId, STACK_LABEL, ServiceSpec,
     register::{CopyState, Users},
 };
 
 use super::mounts::{contains_slot, find_copy, has_data_mounts, is_bind, old_and_new_mounts};
-use crate::STACK_LABEL;
 
 /// Everything that one move of a volume takes along.
 #[derive(Debug, Default, PartialEq, Eq)]

@@ -18,10 +18,7 @@ use rustls::pki_types::PrivatePkcs8KeyDer;
 use serde_json::{Value, json};
 
 use super::{connection::Connector, failure::ErrorResponse};
-use crate::{
-    Authority,
-    env_file::{self, EnvFileError},
-};
+use crate::{Authority, ExternalAccount};
 
 /// The cluster's key for its account at any CA.
 #[derive(Clone)]
@@ -68,58 +65,11 @@ fn load_key_pair(pkcs8: &[u8]) -> Result<EcdsaKeyPair, Error> {
         .map_err(|_| Error::KeyRejected)
 }
 
-/// The credentials for an external account binding. It has no `Debug`, since it holds a key.
-pub struct ExternalAccount {
-    key_id: String,
-    hmac_key: Vec<u8>,
-}
-
-/// Why a secret holds no [`ExternalAccount`]. The text completes the sentence "the secret NAME ...".
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum ExternalAccountError {
-    #[error(transparent)]
-    File(#[from] EnvFileError),
-    #[error("does not set {0}")]
-    Missing(&'static str),
-    #[error("has an EAB_HMAC_KEY that is not Base64")]
-    NotBase64,
-}
-
-impl ExternalAccount {
-    /// Parses an env file with `EAB_KID` and `EAB_HMAC_KEY`.
-    ///
-    /// It also accepts the names that other ACME clients use, such as `LEGO_EAB_HMAC` and `keyId`.
-    pub fn parse(bytes: &[u8]) -> Result<ExternalAccount, ExternalAccountError> {
-        let variables = env_file::parse(bytes)?;
-        let key_id = find_by_ending(&variables, &["KID", "KEYID"]).ok_or(ExternalAccountError::Missing("EAB_KID"))?;
-        let hmac_key =
-            find_by_ending(&variables, &["MACKEY", "HMAC"]).ok_or(ExternalAccountError::Missing("EAB_HMAC_KEY"))?;
-
-        // The RFC recommends the alphabet for URLs, but some CAs show the standard one.
-        let hmac_key = hmac_key.trim_end_matches('=').replace('+', "-").replace('/', "_");
-        Ok(ExternalAccount {
-            key_id: key_id.to_owned(),
-            hmac_key: BASE64_URL_SAFE_NO_PAD
-                .decode(hmac_key)
-                .map_err(|_| ExternalAccountError::NotBase64)?,
-        })
-    }
-
-    /// Returns the binding of `key` to this account, for a request to `url`.
-    fn bind(&self, key: &AccountKey, url: &str) -> Result<Value, Error> {
-        let header = json!({"alg": "HS256", "kid": self.key_id, "url": url});
-        let hmac_key = hmac::Key::new(hmac::HMAC_SHA256, &self.hmac_key);
-        sign_jws(&header, &key.jwk, |input| Ok(hmac::sign(&hmac_key, input)))
-    }
-}
-
-/// Returns the value of a variable whose name has one of the `endings`, regardless of case and underscores.
-fn find_by_ending<'a>(variables: &'a env_file::Variables, endings: &[&str]) -> Option<&'a str> {
-    variables.iter().find_map(|(name, value)| {
-        let name = name.to_ascii_uppercase().replace('_', "");
-        let is_wanted = endings.iter().any(|ending| name.ends_with(ending));
-        (is_wanted && !value.is_empty()).then_some(value.as_str())
-    })
+/// Returns the binding of `key` to the user's `account`, for a request to `url`.
+fn sign_binding(account: &ExternalAccount, key: &AccountKey, url: &str) -> Result<Value, Error> {
+    let header = json!({"alg": "HS256", "kid": account.key_id, "url": url});
+    let hmac_key = hmac::Key::new(hmac::HMAC_SHA256, &account.hmac_key);
+    sign_jws(&header, &key.jwk, |input| Ok(hmac::sign(&hmac_key, input)))
 }
 
 /// Finds or creates the account of `key`, and sets its contact.
@@ -173,7 +123,7 @@ async fn create_bound_account(
     let payload = json!({
         "termsOfServiceAgreed": true,
         "contact": [contact],
-        "externalAccountBinding": external_account.bind(key, url)?,
+        "externalAccountBinding": sign_binding(external_account, key, url)?,
     });
     let pair = load_key_pair(&key.pkcs8)?;
     let body = sign_jws(&header, &payload.to_string(), |input| {
@@ -198,28 +148,4 @@ fn sign_jws<S: AsRef<[u8]>>(
     let payload = BASE64_URL_SAFE_NO_PAD.encode(payload);
     let signature = BASE64_URL_SAFE_NO_PAD.encode(sign(format!("{protected}.{payload}").as_bytes())?);
     Ok(json!({"protected": protected, "payload": payload, "signature": signature}))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_binding_is_read_under_the_names_and_alphabets_of_other_clients() {
-        for text in [
-            "EAB_KID=id\nEAB_HMAC_KEY=-_8",
-            "export LEGO_EAB_KID='id'\r\nexport LEGO_EAB_HMAC=\"+/8=\"\r\n",
-            "b64MacKey = -_8\nkeyId = id",
-        ] {
-            let account = ExternalAccount::parse(text.as_bytes()).unwrap();
-            assert_eq!((account.key_id.as_str(), account.hmac_key), ("id", vec![0xfb, 0xff]));
-        }
-        for (text, error) in [
-            ("EAB_KID=\nEAB_HMAC_KEY=-_8", ExternalAccountError::Missing("EAB_KID")),
-            ("EAB_KID=id", ExternalAccountError::Missing("EAB_HMAC_KEY")),
-            ("EAB_KID=id\nEAB_HMAC_KEY=<key>", ExternalAccountError::NotBase64),
-        ] {
-            assert_eq!(ExternalAccount::parse(text.as_bytes()).err(), Some(error));
-        }
-    }
 }

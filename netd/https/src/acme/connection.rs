@@ -3,16 +3,12 @@
 //! The library's own client takes roots only from a file and has no timeout. The library also hides the status and
 //! the `Retry-After` of an error response, so this client turns such a response into an [`ErrorResponse`] itself.
 
-use std::{
-    pin::Pin,
-    sync::Arc,
-    time::{Duration, SystemTime},
-};
+use std::{pin::Pin, sync::Arc, time::Duration};
 
 use hyper::{
     Request, Response, Uri,
     body::Bytes,
-    header::{HOST, HeaderMap, HeaderValue, RETRY_AFTER, USER_AGENT},
+    header::{HOST, HeaderValue, USER_AGENT},
 };
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient};
 use netd_http::BoxError;
@@ -148,17 +144,6 @@ async fn connect(host: &str, port: u16) -> Result<TcpStream, BoxError> {
         }
     }
     Err(last_error)
-}
-
-/// Reads the `Retry-After`, which is a number or a date (RFC 9110 10.2.3), as seconds from now.
-#[allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
-pub(super) fn retry_after_secs(headers: &HeaderMap) -> Option<u64> {
-    let text = headers.get(RETRY_AFTER)?.to_str().ok()?;
-    if let Ok(seconds) = text.trim().parse() {
-        return Some(seconds);
-    }
-    let date = httpdate::parse_http_date(text).ok()?;
-    Some(date.duration_since(SystemTime::now()).ok()?.as_secs())
 }
 
 impl HttpClient for Connector {

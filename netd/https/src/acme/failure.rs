@@ -1,14 +1,20 @@
 //! Classifies the failures of requests to the CA: which ones to repeat at once, which end an order, and what to tell
 //! the user.
 
-use std::{fmt, time::Duration};
+use std::{
+    fmt,
+    time::{Duration, SystemTime},
+};
 
-use hyper::{Method, Response, StatusCode, Uri, body::Bytes};
+use hyper::{
+    Method, Response, StatusCode, Uri,
+    body::Bytes,
+    header::{HeaderMap, RETRY_AFTER},
+};
 use instant_acme::{Error, Problem};
 use model::error::chain;
 use tokio::time::sleep;
 
-use super::connection::retry_after_secs;
 use crate::OrderFailure;
 
 /// The pauses before a step is repeated within one attempt, in seconds. Let's Encrypt reads from replicas of its
@@ -98,6 +104,17 @@ impl fmt::Display for ErrorResponse {
 }
 
 impl std::error::Error for ErrorResponse {}
+
+/// Reads the `Retry-After`, which is a number or a date (RFC 9110 10.2.3), as seconds from now.
+#[allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
+pub(super) fn retry_after_secs(headers: &HeaderMap) -> Option<u64> {
+    let text = headers.get(RETRY_AFTER)?.to_str().ok()?;
+    if let Ok(seconds) = text.trim().parse() {
+        return Some(seconds);
+    }
+    let date = httpdate::parse_http_date(text).ok()?;
+    Some(date.duration_since(SystemTime::now()).ok()?.as_secs())
+}
 
 /// Runs `step`, and repeats it for some seconds while it fails in a way that may pass. `step` must be safe to repeat.
 pub(super) async fn with_retries<T, F>(step: impl Fn() -> F) -> Result<T, Error>

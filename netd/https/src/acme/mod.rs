@@ -13,7 +13,7 @@ mod renewal_info;
 
 use std::time::Duration;
 
-pub use account::{AccountKey, ExternalAccount, ExternalAccountError};
+pub use account::AccountKey;
 use connection::Connector;
 use failure::{to_order_failure, with_retries};
 use instant_acme::{

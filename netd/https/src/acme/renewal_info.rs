@@ -7,8 +7,8 @@ use serde::Deserialize;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 use super::{
-    connection::{Connector, retry_after_secs},
-    failure::{to_order_failure, with_retries},
+    connection::Connector,
+    failure::{retry_after_secs, to_order_failure, with_retries},
 };
 use crate::{Authority, Certificate, OrderFailure, RenewalInfo, RenewalWindow};
 

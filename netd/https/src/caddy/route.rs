@@ -65,7 +65,7 @@ fn handlers(intent: &Intent, key: &RouteKey, route: &Route, networks: &[Name]) -
 
     let mut handlers = Vec::new();
     if !spec.headers.is_empty() {
-        handlers.push(response_headers(&spec.headers));
+        handlers.extend(response_headers(&spec.headers));
     }
     if !service.traffic.allow_from.is_empty() {
         let is_stranger = json!({"not": [{"client_ip": {"ranges": service.traffic.allow_from}}]});
@@ -92,7 +92,7 @@ fn handlers(intent: &Intent, key: &RouteKey, route: &Route, networks: &[Name]) -
     Some(handlers)
 }
 
-fn response_headers(headers: &BTreeMap<String, String>) -> Value {
+fn response_headers(headers: &BTreeMap<String, String>) -> [Value; 2] {
     let mut set = BTreeMap::new();
     let mut delete = Vec::new();
     for (name, value) in headers {
@@ -102,8 +102,13 @@ fn response_headers(headers: &BTreeMap<String, String>) -> Value {
             set.insert(name, [literal(value)]);
         }
     }
-    // Deferred changes apply after the application's own headers, and so replace them.
-    json!({"handler": "headers", "response": {"set": set, "delete": delete, "deferred": true}})
+
+    [
+        // Caddy skips deferred changes when it answers with an error of its own, such as 401 or 502.
+        json!({"handler": "headers", "response": {"set": set}}),
+        // Deferred changes apply after the application's own headers, and so replace them.
+        json!({"handler": "headers", "response": {"set": set, "delete": delete, "deferred": true}}),
+    ]
 }
 
 fn strip_prefix(key: &RouteKey) -> Value {

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use crate::{
     Routes,
-    check::{TakenRoutes, validate_service},
+    check::{TakenRoutes, validate_secrets, validate_service},
 };
 
 fn spec_with(routes: Value) -> ServiceSpec {
@@ -65,9 +65,9 @@ fn no_text_of_a_user_is_a_placeholder_and_no_password_is_plain() {
         "b.test": {"redirect": "https://a.test/{file./run/proxy/b.test}"},
     }));
     let text = json!(site_routes(&intent)).to_string();
-    // The header, the user, and the redirect's target for the exact path and for longer ones.
-    assert_eq!(text.matches("{file.").count(), 4, "{text}");
-    assert_eq!(text.matches(r"\\{file.").count(), 4, "{text}");
+    // The header twice, the user, and the redirect's target for the exact path and for longer ones.
+    assert_eq!(text.matches("{file.").count(), 5, "{text}");
+    assert_eq!(text.matches(r"\\{file.").count(), 5, "{text}");
     assert!(!text.contains("env.HOME"), "{text}");
 }
 
@@ -140,4 +140,66 @@ fn the_holder_keeps_a_route_while_an_older_service_takes_it() {
     }
     let routes = Routes::read(&intent, &BTreeMap::<&str, String>::new());
     assert!(routes.by_key.values().map(|route| route.service.as_str()).eq(["green"]));
+}
+
+#[test]
+fn a_circle_that_a_removal_has_closed_is_a_problem_of_its_route() {
+    let home = json!({"redirect": "https://a.test/home"});
+    for (routes, is_endless) in [
+        (json!({"a.test": home, "a.test/home": {"port": 80}}), false),
+        (json!({"a.test": home}), true),
+    ] {
+        let routes = Routes::read(&cluster_with(routes), &BTreeMap::<&str, String>::new());
+        let problem = routes.views(0, |_| true).remove(0).problem;
+        assert_eq!(problem.is_some_and(|text| text.contains("circle")), is_endless);
+    }
+}
+
+#[test]
+fn a_hint_quotes_a_route_that_a_shell_would_misread() {
+    let routes = json!({"a.test/it's;$x": {"port": 80}});
+    let intent = cluster_with(routes.clone());
+    let refusal = validate_service(
+        &intent,
+        &"new".parse().unwrap(),
+        &spec_with(routes),
+        TakenRoutes::Refuse,
+    );
+    assert_eq!(
+        refusal.unwrap_err().hint,
+        r"netctl service publish new 'https://a.test/it'\''s;$x' --move"
+    );
+}
+
+#[test]
+fn a_stacks_secret_is_suggested_under_its_full_name() {
+    let secrets = BTreeMap::from([("shop_staff", "ann:pw".to_owned())]);
+    let mut spec = spec_with(json!({"a.test": {"port": 80, "password": "staff"}}));
+    spec.labels.insert(model::STACK_LABEL.into(), "shop".into());
+
+    let refusal = validate_secrets(&Intent::default(), &secrets, &"shop_web".parse().unwrap(), &spec, 0);
+    assert_eq!(refusal.unwrap_err().hint, "write shop_staff in the label");
+}
+
+#[test]
+fn only_a_service_with_tasks_answers_503_at_zero_replicas() {
+    for (task, handler) in [
+        (json!({"command": ["true"]}), "static_response"),
+        (json!({}), "reverse_proxy"),
+    ] {
+        let mut spec = json!({"networks": ["app"], "replicas": 0, "https_routes": {"a.test": {"port": 80}}});
+        spec.as_object_mut().unwrap().extend(task.as_object().unwrap().clone());
+        let mut intent = cluster_with(json!({}));
+        let service = Service {
+            spec: serde_json::from_value(spec).unwrap(),
+            ..Service::default()
+        };
+        intent.services.insert("web".parse().unwrap(), service);
+
+        let routes = site_routes(&intent);
+        assert_eq!(
+            routes[0]["handle"].as_array().unwrap().last().unwrap()["handler"],
+            handler
+        );
+    }
 }

@@ -12,7 +12,7 @@ use rustls::{
 };
 use x509_parser::prelude::{FromDer, GeneralName, ParsedExtension, X509Certificate};
 
-use crate::env_file::decode_lossy;
+use model::text::decode_lossy;
 
 /// The certificates of all routes must fit into the files of one proxy task, so each is limited.
 const MAX_PEM_BYTES: usize = 24 << 10;

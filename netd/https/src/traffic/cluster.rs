@@ -122,7 +122,7 @@ fn upstream_hint(service: &Name, spec: &ServiceSpec, key: &RouteKey, value: &str
     if routes_from_labels(spec).is_ok_and(|routes| routes.contains_key(key)) {
         return format!("give {service} the label {LABEL}.upstream.{key}={value}");
     }
-    let url = shell_word(&key.to_string());
+    let url = key.shell_word();
     format!("netctl service publish {service} {url} --upstream {value}")
 }
 
@@ -142,12 +142,4 @@ fn protocol_words(protocol: UpstreamProtocol) -> (&'static str, &'static str) {
         UpstreamProtocol::Tls => ("TLS", "tls"),
         _ => ("plain HTTP/1.1", "http"),
     }
-}
-
-/// Returns the route's URL, in quotes if a shell would otherwise interpret a part of it.
-fn shell_word(route: &str) -> String {
-    if route.chars().all(|c| c.is_alphanumeric() || "/-._".contains(c)) {
-        return format!("https://{route}");
-    }
-    format!("'https://{}'", route.replace('\'', r"'\''"))
 }

@@ -16,7 +16,7 @@ use tokio::{
 };
 
 use super::{
-    ordering::Ordering,
+    order_scheduler::OrderScheduler,
     plan::{LoadState, ProxyState},
     proxy_service,
     proxy_tasks::{self, ProxyTask},
@@ -42,7 +42,7 @@ pub async fn run(daemon: Arc<Daemon>) {
         *STATE.get(&member).lock() = ProxyState::default();
         tokio::join!(
             maintain_service(&member, &manager),
-            super::proxy_ports::maintain(&member, &manager),
+            super::proxy_ports::maintain(&manager, || loaded_revision(&member, &manager)),
             maintain_bundles(&member, &manager)
         );
     })
@@ -128,14 +128,14 @@ async fn maintain_bundles(member: &Arc<ClusterMember>, manager: &Arc<Manager>) {
         let has_routes = !controller.routes.by_name.is_empty();
         controller.start_loads(member, manager);
         controller.start_orders(member, manager);
-        controller.ordering.clean_up(manager).await;
-        let must_poll = has_routes || controller.ordering.has_leftovers();
+        controller.order_scheduler.clean_up(manager).await;
+        let must_poll = has_routes || controller.order_scheduler.has_leftovers();
 
         sleep(MIN_ROUND_INTERVAL).await;
         tokio::select! {
             changed = intents.changed() => if changed.is_err() { return },
             Some(_) = controller.loads.join_next() => {}
-            () = controller.ordering.wait_for_end() => {}
+            () = controller.order_scheduler.wait_for_end() => {}
             () = sleep(POLL_INTERVAL), if must_poll => {}
         }
     }
@@ -150,7 +150,7 @@ struct BundleController {
     /// A cache of bundles, by the networks that a task is attached to.
     bundles: BTreeMap<Vec<Name>, Arc<Bundle>>,
     loads: JoinSet<()>,
-    ordering: Ordering,
+    order_scheduler: OrderScheduler,
 }
 
 impl BundleController {
@@ -166,7 +166,7 @@ impl BundleController {
 
         let stored = Stored::read(manager);
         self.routes = stored.routes();
-        self.ordering.read_log(&stored, &self.routes);
+        self.order_scheduler.read_log(&stored, &self.routes);
         self.intent = stored.intent;
         self.bundles.clear();
     }
@@ -210,7 +210,7 @@ impl BundleController {
     fn start_orders(&mut self, member: &Arc<ClusterMember>, manager: &Arc<Manager>) {
         let shared = STATE.get(member);
         let answers_challenge = |name: &str| shared.lock().answers_challenge(&self.routes, name);
-        self.ordering
+        self.order_scheduler
             .start_due(member, manager, &self.routes, answers_challenge);
     }
 }

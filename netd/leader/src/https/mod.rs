@@ -1,11 +1,11 @@
 //! Serves public names over HTTPS through the service `netd-proxy`, which runs Caddy (docs/design/https.md).
 //!
 //! [`controller`] has the loops, and `plan` their decisions. They act through `proxy_service` (the service in the
-//! log), `proxy_tasks` (its running tasks) and `ordering` with [`orders`] (the CA). [`stored`] reads the log.
+//! log), `proxy_tasks` (its running tasks) and `order_scheduler` with [`orders`] (the CA). [`stored`] reads the log.
 //! The package `netd-https` builds Caddy's configuration and speaks ACME.
 
 pub mod controller;
-mod ordering;
+mod order_scheduler;
 pub mod orders;
 mod plan;
 mod proxy_ports;

@@ -122,7 +122,7 @@ impl Orderer {
 
     /// Adopts the job for the key in `record` or starts a new one, and waits for its certificate.
     ///
-    /// The job stays, so that its output survives until the result is in the log. `Ordering` removes it then.
+    /// The job stays, so that its output survives until the result is in the log. `OrderScheduler` removes it then.
     async fn order_by_dns(&self, record: OrderRecord) -> Result<Certificate, OrderError> {
         let key = match &record.dns_order_key {
             Some(key) => key.clone(),

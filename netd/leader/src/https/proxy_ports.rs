@@ -18,11 +18,8 @@ use model::{
 };
 use netd_config::failures;
 use netd_https::{has_routes, proxy};
-use netd_lifecycle::ClusterMember;
 use netd_manager::{Condition, Manager};
 use tokio::time::{sleep, timeout};
-
-use super::controller::loaded_revision;
 
 /// How long a former port stays open after all proxy tasks have loaded the change. A request that began before may
 /// still be repeating its dial.
@@ -40,13 +37,15 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 type Record = Map<Name, BTreeSet<ProxyPort>>;
 
 /// Keeps the record current. Call it on the leader.
-pub(super) async fn maintain(member: &ClusterMember, manager: &Manager) {
+///
+/// `loaded_revision` returns the newest revision of the log that all proxy tasks have loaded.
+pub(super) async fn maintain(manager: &Manager, loaded_revision: impl Fn() -> u64) {
     let mut intents = manager.store.intent();
     let mut former_ports = FormerPorts::default();
     loop {
         let intent = intents.borrow_and_update().clone();
         let loaded = if former_ports.awaits_reload() {
-            loaded_revision(member, manager)
+            loaded_revision()
         } else {
             0
         };

@@ -27,7 +27,7 @@ pub(super) fn open(bytes: &[u8]) {
     assert!(text.starts_with(pushed_image::short_name(&text)));
     let _ = netd_https::Certificate::parse(bytes, "a.test");
     let _ = netd_https::OrderRecord::decode(bytes);
-    let _ = netd_https::acme::ExternalAccount::parse(bytes);
+    let _ = netd_https::ExternalAccount::parse(bytes);
     for name in netd_https::env_file::parse(bytes).unwrap_or_default().keys() {
         // A shell reads it without quotes.
         assert!(

@@ -227,7 +227,8 @@ async fn detect_port(cx: &Context, service: &Name, key: &RouteKey, wait: &WaitAr
             ref several => format!("the ports {several:?}"),
         };
         let hint = format!(
-            "netctl service publish {service} https://{key}={}",
+            "netctl service publish {service} {}={}",
+            key.shell_word(),
             ports.first().unwrap_or(&8080)
         );
         return Err(ApiError::new(

@@ -17,6 +17,7 @@ use crate::{
     CommandResult,
     context::{Context, WaitArgs},
     progress::Progress,
+    shell_words,
     wait::{self, ServiceProgress},
 };
 
@@ -85,7 +86,10 @@ impl Ports {
                 Err(ApiError::new(
                     Code::Invalid,
                     format!("{word:?} is not a port, and a public name begins with https://"),
-                    format!("netctl service publish {service} https://{word}"),
+                    format!(
+                        "netctl service publish {service} {}",
+                        shell_words::quoted(&[format!("https://{word}")])
+                    ),
                 ))
             }
             _ => Ok(()),

@@ -26,6 +26,7 @@ use super::{
     older_release,
     plan::{Digest, Plan, PlannedService, Planner, force_restart, image_of, name_of},
     pre_start::PreStart,
+    public_names,
     pushed_images::PushArgs,
     remove::remove_objects,
     report::{Action, Report, with_object_name},
@@ -140,9 +141,11 @@ pub(super) async fn run(cx: &Context, args: &Deploy) -> CommandResult {
     }
 
     plan.deployment = data::describe_deployment(&stack, cluster, &plan, &args.data).into();
-    let mut data_notes = data::check_kept_volumes(netd, &stack, cluster, &plan).await?;
-    data_notes.extend(data::note_renames(&plan, &plan.deployment));
-    for note in data_notes {
+    let mut plan_notes = data::check_kept_volumes(netd, &stack, cluster, &plan).await?;
+    plan_notes.extend(data::note_renames(&plan, &plan.deployment));
+    let planned_specs = Vec::from_iter(plan.services.iter().map(|planned| planned.spec()));
+    plan_notes.extend(public_names::note_lost_routes(&plan.pruned, &planned_specs));
+    for note in plan_notes {
         stderr(&format!("note: {note}\n"));
         notes.push(note);
     }

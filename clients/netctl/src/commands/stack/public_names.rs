@@ -3,7 +3,7 @@
 //! A label of a service routes such a name to it, through netd's proxy on ports 80 and 443. Each name leads
 //! to one service, but like a port it may pass to another within a deployment.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
     ApiError, Code, Name, Proto, ServiceSpec,
@@ -119,4 +119,81 @@ pub(super) fn check_passwords(name: &Name, taker: &ServiceSpec, deployed: &[Serv
         }
     }
     Ok(())
+}
+
+/// Returns a note for each route that `publish` has given to one of the `pruned` services, and that none of the `kept`
+/// ones takes over.
+pub(super) fn note_lost_routes(pruned: &[&ServiceInfo], kept: &[&ServiceSpec]) -> Vec<String> {
+    let kept_routes = BTreeSet::from_iter(kept.iter().flat_map(|spec| https::routes_of(spec).into_keys()));
+    let mut notes = Vec::new();
+    for info in pruned {
+        let labelled = https::routes_from_labels(&info.service.spec).unwrap_or_default();
+        for key in https::routes_of(&info.service.spec).into_keys() {
+            if !labelled.contains_key(&key) && !kept_routes.contains(&key) {
+                notes.push(format!(
+                    "https://{key} is removed with the service {}; to keep it: netctl service publish SERVICE {}",
+                    info.name,
+                    key.shell_word()
+                ));
+            }
+        }
+    }
+    notes
+}
+
+#[cfg(test)]
+mod tests {
+    use model::intent::Service;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn spec_with(routes: Value) -> ServiceSpec {
+        serde_json::from_value(json!({"https_routes": routes})).unwrap()
+    }
+
+    fn deployed(name: &str, spec: ServiceSpec) -> ServiceInfo {
+        ServiceInfo {
+            name: name.parse().unwrap(),
+            service: Service {
+                spec,
+                ..Service::default()
+            },
+            meta: model::Meta::default(),
+        }
+    }
+
+    #[test]
+    fn a_published_route_does_not_lose_its_password_to_a_label() {
+        let guarded = json!({"a.test": {"port": 80, "password": "staff"}});
+        let services = [deployed("old", spec_with(guarded.clone()))];
+        let taker = "new".parse().unwrap();
+
+        assert!(check_passwords(&taker, &spec_with(guarded), &services).is_ok());
+        let refusal = check_passwords(&taker, &spec_with(json!({"a.test": {"port": 80}})), &services);
+        assert!(refusal.unwrap_err().message.contains("has a password on old"));
+    }
+
+    #[test]
+    fn the_interrupted_move_of_another_stack_is_no_conflict() {
+        let names: [Name; 2] = ["old", "new"].map(|name| name.parse().unwrap());
+        let spec = spec_with(json!({"a.test": {"port": 80}}));
+        let services = [(&names[0], &spec), (&names[1], &spec)];
+
+        assert!(check_conflicts(&services, 2).is_ok());
+        assert!(check_conflicts(&services, 1).is_err());
+    }
+
+    #[test]
+    fn a_pruned_service_names_the_published_routes_that_go_with_it() {
+        let old = deployed(
+            "old",
+            spec_with(json!({"a.test": {"port": 80}, "b.test": {"port": 80}})),
+        );
+        let notes = note_lost_routes(&[&old], &[&spec_with(json!({"a.test": {"port": 80}}))]);
+        assert!(
+            matches!(&notes[..], [note] if note.starts_with("https://b.test is removed")),
+            "{notes:?}"
+        );
+    }
 }

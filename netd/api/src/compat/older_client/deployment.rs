@@ -5,12 +5,10 @@
 //! the fields that [`super::keep_unseen`] restores.
 
 use model::{
-    ApiError, Code, Name, ServiceSpec,
+    ApiError, Code, Name, STACK_LABEL, ServiceSpec,
     spec::{Mount, MountKind, Order},
     task_data,
 };
-
-const STACK_LABEL: &str = "com.docker.stack.namespace";
 
 /// The value of [`ServiceSpec::HOME_LABEL`] with which a file asks for no pin.
 const ANY_HOME: &str = "any";

@@ -3,7 +3,7 @@
 use std::{path::Path, time::Duration};
 
 use model::{
-    Release,
+    NodeId, Release,
     api::{EngineSettings, Finding, NodeHealth, RunnerRequest},
     format,
     intent::Role,
@@ -23,12 +23,14 @@ pub(super) fn examine_cluster(member: &ClusterMember, other_findings: &[Finding]
     let intent = member.intent();
     let facts = member.facts();
 
+    let is_ready = |id: &NodeId| facts.health.get(id) == Some(&NodeHealth::Ready);
+
     let mut managers = 0;
     let mut promotable = Vec::new();
     for (id, node) in &intent.nodes {
         if node.role == Role::Manager {
             managers += 1;
-        } else if facts.health.get(id) == Some(&NodeHealth::Ready) && !intent.fields.is_behind_nat(*id) {
+        } else if is_ready(id) && !intent.fields.is_behind_nat(*id) {
             promotable.push(node.hostname.clone());
         }
     }
@@ -43,7 +45,16 @@ pub(super) fn examine_cluster(member: &ClusterMember, other_findings: &[Finding]
         promotable,
     };
     let findings = safety::judge_cluster(&cluster, other_findings);
-    assign_to_node(findings, &member.hostname, Some(member.me))
+
+    // A finding's node is where its commands are to be typed, and a confined worker would refuse them.
+    let mut ready_managers = intent
+        .nodes
+        .iter()
+        .filter(|(id, node)| node.role == Role::Manager && is_ready(id));
+    match ready_managers.next().filter(|_| member.manager_now().is_none()) {
+        Some((id, manager)) => assign_to_node(findings, &manager.hostname, Some(*id)),
+        None => assign_to_node(findings, &member.hostname, Some(member.me)),
+    }
 }
 
 /// Checks this node's Docker. Returns nothing if the node has none, or if netd-run is down or of an older release.

@@ -180,7 +180,7 @@ fn data_that_the_services_own_move_leaves_behind_is_no_problem() {
 #[test]
 fn a_volume_from_compose_keeps_its_target_after_a_removal_in_format_5() {
     let random = "ab".repeat(32);
-    let mount = json!({"source": random, "target": "/data/", "labels": {crate::STACK_LABEL: "shop"}});
+    let mount = json!({"source": random, "target": "/data/", "labels": {model::STACK_LABEL: "shop"}});
     for (is_finished, target) in [(false, None), (true, Some("/data"))] {
         let mut log = written_on_n2(service_from("db", json!({"run": {"image": "db", "mounts": [mount]}})));
         if is_finished {

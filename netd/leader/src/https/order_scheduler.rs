@@ -1,6 +1,6 @@
 //! Starts the orders and the checks for renewal information that are due, and removes what they leave behind.
 //!
-//! The HTTPS controller owns one [`Ordering`], and calls it in each of its rounds. [`super::orders`] does the work
+//! The HTTPS controller owns one [`OrderScheduler`], and calls it in each of its rounds. [`super::orders`] does the work
 //! for one name.
 
 use std::{
@@ -33,7 +33,7 @@ fn concurrency(work: CertificateWork) -> usize {
 }
 
 #[derive(Default)]
-pub(super) struct Ordering {
+pub(super) struct OrderScheduler {
     /// Names that have an order record but no route, sorted by the Unix time at which the record may be removed.
     unrouted: BTreeSet<(u64, String)>,
     /// Each task returns its name.
@@ -42,7 +42,7 @@ pub(super) struct Ordering {
     has_leftovers: bool,
 }
 
-impl Ordering {
+impl OrderScheduler {
     /// Takes note of a change of the log.
     pub(super) fn read_log(&mut self, stored: &Stored, routes: &Routes) {
         self.unrouted = stored
@@ -85,7 +85,7 @@ impl Ordering {
         }
     }
 
-    /// Removes the jobs that no order needs, and one obsolete record. Call it after [`Ordering::start_due`], which
+    /// Removes the jobs that no order needs, and one obsolete record. Call it after [`OrderScheduler::start_due`], which
     /// adopts the job of an earlier leader.
     pub(super) async fn clean_up(&mut self, manager: &Manager) {
         let result = self.remove_leftovers(manager).await;
