@@ -35,7 +35,7 @@ pub(crate) fn rules(intent: &Intent, name: &Name, service: &Service) -> impl Ite
 }
 
 /// Whether `rule` is that of a port which the proxy reaches, although its ends share no network.
-pub(crate) fn has_way_for(intent: &Intent, rule: &Rule) -> bool {
+pub(crate) fn is_routed_port_rule(intent: &Intent, rule: &Rule) -> bool {
     let End::Service(service) = &rule.to else { return false };
     proxy_reach::open_ports(intent, service).any(|open| rule_for(service, open.port).as_ref() == Some(rule))
 }

@@ -50,7 +50,7 @@ impl RuleSet<'_> {
             }
         }
         let are_apart = !from.is_empty() && !to.is_empty() && from.is_disjoint(&to);
-        if are_apart && !proxy::has_way_for(self.intent, rule) {
+        if are_apart && !proxy::is_routed_port_rule(self.intent, rule) {
             return Some("its ends share no network".to_owned());
         }
 

@@ -17,6 +17,7 @@ use crate::{
     Secrets, password,
     proxy::{self, MAX_NETWORKS, OWNER_ANNOTATION},
     redirects,
+    routes::{TAKEN_AT_ANNOTATION, check_punycode},
     site::{check_certificate_source, format_time, read_user_certificate},
 };
 
@@ -53,6 +54,28 @@ fn new_routes(intent: &Intent, service: &Name, spec: &ServiceSpec) -> RouteSpecs
     routes
 }
 
+/// Notes in `spec` when its service last took a route that another still had. That decides who serves a shared route.
+///
+/// Any other change keeps the stored note, so that it hands no route to a service that is not ready for it.
+pub fn note_taken_routes(intent: &Intent, name: &Name, spec: &mut ServiceSpec) {
+    let stored = intent.services.get(name).map(|stored| &stored.spec);
+    let mut added = routes_of(spec);
+    for key in stored.map(routes_of).unwrap_or_default().keys() {
+        added.remove(key);
+    }
+
+    let has_added_route = |other: &ServiceSpec| routes_of(other).keys().any(|key| added.contains_key(key));
+    let takes_route = !added.is_empty() && intent.services.values().any(|other| has_added_route(&other.spec));
+    let taken_at = if takes_route {
+        Some(intent.revision.to_string())
+    } else {
+        stored.and_then(|stored| stored.annotations.get(TAKEN_AT_ANNOTATION).cloned())
+    };
+    if let Some(revision) = taken_at {
+        spec.annotations.insert(TAKEN_AT_ANNOTATION.to_owned(), revision);
+    }
+}
+
 /// Checks a new or changed service against the others and the settings.
 pub fn validate_service(intent: &Intent, name: &Name, spec: &ServiceSpec, taken: TakenRoutes) -> Result<(), ApiError> {
     if name.as_str() == PROXY {
@@ -81,7 +104,7 @@ pub fn validate_service(intent: &Intent, name: &Name, spec: &ServiceSpec, taken:
         check_punycode(&key.name)?;
         check_route(&key, &route)?;
         if taken == TakenRoutes::Refuse {
-            check_route_is_free(intent, &claims, name, &key)?;
+            check_route_is_free(intent, &claims, name, &key, route.port)?;
         }
         let of_name = claims.iter().filter(|claim| claim.key.name == key.name);
         check_certificate_source(intent, &key.name, &Vec::from_iter(of_name.map(|claim| &claim.route)))?;
@@ -142,21 +165,6 @@ fn check_stored_form(spec: &ServiceSpec) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Checks each `xn--` label of `name`. Caddy decodes them, and refuses its whole configuration if one is wrong.
-fn check_punycode(name: &str) -> Result<(), ApiError> {
-    for encoded in name.split('.').filter_map(|label| label.strip_prefix("xn--")) {
-        let decoded = idna::punycode::decode_to_string(encoded).filter(|decoded| !decoded.is_ascii());
-        let encoded_again = decoded.and_then(|decoded| idna::punycode::encode_str(&decoded));
-        if encoded_again.as_deref() != Some(encoded) {
-            return invalid(
-                format!("xn--{encoded} in {name} is not valid Punycode"),
-                "copy the name from your registrar, or convert it with idn2",
-            );
-        }
-    }
-    Ok(())
-}
-
 fn check_limits(claims: &[Claim<'_>]) -> Result<(), ApiError> {
     let names = BTreeSet::from_iter(claims.iter().map(|claim| &claim.key.name)).len();
     if names > MAX_NAMES {
@@ -177,7 +185,13 @@ fn check_limits(claims: &[Claim<'_>]) -> Result<(), ApiError> {
 }
 
 /// Fails if a service other than `claimant` has the route `key`.
-fn check_route_is_free(intent: &Intent, claims: &[Claim<'_>], claimant: &Name, key: &RouteKey) -> Result<(), ApiError> {
+fn check_route_is_free(
+    intent: &Intent,
+    claims: &[Claim<'_>],
+    claimant: &Name,
+    key: &RouteKey,
+    port: Option<u16>,
+) -> Result<(), ApiError> {
     let conflict = claims
         .iter()
         .find(|claim| claim.service != claimant && claim.key == *key);
@@ -190,7 +204,10 @@ fn check_route_is_free(intent: &Intent, claims: &[Claim<'_>], claimant: &Name, k
         Some(Ok(labelled)) if labelled.contains_key(key) => {
             format!("first take it out of the label netd.https of {owner}")
         }
-        _ => format!("netctl service publish {claimant} {} --move", key.shell_word()),
+        _ => {
+            let port = port.map(|port| format!("={port}")).unwrap_or_default();
+            format!("netctl service publish {claimant} {}{port} --move", key.shell_word())
+        }
     };
     let message = format!("https://{key} leads to the service {owner}");
     Err(ApiError::new(Code::Conflict, message, hint)

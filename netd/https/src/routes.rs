@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use model::{
-    Intent, Name, hint,
+    ApiError, Code, Intent, Name, hint,
     https::{RouteKey, routes_of},
     intent::Service,
     spec::HttpsRouteSpec,
@@ -26,14 +26,22 @@ pub fn has_routes(intent: &Intent) -> bool {
     services.any(|service| model::https::has_routes(&service.spec))
 }
 
-/// Returns the services that have routes, the one that was changed last at the end.
+/// Holds the revision of the log at which a service last took a route that another still had.
+pub(crate) const TAKEN_AT_ANNOTATION: &str = "netd.route-taken-at";
+
+/// Returns the services that have routes, the one that took a route last at the end.
 ///
-/// While a route moves, both services have it, and its taker was changed last. So the holder comes first, and serves
-/// the route until it gives it up.
+/// While a route moves, both services have it. Its holder comes first, and serves the route until it gives it up.
 pub(crate) fn routed_services(intent: &Intent) -> Vec<(&Name, &Service)> {
     let services = intent.services.iter();
     let mut services = Vec::from_iter(services.filter(|(_, service)| model::https::has_routes(&service.spec)));
-    services.sort_by_key(|(_, service)| (service.changed, service.index));
+    services.sort_by_cached_key(|(_, service)| {
+        let taken_at = service.spec.annotations.get(TAKEN_AT_ANNOTATION);
+        (
+            taken_at.and_then(|revision| revision.parse::<u64>().ok()),
+            service.index,
+        )
+    });
     services
 }
 
@@ -52,7 +60,8 @@ pub struct Route {
 
 impl Route {
     fn read(secrets: &dyn Secrets, key: &RouteKey, service: &Name, spec: HttpsRouteSpec) -> Route {
-        let users = model::https::options::check_route(key, &spec).and_then(|()| match &spec.password {
+        let is_valid = check_punycode(&key.name).and_then(|()| model::https::options::check_route(key, &spec));
+        let users = is_valid.and_then(|()| match &spec.password {
             Some(secret) => password::read_users(secrets, secret),
             None => Ok(Vec::new()),
         });
@@ -119,4 +128,30 @@ impl Routes {
             placeholder: placeholder.map(|pem| String::from_utf8_lossy(pem).into_owned()),
         }
     }
+
+    /// Returns the routes whose names Caddy accepts. Release 0.4 has stored names without checking their Punycode.
+    pub(crate) fn loadable(&self) -> impl Iterator<Item = (&RouteKey, &Route)> {
+        self.by_key.iter().filter(|(key, _)| check_punycode(&key.name).is_ok())
+    }
+
+    /// Returns the names of the [loadable](Self::loadable) routes, sorted.
+    pub(crate) fn loadable_names(&self) -> impl DoubleEndedIterator<Item = &String> {
+        self.by_name.keys().filter(|name| check_punycode(name).is_ok())
+    }
+}
+
+/// Checks each `xn--` label of `name`. Caddy decodes them, and refuses its whole configuration if one is wrong.
+pub(crate) fn check_punycode(name: &str) -> Result<(), ApiError> {
+    for encoded in name.split('.').filter_map(|label| label.strip_prefix("xn--")) {
+        let decoded = idna::punycode::decode_to_string(encoded).filter(|decoded| !decoded.is_ascii());
+        let encoded_again = decoded.and_then(|decoded| idna::punycode::encode_str(&decoded));
+        if encoded_again.as_deref() != Some(encoded) {
+            return Err(ApiError::new(
+                Code::Invalid,
+                format!("xn--{encoded} in {name} is not valid Punycode"),
+                "copy the name from your registrar, or convert it with idn2",
+            ));
+        }
+    }
+    Ok(())
 }

@@ -41,7 +41,7 @@ impl Routes {
         }
         if let Some(rival) = &route.rival {
             return Some(hint::inline(
-                &format!("{rival} has this route too"),
+                &format!("{rival} has this route too, and {} serves it", route.service),
                 &format!("repeat the deployment or the move, or take https://{key} from one of them"),
             ));
         }

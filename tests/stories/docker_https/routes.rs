@@ -124,7 +124,9 @@ fn passwords_and_headers_are_data(lab: &Lab, n1: &Host, pebble: &Pebble) -> Resu
     expect_refusal(n1, &format!("{publish} --password-secret ann:typed"), "existing secret")?;
     ok(
         n1,
-        &format!("{publish} --password-secret staff --header X-Note:{{env.PATH}} --header X-Powered-By:"),
+        &format!(
+            "{publish} --password-secret staff --header X-Note:{{env.PATH}} --header X-Powered-By: --header Cache-Control:max-age=60"
+        ),
     )?;
     expect_refusal(n1, "secret rm staff", "in use by: site")?;
 
@@ -138,12 +140,16 @@ fn passwords_and_headers_are_data(lab: &Lab, n1: &Host, pebble: &Pebble) -> Resu
             ("-u ann:wrong https://shop.test/admin", "x-note: {env.PATH}\r"),
             ("-u nobody:wrong https://shop.test/admin", "HTTP/2 401"),
             ("https://shop.test/ADMIN/", "HTTP/2 401"),
-            ("https://shop.test/admin;x/users", "HTTP/2 401"),
-            ("https://shop.test/;x/admin", "HTTP/2 401"),
+            ("https://shop.test/admin;x/users", "HTTP/2 400"),
+            ("https://shop.test/;x/admin", "HTTP/2 400"),
+            ("https://shop.test/;%2Fx/admin/users", "HTTP/2 400"),
+            ("https://shop.test/;%0A/admin", "HTTP/2 400"),
+            ("https://shop.test/admin/users;x", "HTTP/2 401"),
             ("https://shop.test/cart;x/admin", "site got /cart;x/admin"),
             ("https://shop.test//%61dmin", "HTTP/2 401"),
             ("-u {env.HOME}:other https://shop.test/admin", "site got /admin"),
             (&as_ann, "<x-forwarded-user: ann>"),
+            (&as_ann, "cache-control: max-age=60\r"),
             (&as_ann, "x-note: {env.PATH}\r"),
         ],
     )?;
@@ -157,6 +163,13 @@ fn passwords_and_headers_are_data(lab: &Lab, n1: &Host, pebble: &Pebble) -> Resu
         "{}",
         seen.all()
     );
+
+    let refused = format!(
+        "curl -sSi --cacert {} -u ann:wrong https://shop.test/admin",
+        pebble.root
+    );
+    let seen = lab.client()?.sh(&refused)?.ok()?;
+    ensure!(!seen.stdout.contains("cache-control"), "{}", seen.all());
 
     let claim = format!(
         "curl -sS --cacert {} -H X-Forwarded-User:ann https://shop.test",

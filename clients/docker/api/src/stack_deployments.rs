@@ -11,7 +11,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard},
 };
 
-use model::Name;
+use model::{Name, STACK_LABEL};
 use netd_client::Client;
 use netd_swarm::{
     Filters, json,
@@ -21,8 +21,6 @@ use netd_util::IgnorePoison;
 use serde_json::Value;
 
 use crate::mirror::Cluster;
-
-const STACK_LABEL: &str = "com.docker.stack.namespace";
 
 /// Nothing marks the end of a deployment, so the oldest ones are forgotten.
 const MAX_DEPLOYMENTS: usize = 1024;

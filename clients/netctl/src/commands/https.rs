@@ -196,7 +196,8 @@ pub(super) async fn wait_for_labelled_names<'a>(
                 states.push(retry_order(cx, name).await?);
             } else {
                 stderr(&format!(
-                    "warning: the label of https://{name} has no effect; `netctl service publish SERVICE https://{name}` says why\n"
+                    "warning: the label of https://{name} has no effect; `netctl service publish SERVICE {}` says why\n",
+                    name.shell_word()
                 ));
             }
         }

@@ -55,7 +55,7 @@ pub(crate) async fn run(cx: &Context, args: AddArgs) -> CommandResult {
     combine_errors(&outcome, run.refusal().is_none())
 }
 
-/// Prints all errors but the last, and returns that with the code of the first and the hints of all.
+/// Prints all errors but the last. Returns the last error's message, with the first error's code and all errors' hints.
 ///
 /// `has_begun` means that steps have run.
 pub(super) fn combine_errors(outcome: &Outcome, has_begun: bool) -> CommandResult {

@@ -9,8 +9,9 @@ const MAX_NAME_BYTES: usize = 253;
 const MAX_DNS_LABEL_BYTES: usize = 63;
 const MAX_PATH_BYTES: usize = 256;
 /// What a path may hold beside letters and digits: the characters of RFC 3986 3.3, without `,` and `=`, which separate
-/// routes and ports in a label, and without `*` and `%`, which would look like a pattern and an escape.
-const PATH_PUNCTUATION: &str = "/-._~!$&'()+;:@";
+/// routes and ports in a label, without `*` and `%`, which would look like a pattern and an escape, and without `;`,
+/// at which some servers end a segment.
+const PATH_PUNCTUATION: &str = "/-._~!$&'()+:@";
 
 /// The requests that a route is for. Its text form, `NAME` or `NAME/PATH`, is its key in a service's specification.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -144,7 +145,7 @@ fn parse_path(text: &str) -> Result<String, ApiError> {
     } else if !path.chars().all(is_allowed) {
         (
             "is no plain path",
-            "use letters, digits and the characters /-._~!$&'()+;:@, without a query",
+            "use letters, digits and the characters /-._~!$&'()+:@, without a query",
         )
     } else if path
         .split('/')

@@ -112,6 +112,7 @@ pub(crate) async fn preview(
         spec.fields.https = plain_routes_before;
         spec.fields.https_routes = other_routes_before;
     }
+    check::note_taken_routes(&intent, name, spec);
     check_routes(manager, name, spec, taken).await
 }
 

@@ -76,7 +76,7 @@ fn public_server(intent: &Intent, routes: &Routes, networks: &[Name]) -> Value {
         redirect_to_https(routes, trusted_proxies),
     ];
     caddy_routes.extend(route::refuse_dot_segments(routes));
-    let mut ordered = Vec::from_iter(&routes.by_key);
+    let mut ordered = Vec::from_iter(routes.loadable());
     ordered.sort_by_key(|(key, _)| key.precedence());
     for (key, route) in ordered {
         caddy_routes.push(route::caddy_route(intent, key, route, networks));
@@ -98,7 +98,7 @@ fn certificate_policies(routes: &Routes) -> Vec<Value> {
     let source = |file: &str| json!([{"via": "http", "url": format!("http://{CERTIFICATE_SERVER}/{file}")}]);
 
     // The first match wins, and `*` sorts before every letter and digit. So reversing puts wildcards last.
-    let names = routes.by_name.keys().rev();
+    let names = routes.loadable_names().rev();
     let of_names =
         names.map(|name| json!({"subjects": [name], "get_certificate": source(&certificate_file_name(name))}));
     of_names
@@ -164,7 +164,7 @@ fn redirect_to_https(routes: &Routes, trusted_proxies: &[ipnet::IpNet]) -> Value
 
     let redirect = redirect_response("https://{http.request.host}{http.request.uri}");
     let answers = vec![
-        json!({"match": [{"host": Vec::from_iter(routes.by_name.keys())}], "handle": [redirect]}),
+        json!({"match": [{"host": Vec::from_iter(routes.loadable_names())}], "handle": [redirect]}),
         json!({"handle": [static_response(404)]}),
     ];
     json!({"match": [is_plain], "handle": [subroute(answers)]})

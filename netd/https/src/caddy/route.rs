@@ -1,6 +1,6 @@
 //! Translates one of netd's routes into a route of Caddy: a matcher, and a chain of handlers.
 //!
-//! The chain sets the response's headers, checks the client's address and password, and then redirects or forwards.
+//! The chain checks the client's address and password, sets the response's headers, and then redirects or forwards.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,26 +22,32 @@ use crate::{Route, Routes, upstream};
 /// password could fall through to a shorter one without.
 pub(super) fn caddy_route(intent: &Intent, key: &RouteKey, route: &Route, networks: &[Name]) -> Value {
     let mut matcher = json!({"host": [key.name]});
+    let paths = json!([key.path, format!("{}/*", key.path)]);
     if !key.path.is_empty() {
-        matcher["path"] = json!([key.path, format!("{}/*", key.path)]);
+        matcher["path"] = paths.clone();
     }
-
-    let mut handlers = handlers(intent, key, route, networks).unwrap_or_else(|| vec![static_response(503)]);
-    handlers.insert(0, telemetry::name_route(key));
-
     let mut matchers = vec![matcher];
+    let mut chain = vec![telemetry::name_route(key)];
+
     if route.spec.password.is_some() && !key.path.is_empty() {
+        // These spellings are refused, since no later handler could strip such a prefix.
         matchers.push(json!({"host": [key.name], "path_regexp": {"pattern": with_path_parameters(&key.path)}}));
+        chain.push(subroute(vec![
+            json!({"match": [{"not": [{"path": paths}]}], "handle": [static_response(400)]}),
+        ]));
     }
-    json!({"match": matchers, "handle": handlers})
+
+    chain.extend(handlers(intent, key, route, networks).unwrap_or_else(|| vec![static_response(503)]));
+    json!({"match": matchers, "handle": chain})
 }
 
 /// Returns a regular expression for the spellings of the prefix `path` with parameters, such as `/;a/admin;b`.
 ///
-/// Java's servers ignore those, so they must not get around the password of `/admin`.
+/// Java's servers ignore those, so they must not get around the password of `/admin`. They drop a parameter before they
+/// decode the path, and Caddy matches afterwards. So a parameter can hold a slash here, as in `/;%2Fa/admin`.
 fn with_path_parameters(path: &str) -> String {
-    const PARAMETERS: &str = "(;[^/]*)?";
-    let mut pattern = "(?i)^".to_owned();
+    const PARAMETERS: &str = "(;.*)?";
+    let mut pattern = "(?is)^".to_owned();
     for segment in path.split('/').skip(1) {
         // `\Q` and `\E` enclose literal text. A path has no backslash.
         pattern.push_str(&format!(r"(/{PARAMETERS})+\Q{segment}\E{PARAMETERS}"));
@@ -65,7 +71,7 @@ fn handlers(intent: &Intent, key: &RouteKey, route: &Route, networks: &[Name]) -
 
     let mut handlers = Vec::new();
     if !spec.headers.is_empty() {
-        handlers.extend(response_headers(&spec.headers));
+        handlers.push(headers_of_own_errors(&spec.headers));
     }
     if !service.traffic.allow_from.is_empty() {
         let is_stranger = json!({"not": [{"client_ip": {"ranges": service.traffic.allow_from}}]});
@@ -77,11 +83,17 @@ fn handlers(intent: &Intent, key: &RouteKey, route: &Route, networks: &[Name]) -
         handlers.push(require_password(&route.users));
     }
 
-    if let Some(target) = &spec.redirect {
-        handlers.push(redirect(key, &Redirect::parse(target).ok()?));
-    } else if service.has_tasks() && service.mode == Mode::Replicated && service.replicas == 0 {
+    if spec.redirect.is_none() && service.has_tasks() && service.mode == Mode::Replicated && service.replicas == 0 {
         // No task will come, so a request need not wait for one.
         handlers.push(static_response(503));
+        return Some(handlers);
+    }
+
+    if !spec.headers.is_empty() {
+        handlers.push(headers_of_responses(&spec.headers));
+    }
+    if let Some(target) = &spec.redirect {
+        handlers.push(redirect(key, &Redirect::parse(target).ok()?));
     } else {
         let upstream = upstream::find(intent, &route.service, spec.port?, networks)?;
         if spec.strip_prefix {
@@ -92,7 +104,26 @@ fn handlers(intent: &Intent, key: &RouteKey, route: &Route, networks: &[Name]) -
     Some(handlers)
 }
 
-fn response_headers(headers: &BTreeMap<String, String>) -> [Value; 2] {
+/// Sets the route's headers at once, so that they stand on the proxy's own errors, such as 401 and 502.
+///
+/// It leaves out those that speak to caches. Otherwise one 502 could be kept for a year.
+fn headers_of_own_errors(headers: &BTreeMap<String, String>) -> Value {
+    let is_for_caches = |name: &str| {
+        let name = name.to_ascii_lowercase();
+        name.ends_with("cache-control") || name == "surrogate-control" || name == "expires"
+    };
+    let changes = header_changes(headers.iter().filter(|(name, _)| !is_for_caches(name)));
+    json!({"handler": "headers", "response": changes})
+}
+
+/// Sets the route's headers after the application's own, and so replaces those. Caddy skips this for its own errors.
+fn headers_of_responses(headers: &BTreeMap<String, String>) -> Value {
+    let mut changes = header_changes(headers.iter());
+    changes["deferred"] = json!(true);
+    json!({"handler": "headers", "response": changes})
+}
+
+fn header_changes<'a>(headers: impl Iterator<Item = (&'a String, &'a String)>) -> Value {
     let mut set = BTreeMap::new();
     let mut delete = Vec::new();
     for (name, value) in headers {
@@ -102,13 +133,7 @@ fn response_headers(headers: &BTreeMap<String, String>) -> [Value; 2] {
             set.insert(name, [literal(value)]);
         }
     }
-
-    [
-        // Caddy skips deferred changes when it answers with an error of its own, such as 401 or 502.
-        json!({"handler": "headers", "response": {"set": set}}),
-        // Deferred changes apply after the application's own headers, and so replace them.
-        json!({"handler": "headers", "response": {"set": set, "delete": delete, "deferred": true}}),
-    ]
+    json!({"set": set, "delete": delete})
 }
 
 fn strip_prefix(key: &RouteKey) -> Value {
@@ -153,7 +178,7 @@ fn redirect(key: &RouteKey, target: &Redirect) -> Value {
 /// Caddy resolves such segments before it matches, but forwards the path as it came. So `/admin/../x` would skip the
 /// password of `/admin`, and reach an application that takes it for a page below `/admin`. No browser sends such a path.
 pub(super) fn refuse_dot_segments(routes: &Routes) -> Option<Value> {
-    let with_paths = routes.by_key.keys().filter(|key| !key.path.is_empty());
+    let with_paths = routes.loadable().map(|(key, _)| key).filter(|key| !key.path.is_empty());
     let names = BTreeSet::from_iter(with_paths.map(|key| &key.name));
     if names.is_empty() {
         return None;

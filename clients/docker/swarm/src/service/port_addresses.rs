@@ -8,14 +8,13 @@ use std::{
     net::IpAddr,
 };
 
-use model::{PortSpec, Proto, PublishAddress, ServiceSpec, spec::PortList};
+use model::{PortSpec, Proto, PublishAddress, STACK_LABEL, ServiceSpec, spec::PortList};
 
 use super::wire::Spec;
 use crate::{Error, Result};
 
 /// Its value is a list such as `127.0.0.1:5432, [2001:db8::1]:53/udp`. An address alone applies to all other ports.
 const LABEL: &str = "netd.publish.address";
-const STACK_LABEL: &str = "com.docker.stack.namespace";
 /// Bounds what the label expands to: every port of three protocols on two addresses.
 const MAX_PORTS: usize = 65_536 * 3 * 2;
 

@@ -44,7 +44,7 @@ pub(super) async fn publish(
     let mut route = starting_route(&view, &holders, &key);
     flags.apply(&mut route, port)?;
     if route.port.is_none() && route.redirect.is_none() {
-        route.port = Some(detect_port(cx, &view.name, &key, wait).await?);
+        route.port = Some(detect_port(cx, &view.name, &key, flags, wait).await?);
     }
 
     refuse_contradicting_label(&view, &key, Some(&route))?;
@@ -189,7 +189,7 @@ fn refuse_losing_allow_list(holder: &ServiceView, taker: &ServiceView, key: &Rou
         return Err(ApiError::new(
             Code::Conflict,
             format!(
-                "only the allow list of {} may use https://{key}, but {} admits everybody",
+                "{} admits only its allow list to https://{key}, but {} admits everybody",
                 holder.name, taker.name
             ),
             "give the new service a list with --allow-from, or first lift that of the old one",
@@ -209,7 +209,13 @@ fn warn_without_listener(view: &ServiceView, route: &HttpsRouteSpec) {
 
 /// Returns the one TCP port on which the service's tasks listen. Fails if there are several, or none in
 /// time.
-async fn detect_port(cx: &Context, service: &Name, key: &RouteKey, wait: &WaitArgs) -> Result<u16, ApiError> {
+async fn detect_port(
+    cx: &Context,
+    service: &Name,
+    key: &RouteKey,
+    flags: &RouteFlags,
+    wait: &WaitArgs,
+) -> Result<u16, ApiError> {
     let mut poller = Poller::new(wait.timeout.min(PORT_DETECTION_TIMEOUT));
     loop {
         let view: ServiceView = cx.client.get(&format!("/v1/services/{service}")).await?;
@@ -226,8 +232,9 @@ async fn detect_port(cx: &Context, service: &Name, key: &RouteKey, wait: &WaitAr
             [] => "no TCP port that other tasks can reach".to_owned(),
             ref several => format!("the ports {several:?}"),
         };
+        let move_flag = if flags.take_over { " --move" } else { "" };
         let hint = format!(
-            "netctl service publish {service} {}={}",
+            "netctl service publish {service} {}={}{move_flag}",
             key.shell_word(),
             ports.first().unwrap_or(&8080)
         );

@@ -252,16 +252,16 @@ impl<'a> Planner<'a> {
         }
 
         check_ports(&plan.services, ports)?;
-        let untouched = specs.len();
-        specs.extend(plan.services.iter().map(|planned| (&planned.name, &planned.spec)));
+        let planned_specs = Vec::from_iter(plan.services.iter().map(|planned| (&planned.name, &planned.spec)));
         if plan
             .services
             .iter()
             .any(|planned| model::https::has_routes(&planned.spec))
         {
-            public_names::check_conflicts(&specs, untouched)?;
+            public_names::check_conflicts(&specs, &planned_specs)?;
             for planned in &plan.services {
                 public_names::check_passwords(&planned.name, &planned.spec, &self.cluster.services)?;
+                public_names::check_allow_lists(&planned.name, &planned.spec, &self.cluster.services)?;
             }
         }
 

@@ -8,11 +8,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use model::{
     ApiError, Code, Name, Proto, ServiceSpec,
     api::ServiceInfo,
-    https::{self, PROXY},
-    spec::PortList,
+    https::{self, PROXY, RouteKey},
+    spec::{HttpsRouteSpec, PortList},
 };
+use serde_json::json;
 
-use crate::CommandResult;
+use crate::{CommandResult, shell_words};
+
+const ALLOW_LIST_LABEL: &str = "netd.allow-from";
+
+type NamedSpec<'a> = (&'a Name, &'a ServiceSpec);
 
 /// Fills in the routes that netd will make of the labels.
 pub(super) fn add_routes_from_labels(spec: &mut ServiceSpec, stored: Option<&ServiceInfo>) -> CommandResult {
@@ -71,22 +76,26 @@ pub(super) fn remove_contested_names(name: &Name, spec: &mut ServiceSpec, servic
 
 /// Fails if two services have one name, or one blocks a port of the proxy.
 ///
-/// Call it only if the plan has a public name, and so needs the proxy. `services` are all services as they will be
-/// after the deployment. The first `untouched` of them are not in the plan, and a route that two of those share, as
+/// Call it only if the plan has a public name, and so needs the proxy. A route that two `untouched` services share, as
 /// after another stack's interrupted move, is no conflict of this deployment.
-pub(super) fn check_conflicts(services: &[(&Name, &ServiceSpec)], untouched: usize) -> CommandResult {
+pub(super) fn check_conflicts(untouched: &[NamedSpec<'_>], planned: &[NamedSpec<'_>]) -> CommandResult {
+    let services = [untouched, planned].concat();
     // An existing proxy has its ports already, and the plan's check of published ports guards them.
     let has_proxy = services.iter().any(|(service, _)| service.as_str() == PROXY);
-    let mut holders = BTreeMap::new();
-    for (index, (service, spec)) in services.iter().enumerate() {
+    for (service, spec) in &services {
         if !has_proxy && let Some(port) = conflicting_proxy_port(spec) {
             let message = format!("HTTPS needs port {port}, which the service {service} publishes");
             return Err(ApiError::new(Code::Conflict, message, "take that port from it"));
         }
+    }
+
+    let mut holders = BTreeMap::new();
+    for (service, spec) in untouched {
+        holders.extend(https::routes_of(spec).into_keys().map(|name| (name, service)));
+    }
+    for (service, spec) in planned {
         for name in https::routes_of(spec).into_keys() {
-            if let Some(holder) = holders.insert(name.clone(), service)
-                && index >= untouched
-            {
+            if let Some(holder) = holders.insert(name.clone(), service) {
                 let message = format!("service {service}: https://{name} leads to the service {holder}");
                 return Err(ApiError::new(
                     Code::Conflict,
@@ -121,6 +130,32 @@ pub(super) fn check_passwords(name: &Name, taker: &ServiceSpec, deployed: &[Serv
     Ok(())
 }
 
+/// Fails if `taker` admits everybody to a route that `--allow-from` has closed on another service.
+///
+/// A list from a label does not count, since the file itself then says who gets in.
+pub(super) fn check_allow_lists(name: &Name, taker: &ServiceSpec, deployed: &[ServiceInfo]) -> CommandResult {
+    if !taker.traffic.allow_from.is_empty() {
+        return Ok(());
+    }
+
+    for holder in deployed.iter().filter(|holder| holder.name != *name) {
+        let spec = &holder.service.spec;
+        let has_label =
+            spec.labels.contains_key(ALLOW_LIST_LABEL) || spec.run().container_labels.contains_key(ALLOW_LIST_LABEL);
+        if !spec.traffic.allow_from.is_empty() && !has_label && shares_route(taker, spec) {
+            return Err(ApiError::new(
+                Code::Conflict,
+                format!(
+                    "service {name} admits everybody, but would take a route from {}, which has an allow list",
+                    holder.name
+                ),
+                format!("add the label {ALLOW_LIST_LABEL}, or first lift that list with --allow-from all"),
+            ));
+        }
+    }
+    Ok(())
+}
+
 /// Returns a note for each route that `publish` has given to one of the `pruned` services, and that none of the `kept`
 /// ones takes over.
 pub(super) fn note_lost_routes(pruned: &[&ServiceInfo], kept: &[&ServiceSpec]) -> Vec<String> {
@@ -128,12 +163,12 @@ pub(super) fn note_lost_routes(pruned: &[&ServiceInfo], kept: &[&ServiceSpec]) -
     let mut notes = Vec::new();
     for info in pruned {
         let labelled = https::routes_from_labels(&info.service.spec).unwrap_or_default();
-        for key in https::routes_of(&info.service.spec).into_keys() {
+        for (key, route) in https::routes_of(&info.service.spec) {
             if !labelled.contains_key(&key) && !kept_routes.contains(&key) {
                 notes.push(format!(
                     "https://{key} is removed with the service {}; to keep it: netctl service publish SERVICE {}",
                     info.name,
-                    key.shell_word()
+                    publish_arguments(&key, &route)
                 ));
             }
         }
@@ -141,10 +176,37 @@ pub(super) fn note_lost_routes(pruned: &[&ServiceInfo], kept: &[&ServiceSpec]) -
     notes
 }
 
+/// Returns the arguments with which `netctl service publish SERVICE` makes this route, with all its options.
+fn publish_arguments(key: &RouteKey, route: &HttpsRouteSpec) -> String {
+    let port = route.port.map(|port| format!("={port}")).unwrap_or_default();
+    let mut words = vec![format!("https://{key}{port}")];
+    if route.strip_prefix {
+        words.push("--strip-prefix".to_owned());
+    }
+
+    // The flags take the values that the API's fields have.
+    let fields = json!(route);
+    for (field, flag) in [
+        ("redirect", "--redirect"),
+        ("password", "--password-secret"),
+        ("upstream", "--upstream"),
+        ("certificate", "--certificate"),
+        ("challenge", "--challenge"),
+    ] {
+        if let Some(value) = fields[field].as_str() {
+            words.extend([flag.to_owned(), value.to_owned()]);
+        }
+    }
+    for (name, value) in &route.headers {
+        words.extend(["--header".to_owned(), format!("{name}: {value}")]);
+    }
+    shell_words::quoted(&words)
+}
+
 #[cfg(test)]
 mod tests {
     use model::intent::Service;
-    use serde_json::{Value, json};
+    use serde_json::Value;
 
     use super::*;
 
@@ -180,20 +242,35 @@ mod tests {
         let spec = spec_with(json!({"a.test": {"port": 80}}));
         let services = [(&names[0], &spec), (&names[1], &spec)];
 
-        assert!(check_conflicts(&services, 2).is_ok());
-        assert!(check_conflicts(&services, 1).is_err());
+        assert!(check_conflicts(&services, &[]).is_ok());
+        assert!(check_conflicts(&services[..1], &services[1..]).is_err());
+    }
+
+    #[test]
+    fn a_route_does_not_lose_an_allow_list_that_no_label_has_set() {
+        let open = spec_with(json!({"a.test": {"port": 80}}));
+        let mut closed = open.clone();
+        closed.traffic.allow_from.insert("192.0.2.0/24".parse().unwrap());
+        let mut labelled = closed.clone();
+        labelled.labels.insert(ALLOW_LIST_LABEL.into(), "192.0.2.0/24".into());
+
+        for (holder, taker, is_accepted) in [
+            (&closed, &open, false),
+            (&closed, &closed, true),
+            (&labelled, &open, true),
+        ] {
+            let checked = check_allow_lists(&"new".parse().unwrap(), taker, &[deployed("old", holder.clone())]);
+            assert_eq!(checked.is_ok(), is_accepted);
+        }
     }
 
     #[test]
     fn a_pruned_service_names_the_published_routes_that_go_with_it() {
-        let old = deployed(
-            "old",
-            spec_with(json!({"a.test": {"port": 80}, "b.test": {"port": 80}})),
-        );
+        let guarded = json!({"port": 81, "password": "staff", "upstream": "h2c", "headers": {"X-A": "1"}});
+        let old = deployed("old", spec_with(json!({"a.test": {"port": 80}, "b.test": guarded})));
+
         let notes = note_lost_routes(&[&old], &[&spec_with(json!({"a.test": {"port": 80}}))]);
-        assert!(
-            matches!(&notes[..], [note] if note.starts_with("https://b.test is removed")),
-            "{notes:?}"
-        );
+        let command = "publish SERVICE https://b.test=81 --password-secret staff --upstream h2c --header 'X-A: 1'";
+        assert!(matches!(&notes[..], [note] if note.ends_with(command)), "{notes:?}");
     }
 }

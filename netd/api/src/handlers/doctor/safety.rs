@@ -47,14 +47,13 @@ pub(super) fn examine_cluster(member: &ClusterMember, other_findings: &[Finding]
     let findings = safety::judge_cluster(&cluster, other_findings);
 
     // A finding's node is where its commands are to be typed, and a confined worker would refuse them.
-    let mut ready_managers = intent
-        .nodes
-        .iter()
-        .filter(|(id, node)| node.role == Role::Manager && is_ready(id));
-    match ready_managers.next().filter(|_| member.manager_now().is_none()) {
-        Some((id, manager)) => assign_to_node(findings, &manager.hostname, Some(*id)),
-        None => assign_to_node(findings, &member.hostname, Some(member.me)),
+    if member.manager_now().is_none() {
+        let mut nodes = intent.nodes.iter();
+        if let Some((id, manager)) = nodes.find(|(id, node)| node.role == Role::Manager && is_ready(id)) {
+            return assign_to_node(findings, &manager.hostname, Some(*id));
+        }
     }
+    assign_to_node(findings, &member.hostname, Some(member.me))
 }
 
 /// Checks this node's Docker. Returns nothing if the node has none, or if netd-run is down or of an older release.
