@@ -99,6 +99,9 @@ impl State {
             stored.hostname.clone_from(&node.hostname);
             stored.rpc.clone_from(&node.rpc);
         }
+        if old.hostname != node.hostname {
+            self.place_after_role_or_name_change(index, id);
+        }
         Ok(Applied::Node(id))
     }
 

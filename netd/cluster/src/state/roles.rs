@@ -162,6 +162,9 @@ impl State {
                 Role::Worker => None,
             };
         }
+        if role != node.role {
+            self.place_after_role_or_name_change(index, id);
+        }
         Ok(raft.map_or(Applied::Done, Applied::Raft))
     }
 

@@ -502,6 +502,15 @@ impl State {
         });
     }
 
+    /// Like [`State::place_after_node_change`], for a new role or host name, both of which constraints can name.
+    ///
+    /// Release 0.4 places nothing then, and all managers must apply a command alike.
+    pub(super) fn place_after_role_or_name_change(&mut self, index: u64, node: NodeId) {
+        if model::format::of(&self.intent) >= model::Release(0, 5) {
+            self.place_after_node_change(index, node);
+        }
+    }
+
     /// Retries unplaced slots after a node's resources were freed.
     pub(super) fn place_waiting(&mut self, index: u64) {
         let names = self.services_where(|service| service.problem.is_some());

@@ -140,6 +140,16 @@ impl Log {
     }
 }
 
+fn set_format(log: &mut Log, format: model::Release) {
+    use model::fields::{ClusterFields, ObjectPatch, Patch};
+
+    let before = ClusterFields::clone(&log.state.intent().fields.cluster);
+    let mut after = before.clone();
+    after.format = Some(format);
+    let patch = ObjectPatch::Cluster(Patch::between(&before, &after));
+    log.ok(Command::SetFields { patch, command: None });
+}
+
 fn network(s: &str, spec: model::NetworkSpec) -> Command {
     Command::CreateNetwork {
         name: name(s),

@@ -440,3 +440,45 @@ fn a_preview_changes_nothing_and_is_true() {
     let seen = log.state.clone().preview(&name("web"), &Proposal::Replicas(2)).unwrap();
     assert_eq!((seen.after.len(), seen.problem), (2, None));
 }
+
+#[test]
+fn constraints_follow_a_nodes_role_and_name() {
+    // Release 0.4 places nothing after these commands, so neither may a manager beside it.
+    for (format, expected) in [
+        (model::Release(0, 4), [(1, 0), (1, 0), (1, 0), (1, 0)]),
+        (model::Release(0, 5), [(2, 0), (1, 0), (1, 1), (1, 0)]),
+    ] {
+        let mut log = Log::new(1);
+        set_format(&mut log, format);
+        log.ok(with("proxy", 1, |spec| {
+            spec.mode = model::spec::Mode::Global;
+            spec.placement.constraints = vec!["node.role==manager".into()];
+        }));
+        log.ok(with("db", 1, |spec| {
+            spec.placement.constraints = vec!["node.hostname==db".into()]
+        }));
+
+        let set_role = |role, rpc: Option<&str>| Command::SetRole {
+            node: NodeId(2),
+            role,
+            rpc: rpc.map(str::to_owned),
+        };
+        let rename = |hostname: &str| {
+            Command::AddNode(NewNode {
+                hostname: hostname.into(),
+                ..node(2, Role::Worker)
+            })
+        };
+        let commands = [
+            set_role(Role::Manager, Some("198.18.0.2:2377")),
+            set_role(Role::Worker, None),
+            rename("db"),
+            rename("other"),
+        ];
+        for (step, (command, nodes)) in commands.into_iter().zip(expected).enumerate() {
+            log.ok(command);
+            let count = |service| log.placed(service).split_whitespace().count();
+            assert_eq!((count("proxy"), count("db")), nodes, "{format}, step {step}");
+        }
+    }
+}

@@ -2,19 +2,10 @@
 
 use model::{
     Release,
-    fields::{ClusterFields, ObjectPatch, Patch},
     spec::{EndpointMode, HttpsRoute},
 };
 
 use super::*;
-
-fn set_format(log: &mut Log, format: Release) {
-    let before = ClusterFields::clone(&log.state.intent().fields.cluster);
-    let mut after = before.clone();
-    after.format = Some(format);
-    let patch = ObjectPatch::Cluster(Patch::between(&before, &after));
-    log.ok(Command::SetFields { patch, command: None });
-}
 
 #[test]
 fn a_route_gives_a_dnsrr_service_a_vip_that_stays() {
