@@ -325,7 +325,19 @@ async fn pending_step(cx: &Context, view: &HttpsView) -> Pending {
             (proxy.failing.unwrap_or_default(), !proxy_fails)
         }
         Ok(proxy) if proxy.ready > 0 && view.expires_at.is_none() => ("ordering its certificate".into(), true),
-        Ok(proxy) if proxy.ready > 0 => (format!("waiting for each task of {PROXY} to load it"), true),
+        Ok(proxy) if proxy.ready > 0 => {
+            let cause = view
+                .warning
+                .as_ref()
+                .map(|warning| format!("; {}", hint::split(warning).0));
+            (
+                format!(
+                    "waiting for each task of {PROXY} to load it{}",
+                    cause.unwrap_or_default()
+                ),
+                true,
+            )
+        }
         _ => (format!("{PROXY} is starting"), false),
     };
     Pending {

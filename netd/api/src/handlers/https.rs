@@ -9,11 +9,11 @@ use cluster::state::{Command, Secret};
 use model::{
     ApiError, Code, Name, Release, ServiceSpec,
     api::{ChangeAnswer, HttpsView, ProxyView},
-    https::{PROXY, follow_labels, has_dormant_labels, has_routes, parse_name},
+    https::{PROXY, follow_labels, has_dormant_labels, has_routes, parse_name, routes_of},
     reasons::v0_4,
 };
 use netd_https::{
-    OrderRecord,
+    OrderRecord, Secrets as _,
     acme::AccountKey,
     check::{self, TakenRoutes},
     proxy,
@@ -154,6 +154,17 @@ pub(crate) async fn admit(
 
 /// Checks that the routes of a service's previous specification are still valid.
 pub(crate) async fn admit_rollback(manager: &Manager, name: &Name, previous: &ServiceSpec) -> Result<(), ApiError> {
+    // The general check does not repeat an unknown name, which could be a password. A stored name is none.
+    let stored = Stored::read(manager);
+    for (key, route) in routes_of(previous) {
+        if let Some(secret) = route.password.filter(|secret| stored.of_users(secret).is_none()) {
+            return Err(ApiError::new(
+                Code::Conflict,
+                format!("https://{key} would get its passwords from the secret {secret}, which has been removed"),
+                format!("netctl secret create {secret} FILE"),
+            ));
+        }
+    }
     check_routes_and_secrets(manager, name, previous).await
 }
 

@@ -5,7 +5,12 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use model::{ApiError, Intent, Name, ServiceSpec, api::HttpsView, hint, https::PROXY};
+use model::{
+    ApiError, Intent, Name, ServiceSpec,
+    api::{HttpsView, NodeHealth},
+    hint,
+    https::PROXY,
+};
 use netd_https::{Bundle, Routes, has_routes, proxy};
 use netd_lifecycle::{ClusterMember, Daemon, MemberLocal};
 use netd_manager::Manager;
@@ -62,8 +67,31 @@ pub fn route_views(member: &ClusterMember, manager: &Manager) -> Vec<HttpsView> 
     for view in views.iter_mut().filter(|view| !view.served && view.problem.is_none()) {
         view.problem.clone_from(&problem);
     }
+    if let Some(warning) = describe_stopped_daemons(member, &tasks) {
+        for view in views.iter_mut().filter(|view| !view.served) {
+            view.warning = Some(warning.clone());
+        }
+    }
     super::traffic::describe(member, &mut views);
     views
+}
+
+/// Names the nodes whose proxy task runs without netd. The leader can neither load a change there, nor check its routes.
+fn describe_stopped_daemons(member: &ClusterMember, tasks: &[ProxyTask]) -> Option<String> {
+    let facts = member.facts();
+    let stopped = tasks
+        .iter()
+        .filter(|task| facts.health.get(&task.node) == Some(&NodeHealth::DaemonDown));
+    let hostnames = Vec::from_iter(stopped.map(|task| task.hostname.as_str()));
+    if hostnames.is_empty() {
+        return None;
+    }
+
+    let message = format!(
+        "netd is stopped on {}, so the proxy there may serve the route as it was before",
+        hostnames.join(", ")
+    );
+    Some(hint::inline(&message, "start netd there"))
 }
 
 /// Returns the newest revision of the log that all ready tasks have loaded. Call it on the leader.

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
-    ApiError, Code, Name, Proto, ServiceSpec,
+    ApiError, Code, Name, Proto, STACK_LABEL, ServiceSpec,
     api::ServiceInfo,
     https::{self, PROXY, RouteKey},
     spec::{HttpsRouteSpec, PortList},
@@ -90,19 +90,21 @@ pub(super) fn check_conflicts(untouched: &[NamedSpec<'_>], planned: &[NamedSpec<
     }
 
     let mut holders = BTreeMap::new();
-    for (service, spec) in untouched {
-        holders.extend(https::routes_of(spec).into_keys().map(|name| (name, service)));
+    for holder @ (_, spec) in untouched {
+        holders.extend(https::routes_of(spec).into_keys().map(|key| (key, holder)));
     }
-    for (service, spec) in planned {
-        for name in https::routes_of(spec).into_keys() {
-            if let Some(holder) = holders.insert(name.clone(), service) {
-                let message = format!("service {service}: https://{name} leads to the service {holder}");
-                return Err(ApiError::new(
-                    Code::Conflict,
-                    message,
-                    "take the name from one of them, or add --prune if you have renamed it",
-                ));
-            }
+    for taker @ (service, spec) in planned {
+        for key in https::routes_of(spec).into_keys() {
+            let Some((holder, holder_spec)) = holders.insert(key.clone(), taker) else {
+                continue;
+            };
+            let hint = if holder_spec.labels.get(STACK_LABEL) == spec.labels.get(STACK_LABEL) {
+                "take the name from one of them, or add --prune if you have renamed it".to_owned()
+            } else {
+                format!("first take the name from {holder}, which is not in this stack")
+            };
+            let message = format!("service {service}: https://{key} leads to the service {holder}");
+            return Err(ApiError::new(Code::Conflict, message, hint));
         }
     }
     Ok(())
