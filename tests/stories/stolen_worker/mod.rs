@@ -100,10 +100,10 @@ fn it_reads_no_secret_beyond_its_tasks() {
         ];
         steps.iter().try_for_each(|line| refused(n3, line))?;
         let access_log = || Thief::on(n3)?.read_access_log(n1, NodeId(1));
-        ensure!(access_log()?.contains(" 403 "), "{}", access_log()?);
+        ensure!(access_log()? == 403, "{}", access_log()?);
 
         set_access(n1, "administer")?;
-        ensure!(access_log()?.contains(" 200 "), "{}", access_log()?);
+        ensure!(access_log()? == 200, "{}", access_log()?);
         steps.iter().try_for_each(|line| n3.netctl(line)?.ok().map(drop))?;
         set_access(n1, "read")?;
 

@@ -14,7 +14,7 @@ use netd_rpc::{
 };
 use serde_json::json;
 use tests::inspect_node;
-use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 
 pub(super) const SOON: std::time::Duration = std::time::Duration::from_secs(30);
 const GOSSIP_PORT: u16 = 7946;
@@ -74,8 +74,8 @@ impl<'a> Thief<'a> {
         })
     }
 
-    /// Asks the netd of `target` for its own part of the access log, as another netd would. Returns the status line.
-    pub(super) fn read_access_log(&self, target: &Host, to: NodeId) -> Result<String> {
+    /// Asks the netd of `target` for its own part of the access log, as another netd would. Returns the status.
+    pub(super) fn read_access_log(&self, target: &Host, to: NodeId) -> Result<u16> {
         let request = StreamRequest {
             from: NodeId(1),
             to,
@@ -89,15 +89,8 @@ impl<'a> Thief<'a> {
             frame::write(&mut stream, &request).await?;
             frame::read::<StreamAnswer>(&mut stream, MAX_FRAME).await??;
 
-            let http = format!(
-                "POST {} HTTP/1.1\r\nhost: netd\r\ncontent-length: 2\r\n\r\n{{}}",
-                request.path
-            );
-            stream.write_all(http.as_bytes()).await?;
-            stream.flush().await?;
-            let mut status_line = String::new();
-            BufReader::new(stream).read_line(&mut status_line).await?;
-            Ok(status_line)
+            frame::write(&mut stream, &json!({})).await?;
+            Ok(stream.read_u16().await?)
         })
     }
 
