@@ -4,6 +4,7 @@
 //! boot and the cluster cost more than a step.
 
 pub(crate) mod balancing;
+mod https_proxy;
 mod kernel_objects;
 mod killed_daemon;
 pub(crate) mod scene;
@@ -16,7 +17,7 @@ use scene::Scene;
 
 type Step = fn(&Scene<'_>) -> Result<()>;
 
-/// A step leaves the scene as it found it, and removes what it has added. Only the last one need not.
+/// A step leaves the scene as it found it, and removes what it has added. Only the last two need not.
 const STEPS: &[(&str, Step)] = &[
     ("IPVS with nf_tables", kernel_objects::are_ipvs_and_nf_tables),
     ("a name", balancing::the_name_resolves_to_the_vips),
@@ -24,6 +25,7 @@ const STEPS: &[(&str, Step)] = &[
     ("a published port", balancing::the_port_reaches_both_tasks),
     ("a kill of netd", killed_daemon::traffic_goes_on),
     ("the kernel's WireGuard", wireguard::hides_the_traffic),
+    ("the HTTPS proxy", https_proxy::reaches_only_the_routed_port),
 ];
 
 #[test]

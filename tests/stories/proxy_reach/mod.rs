@@ -15,7 +15,7 @@ use tests::{address_kept, all_answered, by_ipvs, fetch_whole, in_lab, inspect_se
 
 const WAIT: Duration = Duration::from_secs(120);
 /// The namespace that stands for a task of the proxy.
-const STAND_IN: &str = "proxy";
+pub(crate) const STAND_IN: &str = "proxy";
 
 #[test]
 fn only_the_proxy_reaches_only_the_routed_ports() {
@@ -121,6 +121,32 @@ pub(crate) fn cross_datapaths() {
     }
 }
 
+/// Stores a certificate for `*.sites.test` as the secret `sites`, so that netd contacts no CA. No node may run the proxy.
+pub(crate) fn prepare_routes(manager: &Host) -> Result<()> {
+    let files = tests::https::self_signed(manager, "sites", "DNS:*.sites.test")?;
+    manager.script(
+        &format!("cat {files}.pem {files}.key | netctl secret create sites -"),
+        &[],
+    )?;
+    manager
+        .netctl("cluster update https-constraints=node.labels.proxy==yes")?
+        .ok()?;
+    Ok(())
+}
+
+/// Attaches [`STAND_IN`] as an endpoint of the proxy's service, and returns its address. A route must exist.
+pub(crate) fn attach_stand_in(manager: &Host) -> Result<String> {
+    eventually("the proxy's service", WAIT, || {
+        inspect_service(manager, PROXY).map(|_| true)
+    })?;
+
+    // As netd creates it, the proxy's service accepts no endpoint but those of its tasks.
+    let path = format!("/v1/services/{PROXY}");
+    let (status, answer) = tests::managers::http(&manager.socket(), "PATCH", &path, None, r#"{"attachable":true}"#)?;
+    ensure!(status == 200, "{answer}");
+    Ok(manager.attach(STAND_IN, PROXY, Some(PROXY))?.v4)
+}
+
 fn reaches(host: &Host, netns: Option<&str>, words: &str) -> Result<bool> {
     Ok(tally(host, netns, &format!("--to {words} -n 2 --timeout-ms 400"))?.ok() > 0)
 }
@@ -143,13 +169,7 @@ impl<'a> Scene<'a> {
             proxy: String::new(),
         };
 
-        // With a certificate of the user's, netd contacts no CA.
-        let files = tests::https::self_signed(n1, "sites", "DNS:*.sites.test")?;
-        n1.script(
-            &format!("cat {files}.pem {files}.key | netctl secret create sites -"),
-            &[],
-        )?;
-        scene.netctl("cluster update https-constraints=node.labels.proxy==yes")?;
+        prepare_routes(n1)?;
         scene.netctl("network create shop --ipv6")?;
         scene.create_service("web", "--network shop")?;
 
@@ -159,13 +179,7 @@ impl<'a> Scene<'a> {
             inspect_service(n1, "web")?.service.generation == generation,
             "the route has replaced tasks"
         );
-        eventually("the proxy's service", WAIT, || inspect_service(n1, PROXY).map(|_| true))?;
-
-        // As netd creates it, the proxy's service accepts no endpoint but those of its tasks.
-        let path = format!("/v1/services/{PROXY}");
-        let (status, answer) = tests::managers::http(&n1.socket(), "PATCH", &path, None, r#"{"attachable":true}"#)?;
-        ensure!(status == 200, "{answer}");
-        scene.proxy = n1.attach(STAND_IN, PROXY, Some(PROXY))?.v4;
+        scene.proxy = attach_stand_in(n1)?;
         n1.serve_in_netns(STAND_IN, "serve-proxy", &["lab-tool", "serve", "--port", "80"])?;
         if init_flags.is_empty() {
             scene.wait_for_tasks(&scene.vip_port("web", 80)?, 2)?;
