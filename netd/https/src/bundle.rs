@@ -3,11 +3,11 @@
 //! A manager delivers the archive to the task as a secret. A [`Bundle`] also remembers what it contains, so
 //! that the leader can tell whether the task is up to date.
 
-use std::{collections::BTreeMap, io};
+use std::collections::BTreeMap;
 
 use model::{ApiError, Intent, Name, https::RouteKey, spec::HttpsRouteSpec};
 
-use crate::{Certificate, Routes, caddy, proxy::CONFIG_FILE};
+use crate::{Certificate, Routes, archive::pack_tar, caddy, proxy::CONFIG_FILE};
 
 /// The files of one proxy task.
 pub struct Bundle {
@@ -71,17 +71,4 @@ impl Bundle {
         let certificate = routes.by_name.get(&key.name).map(|site| &site.certificate);
         *service == route.service && *spec == route.spec && self.certificates.get(&key.name) == certificate
     }
-}
-
-pub(crate) fn pack_tar(files: Vec<(String, &String)>) -> io::Result<Vec<u8>> {
-    let mut archive = tar::Builder::new(Vec::new());
-    for (name, text) in files {
-        let mut header = tar::Header::new_gnu();
-        header.set_size(text.len() as u64);
-        header.set_mode(0o600);
-        header.set_uid(0);
-        header.set_gid(0);
-        archive.append_data(&mut header, name, text.as_bytes())?;
-    }
-    archive.into_inner()
 }

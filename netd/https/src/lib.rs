@@ -12,6 +12,7 @@
 //! Only [`acme`] does I/O. The loop that drives all this is `https` in `netd-leader`.
 
 pub mod acme;
+mod archive;
 mod authority;
 mod bundle;
 mod caddy;

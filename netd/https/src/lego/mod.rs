@@ -20,8 +20,8 @@ use serde_json::json;
 use crate::{
     Authority, Certificate,
     acme::{AccountKey, create_csr},
+    archive::pack_tar,
     authority::DnsProvider,
-    bundle::pack_tar,
     certificate::pem_block,
     env_file::Variables,
 };
