@@ -477,7 +477,8 @@ fn constraints_follow_a_nodes_role_and_name() {
         ];
         for (step, (command, nodes)) in commands.into_iter().zip(expected).enumerate() {
             log.ok(command);
-            let count = |service| log.placed(service).split_whitespace().count();
+            let placements = &log.state.intent.placements;
+            let count = |service| placements.get(&name(service)).map_or(0, |nodes| nodes.len());
             assert_eq!((count("proxy"), count("db")), nodes, "{format}, step {step}");
         }
     }
