@@ -10,14 +10,16 @@ use model::{
     https::{
         PROXY, RouteKey, RouteSpecs, has_routes, options::check_route, routed_ports, routes_from_labels, routes_of,
     },
-    spec::{HttpsRouteSpec, PortList},
+    spec::PortList,
 };
 
 use crate::{
-    Secrets, password,
+    Secrets,
+    moves::Claim,
+    password,
     proxy::{self, MAX_NETWORKS, OWNER_ANNOTATION},
     redirects,
-    routes::{TAKEN_AT_ANNOTATION, check_punycode},
+    routes::check_punycode,
     site::{check_certificate_source, format_time, read_user_certificate},
 };
 
@@ -33,13 +35,6 @@ pub enum TakenRoutes {
     Share,
 }
 
-/// A route of the cluster, as it would be after the change.
-struct Claim<'a> {
-    service: &'a Name,
-    key: RouteKey,
-    route: HttpsRouteSpec,
-}
-
 fn invalid(message: String, hint: impl Into<String>) -> Result<(), ApiError> {
     Err(ApiError::new(Code::Invalid, message, hint))
 }
@@ -52,28 +47,6 @@ fn new_routes(intent: &Intent, service: &Name, spec: &ServiceSpec) -> RouteSpecs
     let mut routes = routes_of(spec);
     routes.retain(|key, route| stored.get(key) != Some(route));
     routes
-}
-
-/// Notes in `spec` when its service last took a route that another still had. That decides who serves a shared route.
-///
-/// Any other change keeps the stored note, so that it hands no route to a service that is not ready for it.
-pub fn note_taken_routes(intent: &Intent, name: &Name, spec: &mut ServiceSpec) {
-    let stored = intent.services.get(name).map(|stored| &stored.spec);
-    let mut added = routes_of(spec);
-    for key in stored.map(routes_of).unwrap_or_default().keys() {
-        added.remove(key);
-    }
-
-    let has_added_route = |other: &ServiceSpec| routes_of(other).keys().any(|key| added.contains_key(key));
-    let takes_route = !added.is_empty() && intent.services.values().any(|other| has_added_route(&other.spec));
-    let taken_at = if takes_route {
-        Some(intent.revision.to_string())
-    } else {
-        stored.and_then(|stored| stored.annotations.get(TAKEN_AT_ANNOTATION).cloned())
-    };
-    if let Some(revision) = taken_at {
-        spec.annotations.insert(TAKEN_AT_ANNOTATION.to_owned(), revision);
-    }
 }
 
 /// Checks a new or changed service against the others and the settings.
@@ -104,7 +77,7 @@ pub fn validate_service(intent: &Intent, name: &Name, spec: &ServiceSpec, taken:
         check_punycode(&key.name)?;
         check_route(&key, &route)?;
         if taken == TakenRoutes::Refuse {
-            check_route_is_free(intent, &claims, name, &key, route.port)?;
+            check_route_is_free(intent, &claims, name, &key)?;
         }
         let of_name = claims.iter().filter(|claim| claim.key.name == key.name);
         check_certificate_source(intent, &key.name, &Vec::from_iter(of_name.map(|claim| &claim.route)))?;
@@ -185,13 +158,7 @@ fn check_limits(claims: &[Claim<'_>]) -> Result<(), ApiError> {
 }
 
 /// Fails if a service other than `claimant` has the route `key`.
-fn check_route_is_free(
-    intent: &Intent,
-    claims: &[Claim<'_>],
-    claimant: &Name,
-    key: &RouteKey,
-    port: Option<u16>,
-) -> Result<(), ApiError> {
+fn check_route_is_free(intent: &Intent, claims: &[Claim<'_>], claimant: &Name, key: &RouteKey) -> Result<(), ApiError> {
     let conflict = claims
         .iter()
         .find(|claim| claim.service != claimant && claim.key == *key);
@@ -204,10 +171,8 @@ fn check_route_is_free(
         Some(Ok(labelled)) if labelled.contains_key(key) => {
             format!("first take it out of the label netd.https of {owner}")
         }
-        _ => {
-            let port = port.map(|port| format!("={port}")).unwrap_or_default();
-            format!("netctl service publish {claimant} {}{port} --move", key.shell_word())
-        }
+        // The hint names no whole command, which would lack the user's options, such as a password.
+        _ => "repeat netctl service publish with --move".to_owned(),
     };
     let message = format!("https://{key} leads to the service {owner}");
     Err(ApiError::new(Code::Conflict, message, hint)
@@ -322,7 +287,7 @@ fn check_stack_prefix(secrets: &dyn Secrets, spec: &ServiceSpec, key: &RouteKey,
     if secrets.of_users(secret).is_none() && secrets.of_users(&full_name).is_some() {
         return invalid(
             format!("https://{key}: there is no secret {secret}, but the stack has {full_name}"),
-            format!("write {full_name} in the label"),
+            format!("use the name {full_name}"),
         );
     }
     Ok(())

@@ -22,6 +22,7 @@ mod due_work;
 pub mod env_file;
 mod external_account;
 pub mod lego;
+pub mod moves;
 mod order_record;
 pub mod password;
 pub mod placeholder;

@@ -23,7 +23,8 @@ const MAX_PASSWORD_BYTES: usize = 72;
 const COST: u32 = 5;
 /// The highest cost of a user's own hash, about 0.2 s for each guess.
 const MAX_COST: u32 = 12;
-const MAX_CACHED_HASHES: usize = 10_000;
+/// Twice the users that all routes of a cluster can have, so that one configuration never empties the cache twice.
+const MAX_CACHED_HASHES: usize = 100_000;
 /// The starts of the hashes that htpasswd and crypt(3) write, and that Caddy cannot check.
 const OTHER_HASHES: [&str; 6] = ["$apr1$", "{SHA}", "$1$", "$5$", "$6$", "$argon2"];
 

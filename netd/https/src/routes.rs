@@ -6,16 +6,12 @@
 
 use std::collections::BTreeMap;
 
-use model::{
-    ApiError, Code, Intent, Name, hint,
-    https::{RouteKey, routes_of},
-    intent::Service,
-    spec::HttpsRouteSpec,
-};
+use model::{ApiError, Code, Intent, Name, hint, https::RouteKey, spec::HttpsRouteSpec};
 
 use crate::{
     Authority, Secrets, Site,
     acme::AccountKey,
+    moves,
     password::{self, User},
     placeholder,
 };
@@ -24,25 +20,6 @@ use crate::{
 pub fn has_routes(intent: &Intent) -> bool {
     let mut services = intent.services.values();
     services.any(|service| model::https::has_routes(&service.spec))
-}
-
-/// Holds the revision of the log at which a service last took a route that another still had.
-pub(crate) const TAKEN_AT_ANNOTATION: &str = "netd.route-taken-at";
-
-/// Returns the services that have routes, the one that took a route last at the end.
-///
-/// While a route moves, both services have it. Its holder comes first, and serves the route until it gives it up.
-pub(crate) fn routed_services(intent: &Intent) -> Vec<(&Name, &Service)> {
-    let services = intent.services.iter();
-    let mut services = Vec::from_iter(services.filter(|(_, service)| model::https::has_routes(&service.spec)));
-    services.sort_by_cached_key(|(_, service)| {
-        let taken_at = service.spec.annotations.get(TAKEN_AT_ANNOTATION);
-        (
-            taken_at.and_then(|revision| revision.parse::<u64>().ok()),
-            service.index,
-        )
-    });
-    services
 }
 
 #[derive(Clone)]
@@ -90,17 +67,15 @@ pub struct Routes {
 }
 
 impl Routes {
-    /// Reads all routes. If two services have the same one, the first in [`routed_services`] gets it.
+    /// Reads all routes. If two services have the same one, [`moves`] decides which of them gets it.
     pub fn read(intent: &Intent, secrets: &dyn Secrets) -> Routes {
         let mut by_key = BTreeMap::<RouteKey, Route>::new();
-        for (service, stored) in routed_services(intent) {
-            for (key, spec) in routes_of(&stored.spec) {
-                if let Some(first) = by_key.get_mut(&key) {
-                    first.rival = Some(service.clone());
-                } else {
-                    let route = Route::read(secrets, &key, service, spec);
-                    by_key.insert(key, route);
-                }
+        for claim in moves::ranked_claims(intent) {
+            if let Some(first) = by_key.get_mut(&claim.key) {
+                first.rival = Some(claim.service.clone());
+            } else {
+                let route = Route::read(secrets, &claim.key, claim.service, claim.route);
+                by_key.insert(claim.key, route);
             }
         }
 

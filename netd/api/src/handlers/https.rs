@@ -112,7 +112,7 @@ pub(crate) async fn preview(
         spec.fields.https = plain_routes_before;
         spec.fields.https_routes = other_routes_before;
     }
-    check::note_taken_routes(&intent, name, spec);
+    netd_https::moves::note_taken_routes(&intent, name, spec);
     check_routes(manager, name, spec, taken).await
 }
 
@@ -154,7 +154,8 @@ pub(crate) async fn admit(
 
 /// Checks that the routes of a service's previous specification are still valid.
 pub(crate) async fn admit_rollback(manager: &Manager, name: &Name, previous: &ServiceSpec) -> Result<(), ApiError> {
-    // The general check does not repeat an unknown name, which could be a password. A stored name is none.
+    // The general check does not print an unknown secret's name, since the user may have typed a password there.
+    // A name that was stored has been a secret's name, so it is safe to print.
     let stored = Stored::read(manager);
     for (key, route) in routes_of(previous) {
         if let Some(secret) = route.password.filter(|secret| stored.of_users(secret).is_none()) {

@@ -30,7 +30,8 @@ pub(super) fn caddy_route(intent: &Intent, key: &RouteKey, route: &Route, networ
     let mut chain = vec![telemetry::name_route(key)];
 
     if route.spec.password.is_some() && !key.path.is_empty() {
-        // These spellings are refused, since no later handler could strip such a prefix.
+        // A spelling such as `/admin;x` must not fall through to a route without the password. It gets 400 and is not
+        // forwarded, because `strip_prefix` could not remove such a prefix.
         matchers.push(json!({"host": [key.name], "path_regexp": {"pattern": with_path_parameters(&key.path)}}));
         chain.push(subroute(vec![
             json!({"match": [{"not": [{"path": paths}]}], "handle": [static_response(400)]}),

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use crate::{
     Routes,
-    check::{TakenRoutes, note_taken_routes, validate_secrets, validate_service},
+    check::{TakenRoutes, validate_secrets, validate_service},
 };
 
 fn spec_with(routes: Value) -> ServiceSpec {
@@ -127,43 +127,6 @@ fn a_route_that_conflicts_with_another_is_refused() {
 }
 
 #[test]
-fn the_holder_serves_a_route_until_it_gives_it_up() {
-    let mut intent = Intent::default();
-    let route = json!({"a.test": {"port": 80}});
-    for (name, has_route, serving) in [
-        ("blue", false, None),
-        ("green", true, Some("green")),
-        // The older service takes the route, and then each of them is updated.
-        ("blue", true, Some("green")),
-        ("green", true, Some("green")),
-        ("blue", true, Some("green")),
-        ("green", false, Some("blue")),
-        // The same on the way back.
-        ("green", true, Some("blue")),
-        ("blue", true, Some("blue")),
-        ("blue", false, Some("green")),
-    ] {
-        let index = if name == "blue" { 1 } else { 2 };
-        let name = name.parse().unwrap();
-        let mut spec = spec_with(if has_route { route.clone() } else { json!({}) });
-        note_taken_routes(&intent, &name, &mut spec);
-
-        intent.revision += 1;
-        let service = Service {
-            index,
-            spec,
-            changed: intent.revision,
-            ..Service::default()
-        };
-        intent.services.insert(name, service);
-
-        let routes = Routes::read(&intent, &BTreeMap::<&str, String>::new());
-        let found = routes.by_key.values().next().map(|route| route.service.as_str());
-        assert_eq!(found, serving, "at revision {}", intent.revision);
-    }
-}
-
-#[test]
 fn a_stored_name_with_wrong_punycode_stays_out_of_the_configuration() {
     let intent = cluster_with(json!({"a.test": {"port": 80}, "xn--mnchen-3y.test/a": {"port": 80}}));
     let routes = Routes::read(&intent, &BTreeMap::<&str, String>::new());
@@ -194,18 +157,8 @@ fn a_circle_that_a_removal_has_closed_is_a_problem_of_its_route() {
 
 #[test]
 fn a_hint_quotes_a_route_that_a_shell_would_misread() {
-    let routes = json!({"a.test/it's$x": {"port": 80}});
-    let intent = cluster_with(routes.clone());
-    let refusal = validate_service(
-        &intent,
-        &"new".parse().unwrap(),
-        &spec_with(routes),
-        TakenRoutes::Refuse,
-    );
-    assert_eq!(
-        refusal.unwrap_err().hint,
-        r"netctl service publish new 'https://a.test/it'\''s$x'=80 --move"
-    );
+    let key = model::https::RouteKey::parse("a.test/it's$x").unwrap();
+    assert_eq!(key.shell_word(), r"'https://a.test/it'\''s$x'");
 }
 
 #[test]
@@ -215,7 +168,7 @@ fn a_stacks_secret_is_suggested_under_its_full_name() {
     spec.labels.insert(model::STACK_LABEL.into(), "shop".into());
 
     let refusal = validate_secrets(&Intent::default(), &secrets, &"shop_web".parse().unwrap(), &spec, 0);
-    assert_eq!(refusal.unwrap_err().hint, "write shop_staff in the label");
+    assert_eq!(refusal.unwrap_err().hint, "use the name shop_staff");
 }
 
 #[test]

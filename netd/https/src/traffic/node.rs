@@ -5,10 +5,11 @@ use std::{
     net::SocketAddr,
 };
 
-use model::{Intent, Name, https::routes_of, spec::UpstreamProtocol};
+use model::{Intent, Name, spec::UpstreamProtocol};
 use serde::{Deserialize, Serialize};
 
 use super::{Counts, FAILURES_FOR_PROBLEM, LoggedRequest, WINDOW_MS, probe::Finding};
+use crate::moves::{Claim, ranked_claims};
 
 /// The window moves in steps of this many milliseconds.
 const STEP_MS: u64 = 10_000;
@@ -27,14 +28,12 @@ pub struct Target {
 /// Returns the target of each route in the cluster, by `NAME` or `NAME/PATH`.
 pub fn targets_of(intent: &Intent) -> BTreeMap<String, Target> {
     let mut targets = BTreeMap::new();
-    for (name, service) in crate::routes::routed_services(intent) {
-        for (key, route) in routes_of(&service.spec) {
-            targets.entry(key.to_string()).or_insert_with(|| Target {
-                service: name.clone(),
-                port: route.port,
-                protocol: route.upstream.unwrap_or(UpstreamProtocol::Http),
-            });
-        }
+    for Claim { service, key, route } in ranked_claims(intent) {
+        targets.entry(key.to_string()).or_insert_with(|| Target {
+            service: service.clone(),
+            port: route.port,
+            protocol: route.upstream.unwrap_or(UpstreamProtocol::Http),
+        });
     }
     targets
 }
