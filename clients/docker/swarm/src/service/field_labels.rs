@@ -17,7 +17,8 @@ use super::labels::{find_label, joined_service, unquoted};
 use crate::{Error, Result};
 
 const VOLUMES: &str = "netd.volumes";
-const ALLOW_FROM: &str = "netd.allow-from";
+/// The label that sets a service's allow list.
+pub const ALLOW_FROM: &str = "netd.allow-from";
 const STOP_WHEN_CUT_OFF: &str = "netd.stop-when-cut-off";
 /// The prefix of the label that sets the owner of a tmpfs. The rest of the key is the mount's target.
 const TMPFS_OWNER: &str = "netd.tmpfs-owner.";
@@ -167,6 +168,14 @@ fn parse_duration_ms(text: &str) -> Result<u64, &'static str> {
 }
 
 /// Parses the value of `netd.allow-from`. The empty set allows all clients.
+/// Whether the service's allow list is the one that its label names. netctl can set another one.
+pub fn has_labelled_allow_list(spec: &ServiceSpec) -> bool {
+    let Some((_, text)) = find_label(spec, &[ALLOW_FROM]) else {
+        return false;
+    };
+    parse_subnets(unquoted(text.trim())).is_ok_and(|labelled| labelled == spec.traffic.allow_from)
+}
+
 fn parse_subnets(text: &str) -> Result<BTreeSet<ipnet::IpNet>> {
     if text.eq_ignore_ascii_case("all") {
         return Ok(BTreeSet::new());

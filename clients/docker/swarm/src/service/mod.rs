@@ -38,6 +38,7 @@ mod wire;
 pub use credentials::credentials_of;
 pub use defaults::insert_defaults;
 pub use deployment::{Deployment, may_be_copy_of, withdraw_replacement};
+pub use field_labels::{ALLOW_FROM, has_labelled_allow_list};
 pub use label_warnings::label_warnings;
 pub use operations::{Options, apply, create, dry_run, remove, rollback, update};
 pub use render::{Ids, is_visible, mode, name, spec, task_template, to_docker, update_state};

@@ -20,6 +20,7 @@ use crate::{
     context::{Context, WaitArgs},
     output::stderr,
     progress::Progress,
+    shell_words,
     wait::{self, Poller},
 };
 
@@ -44,7 +45,7 @@ pub(super) async fn publish(
     let mut route = starting_route(&view, &holders, &key);
     flags.apply(&mut route, port)?;
     if route.port.is_none() && route.redirect.is_none() {
-        route.port = Some(detect_port(cx, &view.name, &key, flags, wait).await?);
+        route.port = Some(detect_port(cx, &view.name, &key, wait).await?);
     }
 
     refuse_contradicting_label(&view, &key, Some(&route))?;
@@ -209,13 +210,7 @@ fn warn_without_listener(view: &ServiceView, route: &HttpsRouteSpec) {
 
 /// Returns the one TCP port on which the service's tasks listen. Fails if there are several, or none in
 /// time.
-async fn detect_port(
-    cx: &Context,
-    service: &Name,
-    key: &RouteKey,
-    flags: &RouteFlags,
-    wait: &WaitArgs,
-) -> Result<u16, ApiError> {
+async fn detect_port(cx: &Context, service: &Name, key: &RouteKey, wait: &WaitArgs) -> Result<u16, ApiError> {
     let mut poller = Poller::new(wait.timeout.min(PORT_DETECTION_TIMEOUT));
     loop {
         let view: ServiceView = cx.client.get(&format!("/v1/services/{service}")).await?;
@@ -232,18 +227,23 @@ async fn detect_port(
             [] => "no TCP port that other tasks can reach".to_owned(),
             ref several => format!("the ports {several:?}"),
         };
-        let move_flag = if flags.take_over { " --move" } else { "" };
-        let hint = format!(
-            "netctl service publish {service} {}={}{move_flag}",
-            key.shell_word(),
-            ports.first().unwrap_or(&8080)
-        );
+        let port = *ports.first().unwrap_or(&8080);
+        let hint = command_with_port(shell_words::typed_arguments(), key, port);
         return Err(ApiError::new(
             Code::Invalid,
             format!("the tasks of {service} listen on {found}"),
             hint,
         ));
     }
+}
+
+/// Repeats the typed command with `port` behind the route `key`. The options stay, above all a password.
+fn command_with_port(mut words: Vec<String>, key: &RouteKey, port: u16) -> String {
+    let is_route = |word: &str| word.contains("://") && routes::parse_route(word).is_ok_and(|(typed, _)| typed == *key);
+    if let Some(url) = words.iter_mut().find(|word| is_route(word)) {
+        *url = format!("https://{key}={port}");
+    }
+    format!("netctl {}", shell_words::quoted(&words))
 }
 
 /// Fails if a label of the service defines the route otherwise than `wanted`, since the label would undo the change.
@@ -345,5 +345,15 @@ mod tests {
         ] {
             assert_eq!(route_patch(before, after, &key), patch);
         }
+    }
+
+    #[test]
+    fn the_hint_for_a_missing_port_keeps_the_password() {
+        let typed = "service publish web https://A.test/admin/ --password-secret staff";
+        let key = RouteKey::parse("a.test/admin").unwrap();
+        assert_eq!(
+            command_with_port(typed.split(' ').map(str::to_owned).collect(), &key, 80),
+            "netctl service publish web https://a.test/admin=80 --password-secret staff"
+        );
     }
 }

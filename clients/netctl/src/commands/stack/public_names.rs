@@ -11,11 +11,10 @@ use model::{
     https::{self, PROXY, RouteKey},
     spec::{HttpsRouteSpec, PortList},
 };
+use netd_swarm::service::{ALLOW_FROM, has_labelled_allow_list};
 use serde_json::json;
 
 use crate::{CommandResult, shell_words};
-
-const ALLOW_LIST_LABEL: &str = "netd.allow-from";
 
 type NamedSpec<'a> = (&'a Name, &'a ServiceSpec);
 
@@ -142,16 +141,14 @@ pub(super) fn check_allow_lists(name: &Name, taker: &ServiceSpec, deployed: &[Se
 
     for holder in deployed.iter().filter(|holder| holder.name != *name) {
         let spec = &holder.service.spec;
-        let has_label =
-            spec.labels.contains_key(ALLOW_LIST_LABEL) || spec.run().container_labels.contains_key(ALLOW_LIST_LABEL);
-        if !spec.traffic.allow_from.is_empty() && !has_label && shares_route(taker, spec) {
+        if !spec.traffic.allow_from.is_empty() && !has_labelled_allow_list(spec) && shares_route(taker, spec) {
             return Err(ApiError::new(
                 Code::Conflict,
                 format!(
                     "service {name} admits everybody, but would take a route from {}, which has an allow list",
                     holder.name
                 ),
-                format!("add the label {ALLOW_LIST_LABEL}, or first lift that list with --allow-from all"),
+                format!("add the label {ALLOW_FROM}, or first lift that list with --allow-from all"),
             ));
         }
     }
@@ -164,11 +161,19 @@ pub(super) fn note_lost_routes(pruned: &[&ServiceInfo], kept: &[&ServiceSpec]) -
     let kept_routes = BTreeSet::from_iter(kept.iter().flat_map(|spec| https::routes_of(spec).into_keys()));
     let mut notes = Vec::new();
     for info in pruned {
+        // An allow list belongs to the service, so `publish` does not bring it along.
+        let subnets = Vec::from_iter(info.service.spec.traffic.allow_from.iter().map(ToString::to_string));
+        let first_step = if subnets.is_empty() {
+            String::new()
+        } else {
+            format!("netctl service update SERVICE --allow-from {} && ", subnets.join(","))
+        };
+
         let labelled = https::routes_from_labels(&info.service.spec).unwrap_or_default();
         for (key, route) in https::routes_of(&info.service.spec) {
             if !labelled.contains_key(&key) && !kept_routes.contains(&key) {
                 notes.push(format!(
-                    "https://{key} is removed with the service {}; to keep it: netctl service publish SERVICE {}",
+                    "https://{key} is removed with the service {}; to keep it: {first_step}netctl service publish SERVICE {}",
                     info.name,
                     publish_arguments(&key, &route)
                 ));
@@ -254,12 +259,15 @@ mod tests {
         let mut closed = open.clone();
         closed.traffic.allow_from.insert("192.0.2.0/24".parse().unwrap());
         let mut labelled = closed.clone();
-        labelled.labels.insert(ALLOW_LIST_LABEL.into(), "192.0.2.0/24".into());
+        labelled.labels.insert(ALLOW_FROM.into(), "192.0.2.0/24".into());
+        let mut closed_despite_label = closed.clone();
+        closed_despite_label.labels.insert(ALLOW_FROM.into(), "all".into());
 
         for (holder, taker, is_accepted) in [
             (&closed, &open, false),
             (&closed, &closed, true),
             (&labelled, &open, true),
+            (&closed_despite_label, &open, false),
         ] {
             let checked = check_allow_lists(&"new".parse().unwrap(), taker, &[deployed("old", holder.clone())]);
             assert_eq!(checked.is_ok(), is_accepted);
@@ -274,5 +282,15 @@ mod tests {
         let notes = note_lost_routes(&[&old], &[&spec_with(json!({"a.test": {"port": 80}}))]);
         let command = "publish SERVICE https://b.test=81 --password-secret staff --upstream h2c --header 'X-A: 1'";
         assert!(matches!(&notes[..], [note] if note.ends_with(command)), "{notes:?}");
+    }
+
+    #[test]
+    fn the_note_on_a_lost_route_restores_its_allow_list_first() {
+        let mut spec = spec_with(json!({"a.test": {"port": 80}}));
+        spec.traffic.allow_from.insert("192.0.2.0/24".parse().unwrap());
+
+        let notes = note_lost_routes(&[&deployed("old", spec)], &[]);
+        let commands = "update SERVICE --allow-from 192.0.2.0/24 && netctl service publish SERVICE https://a.test=80";
+        assert!(matches!(&notes[..], [note] if note.ends_with(commands)), "{notes:?}");
     }
 }
