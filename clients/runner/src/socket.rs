@@ -32,7 +32,7 @@ use crate::{
 const MAX_CONNECTIONS: usize = 1024;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const LISTEN_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// Fits the HTTPS proxy's bundle at all limits at once: 250 certificates, and 500 routes with 100 users each.
+/// The HTTPS proxy's bundle is the largest secret. It has up to 250 certificates, and 500 routes with 100 users each.
 const MAX_SECRET_BYTES: usize = 64 << 20;
 
 /// Listens beside `netd_socket` until the task is dropped.

@@ -3,7 +3,7 @@
 import { h, spoken } from "./dom.js";
 import { filterWords, latency, sentence, short } from "./format.js";
 
-/** Further routes fold away, unless they have a problem. */
+/** Further routes fold away, unless they have a problem or a warning. */
 const MAX_ROWS = 12;
 
 /** A column needs a window `from` pixels wide. */
@@ -31,7 +31,12 @@ function percentile(id, title, from) {
 
 const none = () => [h("span", { class: "muted", "aria-hidden": true }, "–"), spoken("unknown")];
 const count = (n) => (n === undefined ? none() : h("span", { class: n ? "busy" : "muted" }, n < 1000 ? n : short(n)));
-const severity = ({ problem, served, failing }) => (problem ? (served && !failing ? "warn" : "bad") : null);
+const remark = ({ problem, warning }) => problem ?? warning;
+
+function severity({ problem, warning, served, failing }) {
+  if (problem) return served && !failing ? "warn" : "bad";
+  return warning ? "warn" : null;
+}
 
 /** A wildcard is no address that a browser could open. */
 export function routeLink(name) {
@@ -39,8 +44,8 @@ export function routeLink(name) {
   return h("a", { key: name, href: `https://${name}`, target: "_blank", rel: "noopener noreferrer" }, name);
 }
 
-/** A problem comes first, and a route without requests last. An order by rate would swap rows at each reading. */
-const rank = ({ problem, traffic }) => (problem ? 2 : Number(traffic?.requests > 0));
+/** A problem or a warning comes first, and a route without requests last. An order by rate would swap rows at each reading. */
+const rank = (route) => (remark(route) ? 2 : Number(route.traffic?.requests > 0));
 
 /** The filter of the services applies here too. */
 export function httpsSection(view) {
@@ -51,7 +56,7 @@ export function httpsSection(view) {
   const found = all
     .filter((route) => words.every((word) => `https://${route.name}/ ${route.service} ${route.port}`.includes(word)))
     .sort((a, b) => rank(b) - rank(a));
-  const shown = found.filter((route, at) => view.allRoutes || at < MAX_ROWS || route.problem);
+  const shown = found.filter((route, at) => view.allRoutes || at < MAX_ROWS || remark(route));
   const toggle = h(
     "button",
     { class: "link", onclick: () => view.set({ allRoutes: !view.allRoutes }) },
@@ -86,7 +91,7 @@ function rows(route, columns) {
   const cells = columns.map(({ id, cell }, at) =>
     h(at ? "td" : "th", { key: id, class: id, scope: at ? null : "row" }, cell(route)),
   );
-  const problem = route.problem && h("p", { class: severity(route) }, problemText(route.problem));
+  const problem = remark(route) && h("p", { class: severity(route) }, problemText(remark(route)));
   return h(
     "tbody",
     { key: route.name, "data-severity": severity(route) },

@@ -222,6 +222,7 @@ pub(super) async fn wait_until_served(
     let mut poller = Poller::new(args.timeout);
     let mut progress = Progress::new(cx.out);
     let mut last_state = String::new();
+    let mut last_warning = None;
     // If a failed order is about to be repeated, its old error must not end the wait.
     let retry_at = retried
         .next_order_at
@@ -241,7 +242,8 @@ pub(super) async fn wait_until_served(
                 )
             }
             Ok(Some(view)) if is_served_after_retry(&view, retry_at) => {
-                for remark in view.problem.iter().chain(&view.warning) {
+                let new_warning = view.warning.as_ref().filter(|_| view.warning != last_warning);
+                for remark in view.problem.iter().chain(new_warning) {
                     progress.note(&format!("warning: https://{name}: {remark}"));
                 }
                 return Ok(view);
@@ -264,6 +266,10 @@ pub(super) async fn wait_until_served(
                 "ordering its certificate by a DNS challenge".to_owned()
             }
             Ok(Some(view)) => {
+                if let Some(warning) = view.warning.as_ref().filter(|_| view.warning != last_warning) {
+                    progress.note(&format!("warning: https://{name}: {warning}"));
+                    last_warning.clone_from(&view.warning);
+                }
                 let pending = pending_step(cx, &view).await;
                 is_progress = pending.is_progress;
                 if pending.proxy_fails {
@@ -325,19 +331,7 @@ async fn pending_step(cx: &Context, view: &HttpsView) -> Pending {
             (proxy.failing.unwrap_or_default(), !proxy_fails)
         }
         Ok(proxy) if proxy.ready > 0 && view.expires_at.is_none() => ("ordering its certificate".into(), true),
-        Ok(proxy) if proxy.ready > 0 => {
-            let cause = view
-                .warning
-                .as_ref()
-                .map(|warning| format!("; {}", hint::split(warning).0));
-            (
-                format!(
-                    "waiting for each task of {PROXY} to load it{}",
-                    cause.unwrap_or_default()
-                ),
-                true,
-            )
-        }
+        Ok(proxy) if proxy.ready > 0 => (format!("waiting for each task of {PROXY} to load it"), true),
         _ => (format!("{PROXY} is starting"), false),
     };
     Pending {

@@ -22,6 +22,8 @@ pub struct Route {
     /// Whether it answers only 502.
     pub failing: bool,
     pub problem: Option<String>,
+    /// What may trouble some clients. It does not count as a problem.
+    pub warning: Option<String>,
 }
 
 impl Route {
@@ -37,6 +39,7 @@ impl Route {
             traffic: view.traffic.clone(),
             failing: view.traffic.as_ref().is_some_and(|traffic| traffic.failing),
             problem: view.problem.clone(),
+            warning: view.warning.clone(),
         }
     }
 }

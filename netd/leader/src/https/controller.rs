@@ -68,7 +68,9 @@ pub fn route_views(member: &ClusterMember, manager: &Manager) -> Vec<HttpsView> 
         view.problem.clone_from(&problem);
     }
     if let Some(warning) = describe_stopped_daemons(member, &tasks) {
-        for view in views.iter_mut().filter(|view| !view.served) {
+        // A route that has a problem or lacks its certificate waits for that first.
+        let waits_for_proxy = |view: &HttpsView| !view.served && view.problem.is_none() && view.expires_at.is_some();
+        for view in views.iter_mut().filter(|view| waits_for_proxy(view)) {
             view.warning = Some(warning.clone());
         }
     }
