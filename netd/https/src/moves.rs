@@ -11,9 +11,9 @@ use model::{
     spec::HttpsRouteSpec,
 };
 
-/// With a route appended, the annotation that holds the revision of the log at which a service took that route from
+/// The annotation `netd.route-taken-at.ROUTE` holds the revision of the log at which a service took that route from
 /// another.
-const TAKEN_AT_PREFIX: &str = "netd.route-taken-at.";
+const TAKEN_AT: &str = "netd.route-taken-at";
 
 /// A route as one service has it.
 pub(crate) struct Claim<'a> {
@@ -65,7 +65,7 @@ pub(crate) fn ranked_claims(intent: &Intent) -> Vec<Claim<'_>> {
 /// A route that the service has already keeps its stored note, so that an update hands it to no service that is not ready
 /// for it. Notes that a client sends are dropped, since they may count the revisions of another cluster.
 pub fn note_taken_routes(intent: &Intent, name: &Name, spec: &mut ServiceSpec) {
-    spec.annotations.retain(|key, _| !key.starts_with(TAKEN_AT_PREFIX));
+    spec.annotations.retain(|key, _| !key.starts_with(TAKEN_AT));
 
     let stored = intent.services.get(name).map(|stored| &stored.spec);
     let stored_routes = stored.map(routes_of).unwrap_or_default();
@@ -92,7 +92,7 @@ pub fn note_taken_routes(intent: &Intent, name: &Name, spec: &mut ServiceSpec) {
 }
 
 fn annotation_for(key: &RouteKey) -> String {
-    format!("{TAKEN_AT_PREFIX}{key}")
+    format!("{TAKEN_AT}.{key}")
 }
 
 #[cfg(test)]
@@ -187,9 +187,7 @@ mod tests {
     #[test]
     fn a_note_from_a_client_does_not_count() {
         let mut copied = spec_with(&["a.test"]);
-        copied
-            .annotations
-            .insert(format!("{TAKEN_AT_PREFIX}a.test"), "90000".into());
+        copied.annotations.insert(format!("{TAKEN_AT}.a.test"), "90000".into());
 
         let mut intent = Intent::default();
         update(&mut intent, "green", copied);
