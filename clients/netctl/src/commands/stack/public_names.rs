@@ -163,19 +163,22 @@ pub(super) fn note_lost_routes(pruned: &[&ServiceInfo], kept: &[&ServiceSpec]) -
     for info in pruned {
         // An allow list belongs to the service, so `publish` does not bring it along.
         let subnets = Vec::from_iter(info.service.spec.traffic.allow_from.iter().map(ToString::to_string));
-        let first_step = if subnets.is_empty() {
-            String::new()
-        } else {
-            format!("netctl service update SERVICE --allow-from {} && ", subnets.join(","))
-        };
+        let mut first_commands = Vec::new();
+        if !subnets.is_empty() {
+            first_commands.push(format!(
+                "netctl service update SERVICE --allow-from {}",
+                subnets.join(",")
+            ));
+        }
 
         let labelled = https::routes_from_labels(&info.service.spec).unwrap_or_default();
         for (key, route) in https::routes_of(&info.service.spec) {
             if !labelled.contains_key(&key) && !kept_routes.contains(&key) {
+                let publish = format!("netctl service publish SERVICE {}", publish_arguments(&key, &route));
                 notes.push(format!(
-                    "https://{key} is removed with the service {}; to keep it: {first_step}netctl service publish SERVICE {}",
+                    "https://{key} is removed with the service {}; to keep it: {}",
                     info.name,
-                    publish_arguments(&key, &route)
+                    [&first_commands[..], &[publish]].concat().join(" && ")
                 ));
             }
         }
