@@ -26,6 +26,8 @@ for name in busybox lab-tool $1; do
     cp "$program" bin/
     ldd "$program" 2>/dev/null | grep -o '/[^ ]*' | xargs -r cp --parents -t .
 done
+# A position-independent Go program, such as Caddy, needs the dynamic loader although ldd names no file for it.
+ldd /bin/sh | grep -o '/[^ ]*/ld-[^ ]*' | xargs -r cp --parents -t .
 bin/busybox --install bin
 printf '%s\n' root:x:0:0::/root:/bin/sh app:x:1000:1000::/home/app:/bin/sh nobody:x:65534:65534::/:/bin/sh > etc/passwd
 printf '%s\n' root:x:0: staff:x:50: app:x:1000: nogroup:x:65534: > etc/group
