@@ -104,7 +104,11 @@ fn a_stack_comes_and_goes(lab: &Lab, n1: &Host, pebble: &Pebble) -> Result<()> {
     ok(n1, "service update side_blog --allow-from 192.0.2.0/24")?;
     eventually("the allow list", SOON, || answers("403"))?;
     std::fs::write(&file, STACK.replace("  blog:", "  renamed:"))?;
-    refused(n1, &format!("{deploy} --prune"), &["side_blog, which has an allow list"])?;
+    refused(
+        n1,
+        &format!("{deploy} --prune"),
+        &["side_blog, which has an allow list"],
+    )?;
     answers("403")?;
     ok(n1, "service update side_blog --allow-from all")?;
     ok(n1, &format!("{deploy} --prune"))?;
