@@ -47,6 +47,8 @@ fn the_longest_prefix_of_whole_segments_wins(lab: &Lab, n1: &Host, pebble: &Pebb
     ok(n1, "service publish api https://shop.test/api=8080 --strip-prefix -d")?;
     ok(n1, "service publish site https://shop.test/api/docs=8080")?;
     expect_refusal(n1, "service publish site https://shop.test/API/=8080", "--move")?;
+    let hint = "netctl service publish site https://shop.test/new --password-secret staff";
+    expect_refusal(n1, "service publish site shop.test/new --password-secret staff", hint)?;
     expect_all(
         lab,
         pebble,

@@ -82,14 +82,15 @@ impl Ports {
         // `eth0.5:80` and `192.0.2.1:80` do not parse as routes, and a service's name has no dot.
         match model::https::parse_route(word) {
             Ok((key, _)) if key.name.contains('.') && word.parse::<PortList>().is_err() => {
-                let service = self.service_argument().unwrap_or("SERVICE");
+                // The hint repeats the typed command, so that it keeps the verb and options such as a password.
+                let mut words = shell_words::typed_arguments();
+                if let Some(name) = words.iter_mut().find(|typed| *typed == word) {
+                    name.insert_str(0, "https://");
+                }
                 Err(ApiError::new(
                     Code::Invalid,
                     format!("{word:?} is not a port, and a public name begins with https://"),
-                    format!(
-                        "netctl service publish {service} {}",
-                        shell_words::quoted(&[format!("https://{word}")])
-                    ),
+                    format!("netctl {}", shell_words::quoted(&words)),
                 ))
             }
             _ => Ok(()),
