@@ -323,21 +323,28 @@ struct Pending {
 
 /// Derives from the proxy's service what the name waits for. A proxy that cannot be read counts as starting.
 async fn pending_step(cx: &Context, view: &HttpsView) -> Pending {
-    let mut proxy_fails = false;
-    let (message, is_progress) = match cx.client.get::<ServiceView>(&format!("/v1/services/{PROXY}")).await {
-        Ok(proxy) if proxy.failing.is_some() => {
-            proxy_fails = proxy.is_failing_for(FailingReason::TaskFails);
-            // A task that keeps failing changes its message, but makes no progress.
-            (proxy.failing.unwrap_or_default(), !proxy_fails)
-        }
-        Ok(proxy) if proxy.ready > 0 && view.expires_at.is_none() => ("ordering its certificate".into(), true),
-        Ok(proxy) if proxy.ready > 0 => (format!("waiting for each task of {PROXY} to load it"), true),
-        _ => (format!("{PROXY} is starting"), false),
-    };
-    Pending {
+    let progress = |message: String| Pending {
         message,
-        is_progress,
-        proxy_fails,
+        is_progress: true,
+        proxy_fails: false,
+    };
+    match cx.client.get::<ServiceView>(&format!("/v1/services/{PROXY}")).await {
+        Ok(proxy) if proxy.failing.is_some() => {
+            let proxy_fails = proxy.is_failing_for(FailingReason::TaskFails);
+            Pending {
+                message: proxy.failing.unwrap_or_default(),
+                // A task that keeps failing changes its message, but makes no progress.
+                is_progress: !proxy_fails,
+                proxy_fails,
+            }
+        }
+        Ok(proxy) if proxy.ready > 0 && view.expires_at.is_none() => progress("ordering its certificate".into()),
+        Ok(proxy) if proxy.ready > 0 => progress(format!("waiting for each task of {PROXY} to load it")),
+        _ => Pending {
+            message: format!("{PROXY} is starting"),
+            is_progress: false,
+            proxy_fails: false,
+        },
     }
 }
 

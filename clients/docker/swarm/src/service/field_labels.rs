@@ -167,7 +167,6 @@ fn parse_duration_ms(text: &str) -> Result<u64, &'static str> {
     units::parse_time(text).ok_or("a time such as 20s")
 }
 
-/// Parses the value of `netd.allow-from`. The empty set allows all clients.
 /// Whether the service's allow list is the one that its label names. netctl can set another one.
 pub fn has_labelled_allow_list(spec: &ServiceSpec) -> bool {
     let Some((_, text)) = find_label(spec, &[ALLOW_FROM]) else {
@@ -176,6 +175,7 @@ pub fn has_labelled_allow_list(spec: &ServiceSpec) -> bool {
     parse_subnets(unquoted(text.trim())).is_ok_and(|labelled| labelled == spec.traffic.allow_from)
 }
 
+/// Parses the value of `netd.allow-from`. The empty set allows all clients.
 fn parse_subnets(text: &str) -> Result<BTreeSet<ipnet::IpNet>> {
     if text.eq_ignore_ascii_case("all") {
         return Ok(BTreeSet::new());
