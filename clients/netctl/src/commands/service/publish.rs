@@ -64,18 +64,20 @@ impl Ports {
     }
 
     /// Returns the service and the URL, or `None` if the argument is a port. Fails if a flag does not suit it.
-    fn https_target(&self) -> Result<Option<(Option<&str>, &str)>, ApiError> {
+    ///
+    /// `typed` are the words of the command line, which a hint repeats.
+    fn https_target(&self, typed: &[String]) -> Result<Option<(Option<&str>, &str)>, ApiError> {
         let misplaced_flag = |message| ApiError::new(Code::Invalid, message, "leave the flag out");
         let has_port_flags = self.mode.is_some() || self.address.is_some() || self.interface.is_some();
         match self.port_argument().filter(|word| word.contains("://")) {
             Some(_) if has_port_flags => Err(misplaced_flag("--mode, --address and --interface apply only to ports")),
             Some(url) => Ok(Some((self.service_argument(), url))),
-            None => self.refuse_bare_name().map(|()| None),
+            None => self.refuse_bare_name(typed).map(|()| None),
         }
     }
 
     /// Fails if the port argument is a host name, for which the user has left out `https://`.
-    fn refuse_bare_name(&self) -> CommandResult {
+    fn refuse_bare_name(&self, typed: &[String]) -> CommandResult {
         let Some(word) = self.port_argument() else {
             return Ok(());
         };
@@ -83,8 +85,8 @@ impl Ports {
         match model::https::parse_route(word) {
             Ok((key, _)) if key.name.contains('.') && word.parse::<PortList>().is_err() => {
                 // The hint repeats the typed command, so that it keeps the verb and options such as a password.
-                let mut words = shell_words::typed_arguments();
-                if let Some(name) = words.iter_mut().find(|typed| *typed == word) {
+                let mut words = typed.to_vec();
+                if let Some(name) = words.iter_mut().find(|candidate| *candidate == word) {
                     name.insert_str(0, "https://");
                 }
                 Err(ApiError::new(
@@ -223,7 +225,7 @@ async fn find_service_for_range(
 }
 
 pub(super) async fn publish(cx: &Context, PublishArgs { ports, route }: PublishArgs) -> CommandResult {
-    if let Some((service, url)) = ports.https_target()? {
+    if let Some((service, url)) = ports.https_target(&shell_words::typed_arguments())? {
         return https_routes::publish(cx, service, url, &route, &ports.wait).await;
     }
     if route != RouteFlags::default() {
@@ -265,7 +267,7 @@ pub(super) async fn publish(cx: &Context, PublishArgs { ports, route }: PublishA
 }
 
 pub(super) async fn unpublish(cx: &Context, ports: Ports) -> CommandResult {
-    if let Some((service, url)) = ports.https_target()? {
+    if let Some((service, url)) = ports.https_target(&shell_words::typed_arguments())? {
         return https_routes::unpublish(cx, service, url, &ports.wait).await;
     }
     if let Some(range) = ports.range_argument() {
@@ -442,7 +444,12 @@ mod tests {
                     timeout: std::time::Duration::ZERO,
                 },
             };
-            assert_eq!(ports.https_target().err().map(|e| e.hint).as_deref(), hint, "{word}");
+            let typed = ["service", "publish", "web", word].map(str::to_owned);
+            assert_eq!(
+                ports.https_target(&typed).err().map(|e| e.hint).as_deref(),
+                hint,
+                "{word}"
+            );
         }
     }
 
