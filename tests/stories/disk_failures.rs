@@ -27,10 +27,22 @@ fn a_full_disk_is_told_and_recovers_and_a_failing_one_ends_the_daemon() {
         n1.attach("single", "small", None)?;
         // The switch waits for wireguard-go, unless the kernel has WireGuard.
         n1.netctl("cluster update encryption=on --detach")?.ok()?;
-        // The delay is longer than the disk takes to fill.
-        n1.netctl("service create web --replicas 2 --update-delay 10s -- sleep 1000")?
-            .ok()?;
-        n1.netctl("service update web --detach -- sleep 1001")?.ok()?;
+        // A task is healthy once the file $GATE exists. So the update waits at its first task until the disk is full.
+        let gate = n1.folder().join("gate");
+        let health = r#"cmd:sh -c "test -e $GATE",interval=300ms,start=10m"#;
+        n1.script(
+            r#"netctl service create web --replicas 2 --env GATE=/ --health "$1" -- sleep 1000"#,
+            &[health],
+        )?;
+        n1.netctl(&format!(
+            "service update web --detach --env-add GATE={}",
+            gate.display()
+        ))?
+        .ok()?;
+        eventually("the update to start its first task", SETTLED, || {
+            let log = std::fs::read_to_string(n1.folder().join("netd-run.log"))?;
+            Ok(log.matches(": started").count() == 3)
+        })?;
         let change = || -> anyhow::Result<(RolloutState, String)> {
             let web = inspect_service(n1, "web")?;
             let rollout = web.service.rollout.context("no change is under way")?;
@@ -51,6 +63,7 @@ fn a_full_disk_is_told_and_recovers_and_a_failing_one_ends_the_daemon() {
         let members = n1.netctl("cluster members")?.ok()?;
         ensure!(members.stderr.contains("full"), "{}", members.stderr);
         // The stalled update must report why.
+        std::fs::write(&gate, "")?;
         eventually("the update to be held up, and said to be", SETTLED * 2, || {
             let (state, why) = change()?;
             ensure!(state == RolloutState::Updating, "{state:?}");
