@@ -419,7 +419,7 @@ impl DataPath {
     /// Rewrites the flows of nodes whose data-path address changed, and returns how many entries changed. `moved` maps
     /// old to new, as on the wire. Safe to retry.
     ///
-    /// Call this before adding the new addresses to `members`, or an early packet would look like another flow.
+    /// Call this while `members` has neither the old nor the new addresses, or a packet would look like another flow.
     pub fn move_nodes(&mut self, moved: &BTreeMap<u32, u32>) -> Result<usize, BpfError> {
         Ok(self.move_reverse_entries(moved)? + self.move_forward_entries(moved)?)
     }

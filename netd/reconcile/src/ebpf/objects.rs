@@ -274,6 +274,7 @@ fn write_overlay_rows(datapath: &mut DataPath, rows: &overlay::OverlayRows, only
     writes += write_count(datapath.network_mtus.sync(&rows.network_mtus)?);
     let moved = moved_vteps(datapath.members.get_all(), &rows.members);
     if !moved.is_empty() {
+        writes += refuse_former_addresses(datapath, &moved)?;
         writes += datapath.move_nodes(&moved)? as u64;
     }
     writes += write_count(datapath.members.sync(&rows.members)?)
@@ -285,6 +286,22 @@ fn write_overlay_rows(datapath: &mut DataPath, rows: &overlay::OverlayRows, only
         + write_count(datapath.ep_by_mac.sync(&rows.ep_by_mac)?)
         + write_count(datapath.routes.sync(&rows.routes)?);
     Ok(writes)
+}
+
+/// Makes the programs drop what the `moved` nodes still send under their old addresses. Returns the number of writes.
+///
+/// A node announces its new address before its own programs use it. Once its flows are rewritten, such a packet would
+/// look like another flow and get another port, at which the backend resets the connection.
+fn refuse_former_addresses(datapath: &mut DataPath, moved: &BTreeMap<u32, u32>) -> Result<u64, BpfError> {
+    let mut writes = 0;
+    for former in moved.keys() {
+        writes += u64::from(datapath.members.remove(former)?);
+    }
+
+    // With encryption, the programs know a sender by this map alone.
+    let mut handles = datapath.vtep_handles.get_all().clone();
+    handles.retain(|_, vtep| !moved.contains_key(vtep));
+    Ok(writes + write_count(datapath.vtep_handles.sync(&handles)?))
 }
 
 /// Nodes whose data-path address changes: old to new.
