@@ -35,8 +35,6 @@ fn only_the_proxy_reaches_only_the_routed_ports() {
 fn changes_under_policy_cut_no_connection() {
     in_lab("reach-changes", 2, |lab| {
         let scene = Scene::new(lab, "")?;
-        // In a busy guest, one pass can outlast the default. A task would then stop while it still gets connections.
-        scene.netctl("cluster update drain-ack-timeout=1m")?;
         scene.enforce_policy()?;
         scene.the_tools_know_the_way()?;
         scene.a_former_port_closes_and_keeps_its_connections()?;
