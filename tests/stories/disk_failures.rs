@@ -9,7 +9,7 @@ use lab::{DaemonOptions, Host, Options, eventually, until};
 use model::intent::RolloutState;
 use tests::encryption::{kernel_has_wireguard, provide_wireguard};
 use tests::managers::{SETTLED, http, http_within};
-use tests::{in_lab, in_lab_with, inspect_service, status};
+use tests::{in_lab, in_lab_with, inspect_service, status, tasks_of};
 
 #[test]
 fn a_full_disk_is_told_and_recovers_and_a_failing_one_ends_the_daemon() {
@@ -40,8 +40,11 @@ fn a_full_disk_is_told_and_recovers_and_a_failing_one_ends_the_daemon() {
         ))?
         .ok()?;
         eventually("the update to start its first task", SETTLED, || {
-            let log = std::fs::read_to_string(n1.folder().join("netd-run.log"))?;
-            Ok(log.matches(": started").count() == 3)
+            let generation = inspect_service(n1, "web")?.service.generation;
+            let tasks = tasks_of(n1, "web")?;
+            Ok(tasks
+                .iter()
+                .any(|task| task.generation == generation && task.pid.is_some()))
         })?;
         let change = || -> anyhow::Result<(RolloutState, String)> {
             let web = inspect_service(n1, "web")?;
@@ -62,7 +65,7 @@ fn a_full_disk_is_told_and_recovers_and_a_failing_one_ends_the_daemon() {
         ensure!(seen.networks.iter().any(|n| n.name.as_str() == "kept"), "reads go on");
         let members = n1.netctl("cluster members")?.ok()?;
         ensure!(members.stderr.contains("full"), "{}", members.stderr);
-        // The stalled update must report why.
+        // The first task becomes healthy, but the next step cannot be written. The stalled update must report why.
         std::fs::write(&gate, "")?;
         eventually("the update to be held up, and said to be", SETTLED * 2, || {
             let (state, why) = change()?;
