@@ -417,9 +417,9 @@ impl DataPath {
     }
 
     /// Rewrites the flows of nodes whose data-path address changed, and returns how many entries changed. `moved` maps
-    /// old to new, as on the wire. Safe to retry.
+    /// old to new, as on the wire. A second call with two exchanged addresses undoes the first.
     ///
-    /// Call this while `members` has neither the old nor the new addresses, or a packet would look like another flow.
+    /// Call this while the programs accept no packet of these nodes, or one would look like another flow.
     pub fn move_nodes(&mut self, moved: &BTreeMap<u32, u32>) -> Result<usize, BpfError> {
         Ok(self.move_reverse_entries(moved)? + self.move_forward_entries(moved)?)
     }

@@ -22,6 +22,8 @@ use crate::{
 
 /// Index of the loopback in every namespace (LOOPBACK_IFINDEX of linux/net_namespace.h).
 const LOOPBACK_IFINDEX: u32 = 1;
+/// Added to a member's id while its flows are rewritten. No node's MAC has this bit, so no packet passes as its own.
+const SUSPENDED: u32 = 1 << 31;
 
 /// Applies network objects, local endpoints and remote routes. Also returns warnings for the operator.
 pub(super) fn apply_objects(
@@ -274,7 +276,7 @@ fn write_overlay_rows(datapath: &mut DataPath, rows: &overlay::OverlayRows, only
     writes += write_count(datapath.network_mtus.sync(&rows.network_mtus)?);
     let moved = moved_vteps(datapath.members.get_all(), &rows.members);
     if !moved.is_empty() {
-        writes += refuse_former_addresses(datapath, &moved)?;
+        writes += suspend_moved_nodes(datapath, &moved)?;
         writes += datapath.move_nodes(&moved)? as u64;
     }
     writes += write_count(datapath.members.sync(&rows.members)?)
@@ -288,20 +290,31 @@ fn write_overlay_rows(datapath: &mut DataPath, rows: &overlay::OverlayRows, only
     Ok(writes)
 }
 
-/// Makes the programs drop what the `moved` nodes still send under their old addresses. Returns the number of writes.
+/// Makes the programs drop the packets of the `moved` nodes until their new entries are written. Returns the number of
+/// writes.
 ///
-/// A node announces its new address before its own programs use it. Once its flows are rewritten, such a packet would
-/// look like another flow and get another port, at which the backend resets the connection.
-fn refuse_former_addresses(datapath: &mut DataPath, moved: &BTreeMap<u32, u32>) -> Result<u64, BpfError> {
+/// Once a node's flows are rewritten, a packet that still counts for its old address would look like another flow. It
+/// would get another port, at which the backend resets the connection. The old entries stay in `members`, so that the
+/// next pass finds the move again if this one fails, or netd dies.
+fn suspend_moved_nodes(datapath: &mut DataPath, moved: &BTreeMap<u32, u32>) -> Result<u64, BpfError> {
     let mut writes = 0;
     for former in moved.keys() {
-        writes += u64::from(datapath.members.remove(former)?);
+        if let Some(member) = datapath.members.get_all().get(former).copied() {
+            writes += u64::from(datapath.members.upsert(*former, suspended(member))?);
+        }
     }
 
-    // With encryption, the programs know a sender by this map alone.
+    // Encrypted packets on an IPv4 underlay find their sender in this map, and skip `members`.
     let mut handles = datapath.vtep_handles.get_all().clone();
     handles.retain(|_, vtep| !moved.contains_key(vtep));
     Ok(writes + write_count(datapath.vtep_handles.sync(&handles)?))
+}
+
+fn suspended(member: MemberVal) -> MemberVal {
+    MemberVal {
+        node: member.node | SUSPENDED,
+        flags: 0,
+    }
 }
 
 /// Nodes whose data-path address changes: old to new.
@@ -309,7 +322,7 @@ fn moved_vteps(before: &BTreeMap<u32, MemberVal>, now: &BTreeMap<u32, MemberVal>
     let vtep_by_node: BTreeMap<u32, u32> = now.iter().map(|(vtep, member)| (member.node, *vtep)).collect();
     let old_and_new = before
         .iter()
-        .filter_map(|(old, member)| Some((*old, *vtep_by_node.get(&member.node)?)));
+        .filter_map(|(old, member)| Some((*old, *vtep_by_node.get(&(member.node & !SUSPENDED))?)));
     old_and_new.filter(|(old, new)| old != new).collect()
 }
 
@@ -382,5 +395,16 @@ mod tests {
         );
         assert_eq!(moved_vteps(&before, &before), BTreeMap::new());
         assert_eq!(moved_vteps(&members(&[]), &now), BTreeMap::new());
+    }
+
+    #[test]
+    fn a_suspended_node_sends_nothing_and_its_move_is_found_again() {
+        let member = MemberVal { node: 2, flags: 0 };
+        let mac = ebpf_abi::mac(netd_agent::endpoints::node_mac(model::NodeId(2)).0);
+        assert!(member.may_send_as(&mac) && !suspended(member).may_send_as(&mac));
+
+        let interrupted = BTreeMap::from([(20, suspended(member))]);
+        let now = BTreeMap::from([(21, member)]);
+        assert_eq!(moved_vteps(&interrupted, &now), BTreeMap::from([(20, 21)]));
     }
 }
