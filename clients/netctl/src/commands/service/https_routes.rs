@@ -130,14 +130,16 @@ async fn find_service(cx: &Context, service: Option<&str>, key: &RouteKey) -> Re
     if let [only] = services.as_slice() {
         return Ok(only.clone());
     }
-    let holder = services.into_iter().find(|view| route_of(view, key).is_some());
-    holder.ok_or_else(|| {
-        ApiError::new(
-            Code::Invalid,
-            format!("no service has https://{key}, so name one before it"),
-            "netctl service ls",
-        )
-    })
+    services.retain(|view| route_of(view, key).is_some());
+    let message = match services.as_slice() {
+        [holder] => return Ok(holder.clone()),
+        [] => format!("no service has https://{key}, so name one before it"),
+        [first, second, ..] => format!(
+            "both {} and {} have https://{key}, so name one before it",
+            first.name, second.name
+        ),
+    };
+    Err(ApiError::new(Code::Invalid, message, "netctl service ls"))
 }
 
 async fn find_other_holders(cx: &Context, taker: &Name, key: &RouteKey) -> Result<Vec<ServiceView>, ApiError> {
@@ -148,7 +150,10 @@ async fn find_other_holders(cx: &Context, taker: &Name, key: &RouteKey) -> Resul
 
 /// Returns the route that the flags change: the service's own, else the one that it takes over, else a new one.
 fn starting_route(view: &ServiceView, holders: &[ServiceView], key: &RouteKey) -> HttpsRouteSpec {
-    if let Some(own) = route_of(view, key) {
+    if let Some(mut own) = route_of(view, key) {
+        // After a rollback, the service may have the route again, as it was before it got a password.
+        let mut held = holders.iter().filter_map(|holder| route_of(holder, key));
+        own.password = own.password.or_else(|| held.find_map(|route| route.password));
         return own;
     }
 
@@ -345,6 +350,26 @@ mod tests {
         ] {
             assert_eq!(route_patch(before, after, &key), patch);
         }
+    }
+
+    #[test]
+    fn a_password_moves_to_a_service_that_has_the_route_already() {
+        let view = |name: &str, route: Value| -> ServiceView {
+            let spec = serde_json::from_value(json!({"https_routes": {"a.test": route}})).unwrap();
+            let mut view = json!(model::intent::Service {
+                spec,
+                ..Default::default()
+            });
+            view["name"] = json!(name);
+            view["ready"] = json!(0);
+            view["backends"] = json!([]);
+            serde_json::from_value(view).unwrap()
+        };
+        let blue = view("blue", json!({"port": 81}));
+        let green = view("green", json!({"port": 80, "password": "staff"}));
+
+        let route = starting_route(&blue, &[green], &RouteKey::parse("a.test").unwrap());
+        assert_eq!((route.port, route.password.as_deref()), (Some(81), Some("staff")));
     }
 
     #[test]

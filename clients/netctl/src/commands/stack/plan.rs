@@ -260,7 +260,7 @@ impl<'a> Planner<'a> {
         {
             public_names::check_conflicts(&specs, &planned_specs)?;
             for planned in &plan.services {
-                public_names::check_passwords(&planned.name, &planned.spec, &self.cluster.services)?;
+                public_names::check_passwords(&planned.name, &planned.spec, &self.cluster.services, &plan.pruned)?;
                 public_names::check_allow_lists(&planned.name, &planned.spec, &self.cluster.services)?;
             }
         }

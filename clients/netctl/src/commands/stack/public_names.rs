@@ -109,13 +109,31 @@ pub(super) fn check_conflicts(untouched: &[NamedSpec<'_>], planned: &[NamedSpec<
     Ok(())
 }
 
-/// Fails if `taker` gets a route without the password that `publish` has given it on another service.
-pub(super) fn check_passwords(name: &Name, taker: &ServiceSpec, deployed: &[ServiceInfo]) -> CommandResult {
+/// Fails if `taker` would serve a route without the password that `publish` has given it on another service.
+///
+/// That also happens if `taker` succeeds one of the `pruned` services, and a wider route of its own gets the requests.
+pub(super) fn check_passwords(
+    name: &Name,
+    taker: &ServiceSpec,
+    deployed: &[ServiceInfo],
+    pruned: &[&ServiceInfo],
+) -> CommandResult {
     let wanted = https::routes_of(taker);
     for holder in deployed.iter().filter(|holder| holder.name != *name) {
+        let is_pruned = pruned.iter().any(|info| info.name == holder.name);
+        let is_succeeded = is_pruned && shares_route(taker, &holder.service.spec);
         let labelled = https::routes_from_labels(&holder.service.spec).unwrap_or_default();
+
         for (key, route) in https::routes_of(&holder.service.spec) {
-            let would_be_open = wanted.get(&key).is_some_and(|wanted| wanted.password.is_none());
+            let successor = if is_succeeded {
+                let covering = wanted.iter().filter(|(wider, _)| wider.covers(&key.name, &key.path));
+                covering
+                    .min_by_key(|(wider, _)| wider.precedence())
+                    .map(|(_, route)| route)
+            } else {
+                wanted.get(&key)
+            };
+            let would_be_open = successor.is_some_and(|successor| successor.password.is_none());
             if would_be_open && route.password.is_some() && !labelled.contains_key(&key) {
                 return Err(ApiError::new(
                     Code::Conflict,
@@ -123,7 +141,7 @@ pub(super) fn check_passwords(name: &Name, taker: &ServiceSpec, deployed: &[Serv
                         "service {name}: https://{key} has a password on {}, and would lose it",
                         holder.name
                     ),
-                    format!("add the label netd.https.password.{key}, or first unpublish the route"),
+                    format!("list it in netd.https and add the label netd.https.password.{key}, or first unpublish it"),
                 ));
             }
         }
@@ -241,9 +259,32 @@ mod tests {
         let services = [deployed("old", spec_with(guarded.clone()))];
         let taker = "new".parse().unwrap();
 
-        assert!(check_passwords(&taker, &spec_with(guarded), &services).is_ok());
-        let refusal = check_passwords(&taker, &spec_with(json!({"a.test": {"port": 80}})), &services);
+        assert!(check_passwords(&taker, &spec_with(guarded), &services, &[]).is_ok());
+        let refusal = check_passwords(&taker, &spec_with(json!({"a.test": {"port": 80}})), &services, &[]);
         assert!(refusal.unwrap_err().message.contains("has a password on old"));
+    }
+
+    #[test]
+    fn a_rename_does_not_leave_a_guarded_path_to_a_wider_route() {
+        let open = json!({"port": 80});
+        let guarded = json!({"port": 80, "password": "staff"});
+        let services = [deployed(
+            "old",
+            spec_with(json!({"a.test": open, "a.test/admin": guarded})),
+        )];
+
+        for (routes, is_pruned, is_accepted) in [
+            (json!({"a.test": open}), true, false),
+            (json!({"a.test": guarded}), true, true),
+            (json!({"a.test": open, "a.test/admin": guarded}), true, true),
+            (json!({"b.test": open}), true, true),
+            // The old service stays, and keeps the path.
+            (json!({"a.test": open}), false, true),
+        ] {
+            let pruned = Vec::from_iter(services.iter().filter(|_| is_pruned));
+            let checked = check_passwords(&"new".parse().unwrap(), &spec_with(routes.clone()), &services, &pruned);
+            assert_eq!(checked.is_ok(), is_accepted, "{routes}");
+        }
     }
 
     #[test]
