@@ -1,7 +1,8 @@
 //! Decides which service serves a route that two services have.
 //!
 //! A route moves in two steps: the new service takes it, and then the old one gives it up. In between, the old one
-//! serves it, because the new one may not be ready. The rollback of a former holder makes two services share a route too.
+//! serves it, because the new one may not be ready, unless the new one adds a password or an allow list. The rollback of
+//! a former holder makes two services share a route too.
 
 use std::collections::BTreeMap;
 
