@@ -84,6 +84,17 @@ pub enum Tunnel {
     Encrypted,
 }
 
+/// How the bench `dense` divides a node's tasks among services.
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Layout {
+    /// Services of 50 tasks.
+    Fifty,
+    /// Services of five tasks.
+    Small,
+    /// One service, which also has the measured tasks.
+    One,
+}
+
 #[derive(clap::Args)]
 pub struct Args {
     /// What to measure.
@@ -164,6 +175,9 @@ pub struct Extra {
     /// mesh --lane: afterwards enforce policy at the server with so many rules, and compare with no policy.
     #[arg(long, requires = "lane", value_delimiter = ',', value_name = "COUNT")]
     pub rules: Vec<u16>,
+    /// dense: a full node for each of these, one after the other.
+    #[arg(long, value_delimiter = ',', default_value = "fifty,small,one")]
+    pub layouts: Vec<Layout>,
     /// services: measure only the cost of one more service among 100 and among 4,000.
     #[arg(long)]
     pub create: bool,
