@@ -22,6 +22,7 @@ use tokio::sync::oneshot;
 
 use super::{
     ProposeError, StoreError,
+    held_proposals::HeldProposals,
     stall_filter::{RaftSender, withhold_claims_while_stalled},
 };
 
@@ -71,6 +72,7 @@ pub(super) struct StoreThread<D> {
     shared: Arc<StoreShared>,
     transport: RaftSender,
     proposals: BTreeMap<u128, VecDeque<ReplyTo<RequestOutcome>>>,
+    held: HeldProposals<StoreRequest>,
     reads: BTreeMap<u64, ReplyTo<u64>>,
     changes: BTreeMap<u128, ReplyTo<Conf>>,
     /// The last id assigned to a read or membership change.
@@ -126,6 +128,7 @@ impl<D: Disk> StoreThread<D> {
             shared: Arc::new(shared),
             transport: withhold_claims_while_stalled(transport),
             proposals: BTreeMap::new(),
+            held: HeldProposals::new(MAX_BATCH),
             reads: BTreeMap::new(),
             changes: BTreeMap::new(),
             last_id: 0,
@@ -158,21 +161,43 @@ impl<D: Disk> StoreThread<D> {
 
     fn serve(&mut self, requests: &Receiver<StoreRequest>) -> Result<(), RaftNodeError> {
         loop {
-            let wait = self.node.next().saturating_sub(self.now());
-            let first = match requests.recv_timeout(wait) {
+            let due = self.node.next().min(self.held.deadline().unwrap_or(Duration::MAX));
+            let first = match requests.recv_timeout(due.saturating_sub(self.now())) {
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),
                 first => first.ok(),
             };
+
+            let mut has_input = self.now() >= due;
             for request in first.into_iter().chain(requests.try_iter()).take(MAX_BATCH) {
                 match request {
                     StoreRequest::Stop => return Ok(()),
-                    request => self.accept(request),
+                    StoreRequest::Propose { .. } => {
+                        self.held.push(request, self.now());
+                        continue;
+                    }
+                    // These come from the transport, and may overtake proposals.
+                    StoreRequest::Message { .. } | StoreRequest::Input(Input::RoundTrip { .. }) => {}
+                    // A read, a change of the managers or a transfer keeps its place behind earlier proposals.
+                    _ => self.release_proposals(),
                 }
+                self.accept(request);
+                has_input = true;
             }
 
+            if !(self.node.has_round_under_way() && self.held.may_wait(self.now())) {
+                self.release_proposals();
+            } else if !has_input {
+                continue;
+            }
             netd_watchdog::check_if_overdue();
             self.handle(Input::Tick);
             self.process_ready()?;
+        }
+    }
+
+    fn release_proposals(&mut self) {
+        for proposal in self.held.take() {
+            self.accept(proposal);
         }
     }
 

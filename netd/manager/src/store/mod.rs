@@ -8,6 +8,7 @@
 
 mod driver;
 mod files;
+mod held_proposals;
 mod stall_filter;
 #[cfg(test)]
 mod tests;

@@ -335,6 +335,11 @@ impl<D: Disk> RaftNode<D> {
         self.stalled.is_some()
     }
 
+    /// Whether this node leads, and waits for a majority to confirm some entries.
+    pub fn has_round_under_way(&self) -> bool {
+        self.peer.is_leader() && self.peer.last_index() > self.peer.commit()
+    }
+
     /// Whether this node leads and has no followers.
     fn leads_alone(&self) -> bool {
         let conf = self.peer.conf();
