@@ -31,6 +31,7 @@ pub mod modules;
 mod netlink;
 pub mod netns;
 pub mod nss;
+mod offload;
 pub mod peer_groups;
 pub mod pty;
 pub mod rights;

@@ -17,6 +17,7 @@ use super::{echo::EchoSocket, error::WireguardError, genl::Genl, sender_filter, 
 use crate::{
     netlink::{NetlinkError, Request},
     netns::{self, Netns, NetnsId},
+    offload::{self, Offload},
     rtnl::{
         Address, Link, PROTOCOL, Route, RouteKind, Rtnl, RtnlError, TABLE_MAIN,
         request::{self, LinkChange, LinkRef},
@@ -190,6 +191,29 @@ impl TunnelNamespace {
                 .execute_all(&[request])
                 .map_err(|e| explain_port_conflict(e, port))?;
             self.writes += 1;
+        }
+
+        if !is_userspace(device) {
+            self.disable_offloads()?;
+        }
+        Ok(())
+    }
+
+    /// Makes the kernel copy and checksum each segment of a VXLAN packet in one go, before WireGuard gets it.
+    ///
+    /// WireGuard claims both offloads, but needs a linear buffer with a complete checksum for its cipher. It would
+    /// make that in two further walks over each segment, which costs a stream 3 % of its instructions.
+    fn disable_offloads(&mut self) -> Result<(), WireguardError> {
+        let offloads = [Offload::ScatterGather, Offload::TransmitChecksum];
+        let results = netns::run_in(&self.netns, || {
+            offloads.map(|offload| offload::disable(WIREGUARD, offload))
+        })?;
+        for (offload, result) in offloads.into_iter().zip(results) {
+            match result {
+                Ok(was_on) => self.writes += u64::from(was_on),
+                // The tunnel works either way.
+                Err(e) => tracing::debug!("cannot switch off {offload:?} on {WIREGUARD}: {e}"),
+            }
         }
         Ok(())
     }
