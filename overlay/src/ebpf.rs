@@ -62,9 +62,10 @@ pub fn wanted_objects(desired: &DesiredOverlay, abilities: Abilities) -> WantedO
     objects
 }
 
-/// The packet filter of the eBPF data path. A node without networks has none.
+/// The packet filter of the eBPF data path. A node with neither networks nor rules for WireGuard has none.
 pub fn packet_filter(desired: &DesiredOverlay) -> Option<Filter> {
-    let node = desired.node.as_ref().filter(|_| !desired.networks.is_empty())?;
+    let is_needed = !desired.networks.is_empty() || desired.protection.untracked.is_some();
+    let node = desired.node.as_ref().filter(|_| is_needed)?;
     let named_like_veths = node.uplinks.iter().filter(|name| name.starts_with(names::VETH_PREFIX));
     let with_outside_access = desired.networks.values().filter(|network| !network.internal);
     Some(Filter {
@@ -73,6 +74,7 @@ pub fn packet_filter(desired: &DesiredOverlay) -> Option<Filter> {
         outside: merge_into_ranges(with_outside_access.flat_map(OverlayNetwork::subnets)),
         tunnel: Some((node.vtep, node.vxlan_port)),
         tunnel_device: desired.protection.device.clone(),
+        untracked_wireguard: desired.protection.untracked,
         nat64: desired.nat64,
         foreign_devices: named_like_veths.cloned().collect(),
     })

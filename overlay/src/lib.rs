@@ -53,7 +53,7 @@ pub use objects::{
     WantedNamespace, WantedObjects, merge_into_ranges,
 };
 pub use plan::{ChangedEndpoints, Conflict, EndpointPart, OverlayPlan, plan, plan_growth};
-pub use protection::{Protection, TunnelKind, VpnState, inner_address};
+pub use protection::{Protection, TunnelKind, UntrackedWireguard, VpnState, inner_address};
 pub use step::{LinkUpdate, OverlayStep, device_of_sysctl};
 pub use tc_filter::{
     Classifier, FIRST_PRIORITY, FilterAction, FilterHook, LAST_PRIORITY, MaskedMark, Match, PROGRAM_HANDLE,

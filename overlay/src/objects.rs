@@ -278,6 +278,8 @@ pub struct Filter {
     pub tunnel: Option<(IpAddr, u16)>,
     /// The only device that carries packets for that port.
     pub tunnel_device: Option<String>,
+    /// The packets of WireGuard that are exempt from conntrack too.
+    pub untracked_wireguard: Option<crate::UntrackedWireguard>,
     /// Whether new flows may enter the translator, whose own table judges them.
     pub nat64: bool,
     /// The host's own devices whose names begin like those of tasks' veths.

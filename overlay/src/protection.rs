@@ -30,6 +30,20 @@ pub struct Protection {
     pub vpn_has_foreign_filters: bool,
     /// Node addresses that do not identify exactly one peer of the encrypted tunnel.
     pub ambiguous: BTreeSet<IpAddr>,
+    /// The packets of WireGuard that skip connection tracking and netd's other rules on the host.
+    pub untracked: Option<UntrackedWireguard>,
+    /// WireGuard's UDP port, while this node has the device.
+    pub wireguard_port: Option<u16>,
+}
+
+/// Selects WireGuard's packets from and to this node's data-path address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct UntrackedWireguard {
+    /// Their source and destination port. The packets of a peer whose NAT changes the port stay tracked. So do the
+    /// replies to a masqueraded flow that happens to have this source port.
+    pub port: u16,
+    /// If set, only datagrams of this length, with the UDP header.
+    pub only_udp_length: Option<u16>,
 }
 
 /// The state of a VPN's device. A missing device counts as one that is down.

@@ -1,7 +1,7 @@
 //! Writes the few nf_tables rules that the eBPF data path needs, in the calling thread's namespace.
 //!
 //! Below, `nv*` are the host's ends of the tasks' veths. VTEP and PORT are this node's VXLAN address and
-//! port.
+//! port, and WG is WireGuard's port.
 //!
 //! ```text
 //! table inet netd {
@@ -9,9 +9,11 @@
 //!   set claimed4, claimed6 { those that netd has given out }
 //!   set seen4, seen6       { those that outside packets had as their source lately }
 //!   set outside4, outside6 { those of networks that are not internal }
-//!   chain tunnel  { type filter hook output      priority raw;    # our own VXLAN is not tracked
+//!   chain tunnel  { type filter hook output      priority raw;    # our own tunnels are not tracked
+//!     udp sport WG udp dport WG ip saddr VTEP notrack accept
 //!     udp dport PORT ip saddr VTEP notrack accept }
 //!   chain spoof   { type filter hook prerouting  priority raw;    # a claimed source comes from a task or not at all
+//!     udp sport WG udp dport WG ip daddr VTEP notrack accept
 //!     udp dport PORT ip daddr VTEP notrack accept
 //!     ip saddr != @pools4 accept; iifname "nv*" accept; iifname "lo" accept
 //!     update @seen4 { ip saddr }; ip saddr @claimed4 drop; the same for ip6
@@ -34,7 +36,7 @@ use mesh::lower::ipvs::rules::{
     Hook, TableName, Transport,
     nft::{
         Change, Comparison, Expression, Field, FlowKey, Header, MetaKey, NftChain, NftRule, NftSet, NftTable, Verdict,
-        change, match_syn, seen_set,
+        change, match_syn, match_udp_between, seen_set,
     },
 };
 use overlay::{
@@ -121,7 +123,7 @@ const DESTINATION: AddressField = AddressField {
 };
 
 fn tunnel_rules(filter: &Filter) -> Vec<NftRule> {
-    let mut rules = Vec::new();
+    let mut rules = Vec::from_iter(notrack_wireguard(filter, SOURCE));
     if let Some((address, port)) = filter.tunnel {
         if let Some(device) = &filter.tunnel_device {
             rules.push(confine_tunnel(port, "oifname", MetaKey::Out, device));
@@ -132,7 +134,7 @@ fn tunnel_rules(filter: &Filter) -> Vec<NftRule> {
 }
 
 fn spoof_rules(filter: &Filter) -> Vec<NftRule> {
-    let mut rules = Vec::new();
+    let mut rules = Vec::from_iter(notrack_wireguard(filter, DESTINATION));
     if let Some((address, port)) = filter.tunnel {
         if let Some(device) = &filter.tunnel_device {
             rules.push(confine_tunnel(port, "iifname", MetaKey::In, device));
@@ -343,6 +345,20 @@ fn address_set(key: Field, ranges: &BTreeSet<Range>) -> NftSet {
 
 /// Exempts this node's VXLAN packets from conntrack. They have its `address` in `field`.
 fn notrack_tunnel(address: IpAddr, port: u16, field: AddressField) -> NftRule {
+    notrack(&format!("udp dport {port}"), &to_udp_port(port), address, field)
+}
+
+/// Exempts WireGuard's packets from conntrack. They have this node's data-path address in `field`.
+fn notrack_wireguard(filter: &Filter, field: AddressField) -> Option<NftRule> {
+    let (address, _) = filter.tunnel?;
+    let untracked = filter.untracked_wireguard?;
+    let (text, datagram) = match_udp_between(untracked.port, untracked.only_udp_length);
+    Some(notrack(&text, &datagram, address, field))
+}
+
+/// Accepts the packets that match `clause` and have `address` in `field`, and exempts them from conntrack. `text` is
+/// the clause in nft's syntax.
+fn notrack(text: &str, clause: &[Expression], address: IpAddr, field: AddressField) -> NftRule {
     let (ip, family) = if address.is_ipv4() {
         ("ip", libc::AF_INET)
     } else {
@@ -353,9 +369,9 @@ fn notrack_tunnel(address: IpAddr, port: u16, field: AddressField) -> NftRule {
         IpAddr::V6(address) => [load(Header::Network, field.offset_v6, 16), equal(&address.octets())],
     };
     rule(
-        &format!("udp dport {port} {ip} {} {address} notrack accept", field.name),
+        &format!("{text} {ip} {} {address} notrack accept", field.name),
         &[
-            &to_udp_port(port),
+            clause,
             &meta_is(MetaKey::Family, &[family as u8]),
             &has_address,
             &[Expression::NoTrack, ACCEPT],

@@ -8,6 +8,8 @@ use std::{
 use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, setsockopt, socket, sockopt};
 
 const IP_HEADER_LEN: usize = 20;
+/// Offset of the packet's length in the IP header.
+const TOTAL_LENGTH: usize = 2;
 /// Type, code and checksum of an echo request whose other bytes are 0 (RFC 792).
 const ECHO_REQUEST: [u8; 4] = [8, 0, 0xf7, 0xff];
 const ICMP_ECHOREPLY: u8 = 0;
@@ -15,6 +17,14 @@ const ICMP_ECHOREPLY: u8 = 0;
 const SOCKET_BUFFER_SIZE: usize = 8 << 20;
 /// Packets that one read takes, so that a flood cannot hold the reader.
 const MAX_PACKETS_PER_READ: usize = 16_384;
+
+/// The answer to an echo request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct EchoReply {
+    pub from: Ipv4Addr,
+    /// The same as the request's, including the IP header.
+    pub size: u32,
+}
 
 /// A non-blocking raw ICMP socket. It is wrapped in `UdpSocket` only for the sake of `send_to` and
 /// `recv_from`.
@@ -37,9 +47,9 @@ impl EchoSocket {
         let _ = self.0.send_to(&request, (to, 0));
     }
 
-    /// The senders of the replies since the last call.
-    pub fn replies(&self) -> Vec<Ipv4Addr> {
-        let mut senders = Vec::new();
+    /// The replies since the last call.
+    pub fn replies(&self) -> Vec<EchoReply> {
+        let mut replies = Vec::new();
         let mut head = [0; IP_HEADER_LEN + 1];
         for _ in 0..MAX_PACKETS_PER_READ {
             let Ok((_, from)) = self.0.recv_from(&mut head) else {
@@ -49,9 +59,10 @@ impl EchoSocket {
             if icmp_type == ICMP_ECHOREPLY
                 && let IpAddr::V4(from) = from.ip()
             {
-                senders.push(from);
+                let size = u16::from_be_bytes([head[TOTAL_LENGTH], head[TOTAL_LENGTH + 1]]).into();
+                replies.push(EchoReply { from, size });
             }
         }
-        senders
+        replies
     }
 }

@@ -14,5 +14,5 @@ mod tests;
 pub mod uapi;
 
 pub use device::{TunnelNamespace, check_available, remove};
-pub use echo::EchoSocket;
+pub use echo::{EchoReply, EchoSocket};
 pub use error::WireguardError;

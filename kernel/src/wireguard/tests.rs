@@ -72,7 +72,11 @@ fn peers_shake_hands_and_send_only_under_their_own_mac() {
             let echo = TunnelNamespace::open(&paths[0]).unwrap().echo_socket().unwrap();
             echo.send(address(1), MTU);
             let began = Instant::now();
-            while echo.replies() != [address(1)] {
+            let reply = EchoReply {
+                from: address(1),
+                size: MTU,
+            };
+            while echo.replies() != [reply] {
                 assert!(began.elapsed() < LIMIT, "no reply over {loopback}");
                 std::thread::sleep(Duration::from_millis(20));
             }

@@ -8,3 +8,4 @@ mod own_tunnel;
 mod scene;
 mod senders;
 mod switch;
+mod tracking;

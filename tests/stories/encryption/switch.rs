@@ -22,7 +22,7 @@ use super::scene::Scene;
 const ROUNDS: usize = 8;
 /// A guest runs all nodes and their WireGuard on one slow CPU, where an answer can wait for seconds.
 /// The client keeps at most 2,000 tries open.
-const LOST_IN_GUEST: Duration = Duration::from_secs(9);
+pub(super) const LOST_IN_GUEST: Duration = Duration::from_secs(9);
 
 #[test]
 #[ignore = "lane packets"]
@@ -93,7 +93,7 @@ fn an_encrypted_node_changes_between_both_data_paths() {
 }
 
 /// Starts a backend on n2, and returns its published port on n1.
-fn serve(lab: &Lab) -> Result<String> {
+pub(super) fn serve(lab: &Lab) -> Result<String> {
     lab.nodes().iter().try_for_each(provide_wireguard)?;
     let n1 = lab.host("n1")?;
     let n2 = lab.host("n2")?;

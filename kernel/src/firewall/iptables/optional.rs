@@ -6,7 +6,7 @@ use std::{borrow::Cow, io};
 
 use mesh::lower::ipvs::{
     Family,
-    rules::{Action, Rules},
+    rules::{Action, Match, Rule, Rules},
 };
 
 use super::matches;
@@ -14,26 +14,34 @@ use super::matches;
 struct OptionalModule {
     name: &'static str,
     option: &'static str,
-    /// What does not work without it. `None` if it serves only a diagnosis, so that the node has no problem.
+    /// What does not work without it. `None` if it serves only a diagnosis or speed, so that the node has no problem.
     loss: Option<&'static str>,
-    is_needed_by: fn(&Action) -> bool,
+    is_needed_by: fn(&Rule) -> bool,
     is_present: fn() -> io::Result<bool>,
 }
 
-const MODULES: [OptionalModule; 2] = [
+const MODULES: [OptionalModule; 3] = [
     OptionalModule {
         name: "xt_TCPMSS",
         option: "CONFIG_NETFILTER_XT_TARGET_TCPMSS",
         loss: Some("large transfers between tasks and the outside may depend on ICMP"),
-        is_needed_by: |action| matches!(action, Action::ClampMss(_)),
+        is_needed_by: |rule| matches!(rule.action, Action::ClampMss(_)),
         is_present: || matches::has_target("TCPMSS"),
     },
     OptionalModule {
         name: "xt_recent",
         option: "CONFIG_NETFILTER_XT_MATCH_RECENT",
         loss: None,
-        is_needed_by: |action| *action == Action::RecordSource,
+        is_needed_by: |rule| rule.action == Action::RecordSource,
         is_present: || matches::has(Family::V4, "recent"),
+    },
+    OptionalModule {
+        name: "xt_length",
+        option: "CONFIG_NETFILTER_XT_MATCH_LENGTH",
+        loss: None,
+        // The rule without a length goes too: it is safe only after a trial with the other one.
+        is_needed_by: |rule| matches!(rule.matches.first(), Some(Match::UdpBetween { .. })),
+        is_present: || matches::has(Family::V4, "length"),
     },
 ];
 
@@ -42,17 +50,13 @@ pub(super) fn keep_supported(rules: &Rules) -> io::Result<(Cow<'_, Rules>, Vec<S
     let mut rules = Cow::Borrowed(rules);
     let mut warnings = Vec::new();
     for module in MODULES {
-        let is_needed = rules
-            .chains
-            .values()
-            .flatten()
-            .any(|rule| (module.is_needed_by)(&rule.action));
+        let is_needed = rules.chains.values().flatten().any(module.is_needed_by);
         if !is_needed || (module.is_present)()? {
             continue;
         }
 
         for chain in rules.to_mut().chains.values_mut() {
-            chain.retain(|rule| !(module.is_needed_by)(&rule.action));
+            chain.retain(|rule| !(module.is_needed_by)(rule));
         }
         let Some(loss) = module.loss else { continue };
         let message = format!("this kernel lacks {}, so {loss}", module.name);

@@ -104,6 +104,7 @@ fn host(ports: impl IntoIterator<Item = Published>) -> HostRules {
         addresses: Default::default(),
         tunnel: Some((ip("198.18.0.1"), 4789)),
         tunnel_device: None,
+        wireguard: None,
         members: [ip("198.18.0.10")].into(),
         prefix: "nvh".into(),
         claimed: nets(&["10.128.0.0/17", "fd00:80::/65"]).into_iter().collect(),

@@ -50,6 +50,11 @@ pub(crate) fn host_rules(desired: &overlay::DesiredOverlay, lowered: &Lowered, h
     rules::HostRules {
         tunnel: desired.node.as_ref().map(|node| (node.vtep, node.vxlan_port)),
         tunnel_device: desired.protection.device.clone(),
+        wireguard: desired.protection.untracked.map(|untracked| rules::WireguardRules {
+            address: host.vtep,
+            port: untracked.port,
+            only_udp_length: untracked.only_udp_length,
+        }),
         members: desired.remotes.values().map(|remote| remote.vtep).collect(),
         prefix: names::HOST_PREFIX.to_owned(),
         networks: networks.collect(),

@@ -20,7 +20,10 @@ use overlay::{
     wireguard::{ObservedWireguard, WantedPeer, WantedWireguard, WireguardStep, plan},
 };
 
-use super::probes::Probes;
+use super::{
+    probes::{Probes, Replies},
+    tracking::TRIAL_PROBE_LENGTH,
+};
 use crate::desired::encryption::Peer;
 
 /// Pause after a failure. A module that is loaded later raises no event.
@@ -62,6 +65,8 @@ pub(super) struct Device {
     /// The socket for pings, and the namespace that it was opened in.
     echo: Option<(NetnsId, EchoSocket)>,
     pub probes: Probes,
+    /// Whether a trial probe goes with each probe.
+    pub sends_trials: bool,
     /// The public key and MTU to report to the leader.
     pub registration: Option<Registration>,
     /// The time of the last handshake with each peer that has had one.
@@ -80,11 +85,25 @@ impl Device {
             && let Some(last) = &self.last
         {
             let before = self.peer_states();
-            let replies = BTreeSet::from_iter(echo.replies());
-            for address in self.probes.advance(&replies, Instant::now()) {
+            let trials_before = self.probes.trials();
+
+            let mut replies = Replies::default();
+            for reply in echo.replies() {
+                match reply.size {
+                    TRIAL_PROBE_LENGTH => replies.to_trials.insert(reply.from),
+                    _ => replies.to_probes.insert(reply.from),
+                };
+            }
+            for address in self.probes.advance(&replies, self.sends_trials, Instant::now()) {
+                // The trial goes first. It bypasses this host's NAT, and so may arrive from another address, which the
+                // peer then sends to. The tracked probe corrects that at once.
+                if self.sends_trials {
+                    echo.send(address, TRIAL_PROBE_LENGTH);
+                }
                 echo.send(address, last.mtu);
             }
-            if before != self.peer_states() {
+
+            if before != self.peer_states() || trials_before != self.probes.trials() {
                 self.request_resync();
             }
         }

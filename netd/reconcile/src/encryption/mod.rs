@@ -8,8 +8,9 @@
 mod device;
 mod phase;
 mod probes;
+mod tracking;
 
-use std::{collections::BTreeSet, path::PathBuf};
+use std::{collections::BTreeSet, path::PathBuf, time::Instant};
 
 use cluster::{
     encryption::{EncryptionReport, describe_unreached},
@@ -22,8 +23,9 @@ use kernel::wireguard::{self, WireguardError};
 use model::{Intent, NodeId, encryption::EncryptionPhase};
 use netd_agent::datapath::{DatapathInputs, EncryptionStatus};
 use netd_config::Config;
-use overlay::Protection;
+use overlay::{Protection, UntrackedWireguard};
 use phase::SavedPhase;
+use tracking::Tracking;
 
 use crate::{
     desired::encryption::{TunnelMtu, peers},
@@ -36,6 +38,7 @@ const MAX_LISTED: usize = 3;
 pub(crate) struct Encryption {
     namespace: PathBuf,
     saved: SavedPhase,
+    tracking: Tracking,
     /// `None` while encryption is off.
     device: Option<Device>,
 }
@@ -45,6 +48,7 @@ impl Encryption {
         Encryption {
             namespace: config.tunnel_namespace(),
             saved: SavedPhase::open(&config.node.state_dir),
+            tracking: Tracking::open(config),
             device: None,
         }
     }
@@ -52,6 +56,25 @@ impl Encryption {
     pub(crate) fn request_resync(&mut self) {
         if let Some(device) = &mut self.device {
             device.request_resync();
+        }
+    }
+
+    /// Probes the peers soon, because a packet filter of this host has changed.
+    pub(crate) fn probe_soon(&mut self) {
+        if let Some(device) = &mut self.device {
+            device.probes.hasten(Instant::now());
+        }
+    }
+
+    /// Takes the exemption from conntrack that the data path has written. Trial probes begin only then.
+    pub(crate) fn note_host_rules(&mut self, written: Option<UntrackedWireguard>) {
+        self.tracking.note_rules(written);
+        if let Some(device) = &mut self.device
+            && !device.sends_trials
+            && written.is_some()
+        {
+            device.sends_trials = true;
+            self.probe_soon();
         }
     }
 
@@ -67,6 +90,7 @@ impl Encryption {
     /// Removes WireGuard. Call after the data path has deleted its encrypted devices. Returns the number of writes.
     pub(crate) fn remove(&mut self) -> Result<u64, WireguardError> {
         self.device = None;
+        self.tracking.reset();
         wireguard::remove(&self.namespace)
     }
 
@@ -93,6 +117,7 @@ impl Encryption {
         let mtu = TunnelMtu::new(intent, underlay_mtu);
         let probe = phase.receives_encrypted();
         let device = self.device.get_or_insert_default();
+        device.sends_trials = self.tracking.can_try(port);
         outcome.writes += device.sync(DesiredDevice {
             namespace: self.namespace.clone(),
             state_dir: inputs.config.node.state_dir.clone(),
@@ -139,8 +164,17 @@ impl Encryption {
             apart,
         });
 
+        // A node behind NAT begins all its sessions, so its firewall has no reason to open the port.
+        let untracked = (!intent.fields.node(me).behind_nat).then(|| {
+            let mut trials = device.probes.trials();
+            trials.retain(|id, _| view::is_forwarding(facts, *id));
+            self.tracking.decide(port, trials.into_values())
+        });
+
         Protection {
             phase,
+            untracked,
+            wireguard_port: Some(port),
             namespace: self.namespace.clone(),
             mtu: probe.then_some(mtu.of_tasks),
             ..Protection::default()

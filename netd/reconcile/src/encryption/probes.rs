@@ -1,6 +1,9 @@
 //! Decides when to ping each peer through WireGuard, and which peers answer.
 //!
 //! The pings also make the handshakes, so that no task's packet waits for one, and end a session that a reboot has cut.
+//!
+//! A probe is a ping of full size. A small *trial probe* can go with it, which the host does not track;
+//! [`super::tracking`] explains why.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,6 +13,8 @@ use std::{
 
 use model::NodeId;
 use overlay::inner_address;
+
+use super::tracking::Trial;
 
 /// Between the probes of a peer that answers.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
@@ -21,14 +26,39 @@ const SILENT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const SILENT_AFTER: u32 = 16;
 /// Unanswered probes after which a peer is lost. They take over 15 s, after which the peer gives its session up.
 const LOST_AFTER: u32 = 20;
+/// Unanswered trial probes, including the one just sent, at which the trial has failed. They are few because traffic may
+/// be blocked meanwhile, whereas a wrong verdict only costs some speed.
+const TRIAL_FAILS_AFTER: u32 = 4;
+/// The longest wait for the next probes after [`Probes::hasten`]. It also bounds their rate while a firewall keeps
+/// changing.
+const HASTENED_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The addresses that have answered since the last poll.
+#[derive(Default)]
+pub(super) struct Replies {
+    pub to_probes: BTreeSet<Ipv4Addr>,
+    pub to_trials: BTreeSet<Ipv4Addr>,
+}
 
 struct PeerProbes {
     due: Instant,
     unanswered: u32,
     has_answered: bool,
+    unanswered_trials: u32,
+    has_answered_trial: bool,
 }
 
 impl PeerProbes {
+    fn trial(&self) -> Trial {
+        if self.unanswered_trials >= TRIAL_FAILS_AFTER {
+            Trial::Failed
+        } else if self.has_answered_trial {
+            Trial::Passed
+        } else {
+            Trial::Pending
+        }
+    }
+
     fn is_silent(&self) -> bool {
         self.unanswered >= SILENT_AFTER
     }
@@ -50,28 +80,51 @@ impl Probes {
             due: if me < peer { now } else { now + RETRY_INTERVAL },
             unanswered: 0,
             has_answered: false,
+            unanswered_trials: 0,
+            has_answered_trial: false,
         });
     }
 
-    /// Takes the replies, and returns the addresses to ping now.
-    pub(super) fn advance(&mut self, replies: &BTreeSet<Ipv4Addr>, now: Instant) -> Vec<Ipv4Addr> {
+    /// Probes all peers soon, because the host's rules have changed.
+    pub(super) fn hasten(&mut self, now: Instant) {
+        for peer in self.0.values_mut() {
+            peer.due = peer.due.min(now + HASTENED_INTERVAL);
+        }
+    }
+
+    /// Takes the replies, and returns the addresses to ping now. `with_trials` says whether the caller sends trial
+    /// probes too.
+    pub(super) fn advance(&mut self, replies: &Replies, with_trials: bool, now: Instant) -> Vec<Ipv4Addr> {
         let mut due = Vec::new();
         for (id, peer) in &mut self.0 {
-            if peer.unanswered > 0 && replies.contains(&inner_address(*id)) {
-                *peer = PeerProbes {
-                    due: now + PROBE_INTERVAL,
-                    unanswered: 0,
-                    has_answered: true,
-                };
-            } else if peer.due <= now {
+            let address = inner_address(*id);
+            if peer.unanswered_trials > 0 && replies.to_trials.contains(&address) {
+                peer.unanswered_trials = 0;
+                peer.has_answered_trial = true;
+            }
+
+            if peer.unanswered > 0 && replies.to_probes.contains(&address) {
+                peer.unanswered = 0;
+                peer.has_answered = true;
+                // An undecided trial keeps the pace of retries. A failed one is repeated with the regular probes.
+                let awaits_trial = with_trials
+                    && peer.trial() != Trial::Failed
+                    && (peer.unanswered_trials > 0 || !peer.has_answered_trial);
+                if !awaits_trial {
+                    peer.due = now + PROBE_INTERVAL;
+                }
+            }
+
+            if peer.due <= now {
                 peer.unanswered = peer.unanswered.saturating_add(1);
+                peer.unanswered_trials = peer.unanswered_trials.saturating_add(with_trials.into());
                 peer.due = now
                     + if peer.is_silent() {
                         SILENT_RETRY_INTERVAL
                     } else {
                         RETRY_INTERVAL
                     };
-                due.push(inner_address(*id));
+                due.push(address);
             }
         }
         due
@@ -90,6 +143,10 @@ impl Probes {
         self.select(|peer| peer.unanswered >= LOST_AFTER)
     }
 
+    pub(super) fn trials(&self) -> BTreeMap<NodeId, Trial> {
+        self.0.iter().map(|(id, peer)| (*id, peer.trial())).collect()
+    }
+
     fn select(&self, wanted: impl Fn(&PeerProbes) -> bool) -> BTreeSet<NodeId> {
         self.0
             .iter()
@@ -106,17 +163,59 @@ mod tests {
     #[test]
     fn a_peer_is_reached_from_its_first_reply_until_many_are_missing() {
         let peer = NodeId(2);
-        let reply = BTreeSet::from([inner_address(peer)]);
+        let reply = Replies {
+            to_probes: BTreeSet::from([inner_address(peer)]),
+            ..Replies::default()
+        };
         let start = Instant::now();
         let mut probes = Probes::default();
         probes.add(NodeId(1), peer, start);
-        assert_eq!(probes.advance(&reply, start), [inner_address(peer)]);
+        assert_eq!(probes.advance(&reply, false, start), [inner_address(peer)]);
         assert!(probes.reached().is_empty(), "that reply was to an earlier probe");
-        assert!(probes.advance(&reply, start + RETRY_INTERVAL).is_empty());
+        assert!(probes.advance(&reply, false, start + RETRY_INTERVAL).is_empty());
         for missed in 1..=SILENT_AFTER {
             assert_eq!(probes.reached(), BTreeSet::from([peer]));
-            probes.advance(&BTreeSet::new(), start + PROBE_INTERVAL + RETRY_INTERVAL * missed);
+            probes.advance(
+                &Replies::default(),
+                false,
+                start + PROBE_INTERVAL + RETRY_INTERVAL * missed,
+            );
         }
         assert!(probes.reached().is_empty() && probes.silent().contains(&peer));
+    }
+
+    /// Polls twice a second for `seconds`, while the peer answers as the flags say. Returns the number of probes.
+    fn poll_for(probes: &mut Probes, now: &mut Instant, seconds: u32, answers_trials: bool) -> usize {
+        let mut replies = Replies::default();
+        let mut sent = 0;
+        for _ in 0..seconds * 2 {
+            *now += Duration::from_millis(500);
+            let pinged = BTreeSet::from_iter(probes.advance(&replies, true, *now));
+            sent += pinged.len();
+            replies.to_trials = pinged.iter().copied().filter(|_| answers_trials).collect();
+            replies.to_probes = pinged;
+        }
+        sent
+    }
+
+    #[test]
+    fn a_trial_fails_quickly_and_is_then_repeated_slowly() {
+        let peer = NodeId(2);
+        let mut now = Instant::now();
+        let mut probes = Probes::default();
+        probes.add(NodeId(1), peer, now);
+        assert_eq!(probes.trials()[&peer], Trial::Pending);
+
+        assert_eq!(poll_for(&mut probes, &mut now, 2, true), 1);
+        assert_eq!(probes.trials()[&peer], Trial::Passed);
+
+        probes.hasten(now);
+        assert_eq!(poll_for(&mut probes, &mut now, 3, false), TRIAL_FAILS_AFTER as usize);
+        assert_eq!(probes.trials()[&peer], Trial::Failed);
+        assert_eq!(poll_for(&mut probes, &mut now, 25, false), 2);
+        assert_eq!(probes.reached(), BTreeSet::from([peer]));
+
+        poll_for(&mut probes, &mut now, 11, true);
+        assert_eq!(probes.trials()[&peer], Trial::Passed);
     }
 }

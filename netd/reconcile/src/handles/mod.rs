@@ -286,6 +286,7 @@ impl KernelHandles {
 
     /// Handles such a change. Returns whether a pass is needed to update the status.
     pub fn recheck_foreign_chains(&mut self) -> bool {
+        self.encryption.probe_soon();
         self.foreign_chains.recheck()
     }
 

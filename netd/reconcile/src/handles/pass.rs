@@ -149,6 +149,9 @@ impl KernelHandles {
             DatapathHandles::Ebpf(ebpf) => ebpf.pass(&mut pass, outcome),
             DatapathHandles::Ipvs(ipvs) => ipvs.pass(&mut pass, outcome),
         };
+        if result.is_ok() && !inputs.only_add && outcome.node_problem().is_none() {
+            self.encryption.note_host_rules(pass.host.protection.untracked);
+        }
         // A sweep needs the rules that the kernel really has, and a view that is not outdated.
         if result.is_ok() && !inputs.only_add {
             self.datapath.report_changed_ports(&mut self.conntrack);

@@ -55,8 +55,14 @@ pub(crate) fn run(skb: Skb) -> i32 {
         _ => return NEXT,
     }
 
-    if packet.proto() == UDP && u32::from(packet.flow.dport) == cfg.vxlan_port {
-        return handle_vxlan(skb, cfg, &mut packet);
+    if packet.proto() == UDP {
+        if packet.flow.dport == cfg.vxlan_port {
+            return handle_vxlan(skb, cfg, &mut packet);
+        }
+        // No service can have WireGuard's port, so its packets need none of the lookups below.
+        if packet.flow.dport == cfg.wireguard_port {
+            return NEXT;
+        }
     }
 
     // A port on 127.0.0.1 is for the node's own processes. The kernel drops such a packet from the wire.
@@ -73,8 +79,7 @@ pub(crate) fn run(skb: Skb) -> i32 {
 
     // A client could forge a member's address and VXLAN port as its source. The backend's reply would then
     // go to that port, and pass there as this node's tunnel traffic.
-    if u32::from(packet.flow.sport) == cfg.vxlan_port && packet.proto() == UDP && member_check::is_from_member(&packet)
-    {
+    if packet.flow.sport == cfg.vxlan_port && packet.proto() == UDP && member_check::is_from_member(&packet) {
         return drop_packet(D_SPOOF_WIRE);
     }
 

@@ -264,6 +264,7 @@ fn each_ingress_node_has_its_own_flow() {
         egress: Default::default(),
         tunnel: Some((ip("198.18.0.1"), 4789)),
         tunnel_device: None,
+        wireguard: None,
         members: [ip("198.18.0.2"), ip("198.18.0.3")].into(),
         prefix: "nvh".to_owned(),
         claimed: Vec::new(),

@@ -39,6 +39,7 @@ fn filter(pools: &[&str], outside: &[&str]) -> Filter {
         foreign_devices: Default::default(),
         tunnel: Some(("198.18.0.1".parse().unwrap(), 4789)),
         tunnel_device: None,
+        untracked_wireguard: None,
         outside: nets(outside),
     }
 }

@@ -10,6 +10,7 @@ mod nat64;
 mod proxy;
 mod ranges;
 mod subnets;
+mod wireguard;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,7 +19,7 @@ use std::{
 
 use ipnet::{IpNet, Ipv4Net};
 
-pub use self::{egress::EgressRules, proxy::ProxyRules};
+pub use self::{egress::EgressRules, proxy::ProxyRules, wireguard::WireguardRules};
 use super::{
     super::{Family, Mark},
     rule::{Action, Device, Hook, List, ListEntry, ListKey, ListValue, Match, Rules, TableName, Transport, ValueKind},
@@ -32,6 +33,8 @@ pub struct HostRules {
     pub tunnel: Option<(IpAddr, u16)>,
     /// The only device that carries packets for that port.
     pub tunnel_device: Option<String>,
+    /// Set if some of WireGuard's packets are not tracked.
+    pub wireguard: Option<WireguardRules>,
     /// The members' tunnel addresses. Tunnel packets from other sources are dropped.
     pub members: BTreeSet<IpAddr>,
     /// Name prefix (`nvh`) of the devices in `networks`. No other device may have it.
@@ -196,6 +199,9 @@ impl HostRules {
         let mut rules = Rules::default();
 
         // Every packet of the host passes the table `raw`, so each rule there begins with its most selective match.
+        if let Some(wireguard) = &self.wireguard {
+            wireguard.add_to(&mut rules);
+        }
         self.guard_tunnel(&mut rules);
         self.guard_link_local(&mut rules);
         self.check_outside_sources(&mut rules);

@@ -15,7 +15,7 @@ mod sandbox;
 #[cfg(test)]
 mod tests;
 
-pub use host::{Allow, EgressRules, HostNetwork, HostRules, ProxyRules, Published, PublishedRange};
+pub use host::{Allow, EgressRules, HostNetwork, HostRules, ProxyRules, Published, PublishedRange, WireguardRules};
 pub use rule::{
     Action, Device, Hook, List, ListEntry, ListKey, ListValue, Match, Rule, Rules, TableName, Transport, ValueKind,
     families_of,

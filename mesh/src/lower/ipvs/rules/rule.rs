@@ -154,6 +154,11 @@ pub enum Match {
     /// Its destination port.
     Port(Transport, u16),
     SourcePort(Transport, u16),
+    /// A UDP datagram whose source and destination port are both `port`. `length` includes the UDP header.
+    UdpBetween {
+        port: u16,
+        length: Option<u16>,
+    },
     /// The destination port is in this inclusive range.
     Ports(Transport, u16, u16),
     /// The destination is a local address. This costs a FIB lookup, so use it only for a flow's first packet.
@@ -204,6 +209,8 @@ pub enum Action {
     Return,
     /// Exempts the packet from conntrack and continues.
     NoTrack,
+    /// Exempts the packet from conntrack, and skips the rest of the chain.
+    ReturnUntracked,
     /// Sets the mark and continues.
     Mark(Mark),
     /// If the packet is in a list, sets that entry's service mark and skips the rest of the chain.

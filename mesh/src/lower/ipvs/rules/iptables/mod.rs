@@ -125,18 +125,18 @@ fn render_rule(rule: &Rule, rules: &Rules, family: Family, lines: &mut Vec<Strin
 
     for entry in expand_list_match(rule, rules, family) {
         let mut matches = RuleMatches::default();
-        rule.matches.iter().for_each(|condition| matches.add(condition));
+        rule.matches.iter().for_each(|condition| matches.add(condition, family));
         if let Some(entry) = entry {
             matches.add_entry(entry);
         }
 
-        if matches!(rule.action, Action::AcceptUntrackedBy(_)) {
+        if matches!(rule.action, Action::AcceptUntrackedBy(_) | Action::ReturnUntracked) {
             lines.push(matches.line(NO_TRACK));
         }
         let target = match &rule.action {
             Action::Accept => "-j ACCEPT".to_owned(),
             Action::Drop => "-j DROP".to_owned(),
-            Action::Return => "-j RETURN".to_owned(),
+            Action::Return | Action::ReturnUntracked => "-j RETURN".to_owned(),
             Action::NoTrack => NO_TRACK.to_owned(),
             Action::Mark(mark) => set_mark(*mark),
             Action::Source(address) => format!("-j SNAT --to-source {address}"),
@@ -270,8 +270,22 @@ fn port_match(transport: Transport, from: u16, to: u16) -> String {
     format!("-p {transport} -m {transport} --dport {range}")
 }
 
+fn udp_between_match(port: u16, udp_length: Option<u16>, family: Family) -> String {
+    let ports = format!("-p udp -m udp --sport {port} --dport {port}");
+    let Some(udp_length) = udp_length else {
+        return ports;
+    };
+
+    // The match `length` counts the IP header too.
+    let ip_header = match family {
+        Family::V4 => 20,
+        Family::V6 => 40,
+    };
+    format!("{ports} -m length --length {}", u32::from(udp_length) + ip_header)
+}
+
 impl RuleMatches {
-    fn add(&mut self, condition: &Match) {
+    fn add(&mut self, condition: &Match, family: Family) {
         match condition {
             // Each family has its own program, and the caller adds a list's entries.
             Match::InFamily(_) | Match::Listed(_) | Match::NotListed(_) | Match::Nftables | Match::Iptables => {}
@@ -285,6 +299,7 @@ impl RuleMatches {
             Match::SourcePort(transport, port) => {
                 self.port = Some(format!("-p {transport} -m {transport} --sport {port}"))
             }
+            Match::UdpBetween { port, length } => self.port = Some(udp_between_match(*port, *length, family)),
             Match::Ports(transport, first, last) => self.port = Some(port_match(*transport, *first, *last)),
             Match::Local => self.rest.push("-m addrtype --dst-type LOCAL"),
             Match::New => self.rest.push("-m conntrack --ctstate NEW"),

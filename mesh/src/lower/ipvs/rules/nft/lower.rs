@@ -9,7 +9,10 @@ use self::{
     expressions::build_rule,
     sets::{build_set, set_name},
 };
-pub use self::{expressions::match_syn, sets::seen_set};
+pub use self::{
+    expressions::{match_syn, match_udp_between},
+    sets::seen_set,
+};
 use super::{
     super::{
         super::Family,

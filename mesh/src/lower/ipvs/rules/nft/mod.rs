@@ -14,7 +14,7 @@ use super::{super::Family, fingerprint};
 
 pub use self::{
     change::{Change, SetChange, change},
-    lower::{build_table, match_syn, seen_set},
+    lower::{build_table, match_syn, match_udp_between, seen_set},
 };
 
 /// A 4-byte register, 0-15, where 0 is `NFT_REG32_00` (linux/netfilter/nf_tables.h). Longer values extend into the

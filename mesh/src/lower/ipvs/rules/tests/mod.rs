@@ -49,6 +49,7 @@ fn host() -> HostRules {
         egress: Default::default(),
         tunnel: Some((ip("198.18.0.1"), 4789)),
         tunnel_device: None,
+        wireguard: None,
         members: [ip("198.18.0.2"), ip("198.18.0.3")].into(),
         prefix: "nvh".into(),
         claimed: ["10.128.0.2/32", "10.128.16.0/28", "10.128.16.16/28", "fd00:80::2/128"]
@@ -125,6 +126,11 @@ fn the_rules_of_a_node() {
 fn a_tunnel_over_ipv6_is_not_tracked_either() {
     let six = HostRules {
         tunnel: Some((ip("fd18::1"), 4789)),
+        wireguard: Some(WireguardRules {
+            address: ip("fd18::1"),
+            port: 7947,
+            only_udp_length: Some(104),
+        }),
         networks: BTreeSet::new(),
         published: BTreeSet::new(),
         ..host()

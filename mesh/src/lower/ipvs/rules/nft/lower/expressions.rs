@@ -62,6 +62,34 @@ pub fn match_syn() -> [Expression; 5] {
     ]
 }
 
+/// Matches a UDP datagram whose source and destination port are both `port`, and that has this `length` if one is given.
+/// Also returns the match in nft's syntax.
+pub fn match_udp_between(port: u16, length: Option<u16>) -> (String, Vec<Expression>) {
+    // RFC 768.
+    const LENGTH_OFFSET: u32 = 4;
+    let load = |offset, length| Payload {
+        header: Header::Transport,
+        offset,
+        length,
+        to: REG0,
+    };
+
+    // The ports come first, since one comparison of both rules out nearly all other packets.
+    let mut text = format!("th sport {port} th dport {port} meta l4proto udp");
+    let mut expressions = vec![
+        load(SOURCE_PORT_OFFSET, 4),
+        Compare(REG0, Comparison::Is, [port.to_be_bytes(); 2].concat()),
+        Meta(MetaKey::Transport, REG0),
+        Compare(REG0, Comparison::Is, vec![Transport::Udp.number()]),
+    ];
+    if let Some(length) = length {
+        text += &format!(" udp length {length}");
+        expressions.push(load(LENGTH_OFFSET, 2));
+        expressions.push(Compare(REG0, Comparison::Is, length.to_be_bytes().to_vec()));
+    }
+    (text, expressions)
+}
+
 /// One of the two addresses in an IP header.
 #[derive(Clone, Copy)]
 enum Side {
@@ -229,6 +257,7 @@ impl RuleBuilder {
             Match::NotTo(net) => self.match_prefix(Side::Destination, *net, Comparison::IsNot),
             Match::Port(transport, port) => self.match_port(*transport, *port),
             Match::SourcePort(transport, port) => self.match_source_port(*transport, *port),
+            Match::UdpBetween { port, length } => self.match_udp_between(*port, *length),
             Match::Ports(transport, first, last) => self.match_port_range(*transport, *first, *last),
             Match::Local => {
                 self.push_text("fib daddr type local");
@@ -324,6 +353,12 @@ impl RuleBuilder {
         ]);
     }
 
+    fn match_udp_between(&mut self, port: u16, length: Option<u16>) {
+        let (text, expressions) = match_udp_between(port, length);
+        self.push_text(text);
+        self.expressions.extend(expressions);
+    }
+
     fn match_port_range(&mut self, transport: Transport, first: u16, last: u16) {
         self.push_text(format!("{transport} dport {first}-{last}"));
         self.expressions.extend([
@@ -410,6 +445,10 @@ impl RuleBuilder {
             Action::NoTrack => {
                 self.push_text("notrack");
                 self.expressions.push(NoTrack);
+            }
+            Action::ReturnUntracked => {
+                self.add_action(&Action::NoTrack, rules);
+                self.add_verdict("accept", Verdict::Accept);
             }
             Action::Mark(mark) => {
                 self.push_text(format!("meta mark set {mark:#x}"));
