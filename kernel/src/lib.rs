@@ -12,7 +12,7 @@
 //! | Observing sockets and packets | [`sockdiag`], [`tap`], [`traffic`], [`underlay`] |
 //! | Running processes | [`isolation`], [`cgroup`], [`pty`], [`lab_host`] |
 //! | Socket helpers | [`datagrams`], [`peer_groups`], [`socket_activation`], [`socket_option`] |
-//! | Tuning glibc | [`heap`], [`nss`] |
+//! | Tuning glibc | [`nss`] |
 #![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
@@ -23,7 +23,6 @@ pub mod datagrams;
 pub mod fabric;
 pub mod features;
 pub mod firewall;
-pub mod heap;
 pub mod ipvs;
 pub mod isolation;
 pub mod lab_host;

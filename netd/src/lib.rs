@@ -3,6 +3,7 @@
 //! This package is only the program's entry point. It loads the configuration, prepares the process, starts the
 //! [`Daemon`] with the API and the leader's controllers, and stops them at a signal.
 
+mod heap;
 mod log_filter;
 mod notify;
 
@@ -83,8 +84,6 @@ fn run(args: Args) -> anyhow::Result<()> {
     netd_reconcile::check_mode(config.datapath.mode)?;
     disable_core_dumps()?;
     raise_open_file_limit();
-    kernel::heap::share_arenas();
-    kernel::heap::return_large_blocks();
 
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
@@ -92,6 +91,7 @@ fn run(args: Args) -> anyhow::Result<()> {
         .thread_name("netd")
         .build()
         .context("the async runtime cannot start")?;
+    runtime.spawn(heap::keep_trimmed());
     runtime.block_on(serve(config))?;
     // Abandon blocking kernel calls that are still running. The next start reconciles what they left.
     runtime.shutdown_timeout(std::time::Duration::from_millis(500));

@@ -166,11 +166,7 @@ pub(super) fn all_pinned(dir: &Path) -> bool {
 
 /// Creates or opens the maps of an object, and links its programs to them.
 pub(super) fn create_maps(mut loader: EbpfLoader<'_>, object: &[u8], dir: &Path) -> Result<aya::Ebpf, BpfError> {
-    let loaded = loader.load(object);
-    // The loader holds the kernel's BTF, some 20 MiB, which glibc would keep.
-    drop(loader);
-    crate::heap::trim();
-    loaded.map_err(|e| load_error(&e, dir))
+    loader.load(object).map_err(|e| load_error(&e, dir))
 }
 
 /// Converts aya's error. If a cause shows that bpf(2) is missing or forbidden, reports that cause.

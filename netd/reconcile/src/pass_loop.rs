@@ -47,10 +47,6 @@ const FULL_RESYNC_LIMIT: Duration = Duration::from_secs(300);
 const RESYNC_PER_MEMBER: Duration = Duration::from_millis(100);
 /// Poll interval for outside changes to our rules.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Interval at which freed memory goes back to the kernel. By itself glibc returns only the free end of a heap, so the
-/// daemon would stay as large as its busiest moment has made it. A trim stalls allocations while it runs, so it is
-/// rare.
-const HEAP_TRIM_INTERVAL: Duration = Duration::from_secs(60);
 /// First and longest pause after a pass that failed in part.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 
@@ -168,7 +164,6 @@ impl PassLoop {
 
     pub(crate) fn run(mut self) {
         let mut backoff = RETRY_BACKOFF;
-        let mut next_heap_trim = Instant::now();
         loop {
             let end = if self.follow_backends() {
                 PassEnd::Clean
@@ -177,12 +172,6 @@ impl PassLoop {
             };
             if !matches!(end, PassEnd::Clean) {
                 self.applied_intent = None;
-            }
-
-            // The first trim releases the memory that loading the programs has used.
-            if self.runs == 1 || Instant::now() >= next_heap_trim {
-                kernel::heap::trim();
-                next_heap_trim = Instant::now() + HEAP_TRIM_INTERVAL;
             }
 
             let pause = match end {
