@@ -4,6 +4,7 @@
 //! (virtual IP address) on each of its networks, and at the *published ports* on the node's own addresses. A
 //! *backend* is one task's interface on one network. On IPVS, a firewall *mark* leads a packet to its service.
 
+mod changes;
 mod nat64;
 mod proxy;
 
@@ -14,6 +15,7 @@ use std::{
 
 use model::{EndpointId, Mac, NodeId, Proto, Vni, intent::Vip, row::Datapath, spec::Traffic};
 
+pub(crate) use self::changes::ChangedBackends;
 pub use self::{
     nat64::Nat64,
     proxy::{ProxyAccess, ProxyPortState},

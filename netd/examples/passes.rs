@@ -309,7 +309,7 @@ impl Load {
         }
         Ok(Facts {
             health: rows.keys().map(|id| (*id, NodeHealth::Ready)).collect(),
-            rows: rows.into_iter().map(|(id, rows)| (id, Arc::new(rows))).collect(),
+            rows: rows.into_iter().map(|(id, rows)| (id, rows.into())).collect(),
             seq: 1,
             ..Facts::default()
         })
@@ -327,7 +327,7 @@ impl Load {
     fn set(&self, facts: &mut Facts, service: u32, state: EndpointState) -> anyhow::Result<()> {
         let (node, _) = self.place(service, 0);
         let key = RowKey::Endpoint(Self::endpoint(service, 0)?);
-        let rows = facts.rows.get_mut(&node).map(Arc::make_mut);
+        let rows = facts.rows.get_mut(&node);
         let row = rows.and_then(|r| r.get_mut(&key)).context("no such backend")?;
         row.version += 1;
         if let RowBody::Endpoint(e) = &mut row.body {

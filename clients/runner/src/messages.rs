@@ -3,9 +3,10 @@
 use kernel::netns::Process;
 use model::{
     EndpointId, NodeId,
-    api::{Assignments, EndpointView, ProbeRun},
+    api::{Assignment, AssignmentChanges, EndpointView, ProbeRun},
 };
 use netd_client::{Client, WatchEvent};
+use serde::Deserialize;
 use tokio::sync::mpsc;
 
 use crate::{
@@ -22,8 +23,8 @@ pub(crate) enum SupervisorMessage {
     Prepared(EndpointId, Box<PreparedFiles>),
     /// A start cannot go on, for now or for good.
     NotPrepared(EndpointId, PrepareError),
-    /// The full set of assignments from netd.
-    Assignments(Box<Assignments>),
+    /// All assignments from netd, or their changes.
+    Assignments(Box<AssignmentsLine>),
     /// A new stream of assignments begins.
     Connected,
     /// Answer to an attach.
@@ -41,6 +42,47 @@ pub(crate) enum SupervisorMessage {
     Probed(EndpointId, TaskEvent, ProbeRun),
     /// An event that goes straight to the task's state machine.
     Task(EndpointId, TaskEvent),
+}
+
+/// A line of the watch of assignments.
+#[derive(Deserialize)]
+#[serde(try_from = "EitherLine")]
+pub(crate) struct AssignmentsLine {
+    pub revision: u64,
+    pub node: NodeId,
+    /// The new and the changed tasks. In a complete line, all.
+    pub tasks: Vec<Assignment>,
+    /// The tasks to stop. `None` in a complete line, which stops all that it does not list.
+    pub removed: Option<Vec<EndpointId>>,
+}
+
+/// The fields of [`model::api::Assignments`] and of [`AssignmentChanges`]. An untagged enum would hide why a task
+/// cannot be read.
+#[derive(Deserialize)]
+struct EitherLine {
+    revision: u64,
+    node: NodeId,
+    tasks: Option<Vec<Assignment>>,
+    changed: Option<Vec<Assignment>>,
+    removed: Option<Vec<EndpointId>>,
+}
+
+impl TryFrom<EitherLine> for AssignmentsLine {
+    type Error = &'static str;
+
+    fn try_from(line: EitherLine) -> Result<Self, Self::Error> {
+        let (tasks, removed) = match (line.tasks, line.changed, line.removed) {
+            (Some(all), ..) => (all, None),
+            (None, Some(changed), Some(removed)) => (changed, Some(removed)),
+            _ => return Err("the line has neither `tasks`, nor `changed` and `removed`"),
+        };
+        Ok(AssignmentsLine {
+            revision: line.revision,
+            node: line.node,
+            tasks,
+            removed,
+        })
+    }
 }
 
 /// Ignores a closed channel, which means that the program is exiting.
@@ -62,10 +104,11 @@ pub(crate) fn watch_process(id: EndpointId, process: &Process, sender: mpsc::Sen
 /// The id that netd reports while the node is in no cluster.
 const NO_CLUSTER: NodeId = NodeId(0);
 
-/// Forwards this node's assignments. Never resumes by revision: each line is the full set, and a recreated cluster
-/// could repeat a revision.
+/// Forwards this node's assignments. Never resumes by revision: each stream begins with the full set, and a recreated
+/// cluster could repeat a revision.
 pub(crate) async fn watch_assignments(netd: Client, sender: mpsc::Sender<SupervisorMessage>) {
-    let open_watch = || netd.watch::<Assignments>("/v1/watch?resource=assignments&runner=netd-run", |_| None);
+    let netd = netd.with_header(AssignmentChanges::HEADER, "true");
+    let open_watch = || netd.watch::<AssignmentsLine>("/v1/watch?resource=assignments&runner=netd-run", |_| None);
     let mut watch = open_watch();
 
     // Older netd releases also send "no cluster" during shutdown, when they accept no new connections. So stop the

@@ -240,6 +240,37 @@ pub struct Assignments {
     pub tasks: Vec<Assignment>,
 }
 
+/// A line of `GET /v1/watch?resource=assignments` for a runner that sends the header `netd-changes: true`: the difference
+/// from the line before. The first line has all tasks, and so may any other.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct AssignmentChanges {
+    /// Revision of the cluster's configuration.
+    pub revision: u64,
+    /// Id of this node.
+    pub node: NodeId,
+    /// Tasks that are new, or whose assignment differs.
+    pub changed: Vec<Assignment>,
+    /// Ids of the tasks that should no longer run on this node.
+    pub removed: Vec<EndpointId>,
+}
+
+impl AssignmentChanges {
+    /// The header that asks for these lines. Releases before 0.5 ignore it, and send all tasks in each line.
+    pub const HEADER: &str = "netd-changes";
+
+    /// A line without any change.
+    pub fn new(revision: u64, node: NodeId) -> Self {
+        AssignmentChanges {
+            revision,
+            node,
+            changed: Vec::new(),
+            removed: Vec::new(),
+        }
+    }
+}
+
 /// A task that this node should run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

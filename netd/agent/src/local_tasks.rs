@@ -1,14 +1,14 @@
-//! Holds the status and history of this node's tasks, and builds the task list of its report to the managers.
+//! Holds the status and history of this node's tasks, and selects the ended ones for its report to the managers.
 //!
 //! The statuses come from the *runner*, the program that starts tasks. They are keyed by *slot*, one numbered
 //! place of a service such as `web.1`, in which one task after another runs.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use model::{
     ApiError, Code, EndpointId, Intent, Map, Name, NodeId,
     api::{TaskState, TaskStatus},
-    intent::JobProgress,
+    intent::{JobProgress, Service},
 };
 use netd_rpc::task_reports::{PastTasks, is_valid_transition};
 use netd_util::clock::unix_secs;
@@ -35,6 +35,10 @@ pub(crate) struct LocalTasks {
     past: Map<EndpointId, VecDeque<TaskStatus>>,
     /// The runner behind each status in `current`, unless it is netd-run.
     runners: Map<EndpointId, Name>,
+    /// The services at the last call of [`Self::prune`].
+    pruned_for: Map<Name, Service>,
+    /// The slots that have got a status since then. `None` stands for all.
+    unpruned: Option<BTreeSet<EndpointId>>,
 }
 
 /// The last task of a slot that has left this node. The order is by generation, and then by slot.
@@ -154,15 +158,29 @@ impl LocalTasks {
             past.truncate(keep);
         }
         self.current.insert(id.clone(), status);
+        if let Some(unpruned) = &mut self.unpruned {
+            unpruned.insert(id.clone());
+        }
         Ok(())
     }
 
     /// Forgets removed services, and the current status of slots that have moved away.
     pub(crate) fn prune(&mut self, intent: &Intent, me: NodeId) {
-        let service_exists = |id: &EndpointId| id.slot().is_some_and(|(name, _)| intent.services.contains_key(&name));
-        retain(&mut self.past, |id, _| service_exists(id));
+        let has_removed_service = self.pruned_for.diff(&intent.services).any(|(_, _, new)| new.is_none());
+        self.pruned_for = intent.services.clone();
+        let suspects = match self.unpruned.replace(BTreeSet::new()) {
+            Some(unpruned) if !has_removed_service => unpruned,
+            _ => self.current.keys().chain(self.past.keys()).cloned().collect(),
+        };
+        for id in suspects {
+            if id.slot().is_none_or(|(name, _)| !intent.services.contains_key(&name)) {
+                self.past.remove(&id);
+                self.current.remove(&id);
+            }
+        }
+
         retain(&mut self.current, |id, status| {
-            service_exists(id) && (!status.state.is_end() || is_placed_on(intent, me, id))
+            !status.state.is_end() || is_placed_on(intent, me, id)
         });
         retain(&mut self.runners, |id, _| self.current.contains_key(id));
         if self.past.len() > MAX_JOB_LOGS + MAX_REPORTED_DEPARTED {
@@ -201,28 +219,29 @@ impl LocalTasks {
         }
     }
 
-    /// The report for the managers: all tasks placed here, even those that no runner has started, and the ended ones.
-    pub(crate) fn report(&self, intent: &Intent, me: NodeId) -> (BTreeMap<EndpointId, TaskStatus>, PastTasks) {
-        let mut current = BTreeMap::new();
-        for (name, nodes) in intent.placements.iter().chain(&intent.leaving) {
-            let slots = nodes.get(&me).into_iter().flat_map(|slots| slots.iter());
-            for id in slots.map(|slot| EndpointId::task(name, slot)) {
-                let status = self.current.get(&id).cloned().unwrap_or_else(|| TaskStatus {
-                    message: "its runner has not taken it yet".to_owned(),
-                    ..TaskStatus::of(TaskState::Accepted)
-                });
-                current.insert(id, status);
-            }
-        }
-
-        let keep = usize::try_from(intent.settings.task_history_limit).unwrap_or(usize::MAX);
-        let past = self.reported_ends(&current, keep);
-        (current, past)
+    /// The last reported status, or one that says that there is none.
+    pub(crate) fn status_or_untaken(&self, id: &EndpointId) -> TaskStatus {
+        self.current.get(id).cloned().unwrap_or_else(|| TaskStatus {
+            message: "its runner has not taken it yet".to_owned(),
+            ..TaskStatus::of(TaskState::Accepted)
+        })
     }
 
-    /// Selects the newest ended tasks, at most `keep` of each slot. The slots in `current` and those that have
-    /// left this node have separate limits.
-    fn reported_ends(&self, current: &BTreeMap<EndpointId, TaskStatus>, keep: usize) -> PastTasks {
+    /// The slots whose status or runner differs from that in `before`. One may appear twice.
+    pub(crate) fn changed_since<'a>(&'a self, before: &'a LocalTasks) -> impl Iterator<Item = &'a EndpointId> {
+        let statuses = before.current.diff(&self.current).map(|(id, ..)| id);
+        statuses.chain(before.runners.diff(&self.runners).map(|(id, ..)| id))
+    }
+
+    /// Makes `reported` hold the newest ended tasks, and leaves its unchanged entries as they are. The slots in
+    /// `current` and those that have left this node have separate limits.
+    pub(crate) fn update_reported_ends(
+        &self,
+        reported: &mut PastTasks,
+        current: &Map<EndpointId, TaskStatus>,
+        intent: &Intent,
+    ) {
+        let keep = usize::try_from(intent.settings.task_history_limit).unwrap_or(usize::MAX);
         let mut here = Vec::new();
         let mut departed = Vec::new();
         for (id, ends) in &self.past {
@@ -234,15 +253,30 @@ impl LocalTasks {
             list.extend(ends.iter().take(keep).map(|status| (id, status)));
         }
 
-        let mut reported = PastTasks::new();
+        let mut selected = BTreeMap::<&EndpointId, Vec<&TaskStatus>>::new();
         for (mut ends, limit) in [(here, MAX_REPORTED_HISTORY), (departed, MAX_REPORTED_DEPARTED)] {
             ends.sort_by_key(|(_, status)| std::cmp::Reverse(status.at));
             for (id, status) in ends.into_iter().take(limit) {
-                reported.entry(id.clone()).or_default().push(status.clone());
+                selected.entry(id).or_default().push(status);
             }
         }
-        reported
+
+        retain(reported, |id, _| selected.contains_key(id));
+        for (id, ends) in selected {
+            if reported.get(id).is_none_or(|old| !old.iter().eq(ends.iter().copied())) {
+                reported.insert(id.clone(), ends.into_iter().cloned().collect());
+            }
+        }
     }
+}
+
+/// All tasks for which [`is_placed_on`] is true.
+pub(crate) fn placed_tasks(intent: &Intent, me: NodeId) -> impl Iterator<Item = EndpointId> {
+    let services = intent.placements.iter().chain(&intent.leaving);
+    services.flat_map(move |(name, nodes)| {
+        let slots = nodes.get(&me).into_iter().flat_map(|slots| slots.iter());
+        slots.map(move |slot| EndpointId::task(name, slot))
+    })
 }
 
 /// Whether a task is placed on node `me`, or is still leaving it.
@@ -274,6 +308,14 @@ mod tests {
             message: message.to_owned(),
             ..TaskStatus::of(state)
         }
+    }
+
+    fn report(tasks: &LocalTasks, intent: &Intent) -> (Map<EndpointId, TaskStatus>, PastTasks) {
+        let placed = placed_tasks(intent, NodeId(1));
+        let current = placed.map(|id| (id.clone(), tasks.status_or_untaken(&id))).collect();
+        let mut past = PastTasks::new();
+        tasks.update_reported_ends(&mut past, &current, intent);
+        (current, past)
     }
 
     #[test]
@@ -323,7 +365,7 @@ mod tests {
             tasks.record(&id, status(Failed, n, "again"), 3).unwrap();
         }
         let mut intent = Intent::default();
-        let (now, past) = tasks.report(&intent, NodeId(1));
+        let (now, past) = report(&tasks, &intent);
         assert!(now.is_empty(), "nothing is placed here");
         let reported: Vec<(u32, &str)> = past[&id].iter().map(|s| (s.restarts, s.message.as_str())).collect();
         assert_eq!(reported, [(8, "again"), (7, "again"), (6, "again")]);
@@ -332,11 +374,11 @@ mod tests {
         intent
             .placements
             .insert(web, BTreeMap::from([(NodeId(1), slots)]).into());
-        let (now, _) = tasks.report(&intent, NodeId(1));
+        let (now, _) = report(&tasks, &intent);
         let reported: Vec<_> = now.values().map(|s| s.state).collect();
         assert_eq!(reported, [Failed, Accepted]);
         tasks.prune(&intent, NodeId(1));
-        assert!(tasks.report(&intent, NodeId(1)).1.is_empty(), "its service is gone");
+        assert!(report(&tasks, &intent).1.is_empty(), "its service is gone");
     }
 
     #[test]

@@ -1,24 +1,23 @@
 //! Reports the kernel's progress, this node's problems and the states of its tasks to the managers.
 //!
-//! Each report is complete, and replaces the previous one. The progress comes from the last *pass* of the
+//! Each report replaces the previous one; the stream carries only their difference. The progress comes from the last *pass* of the
 //! reconciler, which programs the kernel from the *intent*, the cluster state that the managers replicate.
 
 use std::{
-    collections::BTreeMap,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use cluster::outside_peers::PeerReport;
-use model::{EndpointId, Intent, api::TaskStatus};
+use model::Intent;
 use netd_rpc::{message::NodeReport, task_reports::TaskReasons};
 
-use crate::{Agent, datapath::Reconciled, hardware};
+use crate::{Agent, datapath::Reconciled, hardware, task_tracker::TaskReport};
 
 /// Delay before a report, to coalesce a burst of changes.
 const REPORT_DELAY: Duration = Duration::from_millis(5);
 
-/// A report lists every task, so the pause between two grows by this much per task, up to [`MAX_PAUSE`].
+/// The leader's controllers visit every task of a changed report, so the pause between two grows by this much per task, up to [`MAX_PAUSE`].
 const PAUSE_PER_TASK: Duration = Duration::from_micros(500);
 const MAX_PAUSE: Duration = Duration::from_millis(500);
 
@@ -36,6 +35,7 @@ pub(crate) async fn send_reports(agent: &Agent) {
     let mut observed = agent.reported_problems.subscribe();
     let runners = agent.tasks.runners();
     let mut runner_changes = runners.changes();
+    let mut report = TaskReport::default();
 
     loop {
         runner_changes.mark_unchanged();
@@ -43,22 +43,22 @@ pub(crate) async fn send_reports(agent: &Agent) {
         let runner_deadline = runners.next_deadline(now);
         let pass = reconciled.borrow_and_update().clone();
         let intent = intents.borrow_and_update().clone();
-        let (current, past) = agent.tasks.prune_and_report(&mut tasks, &intent, now);
-        let next_report_at = now + MAX_PAUSE.min(PAUSE_PER_TASK * current.len() as u32);
+        agent.tasks.update_report(&mut report, &mut tasks, &intent, now);
+        let next_report_at = now + MAX_PAUSE.min(PAUSE_PER_TASK * report.current.len() as u32);
 
         // Marked before the problems are read, so that a change in between causes another report.
         sweep_problem.mark_unchanged();
         save_problem.mark_unchanged();
         observed.mark_unchanged();
         dns_problems.mark_unchanged();
-        let problems = collect_problems(agent, &intent, &pass, &current);
+        let problems = collect_problems(agent, &intent, &pass, &report);
 
         agent.to_manager.report(NodeReport {
             applied: pass.applied,
             problems,
-            reasons: TaskReasons::collect(&current, &past),
-            tasks: current,
-            past,
+            reasons: TaskReasons::default(),
+            tasks: report.current.clone(),
+            past: report.past.clone(),
             held: pass.held.clone(),
             bypassed: pass.bypassed.clone(),
             peers: Some(PeerReport {
@@ -105,14 +105,9 @@ pub(crate) async fn send_reports(agent: &Agent) {
     }
 }
 
-fn collect_problems(
-    agent: &Agent,
-    intent: &Intent,
-    pass: &Reconciled,
-    tasks: &BTreeMap<EndpointId, TaskStatus>,
-) -> Vec<String> {
+fn collect_problems(agent: &Agent, intent: &Intent, pass: &Reconciled, tasks: &TaskReport) -> Vec<String> {
     let mut problems = pass.all_problems();
-    problems.extend(agent.tasks.missing_runners(intent, tasks.keys().cloned()));
+    problems.extend(agent.tasks.missing_runners(intent, tasks.unsettled.iter().cloned()));
     problems.extend(agent.tasks.runners().problems());
     problems.extend(agent.addresses.borrow().problem.clone());
     problems.extend(agent.tasks.disk_problem());

@@ -4,17 +4,10 @@
 //! readiness. Other nodes route and balance by them. Rows also depend on the *intent*, the cluster state from
 //! the managers. The *facts* hold all rows as gossip knows them, including this node's own.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
-use cluster::view::{changed_services, each_difference};
-use model::{
-    EndpointId, EndpointRow, Intent, Map, NodeRow, Row, RowBody, RowKey, Shared, row::EndpointExtras, spec::PolicyMode,
-};
+use cluster::{rows::Rows, view::changed_services};
+use model::{EndpointId, EndpointRow, Intent, Map, NodeRow, RowBody, RowKey, row::EndpointExtras, spec::PolicyMode};
 use netd_identity::NodeKey;
 use netd_rpc::NodeAddresses;
 use netd_sync::watch;
@@ -296,7 +289,7 @@ impl RowPublisher<'_> {
 /// What one round of publishing has worked from.
 struct RowInputs {
     intent: Arc<Intent>,
-    own_rows: Arc<BTreeMap<RowKey, Shared<Row>>>,
+    own_rows: Rows,
     endpoints: Map<EndpointId, Endpoint>,
 }
 
@@ -313,9 +306,11 @@ impl RowInputs {
         }
 
         let mut ids = BTreeSet::from_iter(last.endpoints.diff(&self.endpoints).map(|(id, ..)| id.clone()));
-        if !Arc::ptr_eq(&last.own_rows, &self.own_rows) {
-            each_difference(&last.own_rows, &self.own_rows, |key, _, _| ids.extend(endpoint_of(key)));
-        }
+        ids.extend(
+            last.own_rows
+                .diff(&self.own_rows)
+                .filter_map(|(key, ..)| endpoint_of(key)),
+        );
         let services = changed_services(&last.intent, &self.intent);
         if !services.is_empty() {
             let affected = self

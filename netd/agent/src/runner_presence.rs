@@ -4,7 +4,7 @@
 //! it should run. A runner without such a request is reported as missing after a grace period.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -151,6 +151,13 @@ impl Runners {
                 .borrow()
                 .get(runner)
                 .is_none_or(|state| state.is_missing(now))
+    }
+
+    /// The runners that are not missing. Returns `None` while no runner counts as missing.
+    pub(crate) fn present(&self, now: Instant) -> Option<BTreeSet<RunnerName>> {
+        let states = self.states.borrow();
+        let present = states.iter().filter(|(_, state)| !state.is_missing(now));
+        (self.first_deadline <= now).then(|| present.map(|(runner, _)| runner.clone()).collect())
     }
 
     pub(crate) fn all_missing(&self, now: Instant) -> bool {

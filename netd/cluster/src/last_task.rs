@@ -70,8 +70,6 @@ pub fn final_wait(drain_timeout: Duration, has_streams: bool) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use model::{
         EndpointId, EndpointRow, Mac, Row, RowBody, RowKey, Vni,
         intent::{Placed, Service, SlotSet},
@@ -115,7 +113,7 @@ mod tests {
             version: 2,
             body,
         };
-        Arc::make_mut(facts.rows.get_mut(&node).unwrap()).insert(key, row.into());
+        facts.rows.get_mut(&node).unwrap().insert(key, row.into());
     }
 
     /// Slot 1 runs here, and the service moves stop-first.

@@ -171,7 +171,8 @@ fn is_placed(intent: &Intent, name: &Name, slot: u32) -> bool {
 
 fn find_stopping_tasks(intent: &Intent, facts: &Facts, name: &Name) -> Stopping {
     // A task's endpoint is named `SERVICE.SLOT`, so those of one service are adjacent among a node's rows.
-    let first = RowKey::Endpoint(EndpointId::task(name, 0));
+    // No slot has the number 0.
+    let before_first = RowKey::Endpoint(EndpointId::task(name, 0));
     let prefix = format!("{name}.");
     let of_service = |key: &RowKey| matches!(key, RowKey::Endpoint(id) if id.as_str().starts_with(&prefix));
 
@@ -180,7 +181,10 @@ fn find_stopping_tasks(intent: &Intent, facts: &Facts, name: &Name) -> Stopping 
         if intent.nodes.get(&node).is_none_or(|entry| entry.down) {
             continue;
         }
-        for (_, row) in rows.range(&first..).take_while(|(key, _)| of_service(key)) {
+        for (_, row) in rows
+            .after(Some(before_first.clone()))
+            .take_while(|(key, _)| of_service(key))
+        {
             if let RowBody::Endpoint(endpoint) = &row.body
                 && let Some(slot) = endpoint.slot.filter(|slot| !intent.holds(name, node, *slot))
             {

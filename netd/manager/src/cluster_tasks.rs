@@ -163,9 +163,9 @@ impl ClusterTasks {
             return;
         }
 
-        // Each report repeats earlier ends. Keep the tasks whose ends are unchanged, so that the loop skips them.
-        let mut recorded = self.recorded.remove(&node).unwrap_or_default();
-        recorded.retain(|id, ends| past.get(id) == Some(&*ends));
+        // Each report repeats earlier ends, so only the difference needs a look.
+        let before = self.recorded.remove(&node).unwrap_or_default();
+        let mut recorded = past.clone();
         let hostname = self
             .intent
             .nodes
@@ -173,16 +173,16 @@ impl ClusterTasks {
             .map(|n| n.hostname.clone())
             .unwrap_or_default();
 
-        for (id, ends) in past {
+        for (id, _, ends) in before.diff(past) {
+            let Some(ends) = ends else { continue };
             let Some((name, slot)) = id
                 .slot()
                 .filter(|(service, _)| self.intent.services.contains_key(service))
             else {
+                // The next call tries again, since the service may be new.
+                recorded.remove(id);
                 continue;
             };
-            if recorded.insert(id.clone(), ends.clone()).is_some() {
-                continue;
-            }
             // Insert the oldest first, so that the newest ends up in front.
             for status in ends
                 .iter()
@@ -491,7 +491,10 @@ fn addresses(facts: &Facts, node: NodeId, id: &EndpointId) -> Vec<String> {
     let further = format!("{id}.");
     let of_task = |key: &RowKey| matches!(key, RowKey::Endpoint(e) if e == id || e.as_str().starts_with(&further));
     // `web.1`, `web.1.app` and `web.1.db` are adjacent keys.
-    rows.range(first..)
+    let exact = rows.get_key_value(&first);
+    exact
+        .into_iter()
+        .chain(rows.after(Some(first)))
         .take_while(|(key, _)| of_task(key))
         .filter_map(|(_, row)| match &row.body {
             RowBody::Endpoint(e) => Some([e.v4.map(IpAddr::V4), e.v6.map(IpAddr::V6)]),
@@ -577,7 +580,7 @@ mod tests {
         let reported = ReportedTasks::new();
         assert_eq!(told(&b, &reported), [(2, true, Assigned, 0), (1, false, Orphaned, 0)]);
         // The node was only presumed lost, and reports the real end.
-        let past = |s: TaskStatus| PastTasks::from([("web.1".parse().unwrap(), vec![s])]);
+        let past = |s: TaskStatus| PastTasks::from_iter([("web.1".parse().unwrap(), vec![s])]);
         b.record_ends(NodeId(1), &past(status(Shutdown, 0, unix_secs() + 1)));
         assert_eq!(told(&b, &reported), [(2, true, Assigned, 0), (1, false, Shutdown, 0)]);
         b.apply_placement(
@@ -604,7 +607,7 @@ mod tests {
         let mut b = ClusterTasks::default();
         b.apply_placement(&intent(1, 1, false), Instant::now());
         let ends: Vec<TaskStatus> = (0..8).rev().map(|n| status(Failed, n, 100 + u64::from(n))).collect();
-        let past = PastTasks::from([("web.1".parse().unwrap(), ends), ("nope.1".parse().unwrap(), vec![])]);
+        let past = PastTasks::from_iter([("web.1".parse().unwrap(), ends), ("nope.1".parse().unwrap(), vec![])]);
         let reported = report(1, status(Running, 8, 200));
         for _ in 0..2 {
             b.record_ends(NodeId(1), &past);
@@ -624,14 +627,14 @@ mod tests {
         let done = status(Complete, 8, 300);
         b.record_ends(
             NodeId(1),
-            &PastTasks::from([("web.1".parse().unwrap(), vec![done.clone()])]),
+            &PastTasks::from_iter([("web.1".parse().unwrap(), vec![done.clone()])]),
         );
         let lines = told(&b, &report(1, done));
         assert_eq!(lines[..2], [(1, true, Complete, 8), (1, false, Failed, 7)]);
         // States that nodes may not report are ignored.
         b.record_ends(
             NodeId(1),
-            &PastTasks::from([("web.1".parse().unwrap(), vec![status(Orphaned, 9, 400)])]),
+            &PastTasks::from_iter([("web.1".parse().unwrap(), vec![status(Orphaned, 9, 400)])]),
         );
         assert_eq!(told(&b, &ReportedTasks::new())[1].2, Complete);
     }

@@ -1,6 +1,6 @@
 //! Keeps the maps for multicast and broadcast up to date, on either data path (docs/design/multicast.md).
 
-use std::{collections::BTreeSet, slice, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc};
 
 use cluster::rows::Facts;
 use ebpf_abi::multicast::MAX_COPIES;
@@ -10,7 +10,7 @@ use kernel::{
 };
 use model::{EndpointId, Intent, Map, Vni, error::chain};
 use netd_agent::endpoints::node_mac;
-use overlay::multicast::{Segment, completed_rows, wanted_rows};
+use overlay::multicast::{Segment, completed_rows, replace_endpoints, wanted_rows};
 
 use crate::{
     desired::{self, ViewInputs},
@@ -60,10 +60,7 @@ impl Written {
             if segment.endpoints == endpoints {
                 continue;
             }
-            let before = wanted_rows(mac, slice::from_ref(segment));
-            segment.endpoints = endpoints;
-            let after = wanted_rows(mac, slice::from_ref(segment));
-
+            let [before, after] = replace_endpoints(mac, segment, endpoints);
             writes += maps.replace(&before, &after)?;
             self.crowded.remove(&segment.vni);
             self.crowded.extend(after.crowded);

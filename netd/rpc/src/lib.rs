@@ -21,6 +21,7 @@ mod intent_watch;
 mod local_manager;
 pub mod message;
 pub mod node_stream;
+pub mod report_changes;
 pub mod task_reports;
 
 use std::time::Duration;

@@ -16,6 +16,7 @@ use cluster::{
     addresses::AddressRequest, encryption::EncryptionReport, fences::FenceId, recovery::Survivor, seal::GossipKey,
 };
 use model::{
+    Map,
     api::{CheckAnswer, EngineDescription, TaskCheck, TaskStatus},
     error::ApiError,
     ids::{EndpointId, NodeId, Vni},
@@ -27,6 +28,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     compact_delta::CompactDelta,
+    report_changes::ReportChanges,
     task_reports::{LogFrom, LogPart, PastTasks, TaskReasons},
 };
 
@@ -103,7 +105,7 @@ pub struct NodeReport {
     pub applied: u64,
     pub problems: Vec<String>,
     /// All tasks placed on the node.
-    pub tasks: BTreeMap<EndpointId, TaskStatus>,
+    pub tasks: Map<EndpointId, TaskStatus>,
     /// Tasks that have ended.
     #[serde(default)]
     pub past: PastTasks,
@@ -156,6 +158,8 @@ pub enum ToManager {
         instance: u64,
     },
     Report(Box<NodeReport>),
+    /// Stands for a `Report`, if an earlier one was sent on this stream. Release 0.4 neither sends nor reads it.
+    ReportChanges(Box<ReportChanges>),
     /// Answered by [`ToNode::Reply`] with the same id.
     Request {
         id: u64,

@@ -1,10 +1,8 @@
 //! Task states and log lines, as nodes report them to managers. A *slot* is one replica of a service, and a *task* is
 //! one run of that slot.
 
-use std::collections::BTreeMap;
-
 use model::{
-    EndpointId,
+    EndpointId, Map,
     api::{LogPosition, TaskState, TaskStatus},
     reasons::TaskReason,
 };
@@ -42,7 +40,7 @@ pub struct LogPart {
 }
 
 /// Ended tasks by slot, the newest first.
-pub type PastTasks = BTreeMap<EndpointId, Vec<TaskStatus>>;
+pub type PastTasks = Map<EndpointId, Vec<TaskStatus>>;
 
 /// The reasons of the statuses in a node's report. A [`TaskStatus`] does not serialize its own.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -55,7 +53,7 @@ pub struct TaskReasons {
 
 impl TaskReasons {
     /// Copies the reasons out of the statuses that a node is about to send.
-    pub fn collect(current: &BTreeMap<EndpointId, TaskStatus>, past: &PastTasks) -> TaskReasons {
+    pub fn collect(current: &Map<EndpointId, TaskStatus>, past: &PastTasks) -> TaskReasons {
         let mut reasons = TaskReasons::default();
         for (id, status) in current {
             if let Some(reason) = status.reason {
@@ -73,7 +71,7 @@ impl TaskReasons {
     }
 
     /// Puts the reasons back into the statuses that a manager has received. Drops reasons without a status.
-    pub fn restore(self, current: &mut BTreeMap<EndpointId, TaskStatus>, past: &mut PastTasks) {
+    pub fn restore(self, current: &mut Map<EndpointId, TaskStatus>, past: &mut PastTasks) {
         for (id, reason) in self.current {
             if let Some(status) = current.get_mut(&id) {
                 status.reason = Some(reason);
@@ -116,8 +114,8 @@ mod tests {
             reason: Some(TaskReason::Unhealthy),
             ..plain.clone()
         };
-        let tasks = BTreeMap::from([(id.clone(), unhealthy.clone())]);
-        let past = PastTasks::from([(id, vec![plain.clone(), unhealthy])]);
+        let tasks = Map::from_iter([(id.clone(), unhealthy.clone())]);
+        let past = PastTasks::from_iter([(id, vec![plain.clone(), unhealthy])]);
         let sent = NodeReport {
             reasons: TaskReasons::collect(&tasks, &past),
             tasks,

@@ -35,8 +35,8 @@ pub struct Segment {
     pub peers: BTreeMap<NodeId, PeerNode>,
 }
 
-/// An attached endpoint of this node.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// An attached endpoint of this node. The order is that of the IPv4 addresses.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LocalEndpoint {
     pub v4: Ipv4Addr,
     pub v6: Option<Ipv6Addr>,
@@ -86,18 +86,34 @@ pub fn is_group(address: IpAddr, mut subnets: impl Iterator<Item = IpNet>) -> bo
 pub fn wanted_rows(node_mac: Mac, segments: &[Segment]) -> GroupRows {
     let mut rows = GroupRows::default();
     for segment in segments {
-        let mut receivers = rows.add_endpoints(segment);
-        receivers.extend(rows.add_peers(segment));
-        rows.add_list(node_mac, segment, receivers);
-
-        for subnet in &segment.subnets {
-            if let IpNet::V4(subnet) = subnet {
-                let broadcast = Ipv4Net::from(subnet.broadcast());
-                rows.add_owner(broadcast.into(), segment.key(kind::EVERYONE, 0));
-            }
-        }
+        rows.add_segment(node_mac, segment, &|_| true);
     }
     rows
+}
+
+/// Gives `segment` other local endpoints. Returns its rows before and after, without those of the endpoints that the
+/// change leaves alone.
+pub fn replace_endpoints(node_mac: Mac, segment: &mut Segment, endpoints: Vec<LocalEndpoint>) -> [GroupRows; 2] {
+    let [old, new] = [&segment.endpoints, &endpoints].map(BTreeSet::from_iter);
+    let mut affected = BTreeSet::new();
+    for changed in old.symmetric_difference(&new) {
+        affected.insert(changed.v4.to_bits());
+        // The list of receivers links each endpoint to the one with the next lower address.
+        for all in [&old, &new] {
+            let follower = all
+                .range::<&LocalEndpoint, _>(changed..)
+                .find(|other| other.v4 > changed.v4);
+            affected.extend(follower.map(|other| other.v4.to_bits()));
+        }
+    }
+
+    let is_selected = |key: &ReceiverKey| key.kind != kind::ENDPOINT || affected.contains(&key.id);
+    let mut before = GroupRows::default();
+    before.add_segment(node_mac, segment, &is_selected);
+    segment.endpoints = endpoints;
+    let mut after = GroupRows::default();
+    after.add_segment(node_mac, segment, &is_selected);
+    [before, after]
 }
 
 /// Adds the local endpoints of `segments` to the rows that the kernel `holds`, for a view that may be outdated.
@@ -117,14 +133,14 @@ pub fn completed_rows(node_mac: Mac, segments: &[Segment], holds: GroupRows) -> 
         };
         let mut receivers = holds.receivers.clone();
         receivers.retain(|key, _| key.vni == segment.vni.get());
-        receivers.extend(rows.add_endpoints(segment));
+        receivers.extend(rows.add_endpoints(segment, &|_| true));
 
         // The kernel may have switched to the encrypted tunnel since the view was saved.
         let segment = Segment {
             tunnel: network.tunnel,
             ..segment.clone()
         };
-        rows.add_list(node_mac, &segment, receivers);
+        rows.add_list(node_mac, &segment, receivers, &|_| true);
     }
     rows
 }
@@ -146,7 +162,23 @@ impl Segment {
     }
 }
 
+/// Tells whether the rows of a receiver are wanted. The others still have their places in the list.
+type ReceiverFilter<'a> = &'a dyn Fn(&ReceiverKey) -> bool;
+
 impl GroupRows {
+    fn add_segment(&mut self, node_mac: Mac, segment: &Segment, is_selected: ReceiverFilter<'_>) {
+        let mut receivers = self.add_endpoints(segment, is_selected);
+        receivers.extend(self.add_peers(segment));
+        self.add_list(node_mac, segment, receivers, is_selected);
+
+        for subnet in &segment.subnets {
+            if let IpNet::V4(subnet) = subnet {
+                let broadcast = Ipv4Net::from(subnet.broadcast());
+                self.add_owner(broadcast.into(), segment.key(kind::EVERYONE, 0));
+            }
+        }
+    }
+
     fn add_owner(&mut self, prefix: IpNet, owner: ReceiverKey) {
         let key = PoolKey {
             prefix_len: mapped_prefix_len(prefix),
@@ -156,14 +188,16 @@ impl GroupRows {
     }
 
     /// Lets the local endpoints send, and returns them as receivers.
-    fn add_endpoints(&mut self, segment: &Segment) -> BTreeMap<ReceiverKey, Receiver> {
-        let mut receivers = BTreeMap::new();
+    fn add_endpoints(&mut self, segment: &Segment, is_selected: ReceiverFilter<'_>) -> BTreeMap<ReceiverKey, Receiver> {
+        let mut receivers = Vec::with_capacity(segment.endpoints.len());
         for endpoint in &segment.endpoints {
             let key = segment.key(kind::ENDPOINT, endpoint.v4.to_bits());
-            self.senders.insert(key);
-            self.add_owner(IpAddr::V4(endpoint.v4).into(), key);
-            if let Some(address) = endpoint.v6 {
-                self.add_owner(IpAddr::V6(address).into(), key);
+            if is_selected(&key) {
+                self.senders.insert(key);
+                self.add_owner(IpAddr::V4(endpoint.v4).into(), key);
+                if let Some(address) = endpoint.v6 {
+                    self.add_owner(IpAddr::V6(address).into(), key);
+                }
             }
 
             let receiver = Receiver {
@@ -171,9 +205,9 @@ impl GroupRows {
                 mac: ebpf_abi::mac(endpoint.mac.0),
                 ..Receiver::default()
             };
-            receivers.insert(key, receiver);
+            receivers.push((key, receiver));
         }
-        receivers
+        BTreeMap::from_iter(receivers)
     }
 
     /// Lets the other nodes send, and returns those that receive.
@@ -211,7 +245,13 @@ impl GroupRows {
     }
 
     /// Links the receivers, each to the one before it. So one that comes or goes changes only its neighbour's entry.
-    fn add_list(&mut self, node_mac: Mac, segment: &Segment, receivers: BTreeMap<ReceiverKey, Receiver>) {
+    fn add_list(
+        &mut self,
+        node_mac: Mac,
+        segment: &Segment,
+        receivers: BTreeMap<ReceiverKey, Receiver>,
+        is_selected: ReceiverFilter<'_>,
+    ) {
         let count = receivers.len() as u32;
         if count > MAX_COPIES {
             self.crowded.insert(segment.vni);
@@ -233,7 +273,9 @@ impl GroupRows {
         let mut next = segment.key(kind::NONE, 0);
         for (position, (key, receiver)) in (0..).zip(receivers) {
             // A receiver that does not fit into the list still gets unicast to link-local addresses.
-            self.receivers.insert(key, Receiver { next, ..receiver });
+            if is_selected(&key) {
+                self.receivers.insert(key, Receiver { next, ..receiver });
+            }
             next = key;
             if position < MAX_COPIES {
                 network.first = key;

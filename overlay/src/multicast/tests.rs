@@ -143,3 +143,35 @@ fn an_outdated_view_adds_its_endpoints_and_changes_no_node() {
         rows_with_nodes(2)
     );
 }
+
+/// Makes `all` differ as `after` does from `before`.
+fn patch<K: Ord, V>(all: &mut BTreeMap<K, V>, before: BTreeMap<K, V>, after: BTreeMap<K, V>) {
+    all.retain(|key, _| !before.contains_key(key));
+    all.extend(after);
+}
+
+proptest::proptest! {
+    #[test]
+    fn replacing_endpoints_gives_the_rows_of_a_new_segment(
+        history in proptest::collection::vec(proptest::collection::btree_map(2..12u8, 1..3u32, 0..10), 1..6),
+    ) {
+        let mac = Mac([6; 6]);
+        let mut segment = segment_with_nodes(3);
+        let mut rows = wanted_rows(mac, &[segment.clone()]);
+        for veths in history {
+            let endpoints = veths.into_iter().rev().map(|(last, veth)| LocalEndpoint {
+                v4: Ipv4Addr::new(10, 1, 0, last),
+                v6: Some(Ipv6Addr::from_bits(last.into())),
+                mac: Mac([last; 6]),
+                veth,
+            });
+            let [before, after] = replace_endpoints(mac, &mut segment, endpoints.collect());
+
+            patch(&mut rows.networks, before.networks, after.networks);
+            patch(&mut rows.receivers, before.receivers, after.receivers);
+            patch(&mut rows.owners, before.owners, after.owners);
+            rows.senders = &(&rows.senders - &before.senders) | &after.senders;
+            proptest::prop_assert_eq!(&rows, &wanted_rows(mac, &[segment.clone()]));
+        }
+    }
+}

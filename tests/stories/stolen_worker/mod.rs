@@ -220,7 +220,7 @@ fn it_invents_no_history() {
             ..TaskStatus::of(TaskState::Failed)
         };
         let report = NodeReport {
-            past: [("web.1".parse()?, vec![end.clone()]), ("own.1".parse()?, vec![end])].into(),
+            past: model::Map::from_iter([("web.1".parse()?, vec![end.clone()]), ("own.1".parse()?, vec![end])]),
             ..NodeReport::default()
         };
         for (access, counts) in [("read", false), ("operate", true)] {

@@ -9,6 +9,7 @@ mod start;
 mod volumes;
 
 use std::{
+    collections::BTreeSet,
     fs, io,
     os::unix::{ffi::OsStrExt, process::ExitStatusExt},
     path::Path,
@@ -100,12 +101,23 @@ pub(crate) struct TaskProcess {
 /// The task's live processes in a namespace: those in its session, or with its id in their environment. Excludes
 /// others, such as an administrator's shell.
 pub(crate) fn list_task_processes(netns: NetnsId, id: &EndpointId, session: Option<u32>) -> Vec<TaskProcess> {
+    list_task_processes_except(netns, id, session, &BTreeSet::new())
+}
+
+/// Like [`list_task_processes`], and saves the look at the processes `others`, which are known to be of other tasks.
+pub(crate) fn list_task_processes_except(
+    netns: NetnsId,
+    id: &EndpointId,
+    session: Option<u32>,
+    others: &BTreeSet<u32>,
+) -> Vec<TaskProcess> {
     let Ok(list) = fs::read_dir("/proc") else {
         return Vec::new();
     };
     let pids = list
         .flatten()
-        .filter_map(|e| e.file_name().to_str()?.parse::<u32>().ok());
+        .filter_map(|e| e.file_name().to_str()?.parse::<u32>().ok())
+        .filter(|pid| !others.contains(pid));
     pids.filter_map(|pid| examine_process(pid, netns, id, session))
         .collect()
 }

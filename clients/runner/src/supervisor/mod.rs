@@ -27,8 +27,8 @@ use std::{
 
 use anyhow::Context as _;
 use model::{
-    EndpointId, NodeId,
-    api::{Assignments, EndpointView, ProbeRun},
+    EndpointId,
+    api::{EndpointView, ProbeRun},
 };
 use netd_client::Client;
 use slot::TaskSlot;
@@ -43,7 +43,7 @@ use crate::{
     health::Checker,
     leases::LeaseFile,
     logs::Logs,
-    messages::{SupervisorMessage, watch_assignments},
+    messages::{AssignmentsLine, SupervisorMessage, watch_assignments},
     netd::Netd,
     process::{self, Processes},
     record::RecordStore,
@@ -274,34 +274,38 @@ impl Supervisor {
         }
     }
 
-    /// Applies the full set of assignments.
-    fn apply_assignments(&mut self, assignments: Assignments) {
-        tracing::info!(revision = assignments.revision, node = %assignments.node, tasks = assignments.tasks.len(), "assignments");
-        let node: NodeId = assignments.node;
-        if let Some(limit) = assignments.tasks.iter().find_map(|task| task.history_limit) {
+    /// Applies all assignments, or their changes.
+    fn apply_assignments(&mut self, line: AssignmentsLine) {
+        let AssignmentsLine {
+            revision,
+            node,
+            tasks,
+            removed,
+        } = line;
+        tracing::info!(revision, %node, tasks = tasks.len(), removed = removed.as_ref().map(Vec::len), "assignments");
+        if let Some(limit) = tasks.iter().find_map(|task| task.history_limit) {
             self.engine.set_history_limit(limit);
         }
 
-        let wanted: BTreeMap<EndpointId, TaskOrder> = assignments
-            .tasks
-            .into_iter()
+        let mut gone = removed.unwrap_or_else(|| self.slots.keys().cloned().collect());
+        let mut wanted = BTreeMap::new();
+        for task in tasks {
             // Without a command or an image the tasks belong to another orchestrator.
-            .filter(|task| !task.command.is_empty() || task.run.image.is_some())
-            .map(|task| (task.id.clone(), TaskOrder { node, task }))
-            .collect();
-        let gone: Vec<EndpointId> = self
-            .slots
-            .keys()
-            .filter(|id| !wanted.contains_key(*id))
-            .cloned()
-            .collect();
+            if task.command.is_empty() && task.run.image.is_none() {
+                gone.push(task.id);
+            } else {
+                wanted.insert(task.id.clone(), TaskOrder { node, task });
+            }
+        }
+        gone.retain(|id| !wanted.contains_key(id));
+
         // New tasks have no reports to resend.
         let to_resend: Vec<EndpointId> = match std::mem::replace(&mut self.reconnected, false) {
             true => self.slots.keys().cloned().collect(),
             false => Vec::new(),
         };
 
-        for id in gone {
+        for id in BTreeSet::from_iter(gone) {
             self.feed(&id, TaskEvent::Unassigned);
         }
         for (id, order) in wanted {

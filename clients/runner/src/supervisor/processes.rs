@@ -3,7 +3,7 @@
 //! A task ends in two steps. The state machine gets `Exited` when the main process has exited, and `NoProcessLeft` when
 //! none of the task's other processes is left.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use kernel::netns::{NetnsId, Process};
 use model::{EndpointId, api::TaskState, spec::linux};
@@ -97,6 +97,8 @@ impl Supervisor {
 
     /// Handles the exit of a task's main process. Its group may live on.
     pub(super) fn on_process_exited(&mut self, id: &EndpointId) {
+        let main_processes = self.slots.values().filter_map(|slot| slot.process.as_ref());
+        let mut others = BTreeSet::from_iter(main_processes.map(Process::pid));
         let Some(slot) = self.slots.get_mut(id) else {
             return;
         };
@@ -113,7 +115,11 @@ impl Supervisor {
             let session = slot.session;
             let sender = self.sender.clone();
             slot.leftover_watch = Some(netd_sync::spawn(async move {
-                while !list_members(netns, &id, session).await.is_empty() {
+                // Only the first search skips the other tasks' main processes, whose ids may be reused later.
+                while !list_members(netns, &id, session, std::mem::take(&mut others))
+                    .await
+                    .is_empty()
+                {
                     sleep(LEFTOVER_POLL_INTERVAL).await;
                 }
                 send(&sender, SupervisorMessage::Task(id, TaskEvent::NoProcessLeft)).await;
@@ -141,9 +147,14 @@ impl Supervisor {
     }
 }
 
-async fn list_members(netns: NetnsId, id: &EndpointId, session: Option<u32>) -> Vec<process::TaskProcess> {
+async fn list_members(
+    netns: NetnsId,
+    id: &EndpointId,
+    session: Option<u32>,
+    others: BTreeSet<u32>,
+) -> Vec<process::TaskProcess> {
     let id = id.clone();
-    netd_sync::spawn_blocking(move || process::list_task_processes(netns, &id, session))
+    netd_sync::spawn_blocking(move || process::list_task_processes_except(netns, &id, session, &others))
         .await
         .unwrap_or_default()
 }

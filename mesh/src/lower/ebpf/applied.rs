@@ -10,13 +10,13 @@ use ebpf_abi::{Backend, SvcKey, SvcVal};
 use super::{
     backend_cells::Cells,
     cell_key::CellKey,
-    desired::DesiredMaps,
+    desired::{BackendFilter, DesiredMaps},
     free_ranges::FreeRanges,
     maglev_rows,
     maps::{MapStep, ObservedMaps},
     plan::{OldKeys, plan_steps},
 };
-use crate::desired::DesiredMesh;
+use crate::desired::{BackendId, ChangedBackends, DesiredMesh};
 
 /// The maps after a plan that had no problems.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,7 +42,7 @@ impl AppliedMaps {
             free_cells: FreeRanges::new(observed.sizes.backends),
             free_lut: FreeRanges::new(observed.sizes.lut),
             rows: BTreeMap::new(),
-            shared: shared_backends(wanted),
+            shared: shared_backends(wanted, &|_, _| true),
             observed,
         };
 
@@ -64,14 +64,18 @@ impl AppliedMaps {
 
     /// Plans the change of a few services from `before` to `after`. Returns `None` if it affects other services or has
     /// a problem; use the full `plan` then.
+    ///
+    /// Backends that are the same in both only take their places in the rows.
     pub fn plan(&self, before: &DesiredMesh, after: &DesiredMesh) -> Option<Vec<MapStep>> {
-        let old = DesiredMaps::new(before);
-        let new = DesiredMaps::new(after);
+        let changed = ChangedBackends::between(before, after);
+        let is_changed = |index, id: &BackendId| changed.contains(index, id);
+        let old = DesiredMaps::for_backends(before, &is_changed);
+        let new = DesiredMaps::for_backends(after, &is_changed);
         if !old.problems.is_empty() || !new.problems.is_empty() {
             return None;
         }
         let shares_backends =
-            !shared_backends(after).is_empty() || old.backends.keys().any(|key| self.shared.contains(key));
+            !shared_backends(after, &is_changed).is_empty() || old.backends.keys().any(|key| self.shared.contains(key));
         if shares_backends || self.collides_with_other_services(&old, &new) {
             return None;
         }
@@ -104,7 +108,8 @@ impl AppliedMaps {
         for entry in &old_entries {
             free_lut.free(entry.lut_off, entry.lut_len);
         }
-        let rows = maglev_rows::assign_rows(&new, observed, &cells, free_lut, &old_entries, &mut problems);
+        let cell_of = |key: &CellKey| cells.assigned.get(key).or_else(|| self.cells.get(key)).copied();
+        let rows = maglev_rows::assign_rows(&new, observed, &cell_of, free_lut, &old_entries, &mut problems);
 
         let old_keys = OldKeys {
             services: &mut old.services.keys().filter(|key| observed.services.contains_key(key)),
@@ -180,9 +185,17 @@ fn adds_existing_key<K: Ord, V, W>(old: &BTreeMap<K, V>, new: &BTreeMap<K, V>, e
         .any(|key| !old.contains_key(key) && existing.contains_key(key))
 }
 
-/// The backends that belong to more than one service.
-fn shared_backends(wanted: &DesiredMesh) -> BTreeSet<CellKey> {
+/// Those of the selected backends that belong to more than one service.
+fn shared_backends(wanted: &DesiredMesh, is_selected: BackendFilter<'_>) -> BTreeSet<CellKey> {
     let mut visited = BTreeSet::new();
-    let backends = wanted.services.values().flat_map(|service| service.backends.values());
-    backends.map(CellKey::of).filter(|key| !visited.insert(*key)).collect()
+    let mut shared = BTreeSet::new();
+    for (index, service) in &wanted.services {
+        for (_, backend) in service.backends.iter().filter(|(id, _)| is_selected(*index, id)) {
+            let key = CellKey::of(backend);
+            if !visited.insert(key) {
+                shared.insert(key);
+            }
+        }
+    }
+    shared
 }

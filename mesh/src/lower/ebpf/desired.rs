@@ -73,6 +73,9 @@ pub(super) struct BackendSet {
 /// The value of `tport` that leaves a packet's destination port unchanged.
 const KEEP_PORT: u16 = 0;
 
+/// Tells whether the entries of a backend are wanted, given its service's index.
+pub(super) type BackendFilter<'a> = &'a dyn Fn(u32, &BackendId) -> bool;
+
 /// A usable backend of a service.
 type Candidate<'a> = (&'a BackendId, &'a Backend);
 
@@ -112,19 +115,28 @@ impl WirePort {
 
 impl DesiredMaps {
     pub(super) fn new(wanted: &DesiredMesh) -> Self {
+        DesiredMaps::for_backends(wanted, &|_, _| true)
+    }
+
+    /// Like [`Self::new`], but only the backends that `is_selected` accepts get their own entries in `backends` and
+    /// `targets`. The others must be known to have no problem, and still belong to their service's sets.
+    pub(super) fn for_backends(wanted: &DesiredMesh, is_selected: BackendFilter<'_>) -> Self {
         let mut maps = DesiredMaps::default();
         maps.options.extend(published_keys::local_routes(wanted));
 
         let mut owners = BTreeMap::new();
         for (index, service) in &wanted.services {
-            let mut usable = Vec::new();
+            let mut usable = Vec::with_capacity(service.backends.len());
+            let mut selected = Vec::new();
             for (id, backend) in &service.backends {
-                match maps.add_backend(wanted, id, backend, &mut owners) {
-                    Ok(()) => usable.push((id, backend)),
-                    Err(problem) => {
+                if is_selected(*index, id) {
+                    if let Err(problem) = maps.add_backend(wanted, id, backend, &mut owners) {
                         maps.problems.insert(problem);
+                        continue;
                     }
+                    selected.push((id, backend));
                 }
+                usable.push((id, backend));
             }
 
             let builder = ServiceBuilder {
@@ -133,6 +145,7 @@ impl DesiredMaps {
                 index: *index,
                 service,
                 backends: &usable,
+                selected: &selected,
                 set_indices: BTreeMap::new(),
             };
             builder.build();
@@ -216,6 +229,8 @@ struct ServiceBuilder<'a> {
     index: u32,
     service: &'a MeshService,
     backends: &'a [Candidate<'a>],
+    /// Those of them that get entries of their own.
+    selected: &'a [Candidate<'a>],
     /// The service's distinct sets, as indices into `maps.sets`. Most services have one for all their keys.
     set_indices: BTreeMap<Vec<CellKey>, usize>,
 }
@@ -238,7 +253,7 @@ impl ServiceBuilder<'_> {
             }
         }
 
-        for (id, backend) in self.backends {
+        for (id, backend) in self.selected {
             if backend.is_local() {
                 self.add_local_targets(id, backend, &vip_ports);
             }
@@ -379,21 +394,18 @@ impl ServiceBuilder<'_> {
             .filter(|(_, backend)| scheduler::effective_weight(lb, backend) > 0);
         let nearest = distances.to_nearest(ready.clone().map(|(id, _)| id.node));
 
-        let mut cells = Vec::new();
-        let mut seeds = Vec::new();
-        for (id, backend) in ready.filter(|(id, _)| distances.to(id.node) == nearest) {
-            cells.push(CellKey::of(backend));
-            seeds.push(Seed::new(id).weighted(scheduler::effective_weight(lb, backend)));
-        }
+        let members = ready.filter(|(id, _)| distances.to(id.node) == nearest);
+        let cells = Vec::from_iter(members.clone().map(|(_, backend)| CellKey::of(backend)));
         if cells.is_empty() {
             return None;
         }
 
         let index = self.set_indices.entry(cells).or_insert_with_key(|cells| {
+            let seeds = members.map(|(id, backend)| Seed::new(id).weighted(scheduler::effective_weight(lb, backend)));
             self.maps.sets.push(BackendSet {
                 service: self.index,
                 lb,
-                seeds,
+                seeds: seeds.collect(),
                 cells: cells.clone(),
                 keys: Vec::new(),
             });
@@ -542,28 +554,37 @@ fn one_backend_per_task<'a>(
     preferred: Option<Vni>,
 ) -> Vec<Candidate<'a>> {
     let rank = |backend: &Backend| (preferred != Some(backend.vni), service.reply_rank(backend.vni));
-    let mut by_task: BTreeMap<(NodeId, u32), Candidate<'a>> = BTreeMap::new();
-    for (id, backend) in with_family(backends, family) {
-        let Some(slot) = backend.slot else { continue };
-        let (chosen_id, chosen) = by_task.entry((id.node, slot)).or_insert((id, backend));
-        if rank(backend) < rank(chosen) {
-            *chosen_id = id;
-            *chosen = backend;
+    let mut selected = Vec::from_iter(with_family(backends, family));
+    let mut tasks = Vec::from_iter(
+        selected
+            .iter()
+            .filter_map(|(id, backend)| Some((id.node, backend.slot?))),
+    );
+    tasks.sort_unstable();
+    let repeated = tasks.windows(2).filter(|pair| pair[0] == pair[1]).map(|pair| pair[0]);
+
+    // Only the tasks with several backends need a choice. Of those with the same rank, the first wins.
+    let mut chosen: BTreeMap<(NodeId, u32), Option<Candidate<'a>>> = repeated.map(|task| (task, None)).collect();
+    for &(id, backend) in &selected {
+        if let Some(best) = backend.slot.and_then(|slot| chosen.get_mut(&(id.node, slot)))
+            && best.is_none_or(|(_, best)| rank(backend) < rank(best))
+        {
+            *best = Some((id, backend));
         }
     }
-
-    with_family(backends, family)
-        .filter(|(id, backend)| match backend.slot {
-            Some(slot) => by_task
-                .get(&(id.node, slot))
-                .is_some_and(|(chosen_id, _)| chosen_id == id),
-            None => true,
-        })
-        .collect()
+    selected.retain(|(id, backend)| {
+        let best = backend.slot.and_then(|slot| *chosen.get(&(id.node, slot))?);
+        best.is_none_or(|(best_id, _)| best_id == *id)
+    });
+    selected
 }
 
 /// The networks on which some task has a backend other than its `chosen` one.
 fn networks_of_other_backends(backends: &[Candidate<'_>], chosen: &[Candidate<'_>], family: Family) -> BTreeSet<Vni> {
+    if with_family(backends, family).count() == chosen.len() {
+        return BTreeSet::new();
+    }
+
     let chosen: BTreeSet<&BackendId> = chosen.iter().map(|(id, _)| *id).collect();
     with_family(backends, family)
         .filter(|(id, _)| !chosen.contains(id))

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ebpf_abi::SvcVal;
 
 use super::{
-    backend_cells::Cells,
+    cell_key::CellKey,
     desired::{BackendSet, DesiredMaps},
     free_ranges::FreeRanges,
     maps::ObservedMaps,
@@ -54,7 +54,7 @@ struct Placement {
 pub(super) fn assign_rows<'o>(
     desired: &DesiredMaps,
     observed: &ObservedMaps,
-    cells: &Cells,
+    cell_of: &dyn Fn(&CellKey) -> Option<u32>,
     mut free: FreeRanges,
     live_entries: impl IntoIterator<Item = &'o SvcVal>,
     problems: &mut BTreeSet<MeshProblem>,
@@ -62,7 +62,7 @@ pub(super) fn assign_rows<'o>(
     let requests: Vec<RowRequest<'_>> = desired
         .sets
         .iter()
-        .map(|set| RowRequest::new(set, cells, observed.longest_row))
+        .map(|set| RowRequest::new(set, cell_of, observed.longest_row))
         .collect();
 
     // The lengths of the rows that this plan has given out, by offset.
@@ -114,12 +114,12 @@ struct RowRequest<'a> {
 }
 
 impl<'a> RowRequest<'a> {
-    fn new(set: &'a BackendSet, cells: &Cells, longest_row: Option<u32>) -> Self {
+    fn new(set: &'a BackendSet, cell_of: &dyn Fn(&CellKey) -> Option<u32>, longest_row: Option<u32>) -> Self {
         let members: Vec<_> = set
             .seeds
             .iter()
             .zip(&set.cells)
-            .filter_map(|(seed, key)| Some((seed, *cells.assigned.get(key)?)))
+            .filter_map(|(seed, key)| Some((seed, cell_of(key)?)))
             .collect();
         let list = scheduler::listed_row(set.lb, members.iter().map(|(seed, _)| seed.weight()));
 

@@ -89,7 +89,7 @@ pub fn plan(wanted: &DesiredMesh, observed: &ObservedMaps) -> MapPlan {
     let rows = maglev_rows::assign_rows(
         &desired,
         observed,
-        &cells,
+        &|key| cells.assigned.get(key).copied(),
         free_lut,
         observed.services.values(),
         &mut problems,

@@ -41,7 +41,7 @@ impl PurgeQueue {
     /// the purge must run before `wanted` is planned.
     pub fn conflicts_with(&self, wanted: &DesiredMesh) -> bool {
         let mut backends = wanted.services.values().flat_map(|service| service.backends.values());
-        backends.any(|backend| self.0.contains_key(&CellKey::of(backend)))
+        !self.is_empty() && backends.any(|backend| self.0.contains_key(&CellKey::of(backend)))
     }
 
     /// Empties the queue, and returns the deferred steps.

@@ -20,6 +20,7 @@ use model::{
 use netd_rpc::{
     LocalManager, MAX_MESSAGE_TO_NODE, frame,
     message::{DUPLICATE, NodeAnswer, NodeQuery, NodeReport, ToManager, ToNode},
+    report_changes::ReportSender,
 };
 use netd_sync::watch;
 use tokio::{
@@ -67,6 +68,7 @@ struct StreamIo {
     answer_sender: mpsc::Sender<ToManager>,
     answers: mpsc::Receiver<ToManager>,
     leader_dial: Option<JoinHandle<Result<ManagerStream>>>,
+    reports: ReportSender,
 }
 
 struct ClientDriver {
@@ -263,6 +265,7 @@ impl ClientDriver {
             answer_sender,
             answers,
             leader_dial: None,
+            reports: ReportSender::default(),
         });
     }
 
@@ -307,7 +310,13 @@ impl ClientDriver {
     }
 
     async fn send(&mut self, message: ToManager) -> Result<()> {
-        frame::send(&mut self.stream()?.writer, &frame::encode(&message)?).await
+        let intent = self.config.intent.now();
+        let stream = self.stream()?;
+        let message = match message {
+            ToManager::Report(report) => stream.reports.message(*report, &intent),
+            other => other,
+        };
+        frame::send(&mut stream.writer, &frame::encode(&message)?).await
     }
 
     fn stream(&mut self) -> Result<&mut StreamIo> {

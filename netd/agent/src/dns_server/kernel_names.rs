@@ -24,7 +24,7 @@ use kernel::{
     netns::Netns,
 };
 use model::{
-    Vni,
+    Shared, Vni,
     api::{NAMES_REFRESHED_FILE, NamesStatus},
     error::chain,
 };
@@ -50,10 +50,10 @@ impl PartialEq for Namespace {
     }
 }
 
-/// Namespaces by their inode numbers.
-pub(super) type Namespaces = BTreeMap<u64, Namespace>;
+/// Namespaces by their inode numbers. Each change passes all of them on, so they are shared and not copied.
+pub(super) type Namespaces = BTreeMap<u64, Shared<Namespace>>;
 
-pub(super) fn networks_of<'n>(namespaces: impl Iterator<Item = &'n Namespace>) -> BTreeSet<Vni> {
+pub(super) fn networks_of<'n>(namespaces: impl Iterator<Item = &'n Shared<Namespace>>) -> BTreeSet<Vni> {
     namespaces
         .flat_map(|namespace| &namespace.view.networks)
         .copied()
@@ -343,7 +343,7 @@ fn is_crowded(table: &KernelTable) -> bool {
     table.most_entries() > MAX_NAMES / 8 * 7
 }
 
-fn detach<'a>(namespaces: impl IntoIterator<Item = (&'a u64, &'a Namespace)>) {
+fn detach<'a>(namespaces: impl IntoIterator<Item = (&'a u64, &'a Shared<Namespace>)>) {
     for (_, namespace) in namespaces {
         if let Err(e) = names::detach(&namespace.netns) {
             tracing::debug!(netns = %namespace.path.display(), "cannot detach the DNS program: {}", chain(&e));

@@ -49,7 +49,7 @@ use kernel::{
 };
 use kernel_driver::KernelNamesDriver;
 use kernel_names::{KernelNames, Namespace, Namespaces, networks_of};
-use model::api::NamesStatus;
+use model::{Shared, api::NamesStatus};
 use netd_config::Config;
 use netd_sync::watch;
 use own_servers::{OwnServers, ServerSettings};
@@ -140,7 +140,7 @@ pub enum DnsProblem {
 
 /// A namespace, and the address on which netd listens in it.
 type ListenerKey = (NetnsId, Ipv4Addr);
-type Listeners = BTreeMap<ListenerKey, (Listener, Namespace)>;
+type Listeners = BTreeMap<ListenerKey, (Listener, Shared<Namespace>)>;
 
 /// Serves names in any number of namespaces. Dropping it closes all sockets.
 pub struct DnsServer {
@@ -248,8 +248,8 @@ impl DnsServer {
             }
             let path = target.wanted.path.clone();
             match self.listen(target).await {
-                Ok(entry) => {
-                    listeners.insert(key, entry);
+                Ok((listener, namespace)) => {
+                    listeners.insert(key, (listener, namespace.into()));
                 }
                 Err(e) => problems.push((path, e)),
             }

@@ -97,10 +97,10 @@ impl Endpoint {
 
     /// Explains to the user that the endpoint has lost its address, if it has.
     pub(crate) fn address_problem(&self, intent: &Intent, me: NodeId) -> Option<Problem> {
-        let network = intent.networks.get(&self.network)?;
         if !self.has_lost_address(intent, me) {
             return None;
         }
+        let network = intent.networks.get(&self.network)?;
         Some(Problem::new(
             format!(
                 "it lost the address {} while this node was away",

@@ -2,10 +2,11 @@
 //!
 //! A *runner* is the program that starts tasks, usually netd-run. A *slot* is one numbered place of a service,
 //! such as `web.1`, in which one task after another runs. The *intent*, the cluster state from the managers,
-//! assigns slots to nodes. `handover` passes a slot between runners, and `withheld` decides which slots must
-//! not start.
+//! assigns slots to nodes. `handover` passes a slot between runners, `withheld` decides which slots must
+//! not start, and `report` lists the tasks for the managers.
 
 mod handover;
+mod report;
 mod withheld;
 
 use std::{
@@ -16,15 +17,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster::moves::Moves;
 use handover::desired_runner;
 use model::{
     ApiError, Code, EndpointId, Intent,
     api::{TaskState, TaskStatus},
     intent::{Availability, Service, SlotSet},
 };
-use netd_rpc::task_reports::{LogFrom, PastTasks};
+use netd_rpc::task_reports::LogFrom;
 use netd_sync::watch;
+pub(crate) use report::TaskReport;
 pub use withheld::Withheld;
 
 use crate::{
@@ -123,37 +124,6 @@ impl TaskTracker {
     /// The services that may have shared their files before this node ran release 0.5.
     pub fn older_sharers(&self, intent: &Intent) -> older_sharers::Services {
         self.older_sharers.services(intent)
-    }
-
-    /// Forgets what `intent` has removed, and returns the current and the ended tasks for the managers.
-    ///
-    /// Marks `changes`, from [`Self::changes`], as seen.
-    pub(crate) fn prune_and_report(
-        &self,
-        changes: &mut watch::Receiver<LocalTasks>,
-        intent: &Intent,
-        now: Instant,
-    ) -> (BTreeMap<EndpointId, TaskStatus>, PastTasks) {
-        let me = self.view.me();
-        // Forget the tasks of removed services. The report below includes that change, so nobody is woken.
-        self.statuses.send_if_modified(|tasks| {
-            tasks.prune(intent, me);
-            false
-        });
-        let (mut current, past) = changes.borrow_and_update().report(intent, me);
-        self.ended_jobs.record_departures(intent, me);
-
-        let facts = self.view.facts();
-        let mut moves = Moves::new(intent, &facts);
-        for (id, status) in &mut current {
-            if let Some(end) = self.final_status(intent, id) {
-                *status = end;
-            } else if !self.explain_withheld(intent, &mut moves, id, status) {
-                self.reset_after_handover(intent, id, status);
-                self.explain_wait(intent, id, status, now);
-            }
-        }
-        (current, past)
     }
 
     /// Resets a status that stems from the slot's former runner, once that runner has let go of the slot.

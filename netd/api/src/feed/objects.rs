@@ -15,7 +15,7 @@ use cluster::{
     view::{changed_node_rows, each_difference, for_each_changed_row, node_row, service_of},
 };
 use model::{
-    EndpointId, Intent, Name, NodeId, Row, RowKey, Shared,
+    EndpointId, Intent, Map, Name, NodeId, Row, RowKey, Shared,
     api::{FileInfo, FileKind, NetworkInfo, NodeHealth, NodeInfo, ServiceInfo, TaskInfo, TaskState, TaskStatus},
     intent::{ObjectKey, Service, SlotSet},
 };
@@ -243,10 +243,10 @@ pub(super) fn endpoints(before: &Sources, now: &Sources) -> Vec<Change> {
 
 pub(super) fn tasks(before: &Sources, now: &Sources) -> Vec<Change> {
     let mut changed = moved_tasks(&before.intent, &now.intent);
-    let empty = BTreeMap::new();
+    let empty = Map::new();
     for (node, reports) in replaced_entries(&before.reports, &now.reports) {
         let [old, new] = reports.map(|received| received.map_or(&empty, |received| &received.report.tasks));
-        each_difference(old, new, |id, _, _| _ = changed.insert((id.clone(), node)));
+        changed.extend(old.diff(new).map(|(id, ..)| (id.clone(), node)));
     }
 
     let changes = changed.into_iter().map(|(id, node)| {

@@ -3,11 +3,11 @@
 //! A slot is one replica of a service, and a run is one start of its container. A task's history lists the runs
 //! of a slot on one node, newest first, from that node's report to the leader.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use cluster::view::each_difference;
 use model::{
-    EndpointId, Intent, Name, NodeId, Shared,
+    EndpointId, Intent, Map, Name, NodeId, Shared,
     api::{JobInfo, TaskHistory, TaskState, TaskStatus},
     intent::{ObjectKey, Service},
 };
@@ -44,13 +44,13 @@ pub(super) fn jobs(before: &Sources, now: &Sources) -> Vec<Change> {
 /// Returns the histories that a change of placements, reports, nodes or services may have affected.
 pub(super) fn histories(before: &Sources, now: &Sources) -> Vec<Change> {
     let mut changed = moved_tasks(&before.intent, &now.intent);
-    let no_tasks = BTreeMap::new();
-    let no_past = BTreeMap::new();
+    let no_tasks = Map::new();
+    let no_past = Map::new();
     for (node, reports) in replaced_entries(&before.reports, &now.reports) {
         let [old, new] = reports.map(|received| received.map_or(&no_tasks, |received| &received.report.tasks));
-        each_difference(old, new, |id, _, _| _ = changed.insert((id.clone(), node)));
+        changed.extend(old.diff(new).map(|(id, ..)| (id.clone(), node)));
         let [old, new] = reports.map(|received| received.map_or(&no_past, |received| &received.report.past));
-        each_difference(old, new, |id, _, _| _ = changed.insert((id.clone(), node)));
+        changed.extend(old.diff(new).map(|(id, ..)| (id.clone(), node)));
     }
 
     if !before.intent.nodes.same(&now.intent.nodes) {

@@ -293,7 +293,7 @@ pub(crate) async fn unpublish(
 
 #[cfg(test)]
 mod tests {
-    use std::{collections::BTreeMap, sync::Arc};
+    use std::collections::BTreeMap;
 
     use model::{
         EndpointId, EndpointRow, EndpointState, Mac, NodeId, Proto, Row, RowBody, RowKey, Vni,
@@ -345,7 +345,7 @@ mod tests {
                 extras: Default::default(),
             }),
         };
-        let rows = Arc::new(BTreeMap::from([(key, row.into())]));
+        let rows = cluster::rows::Rows::from_iter([(key, row.into())]);
         let facts = Facts {
             rows: BTreeMap::from([(NodeId(1), rows)]).into(),
             ..Facts::default()

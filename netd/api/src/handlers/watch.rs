@@ -14,7 +14,7 @@ use cluster::rows::Facts;
 use futures_util::stream;
 use model::{
     Code, Intent, Name, NodeId, Shared,
-    api::{EndpointKey, EndpointsUpdate, NodeHealth, NodesUpdate},
+    api::{AssignmentChanges, EndpointKey, EndpointsUpdate, NodeHealth, NodesUpdate},
     row::RowKey,
 };
 use netd_agent::assignments::AssignmentWatch;
@@ -52,6 +52,7 @@ pub(crate) enum ResourceUpdate {
     Assignments(model::api::Assignments),
     Nodes(NodesUpdate),
     Endpoints(EndpointsUpdate),
+    AssignmentChanges(AssignmentChanges),
 }
 
 #[derive(Deserialize, schemars::JsonSchema)]
@@ -68,7 +69,7 @@ pub(crate) struct WatchQuery {
 
 /// The state that a stream has sent so far.
 enum WatchPosition {
-    Assignments(RunnerWatch),
+    Assignments(Box<RunnerWatch>),
     Nodes(Option<Shared<BTreeMap<NodeId, NodeHealth>>>),
     Endpoints(Option<Arc<Facts>>),
 }
@@ -135,12 +136,15 @@ pub(crate) async fn watch(
 ) -> Result<Lines<ResourceUpdate>, Fail> {
     let resource: Result<Resource, serde_json::Error> = serde_json::from_value(query.resource.clone().into());
     let position = match resource {
-        Ok(Resource::Assignments) => WatchPosition::Assignments(RunnerWatch::new(
+        Ok(Resource::Assignments) => WatchPosition::Assignments(Box::new(RunnerWatch::new(
             &daemon.runners,
             query.runner,
             &caller,
             crate::compat::older_client::release(&headers),
-        )),
+            headers
+                .get(AssignmentChanges::HEADER)
+                .is_some_and(|value| value == "true"),
+        ))),
         Ok(_) if query.runner.is_some() => {
             return Err(Fail::new(
                 Code::Invalid,
@@ -254,7 +258,7 @@ mod tests {
     use super::*;
 
     fn facts(endpoints: &[(u64, &str, u64)]) -> Facts {
-        let mut rows: BTreeMap<NodeId, BTreeMap<RowKey, model::Shared<Row>>> = BTreeMap::new();
+        let mut rows: BTreeMap<NodeId, cluster::rows::Rows> = BTreeMap::new();
         for (node, id, version) in endpoints {
             let key = RowKey::Endpoint(id.parse().unwrap());
             let body = RowBody::Endpoint(EndpointRow {
@@ -282,7 +286,7 @@ mod tests {
             rows.entry(NodeId(*node)).or_default().insert(key, row.into());
         }
         Facts {
-            rows: rows.into_iter().map(|(n, r)| (n, Arc::new(r))).collect(),
+            rows: rows.into(),
             ..Facts::default()
         }
     }

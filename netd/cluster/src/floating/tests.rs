@@ -132,7 +132,11 @@ impl Link {
             version: 1,
             body: RowBody::Address(self.hosts[me].election.row(&local)),
         };
-        Arc::make_mut(self.facts.rows.get_mut(&id(me)).unwrap()).insert(row.key.clone(), row.into());
+        self.facts
+            .rows
+            .get_mut(&id(me))
+            .unwrap()
+            .insert(row.key.clone(), row.into());
     }
 
     fn broadcast(&mut self, from: usize, packet: LinkPacket) {

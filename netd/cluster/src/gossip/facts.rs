@@ -19,15 +19,16 @@ use model::{
 
 use super::{GossipAction, GossipNode, SavedView};
 use crate::{
-    rows::{Facts, SignedRow, grant},
+    rows::{Facts, Rows, grant},
     verdict::spare_last_backends,
 };
 
-type OwnerRows = BTreeMap<RowKey, Shared<Row>>;
-
 impl GossipNode {
     pub(super) fn has_changes(&self) -> bool {
-        !self.dirty.is_empty() || self.health_dirty || self.facts.unreached != self.reach.unreached
+        !self.dirty.is_empty()
+            || !self.dirty_rows.is_empty()
+            || self.health_dirty
+            || self.facts.unreached != self.reach.unreached
     }
 
     /// Rebuilds the parts of the facts that are marked dirty, and publishes the result if it differs.
@@ -68,51 +69,53 @@ impl GossipNode {
         self.actions.push(GossipAction::Publish(self.facts.clone()));
     }
 
-    /// Returns the published rows with those of all dirty owners rebuilt, or `None` if none has changed.
-    fn take_changed_rows(&mut self) -> Option<Map<NodeId, Arc<OwnerRows>>> {
-        let mut changed = None;
+    /// Returns the published rows with all dirty ones replaced, or `None` if none has changed.
+    fn take_changed_rows(&mut self) -> Option<Map<NodeId, Rows>> {
+        let mut dirty_rows = std::mem::take(&mut self.dirty_rows);
         for owner in std::mem::take(&mut self.dirty) {
+            let in_table = self.table.rows_of(owner).map(|signed| &signed.row().key);
+            let published = self.facts.rows.get(&owner).into_iter().flat_map(Map::keys);
+            dirty_rows.insert(owner, in_table.chain(published).cloned().collect());
+        }
+
+        let mut changed = None;
+        for (owner, keys) in dirty_rows {
             if self.must_withhold(owner) {
                 self.withheld.insert(owner);
                 continue;
             }
 
-            let old = self.facts.rows.get(&owner).map(Arc::as_ref);
-            let must_recheck = self.grants_changed.remove(&owner);
-            let already_checked = if must_recheck { None } else { old };
-            let new = self.granted_rows(owner, already_checked);
-            if old.map_or(new.is_empty(), |old| *old == new) {
+            let mut own_rows = self.facts.rows.get(&owner).cloned().unwrap_or_default();
+            if !self.replace_rows(&mut own_rows, owner, keys) {
                 continue;
             }
-
             let rows = changed.get_or_insert_with(|| self.facts.rows.clone());
-            if new.is_empty() {
+            if own_rows.is_empty() {
                 rows.remove(&owner);
             } else {
-                rows.insert(owner, Arc::new(new));
+                rows.insert(owner, own_rows);
             }
         }
         changed
     }
 
-    /// Returns the rows of `owner` that the intent grants. Rows in `already_checked` skip the check.
-    fn granted_rows(&self, owner: NodeId, already_checked: Option<&OwnerRows>) -> OwnerRows {
-        // Both sides are sorted by key, so they can be walked in step.
-        let mut checked = already_checked.into_iter().flat_map(OwnerRows::values).peekable();
-        self.table
-            .rows_of(owner)
-            .map(SignedRow::shared)
-            .filter_map(|row| {
-                while checked.peek().is_some_and(|old| !old.same(row) && old.key < row.key) {
-                    checked.next();
-                }
-                match checked.next_if_eq(&row) {
-                    Some(_) => Some(row.clone()),
-                    None => self.granted_part(row),
-                }
-            })
-            .map(|row| (row.key.clone(), row))
-            .collect()
+    /// Sets the `keys` in `rows` to the rows of `owner` that the intent grants. Returns whether any has changed.
+    fn replace_rows(&self, rows: &mut Rows, owner: NodeId, keys: BTreeSet<RowKey>) -> bool {
+        let mut has_changed = false;
+        for key in keys {
+            let signed = self.table.get(owner, &key);
+            let granted = signed.and_then(|signed| self.granted_part(signed.shared()));
+            if rows.get(&key) == granted.as_ref() {
+                continue;
+            }
+
+            has_changed = true;
+            match granted {
+                Some(row) => rows.insert(key, row),
+                None => rows.remove(&key),
+            };
+        }
+        has_changed
     }
 
     /// Returns the row as it takes effect, if at all. An unaltered row shares its memory with the table.

@@ -2,7 +2,7 @@
 //!
 //! The intent lists the members, so gossip forgets the nodes that leave it. It also grants each node the
 //! addresses and task slots that its rows may claim. To avoid checking all rows after every change, this module
-//! finds the owners whose grants may differ.
+//! finds the owners and the single rows whose grants may differ.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,15 +14,21 @@ use model::{
     ids::{Name, NodeId},
     intent::Intent,
     ledger::Ledger,
+    row::{RowBody, RowKey},
 };
 
 use super::GossipNode;
-use crate::{rows::names::NameCheck, view::each_difference};
+use crate::{
+    rows::{SignedRow, names::NameCheck},
+    view::{self, each_difference},
+};
 
 impl GossipNode {
     pub(super) fn on_intent(&mut self, now: Duration, intent: Arc<Intent>) {
-        self.grants_changed.extend(self.owners_to_recheck(&intent));
-        self.dirty.extend(&self.grants_changed);
+        self.dirty.extend(self.owners_to_recheck(&intent));
+        for (owner, key) in self.rows_to_recheck(&intent) {
+            self.dirty_rows.entry(owner).or_default().insert(key);
+        }
 
         let highest_id = intent.nodes.keys().next_back().copied().unwrap_or(NodeId(0));
         self.highest_node_id = self.highest_node_id.max(highest_id);
@@ -81,19 +87,48 @@ impl GossipNode {
             each_difference(&before.nodes, &after.nodes, |id, _, _| owners.push(*id));
         }
 
-        let services = before.services.diff(&after.services).map(|(name, _, _)| name);
-        let placed = before.placements.diff(&after.placements).map(|(name, _, _)| name);
-        let left = before.leaving.diff(&after.leaving).map(|(name, _, _)| name);
-        let changed_services: BTreeSet<&Name> = services.chain(placed).chain(left).collect();
-        if !changed_services.is_empty() || !owners.is_empty() {
+        let has_changed_service =
+            before.services != after.services || changed_placements(before, after).next().is_some();
+        if has_changed_service || !owners.is_empty() {
             // A confined (untrusted) worker's DNS aliases must not collide with the names of any service.
             owners.extend(self.table.owners_of_free_aliases().filter(|id| after.is_confined(*id)));
         }
-        owners.extend(changed_services.into_iter().flat_map(|name| self.table.owners_in(name)));
+        for service in view::changed_services(before, after) {
+            owners.extend(self.table.owners_in(&service));
+        }
 
         owners.extend(changed_address_holders(before, after));
         owners
     }
+
+    /// The rows that claim a slot which their owner gains or loses with the new intent.
+    fn rows_to_recheck(&self, after: &Intent) -> Vec<(NodeId, RowKey)> {
+        let mut rows = Vec::new();
+        for service in BTreeSet::from_iter(changed_placements(&self.intent, after)) {
+            for owner in self.table.owners_in(service) {
+                let slots = view::gained_or_lost_slots(&self.intent, after, service, owner);
+                if slots.is_empty() {
+                    continue;
+                }
+
+                for row in self.table.rows_of(owner).map(SignedRow::row) {
+                    if let RowBody::Endpoint(endpoint) = &row.body
+                        && endpoint.slot.is_some_and(|slot| slots.contains(slot))
+                        && endpoint.service.as_ref() == Some(service)
+                    {
+                        rows.push((owner, row.key.clone()));
+                    }
+                }
+            }
+        }
+        rows
+    }
+}
+
+/// The services whose slots have moved. One may appear twice.
+fn changed_placements<'a>(before: &'a Intent, after: &'a Intent) -> impl Iterator<Item = &'a Name> {
+    let placed = before.placements.diff(&after.placements);
+    placed.chain(before.leaving.diff(&after.leaving)).map(|(name, ..)| name)
 }
 
 /// The nodes that may have gained or lost an address. Both intents have the same networks.

@@ -119,7 +119,10 @@ fn a_new_intent_rechecks_only_the_owners_that_it_concerns() {
     }
     assert!(rechecks(|intent| give_away(intent, 20)));
     assert!(!rechecks(|intent| give_away(intent, 21)));
-    assert!(rechecks(|intent| place(intent, "web")));
+    assert!(!rechecks(|intent| place(intent, "web")), "only the rows of moved slots");
+    assert!(rechecks(|intent| drop(
+        intent.services.remove(&"web".parse::<model::Name>().unwrap())
+    )));
     assert!(!rechecks(|intent| place(intent, "other")));
     assert!(!rechecks(|intent| drop(intent.nodes.remove(&NodeId(3)))));
 }

@@ -162,7 +162,7 @@ impl GossipNode {
     }
 
     fn mark_changed(&mut self, owner: NodeId, key: &RowKey) {
-        self.dirty.insert(owner);
+        self.dirty_rows.entry(owner).or_default().insert(key.clone());
         self.unsaved = true;
         if let Some(RowBody::Node(node_row)) = self.table.get(owner, key).map(|signed| &signed.row().body) {
             self.addrs.insert(owner, node_row.gossip);

@@ -126,10 +126,10 @@ pub struct GossipNode {
     own: BTreeMap<RowKey, RowBody>,
     /// Rows of nodes that the intent does not list yet, so that their signatures cannot be checked.
     pending: Vec<SignedRow>,
-    /// The owners whose rows must be published again.
+    /// The owners of which all rows must be checked and published again.
     dirty: BTreeSet<NodeId>,
-    /// The owners whose unchanged rows must be checked again, because their grants may have changed.
-    grants_changed: BTreeSet<NodeId>,
+    /// The single rows that must be.
+    dirty_rows: BTreeMap<NodeId, BTreeSet<RowKey>>,
     /// Set while this node catches up on rows in full batches. See [`GossipNode::must_withhold`].
     catching_up_until: Option<Duration>,
     /// The owners whose rows are published when the catch-up ends.
@@ -196,7 +196,7 @@ impl GossipNode {
             own: BTreeMap::new(),
             pending: Vec::new(),
             dirty: BTreeSet::new(),
-            grants_changed: BTreeSet::new(),
+            dirty_rows: BTreeMap::new(),
             catching_up_until: None,
             withheld: BTreeSet::new(),
             facts: Arc::default(),

@@ -1,5 +1,3 @@
-use std::sync::Arc;
-
 use model::{
     EndpointRow, EndpointState, Mac, Row, ServiceSpec, Vni,
     intent::{Pending, Placed, Rollout, RolloutState, SlotSet},
@@ -67,7 +65,7 @@ impl Scene {
             version: 2,
             body,
         };
-        Arc::make_mut(self.facts.rows.get_mut(&OLD).unwrap()).insert(key, row.into());
+        self.facts.rows.get_mut(&OLD).unwrap().insert(key, row.into());
     }
 
     /// Whether the old task stops, and whether the new one waits.

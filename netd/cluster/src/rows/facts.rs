@@ -3,12 +3,12 @@
 //! [`Facts`] is the observed state of the cluster, and the counterpart of the *intent*, the desired state from the
 //! Raft log. A *row* is one fact that a node has signed, such as an endpoint or its own addresses.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use model::{Map, NodeId, Row, RowKey, Shared, api::NodeHealth, verdict::Verdict};
+
+/// The rows of one node. An unaltered row shares its memory with the table of gossip.
+pub type Rows = Map<RowKey, Shared<Row>>;
 
 /// A snapshot of what gossip knows.
 ///
@@ -17,7 +17,7 @@ use model::{Map, NodeId, Row, RowKey, Shared, api::NodeHealth, verdict::Verdict}
 pub struct Facts {
     /// All rows that the intent grants, including this node's, without tombstones. Rows of dead nodes remain, so check
     /// `health`.
-    pub rows: Map<NodeId, Arc<BTreeMap<RowKey, Shared<Row>>>>,
+    pub rows: Map<NodeId, Rows>,
     /// Health of the nodes of the intent as seen from here.
     pub health: Shared<BTreeMap<NodeId, NodeHealth>>,
     /// The nodes that this one does not reach through the encrypted tunnel, dead or alive.

@@ -22,7 +22,7 @@ pub(crate) mod tests;
 pub use deltas::Deltas;
 pub(crate) use digest::is_full_batch;
 pub use digest::{Diff, Page, PageRow, Summary};
-pub use facts::Facts;
+pub use facts::{Facts, Rows};
 pub use macs::{endpoint_mac, node_mac};
 pub use signed::{MAX_ROW, RowError, RowSigner, SIGNATURE_LEN, SignedRow, decode_all};
 pub use table::{MAX_ROWS_PER_OWNER, RowRejected, RowTable, TOMBSTONE_TTL};

@@ -1,5 +1,3 @@
-use std::sync::Arc;
-
 use model::{RowBody, RowKey};
 
 use super::*;
@@ -16,7 +14,7 @@ fn the_upgrade_waits_for_each_older_or_silent_node() {
         ("0.5.0", NodeHealth::Unknown, Some("h2 does not answer")),
     ] {
         let (intent, mut facts) = members(&["198.18.0.1", "198.18.0.2"]);
-        let rows = Arc::make_mut(facts.rows.get_mut(&NodeId(2)).unwrap());
+        let rows = facts.rows.get_mut(&NodeId(2)).unwrap();
         if let RowBody::Node(row) = &mut rows.get_mut(&RowKey::Node).unwrap().body {
             row.version = version.into();
         }

@@ -1,4 +1,4 @@
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use model::{
     EndpointId, EndpointRow, EndpointState, Intent, Mac, NodeId, Proto, Row, RowBody, RowKey,
@@ -57,7 +57,7 @@ impl World {
             example.networks.values().next().unwrap(),
         );
         for &owner in intent.nodes.keys() {
-            let rows = Arc::make_mut(facts.rows.get_mut(&owner).unwrap());
+            let rows = facts.rows.get_mut(&owner).unwrap();
             if let RowBody::Node(row) = &mut rows.get_mut(&RowKey::Node).unwrap().body {
                 row.version = "0.4.0".to_owned();
             }

@@ -9,7 +9,7 @@ use std::{
     ops::Deref,
 };
 
-use model::{EndpointId, EndpointRow, Intent, Name, NodeId, Row, RowBody, RowKey, Shared};
+use model::{EndpointId, EndpointRow, Intent, Name, NodeId, Row, RowBody, RowKey};
 
 use super::{is_forwarding, node_row};
 use crate::rows::Facts;
@@ -104,13 +104,21 @@ pub fn for_each_changed_row<'a>(
     now: &'a Facts,
     mut visit: impl FnMut(NodeId, &'a RowKey, Option<&'a Row>, Option<&'a Row>),
 ) {
-    static NO_ROWS: BTreeMap<RowKey, Shared<Row>> = BTreeMap::new();
     for (node, old_rows, new_rows) in before.rows.diff(&now.rows) {
-        let old_rows = old_rows.map_or(&NO_ROWS, Deref::deref);
-        let new_rows = new_rows.map_or(&NO_ROWS, Deref::deref);
-        each_difference(old_rows, new_rows, |key, old, new| {
-            visit(*node, key, old.map(Deref::deref), new.map(Deref::deref))
-        });
+        match (old_rows, new_rows) {
+            (Some(old_rows), Some(new_rows)) => {
+                for (key, old, new) in old_rows.diff(new_rows) {
+                    visit(*node, key, old.map(Deref::deref), new.map(Deref::deref));
+                }
+            }
+            (Some(old_rows), None) => old_rows
+                .iter()
+                .for_each(|(key, old)| visit(*node, key, Some(old), None)),
+            (None, Some(new_rows)) => new_rows
+                .iter()
+                .for_each(|(key, new)| visit(*node, key, None, Some(new))),
+            (None, None) => {}
+        }
     }
 }
 
@@ -193,15 +201,6 @@ pub fn differ_in_remote_endpoints_alone(before: &Facts, now: &Facts, me: NodeId)
         && before.verdicts == now.verdicts
         && before.rows.get(&me) == now.rows.get(&me)
         && changed_node_rows(before, now).next().is_none()
-}
-
-/// The services that differ in the log.
-pub fn changed_services(before: &Intent, now: &Intent) -> BTreeSet<Name> {
-    before
-        .services
-        .diff(&now.services)
-        .map(|(name, ..)| name.clone())
-        .collect()
 }
 
 /// Calls `visit` with the key, old and new value of every entry that was added, changed or removed, in key order.

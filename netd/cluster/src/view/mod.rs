@@ -4,6 +4,7 @@
 //! their health, and this node's [verdicts](crate::verdict) from probing them. DNS, load balancing and status all use
 //! these functions, so they agree.
 
+mod changed_slots;
 mod changes;
 pub mod egress;
 pub mod gateways;
@@ -28,9 +29,11 @@ use model::{
 
 use crate::rows::Facts;
 
+pub(crate) use changed_slots::gained_or_lost_slots;
+pub use changed_slots::{changed_services, changed_slots};
 pub use changes::{
     EndpointChange, EndpointIndex, ServiceSelection, changed_endpoints, changed_node_rows, changed_nodes,
-    changed_services, differ_in_remote_endpoints_alone, each_difference, for_each_changed_row, service_of,
+    differ_in_remote_endpoints_alone, each_difference, for_each_changed_row, service_of,
 };
 pub use locality::distance;
 

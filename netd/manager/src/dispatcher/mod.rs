@@ -43,7 +43,7 @@ use netd_rpc::{
 };
 use netd_sync::watch;
 use netd_util::IgnorePoison;
-use report_filter::ReportFilter;
+use report_filter::{ReportFilter, escape_messages};
 use tokio::{
     io::DuplexStream,
     sync::{Notify, mpsc, oneshot},
@@ -321,14 +321,16 @@ impl Dispatcher {
             }
         }
 
-        for (id, next) in &mut report.tasks {
-            if let Some(before) = entry.report.tasks.get(id)
+        let received = report.tasks.clone();
+        for (id, before, next) in entry.report.tasks.diff(&received) {
+            if let Some((before, next)) = before.zip(next)
                 && !may_follow(before, next)
             {
-                next.clone_from(before);
+                report.tasks.insert(id.clone(), before.clone());
             }
         }
 
+        escape_messages(&mut report, &entry.report);
         entry.report = filter.admit(node, report);
         entry.at = now;
         drop(state);

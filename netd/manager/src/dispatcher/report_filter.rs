@@ -11,6 +11,7 @@ use std::{
 use cluster::placement::slots;
 use model::{
     EndpointId, Intent, Map, Name, NodeId,
+    api::TaskStatus,
     intent::{Placed, SlotSet},
 };
 use netd_rpc::message::NodeReport;
@@ -108,30 +109,32 @@ impl ReportFilter {
         }
     }
 
-    /// Returns the part of a report that the node is entitled to make, with each message on one line.
+    /// Returns the part of a report that the node is entitled to make.
     pub(super) fn admit(&mut self, node: NodeId, mut report: NodeReport) -> NodeReport {
-        escape_messages(&mut report);
         self.unfiltered.remove(&node);
         if !self.intent.is_confined(node) {
             return report;
         }
 
-        let mut reported_ids = report.tasks.keys().chain(report.past.keys());
-        if !reported_ids.all(|id| self.has_held(node, id)) {
+        let reported_ids = report.tasks.keys().chain(report.past.keys());
+        let foreign = Vec::from_iter(reported_ids.filter(|id| !self.has_held(node, id)).cloned());
+        if !foreign.is_empty() {
             self.unfiltered.insert(node, report.clone());
-            report.tasks.retain(|id, _| self.has_held(node, id));
-            report.past.retain(|id, _| self.has_held(node, id));
+        }
+        for id in foreign {
+            report.tasks.remove(&id);
+            report.past.remove(&id);
         }
 
         let past = report
             .past
-            .iter_mut()
-            .flat_map(|(id, ends)| ends.iter_mut().map(move |end| (id, end)));
-        for (id, status) in report.tasks.iter_mut().chain(past) {
-            if let Some(run) = &mut status.run
-                && run.stands_for.is_some()
-                && !self.is_surge(id)
-            {
+            .iter()
+            .flat_map(|(id, ends)| ends.iter().map(move |end| (id, end)));
+        let stand_ins = report.tasks.iter().chain(past).filter(|(id, status)| {
+            status.run.as_ref().is_some_and(|run| run.stands_for.is_some()) && !self.is_surge(id)
+        });
+        for id in Vec::from_iter(stand_ins.map(|(id, _)| id.clone())) {
+            for run in statuses_mut(&mut report, &id).filter_map(|status| status.run.as_mut()) {
                 run.stands_for = None;
             }
         }
@@ -153,16 +156,39 @@ impl ReportFilter {
     }
 }
 
-/// Escapes the control characters in a report's messages.
+/// The current and the ended tasks of a slot.
+fn statuses_mut<'a>(report: &'a mut NodeReport, id: &EndpointId) -> impl Iterator<Item = &'a mut TaskStatus> + use<'a> {
+    let ends = report.past.get_mut(id).into_iter().flatten();
+    report.tasks.get_mut(id).into_iter().chain(ends)
+}
+
+/// Escapes the control characters in a report's messages. Skips the tasks that are the same in `stored`, a report that
+/// has passed this function.
 ///
 /// They quote commands, images and the output of health checks. From here they reach the status, the events and the
 /// errors of updates, for netctl as well as for Docker's clients.
-fn escape_messages(report: &mut NodeReport) {
-    let statuses = report.tasks.values_mut().chain(report.past.values_mut().flatten());
-    for message in statuses.map(|status| &mut status.message).chain(&mut report.problems) {
-        if let Cow::Owned(escaped) = escape::line(message) {
-            *message = escaped;
-        }
+pub(super) fn escape_messages(report: &mut NodeReport, stored: &NodeReport) {
+    let current = stored
+        .tasks
+        .diff(&report.tasks)
+        .filter_map(|(id, _, new)| Some((id, new?)));
+    let past = stored
+        .past
+        .diff(&report.past)
+        .flat_map(|(id, _, ends)| ends.into_iter().flatten().map(move |end| (id, end)));
+    let unescaped = current
+        .chain(past)
+        .filter(|(_, status)| matches!(escape::line(&status.message), Cow::Owned(_)));
+
+    for id in BTreeSet::from_iter(unescaped.map(|(id, _)| id.clone())) {
+        statuses_mut(report, &id).for_each(|status| escape_in_place(&mut status.message));
+    }
+    report.problems.iter_mut().for_each(escape_in_place);
+}
+
+fn escape_in_place(message: &mut String) {
+    if let Cow::Owned(escaped) = escape::line(message) {
+        *message = escaped;
     }
 }
 

@@ -229,12 +229,15 @@ impl ConntrackSweep {
 /// The targets of UDP ports in host mode at which an endpoint keeps its flows. `None` stands for the ranges.
 fn served_targets(intent: &Intent, endpoint: Option<&Endpoint>) -> BTreeSet<Option<u16>> {
     let mut targets = BTreeSet::new();
-    let Some(endpoint) = endpoint else { return targets };
+    let listens_on_udp = |endpoint: &&Endpoint| endpoint.listening.iter().any(|(proto, _)| *proto == Proto::Udp);
+    let Some(endpoint) = endpoint.filter(listens_on_udp) else {
+        return targets;
+    };
     let Some(service) = endpoint.service.as_ref().and_then(|name| intent.services.get(name)) else {
         return targets;
     };
     let has_failed = endpoint.state(intent) == EndpointState::Starting || endpoint.health() == Some(false);
-    if has_failed || !endpoint.listening.iter().any(|(proto, _)| *proto == Proto::Udp) {
+    if has_failed {
         return targets;
     }
 

@@ -1,8 +1,14 @@
 //! Fuzz targets for messages on the managers' port.
 
+use std::ops::Range;
+
 use cluster::testing::example_intent;
 use futures_util::FutureExt;
-use model::{ApiError, Intent, NodeId, intent::IntentDelta};
+use model::{
+    ApiError, EndpointId, Intent, NodeId,
+    api::{TaskState, TaskStatus},
+    intent::IntentDelta,
+};
 use netd_identity::{Csr, NodeKey, PeerId, verify_ignoring_expiry};
 use netd_rpc::{
     MAX_JOIN, MAX_MESSAGE_TO_MANAGER, MAX_MESSAGE_TO_NODE, frame,
@@ -10,6 +16,7 @@ use netd_rpc::{
         JoinAnswer, JoinRequest, ListAnswer, ManagerReply, ManagerRequest, NodeAnswer, NodeReport, Opening,
         ReturnRequest, ToManager, ToNode,
     },
+    report_changes::{ReportReceiver, ReportSender},
 };
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -62,15 +69,38 @@ pub(crate) fn stranger_seeds() -> Vec<Vec<u8>> {
 
 /// A node's stream.
 pub(crate) fn node(mut octets: &[u8]) {
+    let mut reports = ReportReceiver::default();
     while let Some(m) = next::<ToManager>(&mut octets, MAX_MESSAGE_TO_MANAGER) {
-        if let ToManager::Request {
-            request: ManagerRequest::Renew { csr },
-            ..
-        } = m
-        {
-            let _ = Csr::parse(&csr);
+        match m {
+            ToManager::Request {
+                request: ManagerRequest::Renew { csr },
+                ..
+            } => drop(Csr::parse(&csr)),
+            ToManager::Report(report) => drop(reports.receive(*report)),
+            ToManager::ReportChanges(changes) => drop(reports.receive_changes(*changes)),
+            _ => {}
         }
     }
+}
+
+/// A complete report, and then the changes with which tasks start and end.
+fn changing_reports() -> Vec<ToManager> {
+    let mut intent = example_intent();
+    intent.fields.cluster.format = Some(model::format::CURRENT);
+    let Ok(service) = "web".parse() else {
+        return Vec::new();
+    };
+
+    let mut sender = ReportSender::default();
+    let message = |slots: Range<u32>| {
+        let tasks = slots.map(|slot| (EndpointId::task(&service, slot), TaskStatus::of(TaskState::Running)));
+        let report = NodeReport {
+            tasks: tasks.collect(),
+            ..NodeReport::default()
+        };
+        sender.message(report, &intent)
+    };
+    Vec::from([1..3, 1..4, 2..4].map(message))
 }
 
 pub(crate) fn node_seeds() -> Vec<Vec<u8>> {
@@ -119,6 +149,7 @@ pub(crate) fn node_seeds() -> Vec<Vec<u8>> {
             request: cluster::addresses::AddressRequest::Return([(9, 40)].into()),
         },
     }));
+    all.extend(changing_reports());
     frames(&all)
 }
 

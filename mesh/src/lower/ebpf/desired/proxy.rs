@@ -14,7 +14,10 @@ use super::{
     },
     Candidate, ServiceBuilder, ServiceEntry, WirePort, one_backend_per_task,
 };
-use crate::{desired::ProxyPortState, family::Family};
+use crate::{
+    desired::{Backend, ProxyPortState},
+    family::Family,
+};
 
 fn tcp_port(number: u16) -> WirePort {
     WirePort {
@@ -47,7 +50,8 @@ impl ServiceBuilder<'_> {
             let key = tcp_port(dialed.port()).service_key(address, ANY_NETWORK);
             self.maps.add_entry(key, entry);
 
-            for (id, backend) in in_reach.iter().filter(|(_, backend)| backend.is_local()) {
+            let is_local_target = |backend: &Backend| backend.is_local() && service.proxy.includes(backend);
+            for (id, backend) in self.selected.iter().filter(|(_, backend)| is_local_target(backend)) {
                 let target = service.proxy_target(id, dialed.port());
                 // The VIP may belong to another network than the backend, where its entry for all ports does not apply.
                 self.add_target(backend, tcp_port(dialed.port()), target.to_be());

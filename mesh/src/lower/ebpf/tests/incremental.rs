@@ -60,6 +60,37 @@ fn only(w: &DesiredMesh, services: &BTreeSet<u32>) -> DesiredMesh {
     some
 }
 
+/// Meshes that each keep the services of the one before, but take their backends from a random other mesh.
+fn any_backend_history() -> impl Strategy<Value = Vec<DesiredMesh>> {
+    let steps = proptest::collection::vec((any_wanted(), any::<u8>()), 2..6);
+    (any_wanted(), steps).prop_map(|(mut mesh, steps)| {
+        let mut history = vec![mesh.clone()];
+        for (other, bits) in steps {
+            for (index, service) in &mut mesh.services {
+                let Some(other) = other.services.get(index) else {
+                    continue;
+                };
+                // One backend comes, goes or changes, so that most stay.
+                let leaving = service.backends.keys().nth(usize::from(bits % 8)).cloned();
+                service.backends.retain(|id, _| Some(id) != leaving.as_ref());
+                if let Some((id, backend)) = other.backends.first_key_value() {
+                    service.backends.retain(|_, known| known.mac != backend.mac);
+                    service.backends.insert(id.clone(), *backend);
+                }
+
+                service.others.clear();
+                if let Some((id, port)) = service.backends.keys().last().zip(service.ports.first())
+                    && bits & 16 != 0
+                {
+                    service.others.insert(id.clone(), [(port.clone(), 9000)].into());
+                }
+            }
+            history.push(mesh.clone());
+        }
+        history
+    })
+}
+
 proptest! {
     #[test]
     fn deferred_purges_leave_nothing_behind(history in proptest::collection::vec(any_wanted(), 2..6)) {
@@ -81,7 +112,9 @@ proptest! {
     }
 
     #[test]
-    fn a_few_services_are_changed_as_all_would_be(history in proptest::collection::vec(any_wanted(), 2..6)) {
+    fn a_few_services_are_changed_as_all_would_be(
+        history in prop_oneof![proptest::collection::vec(any_wanted(), 2..6), any_backend_history()],
+    ) {
         let mut o = small();
         for step in plan(&history[0], &o).steps { o.apply(&step) }
         let mut held = AppliedMaps::new(&history[0], o);

@@ -1,5 +1,3 @@
-use std::sync::Arc;
-
 use model::{
     EndpointRow, Proto, Row, RowBody, RowKey,
     api::NodeHealth,
@@ -22,7 +20,7 @@ fn name(text: &str) -> Name {
 fn set_task(view: &mut ChangingView, service: &str, node: u8, state: Option<EndpointState>) {
     let key = RowKey::Endpoint(format!("{service}.{node}").parse().unwrap());
     let owner = NodeId(node.into());
-    let rows = Arc::make_mut(view.facts.rows.or_default(owner));
+    let rows = view.facts.rows.or_default(owner);
     let Some(state) = state else {
         rows.remove(&key);
         return;

@@ -27,6 +27,7 @@ use netd_identity::{IdentityError, PeerId, admit_node_at};
 use netd_rpc::{
     HANDSHAKE_TIMEOUT, Heartbeat,
     message::{ManagerReply, ManagerRequest, NodeAnswer, NodeReport, ToManager, ToNode},
+    report_changes::ReportReceiver,
 };
 
 use crate::dispatcher::{backend::Leader, broadcast::IntentBroadcast, delta_history::DeltaPath};
@@ -116,6 +117,7 @@ pub(super) struct SessionMachine {
     /// The newest broadcast that waits for [`MANAGER_BATCH`], and when it is due.
     batch: Option<(Instant, Arc<IntentBroadcast>)>,
     acks: AckCount,
+    reports: ReportReceiver,
     asked_to_leave: bool,
     actions: Vec<SessionAction>,
 }
@@ -132,6 +134,7 @@ impl SessionMachine {
             sent_ack: None,
             batch: None,
             acks: AckCount::Due { at: now },
+            reports: ReportReceiver::default(),
             asked_to_leave: false,
             actions: Vec::new(),
         }
@@ -253,19 +256,20 @@ impl SessionMachine {
         if !self.enforce_membership(now) {
             return;
         }
-        self.actions.push(match message {
-            ToManager::Report(mut report) => {
-                // The typed reasons travel beside the statuses, because released readers refuse unknown keys in those.
-                std::mem::take(&mut report.reasons).restore(&mut report.tasks, &mut report.past);
-                SessionAction::StoreReport(report)
-            }
+        let action = match message {
+            ToManager::Report(report) => SessionAction::StoreReport(self.reports.receive(*report).into()),
+            ToManager::ReportChanges(changes) => match self.reports.receive_changes(*changes) {
+                Ok(report) => SessionAction::StoreReport(report.into()),
+                Err(e) => return self.close(Error::other(e)),
+            },
             ToManager::Answer { id, answer } => SessionAction::DeliverAnswer(id, answer),
             ToManager::Request { id, request } => {
                 self.asked_to_leave |= matches!(request, ManagerRequest::Leave);
                 SessionAction::Execute(id, request)
             }
             ToManager::Hello { .. } | ToManager::Ping | ToManager::Raft { .. } | ToManager::Http => return,
-        });
+        };
+        self.actions.push(action);
     }
 
     fn handle_timer(&mut self, now: &SessionNow) {

@@ -355,8 +355,8 @@ async fn reports_reach_the_hub_and_asks_reach_the_node() {
         encryption: None,
         applied: 9,
         problems: vec!["p".into()],
-        tasks: BTreeMap::from([("web.1".parse().unwrap(), status)]),
-        past: BTreeMap::new(),
+        tasks: model::Map::from_iter([("web.1".parse().unwrap(), status)]),
+        past: model::Map::new(),
         held: BTreeMap::new(),
         holds: Holding::default(),
         machine: Default::default(),
@@ -380,7 +380,7 @@ async fn reports_reach_the_hub_and_asks_reach_the_node() {
             restarts,
             ..TaskStatus::of(state)
         };
-        next.tasks = BTreeMap::from([("web.1".parse().unwrap(), task)]);
+        next.tasks = model::Map::from_iter([("web.1".parse().unwrap(), task)]);
         w.to_manager.report(next);
     };
     for (n, (state, restarts, believed)) in [

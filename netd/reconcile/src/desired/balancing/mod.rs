@@ -20,7 +20,7 @@ use mesh::{Backend, BackendId, BackendLocation, BackendState, MeshPort};
 use model::{
     EndpointId, EndpointState, Intent, Map, Name, NodeId, Proto, PublishAddress, PublishMode,
     intent::{BLOCK, Network, PublishedPort, Service, Vip},
-    row::listens,
+    row::{Ipv4Ports, listens},
     spec::{Lb, Locality},
 };
 use netd_agent::endpoints::{Endpoint, endpoint_mac};
@@ -72,7 +72,63 @@ pub(super) struct Draft {
 /// By the services' indices.
 pub(super) type Drafts = BTreeMap<u32, Draft>;
 
+/// Everything that a [`Draft`] records about one endpoint. The fields are those of the draft and its service.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct DraftEntry {
+    backend: Option<Backend>,
+    others: Option<BTreeMap<MeshPort, u16>>,
+    silent: Option<BTreeSet<MeshPort>>,
+    ipv4_ports: Option<Ipv4Ports>,
+    keeps_udp_flows: bool,
+    not_listening: bool,
+    listening_on_udp: bool,
+    sticky_over_tcp: bool,
+    withheld: bool,
+}
+
 impl Draft {
+    pub(super) fn entry(&self, id: &BackendId) -> DraftEntry {
+        let service = &self.service;
+        let nat64 = service.nat64.as_ref();
+        DraftEntry {
+            backend: service.backends.get(id).copied(),
+            others: service.others.get(id).cloned(),
+            silent: service.silent.get(id).cloned(),
+            ipv4_ports: nat64.and_then(|nat64| nat64.ipv4_ports.get(id)).cloned(),
+            keeps_udp_flows: service.keeps_udp_flows.contains(id),
+            not_listening: self.not_listening.contains(id),
+            listening_on_udp: self.listening_on_udp.contains(id),
+            sticky_over_tcp: self.sticky_over_tcp.contains(id),
+            withheld: self.withheld.contains(id),
+        }
+    }
+
+    /// Makes [`Self::entry`] return `entry` again.
+    pub(super) fn restore(&mut self, id: &BackendId, entry: DraftEntry) {
+        self.remove(id);
+        let service = &mut self.service;
+        service.backends.extend(entry.backend.map(|value| (id.clone(), value)));
+        service.others.extend(entry.others.map(|value| (id.clone(), value)));
+        service.silent.extend(entry.silent.map(|value| (id.clone(), value)));
+        if let Some(nat64) = &mut service.nat64 {
+            nat64
+                .ipv4_ports
+                .extend(entry.ipv4_ports.map(|value| (id.clone(), value)));
+        }
+
+        for (set, is_member) in [
+            (&mut service.keeps_udp_flows, entry.keeps_udp_flows),
+            (&mut self.not_listening, entry.not_listening),
+            (&mut self.listening_on_udp, entry.listening_on_udp),
+            (&mut self.sticky_over_tcp, entry.sticky_over_tcp),
+            (&mut self.withheld, entry.withheld),
+        ] {
+            if is_member {
+                set.insert(id.clone());
+            }
+        }
+    }
+
     /// Removes a backend and everything that is recorded about it.
     pub(super) fn remove(&mut self, id: &BackendId) {
         self.service.backends.remove(id);
@@ -277,7 +333,7 @@ impl<'a> MeshInputs<'a> {
     }
 
     /// Adds an attached endpoint of this node. It gets no new connections unless its row has made it active.
-    fn add_local_endpoint(self, drafts: &mut Drafts, id: &EndpointId, endpoint: &Endpoint) {
+    pub(super) fn add_local_endpoint(self, drafts: &mut Drafts, id: &EndpointId, endpoint: &Endpoint) {
         let MeshInputs { intent, host, .. } = self;
         let Some((service, draft)) = self.find(drafts, endpoint.service.as_ref()) else {
             return;
@@ -404,8 +460,8 @@ fn drain_not_listening(service: &mut mesh::MeshService, not_listening: &BTreeSet
     let listens =
         |(id, backend): (&BackendId, &Backend)| backend.state == BackendState::Active && !not_listening.contains(id);
     if service.backends.iter().any(listens) {
-        for (id, backend) in &mut service.backends {
-            if not_listening.contains(id) {
+        for id in not_listening {
+            if let Some(backend) = service.backends.get_mut(id) {
                 backend.state = BackendState::Draining;
             }
         }

@@ -1,16 +1,16 @@
 //! Keeps the desired load-balancing state (the mesh) up to date, one backend at a time.
 //!
-//! Both data paths use it so that the work for a changed endpoint depends on the size of its service, and not on
-//! the size of the cluster.
+//! Both data paths use it so that the work for a changed endpoint does not depend on the size of the cluster. A service
+//! is built anew only if its definition has changed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cluster::view::{self, EndpointChange, EndpointFact, EndpointIndex, some_translate_early};
 use mesh::{BackendId, DesiredMesh};
-use model::Name;
+use model::{EndpointRow, Name, RowBody, RowKey};
 
 use super::ViewInputs;
-use crate::desired::balancing::Drafts;
+use crate::desired::balancing::{DraftEntry, Drafts};
 
 /// If more nodes change at once, as for a node that has just joined, starting anew is faster.
 const MAX_CHANGED_NODES: usize = 1000;
@@ -61,65 +61,122 @@ impl MeshFollower {
             return None;
         }
 
-        // A remote backend is replaced in place. A service is rebuilt if its definition or a local backend has changed.
         let changes = view::changed_endpoints(&last.facts, &now.facts, &nodes);
-        let mut rebuilt = now.services_changed(&last);
-        rebuilt.extend(changes.iter().filter(|change| change.node == me).flat_map(services_of));
-        let changed = changes.iter().flat_map(services_of).chain(rebuilt.clone()).collect();
-        if now.affects_port_mappings(&last, &changed) {
+        let backends = changed_backends(&last, now, &changes);
+        let rebuilt = now.redefined_services(&last);
+        let affected = backends.values().flatten().chain(&rebuilt).cloned().collect();
+        if now.affects_port_mappings(&last, &affected) {
             return None;
         }
 
-        let before = self.partial_mesh(&changed);
         // A new service may have the index of a removed one.
+        let mut before = Drafts::new();
         for service in rebuilt.iter().filter_map(|name| last.intent.services.get(name)) {
-            self.drafts.remove(&service.index);
+            before.extend(self.drafts.remove_entry(&service.index));
         }
 
         self.view = now.clone();
         self.index.apply_changes(&changes);
-        for change in &changes {
-            self.replace_backend(change);
-        }
-        if !rebuilt.is_empty() {
-            self.drafts
-                .extend(now.mesh_inputs().drafts(Some(&self.index.select(rebuilt))));
+        let mut changed = BTreeSet::new();
+        for (id, services) in &backends {
+            // A node's labels decide its distance, which is in no entry of a draft.
+            let may_have_moved = nodes.contains(&id.node);
+            for (index, old_entry) in self.replace_backend(id, services) {
+                let draft = &self.drafts[&index];
+                if may_have_moved || draft.entry(id) != old_entry {
+                    changed.insert(index);
+                    // Later backends of this service find the copy, in which they are still unchanged.
+                    before
+                        .entry(index)
+                        .or_insert_with(|| draft.clone())
+                        .restore(id, old_entry);
+                }
+            }
         }
 
+        let mut after: Drafts = changed
+            .iter()
+            .map(|index| (*index, self.drafts[index].clone()))
+            .collect();
+        if !rebuilt.is_empty() {
+            let drafts = now.mesh_inputs().drafts(Some(&self.index.select(rebuilt)));
+            after.extend(drafts.clone());
+            self.drafts.extend(drafts);
+        }
         Some(MeshChange {
-            before,
-            after: self.partial_mesh(&changed),
+            before: last.mesh_inputs().finish(before, self.early),
+            after: now.mesh_inputs().finish(after, self.early),
         })
     }
 
-    /// Removes the backend of an endpoint's old row, and adds that of its new row.
-    fn replace_backend(&mut self, change: &EndpointChange<'_>) {
-        let EndpointChange { node, id, before, now } = *change;
+    /// Takes a backend out of the drafts of `services`, and adds it again as the view has it. Returns its former entry
+    /// in each of these drafts, by the service's index.
+    fn replace_backend(&mut self, id: &BackendId, services: &BTreeSet<Name>) -> Vec<(u32, DraftEntry)> {
         let inputs = self.view.mesh_inputs();
-        if let Some((_, draft)) = inputs.find(&mut self.drafts, before.and_then(|row| row.service.as_ref())) {
-            draft.remove(&BackendId {
-                node,
-                endpoint: id.clone(),
-            });
+        let mut old_entries = Vec::new();
+        for name in services {
+            if let Some((service, draft)) = inputs.find(&mut self.drafts, Some(name)) {
+                old_entries.push((service.index, draft.entry(id)));
+                draft.remove(id);
+            }
         }
-        if let Some(row) = now
-            && inputs.intent.nodes.contains_key(&node)
-        {
-            inputs.add_row(&mut self.drafts, EndpointFact { node, id, row });
-        }
-    }
 
-    /// Builds the mesh of these services alone.
-    fn partial_mesh(&self, services: &BTreeSet<Name>) -> DesiredMesh {
-        let known = services.iter().filter_map(|name| self.view.intent.services.get(name));
-        let drafts = known.filter_map(|service| Some((service.index, self.drafts.get(&service.index)?.clone())));
-        self.view.mesh_inputs().finish(drafts.collect(), self.early)
+        if let Some(row) = self.view.row_of(id)
+            && inputs.intent.nodes.contains_key(&id.node)
+        {
+            let endpoint = EndpointFact {
+                node: id.node,
+                id: &id.endpoint,
+                row,
+            };
+            inputs.add_row(&mut self.drafts, endpoint);
+        }
+        if id.node == inputs.host.me
+            && let Some(endpoint) = inputs.own.get(&id.endpoint)
+        {
+            inputs.add_local_endpoint(&mut self.drafts, &id.endpoint, endpoint);
+        }
+        old_entries
     }
 }
 
-/// The services that the endpoint belonged to before and after the change.
-fn services_of(change: &EndpointChange<'_>) -> impl Iterator<Item = Name> {
-    [change.before, change.now]
-        .into_iter()
-        .filter_map(|row| row?.service.clone())
+impl ViewInputs {
+    fn row_of(&self, id: &BackendId) -> Option<&EndpointRow> {
+        let rows = self.facts.rows.get(&id.node)?;
+        match &rows.get(&RowKey::Endpoint(id.endpoint.clone()))?.body {
+            RowBody::Endpoint(row) => Some(row),
+            _ => None,
+        }
+    }
+
+    /// The services that a backend's row and, on this node, its endpoint name.
+    fn services_of(&self, id: &BackendId) -> impl Iterator<Item = Name> + use<> {
+        let local = self.endpoints.get(&id.endpoint).filter(|_| id.node == self.host.me);
+        let of_endpoint = local.and_then(|endpoint| endpoint.service.clone());
+        let of_row = self.row_of(id).and_then(|row| row.service.clone());
+        of_endpoint.into_iter().chain(of_row)
+    }
+}
+
+/// The backends that may differ between two views, each with its services in both. `rows` are the changes of rows.
+fn changed_backends(
+    before: &ViewInputs,
+    now: &ViewInputs,
+    rows: &[EndpointChange<'_>],
+) -> BTreeMap<BackendId, BTreeSet<Name>> {
+    let endpoints = before.endpoints.diff(&now.endpoints).map(|(id, ..)| id);
+    // A local backend holds the index of its interface, whether it stems from the endpoint or from its row.
+    let interfaces = before.host.ifindex.diff(&now.host.ifindex).map(|(id, ..)| id);
+    let local = endpoints.chain(interfaces).map(|id| (now.host.me, id));
+
+    let mut changed = BTreeMap::new();
+    for (node, endpoint) in rows.iter().map(|change| (change.node, change.id)).chain(local) {
+        let id = BackendId {
+            node,
+            endpoint: endpoint.clone(),
+        };
+        let services = before.services_of(&id).chain(now.services_of(&id)).collect();
+        changed.insert(id, services);
+    }
+    changed
 }

@@ -11,9 +11,9 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use cluster::{
     rows::Facts,
-    view::{changed_node_rows, changed_services, gateways, service_of},
+    view::{changed_node_rows, changed_services, gateways},
 };
-use model::{EndpointId, Intent, Map, Name, RowKey, Shared, proxy_reach};
+use model::{EndpointId, Intent, Map, Name, Shared, proxy_reach};
 use netd_agent::endpoints::Endpoint;
 
 use super::{HostFacts, balancing::MeshInputs};
@@ -110,27 +110,12 @@ impl ViewInputs {
             && proxy_reach::is_on(&before.intent) == proxy_reach::is_on(&self.intent)
     }
 
-    /// The services that differ in the log, or in this node's endpoints.
-    fn services_changed(&self, before: &ViewInputs) -> BTreeSet<Name> {
+    /// The services whose definition differs in the log.
+    fn redefined_services(&self, before: &ViewInputs) -> BTreeSet<Name> {
         let mut services = changed_services(&before.intent, &self.intent);
         let recorded_ports = &before.intent.fields.cluster.proxy_ports;
         for (name, ..) in recorded_ports.diff(&self.intent.fields.cluster.proxy_ports) {
             services.insert(name.clone());
-        }
-        for (_, old, new) in before.endpoints.diff(&self.endpoints) {
-            for endpoint in old.into_iter().chain(new) {
-                services.extend(endpoint.service.clone());
-            }
-        }
-
-        // A local backend holds the index of its interface, whether it stems from the endpoint or from its row.
-        for (id, ..) in before.host.ifindex.diff(&self.host.ifindex) {
-            for view in [before, self] {
-                services.extend(view.endpoints.get(id).and_then(|endpoint| endpoint.service.clone()));
-            }
-            let rows = self.facts.rows.get(&self.host.me);
-            let row = rows.and_then(|rows| rows.get(&RowKey::Endpoint(id.clone())));
-            services.extend(row.and_then(|row| service_of(row)).cloned());
         }
         services
     }

@@ -2,7 +2,7 @@ use std::{collections::BTreeMap, net::Ipv4Addr};
 
 use cluster::testing::ChangingView;
 use model::{
-    EndpointRow, EndpointState, NodeId, NodeRow, Row, RowBody, Vni,
+    EndpointRow, EndpointState, NodeId, NodeRow, Row, RowBody, RowKey, Vni,
     api::NodeHealth,
     intent::{Network, Service},
     row::Datapath,
@@ -68,7 +68,7 @@ fn endpoint(id: &str, of: &str, state: EndpointState) -> (RowKey, Shared<Row>) {
 
 /// Two services; a backend of each on node 2.
 fn view() -> ViewInputs {
-    let mut intent = Intent::default();
+    let (mut intent, _) = cluster::testing::members(&["198.18.0.1", "198.18.0.2"]);
     let network = Network {
         vni: vni(),
         subnet: "10.77.0.0/16".parse().unwrap(),
@@ -98,7 +98,7 @@ fn view() -> ViewInputs {
     ViewInputs {
         intent: Arc::new(intent),
         facts: Arc::new(Facts {
-            rows: rows.into_iter().map(|(n, rows)| (n, Arc::new(rows))).collect(),
+            rows: rows.into_iter().map(|(n, rows)| (n, rows.into())).collect(),
             health: [(NodeId(2), NodeHealth::Ready)].into_iter().collect(),
             seq: 1,
             ..Facts::default()
@@ -140,102 +140,8 @@ fn changed(facts: impl FnOnce(&mut Facts)) -> Option<Vec<String>> {
     Some(services.map(|(name, _)| name.to_string()).collect())
 }
 
-proptest! {
-    #[test]
-    fn the_changes_lead_from_one_whole_mesh_to_the_next(history in vec(vec(any::<[u8; 4]>(), 1..4), 1..30)) {
-        let at = |c: &ChangingView| view().with(&c.intent.clone().into(), &c.facts.clone().into());
-        let mesh = |v: &ViewInputs| balancing::desired_mesh(&v.intent, &v.facts, &v.host, &v.endpoints);
-        let overlay = |v: &ViewInputs| crate::desired::desired_overlay(&v.intent, &v.facts, &v.host, &v.endpoints);
-        let mut cluster = ChangingView::default();
-        let mut follower = MeshFollower::new(at(&cluster));
-        for changes in history {
-            changes.into_iter().for_each(|change| cluster.change(change));
-            let (before, now) = (follower.view().clone(), at(&cluster));
-            prop_assert!(!now.has_same_overlay(&before) || overlay(&now) == overlay(&before));
-            let Some(change) = follower.follow(&now) else {
-                follower = MeshFollower::new(now);
-                continue;
-            };
-            let mut patched = mesh(&before);
-            for (index, service) in change.before.services {
-                prop_assert_eq!(patched.services.remove(&index), Some(service));
-            }
-            patched.services.extend(change.after.services);
-            prop_assert_eq!(&patched, &mesh(&now));
-            prop_assert_eq!(patched, follower.whole());
-        }
-    }
-}
-
-fn set(facts: &mut Facts, (key, row): (RowKey, Shared<Row>)) {
-    Arc::make_mut(facts.rows.get_mut(&NodeId(2)).unwrap()).insert(key, row);
-}
-
-#[test]
-fn a_row_is_about_its_service_alone() {
-    assert_eq!(changed(|_| ()), Some(vec![]));
-    assert_eq!(changed(|f| f.seq += 1), Some(vec![]));
-    let drains = endpoint("web.1", "web", EndpointState::Draining);
-    assert_eq!(changed(|f| set(f, drains)), Some(vec!["web".to_owned()]));
-    let comes = endpoint("web.0", "web", EndpointState::Ready);
-    assert_eq!(changed(|f| set(f, comes)), Some(vec!["web".to_owned()]));
-    let other = endpoint("web.1", "api", EndpointState::Ready);
-    assert_eq!(
-        changed(|f| set(f, other)),
-        Some(vec!["api".to_owned(), "web".to_owned()])
-    );
-    let goes = |f: &mut Facts| {
-        let rows = Arc::make_mut(f.rows.get_mut(&NodeId(2)).unwrap());
-        rows.retain(|key, _| *key != RowKey::Endpoint("api.1".parse().unwrap()));
-    };
-    assert_eq!(changed(goes), Some(vec!["api".to_owned()]));
-}
-
-#[test]
-fn another_node_is_about_the_services_of_its_endpoints() {
-    let both = Some(vec!["api".to_owned(), "web".to_owned()]);
-    assert_eq!(
-        changed(|f| _ = f.health.insert(NodeId(3), NodeHealth::Down)),
-        Some(vec![])
-    );
-    let dies = |f: &mut Facts| {
-        f.health.insert(NodeId(2), NodeHealth::Down);
-    };
-    assert_eq!(changed(dies), both);
-    assert_eq!(changed(|f| drop(f.rows.remove(&NodeId(1)))), None);
-    let moved = node(3).1.body.clone();
-    let moves = |f: &mut Facts| {
-        let rows = Arc::make_mut(f.rows.get_mut(&NodeId(2)).unwrap());
-        rows.get_mut(&RowKey::Node).unwrap().body = moved;
-    };
-    assert_eq!(changed(moves), both);
-}
-
-#[test]
-fn an_intent_change_affects_its_service_or_all() {
-    let before = view();
-    let mut now = before.clone();
-    let intent = Arc::make_mut(&mut now.intent);
-    intent.services.get_mut(&name("api")).unwrap().index = 7;
-    intent.services.insert(name("new"), Service::default());
-    intent.services.remove(&name("web"));
-    let changed_names = now.services_changed(&before);
-    assert_eq!(changed_names, [name("api"), name("new"), name("web")].into());
-    assert!(!now.has_same_overlay(&before), "VIPs have routes");
-
-    let mut now = before.clone();
-    Arc::make_mut(&mut now.intent).networks.clear();
-    assert!(MeshFollower::new(view()).follow(&now).is_none());
-
-    let mut now = before.clone();
-    now.host.addresses.insert(Ipv4Addr::LOCALHOST.into());
-    assert!(MeshFollower::new(view()).follow(&now).is_none());
-    assert!(!now.has_same_overlay(&before));
-}
-
-#[test]
-fn the_health_of_an_own_endpoint_changes_its_service_and_no_object() {
-    let own = Endpoint {
+fn local_endpoint() -> Endpoint {
+    Endpoint {
         vni: vni(),
         network: name("app"),
         netns: "/run/netns/w".into(),
@@ -271,10 +177,135 @@ fn the_health_of_an_own_endpoint_changes_its_service_and_no_object() {
         chosen_at: 0,
         attached: true,
         problem: None,
+    }
+}
+
+/// Adds, changes or removes one of this node's endpoints. They have the ids that [`ChangingView`] gives to rows.
+fn change_local_endpoint(view: &mut ViewInputs, index: u8, bits: u8) {
+    let id: EndpointId = format!("e{}", index % 3).parse().unwrap();
+    let endpoint = Endpoint {
+        vni: Vni::try_from(4096).unwrap(),
+        offset: index.into(),
+        service: Some(name(if bits & 1 == 0 { "web" } else { "api" })),
+        listening: (bits & 2 != 0)
+            .then_some((model::Proto::Tcp, 8080))
+            .into_iter()
+            .collect(),
+        ..local_endpoint()
     };
+    match bits >> 5 {
+        0 => drop(view.endpoints.remove(&id)),
+        1 => drop(view.host.ifindex.remove(&id)),
+        2 | 3 => drop(view.host.ifindex.insert(id, u32::from(bits & 4) + 2)),
+        _ => drop(view.endpoints.insert(id, endpoint)),
+    }
+}
+
+proptest! {
+    #[test]
+    fn the_changes_lead_from_one_whole_mesh_to_the_next(history in vec(vec(any::<[u8; 4]>(), 1..4), 1..30)) {
+        let mut local = view();
+        let at = |local: &ViewInputs, c: &ChangingView| local.with(&c.intent.clone().into(), &c.facts.clone().into());
+        let mesh = |v: &ViewInputs| balancing::desired_mesh(&v.intent, &v.facts, &v.host, &v.endpoints);
+        let overlay = |v: &ViewInputs| crate::desired::desired_overlay(&v.intent, &v.facts, &v.host, &v.endpoints);
+        let mut cluster = ChangingView::default();
+        let mut follower = MeshFollower::new(at(&local, &cluster));
+        for changes in history {
+            for change in changes {
+                match change {
+                    [..64, _, index, bits] => change_local_endpoint(&mut local, index, bits),
+                    _ => cluster.change(change),
+                }
+            }
+            let (before, now) = (follower.view().clone(), at(&local, &cluster));
+            let keeps_overlay = now.has_same_overlay(&before) && now.endpoints == before.endpoints;
+            prop_assert!(!keeps_overlay || overlay(&now) == overlay(&before));
+            let Some(change) = follower.follow(&now) else {
+                follower = MeshFollower::new(now);
+                continue;
+            };
+            let mut patched = mesh(&before);
+            for (index, service) in change.before.services {
+                prop_assert_eq!(patched.services.remove(&index), Some(service));
+            }
+            patched.services.extend(change.after.services);
+            prop_assert_eq!(&patched, &mesh(&now));
+            prop_assert_eq!(patched, follower.whole());
+        }
+    }
+}
+
+fn set(facts: &mut Facts, (key, row): (RowKey, Shared<Row>)) {
+    facts.rows.get_mut(&NodeId(2)).unwrap().insert(key, row);
+}
+
+#[test]
+fn a_row_is_about_its_service_alone() {
+    assert_eq!(changed(|_| ()), Some(vec![]));
+    assert_eq!(changed(|f| f.seq += 1), Some(vec![]));
+    let drains = endpoint("web.1", "web", EndpointState::Draining);
+    assert_eq!(changed(|f| set(f, drains)), Some(vec!["web".to_owned()]));
+    let comes = endpoint("web.0", "web", EndpointState::Ready);
+    assert_eq!(changed(|f| set(f, comes)), Some(vec!["web".to_owned()]));
+    let other = endpoint("web.1", "api", EndpointState::Ready);
+    assert_eq!(
+        changed(|f| set(f, other)),
+        Some(vec!["api".to_owned(), "web".to_owned()])
+    );
+    let goes = |f: &mut Facts| {
+        let rows = f.rows.get_mut(&NodeId(2)).unwrap();
+        rows.remove(&RowKey::Endpoint("api.1".parse().unwrap()));
+    };
+    assert_eq!(changed(goes), Some(vec!["api".to_owned()]));
+}
+
+#[test]
+fn another_node_is_about_the_services_of_its_endpoints() {
+    let both = Some(vec!["api".to_owned(), "web".to_owned()]);
+    assert_eq!(
+        changed(|f| _ = f.health.insert(NodeId(3), NodeHealth::Down)),
+        Some(vec![])
+    );
+    let dies = |f: &mut Facts| {
+        f.health.insert(NodeId(2), NodeHealth::Down);
+    };
+    assert_eq!(changed(dies), both);
+    assert_eq!(changed(|f| drop(f.rows.remove(&NodeId(1)))), None);
+    let moved = node(3).1.body.clone();
+    let moves = |f: &mut Facts| {
+        let rows = f.rows.get_mut(&NodeId(2)).unwrap();
+        rows.get_mut(&RowKey::Node).unwrap().body = moved;
+    };
+    assert_eq!(changed(moves), both);
+}
+
+#[test]
+fn an_intent_change_affects_its_service_or_all() {
+    let before = view();
+    let mut now = before.clone();
+    let intent = Arc::make_mut(&mut now.intent);
+    intent.services.get_mut(&name("api")).unwrap().index = 7;
+    intent.services.insert(name("new"), Service::default());
+    intent.services.remove(&name("web"));
+    let changed_names = now.redefined_services(&before);
+    assert_eq!(changed_names, [name("api"), name("new"), name("web")].into());
+    assert!(!now.has_same_overlay(&before), "VIPs have routes");
+
+    let mut now = before.clone();
+    Arc::make_mut(&mut now.intent).networks.clear();
+    assert!(MeshFollower::new(view()).follow(&now).is_none());
+
+    let mut now = before.clone();
+    now.host.addresses.insert(Ipv4Addr::LOCALHOST.into());
+    assert!(MeshFollower::new(view()).follow(&now).is_none());
+    assert!(!now.has_same_overlay(&before));
+}
+
+#[test]
+fn the_health_of_an_own_endpoint_changes_its_service_and_no_object() {
     let mut before = view();
     let id: EndpointId = "w".parse().unwrap();
-    before.endpoints.insert(id.clone(), own);
+    before.endpoints.insert(id.clone(), local_endpoint());
     let with = |change: fn(&mut Endpoint)| {
         let mut now = before.clone();
         change(now.endpoints.get_mut(&id).unwrap());
@@ -290,7 +321,6 @@ fn the_health_of_an_own_endpoint_changes_its_service_and_no_object() {
         changed.len()
     };
     assert_eq!(changed(&now), 0);
-    assert_eq!(now.services_changed(&before), [name("web")].into());
     assert_eq!(changed(&with(|e| e.offset += 1)), 1);
     assert_eq!(changed(&with(|e| e.netns.push("other"))), 1);
     assert_eq!(changed(&view()), 1);

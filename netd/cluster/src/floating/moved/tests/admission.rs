@@ -1,6 +1,6 @@
 //! The refusals of `--moved-by`, the service of a run, and what the API shows.
 
-use std::{net::IpAddr, sync::Arc};
+use std::net::IpAddr;
 
 use model::{
     Intent, NodeId, Release, Row, RowBody, RowKey,
@@ -74,7 +74,11 @@ fn report_serving(facts: &mut Facts, id: u64) {
         version: 2,
         body: RowBody::Address(part.row()),
     };
-    Arc::make_mut(facts.rows.get_mut(&NodeId(id)).unwrap()).insert(RowKey::Address(ADDRESS), row.into());
+    facts
+        .rows
+        .get_mut(&NodeId(id))
+        .unwrap()
+        .insert(RowKey::Address(ADDRESS), row.into());
 }
 
 #[test]

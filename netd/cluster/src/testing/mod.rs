@@ -1,14 +1,17 @@
 //! Example intents and facts, for the tests and fuzz targets of this package and others.
 #![allow(clippy::unwrap_used, reason = "the examples are constants")]
 
-use std::{collections::BTreeMap, sync::Arc};
+mod changing_tasks;
+
+use std::collections::BTreeMap;
 
 use model::{
     EndpointRow, EndpointState, Intent, Mac, NodeId, NodeRow, Proto, Row, RowBody, RowKey, api::NodeHealth, intent,
     row::Datapath,
 };
 
-use crate::rows::Facts;
+pub use self::changing_tasks::ChangingTasks;
+use crate::rows::{Facts, Rows};
 
 /// Builds a cluster of workers with these data-path addresses, numbered from 1, and their node rows.
 pub fn members(addresses: &[&str]) -> (Intent, Facts) {
@@ -45,9 +48,7 @@ pub fn members(addresses: &[&str]) -> (Intent, Facts) {
             version: 1,
             body,
         };
-        facts
-            .rows
-            .insert(id, Arc::new(BTreeMap::from([(RowKey::Node, row.into())])));
+        facts.rows.insert(id, Rows::from_iter([(RowKey::Node, row.into())]));
     }
     (intent, facts)
 }
@@ -148,6 +149,7 @@ impl ChangingView {
     fn change_service(&mut self, index: u8, bits: u8) {
         let mut service = example_intent().services[&Self::service_name(0)].clone();
         service.index = u32::from(1 + index + (bits & 2));
+        service.spec.replicas = u32::from(bits >> 4);
         service.spec.names_before_ready = bits & 1 == 1;
         if bits & 4 != 0 {
             service.spec.fields.prefer = vec![model::spec::Locality::Label(model::spec::Lb::WEIGHT.into())];
@@ -169,7 +171,7 @@ impl ChangingView {
         let key = RowKey::Endpoint(format!("e{index}").parse().unwrap());
         let state = match bits >> 5 {
             0 => {
-                Arc::make_mut(self.facts.rows.or_default(node)).remove(&key);
+                self.facts.rows.or_default(node).remove(&key);
                 return;
             }
             1 | 2 => EndpointState::Starting,
@@ -211,6 +213,6 @@ impl ChangingView {
             version: self.facts.seq,
             body,
         };
-        Arc::make_mut(self.facts.rows.or_default(owner)).insert(key, row.into());
+        self.facts.rows.or_default(owner).insert(key, row.into());
     }
 }

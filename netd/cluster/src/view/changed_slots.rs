@@ -1,0 +1,207 @@
+//! Finds the slots that a new intent concerns, so that one more task costs a node no visit of its other tasks.
+//!
+//! A *slot* is a numbered replica of a service, such as `web.1`. The result may be too large, but never too small:
+//! any change that this module does not know to be harmless concerns all slots.
+
+use std::collections::BTreeSet;
+
+use model::{
+    Intent, Name, NodeId, ServiceSpec,
+    intent::{ObjectKey, ObjectRecord, Service, SlotSet},
+};
+
+use super::each_difference;
+use crate::{placement::slots, recovery::EPOCH, volumes::MAX_SLOTS};
+
+/// The services that differ in more than their number of replicas.
+///
+/// Tasks, endpoints and names that exist do not depend on that number, so scaling leaves them alone.
+pub fn changed_services(before: &Intent, now: &Intent) -> BTreeSet<Name> {
+    let changes = before.services.diff(&now.services);
+    changes
+        .filter(|(_, old, new)| old.map(without_size) != new.map(without_size))
+        .map(|(name, ..)| name.clone())
+        .collect()
+}
+
+/// Returns `service` without the values that scaling it changes.
+fn without_size(service: &Service) -> Service {
+    let spec_without_size = |spec: &ServiceSpec| ServiceSpec {
+        // Only services up to this size keep their slots with their volumes.
+        replicas: u32::from(spec.replicas > MAX_SLOTS),
+        ..spec.clone()
+    };
+    let unfinished_rollout = service
+        .rollout
+        .clone()
+        .filter(|rollout| rollout.is_open() || !rollout.pending.is_empty() || !rollout.surge.is_empty());
+
+    Service {
+        index: service.index,
+        spec: spec_without_size(&service.spec),
+        vips: service.vips.clone(),
+        ports: service.ports.clone(),
+        generation: service.generation,
+        changed: 0,
+        // Scaling makes the current specification the previous one.
+        previous: Some(spec_without_size(service.previous.as_deref().unwrap_or(&service.spec)).into()),
+        rollout: unfinished_rollout,
+        problem: None,
+    }
+}
+
+/// The slots that `node` gains or loses, and those of its other slots whose running task may need another assignment,
+/// or may have to stop. Returns `None` if that may be true of all.
+pub fn changed_slots(before: &Intent, now: &Intent, node: NodeId) -> Option<BTreeSet<(Name, u32)>> {
+    if differ_outside_services(before, now, node) {
+        return None;
+    }
+
+    let mut services = changed_services(before, now);
+    services.extend(services_with_changed_records(before, now)?);
+    services.extend(before.leaving.diff(&now.leaving).map(|(name, ..)| name.clone()));
+    services.extend(before.jobs.diff(&now.jobs).map(|(name, ..)| name.clone()));
+
+    let mut changed = BTreeSet::new();
+    let mut add = |name: &Name, slots: SlotSet| changed.extend(slots.iter().map(|slot| (name.clone(), slot)));
+    for name in &services {
+        add(name, held_slots(before, name, node));
+        add(name, held_slots(now, name, node));
+    }
+    for (name, ..) in before.placements.diff(&now.placements) {
+        add(name, gained_or_lost_slots(before, now, name, node));
+        // When a leaving task stops depends on whether its slot has a new place.
+        if let Some(leaving) = now.leaving.get(name).and_then(|leaving| leaving.get(&node)) {
+            add(name, leaving.clone());
+        }
+    }
+    Some(changed)
+}
+
+/// The slots of a service that `node` holds in one of the two intents, and not in the other.
+pub(crate) fn gained_or_lost_slots(before: &Intent, now: &Intent, service: &Name, node: NodeId) -> SlotSet {
+    let old = held_slots(before, service, node);
+    let new = held_slots(now, service, node);
+    slots::union(&slots::minus(&old, &new), &slots::minus(&new, &old))
+}
+
+/// The slots for which [`Intent::holds`] is true.
+fn held_slots(intent: &Intent, service: &Name, node: NodeId) -> SlotSet {
+    let both = [&intent.placements, &intent.leaving];
+    slots::union_all(both.into_iter().filter_map(|all| all.get(service)?.get(&node)))
+}
+
+fn differ_outside_services(before: &Intent, now: &Intent, node: NodeId) -> bool {
+    // No `..` here, so that the author of a new field has to decide about it.
+    let Intent {
+        revision,
+        cluster,
+        nodes,
+        networks,
+        blocks: _,
+        settings,
+        fields,
+        trust: _,
+        services: _,
+        placements: _,
+        leaving: _,
+        jobs: _,
+        records: _,
+    } = now;
+    let is_restored = revision / EPOCH != before.revision / EPOCH;
+
+    is_restored
+        || *cluster != before.cluster
+        || *nodes != before.nodes
+        || *networks != before.networks
+        || *settings != before.settings
+        || *fields != before.fields
+        || has_lost_block(before, now, node)
+}
+
+fn has_lost_block(before: &Intent, now: &Intent, node: NodeId) -> bool {
+    if before.blocks.same(&now.blocks) {
+        return false;
+    }
+
+    let mut has_lost = false;
+    each_difference(&before.blocks, &now.blocks, |_, old, new| {
+        let mut own_blocks = old.into_iter().flatten().filter(|(_, holder)| **holder == node);
+        has_lost |= own_blocks.any(|(number, _)| new.and_then(|new| new.get(number)) != Some(&node));
+    });
+    has_lost
+}
+
+/// The services whose records differ in more than their version and the times of their last change. Returns `None` if
+/// the record of another kind of object differs.
+fn services_with_changed_records(before: &Intent, now: &Intent) -> Option<Vec<Name>> {
+    let without_times = |record: &ObjectRecord| ObjectRecord {
+        version: 0,
+        updated_ms: 0,
+        rollout_started_ms: None,
+        rollout_ended_ms: None,
+        ..record.clone()
+    };
+
+    let mut services = Vec::new();
+    for (key, old, new) in before.records.diff(&now.records) {
+        if old.map(without_times) == new.map(without_times) {
+            continue;
+        }
+        let name: Name = key.split_once('/')?.1.parse().ok()?;
+        if ObjectKey::Service(name.clone()).to_string() != *key {
+            return None;
+        }
+        services.push(name);
+    }
+    Some(services)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::example_intent;
+
+    fn web() -> Name {
+        "web".parse().unwrap()
+    }
+
+    fn scale(intent: &mut Intent, replicas: u32) {
+        let service = intent.services.get_mut(&web()).unwrap();
+        service.previous = Some(service.spec.clone().into());
+        service.spec.replicas = replicas;
+        service.changed += 1;
+    }
+
+    fn place(intent: &mut Intent, node: u64, slots: &[u32]) {
+        let placed = intent.placements.get_mut(&web()).unwrap();
+        placed.insert(NodeId(node), slots.iter().copied().collect());
+    }
+
+    #[test]
+    fn a_change_concerns_its_own_slots() {
+        type Change = fn(&mut Intent);
+        let cases: [(Change, Option<&[u32]>); 9] = [
+            (|intent| intent.revision += 1, Some(&[])),
+            (|intent| scale(intent, 4), Some(&[])),
+            (|intent| place(intent, 1, &[2, 4]), Some(&[1, 4])),
+            (|intent| place(intent, 2, &[3, 4]), Some(&[])),
+            (|intent| scale(intent, MAX_SLOTS + 1), Some(&[1, 2])),
+            (
+                |intent| intent.services.get_mut(&web()).unwrap().spec.stop_grace_ms += 1,
+                Some(&[1, 2]),
+            ),
+            (|intent| intent.settings.task_history_limit += 1, None),
+            (|intent| intent.blocks.clear(), None),
+            (|intent| intent.revision += EPOCH, None),
+        ];
+
+        for (n, (change, expected)) in cases.into_iter().enumerate() {
+            let mut intent = example_intent();
+            change(&mut intent);
+            let changed = changed_slots(&example_intent(), &intent, NodeId(1));
+            let slots = changed.map(|changed| Vec::from_iter(changed.into_iter().map(|(_, slot)| slot)));
+            assert_eq!(slots.as_deref(), expected, "case {n}");
+        }
+    }
+}
