@@ -37,6 +37,10 @@ use crate::{
 const DEBOUNCE: Duration = Duration::from_millis(3);
 /// A changed row or endpoint gets its pass at once, if the last pass ended this long ago.
 const QUIET_PERIOD: Duration = Duration::from_millis(10);
+/// A pass for this node's endpoints visits some lists of all of them. So the next pass waits this long for each
+/// endpoint, up to the limit, and the tasks that start or stop meanwhile share it.
+const PAUSE_PER_ENDPOINT: Duration = Duration::from_micros(100);
+const PAUSE_LIMIT: Duration = Duration::from_millis(100);
 /// Resync interval of the maps. Longer, because only netd writes them, and reading them at each resync would double an
 /// idle daemon's work.
 const CACHE_LIFETIME: Duration = Duration::from_secs(60);
@@ -71,6 +75,8 @@ pub(crate) struct PassLoop {
     /// When the maps were read last.
     caches_read_at: Instant,
     polled_at: Instant,
+    /// No wake starts a pass before this time. See [`PAUSE_PER_ENDPOINT`].
+    paused_until: Instant,
     /// The facts of the last pass, and this node's endpoints in it.
     facts: Arc<Facts>,
     endpoints: Map<EndpointId, Endpoint>,
@@ -154,6 +160,7 @@ impl PassLoop {
             applied_intent: None,
             caches_read_at: Instant::now(),
             polled_at: Instant::now(),
+            paused_until: Instant::now(),
             facts: Arc::default(),
             endpoints: Map::new(),
             ended: BTreeSet::new(),
@@ -245,13 +252,14 @@ impl PassLoop {
         }
     }
 
-    /// Takes the wakes of the next `delay`, since one pass handles them all. Returns `false` to stop.
+    /// Takes the wakes of the next `delay` and of the rest of a pause, since one pass handles them all. Returns `false`
+    /// to stop.
     fn drain_wakes(&mut self, delay: Duration) -> bool {
-        let mut until = Instant::now() + delay;
+        let mut until = self.paused_until.max(Instant::now() + delay);
         while let Ok(wake) = self.wakes.recv_timeout(until.saturating_duration_since(Instant::now())) {
             match self.handle_wake(wake) {
                 WakeEffect::Stop => return false,
-                WakeEffect::PassNow => until = Instant::now(),
+                WakeEffect::PassNow => until = self.paused_until,
                 _ => {}
             }
         }
@@ -487,6 +495,7 @@ impl PassLoop {
         let began = Instant::now();
         let intent = self.inputs.intent.borrow().clone();
         let facts = self.inputs.facts.borrow().clone();
+        let former_endpoints = self.endpoints.clone();
         let endpoints = self.refresh_endpoints();
         let before = self.status.borrow().clone();
         if intent.revision == 0 {
@@ -519,6 +528,9 @@ impl PassLoop {
         log_outcome(&outcome, &before, intent.revision, began);
         self.publish_status(outcome, &before, &intent, facts);
         self.applied_intent = Some(intent);
+        if self.endpoints != former_endpoints {
+            self.paused_until = Instant::now() + PAUSE_LIMIT.min(PAUSE_PER_ENDPOINT * self.endpoints.len() as u32);
+        }
         end
     }
 
