@@ -130,6 +130,12 @@ fn dump(proto: Proto, states: u32) -> Result<Vec<(Listener, SocketAddr)>, Netlin
     let mut socket = Socket::open(NETLINK_SOCK_DIAG)?;
     let mut found = Vec::new();
     for family in [libc::AF_INET as u8, libc::AF_INET6 as u8] {
+        // Each dump walks the sockets of all namespaces. The kernel's count leaves out only closing connections.
+        let only_listeners = states & !(LISTEN | UNCONNECTED) == 0;
+        if family == libc::AF_INET6 as u8 && only_listeners && proc_net::count_ipv6(proto) == Some(0) {
+            continue;
+        }
+
         // struct inet_diag_req_v2: family, protocol, extensions, padding, states, and an id of zeros.
         let mut body = vec![family, proto.number(), 0, 0];
         body.extend_from_slice(&states.to_ne_bytes());

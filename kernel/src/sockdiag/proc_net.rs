@@ -1,4 +1,5 @@
 //! Reads TCP and UDP sockets from `/proc/net`, for kernels without sock_diag. Raspberry Pi OS lacks `udp_diag`.
+//! Also counts them, which is much cheaper than listing them.
 
 use std::{
     fs, io,
@@ -58,6 +59,14 @@ fn parse_row(line: &str, states: u32) -> Option<Row> {
         remote: parse_address(remote)?,
         inode: inode.parse().ok()?,
     })
+}
+
+/// The number of IPv6 sockets of `proto` that are in use in the calling thread's namespace, if the kernel tells it.
+pub(super) fn count_ipv6(proto: Proto) -> Option<u32> {
+    let counts = fs::read_to_string("/proc/thread-self/net/sockstat6").ok()?;
+    let prefix = format!("{}6: inuse ", proto.to_string().to_uppercase());
+    let rest = counts.lines().find_map(|line| line.strip_prefix(&prefix))?;
+    rest.split_whitespace().next()?.parse().ok()
 }
 
 /// Parses `ADDRESS:PORT` in hex. The kernel prints each four bytes of the address as a number in host byte

@@ -122,13 +122,14 @@ impl NameProgram {
             networks: std::array::from_fn(|i| view.networks.get(i).map_or(0, |vni| vni.get())),
         };
 
-        let id = match self
-            .views
-            .get_all()
-            .iter()
-            .find(|(_, existing)| existing.inode == entry.inode)
-        {
-            Some((id, _)) => *id,
+        let mut views = self.views.get_all().iter();
+        let existing = views.find(|(_, view)| view.inode == entry.inode).map(|(id, _)| *id);
+        let id = match existing {
+            Some(id) => {
+                // The program may have retired the view, which the mirror does not know.
+                self.views.refresh()?;
+                id
+            }
             None => self.next_view_id().map_err(map_error("last_view", "write"))?,
         };
         self.views.upsert(id, entry)?;
@@ -148,12 +149,11 @@ impl NameProgram {
         Ok(id)
     }
 
-    /// Rereads the views, which the program may have retired. Deletes those whose namespace's inode `keep` rejects.
+    /// Deletes the views whose namespace's inode `keep` rejects.
     pub fn retain_views(&mut self, keep: impl Fn(u64) -> bool) -> Result<(), BpfError> {
-        self.views.refresh()?;
-        let mut views = self.views.get_all().clone();
-        views.retain(|_, view| keep(view.inode));
-        self.views.sync(&views).map(drop)
+        let views = self.views.get_all().iter();
+        let unwanted = Vec::from_iter(views.filter(|(_, view)| !keep(view.inode)).map(|(id, _)| *id));
+        unwanted.iter().try_for_each(|id| self.views.remove(id).map(drop))
     }
 
     pub fn name_count(&self) -> usize {

@@ -81,7 +81,6 @@ fn a_foreign_listener_silences_the_program_until_netd_returns() {
         // Closing it would not do: the child process of another test may hold a copy.
         foreign.connect("127.0.0.1:9").unwrap();
         assert_eq!(ask("few"), None);
-        program.retain_views(|_| true).unwrap();
         program.attach(netns, &view(&[0])).unwrap();
         assert_eq!(ask("few"), Some((0, 1)));
     });
