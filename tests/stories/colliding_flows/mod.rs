@@ -14,9 +14,10 @@ use std::{
 use anyhow::Context;
 use lab::{Host, Lab, eventually};
 use model::row::Datapath;
-use tests::{create_app_network, in_lab, inspect_node, known, no_problems, vip_of};
+use tests::{create_app_network, in_cluster, in_lab, inspect_node, known, no_problems, vip_of};
 
 pub(crate) const FLOWS: [&str; 4] = ["/usr/bin/python3", "-S", "-c", include_str!("flows.py")];
+const OWN_PORT: [&str; 4] = ["/usr/bin/python3", "-S", "-c", include_str!("own_port.py")];
 /// The argument of `nsenter` for a node's client task.
 const ENTER_CLIENT: &str = "--net=/run/netns/client";
 const LIMIT: Duration = Duration::from_secs(60);
@@ -30,6 +31,33 @@ const HOST_MODE: u16 = 8003;
 #[test]
 fn flows_from_one_port_coexist() {
     in_lab("collide", 2, all_steps);
+}
+
+/// The task sees both flows come from one address, which stands in for its own.
+#[test]
+fn a_task_reaches_itself_twice_from_one_port() {
+    in_cluster("ownport", 1, |lab| {
+        let n1 = lab.host("n1")?;
+        create_app_network(n1)?;
+        n1.netctl("service create web --network app --publish 7 --publish 7/sctp")?
+            .ok()?;
+        n1.attach("web", "app", Some("web"))?;
+
+        let vip = vip_of(n1, "web")?;
+        let vip6 = vip.v6.context("web has no IPv6 VIP")?;
+        let ways: [(IpAddr, IpAddr); 2] = [(vip.v4.into(), n1.v4().into()), (vip6.into(), n1.v6().into())];
+        for ((vip, node), first_port) in ways.into_iter().zip(["61000", "61100"]) {
+            let (vip, node) = (vip.to_string(), node.to_string());
+            let argv = [
+                &["nsenter", "--net=/run/netns/web"][..],
+                &OWN_PORT,
+                &[&vip, &node, first_port],
+            ]
+            .concat();
+            print!("{}", n1.run(&argv)?.ok()?.stdout);
+        }
+        Ok(())
+    });
 }
 
 pub(crate) fn all_steps(lab: &Lab) -> anyhow::Result<()> {
