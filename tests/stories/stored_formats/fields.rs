@@ -10,7 +10,7 @@ use serde_json::json;
 use tests::encryption::{provide_wireguard, set_encryption};
 use tests::{inspect_service, managers::http};
 
-use super::fixture::{told, wait_for_stored_intent};
+use super::fixture::{ADDRESS_MOVES, told, wait_for_stored_intent};
 
 /// Finishes the upgrade of a cluster in which two services share their files, and then keeps an unnamed volume.
 pub(super) fn set_fields_of_format_5(host: &Host) -> anyhow::Result<()> {
@@ -206,6 +206,18 @@ pub(super) fn set_route_fields(host: &Host) -> anyhow::Result<()> {
     let (status, answer) = http(&host.socket(), "PUT", "/v1/services/routed", None, &service.to_string())?;
     ensure!(status == 200, "{answer}");
     wait_for_stored_intent(host, r#""proxy_ports":{"routed":"#)
+}
+
+/// Sets the fields of egress, and of an address that a job moves. netd-run is stopped, so the move stays under way.
+pub(super) fn set_egress_fields(host: &Host) -> anyhow::Result<()> {
+    for line in [
+        "service create leaves --network app --replicas 0 --runner mine --egress 198.18.0.84 --detach",
+        "service create mover --mode replicated-job --replicas 0 --detach -- true",
+        "address add 203.0.113.7 --moved-by mover --translated --job-timeout 1h --detach",
+    ] {
+        host.netctl(line)?.ok()?;
+    }
+    wait_for_stored_intent(host, ADDRESS_MOVES)
 }
 
 /// Annotates an object of each kind.

@@ -82,7 +82,14 @@ pub(super) const NAMED_ANSWERS: &[(&str, &[&str])] = &[
 pub(super) const ALL_DATA: &[Asked] = &[
     ("service inspect keeps -o json", &["/spec"]),
     ("service inspect routed -o json", &["/spec"]),
+    ("service inspect leaves -o json", &["/spec"]),
+    (
+        "address inspect 203.0.113.7 -o json",
+        &["/moved_by/job", "/moved_by/translated", "/moved_by/timeout_ms"],
+    ),
 ];
+/// Since format 5: the text with which a move begins in the stored intent.
+pub(super) const ADDRESS_MOVES: &str = r#""address_moves":{"203.0.113.7":"#;
 pub(super) const NODE_FIELDS: &[Asked] = &[
     ("node inspect n2 -o json", &["/access"]),
     (

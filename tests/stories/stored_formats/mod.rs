@@ -17,8 +17,8 @@ use tests::encryption::provide_wireguard;
 use tests::{in_lab, inspect_service, managers::http};
 
 use fixture::{
-    ALL_DATA, Asked, CLUSTER, FIELDS, FILES_AND_JOBS, KEY, NAMED_ANSWERS, NAMED_FACTS, NODE, NODE_FIELDS, NODE_RECORD,
-    RECORDS, RECOVERY, back_up, restore, tar, told, wait_for_stored_intent,
+    ADDRESS_MOVES, ALL_DATA, Asked, CLUSTER, FIELDS, FILES_AND_JOBS, KEY, NAMED_ANSWERS, NAMED_FACTS, NODE,
+    NODE_FIELDS, NODE_RECORD, RECORDS, RECOVERY, back_up, restore, tar, told, wait_for_stored_intent,
 };
 
 fn formats() -> anyhow::Result<Vec<PathBuf>> {
@@ -134,6 +134,7 @@ fn has_fields_of_format_5(host: &Host) -> anyhow::Result<()> {
 
     let cluster: model::api::ClusterView = host.netctl("cluster inspect -o json")?.json()?;
     for (key, value) in [
+        ("nat64", "on"),
         ("trusted-proxies", "192.0.2.0/24"),
         ("site-update-order", "start-first"),
         ("acme-dns-provider", "rfc2136"),
@@ -146,6 +147,7 @@ fn has_fields_of_format_5(host: &Host) -> anyhow::Result<()> {
         ensure!(is_kept, "{key} is lost");
     }
 
+    wait_for_stored_intent(host, ADDRESS_MOVES)?;
     wait_for_stored_intent(host, r#""proxy_ports":{"routed":"#)?;
     wait_for_stored_intent(host, r#""outside_peers":["10.77.200.9"]"#)?;
     wait_for_stored_intent(host, r#""older_sharers":{"twin1":"#)

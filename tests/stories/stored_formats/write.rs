@@ -10,8 +10,8 @@ use serde_json::json;
 use tests::{in_lab, managers::http};
 
 use super::fields::{
-    annotate, begin_job, record_outage, set_access_fields, set_container_fields, set_data_fields, set_fields,
-    set_fields_of_format_5, set_network_fields, set_route_fields,
+    annotate, begin_job, record_outage, set_access_fields, set_container_fields, set_data_fields, set_egress_fields,
+    set_fields, set_fields_of_format_5, set_network_fields, set_route_fields,
 };
 use super::fixture::{
     ALL_DATA, CLUSTER, FIELDS, FILES_AND_JOBS, KEY, NAMED_FACTS, NODE, NODE_FIELDS, NODE_RECORD, RECORDS, RECOVERY,
@@ -74,6 +74,7 @@ fn write() {
         set_data_fields(n1)?;
         set_access_fields(n1)?;
         set_route_fields(n1)?;
+        set_egress_fields(n1)?;
         record_outage(n1, lab.host("n2")?)?;
         force_snapshot(n1)?;
         eventually("the last view on disk", Duration::from_secs(60), || {
