@@ -51,6 +51,8 @@ pub struct OverlayRows {
     pub pools: BTreeMap<PoolKey, u32>,
     /// By VNI, the MTU of each network that is narrower than the tunnel.
     pub network_mtus: BTreeMap<u32, u32>,
+    /// WireGuard's UDP port as on the wire, in cell 0. Empty without encryption.
+    pub wireguard_port: BTreeMap<u32, u32>,
     pub ep_by_mac: BTreeMap<EpMacKey, EpMacVal>,
     pub ep_by_addr: BTreeMap<EpAddrKey, EpAddrVal>,
     /// Map `ep_config`, by interface index: also the devices that `from_ep` belongs on.
@@ -129,6 +131,10 @@ pub fn wanted_rows(desired: &DesiredOverlay, observed: &ObservedObjects) -> Over
         if let Some(mtu) = network.mtu.filter(|mtu| *mtu < node.mtu) {
             rows.network_mtus.insert(vni.get(), mtu.into());
         }
+    }
+
+    if let Some(port) = desired.protection.wireguard_port {
+        rows.wireguard_port.insert(0, port.to_be().into());
     }
 
     rows.config = node_config(desired, node, observed);
@@ -210,8 +216,7 @@ fn node_config(desired: &DesiredOverlay, node: &OverlayNode, observed: &Observed
         abi: abi::ABI,
         vtep: encode_ipv4(own_address),
         vxlan_ifindex,
-        vxlan_port: node.vxlan_port.to_be(),
-        wireguard_port: protection.wireguard_port.unwrap_or_default().to_be(),
+        vxlan_port: u32::from(node.vxlan_port.to_be()),
         mac: abi::mac(node.mac.0),
         mtu: node.mtu,
         flags,

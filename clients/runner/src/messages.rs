@@ -137,3 +137,20 @@ pub(crate) async fn watch_assignments(netd: Client, sender: mpsc::Sender<Supervi
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_line_is_complete_or_has_both_lists_of_changes() {
+        let removed = |fields: &str| {
+            let line = format!(r#"{{"revision":7,"node":1,{fields}}}"#);
+            let line = serde_json::from_str::<super::AssignmentsLine>(&line).ok()?;
+            Some(line.removed.map(|removed| removed.len()))
+        };
+        assert_eq!(removed(r#""tasks":[]"#), Some(None));
+        assert_eq!(removed(r#""changed":[],"removed":["web.1"]"#), Some(Some(1)));
+        // Taken for a complete line, either would stop all tasks.
+        assert_eq!(removed(r#""changed":[]"#), None);
+        assert_eq!(removed(r#""removed":[]"#), None);
+    }
+}

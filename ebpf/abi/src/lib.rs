@@ -112,10 +112,8 @@ pub struct NodeCfg {
     pub vtep: u32,
     /// Interface index of the external VXLAN device.
     pub vxlan_ifindex: u32,
-    /// UDP port of VXLAN, as on the wire.
-    pub vxlan_port: u16,
-    /// UDP port of WireGuard, as on the wire; 0 without encryption.
-    pub wireguard_port: u16,
+    /// UDP port of VXLAN, as on the wire, in the low half.
+    pub vxlan_port: u32,
     /// The node's MAC on every network: source of what it sends, and the MAC of every task's gateway.
     pub mac: Mac,
     /// Largest inner IP packet that fits the tunnel, in bytes.

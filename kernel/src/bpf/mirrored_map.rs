@@ -87,6 +87,16 @@ impl<K: Plain + Ord + Default, V: Plain + Eq + Default> MirroredMap<K, V> {
         Ok(differs)
     }
 
+    /// Rereads the value of one key.
+    pub(super) fn refresh_key(&mut self, key: K) -> Result<(), BpfError> {
+        let value = super::sys::lookup(self.fd.as_fd(), &key).map_err(self.error("read"))?;
+        match value.filter(|value| !self.is_vacant(value)) {
+            Some(value) => self.mirror.insert(key, value),
+            None => self.mirror.remove(&key),
+        };
+        Ok(())
+    }
+
     fn refresh_if_stale(&mut self) -> Result<(), BpfError> {
         if self.stale {
             self.refresh()?;

@@ -140,6 +140,8 @@ pub struct DataPath {
     pub l3_devices: MirroredMap<u32, u32>,
     /// By VNI, the MTU of each network that is narrower than the tunnel.
     pub network_mtus: MirroredMap<u32, u32>,
+    /// WireGuard's UDP port, in its only cell.
+    pub wireguard_port: MirroredMap<u32, u32>,
     /// Subnets of all networks.
     pub pools: MirroredMap<PoolKey, u32>,
     /// Target ports of endpoints.
@@ -198,6 +200,7 @@ impl DataPath {
             vtep_handles: MirroredMap::open("vtep_handles", open_map("vtep_handles")?)?,
             l3_devices: MirroredMap::open("l3_devices", open_map("l3_devices")?)?,
             network_mtus: MirroredMap::open("network_mtus", open_map("network_mtus")?)?,
+            wireguard_port: MirroredMap::open_array("wireguard_port", open_map("wireguard_port")?)?,
             pools: MirroredMap::open("pools", open_map("pools")?)?,
             targets: MirroredMap::open("targets", open_map("targets")?)?,
             lut: Lut::new(open_map("lut")?, installed.sizes.lut),

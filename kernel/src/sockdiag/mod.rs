@@ -130,7 +130,8 @@ fn dump(proto: Proto, states: u32) -> Result<Vec<(Listener, SocketAddr)>, Netlin
     let mut socket = Socket::open(NETLINK_SOCK_DIAG)?;
     let mut found = Vec::new();
     for family in [libc::AF_INET as u8, libc::AF_INET6 as u8] {
-        // Each dump walks the sockets of all namespaces. The kernel's count leaves out only closing connections.
+        // Each dump walks the sockets of all namespaces, so one that would find nothing is skipped. The kernel's count
+        // lacks some closing connections, and so proves that only for listeners.
         let only_listeners = states & !(LISTEN | UNCONNECTED) == 0;
         if family == libc::AF_INET6 as u8 && only_listeners && proc_net::count_ipv6(proto) == Some(0) {
             continue;

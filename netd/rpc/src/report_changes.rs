@@ -57,6 +57,12 @@ fn with_reasons(mut report: NodeReport) -> NodeReport {
     report
 }
 
+/// The inverse of [`with_reasons`].
+fn restore_reasons(mut report: NodeReport) -> NodeReport {
+    std::mem::take(&mut report.reasons).restore(&mut report.tasks, &mut report.past);
+    report
+}
+
 /// Returns the entries of `new` that `old` lacks or has otherwise, and the keys that only `old` has.
 fn difference<V: Clone + PartialEq>(
     old: &Map<EndpointId, V>,
@@ -92,10 +98,9 @@ pub struct ReportReceiver {
 
 impl ReportReceiver {
     /// Takes a complete report, and returns it with the reasons in its statuses.
-    pub fn receive(&mut self, mut report: NodeReport) -> NodeReport {
-        std::mem::take(&mut report.reasons).restore(&mut report.tasks, &mut report.past);
+    pub fn receive(&mut self, report: NodeReport) -> NodeReport {
         self.bytes = None;
-        self.last.insert(report).clone()
+        self.last.insert(restore_reasons(report)).clone()
     }
 
     /// Returns the complete report after `changes`. It must be no larger than one that fits into a message, or a node
@@ -106,11 +111,10 @@ impl ReportReceiver {
         } = self.last.take().ok_or(BadReport::NoBase)?;
         let mut bytes = self.bytes.unwrap_or_else(|| size_of_all(&tasks) + size_of_all(&past));
 
-        let changed = self.receive(changes.report);
+        let changed = restore_reasons(changes.report);
         apply(&mut tasks, &changed.tasks, &changes.removed_tasks, &mut bytes);
         apply(&mut past, &changed.past, &changes.removed_past, &mut bytes);
         if bytes > MAX_MESSAGE_TO_MANAGER {
-            self.last = None;
             return Err(BadReport::TooLarge);
         }
 

@@ -242,7 +242,7 @@ fn rows_of_a_node_with_one_endpoint() {
     let config = r.config.unwrap();
     assert_eq!(
         (config.vtep.to_ne_bytes(), config.mtu, config.vxlan_port),
-        ([198, 18, 0, 1], 1450, 4789u16.to_be())
+        ([198, 18, 0, 1], 1450, u32::from(4789u16.to_be()))
     );
     assert_eq!(
         r.members.keys().map(|k| k.to_ne_bytes()).collect::<Vec<_>>(),

@@ -287,6 +287,7 @@ impl Supervisor {
             self.engine.set_history_limit(limit);
         }
 
+        // A complete line stops every task that it does not list. The listed ones leave `gone` below.
         let mut gone = removed.unwrap_or_else(|| self.slots.keys().cloned().collect());
         let mut wanted = BTreeMap::new();
         for task in tasks {

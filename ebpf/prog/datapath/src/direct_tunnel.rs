@@ -237,7 +237,7 @@ pub(crate) fn send(skb: Skb, cfg: &NodeCfg, vtep: u32, vni: u32, dst: &Mac) -> i
     lookup.family = AF_INET;
     lookup.l4_protocol = UDP as u8;
     lookup.sport = sport.to_be();
-    lookup.dport = cfg.vxlan_port;
+    lookup.dport = cfg.vxlan_port as u16;
     lookup.ifindex = cfg.vxlan_ifindex;
     lookup.__bindgen_anon_3.ipv4_src = cfg.vtep;
     lookup.__bindgen_anon_4.ipv4_dst = vtep;
@@ -265,7 +265,7 @@ pub(crate) fn send(skb: Skb, cfg: &NodeCfg, vtep: u32, vni: u32, dst: &Mac) -> i
         ],
         udp: [
             sport.to_be(),
-            cfg.vxlan_port,
+            cfg.vxlan_port as u16,
             (total_len as u16 - wire::IPV4_LEN as u16).to_be(),
             0,
         ],

@@ -127,7 +127,7 @@ impl NameProgram {
         let id = match existing {
             Some(id) => {
                 // The program may have retired the view, which the mirror does not know.
-                self.views.refresh()?;
+                self.views.refresh_key(id)?;
                 id
             }
             None => self.next_view_id().map_err(map_error("last_view", "write"))?,

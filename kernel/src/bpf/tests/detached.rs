@@ -45,7 +45,7 @@ pub(super) fn bench(w: &World) -> Bench {
     path.set_config(NodeCfg {
         vtep: u32::from_ne_bytes([198, 18, 0, 1]),
         vxlan_ifindex: ifindex("lo"),
-        vxlan_port: 4789_u16.to_be(),
+        vxlan_port: u32::from(4789_u16.to_be()),
         mac: mac(NODE_MAC),
         mtu: 1450,
         hairpin4: u32::from_ne_bytes([10, 77, 0, 1]),

@@ -166,7 +166,7 @@ impl<'w> Lab<'w> {
         path.set_config(NodeCfg {
             vtep: word(node.v4),
             vxlan_ifindex,
-            vxlan_port: 4789_u16.to_be(),
+            vxlan_port: u32::from(4789_u16.to_be()),
             mac: node.mac,
             mtu: 1450,
             hairpin4: word(HAIRPIN4),

@@ -18,7 +18,7 @@ use ebpf_abi::{
     Addr, BACKEND_ACTIVE, BACKEND_DRAINING, BACKEND_EARLY, Backend as Cell, SVC_NETWORKS, SVC_TARGETS, SvcKey,
     TARGET_EARLY, TARGET_HERE, TargetKey, TargetVal, options::OptionKey, port_ranges,
 };
-use model::{Feature, NodeId, Proto, Vni, spec::Lb};
+use model::{Feature, Proto, Vni, spec::Lb};
 
 pub use self::nat64::TranslatedPorts;
 use super::{
@@ -554,29 +554,24 @@ fn one_backend_per_task<'a>(
     preferred: Option<Vni>,
 ) -> Vec<Candidate<'a>> {
     let rank = |backend: &Backend| (preferred != Some(backend.vni), service.reply_rank(backend.vni));
-    let mut selected = Vec::from_iter(with_family(backends, family));
-    let mut tasks = Vec::from_iter(
-        selected
-            .iter()
-            .filter_map(|(id, backend)| Some((id.node, backend.slot?))),
-    );
-    tasks.sort_unstable();
-    let repeated = tasks.windows(2).filter(|pair| pair[0] == pair[1]).map(|pair| pair[0]);
+    let task_of = |(id, backend): &Candidate<'_>| Some((id.node, backend.slot?));
+    let mut candidates = Vec::from_iter(with_family(backends, family));
 
-    // Only the tasks with several backends need a choice. Of those with the same rank, the first wins.
-    let mut chosen: BTreeMap<(NodeId, u32), Option<Candidate<'a>>> = repeated.map(|task| (task, None)).collect();
-    for &(id, backend) in &selected {
-        if let Some(best) = backend.slot.and_then(|slot| chosen.get_mut(&(id.node, slot)))
-            && best.is_none_or(|(_, best)| rank(backend) < rank(best))
-        {
-            *best = Some((id, backend));
-        }
+    // The sort is stable, so the first backend wins among those of one task and rank.
+    let mut of_tasks = Vec::from_iter(
+        candidates
+            .iter()
+            .filter_map(|backend| Some((task_of(backend)?, *backend))),
+    );
+    of_tasks.sort_by_key(|(task, _)| *task);
+    let mut superseded = BTreeSet::new();
+    for of_one_task in of_tasks.chunk_by_mut(|(a, _), (b, _)| a == b) {
+        of_one_task.sort_by_key(|(_, (_, backend))| rank(backend));
+        superseded.extend(of_one_task[1..].iter().map(|(_, (id, _))| *id));
     }
-    selected.retain(|(id, backend)| {
-        let best = backend.slot.and_then(|slot| *chosen.get(&(id.node, slot))?);
-        best.is_none_or(|(best_id, _)| best_id == *id)
-    });
-    selected
+
+    candidates.retain(|(id, _)| !superseded.contains(id));
+    candidates
 }
 
 /// The networks on which some task has a backend other than its `chosen` one.

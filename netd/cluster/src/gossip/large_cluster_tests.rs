@@ -1,6 +1,7 @@
 //! Work that must not grow with the number of nodes or rows.
 
-use model::{Shared, intent::SlotSet};
+use model::{EndpointId, EndpointRow, EndpointState, Row, RowBody, RowKey, Shared, intent::SlotSet};
+use proptest::prelude::*;
 
 use super::{
     tests::{T0, addr, compare, node, put, sends_rows},
@@ -8,7 +9,12 @@ use super::{
 };
 use crate::{
     membership::Liveness,
-    rows::tests::{endpoint, intent, signer},
+    placement::slots,
+    rows::{
+        grant,
+        names::NameCheck,
+        tests::{endpoint, intent, signer},
+    },
 };
 
 fn many_members() -> Vec<MemberState> {
@@ -125,6 +131,47 @@ fn a_new_intent_rechecks_only_the_owners_that_it_concerns() {
     )));
     assert!(!rechecks(|intent| place(intent, "other")));
     assert!(!rechecks(|intent| drop(intent.nodes.remove(&NodeId(3)))));
+}
+
+proptest! {
+    /// Each step rewrites the row of a slot, places the slot, lets it leave, or takes it away.
+    #[test]
+    fn the_published_rows_equal_a_check_of_the_whole_table(
+        steps in prop::collection::vec((1..4u32, 0..5u8, any::<bool>()), 1..12),
+    ) {
+        let (me, web) = (NodeId(1), "web".parse::<model::Name>().unwrap());
+        let mut owner = node(1, Counters::default());
+        let mut next = intent();
+
+        for (second, (slot, kind, publishes)) in (1..).zip(steps) {
+            let now = Duration::from_secs(second);
+            if kind < 2 {
+                let state = [EndpointState::Ready, EndpointState::Starting][usize::from(kind)];
+                let row = EndpointRow { slot: Some(slot), state, ..endpoint() };
+                let key = RowKey::Endpoint(EndpointId::task(&web, slot));
+                owner.put(now, key, RowBody::Endpoint(row)).unwrap();
+            } else {
+                let moved = SlotSet::from_iter([slot]);
+                for (all, gains) in [(&mut next.placements, kind == 2), (&mut next.leaving, kind == 3)] {
+                    let held = all.or_default(web.clone()).entry(me).or_default();
+                    *held = if gains { slots::union(held, &moved) } else { slots::minus(held, &moved) };
+                }
+                next.revision += 1;
+                let _ = owner.handle(now, GossipEvent::Intent(Arc::new(next.clone())));
+            }
+            if !publishes {
+                continue;
+            }
+
+            let _ = owner.handle(now + Duration::from_millis(900), GossipEvent::Tick);
+            let names = NameCheck::default();
+            let rows = owner.table().rows_of(me);
+            let granted = rows.filter_map(|signed| grant::with_allowed_names(&next, &names, signed.row()));
+            let published = owner.facts().rows.get(&me).cloned().unwrap_or_default();
+            let published = published.values().map(|row| Row::clone(row));
+            prop_assert_eq!(Vec::from_iter(published), Vec::from_iter(granted));
+        }
+    }
 }
 
 #[test]

@@ -27,10 +27,11 @@ pub fn changed_services(before: &Intent, now: &Intent) -> BTreeSet<Name> {
 /// Returns `service` without the values that scaling it changes.
 fn without_size(service: &Service) -> Service {
     let spec_without_size = |spec: &ServiceSpec| ServiceSpec {
-        // Only services up to this size keep their slots with their volumes.
+        // Of the number, only one thing matters: services up to `MAX_SLOTS` keep their slots with their volumes.
         replicas: u32::from(spec.replicas > MAX_SLOTS),
         ..spec.clone()
     };
+    // Scaling clears a rollout that has ended, and which holds no task back any more.
     let unfinished_rollout = service
         .rollout
         .clone()
@@ -46,6 +47,7 @@ fn without_size(service: &Service) -> Service {
         // Scaling makes the current specification the previous one.
         previous: Some(spec_without_size(service.previous.as_deref().unwrap_or(&service.spec)).into()),
         rollout: unfinished_rollout,
+        // A message for users, such as why a slot has no node.
         problem: None,
     }
 }
@@ -70,10 +72,10 @@ pub fn changed_slots(before: &Intent, now: &Intent, node: NodeId) -> Option<BTre
     }
     for (name, ..) in before.placements.diff(&now.placements) {
         add(name, gained_or_lost_slots(before, now, name, node));
-        // When a leaving task stops depends on whether its slot has a new place.
-        if let Some(leaving) = now.leaving.get(name).and_then(|leaving| leaving.get(&node)) {
-            add(name, leaving.clone());
-        }
+    }
+    // When a leaving task stops depends on its successor, and on the services that join its namespaces.
+    for (name, leaving) in &now.leaving {
+        add(name, leaving.get(&node).cloned().unwrap_or_default());
     }
     Some(changed)
 }

@@ -161,13 +161,18 @@ impl<D: Disk> StoreThread<D> {
 
     fn serve(&mut self, requests: &Receiver<StoreRequest>) -> Result<(), RaftNodeError> {
         loop {
-            let due = self.node.next().min(self.held.deadline().unwrap_or(Duration::MAX));
+            let release_at = match self.held.deadline() {
+                Some(deadline) if self.node.has_round_under_way() => deadline,
+                Some(_) => Duration::ZERO,
+                None => Duration::MAX,
+            };
+            let due = self.node.next().min(release_at);
             let first = match requests.recv_timeout(due.saturating_sub(self.now())) {
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),
                 first => first.ok(),
             };
 
-            let mut has_input = self.now() >= due;
+            let mut node_has_work = self.now() >= due;
             for request in first.into_iter().chain(requests.try_iter()).take(MAX_BATCH) {
                 match request {
                     StoreRequest::Stop => return Ok(()),
@@ -181,13 +186,15 @@ impl<D: Disk> StoreThread<D> {
                     _ => self.release_proposals(),
                 }
                 self.accept(request);
-                has_input = true;
+                node_has_work = true;
             }
 
-            if !(self.node.has_round_under_way() && self.held.may_wait(self.now())) {
-                self.release_proposals();
-            } else if !has_input {
+            let keeps_holding = self.node.has_round_under_way() && self.held.may_wait(self.now());
+            if keeps_holding && !node_has_work {
                 continue;
+            }
+            if !keeps_holding {
+                self.release_proposals();
             }
             netd_watchdog::check_if_overdue();
             self.handle(Input::Tick);

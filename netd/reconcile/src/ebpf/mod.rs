@@ -352,6 +352,7 @@ fn reread_maps(datapath: &mut DataPath) -> Result<bool, BpfError> {
         datapath.vtep_handles.refresh()?,
         datapath.l3_devices.refresh()?,
         datapath.network_mtus.refresh()?,
+        datapath.wireguard_port.refresh()?,
         datapath.ep_config.refresh()?,
         datapath.ep_extra.refresh()?,
         datapath.gateways.refresh()?,

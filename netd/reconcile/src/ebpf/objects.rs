@@ -281,6 +281,7 @@ fn write_overlay_rows(datapath: &mut DataPath, rows: &overlay::OverlayRows, only
     if only_add {
         return Ok(write_count(datapath.pools.add(&rows.pools)?)
             + write_count(datapath.network_mtus.add(&rows.network_mtus)?)
+            + write_count(datapath.wireguard_port.add(&rows.wireguard_port)?)
             + write_count(datapath.members.add(&rows.members)?)
             + write_count(datapath.vtep_addrs.add(&rows.vtep_addrs)?)
             + write_count(datapath.vtep_handles.add(&rows.vtep_handles)?)
@@ -293,6 +294,7 @@ fn write_overlay_rows(datapath: &mut DataPath, rows: &overlay::OverlayRows, only
 
     let mut writes = write_count(datapath.pools.sync(&rows.pools)?);
     writes += write_count(datapath.network_mtus.sync(&rows.network_mtus)?);
+    writes += write_count(datapath.wireguard_port.sync(&rows.wireguard_port)?);
     let moved = moved_vteps(datapath.members.get_all(), &rows.members);
     if !moved.is_empty() {
         writes += suspend_moved_nodes(datapath, &moved)?;

@@ -69,11 +69,9 @@ impl Encryption {
     /// Takes the exemption from conntrack that the data path has written. Trial probes begin only then.
     pub(crate) fn note_host_rules(&mut self, written: Option<UntrackedWireguard>) {
         self.tracking.note_rules(written);
-        if let Some(device) = &mut self.device
-            && !device.sends_trials
-            && written.is_some()
-        {
-            device.sends_trials = true;
+        let Some(device) = &mut self.device else { return };
+        let has_sent_trials = std::mem::replace(&mut device.sends_trials, written.is_some());
+        if device.sends_trials && !has_sent_trials {
             self.probe_soon();
         }
     }
@@ -164,12 +162,13 @@ impl Encryption {
             apart,
         });
 
+        // A peer behind NAT gossips through the tunnel, so the exemption itself may be why it seems dead.
+        let is_behind_nat = |id| intent.fields.node(id).behind_nat;
+        device
+            .probes
+            .excuse_from_trials(|id| !view::is_forwarding(facts, id) && !is_behind_nat(id));
         // A node behind NAT begins all its sessions, so its firewall has no reason to open the port.
-        let untracked = (!intent.fields.node(me).behind_nat).then(|| {
-            let mut trials = device.probes.trials();
-            trials.retain(|id, _| view::is_forwarding(facts, *id));
-            self.tracking.decide(port, trials.into_values())
-        });
+        let untracked = (!is_behind_nat(me)).then(|| self.tracking.decide(port, device.probes.trials().into_values()));
 
         Protection {
             phase,

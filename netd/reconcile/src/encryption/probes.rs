@@ -46,11 +46,16 @@ struct PeerProbes {
     has_answered: bool,
     unanswered_trials: u32,
     has_answered_trial: bool,
+    /// The peer is dead, so its silence says nothing about tracking.
+    is_excused: bool,
 }
 
 impl PeerProbes {
     fn trial(&self) -> Trial {
-        if self.unanswered_trials >= TRIAL_FAILS_AFTER {
+        // A new or returning peer may still be waiting for its handshake, unless it answers the regular probes.
+        let has_session = self.has_answered_trial || self.unanswered < self.unanswered_trials;
+        let limit = if has_session { TRIAL_FAILS_AFTER } else { SILENT_AFTER };
+        if self.unanswered_trials >= limit {
             Trial::Failed
         } else if self.has_answered_trial {
             Trial::Passed
@@ -82,7 +87,19 @@ impl Probes {
             has_answered: false,
             unanswered_trials: 0,
             has_answered_trial: false,
+            is_excused: false,
         });
+    }
+
+    /// Leaves these peers out of the trials. When one returns, its trial starts anew.
+    pub(super) fn excuse_from_trials(&mut self, is_excused: impl Fn(NodeId) -> bool) {
+        for (id, peer) in &mut self.0 {
+            peer.is_excused = is_excused(*id);
+            if peer.is_excused {
+                peer.unanswered_trials = 0;
+                peer.has_answered_trial = false;
+            }
+        }
     }
 
     /// Probes all peers soon, because the host's rules have changed.
@@ -98,6 +115,7 @@ impl Probes {
         let mut due = Vec::new();
         for (id, peer) in &mut self.0 {
             let address = inner_address(*id);
+            let with_trials = with_trials && !peer.is_excused;
             if peer.unanswered_trials > 0 && replies.to_trials.contains(&address) {
                 peer.unanswered_trials = 0;
                 peer.has_answered_trial = true;
@@ -144,7 +162,8 @@ impl Probes {
     }
 
     pub(super) fn trials(&self) -> BTreeMap<NodeId, Trial> {
-        self.0.iter().map(|(id, peer)| (*id, peer.trial())).collect()
+        let peers = self.0.iter().filter(|(_, peer)| !peer.is_excused);
+        peers.map(|(id, peer)| (*id, peer.trial())).collect()
     }
 
     fn select(&self, wanted: impl Fn(&PeerProbes) -> bool) -> BTreeSet<NodeId> {
@@ -217,5 +236,26 @@ mod tests {
 
         poll_for(&mut probes, &mut now, 11, true);
         assert_eq!(probes.trials()[&peer], Trial::Passed);
+    }
+
+    #[test]
+    fn a_returning_peer_has_time_for_its_handshake() {
+        let peer = NodeId(2);
+        let mut now = Instant::now();
+        let mut probes = Probes::default();
+        probes.add(NodeId(1), peer, now);
+        let mut miss = |probes: &mut Probes, count: u32| {
+            for _ in 0..count {
+                now += SILENT_RETRY_INTERVAL;
+                probes.advance(&Replies::default(), true, now);
+            }
+            probes.trials().get(&peer).copied()
+        };
+
+        probes.excuse_from_trials(|_| true);
+        assert_eq!(miss(&mut probes, 100), None);
+        probes.excuse_from_trials(|_| false);
+        assert_eq!(miss(&mut probes, SILENT_AFTER - 1), Some(Trial::Pending));
+        assert_eq!(miss(&mut probes, 1), Some(Trial::Failed));
     }
 }

@@ -23,7 +23,8 @@ const BATCH: usize = 50;
 const SMALL_SERVICE: usize = 5;
 /// Tasks that start one after the other, in each sample.
 const SINGLES: usize = 10;
-/// The pause after each of those, so that no two share a pass or a report.
+/// The pause after each of those, so that no two share a pass. On a full node, several still share a report to the
+/// leader and a write of the task history. A longer pause would instead count more of that node's work at rest.
 const SINGLES_PAUSE: Duration = Duration::from_millis(200);
 /// Time for the reports and writes that follow a change.
 const SETTLE: Duration = Duration::from_millis(1200);

@@ -3,6 +3,7 @@
 //! The hook sees all traffic that reaches the host. It takes tunnel packets, packets to published ports and
 //! ICMP errors about them, and leaves the rest to the host with the verdict [`NEXT`].
 
+use aya_ebpf::{btf_maps::Array, macros::btf_map};
 use ebpf_abi::{CFG_DIRECT, D_NOT_MEMBER, D_SPOOF_WIRE, NodeCfg, REV_OUTSIDE, underlay::CFG_VPN_ONLY};
 
 use crate::{
@@ -19,6 +20,10 @@ use crate::{
     skb::{NEXT, Skb},
     tunnel_key,
 };
+
+/// WireGuard's UDP port as on the wire, or 0 without encryption. [`NodeCfg`] has no room that release 0.4 ignores.
+#[btf_map(name = "wireguard_port")]
+static WIREGUARD_PORT: Array<u32, 1> = Array::new();
 
 /// The VNI of a packet from the wire, which belongs to no overlay network.
 const NO_NETWORK: u32 = 0;
@@ -55,14 +60,12 @@ pub(crate) fn run(skb: Skb) -> i32 {
         _ => return NEXT,
     }
 
-    if packet.proto() == UDP {
-        if packet.flow.dport == cfg.vxlan_port {
-            return handle_vxlan(skb, cfg, &mut packet);
-        }
-        // No service can have WireGuard's port, so its packets need none of the lookups below.
-        if packet.flow.dport == cfg.wireguard_port {
-            return NEXT;
-        }
+    if packet.proto() == UDP && u32::from(packet.flow.dport) == cfg.vxlan_port {
+        return handle_vxlan(skb, cfg, &mut packet);
+    }
+    // No service can have WireGuard's port, so its packets need none of the lookups below.
+    if packet.proto() == UDP && WIREGUARD_PORT.get(0) == Some(&u32::from(packet.flow.dport)) {
+        return NEXT;
     }
 
     // A port on 127.0.0.1 is for the node's own processes. The kernel drops such a packet from the wire.
@@ -79,7 +82,8 @@ pub(crate) fn run(skb: Skb) -> i32 {
 
     // A client could forge a member's address and VXLAN port as its source. The backend's reply would then
     // go to that port, and pass there as this node's tunnel traffic.
-    if packet.flow.sport == cfg.vxlan_port && packet.proto() == UDP && member_check::is_from_member(&packet) {
+    if u32::from(packet.flow.sport) == cfg.vxlan_port && packet.proto() == UDP && member_check::is_from_member(&packet)
+    {
         return drop_packet(D_SPOOF_WIRE);
     }
 

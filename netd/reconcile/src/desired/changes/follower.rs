@@ -85,7 +85,8 @@ impl MeshFollower {
                 let draft = &self.drafts[&index];
                 if may_have_moved || draft.entry(id) != old_entry {
                     changed.insert(index);
-                    // Later backends of this service find the copy, in which they are still unchanged.
+                    // The former draft is a copy of the new one, with each change undone. The copy is made once, at
+                    // the service's first change, so later backends are still unchanged in it.
                     before
                         .entry(index)
                         .or_insert_with(|| draft.clone())
