@@ -324,7 +324,8 @@ impl<'a> MeshInputs<'a> {
 
         // This node's own row may date from before a restart, so local state must confirm it.
         let is_remote = endpoint.node != self.host.me;
-        let is_serving = is_remote || self.own.get(endpoint.id).is_some_and(|local| local.serves(self.intent));
+        let confirms = |local: &Endpoint| local.service == endpoint.row.service && local.serves(self.intent);
+        let is_serving = is_remote || self.own.get(endpoint.id).is_some_and(confirms);
         if is_serving && endpoint.row.extras.weight.get() > 0 {
             Some(BackendState::Active)
         } else {
