@@ -130,6 +130,8 @@ impl RenewalMachine {
                 actions.push(self.renew_or_wait(now));
             }
             RenewalEvent::TradeInFailed(error) => {
+                // Only a new certificate clears the problem, and no further refusal may come to ask for one.
+                self.needs_trade_in = true;
                 self.trade_ins.back_off(now.time, TRADE_PAUSE_MIN, TRADE_PAUSE_MAX);
                 let problem = format!("managers do not accept this node: {error}");
                 self.rejection = Some(problem.clone());

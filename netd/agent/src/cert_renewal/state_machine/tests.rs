@@ -120,7 +120,7 @@ fn trade_ins_are_rate_limited_until_a_token_is_presented() {
     Script::new(0).run([
         (0, Refused, &[]),
         (0, check(), &[TradeIn]),
-        (0, rejected(), &[ReportProblem(REJECTION.into()), wait(60_000)]),
+        (0, rejected(), &[ReportProblem(REJECTION.into()), wait(2000)]),
         (500, Refused, &[]),
         (500, check(), &[wait(1500)]),
         (2000, check(), &[TradeIn]),
@@ -131,6 +131,17 @@ fn trade_ins_are_rate_limited_until_a_token_is_presented() {
         (4000, check(), &[wait(60_000)]),
         (4000, Refused, &[]),
         (4000, check(), &[TradeIn]),
+    ]);
+}
+
+#[test]
+fn a_failed_trade_in_is_repeated_without_another_refusal() {
+    Script::new(0).run([
+        (0, Refused, &[]),
+        (0, check(), &[TradeIn]),
+        (0, rejected(), &[ReportProblem(REJECTION.into()), wait(2000)]),
+        (2000, check(), &[TradeIn]),
+        (2000, TradedIn, &[wait(60_000)]),
     ]);
 }
 
