@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
-use cluster::{rows::Rows, view::changed_services};
+use cluster::{rows::Rows, task_changes::changed_services};
 use model::{EndpointId, EndpointRow, Intent, Map, NodeRow, RowBody, RowKey, row::EndpointExtras, spec::PolicyMode};
 use netd_identity::NodeKey;
 use netd_rpc::NodeAddresses;

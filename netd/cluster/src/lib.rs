@@ -19,7 +19,7 @@
 //! | the state machine | [`state`], [`settings`], [`files`], [`behaviour`], [`upgrade`], [`recovery`] |
 //! | allocation | [`ipam`], [`addresses`], [`port_set`] |
 //! | scheduling | [`placement`], [`rollout`], [`moves`], [`job`], [`volumes`], [`fences`] |
-//! | gossip | [`gossip`], [`membership`], [`rows`], [`seal`], [`nat`]; [`view`] joins its facts with the intent |
+//! | gossip | [`gossip`], [`membership`], [`rows`], [`seal`], [`nat`]; [`view`] joins its facts with the intent; [`task_changes`] finds the slots that a new intent concerns |
 //! | failures | [`verdict`], [`outage`], [`node_monitor`], [`floating`] |
 //! | keys | [`key_rotation`], [`encryption`] |
 //! | test support | [`testing`], [`fault_injection`] |
@@ -54,6 +54,7 @@ pub mod settings;
 mod sightings;
 pub mod site_order;
 pub mod state;
+pub mod task_changes;
 pub mod testing;
 pub mod upgrade;
 pub mod verdict;

@@ -28,7 +28,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     compact_delta::CompactDelta,
-    report_changes::ReportChanges,
     task_reports::{LogFrom, LogPart, PastTasks, TaskReasons},
 };
 
@@ -96,6 +95,17 @@ pub struct JoinAnswer {
     pub gossip: Vec<SocketAddr>,
     /// Address that the node came from, as the manager sees it.
     pub seen: IpAddr,
+}
+
+/// The difference between two reports. See [`crate::report_changes`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ReportChanges {
+    /// The new report. Its `tasks` and `past` have only the slots that are new or differ.
+    pub(crate) report: NodeReport,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) removed_tasks: BTreeSet<EndpointId>,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) removed_past: BTreeSet<EndpointId>,
 }
 
 /// A node's status. Each report replaces the previous one.

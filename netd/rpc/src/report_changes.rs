@@ -5,27 +5,16 @@
 use std::collections::BTreeSet;
 
 use model::{EndpointId, Intent, Map, Release, format};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use crate::{
     MAX_MESSAGE_TO_MANAGER,
-    message::{NodeReport, ToManager},
+    message::{NodeReport, ReportChanges, ToManager},
     task_reports::TaskReasons,
 };
 
 /// The first release whose managers read [`ToManager::ReportChanges`].
 const RELEASE: Release = Release(0, 5);
-
-/// The difference between two reports.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct ReportChanges {
-    /// The new report. Its `tasks` and `past` have only the slots that are new or differ.
-    report: NodeReport,
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    removed_tasks: BTreeSet<EndpointId>,
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    removed_past: BTreeSet<EndpointId>,
-}
 
 /// Encodes the reports of one stream.
 #[derive(Debug, Default)]

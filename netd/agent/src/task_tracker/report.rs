@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
-use cluster::{moves::Moves, view};
+use cluster::{moves::Moves, task_changes};
 use model::{
     EndpointId, Intent, Map,
     api::{TaskState, TaskStatus},
@@ -108,7 +108,7 @@ impl TaskTracker {
             return None;
         }
 
-        let in_intent = view::changed_slots(&before.intent, &now.intent, self.view.me())?;
+        let in_intent = task_changes::changed_slots(&before.intent, &now.intent, self.view.me())?;
         let mut changed = BTreeSet::from_iter(in_intent.iter().map(|(name, slot)| EndpointId::task(name, *slot)));
         changed.extend(now.tasks.changed_since(&before.tasks).cloned());
         changed.extend(before.endpoints.diff(&now.endpoints).map(|(id, ..)| id.clone()));

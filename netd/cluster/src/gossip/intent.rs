@@ -20,7 +20,8 @@ use model::{
 use super::GossipNode;
 use crate::{
     rows::{SignedRow, names::NameCheck},
-    view::{self, each_difference},
+    task_changes,
+    view::each_difference,
 };
 
 impl GossipNode {
@@ -93,7 +94,7 @@ impl GossipNode {
             // A confined (untrusted) worker's DNS aliases must not collide with the names of any service.
             owners.extend(self.table.owners_of_free_aliases().filter(|id| after.is_confined(*id)));
         }
-        for service in view::changed_services(before, after) {
+        for service in task_changes::changed_services(before, after) {
             owners.extend(self.table.owners_in(&service));
         }
 
@@ -106,7 +107,7 @@ impl GossipNode {
         let mut rows = Vec::new();
         for service in BTreeSet::from_iter(changed_placements(&self.intent, after)) {
             for owner in self.table.owners_in(service) {
-                let slots = view::gained_or_lost_slots(&self.intent, after, service, owner);
+                let slots = task_changes::gained_or_lost_slots(&self.intent, after, service, owner);
                 if slots.is_empty() {
                     continue;
                 }

@@ -4,7 +4,6 @@
 //! their health, and this node's [verdicts](crate::verdict) from probing them. DNS, load balancing and status all use
 //! these functions, so they agree.
 
-mod changed_slots;
 mod changes;
 pub mod egress;
 pub mod gateways;
@@ -29,8 +28,6 @@ use model::{
 
 use crate::rows::Facts;
 
-pub(crate) use changed_slots::gained_or_lost_slots;
-pub use changed_slots::{changed_services, changed_slots};
 pub use changes::{
     EndpointChange, EndpointIndex, ServiceSelection, changed_endpoints, changed_node_rows, changed_nodes,
     differ_in_remote_endpoints_alone, each_difference, for_each_changed_row, service_of,

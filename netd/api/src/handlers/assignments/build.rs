@@ -1,6 +1,6 @@
 //! Builds the assignment of a slot from the intent.
 //!
-//! `cluster::view::changed_slots` must know every part of the intent that is read here.
+//! `cluster::task_changes::changed_slots` must know every part of the intent that is read here.
 
 use std::collections::BTreeMap;
 

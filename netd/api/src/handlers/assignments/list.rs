@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use cluster::view;
+use cluster::task_changes;
 use model::{
     Intent, Name, NodeId,
     api::{Assignment, AssignmentChanges},
@@ -101,7 +101,7 @@ impl AssignmentList {
         let last = self.updated_for.replace((node, intent.clone()));
         let changed = last
             .filter(|(last_node, _)| *last_node == node)
-            .and_then(|(_, last_intent)| view::changed_slots(&last_intent, intent, node));
+            .and_then(|(_, last_intent)| task_changes::changed_slots(&last_intent, intent, node));
         let mut due = changed.unwrap_or_else(|| {
             let placed = intent.tasks_on(node).map(|(name, _, slot)| (name.clone(), slot));
             placed.chain(self.tasks.keys().cloned()).collect()

@@ -11,7 +11,8 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use cluster::{
     rows::Facts,
-    view::{changed_node_rows, changed_services, gateways},
+    task_changes::changed_services,
+    view::{changed_node_rows, gateways},
 };
 use model::{EndpointId, Intent, Map, Name, Shared, proxy_reach};
 use netd_agent::endpoints::Endpoint;

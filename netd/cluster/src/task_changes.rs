@@ -10,8 +10,7 @@ use model::{
     intent::{ObjectKey, ObjectRecord, Service, SlotSet},
 };
 
-use super::each_difference;
-use crate::{placement::slots, recovery::EPOCH, volumes::MAX_SLOTS};
+use crate::{placement::slots, recovery::EPOCH, view::each_difference, volumes::MAX_SLOTS};
 
 /// The services that differ in more than their number of replicas.
 ///
