@@ -6,6 +6,9 @@
 //! The inputs are this node's endpoints and the *view*: the *intent* (the cluster's replicated configuration)
 //! and the *facts* (the *rows* that each node gossips about itself and its endpoints).
 
+mod pacing;
+mod status;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
@@ -18,7 +21,7 @@ use std::{
 };
 
 use cluster::{rows::Facts, view};
-use model::{EndpointId, Intent, Map, Shared, api::KernelWrites};
+use model::{EndpointId, Intent, Map, api::KernelWrites};
 use netd_agent::{
     datapath::{DatapathInputs, Reconciled, check_interval},
     endpoints::Endpoint,
@@ -26,21 +29,16 @@ use netd_agent::{
 use netd_sync::watch;
 use netd_util::Backoff;
 
+use self::{
+    pacing::{DEBOUNCE, debounce_delay, pause_after_local_change},
+    status::{log_outcome, publish_host_addresses},
+};
 use crate::{
     handles::KernelHandles,
-    outcome::PassOutcome,
     problem_names,
     wake::{RESYNC_INTERVAL, Wake},
 };
 
-/// Delay before a pass, so that a burst of changes costs one plan.
-const DEBOUNCE: Duration = Duration::from_millis(3);
-/// A changed row or endpoint gets its pass at once, if the last pass ended this long ago.
-const QUIET_PERIOD: Duration = Duration::from_millis(10);
-/// A pass for this node's endpoints visits some lists of all of them. So the next pass waits this long for each
-/// endpoint, up to the limit, and the tasks that start or stop meanwhile share it.
-const PAUSE_PER_ENDPOINT: Duration = Duration::from_micros(100);
-const PAUSE_LIMIT: Duration = Duration::from_millis(100);
 /// Resync interval of the maps. Longer, because only netd writes them, and reading them at each resync would double an
 /// idle daemon's work.
 const CACHE_LIFETIME: Duration = Duration::from_secs(60);
@@ -53,9 +51,6 @@ const RESYNC_PER_MEMBER: Duration = Duration::from_millis(100);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// First and longest pause after a pass that failed in part.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
-
-/// Reported while this node has neither a saved view nor a manager.
-const NO_INTENT: &str = "this node knows no intent from its disk or from a manager, so it leaves the kernel unchanged; hint: start a manager: netctl cluster members";
 
 pub(crate) struct PassLoop {
     inputs: DatapathInputs,
@@ -75,7 +70,7 @@ pub(crate) struct PassLoop {
     /// When the maps were read last.
     caches_read_at: Instant,
     polled_at: Instant,
-    /// No wake starts a pass before this time. See [`PAUSE_PER_ENDPOINT`].
+    /// No wake starts a pass before this time. See [`pause_after_local_change`].
     paused_until: Instant,
     /// The facts of the last pass, and this node's endpoints in it.
     facts: Arc<Facts>,
@@ -93,7 +88,7 @@ pub(crate) struct PassLoop {
 enum WakeEffect {
     /// A pass after [`DEBOUNCE`].
     Pass,
-    /// The same, or at once after [`QUIET_PERIOD`].
+    /// The same, or at once after a quiet period: see [`debounce_delay`].
     PassPromptly,
     PassNow,
     Wait,
@@ -126,15 +121,6 @@ fn is_same_apart_from_placements(old: &Intent, new: &Intent) -> bool {
         && old.has_same_address_holders(new)
         && old.fields == new.fields
         && old.settings.data_path_port == new.settings.data_path_port
-}
-
-/// The delay before the pass for a changed row or endpoint. A resync always waits, since kernel events come in bursts.
-fn debounce_delay(since_last_pass: Duration, resyncs: bool) -> Duration {
-    if since_last_pass >= QUIET_PERIOD && !resyncs {
-        Duration::ZERO
-    } else {
-        DEBOUNCE
-    }
 }
 
 impl PassLoop {
@@ -316,36 +302,6 @@ impl PassLoop {
         WakeEffect::Wait
     }
 
-    /// Lets `netctl status` name a colliding address without waiting for the next pass.
-    fn publish_collisions(&mut self) {
-        let intent = self.inputs.intent.borrow().clone();
-        let mut problems = self.status.borrow().problems.clone();
-        self.kernel
-            .report_collisions(&self.inputs.config, &intent, Duration::ZERO, &mut problems);
-
-        let peers = &self.kernel.collisions.report;
-        self.status.send_if_modified(|status| {
-            let has_changed = status.problems != problems || status.peers != *peers;
-            if has_changed {
-                let status = Arc::make_mut(status);
-                status.problems = problems;
-                status.peers.clone_from(peers);
-            }
-            has_changed
-        });
-    }
-
-    fn read_counters(&mut self) {
-        match self.kernel.counters() {
-            Ok(now) => {
-                if let Ok(mut counters) = self.counters.lock() {
-                    *counters = now;
-                }
-            }
-            Err(e) => tracing::warn!("counters of the data path: {e}"),
-        }
-    }
-
     /// Decides how much of the kernel the next pass reads.
     fn choose_resync(&mut self) {
         let requested = self.resync_requested.swap(false, Ordering::AcqRel);
@@ -426,43 +382,6 @@ impl PassLoop {
         true
     }
 
-    /// Records in the agent's table of endpoints which of them are attached, and their problems.
-    fn update_endpoint_table(&mut self, before: &Reconciled, outcome: &PassOutcome) {
-        let Ok(mut table) = self.inputs.endpoints.lock() else {
-            return;
-        };
-
-        // An entry can be out of date only if it has changed, its attachment has, or it had or has a problem.
-        let changed = self.unchanged_by_status.diff(&self.endpoints).map(|(id, ..)| id);
-        let reattached = before.attached.diff(&outcome.attached).map(|(id, ..)| id);
-        let due = changed
-            .chain(reattached)
-            .chain(before.impaired.keys())
-            .chain(outcome.impaired.keys())
-            .chain(before.endpoints.keys())
-            .chain(outcome.endpoints.keys());
-
-        let mut unchanged_by_status = self.endpoints.clone();
-        for (id, endpoint) in due.filter_map(|id| self.endpoints.get_key_value(id)) {
-            let attached = outcome.attached.contains_key(id);
-            let problem = outcome.endpoints.get(id);
-            let impairment = outcome.impaired.get(id).copied().unwrap_or_default();
-            if endpoint.attached != attached
-                || endpoint.impairment != impairment
-                || endpoint.problem.as_ref() != problem
-            {
-                table.update_volatile(id, |endpoint| {
-                    endpoint.attached = attached;
-                    endpoint.impairment = impairment;
-                    endpoint.problem = problem.cloned();
-                });
-                // Visit it again next time: an endpoint recreated with this id could equal the old snapshot.
-                unchanged_by_status.remove(id);
-            }
-        }
-        self.unchanged_by_status = unchanged_by_status;
-    }
-
     /// Takes a new snapshot of this node's endpoints, and returns those whose process has not ended.
     fn refresh_endpoints(&mut self) -> Map<EndpointId, Endpoint> {
         let mut endpoints = self
@@ -529,106 +448,15 @@ impl PassLoop {
         self.publish_status(outcome, &before, &intent, facts);
         self.applied_intent = Some(intent);
         if self.endpoints != former_endpoints {
-            self.paused_until = Instant::now() + PAUSE_LIMIT.min(PAUSE_PER_ENDPOINT * self.endpoints.len() as u32);
+            self.paused_until = Instant::now() + pause_after_local_change(self.endpoints.len());
         }
         end
-    }
-
-    fn publish_missing_intent(&self, before: &Reconciled) {
-        let mut status = before.clone();
-        status.writes.runs = self.runs;
-        status.problems = vec![NO_INTENT.to_owned()];
-        self.status.send_replace(Arc::new(status));
-    }
-
-    /// Hands the outcome to the agent's table of endpoints and to the subscribers of the status. Keeps `facts` for
-    /// the next comparison.
-    fn publish_status(&mut self, mut outcome: PassOutcome, before: &Reconciled, intent: &Intent, facts: Arc<Facts>) {
-        // Decided before the warnings join the problems, since they hold back no revision.
-        let is_applied = outcome.node_problem().is_none();
-        outcome.problems.append(&mut outcome.warnings);
-        for id in &self.ended {
-            let why = format!("its process has ended; try: netctl endpoint rm {id}");
-            outcome.endpoints.insert(id.clone(), why);
-            outcome.unguarded.remove(id);
-        }
-        self.update_endpoint_table(before, &outcome);
-
-        let mut held = before.held.clone();
-        view::update_pending_acks(&mut held, &self.facts, &facts);
-        self.facts = facts;
-        let status = Reconciled {
-            // A single endpoint's problem, such as a vanished namespace, does not hold the revision back.
-            applied: if is_applied { intent.revision } else { before.applied },
-            tried: intent.revision,
-            held,
-            writes: KernelWrites {
-                last: outcome.writes,
-                total: self.total_writes,
-                runs: self.runs,
-            },
-            problems: outcome.problems,
-            obstacles: outcome.obstacles,
-            bypassed: outcome.bypassed,
-            peers: self.kernel.collisions.report.clone(),
-            endpoints: outcome.endpoints,
-            attached: outcome.attached,
-            impaired: outcome.impaired,
-            shut_in: outcome.shut_in,
-            egress_resolvers: outcome.egress_resolvers,
-            policy_failure: outcome.policy_failure,
-            unguarded: outcome.unguarded,
-            mtu: outcome.mtu,
-            addresses: outcome.addresses.unwrap_or(before.addresses.clone()),
-            floating: outcome.floating,
-            locations: outcome.locations,
-            encryption: outcome.encryption.map(Shared::new),
-        };
-        self.status.send_replace(Arc::new(status));
-    }
-}
-
-/// Updates the host's addresses in the status. Wakes its subscribers only if they differ.
-fn publish_host_addresses(status: &watch::Sender<Arc<Reconciled>>, addresses: &BTreeSet<IpAddr>) {
-    status.send_if_modified(|status| {
-        let changed = status.addresses != *addresses;
-        if changed {
-            Arc::make_mut(status).addresses.clone_from(addresses);
-        }
-        changed
-    });
-}
-
-/// Logs the warnings and problems that are new since the status `before`, and a summary if the pass has written
-/// anything or its problems differ.
-fn log_outcome(outcome: &PassOutcome, before: &Reconciled, revision: u64, began: Instant) {
-    for warning in outcome.warnings.iter().filter(|text| !before.problems.contains(text)) {
-        tracing::warn!("{warning}");
-    }
-    if outcome.writes > 0 || outcome.problems != before.problems {
-        tracing::info!(
-            revision,
-            writes = outcome.writes,
-            problems = outcome.problems.len(),
-            us = began.elapsed().as_micros() as u64,
-            "reconciled"
-        );
-    }
-    for problem in outcome.problems.iter().filter(|text| !before.problems.contains(text)) {
-        tracing::warn!("not applied: {problem}");
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_the_first_change_after_a_quiet_time_skips_the_gathering() {
-        assert_eq!(debounce_delay(QUIET_PERIOD, false), Duration::ZERO);
-        assert_eq!(debounce_delay(QUIET_PERIOD / 2, false), DEBOUNCE);
-        assert_eq!(debounce_delay(RESYNC_INTERVAL, true), DEBOUNCE);
-    }
 
     #[test]
     fn settings_ask_nothing_of_the_kernel() {

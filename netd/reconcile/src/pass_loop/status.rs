@@ -1,0 +1,178 @@
+//! Hands the result of a pass to the agent, to `netctl status` and to the log.
+
+use std::{
+    collections::BTreeSet,
+    net::IpAddr,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use cluster::{rows::Facts, view};
+use model::{Intent, Shared, api::KernelWrites};
+use netd_agent::datapath::Reconciled;
+use netd_sync::watch;
+
+use super::PassLoop;
+use crate::outcome::PassOutcome;
+
+/// Reported while this node has neither a saved view nor a manager.
+const NO_INTENT: &str = "this node knows no intent from its disk or from a manager, so it leaves the kernel unchanged; hint: start a manager: netctl cluster members";
+
+impl PassLoop {
+    /// Lets `netctl status` name a colliding address without waiting for the next pass.
+    pub(super) fn publish_collisions(&mut self) {
+        let intent = self.inputs.intent.borrow().clone();
+        let mut problems = self.status.borrow().problems.clone();
+        self.kernel
+            .report_collisions(&self.inputs.config, &intent, Duration::ZERO, &mut problems);
+
+        let peers = &self.kernel.collisions.report;
+        self.status.send_if_modified(|status| {
+            let has_changed = status.problems != problems || status.peers != *peers;
+            if has_changed {
+                let status = Arc::make_mut(status);
+                status.problems = problems;
+                status.peers.clone_from(peers);
+            }
+            has_changed
+        });
+    }
+
+    pub(super) fn read_counters(&mut self) {
+        match self.kernel.counters() {
+            Ok(now) => {
+                if let Ok(mut counters) = self.counters.lock() {
+                    *counters = now;
+                }
+            }
+            Err(e) => tracing::warn!("counters of the data path: {e}"),
+        }
+    }
+
+    /// Records in the agent's table of endpoints which of them are attached, and their problems.
+    fn update_endpoint_table(&mut self, before: &Reconciled, outcome: &PassOutcome) {
+        let Ok(mut table) = self.inputs.endpoints.lock() else {
+            return;
+        };
+
+        // An entry can be out of date only if it has changed, its attachment has, or it had or has a problem.
+        let changed = self.unchanged_by_status.diff(&self.endpoints).map(|(id, ..)| id);
+        let reattached = before.attached.diff(&outcome.attached).map(|(id, ..)| id);
+        let due = changed
+            .chain(reattached)
+            .chain(before.impaired.keys())
+            .chain(outcome.impaired.keys())
+            .chain(before.endpoints.keys())
+            .chain(outcome.endpoints.keys());
+
+        let mut unchanged_by_status = self.endpoints.clone();
+        for (id, endpoint) in due.filter_map(|id| self.endpoints.get_key_value(id)) {
+            let attached = outcome.attached.contains_key(id);
+            let problem = outcome.endpoints.get(id);
+            let impairment = outcome.impaired.get(id).copied().unwrap_or_default();
+            if endpoint.attached != attached
+                || endpoint.impairment != impairment
+                || endpoint.problem.as_ref() != problem
+            {
+                table.update_volatile(id, |endpoint| {
+                    endpoint.attached = attached;
+                    endpoint.impairment = impairment;
+                    endpoint.problem = problem.cloned();
+                });
+                // Visit it again next time: an endpoint recreated with this id could equal the old snapshot.
+                unchanged_by_status.remove(id);
+            }
+        }
+        self.unchanged_by_status = unchanged_by_status;
+    }
+
+    pub(super) fn publish_missing_intent(&self, before: &Reconciled) {
+        let mut status = before.clone();
+        status.writes.runs = self.runs;
+        status.problems = vec![NO_INTENT.to_owned()];
+        self.status.send_replace(Arc::new(status));
+    }
+
+    /// Hands the outcome to the agent's table of endpoints and to the subscribers of the status. Keeps `facts` for
+    /// the next comparison.
+    pub(super) fn publish_status(
+        &mut self,
+        mut outcome: PassOutcome,
+        before: &Reconciled,
+        intent: &Intent,
+        facts: Arc<Facts>,
+    ) {
+        // Decided before the warnings join the problems, since they hold back no revision.
+        let is_applied = outcome.node_problem().is_none();
+        outcome.problems.append(&mut outcome.warnings);
+        for id in &self.ended {
+            let why = format!("its process has ended; try: netctl endpoint rm {id}");
+            outcome.endpoints.insert(id.clone(), why);
+            outcome.unguarded.remove(id);
+        }
+        self.update_endpoint_table(before, &outcome);
+
+        let mut held = before.held.clone();
+        view::update_pending_acks(&mut held, &self.facts, &facts);
+        self.facts = facts;
+        let status = Reconciled {
+            // A single endpoint's problem, such as a vanished namespace, does not hold the revision back.
+            applied: if is_applied { intent.revision } else { before.applied },
+            tried: intent.revision,
+            held,
+            writes: KernelWrites {
+                last: outcome.writes,
+                total: self.total_writes,
+                runs: self.runs,
+            },
+            problems: outcome.problems,
+            obstacles: outcome.obstacles,
+            bypassed: outcome.bypassed,
+            peers: self.kernel.collisions.report.clone(),
+            endpoints: outcome.endpoints,
+            attached: outcome.attached,
+            impaired: outcome.impaired,
+            shut_in: outcome.shut_in,
+            egress_resolvers: outcome.egress_resolvers,
+            policy_failure: outcome.policy_failure,
+            unguarded: outcome.unguarded,
+            mtu: outcome.mtu,
+            addresses: outcome.addresses.unwrap_or(before.addresses.clone()),
+            floating: outcome.floating,
+            locations: outcome.locations,
+            encryption: outcome.encryption.map(Shared::new),
+        };
+        self.status.send_replace(Arc::new(status));
+    }
+}
+
+/// Updates the host's addresses in the status. Wakes its subscribers only if they differ.
+pub(super) fn publish_host_addresses(status: &watch::Sender<Arc<Reconciled>>, addresses: &BTreeSet<IpAddr>) {
+    status.send_if_modified(|status| {
+        let changed = status.addresses != *addresses;
+        if changed {
+            Arc::make_mut(status).addresses.clone_from(addresses);
+        }
+        changed
+    });
+}
+
+/// Logs the warnings and problems that are new since the status `before`, and a summary if the pass has written
+/// anything or its problems differ.
+pub(super) fn log_outcome(outcome: &PassOutcome, before: &Reconciled, revision: u64, began: Instant) {
+    for warning in outcome.warnings.iter().filter(|text| !before.problems.contains(text)) {
+        tracing::warn!("{warning}");
+    }
+    if outcome.writes > 0 || outcome.problems != before.problems {
+        tracing::info!(
+            revision,
+            writes = outcome.writes,
+            problems = outcome.problems.len(),
+            us = began.elapsed().as_micros() as u64,
+            "reconciled"
+        );
+    }
+    for problem in outcome.problems.iter().filter(|text| !before.problems.contains(text)) {
+        tracing::warn!("not applied: {problem}");
+    }
+}
