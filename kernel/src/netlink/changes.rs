@@ -23,10 +23,14 @@ pub struct Changes {
 
 impl Changes {
     /// Subscribes in the calling thread's namespace. `is_relevant` gets a message's type and the start of its body.
+    ///
+    /// The numbers of the `groups` must be from 1 to 32.
     pub(crate) fn open(family: isize, groups: &[u32], is_relevant: fn(u16, &[u8]) -> bool) -> io::Result<Self> {
+        // For each call that joins groups, the kernel walks the subscriptions of all namespaces once per group that
+        // exists (netlink_update_listeners). A mask in `bind` joins them all in one call.
+        let mask = groups.iter().fold(0, |mask, group| mask | 1 << (group - 1));
         let mut socket = netlink_sys::Socket::new(family)?;
-        socket.bind_auto()?;
-        groups.iter().try_for_each(|group| socket.add_membership(*group))?;
+        socket.bind(&netlink_sys::SocketAddr::new(0, mask))?;
         Ok(Changes { socket, is_relevant })
     }
 
