@@ -23,6 +23,7 @@ use crate::{
         request::{self, LinkChange, LinkRef},
         tc,
     },
+    sysctl,
 };
 
 const DEVICE: LinkRef<'static> = LinkRef::Name(WIREGUARD);
@@ -195,6 +196,26 @@ impl TunnelNamespace {
 
         if !is_userspace(device) {
             self.disable_offloads()?;
+        }
+        self.skip_needless_lookups()
+    }
+
+    /// Switches off two lookups that the kernel would make for each decrypted packet.
+    fn skip_needless_lookups(&mut self) -> Result<(), WireguardError> {
+        let keys = [
+            // It finds connected sockets early, and VXLAN's socket is not connected.
+            "net/ipv4/ip_early_demux".to_owned(),
+            // A new namespace inherits this check of sources from the host. Here all routes lead to the device, so it
+            // refuses nothing. WireGuard itself admits only one source from each peer.
+            "net/ipv4/conf/all/rp_filter".to_owned(),
+            format!("net/ipv4/conf/{WIREGUARD}/rp_filter"),
+        ];
+        for result in netns::run_in(&self.netns, || keys.each_ref().map(|key| sysctl::set(key, "0")))? {
+            match result {
+                Ok(was_on) => self.writes += u64::from(was_on),
+                // The tunnel works either way.
+                Err(e) => tracing::debug!("cannot tune the namespace of {WIREGUARD}: {e}"),
+            }
         }
         Ok(())
     }
