@@ -131,6 +131,15 @@ impl Firewall {
         }
     }
 
+    /// Whether the last write could include rules for WireGuard's packets. With iptables they need `xt_length`, and the
+    /// result is also `false` if none were wanted.
+    pub fn has_kept_wireguard_rules(&self) -> bool {
+        match &self.backend {
+            FirewallBackend::Nft(..) => true,
+            FirewallBackend::Iptables(iptables) => iptables.exempts_wireguard,
+        }
+    }
+
     /// Makes netd's rules equal to `rules`. Returns whether it wrote anything.
     pub fn apply(&mut self, rules: &Rules) -> Result<bool, FirewallError> {
         match &mut self.backend {

@@ -212,6 +212,11 @@ impl Ipvs {
         self.host.firewall.kind() == FirewallKind::Iptables
     }
 
+    /// Whether the host's packet filter has taken the rules for WireGuard's packets that the last pass wanted.
+    pub(crate) fn has_kept_wireguard_rules(&self) -> bool {
+        self.host.firewall.has_kept_wireguard_rules()
+    }
+
     /// Describes where operators find the data path in the kernel.
     pub(crate) fn locations(&self, tunnel: overlay::TunnelKind) -> RuleLocations {
         let locate_network = |(vni, handles): (&Vni, &SandboxHandles)| {

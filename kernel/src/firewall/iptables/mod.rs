@@ -39,6 +39,8 @@ pub(super) struct Iptables {
     applied: Option<Tables>,
     /// Warnings about the optional rules that the last write left out.
     pub(super) omissions: Vec<String>,
+    /// Whether the last write included a rule that exempts WireGuard's packets from conntrack.
+    pub(super) exempts_wireguard: bool,
 }
 
 type Tables = BTreeMap<(TableName, Family), Chains>;
@@ -53,6 +55,7 @@ impl Iptables {
     fn supported_tables(&mut self, rules: &Rules) -> Result<Tables, FirewallError> {
         let (rules, omissions) = optional::keep_supported(rules).map_err(FirewallError::ReadTable)?;
         self.omissions = omissions;
+        self.exempts_wireguard = rules.chains.values().flatten().any(optional::exempts_wireguard);
         Ok(planner::build_tables(&rules))
     }
 

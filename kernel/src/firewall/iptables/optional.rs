@@ -40,10 +40,14 @@ const MODULES: [OptionalModule; 3] = [
         option: "CONFIG_NETFILTER_XT_MATCH_LENGTH",
         loss: None,
         // The rule without a length goes too: it is safe only after a trial with the other one.
-        is_needed_by: |rule| matches!(rule.matches.first(), Some(Match::UdpBetween { .. })),
+        is_needed_by: exempts_wireguard,
         is_present: || matches::has(Family::V4, "length"),
     },
 ];
+
+pub(super) fn exempts_wireguard(rule: &Rule) -> bool {
+    matches!(rule.matches.first(), Some(Match::UdpBetween { .. }))
+}
 
 /// Returns the rules that this kernel supports, and a warning for each missing module that traffic needs.
 pub(super) fn keep_supported(rules: &Rules) -> io::Result<(Cow<'_, Rules>, Vec<String>)> {

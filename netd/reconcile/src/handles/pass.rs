@@ -150,7 +150,11 @@ impl KernelHandles {
             DatapathHandles::Ipvs(ipvs) => ipvs.pass(&mut pass, outcome),
         };
         if result.is_ok() && !inputs.only_add && outcome.node_problem().is_none() {
-            self.encryption.note_host_rules(pass.host.protection.untracked);
+            let written = match &self.datapath {
+                DatapathHandles::Ipvs(ipvs) if !ipvs.has_kept_wireguard_rules() => None,
+                _ => pass.host.protection.untracked,
+            };
+            self.encryption.note_host_rules(written);
         }
         // A sweep needs the rules that the kernel really has, and a view that is not outdated.
         if result.is_ok() && !inputs.only_add {
