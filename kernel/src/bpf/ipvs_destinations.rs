@@ -67,6 +67,11 @@ impl DestinationMaps {
         Ok(writes + self.watched_cells.add(&encode_cells(&wanted.watched))?.writes())
     }
 
+    /// Whether several services have one destination, so that the entry of a backend may depend on other backends.
+    pub fn has_shared(&self) -> bool {
+        !self.shared.is_empty()
+    }
+
     /// Replaces the destinations of some services. Returns `None`, and writes nothing, if one of them shares a
     /// destination with another service. The caller must then [`set`](DestinationMaps::set) all.
     pub fn replace(&mut self, before: &Destinations, after: &Destinations) -> Result<Option<u64>, BpfError> {

@@ -178,6 +178,16 @@ impl FlowProgram {
         Ok(self.targets.add(&target_keys(targets))?.added)
     }
 
+    /// Replaces the targets `before` by those `after`, and leaves all others. Returns the number of writes.
+    pub fn replace_targets(
+        &mut self,
+        before: &BTreeMap<Target, u32>,
+        after: &BTreeMap<Target, u32>,
+    ) -> Result<u64, BpfError> {
+        self.refresh_if_stale()?;
+        self.targets.replace(&target_keys(before), &target_keys(after))
+    }
+
     /// Like [`FlowProgram::set_targets`], for ranges.
     pub fn set_ranges(&mut self, ranges: &BTreeMap<TargetRange, u32>) -> Result<usize, BpfError> {
         // A range is stored as aligned blocks of ports. Add the new blocks before removing the old ones, so that the

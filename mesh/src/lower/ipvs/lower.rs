@@ -12,6 +12,7 @@ mod proxy;
 mod ranges;
 mod sandbox;
 mod service;
+mod steady;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,10 +24,13 @@ use model::{
     spec::{FlowTimeouts, Timeouts},
 };
 
-pub use self::sandbox::{Sandbox, VipMarks};
 use self::{
     ports::PortTargets,
     service::{UsableBackends, build_service, candidates_in},
+};
+pub use self::{
+    sandbox::{Sandbox, VipMarks},
+    steady::without_steady_backends,
 };
 use super::{
     refusal::is_refusing_address,
@@ -59,23 +63,27 @@ pub struct Lowered {
 }
 
 impl Lowered {
-    /// Whether only backends differ, so that no packet rule changes. The result for a subset of services holds for all
-    /// if the subset has no problems, since nothing conflicts then.
+    /// Whether only backends and their [targets](Self::has_same_targets) differ, so that no packet rule changes.
+    ///
+    /// The result for a subset of services holds for all if the subset has no problems, since nothing conflicts then.
     pub fn differs_in_backends_alone(&self, other: &Lowered) -> bool {
         let has_problems = !self.problems.is_empty() || !other.problems.is_empty();
         if has_problems || self.has_custom_timeouts != other.has_custom_timeouts {
             return false;
         }
 
-        let same_ports = self.published == other.published && self.targets == other.targets;
-        let same_ranges = self.ranges == other.ranges && self.target_ranges == other.target_ranges;
         let same_networks = self.networks.keys().eq(other.networks.keys());
         let mut sandboxes = self.networks.values().zip(other.networks.values());
-        same_ports
-            && same_ranges
+        self.published == other.published
+            && self.ranges == other.ranges
             && self.proxy_ports == other.proxy_ports
             && same_networks
             && sandboxes.all(|(ours, theirs)| ours.differs_in_backends_alone(theirs))
+    }
+
+    /// Whether the same ports of this node's tasks are open to the clients that other nodes bring.
+    pub fn has_same_targets(&self, other: &Lowered) -> bool {
+        self.targets == other.targets && self.target_ranges == other.target_ranges
     }
 }
 

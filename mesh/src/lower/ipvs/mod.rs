@@ -17,7 +17,7 @@ mod table;
 mod tests;
 
 pub use destinations::{DestinationKey, Destinations};
-pub use lower::{Lowered, PublishedKey, PublishedTarget, Sandbox, VIP_MARKS, VipMarks, lower};
+pub use lower::{Lowered, PublishedKey, PublishedTarget, Sandbox, VIP_MARKS, VipMarks, lower, without_steady_backends};
 pub use plan::{IpvsStep, plan, plan_additions};
 pub use refusal::is_refusing_address;
 pub use scheduler::{SchedFlags, Scheduler};

@@ -196,6 +196,42 @@ pub struct IpvsTable {
 }
 
 impl IpvsTable {
+    /// Copies the services and destinations whose keys `part` has too.
+    pub fn select(&self, part: &IpvsTable) -> IpvsTable {
+        let mut services = BTreeMap::new();
+        for (key, wanted) in &part.services {
+            let Some(own) = self.services.get(key) else { continue };
+            let dests = wanted
+                .dests
+                .keys()
+                .filter_map(|dest| Some((*dest, *own.dests.get(dest)?)));
+            let selected = IpvsService {
+                dests: dests.collect(),
+                ..*own
+            };
+            services.insert(*key, selected);
+        }
+        IpvsTable { services, ..*self }
+    }
+
+    /// Replaces `old`, a [selection](Self::select) from this table, by `new`. Other destinations of the services in
+    /// `new` stay, and so do the timeouts.
+    pub fn replace(&mut self, old: &IpvsTable, new: IpvsTable) {
+        for key in old.services.keys().filter(|key| !new.services.contains_key(key)) {
+            self.services.remove(key);
+        }
+
+        for (key, mut service) in new.services {
+            let mut dests = self.services.remove(&key).map(|own| own.dests).unwrap_or_default();
+            for dest in old.services.get(&key).into_iter().flat_map(|old| old.dests.keys()) {
+                dests.remove(dest);
+            }
+            dests.extend(service.dests);
+            service.dests = dests;
+            self.services.insert(key, service);
+        }
+    }
+
     /// Replaces each scheduler that is not `available` in the kernel.
     ///
     /// A hash of the client's address alone falls back to `sh`, which also keeps each client with one backend. All

@@ -88,7 +88,7 @@ impl Ipvs {
     }
 
     /// Writes the target ports and port ranges to the flow program, if that is loaded.
-    pub(super) fn apply_targets(&mut self, lowered: &Lowered, extent: Extent, outcome: &mut PassOutcome) {
+    fn apply_targets(&mut self, lowered: &Lowered, extent: Extent, outcome: &mut PassOutcome) {
         if let Some(flows) = &mut self.flows {
             let written = match extent {
                 Extent::All => [

@@ -8,7 +8,8 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use cluster::rows::Facts;
 use kernel::fabric::{self, Extent};
-use mesh::ipvs::{Destinations, IpvsTable, Lowered, lower};
+use mesh::DesiredMesh;
+use mesh::ipvs::{Destinations, IpvsTable, Lowered, lower, without_steady_backends};
 use model::{Intent, Vni};
 use overlay::{ChangedEndpoints, DesiredOverlay};
 
@@ -20,6 +21,13 @@ use crate::{
     outcome::PassOutcome,
     pass_inputs::PassInputs,
 };
+
+/// Some services before and after a change, in the terms of IPVS. They may lack backends that the change leaves alone.
+struct LoweredChange {
+    meshes: [DesiredMesh; 2],
+    before: Lowered,
+    after: Lowered,
+}
 
 impl Ipvs {
     /// Updates devices and routes. Returns the overlay that the kernel holds afterwards, or `None` for a full pass.
@@ -161,24 +169,31 @@ impl Ipvs {
         outcome: &mut PassOutcome,
     ) -> Option<AppliedServices> {
         let change = mesh.follow(now)?;
-        let mut before = lower(&change.before);
-        let mut after = lower(&change.after);
-        for sandbox in before.networks.values_mut().chain(after.networks.values_mut()) {
-            self.adapt_to_kernel(&mut sandbox.table);
-        }
+        let LoweredChange { meshes, before, after } = self.lower_change(change.before, change.after)?;
+        let [_, mesh_after] = &meshes;
 
         let changes_rules = !before.differs_in_backends_alone(&after);
         // Only a full pass warns of missing schedulers, and checks that the packet filter can match SCTP.
-        if !self.missing_schedulers.is_empty() || (changes_rules && change.after.has_sctp()) {
+        if !self.missing_schedulers.is_empty() || (changes_rules && mesh_after.has_sctp()) {
             return None;
         }
         if changes_rules {
             outline = outline.replace(&before, &after)?;
+        } else if !before.has_same_targets(&after) {
+            outline = outline.replace_targets(&before, &after)?;
         }
         match &mut self.flows {
             Some(flows) => {
-                let [old, new] = [&change.before, &change.after].map(Destinations::of);
+                let [old, new] = meshes.each_ref().map(Destinations::of);
                 outcome.writes += flows.destinations().ok()?.replace(&old, &new).ok()??;
+
+                // As in a full pass, a task's ports open before IPVS leads flows to them.
+                if before.targets != after.targets {
+                    outcome.writes += flows.replace_targets(&before.targets, &after.targets).ok()?;
+                }
+                if before.target_ranges != after.target_ranges {
+                    outcome.writes += flows.set_ranges(&outline.target_ranges).ok()? as u64;
+                }
             }
             // The first published port loads the flow program.
             None if !after.published.is_empty() || !after.ranges.is_empty() => return None,
@@ -190,7 +205,6 @@ impl Ipvs {
         let overlay_changed = last != desired;
         let needs_all_rules = changes_rules || (overlay_changed && !last.differs_in_remotes_alone(desired));
         if needs_all_rules {
-            self.apply_targets(&outline, Extent::All, outcome);
             outcome.writes += self.apply_rules(&outline, desired, &now.host).ok()?;
         } else if overlay_changed {
             outcome.writes += self.apply_members(desired).ok()?;
@@ -198,7 +212,31 @@ impl Ipvs {
         Some(AppliedServices { mesh, outline })
     }
 
-    /// Replaces the virtual servers of `before` with those of `after`. A failure drops the sandbox's cached table.
+    /// Lowers a change, if possible without the backends that it leaves alone. Returns `None` if a map is unreadable.
+    fn lower_change(&mut self, before: DesiredMesh, after: DesiredMesh) -> Option<LoweredChange> {
+        let has_shared_destinations = match &mut self.flows {
+            Some(flows) => flows.destinations().ok()?.has_shared(),
+            None => false,
+        };
+        if !has_shared_destinations && let Some(meshes) = without_steady_backends(&before, &after) {
+            let narrowed = self.lower_meshes(meshes);
+            if narrowed.before.differs_in_backends_alone(&narrowed.after) {
+                return Some(narrowed);
+            }
+        }
+        Some(self.lower_meshes([before, after]))
+    }
+
+    fn lower_meshes(&mut self, meshes: [DesiredMesh; 2]) -> LoweredChange {
+        let [mut before, mut after] = meshes.each_ref().map(lower);
+        for sandbox in before.networks.values_mut().chain(after.networks.values_mut()) {
+            self.adapt_to_kernel(&mut sandbox.table);
+        }
+        LoweredChange { meshes, before, after }
+    }
+
+    /// Replaces the virtual servers and destinations of `before` with those of `after`. A failure drops the sandbox's
+    /// cached table.
     fn apply_changed_tables(&mut self, mut before: Lowered, mut after: Lowered, outcome: &mut PassOutcome) {
         for vni in BTreeSet::from_iter(before.networks.keys().chain(after.networks.keys()).copied()) {
             let Some(network) = self.networks.get_mut(&vni) else {
@@ -210,14 +248,7 @@ impl Ipvs {
 
             // The installed destinations differ from the lowered ones where `plan_table` has changed them.
             let replaced = before.networks.remove(&vni).unwrap_or_default().table_after(&cached);
-            let installed = replaced
-                .services
-                .into_keys()
-                .filter_map(|key| Some((key, cached.services.get(&key)?.clone())));
-            let old = IpvsTable {
-                services: installed.collect(),
-                timeouts: cached.timeouts,
-            };
+            let old = cached.select(&replaced);
 
             let sandbox = after.networks.remove(&vni).unwrap_or_default();
             let new = IpvsTable {
@@ -226,10 +257,7 @@ impl Ipvs {
                 ..network.plan_table(sandbox, &cached)
             };
             if network.apply_table(vni, &old, &new, Extent::All, outcome) {
-                for key in old.services.keys() {
-                    cached.services.remove(key);
-                }
-                cached.services.extend(new.services);
+                cached.replace(&old, new);
                 network.table = Some(cached);
             }
         }

@@ -30,11 +30,7 @@ impl Lowered {
     ///
     /// Returns `None` if these services and the others may depend on each other.
     pub fn replace(mut self, before: &Lowered, after: &Lowered) -> Option<Lowered> {
-        // A problem may be a conflict between services, and custom timeouts apply to a whole network.
-        let is_independent = |part: &Lowered| part.problems.is_empty() && !part.has_custom_timeouts;
-        if ![&self, before, after].into_iter().all(is_independent) {
-            return None;
-        }
+        self = self.replace_targets(before, after)?;
 
         // Another service with the same port number may conflict on some address.
         let new_ports = BTreeSet::from_iter(after.published.keys().map(|key| (key.proto, key.port)));
@@ -54,11 +50,22 @@ impl Lowered {
         }
 
         replace_entries(&mut self.published, &before.published, &after.published)?;
-        replace_entries(&mut self.targets, &before.targets, &after.targets)?;
-        replace_entries(&mut self.target_ranges, &before.target_ranges, &after.target_ranges)?;
         replace_entries(&mut self.proxy_ports, &before.proxy_ports, &after.proxy_ports)?;
         self.ranges.retain(|range| !before.ranges.contains(range));
         self.ranges.extend(after.ranges.iter().cloned());
+        Some(self)
+    }
+
+    /// Like [`Self::replace`], for services that [differ in backends alone](Self::differs_in_backends_alone).
+    pub fn replace_targets(mut self, before: &Lowered, after: &Lowered) -> Option<Lowered> {
+        // A problem may be a conflict between services, and custom timeouts apply to a whole network.
+        let is_independent = |part: &Lowered| part.problems.is_empty() && !part.has_custom_timeouts;
+        if ![&self, before, after].into_iter().all(is_independent) {
+            return None;
+        }
+
+        replace_entries(&mut self.targets, &before.targets, &after.targets)?;
+        replace_entries(&mut self.target_ranges, &before.target_ranges, &after.target_ranges)?;
         Some(self)
     }
 }

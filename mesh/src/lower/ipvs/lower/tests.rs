@@ -1,4 +1,5 @@
 mod outline;
+mod steady;
 
 use std::{fmt::Write, net::Ipv4Addr};
 
@@ -575,7 +576,8 @@ fn members_may_bring_clients_to_the_published_targets_of_local_tasks() {
         .insert(backend(1, APP, 1).0, [(port("80:8080", 1), 81)].into());
     let after = lower(&wanted([web.clone()]));
     assert_eq!(after.targets, at(81));
-    assert!(!before.differs_in_backends_alone(&after));
+    assert!(before.differs_in_backends_alone(&after));
+    assert!(!before.has_same_targets(&after));
     web.ports = [MeshPort {
         host: true,
         ..port("80", 1)
