@@ -122,6 +122,7 @@ pub(super) fn open_text(octets: &[u8]) {
     let _ = text.parse::<model::spec::PortList>().map(|list| list.texts());
     let _ = text.parse::<model::encryption::WireguardKey>();
     let _ = model::spec::Locality::parse_list(&text);
+    let _ = text.parse::<model::spec::Egress>().map(|egress| egress.to_string());
     let _ = model::Release::read(&text);
     let _ = model::units::parse_size(&text);
     let _ = model::text::decode(octets);
@@ -158,6 +159,9 @@ pub(super) fn text_seeds() -> Vec<Vec<u8>> {
         "netd-client/0.3.0",
         r#"[{"policy_in":"audit","publish":[{"target":80}],"run":{"image":"a"}},{"publish":[{"target":80}],"run":{}}]"#,
         "acme-email=me@example.com",
+        "acme-dns-resolvers=192.0.2.53, [2001:db8::53]:5353,ns.example.com",
+        "trusted-proxies=192.0.2.0/24, 2001:db8::1",
+        "192.0.2.7,2001:db8::7",
         "volumes=stay",
         "1.5GiB",
         "node.labels.zone!=/^a.*/",

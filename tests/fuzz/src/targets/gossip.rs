@@ -10,7 +10,7 @@ use cluster::{
 use model::{
     EndpointRow, EndpointState, Intent, NodeId, Vni,
     floating::{AddressRow, AddressState},
-    row::{Datapath, NodeRow, Row, RowBody, RowKey},
+    row::{Datapath, NamespaceFault, NodeRow, ProbeKey, Row, RowBody, RowKey},
 };
 use ring::signature::Ed25519KeyPair;
 
@@ -105,6 +105,9 @@ fn sample_rows() -> Vec<Row> {
     let mut extended = endpoint.clone();
     extended.extras.weight = sure("3".parse());
     extended.extras.healthy = Some(false);
+    extended.ipv4_ports = FromIterator::from_iter([(model::Proto::Tcp, 80..=81), (model::Proto::Udp, 53..=53)]);
+    extended.probe_key = Some(ProbeKey([7; 16]));
+    extended.namespace_fault = Some(NamespaceFault::NoRoute);
     let node = NodeRow {
         hostname: "host2".into(),
         gossip: member(2).addr,
@@ -114,6 +117,10 @@ fn sample_rows() -> Vec<Row> {
         datapath: Datapath::Ebpf,
         version: "1.0.0".into(),
         other_addresses: Vec::new(),
+    };
+    let extended_node = NodeRow {
+        other_addresses: vec![[198, 18, 1, 2].into()],
+        ..node.clone()
     };
     let row = |key, version, body| Row {
         owner: NodeId(2),
@@ -134,6 +141,7 @@ fn sample_rows() -> Vec<Row> {
         row(RowKey::Endpoint(sure("web.2".parse())), 3, RowBody::Tombstone),
         row(RowKey::Endpoint(sure("web.3".parse())), 4, RowBody::Endpoint(extended)),
         row(RowKey::Address([198, 18, 0, 80].into()), 5, RowBody::Address(address)),
+        row(RowKey::Node, 6, RowBody::Node(extended_node)),
     ]
 }
 

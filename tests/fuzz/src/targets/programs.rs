@@ -13,6 +13,7 @@ pub(super) fn netctl_seeds() -> Vec<Vec<u8>> {
         "--ulimit nofile=1:-1 --host a:[fd00::1] -e A=1",
         "--sticky source-ip=10m --idle-timeout tcp=1h --allow-from 192.0.2.0/24",
         "--network a --alias a:b --ip 10.0.0.2,10.0.0.3 --vip auto",
+        "--egress 192.0.2.7,2001:db8::7",
     ];
     let others = [
         "service create --name=a -p 80:80 nginx:1 -g x",
@@ -22,6 +23,8 @@ pub(super) fn netctl_seeds() -> Vec<Vec<u8>> {
         "network create -d overlay --subnet 10.0.0.0/24 a",
         "trace a.1 [fd00::1]:53/udp",
         "node label n1 a=b c-",
+        "forward 15432:pg_db:5432 [::1]:8080:shop_web:80",
+        "setup --email me@example.com root@n2",
         "--socket ssh://me@[fd00::1]:22/run/a.sock node ls -f role=worker",
         "node rm n2\n@2 instead of n2\n--force",
         "\u{feff}# why\r\nA=\"1\"\r\nBARE\r\n",
