@@ -139,6 +139,8 @@ impl RenewalMachine {
             }
             RenewalEvent::Renewed => {
                 self.reschedule(now);
+                // Any refusal so far was of the former certificate.
+                self.needs_trade_in = false;
                 // A manager with an outdated log may have issued the old role, or signed with the old CA. Asking
                 // again at once would get the same answer.
                 if self.reason_to_renew(now).is_some() {

@@ -146,6 +146,17 @@ fn a_failed_trade_in_is_repeated_without_another_refusal() {
 }
 
 #[test]
+fn a_renewal_ends_the_repeated_trade_ins() {
+    Script::new(0).run([
+        (0, Refused, &[]),
+        (0, check(), &[TradeIn]),
+        (0, rejected(), &[ReportProblem(REJECTION.into()), wait(2000)]),
+        (1000, Renewed, &[]),
+        (2000, check(), &[wait(60_000)]),
+    ]);
+}
+
+#[test]
 fn an_expired_worker_trades_in_and_an_expired_manager_renews() {
     Script::new(0).run([(1_000_000, check(), &[wait(0)]), (1_000_000, check(), &[TradeIn])]);
     let mut s = Script::new(0);
