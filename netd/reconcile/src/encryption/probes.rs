@@ -53,7 +53,8 @@ struct PeerProbes {
 impl PeerProbes {
     fn trial(&self) -> Trial {
         // A new or returning peer may still be waiting for its handshake, unless it answers the regular probes.
-        let has_session = self.has_answered_trial || self.unanswered < self.unanswered_trials;
+        let has_answered_between_trials = self.unanswered < self.unanswered_trials;
+        let has_session = self.has_answered_trial || has_answered_between_trials;
         let limit = if has_session { TRIAL_FAILS_AFTER } else { SILENT_AFTER };
         if self.unanswered_trials >= limit {
             Trial::Failed
@@ -136,8 +137,10 @@ impl Probes {
             if peer.due <= now {
                 peer.unanswered = peer.unanswered.saturating_add(1);
                 peer.unanswered_trials = peer.unanswered_trials.saturating_add(with_trials.into());
+                // A returning peer still counts as silent, but the exemption may be what keeps it so.
+                let awaits_trial = with_trials && peer.trial() == Trial::Pending;
                 peer.due = now
-                    + if peer.is_silent() {
+                    + if peer.is_silent() && !awaits_trial {
                         SILENT_RETRY_INTERVAL
                     } else {
                         RETRY_INTERVAL
@@ -257,5 +260,22 @@ mod tests {
         probes.excuse_from_trials(|_| false);
         assert_eq!(miss(&mut probes, SILENT_AFTER - 1), Some(Trial::Pending));
         assert_eq!(miss(&mut probes, 1), Some(Trial::Failed));
+    }
+
+    #[test]
+    fn the_trial_of_a_returning_peer_fails_within_ten_seconds() {
+        let peer = NodeId(2);
+        let mut now = Instant::now();
+        let mut probes = Probes::default();
+        probes.add(NodeId(1), peer, now);
+
+        for (is_dead, seconds) in [(true, 60), (false, 10)] {
+            probes.excuse_from_trials(|_| is_dead);
+            for _ in 0..seconds * 2 {
+                now += Duration::from_millis(500);
+                probes.advance(&Replies::default(), true, now);
+            }
+        }
+        assert_eq!(probes.trials()[&peer], Trial::Failed);
     }
 }
