@@ -131,12 +131,11 @@ impl Firewall {
         }
     }
 
-    /// Whether the last write could include rules for WireGuard's packets. With iptables they need `xt_length`, and the
-    /// result is also `false` if none were wanted.
-    pub fn has_kept_wireguard_rules(&self) -> bool {
+    /// Whether the last write left out the rules for WireGuard's packets, because iptables lacks `xt_length`.
+    pub fn has_omitted_wireguard_rules(&self) -> bool {
         match &self.backend {
-            FirewallBackend::Nft(..) => true,
-            FirewallBackend::Iptables(iptables) => iptables.exempts_wireguard,
+            FirewallBackend::Nft(..) => false,
+            FirewallBackend::Iptables(iptables) => iptables.has_omitted_wireguard_rules,
         }
     }
 

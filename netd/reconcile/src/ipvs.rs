@@ -212,9 +212,9 @@ impl Ipvs {
         self.host.firewall.kind() == FirewallKind::Iptables
     }
 
-    /// Whether the host's packet filter has taken the rules for WireGuard's packets that the last pass wanted.
-    pub(crate) fn has_kept_wireguard_rules(&self) -> bool {
-        self.host.firewall.has_kept_wireguard_rules()
+    /// Whether the host's packet filter lacks the module that the rules for WireGuard's packets need.
+    pub(crate) fn has_omitted_wireguard_rules(&self) -> bool {
+        self.host.firewall.has_omitted_wireguard_rules()
     }
 
     /// Describes where operators find the data path in the kernel.

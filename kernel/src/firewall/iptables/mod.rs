@@ -39,8 +39,8 @@ pub(super) struct Iptables {
     applied: Option<Tables>,
     /// Warnings about the optional rules that the last write left out.
     pub(super) omissions: Vec<String>,
-    /// Whether the last write included a rule that exempts WireGuard's packets from conntrack.
-    pub(super) exempts_wireguard: bool,
+    /// Whether the last write left out the rules that exempt WireGuard's packets from conntrack.
+    pub(super) has_omitted_wireguard_rules: bool,
 }
 
 type Tables = BTreeMap<(TableName, Family), Chains>;
@@ -53,10 +53,12 @@ impl Iptables {
     }
 
     fn supported_tables(&mut self, rules: &Rules) -> Result<Tables, FirewallError> {
-        let (rules, omissions) = optional::keep_supported(rules).map_err(FirewallError::ReadTable)?;
+        let (supported, omissions) = optional::keep_supported(rules).map_err(FirewallError::ReadTable)?;
         self.omissions = omissions;
-        self.exempts_wireguard = rules.chains.values().flatten().any(optional::exempts_wireguard);
-        Ok(planner::build_tables(&rules))
+
+        let has_exemption = |rules: &Rules| rules.chains.values().flatten().any(optional::exempts_wireguard);
+        self.has_omitted_wireguard_rules = has_exemption(rules) && !has_exemption(&supported);
+        Ok(planner::build_tables(&supported))
     }
 
     /// Like `apply`, but starts no `iptables-save` if the tables' sizes show no foreign change.

@@ -151,7 +151,7 @@ impl KernelHandles {
         };
         if result.is_ok() && !inputs.only_add && outcome.node_problem().is_none() {
             let written = match &self.datapath {
-                DatapathHandles::Ipvs(ipvs) if !ipvs.has_kept_wireguard_rules() => None,
+                DatapathHandles::Ipvs(ipvs) if ipvs.has_omitted_wireguard_rules() => None,
                 _ => pass.host.protection.untracked,
             };
             self.encryption.note_host_rules(written);
