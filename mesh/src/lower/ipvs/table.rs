@@ -216,6 +216,8 @@ impl IpvsTable {
 
     /// Replaces `old`, a [selection](Self::select) from this table, by `new`. Other destinations of the services in
     /// `new` stay, and so do the timeouts.
+    ///
+    /// A service that only `old` has goes with all its destinations, as it does in the kernel.
     pub fn replace(&mut self, old: &IpvsTable, new: IpvsTable) {
         for key in old.services.keys().filter(|key| !new.services.contains_key(key)) {
             self.services.remove(key);

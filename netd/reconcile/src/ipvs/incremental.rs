@@ -214,6 +214,8 @@ impl Ipvs {
 
     /// Lowers a change, if possible without the backends that it leaves alone. Returns `None` if a map is unreadable.
     fn lower_change(&mut self, before: DesiredMesh, after: DesiredMesh) -> Option<LoweredChange> {
+        // The flow program's entry for a backend depends on whether its service shares any backend with another one.
+        // A narrowed change might lack just that backend.
         let has_shared_destinations = match &mut self.flows {
             Some(flows) => flows.destinations().ok()?.has_shared(),
             None => false,

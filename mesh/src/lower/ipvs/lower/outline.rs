@@ -30,6 +30,7 @@ impl Lowered {
     ///
     /// Returns `None` if these services and the others may depend on each other.
     pub fn replace(mut self, before: &Lowered, after: &Lowered) -> Option<Lowered> {
+        // This also checks that the services are independent.
         self = self.replace_targets(before, after)?;
 
         // Another service with the same port number may conflict on some address.
@@ -56,7 +57,10 @@ impl Lowered {
         Some(self)
     }
 
-    /// Like [`Self::replace`], for services that [differ in backends alone](Self::differs_in_backends_alone).
+    /// Replaces only the targets, which is enough if the services
+    /// [differ in backends alone](Self::differs_in_backends_alone).
+    ///
+    /// Returns `None` if these services and the others may depend on each other.
     pub fn replace_targets(mut self, before: &Lowered, after: &Lowered) -> Option<Lowered> {
         // A problem may be a conflict between services, and custom timeouts apply to a whole network.
         let is_independent = |part: &Lowered| part.problems.is_empty() && !part.has_custom_timeouts;

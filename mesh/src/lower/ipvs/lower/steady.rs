@@ -2,7 +2,7 @@
 //!
 //! A backend is *steady* if the change leaves it alone, and it takes new flows on every port. Its destinations are then
 //! the same before and after. The other destinations depend only on whether such backends exist: for example, a service
-//! without any gets a refusing destination. So one steady backend of each kind can stand for all of that kind.
+//! without any gets a refusing destination. So one steady backend can stand for all that have the same address families.
 
 use std::collections::BTreeSet;
 
@@ -33,29 +33,23 @@ pub fn without_steady_backends(before: &DesiredMesh, after: &DesiredMesh) -> Opt
     narrowed
 }
 
-/// Selects the backends that are not steady, and one steady backend of each kind. Returns `None` if all are needed.
+/// Selects the backends that are not steady, and a steady one for each set of address families. Returns `None` if all
+/// are needed.
 fn select_needed_backends<'a>(
     versions: [&'a MeshService; 2],
     is_changed: impl Fn(&BackendId) -> bool,
 ) -> Option<BTreeSet<&'a BackendId>> {
-    if versions.into_iter().any(ranks_its_backends) {
+    if versions.into_iter().any(compares_its_backends) {
         return None;
     }
 
     let [old, new] = versions;
     let mut needed = BTreeSet::from_iter(old.backends.keys().filter(|id| is_changed(id)));
-    let mut kinds = BTreeSet::new();
+    let mut seen_families = BTreeSet::new();
     let mut omitted = Vec::new();
     for (id, backend) in &new.backends {
         let is_steady = !is_changed(id) && takes_all_flows(old, id, backend) && takes_all_flows(new, id, backend);
-        // The weights are part of the kind, because the scheduler `sh` divides all weights by a common factor.
-        let kind = (
-            backend.v4.is_some(),
-            backend.v6.is_some(),
-            backend.weight,
-            backend.endpoint_weight,
-        );
-        if is_steady && !kinds.insert(kind) {
+        if is_steady && !seen_families.insert((backend.v4.is_some(), backend.v6.is_some())) {
             omitted.push(backend);
         } else {
             needed.insert(id);
@@ -76,15 +70,17 @@ fn select_needed_backends<'a>(
 }
 
 /// Whether the service compares its backends with each other: to choose one of several networks, the nearest nodes, or
-/// the task behind a port in host mode.
-fn ranks_its_backends(service: &MeshService) -> bool {
+/// the task behind a port in host mode. A sticky service does on a kernel without the scheduler `mh`, where its weights
+/// are divided by their common factor.
+fn compares_its_backends(service: &MeshService) -> bool {
     service.vips.len() != 1
+        || service.traffic.sticky.is_some()
         || service.distances.has_preference()
         || service.ports.iter().any(|port| port.host)
         || service.ranges.iter().any(|range| range.host)
 }
 
-/// Whether a backend is a destination with a weight, and with the usual target port, in each IPVS service of its families.
+/// Whether a backend is a destination with a weight in each IPVS service of its families.
 fn takes_all_flows(service: &MeshService, id: &BackendId, backend: &Backend) -> bool {
     let is_reachable = service.vips.contains_key(&backend.vni)
         && backend.addresses().next().is_some()
@@ -94,5 +90,5 @@ fn takes_all_flows(service: &MeshService, id: &BackendId, backend: &Backend) -> 
         .nat64
         .as_ref()
         .is_some_and(|nat64| nat64.ipv4_ports.contains_key(id));
-    is_reachable && has_weight && !refuses_ipv6 && !service.silent.contains_key(id) && !service.others.contains_key(id)
+    is_reachable && has_weight && !refuses_ipv6 && !service.silent.contains_key(id)
 }

@@ -15,7 +15,8 @@ enum Variant {
     Plain,
     Absent,
     Draining,
-    Heavy,
+    /// It has the weight 1, and the others have 2.
+    Light,
     WithoutIpv6,
     RefusesIpv6,
     Silent,
@@ -31,7 +32,7 @@ fn variant() -> impl Strategy<Value = Variant> {
     let unusual = vec![
         Absent,
         Draining,
-        Heavy,
+        Light,
         WithoutIpv6,
         RefusesIpv6,
         Silent,
@@ -88,11 +89,12 @@ fn mesh_of(features: Features, variants: &[Variant]) -> DesiredMesh {
     for (number, variant) in (1..).zip(variants) {
         let network = if *variant == Variant::OnOtherNetwork { DB } else { APP };
         let (id, mut backend) = backend(number, network, number % 2 + 1);
+        backend.weight = 2;
         match variant {
             Variant::Absent => continue,
             Variant::Plain | Variant::OnOtherNetwork => {}
             Variant::Draining => backend.state = BackendState::Draining,
-            Variant::Heavy => backend.weight = 3,
+            Variant::Light => backend.weight = 1,
             Variant::WithoutIpv6 => backend.v6 = None,
             Variant::RefusesIpv6 => {
                 if let Some(nat64) = &mut web.nat64 {
