@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::Context;
+use anyhow::{Context, bail};
 
 use crate::packages;
 use crate::process::{at_low_priority, succeed};
@@ -124,6 +124,30 @@ pub(crate) fn programs(profile: Profile, programs: &[&str]) -> anyhow::Result<Pa
             .args(programs.iter().flat_map(|program| ["--bin", program])),
     )?;
     profile.output()
+}
+
+/// The folder that `NETD_BIN_DIR` names. Stories then run its programs, such as the packaged ones.
+pub(crate) fn given_programs() -> anyhow::Result<Option<PathBuf>> {
+    let Some(folder) = std::env::var_os("NETD_BIN_DIR").map(PathBuf::from) else {
+        return Ok(None);
+    };
+    if let Some(missing) = ALL.iter().find(|program| !folder.join(program).exists()) {
+        bail!(
+            "NETD_BIN_DIR={} lacks the program {missing}; hint: cargo xtask package builds netd's programs in target/shipped, and cargo xtask bench adds the lab's",
+            folder.display()
+        );
+    }
+    Ok(Some(folder.canonicalize()?))
+}
+
+/// The folder of the programs for most stories. Building the stories has built the debug programs.
+pub(crate) fn programs_for_stories() -> anyhow::Result<PathBuf> {
+    given_programs()?.map_or_else(|| Profile::Debug.output(), Ok)
+}
+
+/// The folder of the programs for stories whose hosts are too slow or too many for debug programs.
+pub(crate) fn optimised_programs_for_stories() -> anyhow::Result<PathBuf> {
+    given_programs()?.map_or_else(|| programs(Profile::Release, ALL), Ok)
 }
 
 /// Finds a program in PATH, or installs the crate of that name below the target directory.

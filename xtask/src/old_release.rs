@@ -19,7 +19,7 @@ pub(crate) fn test(revision: &str, filter: Option<&str>) -> anyhow::Result<()> {
         Command::new(&story.program)
             .args(["--ignored", "--test-threads=1", "--exact"])
             .args(story.tests.iter().map(|test| &test.name))
-            .env("NETD_BIN_DIR", Profile::Debug.output()?)
+            .env("NETD_BIN_DIR", build::programs_for_stories()?)
             .env("NETD_OLD_BIN_DIR", old),
     )
 }

@@ -4,7 +4,7 @@ use lab::{Engine, EngineForm};
 
 use super::report::Report;
 use super::{HAS_GUESTS, schedule, stories};
-use crate::build::{self, Profile};
+use crate::build;
 use crate::packages::{self, Package};
 use crate::suite::{self, BOTH_DATA_PATHS, Suite};
 use crate::{engines, test_kernels, tools};
@@ -63,8 +63,8 @@ impl LongLane {
         let (large, small): (Vec<_>, Vec<_>) = chosen
             .into_iter()
             .partition(|story| self.with_release.contains(&story.name.as_str()));
-        let debug = Profile::Debug.output()?;
-        report.check("stories", || stories::run(&small, &debug, report).map(drop));
+        let programs = build::programs_for_stories()?;
+        report.check("stories", || stories::run(&small, &programs, report).map(drop));
 
         let mut on_ipvs = small;
         on_ipvs.retain(schedule::runs_on_ipvs);
@@ -73,7 +73,7 @@ impl LongLane {
         }
 
         if !large.is_empty() {
-            let release = report.prepare("release build", || build::programs(Profile::Release, build::ALL))?;
+            let release = report.prepare("release build", build::optimised_programs_for_stories)?;
             report.check("large labs", || stories::run(&large, &release, report).map(drop));
         }
         if let Some(kernel) = kernel {
@@ -108,8 +108,8 @@ pub(super) fn docker(filter: Option<&str>, report: &Report) -> anyhow::Result<()
             ..story.clone()
         }));
     }
-    let debug = Profile::Debug.output()?;
-    report.check("stories", || stories::run(&runs, &debug, report).map(drop));
+    let programs = build::programs_for_stories()?;
+    report.check("stories", || stories::run(&runs, &programs, report).map(drop));
     not_run.iter().for_each(|line| eprintln!("{line}"));
     Ok(())
 }

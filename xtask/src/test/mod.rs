@@ -15,7 +15,7 @@ use clap::ValueEnum;
 use clap::builder::PossibleValue;
 use lab::Engine;
 
-use crate::build::Profile;
+use crate::build::{self, Profile};
 use crate::suite::{self, Suite, Sums};
 use crate::test_kernels::Lane::{Ipvs, Kernel61, Kernel510};
 use crate::test_kernels::{self, DEFAULT_DATAPATH, Part};
@@ -315,7 +315,7 @@ fn run_stories(chosen: &[Suite], all: &[Suite], args: &Args, report: &Report) ->
     if chosen.iter().any(|story| with_ssh.contains(&&*story.name)) {
         crate::tools::ensure(lab::Tool::Sshd)?;
     }
-    let seconds = stories::run(chosen, &Profile::Debug.output()?, report)?;
+    let seconds = stories::run(chosen, &build::programs_for_stories()?, report)?;
     if args.record {
         stories::record(seconds, all)?;
     }

@@ -78,20 +78,20 @@ pub(super) fn run(part: Part, filter: Option<&str>, guests: usize) -> anyhow::Re
 pub(super) fn check(built: &[Suite], stories: &[Suite], guests: usize) -> anyhow::Result<()> {
     self_test(&suite::named("xtask", built)?)?;
 
-    let mut work = story_tests(stories, "", &Profile::Debug.output()?);
+    let mut work = story_tests(stories, "", &build::programs_for_stories()?);
     work.extend(kernel_tests(&suite::named("kernel", built)?, ""));
     run_in_guests(work, guests)
 }
 
 pub(super) fn run_debug_stories(stories: &[Suite], guests: usize) -> anyhow::Result<()> {
     packages::ensure(packages::IPVS)?;
-    run_in_guests(story_tests(stories, "", &Profile::Debug.output()?), guests)
+    run_in_guests(story_tests(stories, "", &build::programs_for_stories()?), guests)
 }
 
 /// Runs a story that needs the programs of an older release, which are in the folder `old`.
 pub(crate) fn run_with_old_programs(story: &Suite, old: &Path) -> anyhow::Result<()> {
     packages::ensure(packages::IPVS)?;
-    let built = build::programs(Profile::Release, build::ALL)?;
+    let built = build::optimised_programs_for_stories()?;
     let old = quoted(&old.display().to_string());
     let environment = format!("{}export NETD_OLD_BIN_DIR={old}\n", program::environment(&built));
     run_in_guests(guest_for_each_test(story, " --include-ignored", &environment), 1)
@@ -118,7 +118,7 @@ fn kernel_tests(kernel: &Suite, wanted: &str) -> Vec<Work> {
 
 fn stories(wanted: &str) -> anyhow::Result<Vec<Work>> {
     // For the stories with a load, a debug build is too slow on the guest's single CPU.
-    let programs = build::programs(Profile::Release, build::ALL)?;
+    let programs = build::optimised_programs_for_stories()?;
     Ok(story_tests(&suite::stories_alone()?, wanted, &programs))
 }
 

@@ -75,5 +75,6 @@ pub(in crate::test_kernels) fn visible() -> anyhow::Result<Vec<PathBuf>> {
             .filter(|dir| !all.iter().any(|d| dir.starts_with(d)))
             .map(Path::to_owned),
     );
+    all.extend(build::given_programs()?.filter(|dir| !all.iter().any(|d| dir.starts_with(d))));
     Ok(all)
 }

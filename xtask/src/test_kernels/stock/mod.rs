@@ -21,7 +21,7 @@ use super::Part;
 use super::features::{self, Feature, Sieve};
 use super::ipvs::{self, visible};
 use super::parallel_guests::{self, Work};
-use crate::build::{self, Profile};
+use crate::build;
 use crate::packages;
 use crate::process::quoted;
 use crate::suite::{self, Suite};
@@ -130,7 +130,7 @@ pub(crate) fn run_debug_story(story: &Suite) -> anyhow::Result<()> {
 fn run_debug_story_on(linux: &linux::Linux, story: &Suite, setup: &str, title: &str) -> anyhow::Result<()> {
     let visible = visible()?;
     let visible: Vec<&Path> = visible.iter().map(PathBuf::as_path).collect();
-    let programs = quoted(&Profile::Debug.output()?.display().to_string());
+    let programs = quoted(&build::programs_for_stories()?.display().to_string());
     let environment = format!("export NETD_BIN_DIR={programs}\n{setup}\n{}", ipvs::host());
     let work = Work::of(story, " --include-ignored --nocapture", |_| true);
     let work = work.with_context(|| format!("the story {} has no test", story.name))?;
@@ -213,7 +213,7 @@ fn stories(filter: Option<&str>, sieve: &mut Sieve) -> anyhow::Result<Vec<Work>>
         packages::ensure(packages::REGISTRIES)?;
     }
     // Debug programs are too slow for these stories' loads on emulated CPUs.
-    let built = build::programs(Profile::Release, build::ALL)?;
+    let built = build::optimised_programs_for_stories()?;
     let folder = quoted(&built.display().to_string());
     let environment = format!("export NETD_BIN_DIR={folder}\n{}", ipvs::host());
     let mut all = Vec::new();
