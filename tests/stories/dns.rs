@@ -84,7 +84,8 @@ fn services_tasks_unknown_and_foreign_names() {
 
         n1.netctl(&format!("service rm {SERVICE}"))?.ok()?;
         eventually("the name to go", Duration::from_secs(20), || {
-            Ok(rcode(n1, "web A")? == "NXDOMAIN")
+            // netd gives the silent resolver 3 s for a name without a dot. glibc waits 5 s, and so does this query.
+            Ok(rcode(n1, "+time=5 web A")? == "NXDOMAIN")
         })?;
         Ok(())
     });
