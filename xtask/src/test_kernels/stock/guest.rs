@@ -32,10 +32,16 @@ pub(super) struct Cpus {
     kernel_options: &'static str,
 }
 
+/// A CPU for guests that measure nothing. It lacks the wide vector instructions, which are slow to emulate.
+const LEAN_CPU: &str = "qemu64,+rdrand";
+/// The kernel's options in such guests. QEMU keeps translated code by its address, so with random addresses it would
+/// translate a program anew at each start.
+const LEAN_KERNEL: &str = "norandmaps mitigations=off cryptomgr.notests";
+
 /// Two CPUs, and this machine's time.
 pub(super) const FAST: Cpus = Cpus {
-    qemu_options: &["-cpu", "max", "-smp", "2"],
-    kernel_options: "",
+    qemu_options: &["-cpu", LEAN_CPU, "-smp", "2"],
+    kernel_options: LEAN_KERNEL,
 };
 /// One CPU, whose clock advances a nanosecond with each instruction. Idle time passes as on this machine: with
 /// `sleep=off`, timeouts would expire while the guest waits for a file.
@@ -43,12 +49,10 @@ pub(super) const COUNTING: Cpus = Cpus {
     qemu_options: &["-cpu", "max,la57=off", "-smp", "1", "-icount", "shift=0"],
     kernel_options: "",
 };
-/// Like [`COUNTING`], for work that starts large programs and measures nothing. QEMU keeps translated code by its
-/// address, so with random addresses it would translate a program anew at each start. The plain CPU lacks the wide
-/// vector instructions, which are slow to emulate.
+/// Like [`COUNTING`], for work that starts large programs and measures nothing.
 pub(super) const COUNTING_LEAN: Cpus = Cpus {
-    qemu_options: &["-cpu", "qemu64,+rdrand", "-smp", "1", "-icount", "shift=0"],
-    kernel_options: "norandmaps mitigations=off cryptomgr.notests",
+    qemu_options: &["-cpu", LEAN_CPU, "-smp", "1", "-icount", "shift=0"],
+    kernel_options: LEAN_KERNEL,
 };
 
 /// Boots a guest that runs `script` with the `visible` host directories. Calls `each` with every output line and
