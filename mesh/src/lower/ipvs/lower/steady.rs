@@ -35,10 +35,10 @@ pub fn without_steady_backends(before: &DesiredMesh, after: &DesiredMesh) -> Opt
 
 /// Selects the backends that are not steady, and a steady one for each set of address families. Returns `None` if all
 /// are needed.
-fn select_needed_backends<'a>(
-    versions: [&'a MeshService; 2],
+fn select_needed_backends(
+    versions: [&MeshService; 2],
     is_changed: impl Fn(&BackendId) -> bool,
-) -> Option<BTreeSet<&'a BackendId>> {
+) -> Option<BTreeSet<&BackendId>> {
     if versions.into_iter().any(compares_its_backends) {
         return None;
     }
