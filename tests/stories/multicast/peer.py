@@ -46,6 +46,11 @@ def link_local(address: str) -> bytes:
 
 def listen(name: str, log_path: str) -> None:
     """Logs and answers each question that arrives intact, and logs each frame of `craft`."""
+    # The rate limit cuts the datagrams of a flood into fragments that never complete. On a slow machine, more of them
+    # pass than the default 4 MiB hold, and the kernel would then refuse other fragments for 30 s.
+    with open("/proc/sys/net/ipv4/ipfrag_high_thresh", "w") as limit:
+        limit.write(str(64 << 20))
+
     v4 = open_socket("0.0.0.0", 64)
     v6 = open_socket("::")
     v4.bind(("", PORT))
