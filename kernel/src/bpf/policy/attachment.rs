@@ -73,7 +73,7 @@ impl Veth {
                 endpoint.is_some_and(|id| overlay::names::veth(&id) == self.outer_name)
             });
         }
-        let link = link.ok_or_else(|| RtnlError::NoLink(name.clone()))?;
+        let link = link.ok_or_else(|| GuardError::NoDevice(name.clone()))?;
         Ok(VethEnd {
             rtnl,
             index: link.index,

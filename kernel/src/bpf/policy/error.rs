@@ -7,6 +7,9 @@ use crate::{bpf::error::BpfError, netns::NetnsError, rtnl::RtnlError, sockdiag::
 pub enum GuardError {
     #[error("cannot change a tc filter, which needs CONFIG_NET_CLS_BPF and CONFIG_NET_SCH_INGRESS")]
     Filter(#[from] RtnlError),
+    /// One end of the veth is gone, for example because the endpoint has been made anew meanwhile.
+    #[error("the device {0} has gone")]
+    NoDevice(String),
     /// A foreign filter on the named device could accept packets before the program sees them.
     #[error("another tc filter runs first at the ingress of {0}; hint: remove it, or give it a priority above 30000")]
     Behind(String),

@@ -95,6 +95,26 @@ fn send(frame: &[u8]) -> i32 {
 }
 
 #[test]
+fn a_missing_device_is_not_taken_for_a_missing_feature_of_the_kernel() {
+    guarded(|mut program| {
+        let veth = Veth {
+            outer_index: 99,
+            outer_name: "nv0".to_owned(),
+            sandbox: None,
+            netns: "/proc/thread-self/ns/net".into(),
+            interface: "eth0".to_owned(),
+        };
+        let guard = Guard {
+            endpoint: 7,
+            inward: ENFORCE,
+            ..Guard::default()
+        };
+        let result = program.guard(guard, &veth, &[]);
+        assert!(matches!(result, Err(GuardError::NoDevice(_))), "{result:?}");
+    });
+}
+
+#[test]
 fn odd_packets_leave_no_closed_task() {
     guarded(|_| {
         let changed = |mut frame: Vec<u8>, bytes: &[(usize, u8)]| {

@@ -202,18 +202,21 @@ impl Guards {
         self.locals = locals;
     }
 
-    /// Reports a new endpoint as unattached if it must enforce policy. A task that runs already keeps its traffic.
-    fn refuse_endpoint(&self, number: u64, endpoints: &Endpoints<'_>, why: &str, outcome: &mut PassOutcome) {
+    /// Returns the endpoint's id if it must enforce policy, and its task does not run yet.
+    fn awaits_guard<'a>(&self, number: u64, endpoints: &Endpoints<'a>) -> Option<&'a EndpointId> {
         let enforces = self.locals.get(&number).is_some_and(|local| local.modes.any_enforced());
-        let Some((id, endpoint)) = endpoints.get(&number) else {
-            return;
-        };
+        let (id, endpoint) = endpoints.get(&number)?;
         // `served` also covers a task that ran before netd restarted.
         let is_running = endpoint.attached || endpoint.served;
-        if enforces && !is_running {
-            outcome.attached.remove(*id);
-            outcome.unguarded.insert((*id).clone());
-            outcome.endpoints.insert((*id).clone(), why.to_owned());
+        (enforces && !is_running).then_some(*id)
+    }
+
+    /// Reports a new endpoint as unattached if it must enforce policy. A task that runs already keeps its traffic.
+    fn refuse_endpoint(&self, number: u64, endpoints: &Endpoints<'_>, why: &str, outcome: &mut PassOutcome) {
+        if let Some(id) = self.awaits_guard(number, endpoints) {
+            outcome.attached.remove(id);
+            outcome.unguarded.insert(id.clone());
+            outcome.endpoints.insert(id.clone(), why.to_owned());
         }
     }
 
@@ -351,6 +354,11 @@ impl Guards {
                 Ok(writes) => outcome.writes += writes,
                 // Its task has just ended.
                 Err(GuardError::Namespace(e)) if e.is_absent() => {}
+                // This concerns one endpoint. A failure of the node would make its service avoid the node.
+                Err(e @ GuardError::NoDevice(_)) if let Some(id) = self.awaits_guard(number, endpoints) => {
+                    outcome.attached.remove(id);
+                    outcome.endpoints.insert(id.clone(), e.to_string());
+                }
                 Err(e) => {
                     let id = endpoints
                         .get(&number)
