@@ -116,6 +116,11 @@ impl PassOutcome {
         self.problems.push(problem);
     }
 
+    /// Records a problem of one service or endpoint, so that the pass is logged and repeated.
+    pub(crate) fn add_object_problem(&mut self, problem: String) {
+        self.add_problem(problem, ProblemScope::Object);
+    }
+
     /// Records a failure to enforce policy. It holds back no revision.
     pub(crate) fn add_policy_failure(&mut self, problem: String) {
         self.policy_failure.get_or_insert_with(|| problem.clone());

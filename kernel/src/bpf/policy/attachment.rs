@@ -80,6 +80,14 @@ impl Veth {
             name,
         })
     }
+
+    /// Returns [`GuardError::NoDevice`] for the first end that is gone, if any is.
+    fn missing_end(&self) -> Option<GuardError> {
+        let mut errors = [OUT, IN]
+            .into_iter()
+            .filter_map(|direction| self.open_end(direction).err());
+        errors.find(|error| matches!(error, GuardError::NoDevice(_)))
+    }
 }
 
 /// Attaches the policy program as a tc filter or as a tcx link.
@@ -108,6 +116,12 @@ impl Attachments {
 
     /// Attaches the program to both ends, where it is missing or outdated. Returns the number of writes.
     pub(super) fn ensure(&mut self, cell: u32, veth: &Veth) -> Result<u64, GuardError> {
+        // The veth can vanish before any step, and each step reports that with an error of its own.
+        self.ensure_both_ends(cell, veth)
+            .map_err(|error| veth.missing_end().unwrap_or(error))
+    }
+
+    fn ensure_both_ends(&mut self, cell: u32, veth: &Veth) -> Result<u64, GuardError> {
         // A tcx link runs before every filter. So if the data path uses one, only another link can precede it.
         let pin = hooks::pin_path(&self.datapath_pins, Hook::Endpoint, veth.outer_index, AttachKind::Link);
         let outward_writes = if veth.sandbox.is_none() && pin.exists() {

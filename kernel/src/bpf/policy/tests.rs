@@ -15,7 +15,9 @@ use nix::{
 use super::{pins::LINKED, *};
 use crate::{
     bpf::{
-        batch, sys,
+        batch,
+        hooks::{self, AttachKind, Hook},
+        sys,
         test_run::{self, PacketOrigin},
     },
     netns::run_in_new,
@@ -111,6 +113,15 @@ fn a_missing_device_is_not_taken_for_a_missing_feature_of_the_kernel() {
         };
         let result = program.guard(guard, &veth, &[]);
         assert!(matches!(result, Err(GuardError::NoDevice(_))), "{result:?}");
+
+        // On a kernel with tcx, the pin of the data path's link outlasts the device. Any link can stand for it.
+        let [_, link_program] = PINNED.open_pair(PINS.as_ref(), LINKED).unwrap();
+        if let Ok(link) = sys::attach_tcx(link_program.as_fd(), 1) {
+            let pin = hooks::pin_path(PINS.as_ref(), Hook::Endpoint, veth.outer_index, AttachKind::Link);
+            sys::pin(link.as_fd(), &pin).unwrap();
+            let result = program.guard(guard, &veth, &[]);
+            assert!(matches!(result, Err(GuardError::NoDevice(_))), "{result:?}");
+        }
     });
 }
 

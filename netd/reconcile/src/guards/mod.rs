@@ -203,7 +203,7 @@ impl Guards {
     }
 
     /// Returns the endpoint's id if it must enforce policy, and its task does not run yet.
-    fn awaits_guard<'a>(&self, number: u64, endpoints: &Endpoints<'a>) -> Option<&'a EndpointId> {
+    fn id_if_awaiting_guard<'a>(&self, number: u64, endpoints: &Endpoints<'a>) -> Option<&'a EndpointId> {
         let enforces = self.locals.get(&number).is_some_and(|local| local.modes.any_enforced());
         let (id, endpoint) = endpoints.get(&number)?;
         // `served` also covers a task that ran before netd restarted.
@@ -213,7 +213,7 @@ impl Guards {
 
     /// Reports a new endpoint as unattached if it must enforce policy. A task that runs already keeps its traffic.
     fn refuse_endpoint(&self, number: u64, endpoints: &Endpoints<'_>, why: &str, outcome: &mut PassOutcome) {
-        if let Some(id) = self.awaits_guard(number, endpoints) {
+        if let Some(id) = self.id_if_awaiting_guard(number, endpoints) {
             outcome.attached.remove(id);
             outcome.unguarded.insert(id.clone());
             outcome.endpoints.insert(id.clone(), why.to_owned());
@@ -354,10 +354,12 @@ impl Guards {
                 Ok(writes) => outcome.writes += writes,
                 // Its task has just ended.
                 Err(GuardError::Namespace(e)) if e.is_absent() => {}
-                // This concerns one endpoint. A failure of the node would make its service avoid the node.
-                Err(e @ GuardError::NoDevice(_)) if let Some(id) = self.awaits_guard(number, endpoints) => {
+                // Reported as a failure to enforce policy, this would make the new task's service avoid a healthy
+                // node. The next arm handles a task that runs already, and never refuses that task.
+                Err(e @ GuardError::NoDevice(_)) if let Some(id) = self.id_if_awaiting_guard(number, endpoints) => {
                     outcome.attached.remove(id);
                     outcome.endpoints.insert(id.clone(), e.to_string());
+                    outcome.add_object_problem(format!("cannot attach {id}: {e}"));
                 }
                 Err(e) => {
                     let id = endpoints
