@@ -68,6 +68,12 @@ impl PeerProbes {
     fn is_silent(&self) -> bool {
         self.unanswered >= SILENT_AFTER
     }
+
+    /// Whether a silent peer still gets probes at the pace of retries. The exemption from conntrack may be why it is
+    /// silent, so its trial must end soon.
+    fn is_silent_on_trial(&self, with_trials: bool) -> bool {
+        self.is_silent() && with_trials && self.trial() == Trial::Pending
+    }
 }
 
 /// The schedule and the results of the probes, by peer.
@@ -135,12 +141,13 @@ impl Probes {
             }
 
             if peer.due <= now {
-                peer.unanswered = peer.unanswered.saturating_add(1);
+                // `LOST_AFTER` relies on the long pauses between the probes of a silent peer.
+                if !peer.is_silent_on_trial(with_trials) {
+                    peer.unanswered = peer.unanswered.saturating_add(1);
+                }
                 peer.unanswered_trials = peer.unanswered_trials.saturating_add(with_trials.into());
-                // A returning peer still counts as silent, but the exemption may be what keeps it so.
-                let awaits_trial = with_trials && peer.trial() == Trial::Pending;
                 peer.due = now
-                    + if peer.is_silent() && !awaits_trial {
+                    + if peer.is_silent() && !peer.is_silent_on_trial(with_trials) {
                         SILENT_RETRY_INTERVAL
                     } else {
                         RETRY_INTERVAL
@@ -260,6 +267,20 @@ mod tests {
         probes.excuse_from_trials(|_| false);
         assert_eq!(miss(&mut probes, SILENT_AFTER - 1), Some(Trial::Pending));
         assert_eq!(miss(&mut probes, 1), Some(Trial::Failed));
+    }
+
+    #[test]
+    fn a_trial_that_begins_late_does_not_make_a_peer_lost_sooner() {
+        for polls_without_trials in 0..SILENT_AFTER {
+            let start = Instant::now();
+            let mut probes = Probes::default();
+            probes.add(NodeId(1), NodeId(2), start);
+            for poll in 0..=30 {
+                let now = start + Duration::from_millis(500) * poll;
+                probes.advance(&Replies::default(), poll >= polls_without_trials, now);
+            }
+            assert!(probes.lost().is_empty(), "{polls_without_trials} polls without trials");
+        }
     }
 
     #[test]
