@@ -70,8 +70,8 @@ fn select_needed_backends(
 }
 
 /// Whether the service compares its backends with each other: to choose one of several networks, the nearest nodes, or
-/// the task behind a port in host mode. A sticky service does on a kernel without the scheduler `mh`, where its weights
-/// are divided by their common factor.
+/// the task behind a port in host mode. Sticky services count on every kernel, because one without the scheduler `mh`
+/// divides their weights by the common factor.
 fn compares_its_backends(service: &MeshService) -> bool {
     service.vips.len() != 1
         || service.traffic.sticky.is_some()

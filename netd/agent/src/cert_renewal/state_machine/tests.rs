@@ -147,10 +147,15 @@ fn a_failed_trade_in_is_repeated_without_another_refusal() {
 
 #[test]
 fn a_renewal_ends_the_repeated_trade_ins() {
+    let wants_new_ca = Check(WantedCertificate {
+        role: None,
+        issuer: Some("b".into()),
+    });
     Script::new(0).run([
         (0, Refused, &[]),
         (0, check(), &[TradeIn]),
         (0, rejected(), &[ReportProblem(REJECTION.into()), wait(2000)]),
+        (1000, wants_new_ca, &[Renew("the CA has changed")]),
         (1000, Renewed, &[]),
         (2000, check(), &[wait(60_000)]),
     ]);

@@ -56,11 +56,13 @@ struct Features {
 
 fn features() -> impl Strategy<Value = Features> {
     let rarely = || proptest::bool::weighted(0.1);
-    (any::<[bool; 4]>(), rarely(), rarely()).prop_map(|(flags, has_host_port, has_second_network)| Features {
-        is_sticky: flags[0],
-        has_range: flags[1],
-        translates: flags[2],
-        may_reset: flags[3],
+    // The rare features prevent the narrowing that most cases should test.
+    let rare = (rarely(), rarely(), rarely());
+    (any::<[bool; 3]>(), rare).prop_map(|(flags, (is_sticky, has_host_port, has_second_network))| Features {
+        is_sticky,
+        has_range: flags[0],
+        translates: flags[1],
+        may_reset: flags[2],
         has_host_port,
         has_second_network,
     })
