@@ -131,23 +131,38 @@ pub(crate) fn given_programs() -> anyhow::Result<Option<PathBuf>> {
     let Some(folder) = std::env::var_os("NETD_BIN_DIR").map(PathBuf::from) else {
         return Ok(None);
     };
+    let folder = folder
+        .canonicalize()
+        .with_context(|| format!("opening NETD_BIN_DIR={}", folder.display()))?;
+    Ok(Some(folder))
+}
+
+/// Like [`given_programs`], but the folder must have all programs that stories run.
+fn given_programs_for_stories() -> anyhow::Result<Option<PathBuf>> {
+    let Some(folder) = given_programs()? else {
+        return Ok(None);
+    };
     if let Some(missing) = ALL.iter().find(|program| !folder.join(program).exists()) {
         bail!(
             "NETD_BIN_DIR={} lacks the program {missing}; hint: cargo xtask package builds netd's programs in target/shipped, and cargo xtask bench adds the lab's",
             folder.display()
         );
     }
-    Ok(Some(folder.canonicalize()?))
+    eprintln!(
+        "the stories run the programs in NETD_BIN_DIR={}, which this run does not rebuild",
+        folder.display()
+    );
+    Ok(Some(folder))
 }
 
 /// The folder of the programs for most stories. Building the stories has built the debug programs.
 pub(crate) fn programs_for_stories() -> anyhow::Result<PathBuf> {
-    given_programs()?.map_or_else(|| Profile::Debug.output(), Ok)
+    given_programs_for_stories()?.map_or_else(|| Profile::Debug.output(), Ok)
 }
 
 /// The folder of the programs for stories whose hosts are too slow or too many for debug programs.
 pub(crate) fn optimised_programs_for_stories() -> anyhow::Result<PathBuf> {
-    given_programs()?.map_or_else(|| programs(Profile::Release, ALL), Ok)
+    given_programs_for_stories()?.map_or_else(|| programs(Profile::Release, ALL), Ok)
 }
 
 /// Finds a program in PATH, or installs the crate of that name below the target directory.

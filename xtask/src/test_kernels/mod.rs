@@ -46,7 +46,7 @@ pub(crate) fn check_ipvs(built: &[Suite], stories: &[Suite], guests: Option<usiz
     ipvs::check(built, stories, guests.unwrap_or_else(cpus))
 }
 
-/// Runs stories in User-Mode Linux with the debug programs, which must be built already.
+/// Runs stories in User-Mode Linux with the debug programs, which must be built already, or those of `NETD_BIN_DIR`.
 pub(crate) fn run_stories_on_ipvs(stories: &[Suite], guests: Option<usize>) -> anyhow::Result<()> {
     ipvs::run_debug_stories(stories, guests.unwrap_or_else(cpus))
 }
