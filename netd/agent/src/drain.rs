@@ -297,7 +297,11 @@ impl Agent {
         self.endpoints.notify_changed();
 
         let timeout = self.intent().settings.drain_ack_timeout();
-        self.to_manager.wait_for_ack(version, timeout).await
+        let is_confirmed = self.to_manager.wait_for_ack(version, timeout).await;
+        if !is_confirmed {
+            tracing::warn!(endpoint = %id, "not every node has confirmed the drain within {timeout:?}, so the task may get connections until it stops; hint: netctl cluster update drain-ack-timeout=DURATION waits longer");
+        }
+        is_confirmed
     }
 
     /// Marks the endpoint and its secondary endpoints as draining, and returns their ids.
