@@ -91,6 +91,7 @@ mod multicast;
 mod multicast_mixed;
 mod nearest_task;
 mod netctl_lab;
+mod network_move;
 mod node_addresses;
 mod node_failures;
 mod objects;

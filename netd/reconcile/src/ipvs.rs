@@ -9,6 +9,7 @@ mod balancing;
 mod firewall;
 mod incremental;
 mod objects;
+mod port_moves;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

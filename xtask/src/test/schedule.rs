@@ -40,6 +40,7 @@ const ON_IPVS: &[&str] = &[
     "last_task",
     "moved_ports",
     "multicast",
+    "network_move",
     "proxy_reach",
     "stale_flows",
     "task_namespaces",

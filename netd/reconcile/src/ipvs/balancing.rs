@@ -1,7 +1,7 @@
 //! The second stage of a full pass: each sandbox's virtual servers and marking rules, then the host's rules.
 
 use std::{
-    collections::{BTreeSet, btree_map::Entry},
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
     time::Instant,
 };
 
@@ -14,7 +14,7 @@ use mesh::ipvs::{Destinations, Family, IpvsTable, Lowered, Sandbox, Scheduler, l
 use model::{Vni, error::chain};
 use overlay::{DesiredOverlay, names};
 
-use super::{Ipvs, SandboxHandles, firewall::NamespaceFirewall};
+use super::{Ipvs, SandboxHandles, firewall::NamespaceFirewall, port_moves::networks_that_lose_clients};
 use crate::{
     desired,
     error::KernelError,
@@ -50,10 +50,29 @@ impl Ipvs {
         self.adapt_all_to_kernel(&mut lowered, outcome);
 
         let outline = lowered.outline();
-        for (vni, rules) in desired::sandbox_rules(desired, &lowered) {
-            if !sandboxes_present.contains(&vni) {
-                continue;
-            }
+        let host_rules = desired::host_rules(desired, &lowered, &pass.host);
+        let losing = networks_that_lose_clients(self.host.installed.as_ref(), &host_rules, &lowered);
+        let (after_host, before_host) = desired::sandbox_rules(desired, &lowered)
+            .into_iter()
+            .filter(|(vni, _)| sandboxes_present.contains(vni))
+            .partition(|(vni, _)| losing.contains(vni));
+
+        self.apply_sandboxes(before_host, &mut lowered, extent, outcome);
+        let host_writes = self.host.apply(host_rules, extent, |host| host.rules());
+        self.apply_sandboxes(after_host, &mut lowered, extent, outcome);
+        outcome.writes += host_writes?;
+        Ok(outline)
+    }
+
+    /// Applies the sandboxes that `rules` names, and takes their tables out of `lowered`.
+    fn apply_sandboxes(
+        &mut self,
+        rules: BTreeMap<Vni, rules::SandboxRules>,
+        lowered: &mut Lowered,
+        extent: Extent,
+        outcome: &mut PassOutcome,
+    ) {
+        for (vni, rules) in rules {
             let sandbox = lowered.networks.remove(&vni).unwrap_or_default();
             if let Err(e) = self.apply_sandbox(vni, sandbox, rules, extent, outcome) {
                 // The next pass reopens the sandbox, and reads it afresh.
@@ -61,10 +80,6 @@ impl Ipvs {
                 outcome.problems.push(format!("network {vni}: {}", chain(&e)));
             }
         }
-
-        let rules = desired::host_rules(desired, &lowered, &pass.host);
-        outcome.writes += self.host.apply(rules, extent, |host| host.rules())?;
-        Ok(outline)
     }
 
     /// Writes the destinations whose flows can collide to the flow program, if that is loaded.

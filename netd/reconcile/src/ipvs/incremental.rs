@@ -4,18 +4,21 @@
 //! gives up if the change is too broad or a write fails. The caller then does a full pass, which repeats the write
 //! and reports the error. A sandbox is the namespace that holds one network's IPVS table and rules.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use cluster::rows::Facts;
 use kernel::fabric::{self, Extent};
 use mesh::DesiredMesh;
-use mesh::ipvs::{Destinations, IpvsTable, Lowered, lower, without_steady_backends};
+use mesh::ipvs::{Destinations, IpvsTable, Lowered, lower, rules::SandboxRules, without_steady_backends};
 use model::{Intent, Vni};
 use overlay::{ChangedEndpoints, DesiredOverlay};
 
-use super::{AppliedServices, CleanPass, Ipvs, SandboxHandles};
+use super::{AppliedServices, CleanPass, Ipvs, SandboxHandles, port_moves::networks_that_lose_clients};
 use crate::{
-    desired::{self, HostFacts, ViewInputs},
+    desired::{self, ViewInputs},
     error::KernelError,
     held_overlay::HeldOverlay,
     outcome::PassOutcome,
@@ -169,7 +172,11 @@ impl Ipvs {
         outcome: &mut PassOutcome,
     ) -> Option<AppliedServices> {
         let change = mesh.follow(now)?;
-        let LoweredChange { meshes, before, after } = self.lower_change(change.before, change.after)?;
+        let LoweredChange {
+            meshes,
+            mut before,
+            mut after,
+        } = self.lower_change(change.before, change.after)?;
         let [_, mesh_after] = &meshes;
 
         let changes_rules = !before.differs_in_backends_alone(&after);
@@ -199,15 +206,30 @@ impl Ipvs {
             None if !after.published.is_empty() || !after.ranges.is_empty() => return None,
             None => {}
         }
-        self.apply_changed_tables(before, after, outcome);
 
         // Other nodes appear in the rules only by their addresses and blocks, which are cheaper to update alone.
         let overlay_changed = last != desired;
         let needs_all_rules = changes_rules || (overlay_changed && !last.differs_in_remotes_alone(desired));
         if needs_all_rules {
-            outcome.writes += self.apply_rules(&outline, desired, &now.host).ok()?;
-        } else if overlay_changed {
-            outcome.writes += self.apply_members(desired).ok()?;
+            let host_rules = desired::host_rules(desired, &outline, &now.host);
+            let losing = networks_that_lose_clients(self.host.installed.as_ref(), &host_rules, &after);
+            let (after_host, before_host) = desired::sandbox_rules(desired, &outline)
+                .into_iter()
+                .partition(|(vni, _)| losing.contains(vni));
+
+            self.apply_changed_sandboxes(before_host, &mut before, &mut after, outcome)
+                .ok()?;
+            outcome.writes += self.host.apply(host_rules, Extent::All, |host| host.rules()).ok()?;
+            self.apply_changed_sandboxes(after_host, &mut before, &mut after, outcome)
+                .ok()?;
+        } else {
+            // Equal rules mean that `before` and `after` have the same networks.
+            for vni in Vec::from_iter(after.networks.keys().copied()) {
+                self.apply_changed_table(vni, &mut before, &mut after, outcome);
+            }
+            if overlay_changed {
+                outcome.writes += self.apply_members(desired).ok()?;
+            }
         }
         Some(AppliedServices { mesh, outline })
     }
@@ -237,48 +259,48 @@ impl Ipvs {
         LoweredChange { meshes, before, after }
     }
 
-    /// Replaces the virtual servers and destinations of `before` with those of `after`. A failure drops the sandbox's
-    /// cached table.
-    fn apply_changed_tables(&mut self, mut before: Lowered, mut after: Lowered, outcome: &mut PassOutcome) {
-        for vni in BTreeSet::from_iter(before.networks.keys().chain(after.networks.keys()).copied()) {
-            let Some(network) = self.networks.get_mut(&vni) else {
-                continue;
-            };
-            let Some(mut cached) = network.table.take() else {
-                continue;
-            };
-
-            // The installed destinations differ from the lowered ones where `plan_table` has changed them.
-            let replaced = before.networks.remove(&vni).unwrap_or_default().table_after(&cached);
-            let old = cached.select(&replaced);
-
-            let sandbox = after.networks.remove(&vni).unwrap_or_default();
-            let new = IpvsTable {
-                // Timeouts depend on all services of the sandbox, so a partial update keeps them.
-                timeouts: cached.timeouts,
-                ..network.plan_table(sandbox, &cached)
-            };
-            if network.apply_table(vni, &old, &new, Extent::All, outcome) {
-                cached.replace(&old, new);
-                network.table = Some(cached);
+    /// Updates the table and then the packet filter of each sandbox that `rules` names.
+    fn apply_changed_sandboxes(
+        &mut self,
+        rules: BTreeMap<Vni, SandboxRules>,
+        before: &mut Lowered,
+        after: &mut Lowered,
+        outcome: &mut PassOutcome,
+    ) -> Result<(), KernelError> {
+        for (vni, rules) in rules {
+            if before.networks.contains_key(&vni) || after.networks.contains_key(&vni) {
+                self.apply_changed_table(vni, before, after, outcome);
+            }
+            if let Some(network) = self.networks.get_mut(&vni) {
+                outcome.writes += network.filter.apply(rules, Extent::All, |sandbox| sandbox.rules())?;
             }
         }
+        Ok(())
     }
 
-    /// Updates the packet filters of the sandboxes and the host. Returns the number of writes.
-    fn apply_rules(
-        &mut self,
-        outline: &Lowered,
-        desired: &DesiredOverlay,
-        host: &HostFacts,
-    ) -> Result<u64, KernelError> {
-        let mut writes = 0;
-        for (vni, rules) in desired::sandbox_rules(desired, outline) {
-            if let Some(network) = self.networks.get_mut(&vni) {
-                writes += network.filter.apply(rules, Extent::All, |sandbox| sandbox.rules())?;
-            }
+    /// Replaces one sandbox's virtual servers and destinations of `before` with those of `after`, and takes that
+    /// sandbox out of both. A failure drops the sandbox's cached table.
+    fn apply_changed_table(&mut self, vni: Vni, before: &mut Lowered, after: &mut Lowered, outcome: &mut PassOutcome) {
+        let Some(network) = self.networks.get_mut(&vni) else {
+            return;
+        };
+        let Some(mut cached) = network.table.take() else {
+            return;
+        };
+
+        // The installed destinations differ from the lowered ones where `plan_table` has changed them.
+        let replaced = before.networks.remove(&vni).unwrap_or_default().table_after(&cached);
+        let old = cached.select(&replaced);
+
+        let sandbox = after.networks.remove(&vni).unwrap_or_default();
+        let new = IpvsTable {
+            // Timeouts depend on all services of the sandbox, so a partial update keeps them.
+            timeouts: cached.timeouts,
+            ..network.plan_table(sandbox, &cached)
+        };
+        if network.apply_table(vni, &old, &new, Extent::All, outcome) {
+            cached.replace(&old, new);
+            network.table = Some(cached);
         }
-        let rules = desired::host_rules(desired, outline, host);
-        Ok(writes + self.host.apply(rules, Extent::All, |host| host.rules())?)
     }
 }

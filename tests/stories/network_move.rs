@@ -1,0 +1,33 @@
+//! A service with one task moves to another network, and its published port answers throughout.
+//!
+//! On IPVS, the port changes its VIP in the same pass in which the former VIP loses its last backend. This cluster is
+//! small enough for the guest that has IPVS.
+
+use anyhow::ensure;
+use tests::load::{Load, command, releases};
+use tests::{SERVICE, create_app_network, in_cluster, running};
+
+#[test]
+fn a_single_task_changes_its_network_without_a_refusal() {
+    in_cluster("network-move", 1, |lab| {
+        let (node, client) = (lab.host("n1")?, lab.client()?);
+        create_app_network(node)?;
+        node.netctl("network create next")?.ok()?;
+        let flags = "--publish 80 --update-order start-first --update-monitor 500ms --drain-timeout 8s";
+        let server = command(node, "one");
+        node.netctl(&format!("service create {SERVICE} --network app {flags} -- {server}"))?
+            .ok()?;
+        running(node, 1)?;
+
+        let to = node.at(80);
+        ensure!(releases(client, &to)? == ["one"], "the port answers");
+        let mut load = Load::start(client, "move", &to, 10)?;
+        // While both networks have a task, the older one has the port. So the two directions differ.
+        for network in ["next", "app"] {
+            node.netctl(&format!("service update {SERVICE} --network {network}"))?
+                .ok()?;
+        }
+        ensure!(load.runs(), "the load ended before the updates did: nothing is proved");
+        load.unharmed("a move and its way back")
+    });
+}
