@@ -22,7 +22,8 @@ fn a_single_task_changes_its_network_without_a_refusal() {
         let to = node.at(80);
         ensure!(releases(client, &to)? == ["one"], "the port answers");
         let mut load = Load::start(client, "move", &to, 10)?;
-        // While both networks have a task, the older one has the port. So the two directions differ.
+        // While both networks have a task, `app` has the port, by its lower VNI. So the first move changes the VIP when
+        // the former task drains, and the second one when the new task is ready.
         for network in ["next", "app"] {
             node.netctl(&format!("service update {SERVICE} --network {network}"))?
                 .ok()?;

@@ -1,5 +1,5 @@
 //! Reconciles the IPVS data path: network objects, then each sandbox's virtual servers and marking rules, then the
-//! host's rules.
+//! host's rules. [`port_moves`] has the exception from that order.
 //!
 //! A sandbox is the network namespace that holds one overlay network's VXLAN device and IPVS table. A small eBPF
 //! program, the flow program, returns replies. [`objects`] and [`balancing`] are the stages of a full pass, and
@@ -33,7 +33,7 @@ use model::{Vni, error::chain};
 use netd_agent::datapath::RuleLocations;
 use overlay::{DesiredOverlay, names};
 
-use self::firewall::NamespaceFirewall;
+use self::{firewall::NamespaceFirewall, port_moves::PortDestinations};
 use crate::{
     collisions,
     conntrack::Conntrack,
@@ -59,6 +59,8 @@ pub(crate) struct Ipvs {
     withheld: WithheldRows,
     abilities: Abilities,
     host: NamespaceFirewall<rules::HostRules>,
+    /// As the host's rules had them after the last successful write. A resync or a failure leaves them alone.
+    port_destinations: PortDestinations,
     /// The last result of [`Self::take_changed_ports`].
     reported_ports: Option<ForwardedPorts>,
     networks: BTreeMap<Vni, SandboxHandles>,
@@ -112,6 +114,7 @@ impl Ipvs {
             withheld: WithheldRows::default(),
             abilities,
             host,
+            port_destinations: PortDestinations::default(),
             reported_ports: None,
             networks: BTreeMap::new(),
             missing_schedulers: BTreeMap::new(),

@@ -1,4 +1,5 @@
 //! The second stage of a full pass: each sandbox's virtual servers and marking rules, then the host's rules.
+//! [`super::port_moves`] has the exception from that order.
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
@@ -14,7 +15,7 @@ use mesh::ipvs::{Destinations, Family, IpvsTable, Lowered, Sandbox, Scheduler, l
 use model::{Vni, error::chain};
 use overlay::{DesiredOverlay, names};
 
-use super::{Ipvs, SandboxHandles, firewall::NamespaceFirewall, port_moves::networks_that_lose_clients};
+use super::{Ipvs, SandboxHandles, firewall::NamespaceFirewall, port_moves::PortDestinations};
 use crate::{
     desired,
     error::KernelError,
@@ -51,7 +52,10 @@ impl Ipvs {
 
         let outline = lowered.outline();
         let host_rules = desired::host_rules(desired, &lowered, &pass.host);
-        let losing = networks_that_lose_clients(self.host.installed.as_ref(), &host_rules, &lowered);
+        let destinations = PortDestinations::of(&host_rules);
+        let losing = self
+            .port_destinations
+            .networks_that_lose_clients(&destinations, &lowered);
         let (after_host, before_host) = desired::sandbox_rules(desired, &lowered)
             .into_iter()
             .filter(|(vni, _)| sandboxes_present.contains(vni))
@@ -59,8 +63,10 @@ impl Ipvs {
 
         self.apply_sandboxes(before_host, &mut lowered, extent, outcome);
         let host_writes = self.host.apply(host_rules, extent, |host| host.rules());
+        // Even if the host's rules have failed, the other services of these networks must follow their tasks.
         self.apply_sandboxes(after_host, &mut lowered, extent, outcome);
         outcome.writes += host_writes?;
+        self.port_destinations = destinations;
         Ok(outline)
     }
 

@@ -16,7 +16,7 @@ use mesh::ipvs::{Destinations, IpvsTable, Lowered, lower, rules::SandboxRules, w
 use model::{Intent, Vni};
 use overlay::{ChangedEndpoints, DesiredOverlay};
 
-use super::{AppliedServices, CleanPass, Ipvs, SandboxHandles, port_moves::networks_that_lose_clients};
+use super::{AppliedServices, CleanPass, Ipvs, SandboxHandles, port_moves::PortDestinations};
 use crate::{
     desired::{self, ViewInputs},
     error::KernelError,
@@ -212,7 +212,8 @@ impl Ipvs {
         let needs_all_rules = changes_rules || (overlay_changed && !last.differs_in_remotes_alone(desired));
         if needs_all_rules {
             let host_rules = desired::host_rules(desired, &outline, &now.host);
-            let losing = networks_that_lose_clients(self.host.installed.as_ref(), &host_rules, &after);
+            let destinations = PortDestinations::of(&host_rules);
+            let losing = self.port_destinations.networks_that_lose_clients(&destinations, &after);
             let (after_host, before_host) = desired::sandbox_rules(desired, &outline)
                 .into_iter()
                 .partition(|(vni, _)| losing.contains(vni));
@@ -220,10 +221,11 @@ impl Ipvs {
             self.apply_changed_sandboxes(before_host, &mut before, &mut after, outcome)
                 .ok()?;
             outcome.writes += self.host.apply(host_rules, Extent::All, |host| host.rules()).ok()?;
+            self.port_destinations = destinations;
             self.apply_changed_sandboxes(after_host, &mut before, &mut after, outcome)
                 .ok()?;
         } else {
-            // Equal rules mean that `before` and `after` have the same networks.
+            // `before` and `after` differ in backends alone, so they have the same networks.
             for vni in Vec::from_iter(after.networks.keys().copied()) {
                 self.apply_changed_table(vni, &mut before, &mut after, outcome);
             }
@@ -278,8 +280,8 @@ impl Ipvs {
         Ok(())
     }
 
-    /// Replaces one sandbox's virtual servers and destinations of `before` with those of `after`, and takes that
-    /// sandbox out of both. A failure drops the sandbox's cached table.
+    /// Replaces one sandbox's virtual servers and destinations of `before` with those of `after`. Consumes that
+    /// sandbox's entries in both. A failure drops the sandbox's cached table.
     fn apply_changed_table(&mut self, vni: Vni, before: &mut Lowered, after: &mut Lowered, outcome: &mut PassOutcome) {
         let Some(network) = self.networks.get_mut(&vni) else {
             return;

@@ -2,7 +2,8 @@
 //!
 //! The host's rules lead each port to one VIP. When a service changes its network, the port moves to the new network's
 //! VIP, at the latest when the last task on the former network drains. From then on the former VIP refuses connections.
-//! So its sandbox must be written after the host's rules, whereas all other sandboxes come before them.
+//! So its sandbox must be written after the host's rules, whereas all other sandboxes come before them. That
+//! order is impossible if the same pass leads another port to that network.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,79 +18,79 @@ use model::Vni;
 
 /// What a client connects to.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Frontend<'a> {
+enum Frontend {
     /// A published port, or the first port of a published range.
     Published {
         transport: Transport,
         port: u16,
-        on: &'a Option<BTreeSet<IpAddr>>,
+        on: Option<BTreeSet<IpAddr>>,
         family: Family,
     },
     /// An address that the HTTPS proxy dials.
     Routed(SocketAddrV4),
 }
 
-/// Returns the networks of `lowered` from whose VIPs `wanted` leads clients away, compared with `installed`.
-///
-/// A network that also receives clients is left out, because it must be ready for them.
-pub(super) fn networks_that_lose_clients(
-    installed: Option<&HostRules>,
-    wanted: &HostRules,
-    lowered: &Lowered,
-) -> BTreeSet<Vni> {
-    let Some(installed) = installed else {
-        return BTreeSet::new();
-    };
+/// The address to which the host's rules lead each published port, range and route.
+#[derive(Default)]
+pub(super) struct PortDestinations(BTreeMap<Frontend, IpAddr>);
 
-    let former_destinations = destinations(installed);
-    let mut losing = BTreeSet::new();
-    let mut receiving = BTreeSet::new();
-    for (frontend, destination) in destinations(wanted) {
-        if let Some(former) = former_destinations.get(&frontend)
-            && *former != destination
-        {
-            losing.extend(network_of_vip(lowered, *former));
-            receiving.extend(network_of_vip(lowered, destination));
+impl PortDestinations {
+    pub(super) fn of(rules: &HostRules) -> Self {
+        let mut all = BTreeMap::new();
+        for published in &rules.published {
+            let addresses = [published.v4.map(IpAddr::V4), published.v6.map(IpAddr::V6)];
+            for address in addresses.into_iter().flatten() {
+                let frontend = Frontend::Published {
+                    transport: published.transport,
+                    port: published.port,
+                    on: published.on.clone(),
+                    family: Family::of(address),
+                };
+                all.insert(frontend, address);
+            }
         }
-    }
-    &losing - &receiving
-}
 
-fn network_of_vip(lowered: &Lowered, vip: IpAddr) -> Option<Vni> {
-    let mut networks = lowered.networks.iter();
-    networks.find_map(|(vni, sandbox)| sandbox.vips.contains_key(&vip).then_some(*vni))
-}
-
-/// The address to which the rules lead each frontend.
-fn destinations(rules: &HostRules) -> BTreeMap<Frontend<'_>, IpAddr> {
-    let mut all = BTreeMap::new();
-    for published in &rules.published {
-        let addresses = [published.v4.map(IpAddr::V4), published.v6.map(IpAddr::V6)];
-        for address in addresses.into_iter().flatten() {
+        for range in &rules.ranges {
             let frontend = Frontend::Published {
-                transport: published.transport,
-                port: published.port,
-                on: &published.on,
-                family: Family::of(address),
+                transport: range.transport,
+                port: range.first,
+                on: range.on.clone(),
+                family: Family::of(range.to),
             };
-            all.insert(frontend, address);
+            all.insert(frontend, range.to);
         }
+
+        for (dialed, vip) in rules.proxy.iter().flat_map(|proxy| &proxy.ports) {
+            all.insert(Frontend::Routed(*dialed), IpAddr::V4(*vip));
+        }
+        PortDestinations(all)
     }
 
-    for range in &rules.ranges {
-        let frontend = Frontend::Published {
-            transport: range.transport,
-            port: range.first,
-            on: &range.on,
-            family: Family::of(range.to),
-        };
-        all.insert(frontend, range.to);
-    }
+    /// Returns the networks from whose VIPs `wanted` leads clients away.
+    ///
+    /// `lowered` must have at least the changed services. A VIP that it lacks is being removed, and needs no order.
+    /// A network that also receives a moved or new port is left out, because it must be ready for those clients.
+    pub(super) fn networks_that_lose_clients(&self, wanted: &Self, lowered: &Lowered) -> BTreeSet<Vni> {
+        let mut left = BTreeSet::new();
+        let mut entered = BTreeSet::new();
+        for (frontend, destination) in &wanted.0 {
+            let former = self.0.get(frontend);
+            if former != Some(destination) {
+                left.extend(former);
+                entered.insert(destination);
+            }
+        }
 
-    for (dialed, vip) in rules.proxy.iter().flat_map(|proxy| &proxy.ports) {
-        all.insert(Frontend::Routed(*dialed), IpAddr::V4(*vip));
+        let mut losing = BTreeSet::new();
+        for (vni, sandbox) in &lowered.networks {
+            let has_any = |vips: &BTreeSet<&IpAddr>| sandbox.vips.keys().any(|vip| vips.contains(vip));
+            if has_any(&left) && !has_any(&entered) {
+                tracing::debug!("network {vni}: a port leaves it, so it follows the host's rules");
+                losing.insert(*vni);
+            }
+        }
+        losing
     }
-    all
 }
 
 #[cfg(test)]
@@ -108,8 +109,8 @@ mod tests {
         Ipv4Addr::new(10, 0, network, 2)
     }
 
-    /// Rules that lead each port to the VIP of a network.
-    fn host_rules(ports: &[(u16, u8)]) -> HostRules {
+    /// Leads each port to the VIP of a network.
+    fn destinations(ports: &[(u16, u8)]) -> PortDestinations {
         let published = ports.iter().map(|(port, network)| Published {
             transport: Transport::Tcp,
             port: *port,
@@ -120,10 +121,10 @@ mod tests {
             allow: Allow::All,
             masquerade: false,
         });
-        HostRules {
+        PortDestinations::of(&HostRules {
             published: published.collect(),
             ..HostRules::default()
-        }
+        })
     }
 
     #[test]
@@ -133,12 +134,16 @@ mod tests {
             let sandbox = lowered.networks.entry(vni(network)).or_default();
             sandbox.vips.entry(vip(network).into()).or_default();
         }
-        let installed = host_rules(&[(80, 1), (443, 2)]);
-        let losing = |ports: &[(u16, u8)]| networks_that_lose_clients(Some(&installed), &host_rules(ports), &lowered);
+        let installed = destinations(&[(80, 1), (443, 2)]);
+        let losing = |ports: &[(u16, u8)]| installed.networks_that_lose_clients(&destinations(ports), &lowered);
 
         assert_eq!(losing(&[(80, 2), (443, 2)]), BTreeSet::from([vni(1)]));
         assert!(losing(&[(80, 1), (443, 2)]).is_empty(), "no change");
         assert!(losing(&[(81, 2), (443, 2)]).is_empty(), "one port goes, another comes");
         assert!(losing(&[(80, 2), (443, 1)]).is_empty(), "both networks receive clients");
+        assert!(
+            losing(&[(80, 2), (443, 2), (9000, 1)]).is_empty(),
+            "a new port needs network 1"
+        );
     }
 }
