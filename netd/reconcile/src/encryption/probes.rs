@@ -24,8 +24,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(450);
 const SILENT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Unanswered probes after which a peer is silent. They outlast one lost handshake, which costs 5 s.
 const SILENT_AFTER: u32 = 16;
-/// Unanswered probes after which a peer is lost. They take over 15 s, after which the peer gives its session up.
-const LOST_AFTER: u32 = 20;
+/// A silent peer is lost this long after the first unanswered probe. The peer gives its session up after 15 s.
+const LOST_AFTER: Duration = Duration::from_millis(15_500);
 /// Unanswered trial probes, including the one just sent, at which the trial has failed. They are few because traffic may
 /// be blocked meanwhile, whereas a wrong verdict only costs some speed.
 const TRIAL_FAILS_AFTER: u32 = 4;
@@ -43,6 +43,9 @@ pub(super) struct Replies {
 struct PeerProbes {
     due: Instant,
     unanswered: u32,
+    /// When the first of the unanswered probes was sent.
+    unanswered_since: Option<Instant>,
+    is_lost: bool,
     has_answered: bool,
     unanswered_trials: u32,
     has_answered_trial: bool,
@@ -68,12 +71,6 @@ impl PeerProbes {
     fn is_silent(&self) -> bool {
         self.unanswered >= SILENT_AFTER
     }
-
-    /// Whether a silent peer still gets probes at the pace of retries. The exemption from conntrack may be why it is
-    /// silent, so its trial must end soon.
-    fn is_silent_on_trial(&self, with_trials: bool) -> bool {
-        self.is_silent() && with_trials && self.trial() == Trial::Pending
-    }
 }
 
 /// The schedule and the results of the probes, by peer.
@@ -91,6 +88,8 @@ impl Probes {
         self.0.entry(peer).or_insert(PeerProbes {
             due: if me < peer { now } else { now + RETRY_INTERVAL },
             unanswered: 0,
+            unanswered_since: None,
+            is_lost: false,
             has_answered: false,
             unanswered_trials: 0,
             has_answered_trial: false,
@@ -130,6 +129,7 @@ impl Probes {
 
             if peer.unanswered > 0 && replies.to_probes.contains(&address) {
                 peer.unanswered = 0;
+                peer.unanswered_since = None;
                 peer.has_answered = true;
                 // An undecided trial keeps the pace of retries. A failed one is repeated with the regular probes.
                 let awaits_trial = with_trials
@@ -141,19 +141,20 @@ impl Probes {
             }
 
             if peer.due <= now {
-                // `LOST_AFTER` relies on the long pauses between the probes of a silent peer.
-                if !peer.is_silent_on_trial(with_trials) {
-                    peer.unanswered = peer.unanswered.saturating_add(1);
-                }
+                peer.unanswered = peer.unanswered.saturating_add(1);
+                peer.unanswered_since.get_or_insert(now);
                 peer.unanswered_trials = peer.unanswered_trials.saturating_add(with_trials.into());
+                // A returning peer still counts as silent, but the exemption from conntrack may be the cause.
+                let is_trial_pending = with_trials && peer.trial() == Trial::Pending;
                 peer.due = now
-                    + if peer.is_silent() && !peer.is_silent_on_trial(with_trials) {
+                    + if peer.is_silent() && !is_trial_pending {
                         SILENT_RETRY_INTERVAL
                     } else {
                         RETRY_INTERVAL
                     };
                 due.push(address);
             }
+            peer.is_lost = peer.is_silent() && peer.unanswered_since.is_some_and(|since| since + LOST_AFTER <= now);
         }
         due
     }
@@ -168,7 +169,7 @@ impl Probes {
     }
 
     pub(super) fn lost(&self) -> BTreeSet<NodeId> {
-        self.select(|peer| peer.unanswered >= LOST_AFTER)
+        self.select(|peer| peer.is_lost)
     }
 
     pub(super) fn trials(&self) -> BTreeMap<NodeId, Trial> {
@@ -270,16 +271,20 @@ mod tests {
     }
 
     #[test]
-    fn a_trial_that_begins_late_does_not_make_a_peer_lost_sooner() {
+    fn quick_probes_do_not_make_a_peer_lost_sooner() {
         for polls_without_trials in 0..SILENT_AFTER {
             let start = Instant::now();
             let mut probes = Probes::default();
             probes.add(NodeId(1), NodeId(2), start);
             for poll in 0..=30 {
                 let now = start + Duration::from_millis(500) * poll;
+                probes.hasten(now);
                 probes.advance(&Replies::default(), poll >= polls_without_trials, now);
             }
             assert!(probes.lost().is_empty(), "{polls_without_trials} polls without trials");
+
+            probes.advance(&Replies::default(), true, start + LOST_AFTER);
+            assert_eq!(probes.lost(), BTreeSet::from([NodeId(2)]));
         }
     }
 
