@@ -298,8 +298,8 @@ impl Agent {
 
         let timeout = self.intent().settings.drain_ack_timeout();
         let is_confirmed = self.to_manager.wait_for_ack(version, timeout).await;
-        if !is_confirmed {
-            tracing::warn!(endpoint = %id, "not every node has confirmed the drain within {timeout:?}, so the task may get connections until it stops; hint: netctl cluster update drain-ack-timeout=DURATION waits longer");
+        if !is_confirmed && !timeout.is_zero() {
+            tracing::warn!(endpoint = %id, "not every node has confirmed the drain within {timeout:?}, so the task may get connections until it stops; try: netctl node ls");
         }
         is_confirmed
     }

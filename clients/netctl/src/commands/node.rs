@@ -87,7 +87,7 @@ pub(crate) enum Verb {
     Rekey(encryption::Rekey),
     /// Remove nodes that will not return from the cluster.
     #[command(
-        after_help = "Example:\n  netctl node rm n3\n\nA manager is demoted first. A node that is alive leaves by itself: netctl cluster leave."
+        after_help = "Example:\n  netctl node rm n3\n\nDemote a manager first. A node that is alive leaves by itself: netctl cluster leave."
     )]
     Rm(managers::Remove),
 }

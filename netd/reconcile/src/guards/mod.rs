@@ -354,8 +354,8 @@ impl Guards {
                 Ok(writes) => outcome.writes += writes,
                 // Its task has just ended.
                 Err(GuardError::Namespace(e)) if e.is_absent() => {}
-                // Reported as a failure to enforce policy, this would make the new task's service avoid a healthy
-                // node. The next arm handles a task that runs already, and never refuses that task.
+                // If this were reported as a failure to enforce policy, the new task's service would avoid a healthy
+                // node. The next arm reports all other tasks that way, but refuses none of them.
                 Err(e @ GuardError::NoDevice(_)) if let Some(id) = self.id_if_awaiting_guard(number, endpoints) => {
                     outcome.attached.remove(id);
                     outcome.endpoints.insert(id.clone(), e.to_string());
