@@ -100,6 +100,15 @@ enum StartError {
     Failed(String),
 }
 
+/// What came before a try to start a container.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Attempt {
+    /// The first one of this netd-run. Docker may still be carrying out a start that the previous netd-run asked for.
+    First,
+    /// An earlier one has met an obstacle, such as the death of dockerd.
+    Repeated,
+}
+
 impl From<DockerError> for StartError {
     fn from(error: DockerError) -> StartError {
         let text = error.to_string();
@@ -176,8 +185,9 @@ impl Engine {
         interface_sysctls::apply(start).map_err(|e| process::format_error(e.as_ref()))?;
 
         let mut away_since = self.state().unreachable_since;
+        let mut attempt = Attempt::First;
         loop {
-            let obstacle = match self.try_launch(name, start, stop, delay).await {
+            let obstacle = match self.try_launch(name, start, attempt, stop, delay).await {
                 Ok(launched) => return Ok(launched),
                 Err(StartError::Failed(why)) => return Err(why),
                 Err(StartError::Unavailable(_)) if self.is_absent() => Delay::unfit_node(NO_DOCKER),
@@ -196,6 +206,7 @@ impl Engine {
                 }
             };
 
+            attempt = Attempt::Repeated;
             // The engine may have another release or configuration by the next try.
             self.state().info = None;
             let pause = if obstacle.move_away { UNFIT_RETRY } else { RETRY_DELAY };
@@ -240,6 +251,7 @@ impl Engine {
         &self,
         name: &str,
         start: &ContainerStart,
+        attempt: Attempt,
         stop: &watch::Receiver<bool>,
         delay: &watch::Sender<Delay>,
     ) -> Result<Launched, StartError> {
@@ -257,7 +269,7 @@ impl Engine {
         let start = &with_named_volumes(start, &image);
 
         // No cancelling from here on: Docker would go on, and run the container beside its successor.
-        self.create_and_start(name, start, &info).await?;
+        self.create_and_start(name, start, attempt, &info).await?;
         let ContainerState { pid, inspected, .. } = self.container_state(name).await?;
         if !start.order.task.run.host_network && process::is_outside_netns(pid, &start.netns) {
             let why = "the container is outside its task's network; hint: run netd-run in the host's PID namespace";
@@ -366,7 +378,13 @@ impl Engine {
         bind_options::prepare_sources(&start.order.task, &folder, remap.as_ref())
     }
 
-    async fn create_and_start(&self, name: &str, start: &ContainerStart, info: &EngineInfo) -> Result<(), StartError> {
+    async fn create_and_start(
+        &self,
+        name: &str,
+        start: &ContainerStart,
+        attempt: Attempt,
+        info: &EngineInfo,
+    ) -> Result<(), StartError> {
         let owner = &self.shared.owner;
         let folder = self.folder(name);
         EtcFiles(&folder)
@@ -393,7 +411,7 @@ impl Engine {
                 Ok(self.start(name, start).await?)
             }
             // The name is taken, so an earlier try has got this far.
-            Err(e) if e.has_status(409) => self.resume(name, start).await,
+            Err(e) if e.has_status(409) => self.resume(name, start, attempt).await,
             Err(e) => Err(e.into()),
         }
     }
@@ -417,7 +435,7 @@ impl Engine {
     }
 
     /// Goes on with a container that an interrupted try has created.
-    async fn resume(&self, name: &str, start: &ContainerStart) -> Result<(), StartError> {
+    async fn resume(&self, name: &str, start: &ContainerStart, attempt: Attempt) -> Result<(), StartError> {
         let state = match self.container_state(name).await {
             Err(e) if e.has_status(404) => {
                 return Err(StartError::Unavailable("Docker is still creating the container".into()));
@@ -427,6 +445,16 @@ impl Engine {
         // In any later state it has been started, and must not run a second time.
         if state.status != "created" {
             return Ok(());
+        }
+
+        // A dockerd that died amid the start kills the container's process when it returns. If the same container
+        // started again, Docker could take the late news of that exit for the end of the new process, and lose track
+        // of it (moby/moby#48912). A new container has another id.
+        if attempt == Attempt::Repeated {
+            self.remove(name).await?;
+            return Err(StartError::Unavailable(
+                "Docker was interrupted, so the container is created again".into(),
+            ));
         }
 
         self.complete_etc(name, start, &state.inspected)?;
