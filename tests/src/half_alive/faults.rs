@@ -1,8 +1,8 @@
 //! Begins and ends each fault.
 
-use std::{fs, os::unix::fs::PermissionsExt, path::PathBuf, time::Duration};
+use std::{fs, os::unix::fs::PermissionsExt, path::PathBuf, process::Command, time::Duration};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use lab::{Host, Lab, eventually};
 
 use crate::containers::crash;
@@ -152,10 +152,8 @@ pub fn step_clock(host: &Host, minutes: i32) -> Result<Undo<'_>> {
         std::env::consts::ARCH
     );
     fs::metadata(&library).context("try: apt-get install libfaketime")?;
-    let (netd, wrapper) = (
-        PathBuf::from(host.tool()).with_file_name("netd"),
-        host.folder().join("bin/netd"),
-    );
+    let netd = dynamically_linked_netd(host)?;
+    let wrapper = host.folder().join("bin/netd");
     let fake = format!("LD_PRELOAD={library} FAKETIME={minutes:+}m DONT_FAKE_MONOTONIC=1 NO_FAKE_STAT=1");
     // The library leaves files there that are named after the pid, and labs have equal pids.
     host.script("mount -t tmpfs none /dev/shm || mkdir /dev/shm", &[])?;
@@ -168,6 +166,21 @@ pub fn step_clock(host: &Host, minutes: i32) -> Result<Undo<'_>> {
         fs::remove_file(wrapper)?;
         restart()
     }))
+}
+
+/// Returns the lab's netd, or the debug build if the lab's is static like the packaged one. A static program ignores
+/// `LD_PRELOAD`.
+fn dynamically_linked_netd(host: &Host) -> Result<PathBuf> {
+    let of_lab = PathBuf::from(host.tool()).with_file_name("netd");
+    // Tests run from `target/debug/deps`.
+    let of_debug_build = std::env::current_exe()?.with_file_name("../netd");
+    for netd in [of_lab, of_debug_build] {
+        let libraries = Command::new("ldd").arg(&netd).output().context("running ldd")?.stdout;
+        if String::from_utf8_lossy(&libraries).contains("libc.so") {
+            return Ok(netd);
+        }
+    }
+    bail!("libfaketime needs a netd that is not static; try: cargo build --workspace --exclude netd-all")
 }
 
 fn boot_locked<'a>(node: &'a Host, manager: &'a Host) -> Result<Undo<'a>> {
