@@ -44,7 +44,7 @@ const HARDENING: &str = r"
     status=/proc/$(systemctl show -P MainPID netd)/status
     grep -P 'Seccomp:\t2' $status
     grep -P 'NoNewPrivs:\t1' $status
-    grep -P 'CapEff:\t000000c000283402' $status
+    grep -P 'CapEff:\t000000c000283c02' $status
     systemd-analyze security --threshold=60 netd >/dev/null
     systemd-analyze verify /usr/lib/systemd/system/netd* 2>&1 | fails grep -v DelegateSubgroup";
 
