@@ -68,7 +68,13 @@ pub(crate) fn no_runner(n1: &Host) -> Result<()> {
     n1.netctl("service create late -d --network app -p 81:81 --constraint node.hostname==n2 -- sleep 600")?
         .ok()?;
     eventually("a trace to a service without tasks", SOON, || {
-        trace_fails(n1, "n1 late", (HopKind::Backend, "n1", "no_backend"), "runner").map(|()| true)
+        trace_fails(
+            n1,
+            "n1 late",
+            (HopKind::Backend, "n1", "no_backend"),
+            "netd-run does not run",
+        )
+        .map(|()| true)
     })?;
     n1.netctl("service rm late -d")?.ok().map(drop)
 }
