@@ -95,15 +95,17 @@ wait_for_boot() {
     is '2 systemd' n1 "engine info -f '{{.CgroupVersion}} {{.CgroupDriver}}'"
 }
 
-# Gives a node the image web:1, whose page names the client and the task's host.
+# Gives both nodes the image web:1, whose page names the client and the task's host. An import on each node would make
+# two different images, which netd reports as a problem.
 import_image() {
-    "$1" 'mkdir -p image/bin image/www/cgi-bin; cat >image/www/cgi-bin/who' <<'END'
+    n1 'mkdir -p image/bin image/www/cgi-bin; cat >image/www/cgi-bin/who' <<'END'
 #!/bin/sh
 printf 'Content-Type: text/plain\r\n\r\n'
 echo "client $REMOTE_ADDR host $(hostname)"
 END
-    "$1" 'chmod +x image/www/cgi-bin/who; cp /usr/bin/busybox image/bin; chroot image /bin/busybox --install /bin
+    n1 'chmod +x image/www/cgi-bin/who; cp /usr/bin/busybox image/bin; chroot image /bin/busybox --install /bin
         tar -C image -c . | engine import -c "CMD [\"httpd\", \"-f\", \"-h\", \"/www\"]" - web:1 >/dev/null'
+    n1 'engine save web:1' | n2 'engine load --quiet >/dev/null'
 }
 
 # Sends the command $2... to the Redis on n1's loopback, and compares the first line of the reply with $1.

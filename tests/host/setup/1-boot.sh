@@ -4,7 +4,7 @@ import_database() {
     "$1" 'engine import -c "VOLUME /data" - db:1 >/dev/null' <"$INPUTS/database.tar"
 }
 for_both import_database
-for_both import_image
+import_image
 install_netd n1
 wait_for n1 'netctl doctor'
 n1 'ssh-keygen -q -t ed25519 -N "" -f .ssh/id_ed25519; ssh-keyscan -T 60 -t ed25519 n2 >.ssh/known_hosts'

@@ -1,6 +1,6 @@
 # n1 has the .deb and a new cluster. n2 has no netd, a running container, and users with and without sudo.
 wait_for_boot
-for_both import_image
+import_image
 install_netd n1
 n1 'netctl cluster init --set worker-access=read >/dev/null; ssh-keygen -q -t ed25519 -N "" -f .ssh/id_ed25519'
 n1 'cat .ssh/id_ed25519.pub' | n2 'mkdir /etc/skel/.ssh; cat >/etc/skel/.ssh/authorized_keys'
