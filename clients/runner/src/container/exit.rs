@@ -37,6 +37,24 @@ pub(super) struct ContainerState {
     pub(super) pid: u32,
     #[serde(rename = "OOMKilled")]
     oom_killed: bool,
+    /// In RFC 3339. Until the first start, Docker gives a time in the year 1.
+    started_at: String,
+}
+
+impl ContainerState {
+    /// Whether Docker is removing the container, or has failed to.
+    pub(super) fn is_being_removed(&self) -> bool {
+        matches!(self.status.as_str(), "removing" | "dead")
+    }
+
+    /// Whether Docker has recorded a start of the container.
+    pub(super) fn has_started(&self) -> bool {
+        if self.is_being_removed() {
+            !self.started_at.starts_with("0001-")
+        } else {
+            self.status != "created"
+        }
+    }
 }
 
 /// Waits until `stop` is set.
@@ -163,5 +181,22 @@ mod tests {
     fn images_spell_signals_in_several_ways() {
         assert_eq!(["SIGQUIT", "quit", "3"].map(parse_signal), [Some(Signal::SIGQUIT); 3]);
         assert_eq!(parse_signal("SIGRTMIN+3"), None);
+    }
+
+    #[test]
+    fn an_unfinished_removal_is_not_taken_for_a_start() {
+        let (never, once) = ("0001-01-01T00:00:00Z", "2026-12-31T10:00:00.123456789Z");
+        for (status, started_at, has_started) in [
+            ("created", never, false),
+            ("removing", never, false),
+            ("dead", never, false),
+            ("running", once, true),
+            ("exited", once, true),
+            ("dead", once, true),
+        ] {
+            let state = serde_json::json!({"Status": status, "StartedAt": started_at});
+            let state = ContainerState::deserialize(&state).unwrap();
+            assert_eq!(state.has_started(), has_started, "{status}, started at {started_at}");
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! Ends containers that run without Docker's knowledge.
 //!
-//! If dockerd dies between starting a container and recording that, it later takes the container for never started,
-//! and removes it without ending its processes.
+//! If dockerd dies between starting a container and recording that, it later takes the container for never started.
+//! The container's processes do not always end when dockerd returns, and a removal then leaves them running.
 
 use std::fs;
 

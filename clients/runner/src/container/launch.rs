@@ -100,13 +100,23 @@ enum StartError {
     Failed(String),
 }
 
-/// What came before a try to start a container.
+/// Which try at starting a container this is. Tries that meet an obstacle do not count as runs of the task.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Attempt {
-    /// The first one of this netd-run. Docker may still be carrying out a start that the previous netd-run asked for.
+enum Try {
+    /// The first try of this netd-run. Docker may still be carrying out a start that the previous netd-run asked for.
     First,
-    /// An earlier one has met an obstacle, such as the death of dockerd.
+    /// An earlier try of this netd-run has met an obstacle, such as the death of dockerd.
     Repeated,
+}
+
+impl StartError {
+    /// For a failure to remove `what`. The task is not at fault, so it must not count towards the restart policy.
+    fn of_removal(what: &str, error: DockerError) -> StartError {
+        match error {
+            DockerError::Unreachable(_) => error.into(),
+            refusal => StartError::Unavailable(format!("cannot remove {what}: {refusal}")),
+        }
+    }
 }
 
 impl From<DockerError> for StartError {
@@ -185,9 +195,9 @@ impl Engine {
         interface_sysctls::apply(start).map_err(|e| process::format_error(e.as_ref()))?;
 
         let mut away_since = self.state().unreachable_since;
-        let mut attempt = Attempt::First;
+        let mut this_try = Try::First;
         loop {
-            let obstacle = match self.try_launch(name, start, attempt, stop, delay).await {
+            let obstacle = match self.try_launch(name, start, this_try, stop, delay).await {
                 Ok(launched) => return Ok(launched),
                 Err(StartError::Failed(why)) => return Err(why),
                 Err(StartError::Unavailable(_)) if self.is_absent() => Delay::unfit_node(NO_DOCKER),
@@ -206,7 +216,7 @@ impl Engine {
                 }
             };
 
-            attempt = Attempt::Repeated;
+            this_try = Try::Repeated;
             // The engine may have another release or configuration by the next try.
             self.state().info = None;
             let pause = if obstacle.move_away { UNFIT_RETRY } else { RETRY_DELAY };
@@ -251,7 +261,7 @@ impl Engine {
         &self,
         name: &str,
         start: &ContainerStart,
-        attempt: Attempt,
+        this_try: Try,
         stop: &watch::Receiver<bool>,
         delay: &watch::Sender<Delay>,
     ) -> Result<Launched, StartError> {
@@ -269,7 +279,7 @@ impl Engine {
         let start = &with_named_volumes(start, &image);
 
         // No cancelling from here on: Docker would go on, and run the container beside its successor.
-        self.create_and_start(name, start, attempt, &info).await?;
+        self.create_and_start(name, start, this_try, &info).await?;
         let ContainerState { pid, inspected, .. } = self.container_state(name).await?;
         if !start.order.task.run.host_network && process::is_outside_netns(pid, &start.netns) {
             let why = "the container is outside its task's network; hint: run netd-run in the host's PID namespace";
@@ -343,13 +353,9 @@ impl Engine {
         let task = &start.order.task;
         let has_kept_volumes = task.details.keeps_unnamed_volumes || !task.details.unnamed_volumes.is_empty();
         if has_kept_volumes || written_mounts(&task.run).next().is_some() {
-            // This task is not at fault if that fails, so it must not count towards the restart policy.
-            self.remove_strays().await.map_err(|e| match e {
-                DockerError::Unreachable(_) => e.into(),
-                refusal => {
-                    StartError::Unavailable(format!("cannot remove a container that runs without a task: {refusal}"))
-                }
-            })?;
+            self.remove_strays()
+                .await
+                .map_err(|e| StartError::of_removal("a container that runs without a task", e))?;
         }
         Ok(())
     }
@@ -382,7 +388,7 @@ impl Engine {
         &self,
         name: &str,
         start: &ContainerStart,
-        attempt: Attempt,
+        this_try: Try,
         info: &EngineInfo,
     ) -> Result<(), StartError> {
         let owner = &self.shared.owner;
@@ -411,7 +417,7 @@ impl Engine {
                 Ok(self.start(name, start).await?)
             }
             // The name is taken, so an earlier try has got this far.
-            Err(e) if e.has_status(409) => self.resume(name, start, attempt).await,
+            Err(e) if e.has_status(409) => self.resume(name, start, this_try).await,
             Err(e) => Err(e.into()),
         }
     }
@@ -435,23 +441,26 @@ impl Engine {
     }
 
     /// Goes on with a container that an interrupted try has created.
-    async fn resume(&self, name: &str, start: &ContainerStart, attempt: Attempt) -> Result<(), StartError> {
+    async fn resume(&self, name: &str, start: &ContainerStart, this_try: Try) -> Result<(), StartError> {
         let state = match self.container_state(name).await {
             Err(e) if e.has_status(404) => {
                 return Err(StartError::Unavailable("Docker is still creating the container".into()));
             }
             state => state?,
         };
-        // In any later state it has been started, and must not run a second time.
-        if state.status != "created" {
+        // It must not run a second time.
+        if state.has_started() {
             return Ok(());
         }
 
-        // A dockerd that died amid the start kills the container's process when it returns. If the same container
+        // A dockerd that died amid the start may kill the container's process when it returns. If the same container
         // started again, Docker could take the late news of that exit for the end of the new process, and lose track
         // of it (moby/moby#48912). A new container has another id.
-        if attempt == Attempt::Repeated {
-            self.remove(name).await?;
+        //
+        // The first try keeps the container, because a removal could kill a start that is still under way. It thus
+        // runs that risk if netd-run and dockerd have both died.
+        if this_try == Try::Repeated || state.is_being_removed() {
+            self.remove_unstarted(name).await?;
             return Err(StartError::Unavailable(
                 "Docker was interrupted, so the container is created again".into(),
             ));
@@ -461,10 +470,16 @@ impl Engine {
         match self.start(name, start).await {
             // containerd may hold remains of that try under the container's id. This is no failure of the task.
             Err(DockerError::Refused { message, .. }) => {
-                self.remove(name).await?;
+                self.remove_unstarted(name).await?;
                 Err(StartError::Unavailable(message))
             }
             started => Ok(started?),
         }
+    }
+
+    async fn remove_unstarted(&self, name: &str) -> Result<(), StartError> {
+        self.remove(name)
+            .await
+            .map_err(|e| StartError::of_removal("the container of an interrupted start", e))
     }
 }
