@@ -298,6 +298,7 @@ impl Agent {
 
         let timeout = self.intent().settings.drain_ack_timeout();
         let is_confirmed = self.to_manager.wait_for_ack(version, timeout).await;
+        // With a timeout of zero, the user has asked not to wait.
         if !is_confirmed && !timeout.is_zero() {
             tracing::warn!(endpoint = %id, "not every node has confirmed the drain within {timeout:?}, so the task may get connections until it stops; try: netctl node ls");
         }

@@ -59,7 +59,7 @@ pub(crate) struct Ipvs {
     withheld: WithheldRows,
     abilities: Abilities,
     host: NamespaceFirewall<rules::HostRules>,
-    /// As the host's rules had them after the last successful write. A resync or a failure leaves them alone.
+    /// Where the host's rules lead each port. Unlike `host.installed`, this outlasts a resync and a failed write.
     port_destinations: PortDestinations,
     /// The last result of [`Self::take_changed_ports`].
     reported_ports: Option<ForwardedPorts>,
@@ -273,6 +273,7 @@ impl Ipvs {
         self.last_clean = None;
         self.services = None;
         self.host.installed = None;
+        self.port_destinations = PortDestinations::default();
         // Remove published ports first, while their targets still exist.
         self.host.firewall.remove()?;
         let wanted = self.overlay_kind().want(&DesiredOverlay::default());

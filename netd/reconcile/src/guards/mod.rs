@@ -355,7 +355,7 @@ impl Guards {
                 // Its task has just ended.
                 Err(GuardError::Namespace(e)) if e.is_absent() => {}
                 // If this were reported as a failure to enforce policy, the new task's service would avoid a healthy
-                // node. The next arm reports all other tasks that way, but refuses none of them.
+                // node. For any other task, the next arm reports a missing veth that way.
                 Err(e @ GuardError::NoDevice(_)) if let Some(id) = self.id_if_awaiting_guard(number, endpoints) => {
                     outcome.attached.remove(id);
                     outcome.endpoints.insert(id.clone(), e.to_string());

@@ -66,7 +66,10 @@ impl Ipvs {
         // Even if the host's rules have failed, the other services of these networks must follow their tasks.
         self.apply_sandboxes(after_host, &mut lowered, extent, outcome);
         outcome.writes += host_writes?;
-        self.port_destinations = destinations;
+        // A pass that only adds has left existing rules as they were.
+        if extent == Extent::All {
+            self.port_destinations = destinations;
+        }
         Ok(outline)
     }
 

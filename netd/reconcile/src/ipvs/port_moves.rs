@@ -2,8 +2,8 @@
 //!
 //! The host's rules lead each port to one VIP. When a service changes its network, the port moves to the new network's
 //! VIP, at the latest when the last task on the former network drains. From then on the former VIP refuses connections.
-//! So its sandbox must be written after the host's rules, whereas all other sandboxes come before them. That
-//! order is impossible if the same pass leads another port to that network.
+//! So its sandbox must be written after the host's rules, whereas all other sandboxes come before them. If the same
+//! pass moves another port to that network, no order serves both ports, and the sandbox comes before the host's rules.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -68,15 +68,17 @@ impl PortDestinations {
 
     /// Returns the networks from whose VIPs `wanted` leads clients away.
     ///
-    /// `lowered` must have at least the changed services. A VIP that it lacks is being removed, and needs no order.
-    /// A network that also receives a moved or new port is left out, because it must be ready for those clients.
+    /// `lowered` must have at least the changed services. A VIP that it lacks is being removed; this does not order that.
+    /// A network that also receives a moved port is left out, because it must be ready for that port's clients.
+    /// A new port does not count, since it has no clients yet.
     pub(super) fn networks_that_lose_clients(&self, wanted: &Self, lowered: &Lowered) -> BTreeSet<Vni> {
         let mut left = BTreeSet::new();
         let mut entered = BTreeSet::new();
         for (frontend, destination) in &wanted.0 {
-            let former = self.0.get(frontend);
-            if former != Some(destination) {
-                left.extend(former);
+            if let Some(former) = self.0.get(frontend)
+                && former != destination
+            {
+                left.insert(former);
                 entered.insert(destination);
             }
         }
@@ -85,7 +87,7 @@ impl PortDestinations {
         for (vni, sandbox) in &lowered.networks {
             let has_any = |vips: &BTreeSet<&IpAddr>| sandbox.vips.keys().any(|vip| vips.contains(vip));
             if has_any(&left) && !has_any(&entered) {
-                tracing::debug!("network {vni}: a port leaves it, so it follows the host's rules");
+                tracing::debug!("network {vni}: a port leaves it, so it is written after the host's rules");
                 losing.insert(*vni);
             }
         }
@@ -141,9 +143,10 @@ mod tests {
         assert!(losing(&[(80, 1), (443, 2)]).is_empty(), "no change");
         assert!(losing(&[(81, 2), (443, 2)]).is_empty(), "one port goes, another comes");
         assert!(losing(&[(80, 2), (443, 1)]).is_empty(), "both networks receive clients");
-        assert!(
-            losing(&[(80, 2), (443, 2), (9000, 1)]).is_empty(),
-            "a new port needs network 1"
+        assert_eq!(
+            losing(&[(80, 2), (443, 2), (9000, 1)]),
+            BTreeSet::from([vni(1)]),
+            "the clients of port 80 come before a new port"
         );
     }
 }
