@@ -32,6 +32,8 @@ pub const NAT64_PEER: &str = "nv46";
 pub const EXIT: &str = "nveg";
 /// The other end of [`EXIT`], where a program sends the replies into the tunnel.
 pub const EXIT_PEER: &str = "nvge";
+/// The devices of the host whose names are the same on every node.
+const FIXED_HOST_DEVICES: [&str; 6] = [VXLAN, ENCRYPTED_VXLAN, NAT64, NAT64_PEER, EXIT, EXIT_PEER];
 /// Prefix of netd's aliases.
 pub const MARK: &str = "netd:";
 /// Alias of [`VXLAN`] and [`ENCRYPTED_VXLAN`].
@@ -156,7 +158,7 @@ pub fn is_netd_device(name: &str) -> bool {
     let is_host_end = name
         .strip_prefix(HOST_PREFIX)
         .is_some_and(|vni| vni.parse::<u32>().is_ok_and(|vni| Vni::try_from(vni).is_ok()));
-    matches!(name, VXLAN | ENCRYPTED_VXLAN | NAT64 | NAT64_PEER | EXIT | EXIT_PEER) || is_task_veth(name) || is_host_end
+    FIXED_HOST_DEVICES.contains(&name) || is_task_veth(name) || is_host_end
 }
 
 /// The sandbox's end of its veth to the host.
@@ -195,6 +197,19 @@ pub fn is_ours(alias: Option<&str>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_package_keeps_network_manager_off_each_fixed_device() {
+        let unmanaged: Vec<&str> = include_str!("../../dist/network-manager.conf")
+            .lines()
+            .filter_map(|line| line.strip_prefix("match-device="))
+            .flat_map(|patterns| patterns.split(','))
+            .filter_map(|pattern| pattern.strip_prefix("interface-name:"))
+            .collect();
+        for device in FIXED_HOST_DEVICES {
+            assert!(unmanaged.contains(&device), "dist/network-manager.conf lacks {device}");
+        }
+    }
 
     #[test]
     fn names_fit_and_stay() {
