@@ -72,6 +72,7 @@ fn netd_serves_beside_selinux_firewalld_and_network_manager() {
     in_lab("selinux", 0, |lab| {
         start_resolver(lab)?;
         boot_guests(lab, &form)?;
+        record_wire(lab)?;
         run_steps(lab, &form)
     });
 }
