@@ -160,6 +160,8 @@ start_swarm() {
     join=$(n1 "engine swarm init --advertise-addr $N1" | grep -o 'swarm join --token .*')
     n2 "engine $join"
     n1 'engine service create --name front --detach --quiet --no-resolve-image --init --replicas 2 -p 8090:80 web:1'
+    # An emulated CPU that also starts these tasks can take over a minute to verify netd's eBPF programs.
+    wait_for is 2/2 n1 "engine service ls --format '{{.Replicas}}'"
 }
 
 join_beside_swarm() {
@@ -170,7 +172,6 @@ join_beside_swarm() {
 
 # Moves `front` from Swarm's ingress to netd under requests.
 hand_over() {
-    wait_for is 2/2 n1 "engine service ls --format '{{.Replicas}}'"
     wait_for page $N1:8090
     wait_for page $N2:8090
     say 'Swarm answers'
