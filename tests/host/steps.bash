@@ -172,6 +172,7 @@ join_beside_swarm() {
 
 # Moves `front` from Swarm's ingress to netd under requests.
 hand_over() {
+    wait_for is 2/2 n1 "engine service ls --format '{{.Replicas}}'"
     wait_for page $N1:8090
     wait_for page $N2:8090
     say 'Swarm answers'
