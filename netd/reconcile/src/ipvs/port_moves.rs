@@ -68,7 +68,9 @@ impl PortDestinations {
 
     /// Returns the networks from whose VIPs `wanted` leads clients away.
     ///
-    /// `lowered` must have at least the changed services. A VIP that it lacks is being removed; this does not order that.
+    /// `lowered` must have at least the changed services. A VIP that it lacks is being removed, and is not considered:
+    /// if a port leaves it in the same pass, the VIP goes before the host's rules change.
+    ///
     /// A network that also receives a moved port is left out, because it must be ready for that port's clients.
     /// A new port does not count, since it has no clients yet.
     pub(super) fn networks_that_lose_clients(&self, wanted: &Self, lowered: &Lowered) -> BTreeSet<Vni> {
