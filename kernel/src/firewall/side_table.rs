@@ -32,6 +32,16 @@ impl SideTable {
         self.0.apply(build_table(rules))
     }
 
+    /// Replaces some entries of the lists that [`Self::apply`] has written, at a cost that does not depend on the others.
+    /// [`NftTable::replace_elements`] states the conditions for `before` and `after`.
+    ///
+    /// Returns whether that needed a write, or `None` if the caller must apply all rules.
+    ///
+    /// [`NftTable::replace_elements`]: mesh::lower::ipvs::rules::nft::NftTable::replace_elements
+    pub fn replace_entries(&mut self, before: &Rules, after: &Rules) -> Option<bool> {
+        self.0.replace_elements(&build_table(before), &build_table(after))
+    }
+
     pub fn exists(&mut self) -> Result<bool, FirewallError> {
         Ok(self.0.observe()?.is_some())
     }

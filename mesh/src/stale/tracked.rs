@@ -11,6 +11,7 @@ use std::{
 
 use ebpf_abi::nat64;
 use ipnet::IpNet;
+use model::Map;
 
 use crate::{
     desired::is_publishable,
@@ -61,32 +62,17 @@ struct Forwarding {
     target: Option<u16>,
 }
 
-/// The ports whose destination the host's rules translate.
+/// The ports whose destination the host's rules translate. Clones share their single ports.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ForwardedPorts {
-    ports: BTreeMap<(Transport, u16), Vec<Forwarding>>,
+    ports: Map<(Transport, u16), Vec<Forwarding>>,
     ranges: Vec<(Transport, RangeInclusive<u16>, Forwarding)>,
 }
 
 impl ForwardedPorts {
     pub fn new(ports: &BTreeSet<Published>, ranges: &BTreeSet<PublishedRange>) -> Self {
         let mut forwarded = ForwardedPorts::default();
-        // A port on single addresses sorts last, but its rule comes first.
-        for port in ports.iter().rev() {
-            for to in port.v4.map(IpAddr::V4).into_iter().chain(port.v6.map(IpAddr::V6)) {
-                let forwarding = Forwarding {
-                    on: port.on.clone(),
-                    to,
-                    target: Some(port.target),
-                };
-                forwarded
-                    .ports
-                    .entry((port.transport, port.port))
-                    .or_default()
-                    .push(forwarding);
-            }
-        }
-
+        forwarded.add_ports(ports);
         for range in ranges {
             let forwarding = Forwarding {
                 on: range.on.clone(),
@@ -98,6 +84,27 @@ impl ForwardedPorts {
                 .push((range.transport, range.first..=range.last, forwarding));
         }
         forwarded
+    }
+
+    /// Replaces some single ports. Each set must hold all ports with the protocol and number of any one in either set.
+    pub fn replace_ports(&mut self, before: &BTreeSet<Published>, after: &BTreeSet<Published>) {
+        for port in before {
+            self.ports.remove(&(port.transport, port.port));
+        }
+        self.add_ports(after);
+    }
+
+    fn add_ports(&mut self, ports: &BTreeSet<Published>) {
+        // A port on single addresses sorts last, but its rule comes first.
+        for port in ports.iter().rev() {
+            for to in port.v4.map(IpAddr::V4).into_iter().chain(port.v6.map(IpAddr::V6)) {
+                self.ports.or_default((port.transport, port.port)).push(Forwarding {
+                    on: port.on.clone(),
+                    to,
+                    target: Some(port.target),
+                });
+            }
+        }
     }
 
     fn find(&self, transport: Transport, at: SocketAddr) -> Option<&Forwarding> {

@@ -3,7 +3,7 @@
 //! Its veth and routes belong to the overlay, and on IPVS its rules are among the host's. This module has the rest.
 //! A failure is only a warning, so that it holds up no change for IPv4 clients, unless outdated rules stay in force.
 
-use std::path::PathBuf;
+use std::{collections::BTreeSet, path::PathBuf};
 
 use kernel::{
     bpf::{BpfError, nat64},
@@ -14,7 +14,7 @@ use mesh::{DesiredMesh, ebpf::TranslatedPorts, ipvs::rules::Rules, stale::Forwar
 use model::{error::chain, hint};
 
 use crate::{
-    desired::{self, ViewInputs},
+    desired::{ViewInputs, nat64::ebpf_rules},
     outcome::PassOutcome,
 };
 
@@ -59,47 +59,55 @@ impl Nat64Program {
 pub(crate) struct Nat64Rules {
     /// Stays open, because it caches the kernel's table.
     table: Option<SideTable>,
-    ports: TranslatedPorts,
-    /// Whether the kernel has `ports`.
-    is_applied: bool,
+    wanted: TranslatedPorts,
+    /// What the kernel has. `None` forces a comparison of the whole table.
+    applied: Option<AppliedPorts>,
     /// Whether the sweep of conntrack has heard of the rules as they are now.
     is_reported: bool,
 }
 
+struct AppliedPorts {
+    ports: TranslatedPorts,
+    /// The same ports, for the sweep of conntrack.
+    forwarded: ForwardedPorts,
+}
+
 impl Nat64Rules {
     pub(crate) fn request_resync(&mut self) {
-        self.is_applied = false;
+        self.applied = None;
     }
 
-    /// Takes the ports of all services.
+    /// Takes the ports of all services. Call it also after a change of the host, which the rules depend on.
     pub(crate) fn set_services(&mut self, mesh: &DesiredMesh) {
-        self.ports = TranslatedPorts::of(mesh);
-        self.is_applied = false;
+        self.wanted = TranslatedPorts::of(mesh);
+        self.applied = None;
     }
 
     /// Takes the ports of some changed services.
     pub(crate) fn replace_services(&mut self, before: &DesiredMesh, after: &DesiredMesh) {
-        if self.ports.replace(before, after) {
-            self.is_applied = false;
-        }
+        self.wanted.replace(before, after);
     }
 
     /// Whether [`Self::apply`] has nothing to do.
     pub(crate) fn is_applied(&self) -> bool {
-        self.is_applied
+        self.applied
+            .as_ref()
+            .is_some_and(|applied| applied.ports == self.wanted)
     }
 
     pub(crate) fn apply(&mut self, view: &ViewInputs, only_add: bool, outcome: &mut PassOutcome) {
-        if self.is_applied {
+        if self.is_applied() {
             return;
         }
-        match self.write(
-            &desired::nat64::ebpf_rules(&view.intent, &view.host, &self.ports),
-            only_add,
-        ) {
+
+        let applied = self.applied.take().filter(|_| !only_add);
+        let result = match applied.and_then(|applied| self.write_changed_ports(applied, view)) {
+            Some(wrote) => Ok(wrote),
+            None => self.write_all_ports(view, only_add),
+        };
+        match result {
             Ok(wrote) => {
                 outcome.writes += u64::from(wrote);
-                self.is_applied = !only_add;
                 if wrote {
                     self.is_reported = false;
                 }
@@ -117,16 +125,48 @@ impl Nat64Rules {
 
     /// Returns the applied ports once after a start, and once after each write.
     pub(crate) fn take_changed_ports(&mut self) -> Option<ForwardedPorts> {
-        if self.is_reported || !self.is_applied {
+        if self.is_reported {
             return None;
         }
+        let forwarded = self.applied.as_ref()?.forwarded.clone();
         self.is_reported = true;
-        Some(ForwardedPorts::new(&self.ports.ports, &self.ports.ranges))
+        Some(forwarded)
     }
 
     pub(crate) fn remove(&mut self) -> Result<(), FirewallError> {
-        self.is_applied = false;
+        self.applied = None;
         self.write(&Rules::default(), false).map(drop)
+    }
+
+    /// Writes the ports that differ from `applied`. Returns whether that needed a write, or `None` if the whole table
+    /// must be compared.
+    fn write_changed_ports(&mut self, mut applied: AppliedPorts, view: &ViewInputs) -> Option<bool> {
+        let [before, after] = applied.ports.changed_ports(&self.wanted)?;
+        // Ranges have no entries in the lists.
+        let no_ranges = BTreeSet::new();
+        let wrote = self.table.as_mut()?.replace_entries(
+            &ebpf_rules(&view.intent, &view.host, &before, &no_ranges),
+            &ebpf_rules(&view.intent, &view.host, &after, &no_ranges),
+        )?;
+
+        applied.ports = self.wanted.clone();
+        applied.forwarded.replace_ports(&before, &after);
+        self.applied = Some(applied);
+        Some(wrote)
+    }
+
+    /// Compares the whole table with the kernel's. Returns whether that needed a write.
+    fn write_all_ports(&mut self, view: &ViewInputs, only_add: bool) -> Result<bool, FirewallError> {
+        let ports = self.wanted.ports();
+        let rules = ebpf_rules(&view.intent, &view.host, &ports, &self.wanted.ranges);
+        let wrote = self.write(&rules, only_add)?;
+        if !only_add {
+            self.applied = Some(AppliedPorts {
+                ports: self.wanted.clone(),
+                forwarded: ForwardedPorts::new(&ports, &self.wanted.ranges),
+            });
+        }
+        Ok(wrote)
     }
 
     fn write(&mut self, rules: &Rules, only_add: bool) -> Result<bool, FirewallError> {

@@ -30,9 +30,15 @@ use crate::netlink::Socket;
 pub(super) struct Nft {
     name: &'static str,
     socket: Socket,
-    /// The table's contents at a generation. Saves a read while the generation is unchanged.
-    cached: Option<(u32, NftTable)>,
+    cached: Option<CachedTable>,
     unmarked: Unmarked,
+}
+
+/// The table as it was last written, or found to be right.
+struct CachedTable {
+    table: NftTable,
+    /// A generation at which the kernel certainly held `table`. Saves a read while the generation is unchanged.
+    generation: Option<u32>,
 }
 
 impl Nft {
@@ -61,7 +67,7 @@ impl Nft {
         let wrote = transact::<FirewallError>(&mut self.socket, |socket, generation| {
             compared_at = generation;
             let observed = match &self.cached {
-                Some((cached_at, cached)) if *cached_at == generation => Some(cached.to_observed()),
+                Some(cached) if cached.generation == Some(generation) => Some(cached.table.to_observed()),
                 _ => {
                     batch::wait_for_commit(socket, generation);
                     read::table(socket, self.name, self.unmarked)?
@@ -74,14 +80,38 @@ impl Nft {
             })
         })?;
 
-        self.cached = if wrote {
-            // The cache is valid only if this was the sole change since the read.
+        let generation = if wrote {
+            // The table is certain only if this was the sole change since the read.
             let generation = self.generation()?;
-            (generation == compared_at.wrapping_add(1)).then_some((generation, table))
+            (generation == compared_at.wrapping_add(1)).then_some(generation)
         } else {
-            Some((compared_at, table))
+            Some(compared_at)
         };
+        self.cached = Some(CachedTable { table, generation });
         Ok(wrote)
+    }
+
+    /// Writes the change of [`NftTable::replace_elements`] in one transaction, without reading the table. Only the next
+    /// [`Nft::apply`] finds what another program has done to the other elements.
+    ///
+    /// Returns whether that needed a write, or `None` if the caller must apply the whole table.
+    pub(super) fn replace_elements(&mut self, before: &NftTable, after: &NftTable) -> Option<bool> {
+        let cached = self.cached.as_mut()?;
+        let changes = cached.table.replace_elements(before, after)?;
+        if changes.is_empty() {
+            return Some(false);
+        }
+
+        cached.generation = None;
+        let result = transact::<FirewallError>(&mut self.socket, |_, _| {
+            Ok(encode::elements(self.name, &changes, &cached.table))
+        });
+        if let Err(error) = &result {
+            // Another program may have changed the table. `apply` repairs that, or reports the failure.
+            tracing::debug!(table = self.name, %error, "cannot change single elements");
+            self.cached = None;
+        }
+        result.ok()
     }
 
     /// Reads the table. Returns `None` if it does not exist.

@@ -1,6 +1,7 @@
 //! Tests that need nf_tables.
 
 mod ebpf_table;
+mod side_table;
 
 use mesh::lower::ipvs::rules::nft::build_table;
 

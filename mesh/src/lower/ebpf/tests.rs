@@ -20,6 +20,7 @@ mod incremental;
 mod ipvs_peers;
 mod limits;
 mod nat64;
+mod nat64_changes;
 mod nearest;
 mod ports;
 mod proxy;

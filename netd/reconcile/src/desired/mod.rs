@@ -26,7 +26,7 @@ use std::{
 
 use model::{EndpointId, Map, NodeId, Vni, row::Datapath};
 
-pub(crate) use changes::{MeshFollower, ViewInputs};
+pub(crate) use changes::{ChangedVips, MeshFollower, ViewInputs};
 pub(crate) use network::desired_endpoint;
 pub(crate) use packet_rules::{host_rules, sandbox_rules};
 pub(crate) use underlay::{ambiguous_addresses, unreachable_nodes};

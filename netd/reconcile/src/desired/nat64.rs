@@ -1,9 +1,10 @@
 //! Derives the inputs of the translation between IPv6 and IPv4 (docs/design/nat64.md).
 
+use std::collections::BTreeSet;
+
 use mesh::{
     BackendId, MeshService, Nat64,
-    ebpf::TranslatedPorts,
-    ipvs::rules::{HostRules, Rules},
+    ipvs::rules::{HostRules, Published, PublishedRange, Rules},
 };
 use model::{Intent, Name, row::Ipv4Ports, spec::PolicyMode};
 use overlay::{ipvs::marks::reply_by_table, names};
@@ -58,8 +59,13 @@ pub(super) fn record_ipv4_ports(service: &mut MeshService, id: &BackendId, find_
     }
 }
 
-/// The host's rules for `translated` on the eBPF data path. A node without a translator has none.
-pub(crate) fn ebpf_rules(intent: &Intent, host: &HostFacts, translated: &TranslatedPorts) -> Rules {
+/// The host's rules for these translated ports on the eBPF data path. A node without a translator has none.
+pub(crate) fn ebpf_rules(
+    intent: &Intent,
+    host: &HostFacts,
+    ports: &BTreeSet<Published>,
+    ranges: &BTreeSet<PublishedRange>,
+) -> Rules {
     if !is_active(intent, host) {
         return Rules::default();
     }
@@ -71,8 +77,8 @@ pub(crate) fn ebpf_rules(intent: &Intent, host: &HostFacts, translated: &Transla
         answers: tables
             .map(|(address, table)| (*address, reply_by_table(*table)))
             .collect(),
-        published: translated.ports.clone(),
-        ranges: translated.ranges.clone(),
+        published: ports.clone(),
+        ranges: ranges.clone(),
         ..HostRules::default()
     };
     input.nat64_rules()

@@ -65,7 +65,6 @@ pub(crate) struct Ebpf {
 /// A pass without problems, after which the kernel matched the view.
 struct CleanPass {
     view: ViewInputs,
-    /// Its VIPs may be older than the view.
     overlay: HeldOverlay,
     /// Warnings about the objects.
     warnings: Vec<String>,

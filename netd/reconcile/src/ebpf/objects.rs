@@ -3,21 +3,31 @@
 //!
 //! [`apply_objects`] compares everything with the kernel. [`follow_objects`] is its incremental counterpart.
 
-use std::{collections::BTreeMap, net::IpAddr, path::Path};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    path::Path,
+    sync::Arc,
+};
 
 use ebpf_abi::{MemberVal, NodeCfg, RouteKey, RouteVal, flow_counters::SAMPLING_SHIFT, underlay::CFG_L3_DEVICES};
 use kernel::{
     bpf::{self, Attached, BpfError, DataPath, Hook},
     fabric::OverlayKind,
 };
-use model::{Intent, error::chain, intent::Service};
+use model::{Intent, Vni, error::chain};
 use netd_agent::host::{self, Host};
 use netd_util::text::and_more;
 
 use super::CleanPass;
 use crate::{
-    desired, egress::WithheldRows, error::KernelError, held_overlay::HeldOverlay, map_growth::MapGrowth,
-    outcome::PassOutcome, pass_inputs::PassInputs,
+    desired::{self, ChangedVips},
+    egress::WithheldRows,
+    error::KernelError,
+    held_overlay::HeldOverlay,
+    map_growth::MapGrowth,
+    outcome::PassOutcome,
+    pass_inputs::PassInputs,
 };
 
 /// Index of the loopback in every namespace (LOOPBACK_IFINDEX of linux/net_namespace.h).
@@ -154,18 +164,15 @@ pub(super) fn follow_objects(
         })?
     };
 
+    let vips = ChangedVips::between(&last.intent, pass.intent);
+    if rebuilt.is_none() {
+        vips.apply_to(Arc::make_mut(&mut overlay.desired));
+    }
+
     // The packet filter lists the VIPs and blocks.
     if !now.has_same_overlay(&last) {
-        let filter = match &rebuilt {
-            Some(rebuilt) => overlay::packet_filter(rebuilt),
-            None => overlay::packet_filter(&desired::desired_overlay(
-                pass.intent,
-                pass.facts,
-                &pass.host,
-                pass.endpoints,
-            )),
-        };
-        outcome.writes += u64::from(pass.namespaces.update_filter(&filter?).ok()?);
+        let filter = overlay::packet_filter(rebuilt.as_ref().unwrap_or(&overlay.desired))?;
+        outcome.writes += u64::from(pass.namespaces.update_filter(&filter).ok()?);
     }
 
     if let Some(rebuilt) = rebuilt {
@@ -173,7 +180,7 @@ pub(super) fn follow_objects(
         overlay.desired = rebuilt.into();
     } else {
         outcome.writes += replace_endpoint_rows(maps.datapath, &before, &after).ok()?;
-        outcome.writes += sync_vip_routes(maps.datapath, &last.intent, pass.intent).ok()?;
+        outcome.writes += replace_vip_routes(maps.datapath, &vips).ok()?;
         if !changed.is_empty() {
             let gateways = maps.gateway_rows(&overlay.desired, &overlay.devices);
             outcome.writes += write_count(maps.datapath.gateways.sync(&gateways).ok()?);
@@ -247,29 +254,17 @@ fn write_maps(
     Ok(rows)
 }
 
-/// Updates the VIP routes that differ between two intents. Returns the number of writes.
-fn sync_vip_routes(datapath: &mut DataPath, before: &Intent, now: &Intent) -> Result<u64, BpfError> {
-    let mut old_routes = BTreeMap::new();
-    let mut new_routes = BTreeMap::new();
-    for (_, old, new) in before.services.diff(&now.services) {
-        if let Some(service) = old {
-            add_vip_routes(&mut old_routes, before, service);
-        }
-        if let Some(service) = new {
-            add_vip_routes(&mut new_routes, now, service);
-        }
-    }
-    datapath.routes.replace(&old_routes, &new_routes)
+/// Updates the routes of changed VIPs. Returns the number of writes.
+fn replace_vip_routes(datapath: &mut DataPath, vips: &ChangedVips) -> Result<u64, BpfError> {
+    datapath
+        .routes
+        .replace(&vip_routes(&vips.removed), &vip_routes(&vips.added))
 }
 
-fn add_vip_routes(routes: &mut BTreeMap<RouteKey, RouteVal>, intent: &Intent, service: &Service) {
-    for (name, vip) in &service.vips {
-        let Some(network) = intent.networks.get(name) else {
-            continue;
-        };
-        let addresses = std::iter::once(IpAddr::V4(vip.v4)).chain(vip.v6.map(IpAddr::V6));
-        routes.extend(addresses.map(|address| overlay::vip_route(network.vni, address)));
-    }
+fn vip_routes(vips: &BTreeSet<(Vni, IpAddr)>) -> BTreeMap<RouteKey, RouteVal> {
+    vips.iter()
+        .map(|(vni, address)| overlay::vip_route(*vni, *address))
+        .collect()
 }
 
 fn write_count(count: bpf::SyncCount) -> u64 {

@@ -194,20 +194,9 @@ impl ConntrackSweep {
             ..HostTranslations::default()
         };
 
-        for service in intent.services.values() {
-            // The first network that is not internal has the default route.
-            let names = service.spec.networks.iter();
-            let main = names.min_by_key(|name| intent.networks.get(*name).is_none_or(|network| network.internal));
-            if let Some(vip) = main.and_then(|name| service.vips.get(name)) {
-                translations.main_vips.insert(vip.v4.into());
-                translations.main_vips.extend(vip.v6.map(IpAddr::V6));
-            }
-
-            for address in service_addresses(Some(service)) {
-                translations
-                    .holders
-                    .insert(address, AddressHolder::Vip { service: service.index });
-            }
+        // With eBPF, no VIP appears in conntrack.
+        if host.datapath == Datapath::Ipvs {
+            add_vips(&mut translations, intent);
         }
         for endpoint in endpoints.values() {
             let service = endpoint.service.as_ref().and_then(|name| intent.services.get(name));
@@ -223,6 +212,24 @@ impl ConntrackSweep {
             }
         }
         translations
+    }
+}
+
+fn add_vips(translations: &mut HostTranslations, intent: &Intent) {
+    for service in intent.services.values() {
+        // The first network that is not internal has the default route.
+        let names = service.spec.networks.iter();
+        let main = names.min_by_key(|name| intent.networks.get(*name).is_none_or(|network| network.internal));
+        if let Some(vip) = main.and_then(|name| service.vips.get(name)) {
+            translations.main_vips.insert(vip.v4.into());
+            translations.main_vips.extend(vip.v6.map(IpAddr::V6));
+        }
+
+        for address in service_addresses(Some(service)) {
+            translations
+                .holders
+                .insert(address, AddressHolder::Vip { service: service.index });
+        }
     }
 }
 

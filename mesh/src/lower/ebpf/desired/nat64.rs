@@ -10,6 +10,7 @@ use ebpf_abi::{
     nat64::{SVC_NAT64, embed, port_address, range_address},
     options::SVC_ALLOW,
 };
+use model::Map;
 
 use super::{
     super::{
@@ -21,13 +22,14 @@ use super::{
 use crate::{
     desired::{DesiredMesh, MeshPort, is_publishable},
     family::Family,
-    lower::ipvs::rules::{Allow, Published, PublishedRange},
+    lower::ipvs::rules::{Allow, Published, PublishedRange, Transport},
 };
 
-/// The input of the host's rules for the translated ports.
+/// The input of the host's rules for the translated ports. Clones share their single ports.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct TranslatedPorts {
-    pub ports: BTreeSet<Published>,
+    /// Several services may publish one port number, on different addresses of the node.
+    by_number: Map<(Transport, u16), BTreeSet<Published>>,
     pub ranges: BTreeSet<PublishedRange>,
 }
 
@@ -39,7 +41,7 @@ impl TranslatedPorts {
             for port in &service.ports {
                 // As in the maps, the service with the lower index wins a contested port.
                 if service.translates_port(port) && claimed.insert((port.proto, port.published, &port.on)) {
-                    translated.ports.insert(Published {
+                    translated.insert(Published {
                         transport: port.proto.into(),
                         port: port.published,
                         on: port.on.as_ref().map(publishable_addresses),
@@ -68,19 +70,59 @@ impl TranslatedPorts {
         translated
     }
 
-    /// Replaces the ports of the services in `before` by those in `after`. Returns whether they differ.
-    pub fn replace(&mut self, before: &DesiredMesh, after: &DesiredMesh) -> bool {
+    /// All single ports.
+    pub fn ports(&self) -> BTreeSet<Published> {
+        self.by_number.values().flatten().cloned().collect()
+    }
+
+    /// Replaces the ports of the services in `before` by those in `after`.
+    pub fn replace(&mut self, before: &DesiredMesh, after: &DesiredMesh) {
         let old = TranslatedPorts::of(before);
         let new = TranslatedPorts::of(after);
         if old == new {
-            return false;
+            return;
         }
 
-        self.ports.retain(|port| !old.ports.contains(port));
-        self.ports.extend(new.ports);
+        for port in old.ports() {
+            self.remove(&port);
+        }
+        for port in new.ports() {
+            self.insert(port);
+        }
         self.ranges.retain(|range| !old.ranges.contains(range));
         self.ranges.extend(new.ranges);
-        true
+    }
+
+    /// Returns the single ports that differ in `now`, as they were and as they are, or `None` if a range differs.
+    ///
+    /// Both sets also hold the unchanged ports with the protocol and number of a changed one. So no port outside them
+    /// shares an entry of a lookup list with a port inside.
+    pub fn changed_ports(&self, now: &TranslatedPorts) -> Option<[BTreeSet<Published>; 2]> {
+        if self.ranges != now.ranges {
+            return None;
+        }
+
+        let mut before = BTreeSet::new();
+        let mut after = BTreeSet::new();
+        for (_, old, new) in self.by_number.diff(&now.by_number) {
+            before.extend(old.into_iter().flatten().cloned());
+            after.extend(new.into_iter().flatten().cloned());
+        }
+        Some([before, after])
+    }
+
+    fn insert(&mut self, port: Published) {
+        self.by_number.or_default((port.transport, port.port)).insert(port);
+    }
+
+    fn remove(&mut self, port: &Published) {
+        let number = (port.transport, port.port);
+        if let Some(ports) = self.by_number.get_mut(&number) {
+            ports.remove(port);
+            if ports.is_empty() {
+                self.by_number.remove(&number);
+            }
+        }
     }
 }
 

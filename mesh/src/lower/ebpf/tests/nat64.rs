@@ -65,7 +65,7 @@ fn a_port_is_translated_only_while_no_backend_takes_ipv6() {
         let maps = DesiredMaps::new(&mesh);
         let native = maps.services.get(&key("2001:db8::1", 0, 80, 6));
         let native = native.map(|entry| entry.set.map_or(0, |set| maps.sets[set].cells.len()));
-        let on_ebpf = !TranslatedPorts::of(&mesh).ports.is_empty();
+        let on_ebpf = !TranslatedPorts::of(&mesh).ports().is_empty();
         let on_ipvs = crate::ipvs::lower(&mesh)
             .published
             .values()
@@ -117,7 +117,7 @@ fn the_host_judges_the_client_and_the_entry_admits_only_the_translator() {
         .allow_from
         .clone_from(&allowed);
 
-    let port = TranslatedPorts::of(&mesh).ports.pop_first().unwrap();
+    let port = TranslatedPorts::of(&mesh).ports().pop_first().unwrap();
     assert_eq!(port.allow, Allow::Only(allowed));
     assert_eq!(port.on, Some(["2001:db8::1".parse().unwrap()].into()));
 

@@ -6,6 +6,7 @@
 mod follower;
 #[cfg(test)]
 mod tests;
+mod vips;
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -20,6 +21,7 @@ use netd_agent::endpoints::Endpoint;
 use super::{HostFacts, balancing::MeshInputs};
 
 pub(crate) use follower::MeshFollower;
+pub(crate) use vips::ChangedVips;
 
 /// A snapshot of the cluster and this host. Clones share their data.
 #[derive(Debug, Clone)]

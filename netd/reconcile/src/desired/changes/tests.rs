@@ -4,7 +4,7 @@ use cluster::testing::ChangingView;
 use model::{
     EndpointRow, EndpointState, NodeId, NodeRow, Row, RowBody, RowKey, Vni,
     api::NodeHealth,
-    intent::{Network, Service},
+    intent::{Network, Service, Vip},
     row::Datapath,
 };
 use netd_agent::endpoints::node_mac;
@@ -232,6 +232,45 @@ proptest! {
             prop_assert_eq!(&patched, &mesh(&now));
             prop_assert_eq!(patched, follower.whole());
         }
+    }
+}
+
+/// A view in which each address offset of `holders` is the VIP of the service with that number, if it has one.
+fn view_with_vips(holders: &[Option<u8>]) -> ViewInputs {
+    let mut view = view();
+    let intent = Arc::make_mut(&mut view.intent);
+    let (network_name, network) = intent.networks.iter().next().unwrap();
+    let mut services = Map::new();
+    for (offset, holder) in (1..).zip(holders) {
+        if let Some(number) = holder {
+            let mut service = Service::default();
+            let vip = Vip {
+                v4: network.v4(offset),
+                v6: network.v6(offset),
+            };
+            service.vips.insert(network_name.clone(), vip);
+            services.insert(name(&format!("s{number}")), service);
+        }
+    }
+    intent.services = services;
+    view
+}
+
+proptest! {
+    #[test]
+    fn changed_vips_give_the_same_overlay_as_all_vips(
+        before in vec(proptest::option::of(0..6_u8), 0..8),
+        now in vec(proptest::option::of(0..6_u8), 0..8),
+    ) {
+        let overlay = |view: &ViewInputs| {
+            crate::desired::desired_overlay(&view.intent, &view.facts, &view.host, &view.endpoints)
+        };
+        let before = view_with_vips(&before);
+        let now = view_with_vips(&now);
+
+        let mut followed = overlay(&before);
+        ChangedVips::between(&before.intent, &now.intent).apply_to(&mut followed);
+        prop_assert_eq!(followed, overlay(&now));
     }
 }
 

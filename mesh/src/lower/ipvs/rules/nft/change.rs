@@ -3,7 +3,9 @@
 //! The `kernel` crate applies the resulting [`Change`] in one transaction. Services are elements of sets and maps,
 //! so most changes leave the chains and rules alone.
 
-use super::{Elements, NftTable, ObservedNftTable};
+use std::collections::BTreeSet;
+
+use super::{Elements, NftSet, NftTable, ObservedNftTable};
 
 /// The content of one transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,8 +45,7 @@ pub fn change(observed: Option<&ObservedNftTable>, wanted: &NftTable) -> Change 
             continue;
         }
 
-        // In an interval set with one field, adjacent ranges share their edges in the kernel. So all are replaced.
-        let clear = set.ranges && set.key.len() == 1;
+        let clear = must_be_replaced_whole(set);
         let remaining = if clear { &empty } else { current };
         changes.push(SetChange {
             set: name.clone(),
@@ -59,6 +60,56 @@ pub fn change(observed: Option<&ObservedNftTable>, wanted: &NftTable) -> Change 
     } else {
         Change::Elements(changes)
     }
+}
+
+impl NftTable {
+    /// Replaces the elements of `before` by those of `after`, at a cost that depends on these two tables alone.
+    /// Returns the same change for the kernel.
+    ///
+    /// `before` and `after` must be built like this table, from the part of its input that has changed. That input may
+    /// affect the rules only by whether a set is empty, and must share no element with the unchanged rest.
+    ///
+    /// Returns `None`, and changes nothing, if the caller must build the whole table instead.
+    pub fn replace_elements(&mut self, before: &NftTable, after: &NftTable) -> Option<Vec<SetChange>> {
+        let empty = Elements::new();
+        let names: BTreeSet<&String> = before.sets.keys().chain(after.sets.keys()).collect();
+        let mut changes = Vec::new();
+        for name in names {
+            let old = before.sets.get(name).map_or(&empty, |set| &set.elements);
+            let new = after.sets.get(name).map_or(&empty, |set| &set.elements);
+            if old == new {
+                continue;
+            }
+
+            // A set and the rules that use it may come with its first element, and go with its last.
+            let set = self.sets.get(name)?;
+            let becomes_empty = new.is_empty() && old.len() == set.elements.len();
+            if set.elements.is_empty() || becomes_empty || must_be_replaced_whole(set) {
+                return None;
+            }
+            changes.push(SetChange {
+                set: name.clone(),
+                clear: false,
+                remove: subtract_elements(old, new),
+                add: subtract_elements(new, old),
+            });
+        }
+
+        for change in &changes {
+            if let Some(set) = self.sets.get_mut(&change.set) {
+                for key in change.remove.keys() {
+                    set.elements.remove(key);
+                }
+                set.elements.extend(change.add.clone());
+            }
+        }
+        Some(changes)
+    }
+}
+
+/// In an interval set with one field, adjacent ranges share their edges in the kernel. So none can change alone.
+fn must_be_replaced_whole(set: &NftSet) -> bool {
+    set.ranges && set.key.len() == 1
 }
 
 /// The `elements` that `other` lacks, or has with another value.

@@ -1,0 +1,63 @@
+//! The translator's table, whose single ports change without a reading of the others.
+
+use std::ops::Range;
+
+use mesh::lower::ipvs::rules::{Allow, HostRules, Published, Rules, Transport};
+
+use crate::{
+    firewall::{
+        SideTable,
+        nft::testing,
+        tests::{apply::world, nets, published},
+    },
+    netns::{self, Netns},
+};
+
+/// The rules for these ports, each with an allow list.
+fn rules(ports: Range<u16>) -> Rules {
+    let guarded_port = |port| Published {
+        v4: None,
+        allow: Allow::Only(nets(&["2001:db8::/32"])),
+        ..published(Transport::Udp, port)
+    };
+    let input = HostRules {
+        nat64_device: Some("nv64".to_owned()),
+        published: ports.map(guarded_port).collect(),
+        ..HostRules::default()
+    };
+    input.nat64_rules()
+}
+
+fn open(ns: &Netns) -> SideTable {
+    netns::run_in(ns, SideTable::open_nat64).unwrap().unwrap()
+}
+
+#[test]
+fn single_ports_come_and_go_between_the_commits_of_others() {
+    let (_folder, ns) = world("fw-side");
+    let mut table = open(&ns);
+    assert_eq!(table.replace_entries(&rules(0..0), &rules(1..2)), None);
+    assert!(table.apply(&rules(1..100)).unwrap());
+
+    testing::foreign(&ns, "theirs", None);
+    assert_eq!(table.replace_entries(&rules(1..3), &rules(100..103)), Some(true));
+    assert_eq!(table.replace_entries(&rules(50..51), &rules(50..51)), Some(false));
+    assert!(!open(&ns).apply(&rules(3..103)).unwrap());
+}
+
+#[test]
+fn a_comparison_repairs_what_another_program_has_changed() {
+    let (_folder, ns) = world("fw-side-lost");
+    let mut table = open(&ns);
+    table.apply(&rules(1..10)).unwrap();
+
+    // The loss of port 9 does not hinder a change of port 1, and the next comparison still finds it.
+    open(&ns).apply(&rules(1..9)).unwrap();
+    assert_eq!(table.replace_entries(&rules(1..2), &rules(0..0)), Some(true));
+    assert!(table.apply(&rules(2..10)).unwrap());
+
+    open(&ns).apply(&Rules::default()).unwrap();
+    assert_eq!(table.replace_entries(&rules(0..0), &rules(10..11)), None);
+    assert!(table.apply(&rules(2..11)).unwrap());
+    assert!(!open(&ns).apply(&rules(2..11)).unwrap());
+}
