@@ -62,8 +62,8 @@ pub(crate) struct Nat64Rules {
     wanted: TranslatedPorts,
     /// What the kernel has. `None` forces a comparison of the whole table.
     applied: Option<AppliedPorts>,
-    /// Whether the sweep of conntrack has heard of the rules as they are now.
-    is_reported: bool,
+    /// The ports that the sweep of conntrack knows. `None` after a write, since the former rules may have misled flows.
+    reported: Option<ForwardedPorts>,
 }
 
 struct AppliedPorts {
@@ -77,7 +77,10 @@ impl Nat64Rules {
         self.applied = None;
     }
 
-    /// Takes the ports of all services. Call it also after a change of the host, which the rules depend on.
+    /// Takes the ports of all services, and forces a comparison of the whole table.
+    ///
+    /// The rules also depend on the host and on the setting `nat64`. A change of either leads here, because
+    /// [`MeshFollower::follow`](crate::desired::MeshFollower::follow) refuses it.
     pub(crate) fn set_services(&mut self, mesh: &DesiredMesh) {
         self.wanted = TranslatedPorts::of(mesh);
         self.applied = None;
@@ -100,6 +103,8 @@ impl Nat64Rules {
             return;
         }
 
+        // Only a success restores `self.applied`, so a comparison of the whole table follows any failure. With
+        // `only_add` the view may be stale, and must replace no port.
         let applied = self.applied.take().filter(|_| !only_add);
         let result = match applied.and_then(|applied| self.write_changed_ports(applied, view)) {
             Some(wrote) => Ok(wrote),
@@ -109,7 +114,7 @@ impl Nat64Rules {
             Ok(wrote) => {
                 outcome.writes += u64::from(wrote);
                 if wrote {
-                    self.is_reported = false;
+                    self.reported = None;
                 }
             }
             Err(e) => {
@@ -123,14 +128,11 @@ impl Nat64Rules {
         }
     }
 
-    /// Returns the applied ports once after a start, and once after each write.
+    /// Returns the applied ports once after a start, and once after each write or change.
     pub(crate) fn take_changed_ports(&mut self) -> Option<ForwardedPorts> {
-        if self.is_reported {
-            return None;
-        }
-        let forwarded = self.applied.as_ref()?.forwarded.clone();
-        self.is_reported = true;
-        Some(forwarded)
+        let forwarded = &self.applied.as_ref()?.forwarded;
+        let former = self.reported.replace(forwarded.clone());
+        (former != self.reported).then(|| forwarded.clone())
     }
 
     pub(crate) fn remove(&mut self) -> Result<(), FirewallError> {
@@ -138,8 +140,10 @@ impl Nat64Rules {
         self.write(&Rules::default(), false).map(drop)
     }
 
-    /// Writes the ports that differ from `applied`. Returns whether that needed a write, or `None` if the whole table
-    /// must be compared.
+    /// Writes the ports that differ from `applied`. Returns whether that needed a write.
+    ///
+    /// Returns `None` if the whole table must be compared: a range has changed, a list gets its first entry or loses
+    /// its last, or the kernel has refused the change.
     fn write_changed_ports(&mut self, mut applied: AppliedPorts, view: &ViewInputs) -> Option<bool> {
         let [before, after] = applied.ports.changed_ports(&self.wanted)?;
         // Ranges have no entries in the lists.
@@ -158,6 +162,7 @@ impl Nat64Rules {
     /// Compares the whole table with the kernel's. Returns whether that needed a write.
     fn write_all_ports(&mut self, view: &ViewInputs, only_add: bool) -> Result<bool, FirewallError> {
         let ports = self.wanted.ports();
+        tracing::debug!(ports = ports.len(), "comparing the translator's whole table");
         let rules = ebpf_rules(&view.intent, &view.host, &ports, &self.wanted.ranges);
         let wrote = self.write(&rules, only_add)?;
         if !only_add {

@@ -26,6 +26,7 @@ fn ipv6_clients_reach_tasks_that_have_only_ipv4() {
         every_kind_of_port_answers(lab)?;
         large_packets_pass(lab)?;
         the_original_client_is_judged(lab)?;
+        one_port_changes_beside_another(lab)?;
         a_connection_outlives_netd(lab)?;
         listeners_on_ipv6_see_the_client(lab)?;
         port_mappings_answer(lab)?;
@@ -229,6 +230,34 @@ fn the_original_client_is_judged(lab: &Lab) -> anyhow::Result<()> {
         n1.sh("nft flush ruleset")?.ok()?;
     }
     wait_for(n2, &places, TRANSLATED)
+}
+
+/// With eBPF, only the first port with an allow list makes netd write the whole table. The second changes by itself.
+fn one_port_changes_beside_another(lab: &Lab) -> anyhow::Result<()> {
+    let n1 = lab.host("n1")?;
+    let n2 = lab.host("n2")?;
+    let client = lab.client()?;
+    let steady = [n1.at_v6(8090)];
+    let changing = [n1.at_v6(8091)];
+    for (name, port) in [("steady", "8090:80"), ("changing", "8091:80")] {
+        let flags = format!("--allow-from {} {}", client.v6(), publish_flags("--publish", &[port]));
+        n1.netctl(&format!("service create {name} --network old {flags}"))?
+            .ok()?;
+        n2.attach(name, "old", Some(name))?;
+        n2.serve_in_netns(name, name, &peer(&["serve", "0.0.0.0:80"]))?;
+    }
+    wait_for(client, &changing, TRANSLATED)?;
+    expect(n2, &changing, SILENT)?;
+
+    n1.netctl(&format!("service update changing --allow-from {}", n2.v6()))?
+        .ok()?;
+    wait_for(n2, &changing, TRANSLATED)?;
+    expect(client, &changing, SILENT)?;
+
+    n1.netctl("service rm changing")?.ok()?;
+    wait_for(client, &changing, REFUSED)?;
+    expect(client, &steady, TRANSLATED)?;
+    expect(n2, &steady, SILENT)
 }
 
 fn hold_connection(lab: &Lab, name: &str, place: &str) -> anyhow::Result<Process> {

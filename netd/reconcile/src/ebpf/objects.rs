@@ -164,21 +164,16 @@ pub(super) fn follow_objects(
         })?
     };
 
-    let vips = ChangedVips::between(&last.intent, pass.intent);
-    if rebuilt.is_none() {
-        vips.apply_to(Arc::make_mut(&mut overlay.desired));
-    }
-
-    // The packet filter lists the VIPs and blocks.
-    if !now.has_same_overlay(&last) {
-        let filter = overlay::packet_filter(rebuilt.as_ref().unwrap_or(&overlay.desired))?;
-        outcome.writes += u64::from(pass.namespaces.update_filter(&filter).ok()?);
-    }
-
     if let Some(rebuilt) = rebuilt {
+        outcome.writes += update_filter(&rebuilt, pass)?;
         write_maps(maps, &rebuilt, &overlay.devices, pass, outcome).ok()?;
         overlay.desired = rebuilt.into();
     } else {
+        let vips = ChangedVips::between(&last.intent, pass.intent);
+        if !vips.is_empty() {
+            vips.apply_to(Arc::make_mut(&mut overlay.desired));
+            outcome.writes += update_filter(&overlay.desired, pass)?;
+        }
         outcome.writes += replace_endpoint_rows(maps.datapath, &before, &after).ok()?;
         outcome.writes += replace_vip_routes(maps.datapath, &vips).ok()?;
         if !changed.is_empty() {
@@ -199,6 +194,13 @@ pub(super) fn follow_objects(
         outcome.writes += u64::from(datapath.attach(Hook::Endpoint, *index).ok()? != Attached::Kept);
     }
     Some((overlay, warnings))
+}
+
+/// Writes the packet filter, which lists the VIPs and blocks. Returns the number of writes, or `None` if the filter
+/// must go or cannot be written.
+fn update_filter(desired: &overlay::DesiredOverlay, pass: &mut PassInputs<'_>) -> Option<u64> {
+    let filter = overlay::packet_filter(desired)?;
+    pass.namespaces.update_filter(&filter).ok().map(u64::from)
 }
 
 /// Replaces the map entries of changed endpoints. Returns the number of writes.

@@ -118,6 +118,10 @@ impl ConntrackSweep {
     pub(crate) fn release_all(&mut self) {
         self.ports = ForwardedPorts::default();
         self.released.extend(self.describe_host().holders.into_keys());
+        // Also with eBPF, since entries with a VIP may remain from a time when the node ran IPVS.
+        for service in self.view.iter().flat_map(|view| view.intent.services.values()) {
+            self.released.extend(service_addresses(Some(service)));
+        }
         self.sweep();
         if let Some(warning) = std::mem::take(self).warning {
             tracing::warn!("{warning}");
@@ -194,7 +198,7 @@ impl ConntrackSweep {
             ..HostTranslations::default()
         };
 
-        // With eBPF, no VIP appears in conntrack.
+        // With eBPF, no port of the host leads to a VIP.
         if host.datapath == Datapath::Ipvs {
             add_vips(&mut translations, intent);
         }

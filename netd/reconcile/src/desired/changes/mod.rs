@@ -101,6 +101,8 @@ impl ViewInputs {
     }
 
     /// Whether host and networks are unchanged, apart from the interfaces of endpoints and their ways out.
+    ///
+    /// It must cover all that the translator's rules read, besides their ports.
     fn has_same_host(&self, before: &ViewInputs) -> bool {
         let stripped = |host: &HostFacts| HostFacts {
             ifindex: Map::new(),

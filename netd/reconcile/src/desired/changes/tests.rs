@@ -235,24 +235,31 @@ proptest! {
     }
 }
 
-/// A view in which each address offset of `holders` is the VIP of the service with that number, if it has one.
+/// An eBPF node's view of two networks, the second with IPv6. `holders` names the service that has each address, if any.
+/// A service that is named twice for a network keeps the later address.
 fn view_with_vips(holders: &[Option<u8>]) -> ViewInputs {
     let mut view = view();
+    view.host.datapath = Datapath::Ebpf;
     let intent = Arc::make_mut(&mut view.intent);
-    let (network_name, network) = intent.networks.iter().next().unwrap();
-    let mut services = Map::new();
+    let dual = Network {
+        vni: Vni::try_from(4098).unwrap(),
+        subnet: "10.78.0.0/16".parse().unwrap(),
+        subnet6: Some("fd00:78::/64".parse().unwrap()),
+        ..intent.networks[&name("app")].clone()
+    };
+    intent.networks.insert(name("dual"), dual);
+
     for (offset, holder) in (1..).zip(holders) {
-        if let Some(number) = holder {
-            let mut service = Service::default();
-            let vip = Vip {
-                v4: network.v4(offset),
-                v6: network.v6(offset),
-            };
-            service.vips.insert(network_name.clone(), vip);
-            services.insert(name(&format!("s{number}")), service);
-        }
+        let Some(number) = holder else { continue };
+        let network_name = name(if offset % 2 == 0 { "app" } else { "dual" });
+        let network = &intent.networks[&network_name];
+        let vip = Vip {
+            v4: network.v4(offset),
+            v6: network.v6(offset),
+        };
+        let service = intent.services.or_default(name(&format!("s{number}")));
+        service.vips.insert(network_name, vip);
     }
-    intent.services = services;
     view
 }
 

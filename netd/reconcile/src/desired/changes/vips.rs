@@ -30,6 +30,10 @@ impl ChangedVips {
         }
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.removed.is_empty() && self.added.is_empty()
+    }
+
     /// Updates the overlay of the former intent. This is only right with eBPF, since IPVS may keep a released VIP.
     pub(crate) fn apply_to(&self, overlay: &mut DesiredOverlay) {
         for (vni, address) in &self.removed {
