@@ -86,7 +86,10 @@ impl ForwardedPorts {
         forwarded
     }
 
-    /// Replaces some single ports. Each set must hold all ports with the protocol and number of any one in either set.
+    /// Replaces some single ports.
+    ///
+    /// If either set has a port, `before` must hold all former ports with that protocol and number, and `after` all
+    /// new ones.
     pub fn replace_ports(&mut self, before: &BTreeSet<Published>, after: &BTreeSet<Published>) {
         for port in before {
             self.ports.remove(&(port.transport, port.port));

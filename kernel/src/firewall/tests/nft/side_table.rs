@@ -15,8 +15,13 @@ use crate::{
 
 /// The rules for these ports, each with an allow list.
 fn rules(ports: Range<u16>) -> Rules {
+    rules_with_target(ports, 80)
+}
+
+fn rules_with_target(ports: Range<u16>, target: u16) -> Rules {
     let guarded_port = |port| Published {
         v4: None,
+        target,
         allow: Allow::Only(nets(&["2001:db8::/32"])),
         ..published(Transport::Udp, port)
     };
@@ -43,6 +48,10 @@ fn single_ports_come_and_go_between_the_commits_of_others() {
     assert_eq!(table.replace_entries(&rules(1..3), &rules(100..103)), Some(true));
     assert_eq!(table.replace_entries(&rules(50..51), &rules(50..51)), Some(false));
     assert!(!open(&ns).apply(&rules(3..103)).unwrap());
+
+    let retargeted = rules_with_target(3..103, 81);
+    assert_eq!(table.replace_entries(&rules(3..103), &retargeted), Some(true));
+    assert!(!open(&ns).apply(&retargeted).unwrap());
 }
 
 #[test]

@@ -6,7 +6,7 @@ use super::*;
 use crate::{
     Nat64,
     ipvs::rules::{
-        HostRules, Published,
+        Allow, HostRules, Published, PublishedRange, Transport,
         nft::{Change, NftTable, SetChange, build_table, change},
     },
     stale::ForwardedPorts,
@@ -28,7 +28,7 @@ const ALLOW_LISTS: [&[&str]; 4] = [
     &["2001:db8:1::/48", "2001:db8:2::/64"],
 ];
 
-/// For each of [`PORTS`], the allow list of the service that publishes it, or `None` if no service does.
+/// For each of [`PORTS`], the service that publishes it, if any. A service is an index into [`ALLOW_LISTS`].
 type Services = [Option<usize>; PORTS.len()];
 
 /// The mesh of those `services` whose index `is_included` picks. Having no backends, each translates its port.
@@ -39,16 +39,43 @@ fn mesh_of(services: &Services, is_included: impl Fn(usize) -> bool) -> DesiredM
             let mut service = service(&[PORTS[index]], []);
             service.nat64 = Some(Nat64::default());
             service.traffic.allow_from = ALLOW_LISTS[allow_list].iter().map(|net| net.parse().unwrap()).collect();
+            // A port that passes to another service gets another address behind the translator.
+            let ports = service.ports.into_iter().map(|port| MeshPort {
+                mark: 1 + allow_list as u32 % 2,
+                ..port
+            });
+            service.ports = ports.collect();
             mesh.services.insert(index as u32, service);
         }
     }
     mesh
 }
 
-fn table_of(ports: &BTreeSet<Published>) -> NftTable {
+/// The table of `ports` alone.
+fn partial_table(ports: &BTreeSet<Published>) -> NftTable {
+    table_of(ports, BTreeSet::new())
+}
+
+/// The table of `ports` and of a range with an allow list, which never changes.
+fn whole_table(ports: &BTreeSet<Published>) -> NftTable {
+    let range = PublishedRange {
+        transport: Transport::Tcp,
+        first: 1000,
+        last: 2000,
+        on: None,
+        to: "64:ff9b:1::1".parse().unwrap(),
+        allow: Allow::Only(["2001:db8:3::/48".parse().unwrap()].into()),
+        networks: BTreeSet::new(),
+        masquerade: false,
+    };
+    table_of(ports, [range].into())
+}
+
+fn table_of(ports: &BTreeSet<Published>, ranges: BTreeSet<PublishedRange>) -> NftTable {
     let input = HostRules {
         nat64_device: Some("nv64".to_owned()),
         published: ports.clone(),
+        ranges,
         ..HostRules::default()
     };
     build_table(&input.nat64_rules())
@@ -68,13 +95,13 @@ fn follow(before: &Services, after: &Services) -> Option<Vec<SetChange>> {
     forwarded.replace_ports(&old, &new);
     assert_eq!(forwarded, ForwardedPorts::new(&wanted.ports(), &wanted.ranges));
 
-    let former_table = table_of(&applied.ports());
+    let former_table = whole_table(&applied.ports());
     let mut table = former_table.clone();
-    let Some(changes) = table.replace_elements(&table_of(&old), &table_of(&new)) else {
+    let Some(changes) = table.replace_elements(&partial_table(&old), &partial_table(&new)) else {
         assert_eq!(table, former_table);
         return None;
     };
-    assert_eq!(table, table_of(&wanted.ports()));
+    assert_eq!(table, whole_table(&wanted.ports()));
     match change(Some(&former_table.to_observed()), &table) {
         Change::None => assert_eq!(changes, []),
         whole_change => assert_eq!(whole_change, Change::Elements(changes.clone())),
@@ -92,7 +119,7 @@ fn only_the_first_or_last_entry_of_a_list_needs_the_whole_table() {
         (OPEN, OPEN, None, Some("ports6")),
         (GUARDED, None, GUARDED, Some("allowed6 guarded6 ports6")),
         (GUARDED, GUARDED, OPEN, Some("allowed6 guarded6")),
-        (OPEN, GUARDED, Some(3), Some("allowed6")),
+        (OPEN, GUARDED, Some(3), Some("allowed6 ports6")),
         (None, None, OPEN, None),
         (OPEN, OPEN, GUARDED, None),
         (OPEN, GUARDED, None, None),

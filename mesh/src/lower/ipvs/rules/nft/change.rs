@@ -66,8 +66,11 @@ impl NftTable {
     /// Replaces the elements of `before` by those of `after`, at a cost that depends on these two tables alone.
     /// Returns the same change for the kernel.
     ///
-    /// `before` and `after` must be built like this table, from the part of its input that has changed. That input may
-    /// affect the rules only by whether a set is empty, and must share no element with the unchanged rest.
+    /// Build `before` and `after` like this table, but only from the input that has changed, such as a few ports. This
+    /// table must hold all elements of `before`, and the unchanged input must share no element with either.
+    ///
+    /// The rules stay as they are. So the changed input must need other rules only when it gives a set its first
+    /// element or takes its last. For example, the first port with an allow list adds the rule that drops clients.
     ///
     /// Returns `None`, and changes nothing, if the caller must build the whole table instead.
     pub fn replace_elements(&mut self, before: &NftTable, after: &NftTable) -> Option<Vec<SetChange>> {
