@@ -1,5 +1,6 @@
 //! Tests both firewall backends on the real kernel, in private namespaces.
 
+mod allow_lists;
 mod apply;
 mod foreign_rules;
 mod marking;

@@ -12,6 +12,10 @@ use super::{
 
 /// The chain in which netd's jump comes last, so that a user's SNAT rule wins over netd's masquerading.
 const YIELDING_CHAIN: &str = "POSTROUTING";
+/// The chain of `mangle` that holds the allow lists of published ports.
+const ALLOW_CHAIN: &str = "NETD-PREROUTING";
+/// Prefix of the chains that hold the next allow lists while `nat` changes. A number follows.
+const NEXT_ALLOW_PREFIX: &str = "NETD-NEXT-";
 
 /// The tables of one address family, as `iptables-save` printed them.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -169,6 +173,37 @@ impl SavedTable {
             .filter_map(|(name, rules)| Some((name, rules.first()?)))
     }
 
+    /// Whether this table, which must be `mangle`, has allow lists in force.
+    fn has_allow_lists(&self) -> bool {
+        let mut rules = self.own_chains().flat_map(|(_, rules)| rules);
+        self.jumps().any(|(_, to)| to == ALLOW_CHAIN) && rules.any(|rule| parse_target(rule) == Some("DROP"))
+    }
+
+    /// Adds the allow lists of `wanted` to this table, which must be `mangle`. A client must then pass both the present
+    /// lists and the new ones. Returns the same change as input for `iptables-restore`, or `None` if there are no lists.
+    fn add_allow_lists(&mut self, wanted: &Chains) -> Option<String> {
+        // The rule with the hash is a RETURN too, so the copy is known as netd's.
+        let mut rules = wanted.ours.get(ALLOW_CHAIN)?.clone();
+        rules.retain(|rule| matches!(parse_target(rule), Some("DROP" | "RETURN")));
+        if !rules.iter().any(|rule| parse_target(rule) == Some("DROP")) {
+            return None;
+        }
+
+        // A chain that an interrupted change has left must stay, since `nat` may have the ports of that change.
+        let name = (1..=self.chains.len())
+            .map(|number| format!("{NEXT_ALLOW_PREFIX}{number}"))
+            .find(|name| !self.chains.contains_key(name))?;
+        let mut input = format!("*{}\n:{name} - [0:0]\n", TableName::Mangle);
+        for rule in &rules {
+            let _ = writeln!(input, "-A {name} {rule}");
+        }
+        let _ = writeln!(input, "-I {ALLOW_CHAIN} 1 -j {name}\nCOMMIT");
+
+        self.chains.get_mut(ALLOW_CHAIN)?.insert(0, format!("-j {name}"));
+        self.chains.insert(name, rules);
+        Some(input)
+    }
+
     /// Whether a foreign rule jumps to `chain`.
     fn is_used_by_others(&self, chain: &str) -> bool {
         let mut rules = self
@@ -203,6 +238,9 @@ fn own_jump_target(rule: &str) -> Option<&str> {
 }
 
 /// The runs that make netd's chains in one family match the wanted ones. Empty if they already do.
+///
+/// Each run is atomic, but packets pass between two runs. So the filters come before the NAT rules that they guard, and
+/// a port's allow list stays until `nat` no longer forwards that port.
 pub fn change(
     family: Family,
     saved: &Saved,
@@ -210,13 +248,12 @@ pub fn change(
 ) -> Result<Vec<RestoreRun>, OccupiedChain> {
     let empty_table = SavedTable::default();
     let no_chains = Chains::default();
+    let observed_in = |table| saved.tables.get(&table).unwrap_or(&empty_table);
+    let wanted_in = |table| wanted.get(&(table, family)).unwrap_or(&no_chains);
 
     let mut runs = Vec::new();
-    // Install filters before the NAT rules that they guard.
     for table in [TableName::Filter, TableName::Raw, TableName::Mangle, TableName::Nat] {
-        let observed = saved.tables.get(&table).unwrap_or(&empty_table);
-        let wanted = wanted.get(&(table, family)).unwrap_or(&no_chains);
-        if let Some((chain, rule)) = observed.occupied_chains().next() {
+        if let Some((chain, rule)) = observed_in(table).occupied_chains().next() {
             return Err(OccupiedChain {
                 family,
                 table,
@@ -224,9 +261,26 @@ pub fn change(
                 rule: rule.clone(),
             });
         }
-        if let Some(input) = restore_input(table, observed, wanted) {
+        if let Some(input) = restore_input(table, observed_in(table), wanted_in(table)) {
             runs.push(RestoreRun { family, table, input });
         }
+    }
+
+    let table = TableName::Mangle;
+    if let [.., mangle, nat] = &runs[..]
+        && (mangle.table, nat.table) == (table, TableName::Nat)
+        && observed_in(table).has_allow_lists()
+    {
+        // Split the run for `mangle`: the new lists are added before `nat` changes, and the old ones go after that.
+        let mut interim = observed_in(table).clone();
+        let addition = interim.add_allow_lists(wanted_in(table));
+        let removal = restore_input(table, &interim, wanted_in(table));
+
+        let nat = nat.clone();
+        runs.truncate(runs.len() - 2);
+        runs.extend(addition.map(|input| RestoreRun { family, table, input }));
+        runs.push(nat);
+        runs.extend(removal.map(|input| RestoreRun { family, table, input }));
     }
     Ok(runs)
 }
