@@ -6,7 +6,7 @@
 //!
 //! nf_tables changes table `inet netd` in one transaction. iptables changes the chains `NETD-*` with one run of
 //! `iptables-legacy-restore --noflush` per family. That is atomic only per table, so filters come before NAT, and
-//! outdated allow lists go after it.
+//! outdated allow lists are removed after it.
 //!
 //! Other programs' rules stay, but netd adds accepting rules to chains that would drop its traffic
 //! ([`foreign_chains`]). A [`Firewall`] refuses a foreign table or chain that has one of netd's names.

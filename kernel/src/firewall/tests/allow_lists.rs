@@ -3,8 +3,8 @@
 use mesh::lower::ipvs::{
     Family,
     rules::{
-        PublishedRange,
-        iptables::{RestoreRun, Saved, build_tables, change},
+        PublishedRange, TableName,
+        iptables::{RestoreRun, Saved, build_tables, change, plan_removal},
     },
 };
 
@@ -15,19 +15,28 @@ const FAMILIES: [(Family, &str, &str, &str, &str); 2] = [
     (Family::V4, "iptables", "10.128.0.2", "198.18.0.1", "198.18.0.9"),
     (Family::V6, "ip6tables", "fd00:80::2", "fd18::1", "fd18::9"),
 ];
-const OPEN_PORT: u16 = 9000;
+/// A port with an allow list that no change touches.
+const STEADY_PORT: u16 = 9000;
+
+/// The client that every allow list names.
+fn allowed_client(family: Family) -> &'static str {
+    match family {
+        Family::V4 => "198.18.0.10",
+        Family::V6 => "fd18::10",
+    }
+}
 
 fn allow_list() -> Allow {
     Allow::Only(nets(&["198.18.0.10/32", "fd18::10/128"]))
 }
 
-/// The rules for [`OPEN_PORT`], and for one port with an allow list, if any. All lead to port 80.
+/// The rules for [`STEADY_PORT`], and for one more port with an allow list, if any. Both lead to port 80.
 fn with_guarded_port(port: Option<u16>) -> HostRules {
-    let guarded = port.map(|port| Published {
+    let guarded = port.into_iter().chain([STEADY_PORT]).map(|port| Published {
         allow: allow_list(),
         ..published(Transport::Udp, port)
     });
-    host(guarded.into_iter().chain([published(Transport::Udp, OPEN_PORT)]))
+    host(guarded)
 }
 
 fn with_guarded_range() -> HostRules {
@@ -88,15 +97,39 @@ fn no_step_of_a_change_admits_an_excluded_client() {
 
                 // A packet that must arrive follows those that must not, so no timeout is needed.
                 let outside = udp(&w.outsider, at(client, 0));
-                for port in [80, 81, 82, OPEN_PORT] {
-                    outside.send_to(port.to_string().as_bytes(), at(node, port)).unwrap();
+                for port in [80, 81, 82, STEADY_PORT] {
+                    outside.send_to(b"excluded", at(node, port)).unwrap();
                 }
-                let (first_port, _) = take(&backend);
-                assert_eq!(first_port, OPEN_PORT.to_string(), "state {number}, after {}", run.input);
+                let allowed = udp(&w.outsider, at(allowed_client(family), 0));
+                allowed.send_to(b"allowed", at(node, STEADY_PORT)).unwrap();
+                assert_eq!(take(&backend).0, "allowed", "state {number}, after {}", run.input);
             }
             assert_eq!(plan(&w, family, program, wanted).is_empty(), killed_after.is_none());
         }
     }
+}
+
+#[test]
+fn a_retry_adds_no_second_copy_of_the_lists() {
+    let w = world("fw-steps-retry");
+    let mut fw = firewall(&w.node, FirewallKind::Iptables, &w.folder);
+    fw.apply(&with_guarded_port(Some(80)).rules()).unwrap();
+
+    let renumbered = with_guarded_port(Some(81));
+    let first_attempt = plan(&w, Family::V4, "iptables", &renumbered);
+    restore(&w, "iptables", &first_attempt[0]);
+    assert_eq!(plan(&w, Family::V4, "iptables", &renumbered), first_attempt[1..]);
+}
+
+#[test]
+fn the_ports_are_removed_before_their_lists() {
+    let w = world("fw-steps-remove");
+    let mut fw = firewall(&w.node, FirewallKind::Iptables, &w.folder);
+    fw.apply(&with_guarded_port(Some(80)).rules()).unwrap();
+
+    let saved = Saved::parse(&iptables(&w.node, &w.folder, "iptables-legacy-save"));
+    let tables = Vec::from_iter(plan_removal(Family::V4, &saved).iter().map(|run| run.table));
+    assert!(tables.ends_with(&[TableName::Nat, TableName::Mangle]), "{tables:?}");
 }
 
 #[test]

@@ -71,7 +71,7 @@ impl ConntrackSweep {
             self.released.extend(old.difference(&new));
             acquired.extend(new.difference(&old));
         }
-        // With eBPF, no VIP appears in conntrack.
+        // With eBPF, no new entry of conntrack has a VIP.
         if now.host.datapath == Datapath::Ipvs {
             for (_, old, new) in before.intent.services.diff(&now.intent.services) {
                 let old = service_addresses(old);

@@ -597,6 +597,9 @@ fn subnet_list<'a>(networks: impl Iterator<Item = &'a HostNetwork>) -> List {
 }
 
 /// Applies `action` to the new flows to this host that match `list`. Adds nothing for an empty list.
+///
+/// The list must be a match, not a tree of chains as with [`Action::DropBy`]. While iptables changes the ports, it holds a
+/// copy of only those rules that drop or return.
 fn filter_new_flows(rules: &mut Rules, name: &'static str, list: List, action: Action) {
     if !list.entries.is_empty() {
         let matches = [Match::Listed(name), Match::New, Match::Local];

@@ -1,4 +1,4 @@
-//! Renders rules for iptables-legacy: one atomic `iptables-legacy-restore --noflush` per table and family.
+//! Renders rules for iptables-legacy: `iptables-legacy-restore --noflush` changes one table at a time, atomically.
 //!
 //! netd's rules are in chains `NETD-*`, reached by one jump at the top of a built-in chain, or at the end of
 //! `POSTROUTING`. The last rule of each chain has the chain's hash as a comment. That distinguishes netd's chains

@@ -12,9 +12,12 @@ use super::{
 
 /// The chain in which netd's jump comes last, so that a user's SNAT rule wins over netd's masquerading.
 const YIELDING_CHAIN: &str = "POSTROUTING";
-/// The chain of `mangle` that holds the allow lists of published ports.
+/// The chain of `mangle` that holds the allow lists of published ports. The rules that keep internal networks from the
+/// host are there too, and count as such lists in this module.
 const ALLOW_CHAIN: &str = "NETD-PREROUTING";
 /// Prefix of the chains that hold the next allow lists while `nat` changes. A number follows.
+///
+/// Such a chain is a copy of [`ALLOW_CHAIN`] without its marks, and ends with the hash of that chain.
 const NEXT_ALLOW_PREFIX: &str = "NETD-NEXT-";
 
 /// The tables of one address family, as `iptables-save` printed them.
@@ -180,12 +183,21 @@ impl SavedTable {
     }
 
     /// Adds the allow lists of `wanted` to this table, which must be `mangle`. A client must then pass both the present
-    /// lists and the new ones. Returns the same change as input for `iptables-restore`, or `None` if there are no lists.
+    /// lists and the new ones. Returns the same change as input for `iptables-restore`, or `None` if there is nothing
+    /// to add.
     fn add_allow_lists(&mut self, wanted: &Chains) -> Option<String> {
         // The rule with the hash is a RETURN too, so the copy is known as netd's.
         let mut rules = wanted.ours.get(ALLOW_CHAIN)?.clone();
         rules.retain(|rule| matches!(parse_target(rule), Some("DROP" | "RETURN")));
         if !rules.iter().any(|rule| parse_target(rule) == Some("DROP")) {
+            return None;
+        }
+
+        // While `nat` cannot be written, each retry finds the copy that the first attempt has made.
+        let has_copy = self
+            .own_chains()
+            .any(|(name, copy)| name.starts_with(NEXT_ALLOW_PREFIX) && chain_hash(copy) == chain_hash(&rules));
+        if has_copy {
             return None;
         }
 
@@ -246,13 +258,14 @@ pub fn change(
     saved: &Saved,
     wanted: &BTreeMap<(TableName, Family), Chains>,
 ) -> Result<Vec<RestoreRun>, OccupiedChain> {
+    use TableName::{Filter, Mangle, Nat, Raw};
+
     let empty_table = SavedTable::default();
     let no_chains = Chains::default();
     let observed_in = |table| saved.tables.get(&table).unwrap_or(&empty_table);
     let wanted_in = |table| wanted.get(&(table, family)).unwrap_or(&no_chains);
 
-    let mut runs = Vec::new();
-    for table in [TableName::Filter, TableName::Raw, TableName::Mangle, TableName::Nat] {
+    for table in [Filter, Raw, Mangle, Nat] {
         if let Some((chain, rule)) = observed_in(table).occupied_chains().next() {
             return Err(OccupiedChain {
                 family,
@@ -261,28 +274,36 @@ pub fn change(
                 rule: rule.clone(),
             });
         }
-        if let Some(input) = restore_input(table, observed_in(table), wanted_in(table)) {
-            runs.push(RestoreRun { family, table, input });
+    }
+
+    let input_for = |table| restore_input(table, observed_in(table), wanted_in(table));
+    let nat = input_for(Nat);
+    let (mangle_before_nat, mangle_after_nat) = match input_for(Mangle) {
+        Some(_) if nat.is_some() && observed_in(Mangle).has_allow_lists() => {
+            split_mangle_input(observed_in(Mangle), wanted_in(Mangle))
         }
-    }
+        whole => (whole, None),
+    };
 
-    let table = TableName::Mangle;
-    if let [.., mangle, nat] = &runs[..]
-        && (mangle.table, nat.table) == (table, TableName::Nat)
-        && observed_in(table).has_allow_lists()
-    {
-        // Split the run for `mangle`: the new lists are added before `nat` changes, and the old ones go after that.
-        let mut interim = observed_in(table).clone();
-        let addition = interim.add_allow_lists(wanted_in(table));
-        let removal = restore_input(table, &interim, wanted_in(table));
+    let inputs = [
+        (Filter, input_for(Filter)),
+        (Raw, input_for(Raw)),
+        (Mangle, mangle_before_nat),
+        (Nat, nat),
+        (Mangle, mangle_after_nat),
+    ];
+    let runs = inputs
+        .into_iter()
+        .filter_map(|(table, input)| input.map(|input| RestoreRun { family, table, input }));
+    Ok(runs.collect())
+}
 
-        let nat = nat.clone();
-        runs.truncate(runs.len() - 2);
-        runs.extend(addition.map(|input| RestoreRun { family, table, input }));
-        runs.push(nat);
-        runs.extend(removal.map(|input| RestoreRun { family, table, input }));
-    }
-    Ok(runs)
+/// Splits the change of `mangle` into two inputs. The first only adds the new allow lists. The second removes the old
+/// ones, and also brings the new marks for replies.
+fn split_mangle_input(observed: &SavedTable, wanted: &Chains) -> (Option<String>, Option<String>) {
+    let mut interim = observed.clone();
+    let addition = interim.add_allow_lists(wanted);
+    (addition, restore_input(TableName::Mangle, &interim, wanted))
 }
 
 /// The runs that turn `applied` into `wanted` in both families, if no other program has changed netd's chains.
