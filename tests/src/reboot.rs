@@ -6,9 +6,11 @@ use lab::Host;
 pub fn reboot(host: &Host) -> anyhow::Result<()> {
     host.power_cut()?;
     for line in [
-        "rm -rf /sys/fs/bpf/netd",
+        "rm -rf /sys/fs/bpf/netd /sys/fs/bpf/netd-nat64",
         "ip link del nx0",
+        "ip link del nv64",
         "nft delete table inet netd",
+        "nft delete table inet netd-nat64",
         "find /run/netd/netns /run/netns -type f -exec umount {} ;",
         "rm -rf /run/netd /run/netns",
     ] {
