@@ -13,6 +13,7 @@ pub mod deny;
 pub mod ebpf;
 pub mod engines;
 pub mod fuzz;
+pub mod model;
 pub mod old_release;
 pub mod package;
 pub mod packages;

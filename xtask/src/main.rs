@@ -3,7 +3,9 @@
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use xtask::{bench, demo, deny, ebpf, engines, fuzz, package, packages, python, released_types, sim, storm, test, ui};
+use xtask::{
+    bench, demo, deny, ebpf, engines, fuzz, model, package, packages, python, released_types, sim, storm, test, ui,
+};
 
 #[derive(Parser)]
 #[command(name = "cargo xtask", about = "Builds, shows, tests and measures netd")]
@@ -22,6 +24,8 @@ enum Verb {
     Bench(bench::Args),
     /// Managers, agents and clients in one thread, with faults by seed and an oracle.
     Sim(sim::Args),
+    /// Hold a real cluster against the model of the network: a table of all pairs of features, or a random walk.
+    Model(model::Args),
     /// Five real nodes with containers, under faults by seed.
     Storm(storm::Args),
     /// Fuzz every reader of bytes from a wire or a disk.
@@ -54,6 +58,7 @@ fn main() -> ExitCode {
         Verb::Test(args) => test::run(&args),
         Verb::Bench(args) => bench::run(&args),
         Verb::Sim(args) => sim::run(&args),
+        Verb::Model(args) => model::run(&args),
         Verb::Storm(args) => storm::run(&args),
         Verb::Fuzz(args) => fuzz::run(&args),
         Verb::Ebpf { check } => ebpf::run(check),

@@ -9,7 +9,9 @@ mod stock;
 mod test_output;
 
 pub use stock::run_counting_instructions;
-pub(crate) use stock::{DEFAULT_DATAPATH, arm64, distributions, load_programs, run_debug_story, unpack_kernel61};
+pub(crate) use stock::{
+    DEFAULT_DATAPATH, arm64, distributions, load_programs, run_debug_program, run_debug_story, unpack_kernel61,
+};
 
 use crate::suite::Suite;
 

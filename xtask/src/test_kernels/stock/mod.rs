@@ -161,12 +161,32 @@ pub fn run_counting_instructions(
     limit: Duration,
     each: &mut dyn FnMut(&str),
 ) -> anyhow::Result<i32> {
+    run_program(guest::COUNTING, program, words, limit, each)
+}
+
+/// Like [`run_counting_instructions`], in a guest that is quicker and measures nothing.
+pub(crate) fn run_debug_program(
+    program: &Path,
+    words: &[&str],
+    limit: Duration,
+    each: &mut dyn FnMut(&str),
+) -> anyhow::Result<i32> {
+    run_program(guest::COUNTING_LEAN, program, words, limit, each)
+}
+
+fn run_program(
+    cpus: guest::Cpus,
+    program: &Path,
+    words: &[&str],
+    limit: Duration,
+    each: &mut dyn FnMut(&str),
+) -> anyhow::Result<i32> {
     packages::ensure(packages::KERNEL61)?;
     let linux = unpacked(&KERNEL61)?;
     let visible = visible()?;
     let visible: Vec<&Path> = visible.iter().map(PathBuf::as_path).collect();
     let script = ipvs::script(program, words)?;
-    guest::run(KERNEL61.lane, &linux, guest::COUNTING, &script, &visible, limit, each)
+    guest::run(KERNEL61.lane, &linux, cpus, &script, &visible, limit, each)
 }
 
 /// Fetches what [`load_programs`] needs, ahead of its time.

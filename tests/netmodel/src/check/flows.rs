@@ -1,0 +1,120 @@
+//! Holds connections open during a walk. A change must not break those that it does not concern.
+
+use anyhow::Result;
+
+use super::Checker;
+use super::judge::judge;
+use super::mismatch::{Mismatch, Symptom};
+use crate::plan::probes::{Case, client_service, server_service};
+use crate::protocol::Ending;
+use crate::rig::Observation;
+use crate::spec::{Connection, Egress, Model, Probe, ServiceId, Source};
+
+/// The number of flows that are open at a time.
+const OPEN_FLOWS: usize = 40;
+/// The oldest flows are closed after each operation, so that new services get their share.
+const REPLACED_FLOWS: usize = 6;
+
+/// An answered connection whose socket is still open.
+pub(super) struct Flow {
+    case: Case,
+    opened: Observation,
+}
+
+impl Checker {
+    /// Replaces the oldest flows, and those that have ended, by some of `candidates`.
+    pub(super) fn renew_flows(&mut self, flows: &mut Vec<Flow>, candidates: &[Case]) -> Result<()> {
+        let surplus = (flows.len() + REPLACED_FLOWS).saturating_sub(OPEN_FLOWS);
+        for flow in flows.drain(..surplus) {
+            self.rig.round().close_flow(&flow.opened)?;
+        }
+
+        let is_suitable = |case: &&Case| {
+            matches!(
+                case.probe,
+                Probe::Connection(Connection {
+                    source: Source::Any,
+                    ..
+                })
+            ) && case.prediction.outcome.is_answered()
+        };
+        let suitable = candidates.iter().filter(is_suitable).cloned().collect();
+        let cases = self.select(suitable, OPEN_FLOWS - flows.len());
+        let observations = self.rig.round().open_flows(&cases)?;
+
+        let opened = cases
+            .into_iter()
+            .zip(observations)
+            .map(|(case, opened)| Flow { case, opened });
+        flows.extend(opened.filter(|flow| flow.opened.ending == Some(Ending::Answered)));
+        Ok(())
+    }
+
+    /// Closes the flows that the change from `before` to the present model concerns, and checks all others.
+    pub(super) fn check_flows(&mut self, flows: &mut Vec<Flow>, before: &Model) -> Result<Vec<Mismatch>> {
+        let after = self.rig.model.clone();
+        let mut round = self.rig.round();
+
+        let mut unrelated = Vec::new();
+        for flow in flows.drain(..) {
+            let servers = flow.opened.heard.iter().map(|heard| heard.agent);
+            let has_both_ends = flow
+                .opened
+                .client
+                .into_iter()
+                .chain(servers)
+                .all(|agent| round.is_living(agent));
+            if has_both_ends && !concerns(before, &after, &flow.case.probe) {
+                unrelated.push(flow);
+            } else {
+                round.close_flow(&flow.opened)?;
+            }
+        }
+        *flows = unrelated;
+
+        let observations = round.repeat(&Vec::from_iter(flows.iter().map(|flow| (&flow.case, &flow.opened))))?;
+        let broken = flows.iter().zip(observations).filter(|(flow, observed)| {
+            let server_of = |observation: &Observation| observation.heard.first().map(|heard| heard.agent);
+            judge(&flow.case.prediction.outcome, observed).is_some() || server_of(observed) != server_of(&flow.opened)
+        });
+        let mismatches =
+            broken.map(|(flow, observed)| Mismatch::of_case(&after, &flow.case, Symptom::BrokenFlow, &observed));
+        let mismatches = mismatches.collect();
+
+        self.totals.surviving_flows += flows.len();
+        Ok(mismatches)
+    }
+}
+
+/// Whether a change may end a flow whose client and server still run.
+///
+/// Rules and modes of policy concern only the flows that they forbid. Names and encryption concern none.
+fn concerns(before: &Model, after: &Model, probe: &Probe) -> bool {
+    let (old, new) = (before.predict(probe).outcome, after.predict(probe).outcome);
+    // A service may gain a task, but the flow's own one must stay a possible server, with the same source.
+    let stays_possible = new.is_answered() && old.arrivals().iter().all(|arrival| new.arrivals().contains(arrival));
+
+    let client_has_changed = client_service(probe).is_some_and(|id| way_out_has_changed(before, after, id));
+    let server_has_changed = server_service(before, probe).is_some_and(|id| {
+        let entrances = |model: &Model| {
+            let service = model.cluster.services.get(&id)?;
+            Some((service.ports.clone(), service.masquerade, service.dnsrr))
+        };
+        entrances(before) != entrances(after)
+    });
+    !stays_possible || client_has_changed || server_has_changed || before.placement.holders != after.placement.holders
+}
+
+fn way_out_has_changed(before: &Model, after: &Model, client: ServiceId) -> bool {
+    let egress = |model: &Model| model.cluster.services.get(&client).map(|service| service.egress);
+    if egress(before) != egress(after) {
+        return true;
+    }
+
+    // A gateway keeps its clients' connections in its task, which any change of its own may replace.
+    let Some(Egress::Gateway(gateway)) = egress(after) else {
+        return false;
+    };
+    before.cluster.services.get(&gateway) != after.cluster.services.get(&gateway)
+        || !before.placement.tasks_of(gateway).eq(after.placement.tasks_of(gateway))
+}

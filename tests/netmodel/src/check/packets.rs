@@ -1,0 +1,103 @@
+//! Checks the packets of a cluster at rest.
+
+use std::time::Duration;
+
+use anyhow::Result;
+
+use super::Checker;
+use super::judge::judge;
+use super::mismatch::{Mismatch, Subject, Symptom};
+use crate::plan::probes::Case;
+use crate::spec::{Model, Place, Probe};
+
+/// The time that a change may still need in the kernels after every node has reported it.
+const SETTLING: Duration = Duration::from_secs(1);
+/// How often a mismatch is repeated. It stands if any repetition fails, since a balancer may choose a working task
+/// by chance.
+const REPETITIONS: usize = 4;
+
+impl Checker {
+    /// Sends each probe, and returns the mismatches that show again a moment later. Counts those that do not.
+    pub(super) fn check_packets(&mut self, cases: &[Case]) -> Result<Vec<Mismatch>> {
+        self.totals.probes += cases.len();
+        for case in cases {
+            *self.totals.by_rule.entry(case.prediction.rule).or_default() += 1;
+        }
+
+        let (mut suspects, _) = self.probe(cases)?;
+        if suspects.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        // A floating address may have moved meanwhile, towards a node that serves it better.
+        std::thread::sleep(SETTLING);
+        self.rig.wait_for_rest()?;
+        let model = &self.rig.model;
+        let mut open = Vec::from_iter(suspects.iter().map(|(probe, _)| Case::new(model, *probe)));
+
+        let mut confirmed = Vec::new();
+        for _ in 0..REPETITIONS {
+            let (failed, passed) = self.probe(&open)?;
+            suspects.retain(|(suspect, _)| failed.iter().all(|(probe, _)| probe != suspect));
+            confirmed.extend(failed.into_iter().map(|(_, mismatch)| mismatch));
+            open = passed;
+        }
+
+        if let (Some((_, example)), true) = (suspects.first(), confirmed.is_empty()) {
+            println!("{} did not show again, such as:\n{example}", suspects.len());
+        }
+        for (_, mismatch) in suspects {
+            *self.totals.vanished.entry(mismatch.kind()).or_default() += 1;
+        }
+        Ok(confirmed)
+    }
+
+    /// Sends each probe once. Returns those that have failed, and those that have passed.
+    fn probe(&mut self, cases: &[Case]) -> Result<(Vec<(Probe, Mismatch)>, Vec<Case>)> {
+        let observations = self.rig.round().probe(cases)?;
+        let (mut failed, mut passed) = (Vec::new(), Vec::new());
+        for (case, observed) in cases.iter().zip(observations) {
+            match judge(&case.prediction.outcome, &observed) {
+                Some(symptom) => {
+                    failed.push((case.probe, Mismatch::of_case(&self.rig.model, case, symptom, &observed)))
+                }
+                None => passed.push(case.clone()),
+            }
+        }
+        Ok((failed, passed))
+    }
+
+    /// Checks that the tunnel is readable on the wire if and only if encryption is off.
+    pub(super) fn check_wire(&mut self, cases: &[Case]) -> Result<Option<Mismatch>> {
+        let crossing = cases.iter().filter(|case| crosses_the_tunnel(&self.rig.model, case));
+        let crossing = Vec::from_iter(crossing.take(50).cloned());
+        if crossing.is_empty() {
+            return Ok(None);
+        }
+
+        let packets = self.rig.round().count_plain_tunnel_packets(&crossing)?;
+        let is_plain = self.rig.model.has_plain_tunnel();
+        Ok(((packets > 0) != is_plain).then(|| Mismatch {
+            symptom: Symptom::WrongTunnel,
+            rule: "encryption hides the tunnel",
+            subject: Subject::default(),
+            details: [
+                format!("{} connections between the tasks of two nodes", crossing.len()),
+                format!("{} plain VXLAN on the wire", if is_plain { "some" } else { "no" }),
+                format!("{packets} packets of it"),
+            ],
+        }))
+    }
+}
+
+/// Whether the probe goes from a task to the address of a task on another node.
+fn crosses_the_tunnel(model: &Model, case: &Case) -> bool {
+    let Probe::Connection(connection) = case.probe else {
+        return false;
+    };
+    let (Place::Task(client), Some(server)) = (connection.client, model.placement.task_at(connection.to.ip())) else {
+        return false;
+    };
+    let tasks = &model.placement.tasks;
+    case.prediction.outcome.is_answered() && tasks[&client].node != tasks[&server].node
+}

@@ -1,0 +1,80 @@
+//! Runs the fixed table of pairs.
+
+use std::time::Instant;
+
+use anyhow::{Result, ensure};
+
+use super::mismatch::Mismatch;
+use super::{Checker, Effort, Options};
+use crate::plan::{Recipe, table};
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct Args {
+    /// Run only these clusters of the table, such as 1,2. The first ones have the most pairs.
+    #[arg(long, value_delimiter = ',')]
+    pub clusters: Vec<usize>,
+    /// The most probes for each cluster.
+    #[arg(long, default_value_t = 4000)]
+    pub probes: usize,
+}
+
+pub fn run(args: &Args, options: &Options) -> Result<()> {
+    let all = table::clusters();
+    let numbers = if args.clusters.is_empty() {
+        Vec::from_iter(1..=all.len())
+    } else {
+        args.clusters.clone()
+    };
+    let is_in_table = |number: &usize| (1..=all.len()).contains(number);
+    ensure!(
+        numbers.iter().all(is_in_table),
+        "--clusters: the table has the clusters 1 to {}",
+        all.len()
+    );
+
+    let chosen = Vec::from_iter(numbers.iter().map(|number| all[number - 1].clone()));
+    let (covered, valid) = table::coverage(&chosen);
+    println!(
+        "{} of {} clusters, with {covered} of {valid} pairs",
+        chosen.len(),
+        all.len()
+    );
+
+    let effort = Effort {
+        candidates: usize::MAX,
+        probes: args.probes,
+        traces: args.probes / 100,
+        policy_checks: args.probes / 40,
+    };
+    let mut checker = Checker::start(0, options)?;
+    let mut failed = Vec::new();
+    for (number, recipe) in numbers.iter().zip(&chosen) {
+        let start = Instant::now();
+        let mismatches = check_cluster(&mut checker, recipe, effort)?;
+        let seconds = start.elapsed().as_secs();
+        println!("cluster {number}: {} mismatches, {seconds} s", mismatches.len());
+
+        if !mismatches.is_empty() {
+            checker.report(recipe, &mismatches)?;
+            failed.push(number.to_string());
+        }
+    }
+
+    checker.print_totals();
+    ensure!(
+        failed.is_empty(),
+        "netd differs from the model; to repeat: cargo xtask model table --clusters {}",
+        failed.join(",")
+    );
+    checker.rig.clear()
+}
+
+fn check_cluster(checker: &mut Checker, recipe: &Recipe, effort: Effort) -> Result<Vec<Mismatch>> {
+    if let Err(error) = checker.rig.rebuild(&recipe.cluster()) {
+        println!("{}", checker.rig.logged_warnings());
+        return Ok(vec![Mismatch::not_at_rest(&error)]);
+    }
+
+    let candidates = checker.candidates(effort.candidates, |_, _| true);
+    checker.check_at_rest(candidates, effort)
+}

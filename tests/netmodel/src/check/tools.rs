@@ -1,0 +1,244 @@
+//! Checks that `netctl trace` and `netctl policy check` agree with the model.
+
+use std::net::{IpAddr, SocketAddr};
+
+use anyhow::Result;
+use rand::seq::SliceRandom;
+use serde_json::json;
+
+use super::Checker;
+use super::mismatch::{Mismatch, Subject, Symptom};
+use crate::plan::probes::Case;
+use crate::rig::api::{self, PolicyAnswer, Trace};
+use crate::rig::{MANAGER, Rig};
+use crate::spec::machines::{INTERNET, OUTSIDE_PORTS};
+use crate::spec::{Connection, Family, Model, Node, Outcome, Place, Probe, Protocol, ServiceId, Source};
+
+/// A node takes part in 8 traces at a time.
+const CONCURRENT_TRACES: usize = 6;
+
+/// `policy check` calls a connection denied, although the client reaches the server by a published port of another
+/// node. docs/reference/policy.md describes that way under "Published ports".
+const PUBLISHED_PORT_EXCEPTION: &str = "policy check ignores the way through a published port";
+
+impl Checker {
+    /// Traces up to `count` of the cases.
+    pub(super) fn check_traces(&mut self, cases: &[Case], count: usize) -> Result<Vec<Mismatch>> {
+        let traceable = cases.iter().filter(|case| trace_request(case).is_some());
+        let cases = self.select(traceable.cloned().collect(), count);
+        self.totals.traces += cases.len();
+
+        let rig = &self.rig;
+        let host = rig.host(MANAGER);
+        let mut mismatches = Vec::new();
+        for batch in cases.chunks(CONCURRENT_TRACES) {
+            let traces: Vec<Result<Trace>> = std::thread::scope(|scope| {
+                let requests = batch.iter().filter_map(trace_request);
+                let running = requests.map(|request| scope.spawn(move || api::post(host, "/v1/trace", &request)));
+                let running = Vec::from_iter(running);
+                running
+                    .into_iter()
+                    .map(|trace| trace.join().expect("a request does not panic"))
+                    .collect()
+            });
+            mismatches.extend(
+                batch
+                    .iter()
+                    .zip(traces)
+                    .filter_map(|(case, trace)| judge_trace(rig, case, trace)),
+            );
+        }
+        Ok(mismatches)
+    }
+
+    /// Asks up to `count` questions about two services, or about a service and the outside.
+    pub(super) fn check_policy_answers(&mut self, count: usize) -> Result<Vec<Mismatch>> {
+        let mut questions = questions(&self.rig.model);
+        questions.shuffle(&mut self.random);
+        questions.truncate(count);
+        self.totals.policy_checks += questions.len();
+
+        let mut mismatches = Vec::new();
+        for question in questions {
+            let model = &self.rig.model;
+            let (from, to) = (question.client.to_string(), question.destination());
+            let body = json!({ "from": from, "to": to });
+            let answer: PolicyAnswer = api::post(self.rig.host(MANAGER), "/v1/policy/check", &body)?;
+
+            let passes = question.passes_directly(model);
+            if answer.passes != passes {
+                mismatches.push(Mismatch {
+                    symptom: Symptom::PolicyCheckDisagrees,
+                    rule: "policy check says whether a connection would pass",
+                    subject: question.subject(),
+                    details: [
+                        format!("netctl policy check {from} {to}"),
+                        if passes { "it passes" } else { "it is denied" }.to_owned(),
+                        answer.why,
+                    ],
+                });
+            } else if !passes && question.passes_by_published_port(model) {
+                *self.totals.excused.entry(PUBLISHED_PORT_EXCEPTION).or_default() += 1;
+            }
+        }
+        Ok(mismatches)
+    }
+}
+
+/// Returns `None` if a trace cannot repeat the probe, or if the model leaves its outcome open.
+fn trace_request(case: &Case) -> Option<serde_json::Value> {
+    let Probe::Connection(
+        connection @ Connection {
+            source: Source::Any, ..
+        },
+    ) = case.probe
+    else {
+        return None;
+    };
+    let from = match connection.client {
+        Place::Task(task) => task.to_string(),
+        Place::Host(node) => node.to_string(),
+        _ => return None,
+    };
+    let timeout_ms = match case.prediction.outcome {
+        Outcome::Answered(_) => 5000,
+        Outcome::Blocked => 200,
+        _ => return None,
+    };
+    Some(json!({
+        "from": from,
+        "to": connection.to.ip(),
+        "port": connection.to.port(),
+        "proto": connection.protocol.to_string(),
+        "timeout_ms": timeout_ms,
+    }))
+}
+
+fn judge_trace(rig: &Rig, case: &Case, trace: Result<Trace>) -> Option<Mismatch> {
+    let observed = match trace {
+        Ok(trace) if agrees(&case.prediction.outcome, &trace) => return None,
+        Ok(trace) => {
+            let hops = trace.hops.iter().map(|hop| {
+                let reason = hop.reason.as_deref().unwrap_or("ok");
+                format!("\n      {} {} {reason}: {}", hop.kind, hop.node, hop.detail)
+            });
+            format!("{}{}", trace.outcome, String::from_iter(hops))
+        }
+        Err(error) => format!("{error:#}"),
+    };
+    Some(Mismatch::of_case(&rig.model, case, Symptom::TraceDisagrees, &observed))
+}
+
+fn agrees(expected: &Outcome, trace: &Trace) -> bool {
+    if !expected.is_answered() {
+        return trace.outcome == "failed";
+    }
+
+    // The endpoint of a task's further network has the network's name appended.
+    let is_expected = |endpoint: &String| {
+        expected.arrivals().iter().any(|arrival| match arrival.server {
+            Place::Task(task) => format!("{endpoint}.").starts_with(&format!("{task}.")),
+            _ => true,
+        })
+    };
+    let backend = trace.hops.iter().filter(|hop| hop.kind == "backend");
+    trace.outcome == "answered" && backend.filter_map(|hop| hop.endpoint.as_ref()).all(is_expected)
+}
+
+/// The arguments of `netctl policy check`.
+struct Question {
+    client: ServiceId,
+    server: Server,
+    protocol: Protocol,
+    port: u16,
+}
+
+#[derive(Clone, Copy)]
+enum Server {
+    Service(ServiceId),
+    Outside(IpAddr),
+}
+
+fn questions(model: &Model) -> Vec<Question> {
+    let services = model.cluster.services.keys().copied();
+    let mut questions = Vec::new();
+    for client in services.clone() {
+        // With one task, a service has no connection to itself that policy would judge.
+        let has_siblings = model.cluster.services[&client].replicas > 1;
+        let others = services.clone().filter(|server| *server != client || has_siblings);
+        for server in others.map(Server::Service).chain(INTERNET.iter().map(Server::Outside)) {
+            for protocol in Protocol::BOTH {
+                questions.extend(OUTSIDE_PORTS.map(|port| Question {
+                    client,
+                    server,
+                    protocol,
+                    port,
+                }));
+            }
+        }
+    }
+    questions
+}
+
+impl Question {
+    fn destination(&self) -> String {
+        match self.server {
+            Server::Service(service) => format!("{service}:{}/{}", self.port, self.protocol),
+            Server::Outside(address) => format!("{}/{}", SocketAddr::new(address, self.port), self.protocol),
+        }
+    }
+
+    fn subject(&self) -> Subject {
+        let (server, family) = match self.server {
+            Server::Service(service) => (Some(service), None),
+            Server::Outside(address) => (None, Some(Family::of(address))),
+        };
+        Subject {
+            client: Some(self.client),
+            server,
+            port: Some((self.protocol, self.port)),
+            family,
+        }
+    }
+
+    /// Whether the model answers a connection from a task of the client to `to`.
+    fn is_answered(&self, model: &Model, to: SocketAddr) -> bool {
+        let tasks = model.placement.tasks_of(self.client).map(|(task, _)| task);
+        let mut others = tasks.filter(|task| model.placement.task_at(to.ip()) != Some(*task));
+        others.any(|task| {
+            let connection = Connection {
+                client: Place::Task(task),
+                source: Source::Any,
+                to,
+                protocol: self.protocol,
+            };
+            model.predict(&Probe::Connection(connection)).outcome.is_answered()
+        })
+    }
+
+    fn passes_directly(&self, model: &Model) -> bool {
+        let addresses = match self.server {
+            Server::Outside(address) => vec![address],
+            Server::Service(service) => {
+                let tasks = model.placement.tasks_of(service);
+                Vec::from_iter(tasks.flat_map(|(_, task)| task.addresses.values().filter_map(|own| own.v4)))
+            }
+        };
+        addresses
+            .into_iter()
+            .any(|address| self.is_answered(model, SocketAddr::new(address, self.port)))
+    }
+
+    fn passes_by_published_port(&self, model: &Model) -> bool {
+        let Server::Service(service) = self.server else {
+            return false;
+        };
+        let ports = model.cluster.services[&service].ports.iter();
+        let mut ports = ports.filter(|ports| ports.protocol == self.protocol && ports.targets().contains(&self.port));
+        ports.any(|ports| {
+            let published = ports.published.start() + (self.port - ports.first_target);
+            let mut addresses = Node::ALL.into_iter().flat_map(|node| node.addresses(Family::V4));
+            addresses.any(|address| self.is_answered(model, SocketAddr::new(address, published)))
+        })
+    }
+}

@@ -1,0 +1,196 @@
+//! A real cluster in a lab, with an agent in every task and on every machine.
+
+mod agents;
+pub mod api;
+mod leftovers;
+mod machines;
+mod rest;
+mod round;
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use lab::{Host, Lab};
+
+use crate::plan::commands::{self, Step};
+use crate::spec::{Cluster, Model, Node};
+pub use agents::AgentId;
+use agents::Agents;
+pub use round::{Heard, Observation, Round};
+
+/// The node whose netctl and API the rig uses. It is the only manager.
+pub const MANAGER: Node = Node(1);
+
+/// The longest time from the end of a command until the cluster is at rest.
+const REST_LIMIT: Duration = Duration::from_secs(40);
+const REST_POLL: Duration = Duration::from_millis(100);
+
+pub struct Rig {
+    /// The cluster that has been asked for, and the placement from the last time that it was at rest.
+    pub model: Model,
+    agents: Agents,
+    /// The entries of each node's BPF maps before the first network.
+    empty_maps: BTreeMap<Node, leftovers::MapSizes>,
+    lab: Lab,
+}
+
+impl Rig {
+    /// Starts three nodes with an empty cluster. The variable `NETD_LAB_DATAPATH` chooses their data path.
+    pub fn start() -> Result<Rig> {
+        let lab = machines::create_lab()?;
+        let agents = Agents::listen(&lab)?;
+        machines::furnish(&lab)?;
+        lab.form_cluster_with("").context("forming the cluster")?;
+
+        let mut rig = Rig {
+            model: Model::default(),
+            agents,
+            empty_maps: BTreeMap::new(),
+            lab,
+        };
+        rig.wait_for_rest()?;
+        for node in Node::ALL {
+            rig.empty_maps.insert(node, leftovers::map_sizes(rig.host(node))?);
+        }
+        Ok(rig)
+    }
+
+    pub fn host(&self, node: Node) -> &Host {
+        host(&self.lab, node)
+    }
+
+    /// The latest warnings and errors in the daemons' logs.
+    pub fn logged_warnings(&self) -> String {
+        let logs = self.lab.tail(30);
+        let is_shown = |line: &&str| {
+            ["----", " WARN ", "ERROR", "Error", "panicked"]
+                .iter()
+                .any(|word| line.contains(word))
+        };
+        Vec::from_iter(logs.lines().filter(is_shown)).join("\n")
+    }
+
+    /// How to enter each machine from a shell.
+    pub fn entrances(&self) -> Vec<(String, String)> {
+        self.lab.entrances()
+    }
+
+    /// Removes all services and creates those of `cluster`, so that no flow or task of the former ones remains.
+    pub fn rebuild(&mut self, cluster: &Cluster) -> Result<()> {
+        let emptied = Cluster {
+            services: Default::default(),
+            rules: Default::default(),
+            ..self.model.cluster.clone()
+        };
+        let mut steps = commands::steps(&self.model.cluster, &emptied);
+        steps.extend(commands::steps(&emptied, cluster));
+
+        for Step { command, cluster } in steps {
+            // The services start side by side.
+            let command = command.replacen("service create", "service create --detach", 1);
+            netctl(self.host(MANAGER), &command)?;
+            self.model.cluster = cluster;
+        }
+        self.wait_for_rest()
+    }
+
+    /// Waits until the cluster is as the user has asked and `status` is clean, and reads the placement.
+    pub fn wait_for_rest(&mut self) -> Result<()> {
+        let start = Instant::now();
+        while !self.has_come_to_rest(start)? {
+            std::thread::sleep(REST_POLL);
+        }
+        Ok(())
+    }
+
+    /// Like [`Rig::wait_for_rest`], but checks only once. Fails if the time since `start` has run out.
+    fn has_come_to_rest(&mut self, start: Instant) -> Result<bool> {
+        self.agents.take_news();
+        match rest::read_placement(&self.lab, &self.agents, &self.model.cluster) {
+            Ok(placement) => {
+                self.model.placement = placement;
+                Ok(true)
+            }
+            Err(_) if start.elapsed() < REST_LIMIT => Ok(false),
+            Err(error) => Err(error.context(format!("the cluster is not at rest after {REST_LIMIT:?}"))),
+        }
+    }
+
+    /// Runs `action`, after which the user has asked for `cluster`. Calls `meanwhile` again and again, until the
+    /// cluster is at rest. The model stays the former one until then.
+    pub fn change(
+        &mut self,
+        action: &Action,
+        cluster: &Cluster,
+        mut meanwhile: impl FnMut(&mut Round<'_>) -> Result<()>,
+    ) -> Result<()> {
+        let before = self.model.clone();
+        std::thread::scope(|scope| {
+            let running = scope.spawn(|| action.run(&self.lab));
+            while !running.is_finished() {
+                meanwhile(&mut Round::new(&mut self.agents, &before))?;
+            }
+            running.join().map_err(|_| anyhow::anyhow!("the action has panicked"))?
+        })?;
+
+        self.model.cluster = cluster.clone();
+        let start = Instant::now();
+        while !self.has_come_to_rest(start)? {
+            meanwhile(&mut Round::new(&mut self.agents, &before))?;
+        }
+        Ok(())
+    }
+
+    pub fn round(&mut self) -> Round<'_> {
+        Round::new(&mut self.agents, &self.model)
+    }
+
+    /// Removes everything, and checks that no kernel keeps a trace of it.
+    pub fn clear(&mut self) -> Result<()> {
+        self.rebuild(&Cluster::default())?;
+        for (node, empty_maps) in &self.empty_maps {
+            leftovers::wait_until_none(self.host(*node), empty_maps)?;
+        }
+        Ok(())
+    }
+}
+
+/// Something that an operator does.
+#[derive(Debug, Clone)]
+pub enum Action {
+    Netctl(String),
+    KillDaemon(Node),
+}
+
+impl Action {
+    fn run(&self, lab: &Lab) -> Result<()> {
+        match self {
+            Action::Netctl(command) => netctl(host(lab, MANAGER), command),
+            Action::KillDaemon(node) => {
+                host(lab, *node).kill_netd()?;
+                host(lab, *node).start_netd().map(drop)
+            }
+        }
+    }
+}
+
+impl std::fmt::Display for Action {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Action::Netctl(command) => write!(f, "netctl {command}"),
+            Action::KillDaemon(node) => write!(f, "# kill netd on {node}, and start it again"),
+        }
+    }
+}
+
+fn host(lab: &Lab, node: Node) -> &Host {
+    &lab.nodes()[usize::from(node.0 - 1)]
+}
+
+fn netctl(host: &Host, command: &str) -> Result<()> {
+    let words = command.split(' ').map(|word| if word == "''" { "" } else { word });
+    host.run(&Vec::from_iter(["netctl"].into_iter().chain(words)))?
+        .ok()
+        .map(drop)
+}

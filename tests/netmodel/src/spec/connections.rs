@@ -1,0 +1,135 @@
+//! Sorts a connection by its destination: a network, a node, or a machine outside.
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+
+use super::machines::{CONTAINER, CONTAINER_HOST, HOST_PORT, INTERNET, NEIGHBOUR, OUTSIDE_PORTS};
+use super::policy::{End, Flow};
+use super::{Arrival, Connection, Family, Model, NetworkId, Node, Place, Prediction, Source, TaskId};
+
+impl Model {
+    pub(super) fn predict_connection(&self, connection: &Connection) -> Prediction {
+        let address = connection.to.ip();
+        if let Some(network) = self.network_at(address) {
+            return self.predict_in_network(connection, network);
+        }
+        if connection.source == Source::Office {
+            return Prediction::blocked("no task sends from an outside address by its node");
+        }
+
+        let node = match connection.client {
+            Place::Host(node) if address.is_loopback() => Some(node),
+            _ => self.placement.node_at(address),
+        };
+        match node {
+            Some(node) => self.predict_at_node(connection, node),
+            None => self.predict_outside(connection),
+        }
+    }
+
+    fn network_at(&self, address: IpAddr) -> Option<NetworkId> {
+        let mut networks = self.cluster.networks.iter();
+        let found = networks.find(|(_, network)| network.subnets.iter().any(|subnet| subnet.contains(&address)));
+        found.map(|(name, _)| *name)
+    }
+
+    /// The addresses of nodes are inside the cluster, so `--egress` does not apply to them.
+    fn predict_at_node(&self, connection: &Connection, node: Node) -> Prediction {
+        if let Place::Task(task) = connection.client
+            && let Err(rule) = self.leave_towards_node(task, connection)
+        {
+            return Prediction::blocked(rule);
+        }
+
+        let sources = self.sources_at_node(connection, node);
+        if connection.to.port() != HOST_PORT {
+            return self.predict_at_published_port(connection, node, sources);
+        }
+
+        let arrival = Arrival {
+            server: Place::Host(node),
+            port: HOST_PORT,
+            sources,
+        };
+        Prediction::answered("a host's own programs stay reachable", arrival)
+    }
+
+    /// Fails with the rule that keeps a task from a node's address.
+    fn leave_towards_node(&self, task: TaskId, connection: &Connection) -> Result<(), &'static str> {
+        let network = self.default_network(task.service, connection.family());
+        let network = network.ok_or("a task needs a network with that family that is not internal")?;
+        if self.is_internal(network) {
+            return Err("a default route on an internal network leads to no node");
+        }
+
+        let flow = Flow {
+            client: End::Member(task.service, network),
+            server: End::External(connection.to.ip()),
+            protocol: connection.protocol,
+            port: connection.to.port(),
+        };
+        if !self.may_leave(task.service, flow) {
+            return Err("policy-out needs a rule for the nodes");
+        }
+        Ok(())
+    }
+
+    /// The source address with which a connection arrives at `node`. A task or a container keeps its own address at
+    /// its own node, and has its node's address everywhere else.
+    fn sources_at_node(&self, connection: &Connection, node: Node) -> Vec<IpNet> {
+        let family = connection.family();
+        match connection.client {
+            Place::Neighbour => ranges_of(NEIGHBOUR.get(family)),
+            Place::Internet => ranges_of(INTERNET.get(family)),
+            Place::Container if node == CONTAINER_HOST => ranges_of([CONTAINER]),
+            Place::Container => ranges_of(CONTAINER_HOST.addresses(family)),
+            Place::Host(host) if host == node => ranges_of(node.addresses(family).chain([connection.to.ip()])),
+            Place::Host(host) => ranges_of(host.addresses(family)),
+            Place::Task(id) => {
+                let task = self.task(id);
+                let network = self.default_network(id.service, family);
+                if task.node == node {
+                    ranges_of(network.and_then(|network| task.address(network, family)))
+                } else {
+                    ranges_of(task.node.addresses(family))
+                }
+            }
+        }
+    }
+
+    fn predict_outside(&self, connection: &Connection) -> Prediction {
+        let (address, port) = (connection.to.ip(), connection.to.port());
+        let server = if NEIGHBOUR.contains(address) {
+            Place::Neighbour
+        } else if INTERNET.contains(address) {
+            Place::Internet
+        } else {
+            return Prediction::blocked("nobody has that address");
+        };
+        if !OUTSIDE_PORTS.contains(&port) {
+            return Prediction::blocked("nothing listens on that port");
+        }
+
+        let family = Family::of(address);
+        let (rule, sources) = match connection.client {
+            Place::Task(task) => match self.way_out(task, connection.to, connection.protocol) {
+                Ok(way) => (way.rule, way.sources),
+                Err(rule) => return Prediction::blocked(rule),
+            },
+            Place::Host(node) => ("a host reaches the outside", ranges_of(node.addresses(family))),
+            Place::Container => (
+                "a plain container reaches the outside",
+                ranges_of(CONTAINER_HOST.addresses(family)),
+            ),
+            Place::Neighbour => ("machines outside reach each other", ranges_of(NEIGHBOUR.get(family))),
+            Place::Internet => ("machines outside reach each other", ranges_of(INTERNET.get(family))),
+        };
+        Prediction::answered(rule, Arrival { server, port, sources })
+    }
+}
+
+/// A range for each single address.
+pub(super) fn ranges_of(addresses: impl IntoIterator<Item = IpAddr>) -> Vec<IpNet> {
+    addresses.into_iter().map(IpNet::from).collect()
+}
