@@ -21,10 +21,11 @@ pub(super) fn judge(expected: &Outcome, observed: &Observation) -> Option<Sympto
     };
     match expected {
         Outcome::Resolved(expected) => (addresses.as_ref() != Some(expected)).then_some(Symptom::WrongAddresses),
+        Outcome::Blocked if observed.ending == Some(Ending::Answered) => Some(Symptom::Leak),
         Outcome::Blocked => addresses
             .is_some_and(|found| !found.is_empty())
             .then_some(Symptom::WrongAddresses),
-        Outcome::Unanswered(_) => (observed.ending == Some(Ending::Answered)).then_some(Symptom::Leak),
+        Outcome::Open(_) => None,
         Outcome::Copied(_) if servers.len() < heard.len() => Some(Symptom::HeardTwice),
         Outcome::Copied(copies) => (servers.len() < copies.len()).then_some(Symptom::NotHeard),
         Outcome::AnsweredOrBlocked(_) if heard.is_empty() => None,
@@ -46,4 +47,70 @@ fn judge_arrival(allowed: &[Arrival], heard: &Heard) -> Option<Symptom> {
 
     let is_expected_source = arrival.sources.iter().any(|range| range.contains(&heard.source));
     (!is_expected_source).then_some(Symptom::WrongSource)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rig::AgentId;
+
+    #[test]
+    fn each_difference_has_its_symptom() {
+        let arrivals = vec![Arrival {
+            server: Place::Internet,
+            port: 80,
+            sources: vec!["192.0.2.0/24".parse().unwrap()],
+        }];
+        let right = Heard {
+            agent: AgentId::default(),
+            server: Place::Internet,
+            port: 80,
+            source: "192.0.2.1".parse().unwrap(),
+        };
+        let wrong_server = Heard {
+            server: Place::Neighbour,
+            ..right
+        };
+        let wrong_port = Heard { port: 81, ..right };
+        let wrong_source = Heard {
+            source: "198.51.100.1".parse().unwrap(),
+            ..right
+        };
+
+        let answered = Outcome::Answered(arrivals.clone());
+        let copied = Outcome::Copied(arrivals.clone());
+        let no_address = Outcome::Resolved(BTreeSet::new());
+        let reply = Some(Ending::Answered);
+        let address = Some(Ending::Resolved(vec![right.source]));
+        for (expected, heard, ending, symptom) in [
+            (&answered, vec![right], &reply, None),
+            (&answered, vec![], &None, Some(Symptom::NotHeard)),
+            (&answered, vec![right], &None, Some(Symptom::HeardWithoutReply)),
+            (&answered, vec![right, right], &reply, Some(Symptom::HeardTwice)),
+            (&answered, vec![wrong_server], &reply, Some(Symptom::Leak)),
+            (&answered, vec![wrong_port], &reply, Some(Symptom::WrongPort)),
+            (&answered, vec![wrong_source], &reply, Some(Symptom::WrongSource)),
+            (&Outcome::Blocked, vec![], &None, None),
+            (&Outcome::Blocked, vec![right], &None, Some(Symptom::Leak)),
+            (&Outcome::Blocked, vec![], &reply, Some(Symptom::Leak)),
+            (&Outcome::Blocked, vec![], &address, Some(Symptom::WrongAddresses)),
+            (
+                &Outcome::Open(arrivals),
+                vec![wrong_server],
+                &reply,
+                Some(Symptom::Leak),
+            ),
+            (&copied, vec![right], &None, None),
+            (&copied, vec![], &None, Some(Symptom::NotHeard)),
+            (&no_address, vec![], &address, Some(Symptom::WrongAddresses)),
+            (&no_address, vec![], &None, Some(Symptom::WrongAddresses)),
+        ] {
+            let observed = Observation {
+                heard,
+                ending: ending.clone(),
+                ..Observation::default()
+            };
+            assert_eq!(judge(expected, &observed), symptom, "{expected}; {observed}");
+        }
+    }
 }

@@ -49,10 +49,7 @@ pub fn run(args: &Args, options: &Options) -> Result<()> {
     let mut checker = Checker::start(0, options)?;
     let mut failed = Vec::new();
     for (number, recipe) in numbers.iter().zip(&chosen) {
-        let start = Instant::now();
-        let mismatches = check_cluster(&mut checker, recipe, effort)?;
-        let seconds = start.elapsed().as_secs();
-        println!("cluster {number}: {} mismatches, {seconds} s", mismatches.len());
+        let mismatches = check_cluster(&mut checker, *number, recipe, effort)?;
 
         if !mismatches.is_empty() {
             checker.report(recipe, &mismatches)?;
@@ -69,12 +66,21 @@ pub fn run(args: &Args, options: &Options) -> Result<()> {
     checker.rig.clear()
 }
 
-fn check_cluster(checker: &mut Checker, recipe: &Recipe, effort: Effort) -> Result<Vec<Mismatch>> {
+fn check_cluster(checker: &mut Checker, number: usize, recipe: &Recipe, effort: Effort) -> Result<Vec<Mismatch>> {
+    let start = Instant::now();
     if let Err(error) = checker.rig.rebuild(&recipe.cluster()) {
         println!("{}", checker.rig.logged_warnings());
         return Ok(vec![Mismatch::not_at_rest(&error)]);
     }
+    println!("cluster {number}: built in {} s", start.elapsed().as_secs());
 
+    let start = Instant::now();
     let candidates = checker.candidates(effort.candidates, |_, _| true);
-    checker.check_at_rest(candidates, effort)
+    let mismatches = checker.check_at_rest(candidates, effort)?;
+    let seconds = start.elapsed().as_secs();
+    println!(
+        "cluster {number}: checked in {seconds} s, {} mismatches",
+        mismatches.len()
+    );
+    Ok(mismatches)
 }

@@ -309,7 +309,7 @@ fn mode(mode: Option<PolicyMode>) -> &'static str {
 }
 
 /// A rule as netctl takes it, such as `s1 s2:80/tcp`.
-fn rule_words(rule: &Rule) -> String {
+pub fn rule_words(rule: &Rule) -> String {
     let party = |party| match party {
         Party::Service(id) => id.to_string(),
         Party::Network(name) => format!("network:{name}"),

@@ -203,6 +203,10 @@ impl Features {
         groups.iter().map(|group| group[0]).collect()
     }
 
+    pub fn of_plain_service() -> Features {
+        Features::defaults(SERVICE_GROUPS)
+    }
+
     /// One feature of each group, by chance. They may be refused together.
     pub(super) fn random(groups: &[Group], random: &mut Random) -> Features {
         groups

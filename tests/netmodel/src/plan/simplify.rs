@@ -23,7 +23,7 @@ impl Recipe {
         steps.extend(settings.iter().map(Simplification::DropSetting));
 
         for (id, features) in &self.services {
-            let features = features.without(Features::defaults(SERVICE_GROUPS));
+            let features = features.without(Features::of_plain_service());
             steps.extend(features.iter().map(|feature| Simplification::DropFeature(*id, feature)));
         }
         steps

@@ -14,7 +14,7 @@ use crate::protocol::{CONTROL_SOCKET, Hello, Order, ProbeId, Report};
 use crate::spec::{Place, ServiceId, TaskId};
 
 /// Names one process of an agent. A task that is replaced gets a higher one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AgentId(u32);
 
 pub(super) struct Agents {

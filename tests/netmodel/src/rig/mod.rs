@@ -7,14 +7,15 @@ mod machines;
 mod rest;
 mod round;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use lab::{Host, Lab};
+use serde_json::{Value, json};
 
 use crate::plan::commands::{self, Step};
-use crate::spec::{Cluster, Model, Node};
+use crate::spec::{Cluster, Model, Node, Rule};
 pub use agents::AgentId;
 use agents::Agents;
 pub use round::{Heard, Observation, Round};
@@ -80,19 +81,34 @@ impl Rig {
     pub fn rebuild(&mut self, cluster: &Cluster) -> Result<()> {
         let emptied = Cluster {
             services: Default::default(),
-            rules: Default::default(),
             ..self.model.cluster.clone()
         };
-        let mut steps = commands::steps(&self.model.cluster, &emptied);
-        steps.extend(commands::steps(&emptied, cluster));
+        self.take_steps_without_waiting(&emptied)?;
+        self.wait_for_rest()?;
 
-        for Step { command, cluster } in steps {
-            // The services start side by side.
+        // Each command costs every node a pass, so all rules change in one request, while there are no tasks.
+        let words = |rules: BTreeSet<Rule>| Vec::from_iter(rules.iter().map(commands::rule_words));
+        let change = json!({
+            "add": words(&cluster.rules - &emptied.rules),
+            "remove": words(&emptied.rules - &cluster.rules),
+        });
+        if cluster.rules != emptied.rules {
+            api::post::<Value>(self.host(MANAGER), "/v1/policy/rules", &change)?;
+            self.model.cluster.rules = cluster.rules.clone();
+        }
+
+        self.take_steps_without_waiting(cluster)?;
+        self.wait_for_rest()
+    }
+
+    fn take_steps_without_waiting(&mut self, to: &Cluster) -> Result<()> {
+        for Step { command, cluster } in commands::steps(&self.model.cluster, to) {
             let command = command.replacen("service create", "service create --detach", 1);
+            let command = command.replacen("service rm", "service rm --detach", 1);
             netctl(self.host(MANAGER), &command)?;
             self.model.cluster = cluster;
         }
-        self.wait_for_rest()
+        Ok(())
     }
 
     /// Waits until the cluster is as the user has asked and `status` is clean, and reads the placement.

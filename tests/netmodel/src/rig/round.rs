@@ -243,7 +243,7 @@ impl Observation {
     /// Whether waiting longer could bring no event that `expected` calls for.
     fn is_complete(&self, expected: &Outcome) -> bool {
         match expected {
-            Outcome::Blocked | Outcome::Unanswered(_) => true,
+            Outcome::Blocked | Outcome::Open(_) => true,
             Outcome::AnsweredOrBlocked(_) => self.heard.is_empty() || self.ending.is_some(),
             Outcome::Answered(_) | Outcome::Resolved(_) => self.ending.is_some(),
             Outcome::Copied(copies) => self.ending.is_some() && self.heard.len() >= copies.len(),

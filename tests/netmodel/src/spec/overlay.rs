@@ -154,7 +154,7 @@ impl Model {
             sources: ranges_of([office]),
         };
         if !self.replies_from(server, to.network, connection) {
-            return Prediction::unanswered(WRONG_REPLY_SOURCE, arrival);
+            return Prediction::open(WRONG_REPLY_SOURCE, arrival);
         }
         Prediction::answered("a client behind a gateway reaches a VIP with its own address", arrival)
     }
@@ -185,10 +185,13 @@ impl Model {
         let is_local = self.task(to.task).node == node;
         if is_local && !to.by_vip {
             if self.is_internal(to.network) {
-                return Prediction::unanswered("a task on an internal network cannot answer its host", arrival);
+                return Prediction::open(
+                    "only with IPVS does a task on an internal network answer its host",
+                    arrival,
+                );
             }
             if !self.replies_from(to.task.service, to.network, connection) {
-                return Prediction::unanswered(WRONG_REPLY_SOURCE, arrival);
+                return Prediction::open(WRONG_REPLY_SOURCE, arrival);
             }
             return Prediction::answered("a host reaches its own tasks, whatever their policy", arrival);
         }
@@ -199,10 +202,8 @@ impl Model {
                 && ports.targets().contains(&to.port)
         });
         if is_local || is_ingress_target {
-            return Prediction {
-                rule: "with IPVS, a host also reaches VIPs, and the targets of ingress ports on other nodes",
-                outcome: Outcome::AnsweredOrBlocked(vec![arrival]),
-            };
+            let rule = "with IPVS, a host also reaches VIPs, and the targets of ingress ports on other nodes";
+            return Prediction::open(rule, arrival);
         }
         Prediction::blocked("a host does not reach the tasks of other nodes")
     }

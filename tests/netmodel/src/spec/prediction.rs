@@ -23,8 +23,8 @@ pub enum Outcome {
     Answered(Vec<Arrival>),
     /// Either of the above. For example, a VIP has two tasks, and policy admits the client at only one.
     AnsweredOrBlocked(Vec<Arrival>),
-    /// One of these servers may hear the request, but the client gets no reply.
-    Unanswered(Vec<Arrival>),
+    /// One of these servers may hear the request, and its reply may arrive. The manual promises neither.
+    Open(Vec<Arrival>),
     /// Each of these servers hears the packet once, and no other one does.
     Copied(Vec<Arrival>),
     /// The lookup returns exactly these addresses. An empty set stands for any answer without one.
@@ -56,10 +56,10 @@ impl Prediction {
         }
     }
 
-    pub(super) fn unanswered(rule: &'static str, arrival: Arrival) -> Prediction {
+    pub(super) fn open(rule: &'static str, arrival: Arrival) -> Prediction {
         Prediction {
             rule,
-            outcome: Outcome::Unanswered(vec![arrival]),
+            outcome: Outcome::Open(vec![arrival]),
         }
     }
 
@@ -75,11 +75,8 @@ impl Prediction {
             Outcome::Blocked
         } else if is_certain {
             Outcome::Answered(arrivals)
-        } else if choices
-            .iter()
-            .any(|choice| matches!(choice.outcome, Outcome::Unanswered(_)))
-        {
-            Outcome::Unanswered(arrivals)
+        } else if choices.iter().any(|choice| matches!(choice.outcome, Outcome::Open(_))) {
+            Outcome::Open(arrivals)
         } else {
             Outcome::AnsweredOrBlocked(arrivals)
         };
@@ -98,7 +95,7 @@ impl Outcome {
         match self {
             Outcome::Answered(arrivals)
             | Outcome::AnsweredOrBlocked(arrivals)
-            | Outcome::Unanswered(arrivals)
+            | Outcome::Open(arrivals)
             | Outcome::Copied(arrivals) => arrivals,
             Outcome::Blocked | Outcome::Resolved(_) => &[],
         }
@@ -116,7 +113,7 @@ impl fmt::Display for Outcome {
             Outcome::Blocked => f.write_str("nobody hears it"),
             Outcome::Answered(_) => write!(f, "answered by {}", list("; or by ")),
             Outcome::AnsweredOrBlocked(_) => write!(f, "nobody hears it, or answered by {}", list("; or by ")),
-            Outcome::Unanswered(_) => f.write_str("the client gets no answer"),
+            Outcome::Open(_) => write!(f, "heard at most by {}", list("; or by ")),
             Outcome::Copied(_) => write!(f, "heard by [{}]", list("; and ")),
             Outcome::Resolved(addresses) => write!(f, "the addresses {addresses:?}"),
         }

@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use ipnet::{IpNet, Ipv4Net};
 
 use super::connections::ranges_of;
+use super::machines::CONTAINER_HOST;
 use super::policy::{End, Flow};
 use super::{
     Arrival, Binding, Connection, Family, Model, NetworkId, Node, Place, Prediction, PublishMode, Service, ServiceId,
@@ -177,18 +178,26 @@ impl Model {
         }
 
         let own_addresses = || ranges_of(request.node.addresses(connection.family()).chain([connection.to.ip()]));
+        let own_or_nodes_addresses = || {
+            let own = request.sources.iter().copied().filter(|_| !service.masquerade);
+            own.chain(own_addresses()).collect()
+        };
         match connection.client {
             Place::Host(host) if host == request.node => answered(
                 "a host that calls its own port has one of its addresses",
                 own_addresses(),
             ),
+            Place::Task(client) if self.task(client).node == request.node => {
+                let rule = "a task of another network that calls its own node has its own address or the node's";
+                answered(rule, own_or_nodes_addresses())
+            }
+            Place::Container if request.node == CONTAINER_HOST => {
+                let rule = "a container that calls its own node has its own address, unless its bridge masquerades it";
+                answered(rule, own_or_nodes_addresses())
+            }
             _ if service.masquerade => {
                 let rule = "with --source-ip masquerade, a task sees the address that the client called";
                 answered(rule, ranges_of([connection.to.ip()]))
-            }
-            Place::Task(client) if self.task(client).node == request.node => {
-                let rule = "a task of another network that calls its own node keeps its address";
-                answered(rule, request.sources.clone())
             }
             Place::Task(_) => {
                 let rule = "a task that calls another node has its own node's address, and policy-in admits it";
