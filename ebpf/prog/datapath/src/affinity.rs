@@ -10,16 +10,18 @@ use ebpf_abi::{
     flow_state::{AFF_TIME, CLOSED, KEPT, NEW, ticks_since},
     options::{SVC_NEAREST, SVC_STICKY},
 };
+use packet::{field, map_entry::Entry};
 
 use crate::{
     budget::{self, Account},
     clock::now,
     counters::count,
     loads,
-    maps::{AFFINITY, BACKENDS, scratch},
+    maps::{AFFINITY, BACKENDS},
     options,
     parse::{Packet, TCP, UDP},
     schedule::{self, NO_BACKEND},
+    scratch::scratch,
     sticky,
 };
 
@@ -36,23 +38,27 @@ const LOOPBACK_OCTET: u32 = 127;
 #[inline(always)]
 pub(crate) fn follow_flow(packet: &Packet, service: &SvcVal) -> Option<&'static Backend> {
     let entry = AFFINITY.get(&packet.flow)?;
-    let backend = schedule::serving_backend(entry.backend, packet.v6)?;
+    let backend = schedule::serving_backend(entry.get().backend, packet.v6)?;
 
     // Most packets change nothing: the entry is from this tick and established, and the packet does not close it.
     // A sticky service never takes this fast path, because a reply may have written the time without refreshing
     // the client's sticky entry.
-    let stale_time = (entry.ts ^ now()) & AFF_TIME;
+    let stale_time = (entry.get().ts ^ now()) & AFF_TIME;
     let changes =
-        stale_time | entry.state() & NEW | u32::from(packet.fin_or_rst) | u32::from(service.flags & SVC_STICKY);
+        stale_time | entry.get().state() & NEW | u32::from(packet.fin_or_rst) | u32::from(service.flags & SVC_STICKY);
     (changes == 0 || refresh_or_expire(packet, service, entry, backend)).then_some(backend)
 }
 
 /// Updates the entry for a client's packet. Returns false if the flow has timed out or must choose a backend
 /// anew.
 #[inline(never)]
-fn refresh_or_expire(packet: &Packet, service: &SvcVal, entry: &mut AffVal, backend: &Backend) -> bool {
-    let (now, old_state, net_proto) = (now(), entry.state(), ebpf_abi::net_proto(backend.vni, packet.proto()));
-    if options::has_expired(net_proto, old_state, ticks_since(entry.ts, now)) {
+fn refresh_or_expire(packet: &Packet, service: &SvcVal, entry: Entry<AffVal>, backend: &Backend) -> bool {
+    let (now, old_state, net_proto) = (
+        now(),
+        entry.get().state(),
+        ebpf_abi::net_proto(backend.vni, packet.proto()),
+    );
+    if options::has_expired(net_proto, old_state, ticks_since(entry.get().ts, now)) {
         count(C_EXPIRED);
         return false;
     }
@@ -83,14 +89,14 @@ fn refresh_or_expire(packet: &Packet, service: &SvcVal, entry: &mut AffVal, back
 /// Writes the current time and `state` to the entry, and adjusts the backend's load. A FIN or RST closes the
 /// flow.
 #[inline(always)]
-fn update_entry(flow: &Flow, entry: &mut AffVal, net_proto: u32, mut state: u32, fin_or_rst: u8) {
+fn update_entry(flow: &Flow, entry: Entry<AffVal>, net_proto: u32, mut state: u32, fin_or_rst: u8) {
     if fin_or_rst != 0 {
         state = budget::refund(Account::affinity(net_proto), state) | CLOSED;
     }
 
-    let old_state = entry.state();
-    entry.ts = AffVal::new(0, state, now()).ts;
-    loads::change(entry.backend, flow, old_state, state);
+    let old_state = entry.get().state();
+    field!(entry.ts).set(AffVal::new(0, state, now()).ts);
+    loads::change(entry.get().backend, flow, old_state, state);
 }
 
 /// Returns the backend of a reply that member `vtep` has translated, and records the reply if the backend runs there.
@@ -98,7 +104,8 @@ fn update_entry(flow: &Flow, entry: &mut AffVal, net_proto: u32, mut state: u32,
 #[inline(never)]
 pub(crate) fn on_reply(packet: &Packet, vni: u32, vtep: u32) -> Option<&'static Backend> {
     // The entry's key is the client's request, so swap the reply's ends. `quoted` serves only as a buffer.
-    let request = &mut scratch()?.quoted;
+    // SAFETY: nothing that this function calls borrows the scratch.
+    let request = &mut unsafe { scratch() }?.quoted;
     // A client of 127.0.0.1 has that source too, but the backend saw the node's address in its place.
     let is_loopback = !packet.v6 && u32::from_be(packet.flow.saddr.w[3]) >> 24 == LOOPBACK_OCTET;
     request.saddr = if is_loopback {
@@ -116,7 +123,8 @@ pub(crate) fn on_reply(packet: &Packet, vni: u32, vtep: u32) -> Option<&'static 
 /// Records a reply that this node translates for one of its own clients.
 #[inline(never)]
 pub(crate) fn on_local_reply(packet: &Packet, reverse: &RevVal) {
-    let Some(request) = scratch().map(|scratch| &mut scratch.quoted) else {
+    // SAFETY: nothing that this function calls borrows the scratch.
+    let Some(request) = unsafe { scratch() }.map(|scratch| &mut scratch.quoted) else {
         return;
     };
     (request.saddr, request.daddr) = (reverse.caddr, reverse.oaddr);
@@ -138,20 +146,20 @@ pub(crate) fn on_local_reply(packet: &Packet, reverse: &RevVal) {
 #[inline(never)]
 fn record_reply_in_entry(request: &Flow, fin_or_rst: u8, sender: u32) -> Option<&'static Backend> {
     let entry = AFFINITY.get(request)?;
-    let backend = BACKENDS.get(entry.backend)?;
+    let backend = BACKENDS.get(entry.get().backend)?;
     if sender != SENDER_VERIFIED && sender != backend.vtep {
         return Some(backend);
     }
 
     let proto = request.proto();
     // A backend repeats its SYN-ACK if the SYN was forged. That must not keep the entry alive.
-    let handshake = proto == TCP && entry.state() & NEW != 0;
-    if fin_or_rst != 0 || ((entry.ts ^ now()) & AFF_TIME != 0 && !handshake) {
+    let handshake = proto == TCP && entry.get().state() & NEW != 0;
+    if fin_or_rst != 0 || ((entry.get().ts ^ now()) & AFF_TIME != 0 && !handshake) {
         update_entry(
             request,
             entry,
             ebpf_abi::net_proto(backend.vni, proto),
-            entry.state(),
+            entry.get().state(),
             fin_or_rst,
         );
     }
@@ -166,9 +174,9 @@ pub(crate) fn of_repeated_syn(packet: &Packet) -> u32 {
         return NO_BACKEND;
     };
     let is_retransmission =
-        packet.syn && entry.state() & NEW != 0 && ticks_since(entry.ts, now()) <= SYN_RETRANSMIT_TICKS;
-    if is_retransmission && schedule::active_backend(entry.backend, packet.v6).is_some() {
-        entry.backend
+        packet.syn && entry.get().state() & NEW != 0 && ticks_since(entry.get().ts, now()) <= SYN_RETRANSMIT_TICKS;
+    if is_retransmission && schedule::active_backend(entry.get().backend, packet.v6).is_some() {
+        entry.get().backend
     } else {
         NO_BACKEND
     }
@@ -185,9 +193,9 @@ pub(crate) fn record_new_flow(packet: &Packet, service: &SvcVal, cell: u32) -> b
 
     // The client reuses the ports of an earlier flow, which may still be queued in `probation`. If the entry
     // became `NEW` again, the end of that probation could remove it during this flow's handshake.
-    let state = entry.state() & (NEW | KEPT) | counted;
-    loads::change(entry.backend, &packet.flow, entry.state(), 0);
+    let state = entry.get().state() & (NEW | KEPT) | counted;
+    loads::change(entry.get().backend, &packet.flow, entry.get().state(), 0);
     loads::change(cell, &packet.flow, 0, state);
-    *entry = AffVal::new(cell, state, now());
+    entry.set(AffVal::new(cell, state, now()));
     false
 }

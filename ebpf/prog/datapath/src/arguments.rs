@@ -4,20 +4,40 @@
 //! once. In return, a global function takes and returns integers only. It must not change the packet.
 
 use ebpf_abi::SvcVal;
+use packet::field;
 
-use crate::{maps::scratch, parse::Packet};
+use crate::{parse::Packet, scratch};
 
 /// What the caller stores before the call, and the global function reads back.
+#[repr(C)]
 pub(crate) struct Arguments {
     pub(crate) packet: Packet,
     pub(crate) service: SvcVal,
 }
 
-/// Returns this CPU's argument buffer, which lies in the scratch map.
+/// Stores the packet for the next global function.
 #[inline(always)]
-pub(crate) fn get() -> Option<&'static mut Arguments> {
-    const { assert!(size_of::<Arguments>() <= size_of::<[u64; 10]>()) };
-    let buffer: *mut [u64; 10] = &raw mut scratch()?.arguments;
-    // SAFETY: the buffer is large enough and aligned. It holds zeros or earlier arguments, and both are valid.
-    Some(unsafe { &mut *buffer.cast() })
+pub(crate) fn set_packet(packet: &Packet) -> Option<()> {
+    scratch::arguments().map(|arguments| field!(arguments.packet).set(*packet))
+}
+
+/// Like [`set_packet`], with the packet's service.
+#[inline(always)]
+pub(crate) fn set(packet: &Packet, service: &SvcVal) -> Option<()> {
+    let arguments = scratch::arguments()?;
+    field!(arguments.packet).set(*packet);
+    field!(arguments.service).set(*service);
+    Some(())
+}
+
+/// Reads the arguments in place.
+///
+/// # Safety
+///
+/// Nothing may store other arguments while the result is in use. That holds within every global function, since only
+/// their callers store any.
+#[inline(always)]
+pub(crate) unsafe fn get() -> Option<&'static Arguments> {
+    // SAFETY: the caller's promise.
+    scratch::arguments().map(|arguments| unsafe { &*arguments.as_ptr() })
 }

@@ -238,9 +238,7 @@ fn is_midstream(packet: &Packet) -> bool {
 /// Chooses and records the backend of a flow that is new, or has lost its entry.
 #[inline(always)]
 fn choose_for_new_flow(packet: &Packet, service: &SvcVal) -> Option<&'static Backend> {
-    let arguments = arguments::get()?;
-    arguments.packet = *packet;
-    arguments.service = *service;
+    arguments::set(packet, service)?;
     BACKENDS.get(open_flow())
 }
 
@@ -248,7 +246,8 @@ fn choose_for_new_flow(packet: &Packet, service: &SvcVal) -> Option<&'static Bac
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn open_flow() -> u32 {
-    let Some(Arguments { packet, service }) = arguments::get() else {
+    // SAFETY: this is a global function.
+    let Some(Arguments { packet, service }) = (unsafe { arguments::get() }) else {
         return NO_BACKEND;
     };
 
@@ -304,7 +303,7 @@ fn cell_by_hash(packet: &Packet, service: &SvcVal) -> u32 {
 /// Returns the backend in the flow's affinity entry, if it is still active or draining.
 #[inline(always)]
 pub(crate) fn recorded_backend(flow: &Flow, v6: bool) -> Option<&'static Backend> {
-    schedule::serving_backend(AFFINITY.get(flow)?.backend, v6)
+    schedule::serving_backend(AFFINITY.get(flow)?.get().backend, v6)
 }
 
 /// The likely backend of a flow without an entry. Records nothing, or an ICMP error could open an allow list.

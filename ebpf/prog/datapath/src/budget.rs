@@ -6,6 +6,10 @@
 
 use aya_ebpf::{btf_maps::Array, macros::btf_map};
 use ebpf_abi::flow_state::{KEPT, ticks_since};
+use packet::{
+    field,
+    map_entry::{Entries as _, Entry},
+};
 
 use crate::{clock::now, flow_map, parse::TCP};
 
@@ -24,6 +28,7 @@ const PROTO_MASK: u32 = 0xff;
 
 /// A token bucket. It counts spent tokens, so the zeros of a new map are a full bucket.
 #[repr(C)]
+#[derive(Clone, Copy)]
 struct Bucket {
     spent: u32,
     refilled_at: u32,
@@ -74,10 +79,10 @@ pub(crate) enum Allowance {
 }
 
 #[inline(always)]
-fn bucket(account: Account, allowance: Allowance) -> Option<&'static mut Bucket> {
+fn bucket(account: Account, allowance: Allowance) -> Option<Entry<Bucket>> {
     let cell = u32::from(account.0) * ALLOWANCES + allowance as u32;
-    // SAFETY: a cell of an array map lives as long as the map. A lost race grants one flow more.
-    BUCKETS.get_ptr_mut(cell).map(|bucket| unsafe { &mut *bucket })
+    // A lost race grants one flow more.
+    BUCKETS.entry(cell)
 }
 
 /// Takes one token, and returns false if the bucket is empty.
@@ -105,15 +110,15 @@ pub(crate) fn spend(account: Account, allowance: Allowance) -> bool {
     };
 
     let now = now();
-    if bucket.refilled_at != now {
-        let earned = u64::from(ticks_since(bucket.refilled_at, now)) * u64::from(per_tick);
-        bucket.spent = u64::from(bucket.spent).saturating_sub(earned) as u32;
-        bucket.refilled_at = now;
+    if bucket.get().refilled_at != now {
+        let earned = u64::from(ticks_since(bucket.get().refilled_at, now)) * u64::from(per_tick);
+        field!(bucket.spent).set(u64::from(bucket.get().spent).saturating_sub(earned) as u32);
+        field!(bucket.refilled_at).set(now);
     }
 
-    let granted = bucket.spent < burst;
+    let granted = bucket.get().spent < burst;
     if granted {
-        bucket.spent += 1;
+        field!(bucket.spent).set(bucket.get().spent + 1);
     }
     granted
 }
@@ -124,7 +129,7 @@ pub(crate) fn refund(account: Account, state: u32) -> u32 {
     if state & KEPT != 0
         && let Some(bucket) = bucket(account, Allowance::Established)
     {
-        bucket.spent = bucket.spent.saturating_sub(1);
+        field!(bucket.spent).set(bucket.get().spent.saturating_sub(1));
     }
     state & !KEPT
 }

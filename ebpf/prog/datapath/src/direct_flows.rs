@@ -10,15 +10,20 @@ use ebpf_abi::{
     flow_state::{CLOSED, NEW, ticks_since},
     size::FLOW_EXTRAS,
 };
+use packet::{
+    field,
+    map_entry::{Entries as _, Entry},
+};
 
 use crate::{
     arguments,
     clock::now,
     counters::count,
-    maps::{EP_BY_ADDR, EP_CONFIG, FORWARD, REVERSE, Scratch, scratch},
+    maps::{EP_BY_ADDR, EP_CONFIG, FORWARD, REVERSE},
     options,
     parse::{Packet, TCP, UDP},
     reverse_entry,
+    scratch::{Scratch, scratch},
 };
 
 /// The [`ebpf_abi::flow_state`] of an established TCP connection. Flows of other protocols stay [`NEW`].
@@ -43,7 +48,7 @@ static RECENT: LruHashMap<Flow, DirectFlow, { FLOW_EXTRAS as usize }> = LruHashM
 /// Whether the task may know a direct flow whose replies are `reply_flow`.
 #[inline(always)]
 pub(crate) fn occupies(reply_flow: &Flow) -> bool {
-    find(reply_flow).is_some_and(|flow| flow.is_moved == 0 && is_live(reply_flow, flow))
+    find(reply_flow).is_some_and(|flow| flow.get().is_moved == 0 && is_live(reply_flow, flow))
 }
 
 /// Records the direct packet in [`arguments`], which came from the node `vtep`, or from this one if that is 0.
@@ -51,7 +56,8 @@ pub(crate) fn occupies(reply_flow: &Flow) -> bool {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(crate) extern "C" fn track_direct(vtep: u32) -> u32 {
-    let (Some(scratch), Some(arguments)) = (scratch(), arguments::get()) else {
+    // SAFETY: this is a global function, and nothing that it calls borrows the scratch.
+    let (Some(scratch), Some(arguments)) = (unsafe { (scratch(), arguments::get()) }) else {
         return 0;
     };
     let packet = &arguments.packet;
@@ -59,7 +65,7 @@ pub(crate) extern "C" fn track_direct(vtep: u32) -> u32 {
     packet.flow.reverse_into(&mut scratch.reply_flow);
 
     let known = find(&scratch.reply_flow);
-    let was_open = known.as_ref().is_some_and(|flow| u32::from(flow.state) == ESTABLISHED);
+    let was_open = known.is_some_and(|flow| u32::from(flow.get().state) == ESTABLISHED);
     let mut next = DirectFlow {
         last_seen: now(),
         state: if packet.fin_or_rst == 0 { NEW } else { CLOSED } as u16,
@@ -69,14 +75,14 @@ pub(crate) extern "C" fn track_direct(vtep: u32) -> u32 {
     if let Some(flow) = known
         && continues_flow(packet, &scratch.reply_flow, flow, next.last_seen)
     {
-        flow.last_seen = next.last_seen;
-        let keeps_state = !is_tcp || u32::from(flow.state) == CLOSED || (was_open && packet.fin_or_rst == 0);
+        field!(flow.last_seen).set(next.last_seen);
+        let keeps_state = !is_tcp || u32::from(flow.get().state) == CLOSED || (was_open && packet.fin_or_rst == 0);
         if keeps_state {
-            return flow.is_moved.into();
+            return flow.get().is_moved.into();
         }
 
         // The segment either completes the handshake, or closes the connection.
-        next.is_moved = flow.is_moved;
+        next.is_moved = flow.get().is_moved;
         if packet.fin_or_rst == 0 {
             next.state = ESTABLISHED as u16;
             let _ = OPEN.insert(&scratch.reply_flow, &next, 0);
@@ -99,12 +105,12 @@ pub(crate) extern "C" fn track_direct(vtep: u32) -> u32 {
 
 /// Whether `packet` belongs to the recorded `flow`, and not to a successor with the same addresses and ports.
 #[inline(always)]
-fn continues_flow(packet: &Packet, reply_flow: &Flow, flow: &DirectFlow, now: u32) -> bool {
+fn continues_flow(packet: &Packet, reply_flow: &Flow, flow: Entry<DirectFlow>, now: u32) -> bool {
     if packet.syn {
         return false;
     }
-    let is_current = packet.proto() == TCP || flow.last_seen == now || is_live(reply_flow, flow);
-    is_current && (flow.is_moved == 0 || translates_replies(&packet.flow))
+    let is_current = packet.proto() == TCP || flow.get().last_seen == now || is_live(reply_flow, flow);
+    is_current && (flow.get().is_moved == 0 || translates_replies(&packet.flow))
 }
 
 /// Decides for a flow that is new, or has lost its entry.
@@ -120,7 +126,9 @@ fn must_move(packet: &Packet, scratch: &Scratch) -> bool {
         // Peers that talk from and to one port, as in gossip, know each other by their source. Their flow to the VIP
         // therefore gives up that port, and moves at its next datagram.
         let is_between_peers = packet.proto() == UDP && packet.flow.sport == packet.flow.dport;
-        if !is_between_peers && !options::has_expired(net_proto, entry.state(), ticks_since(entry.ts, now())) {
+        if !is_between_peers
+            && !options::has_expired(net_proto, entry.get().state(), ticks_since(entry.get().ts, now()))
+        {
             return true;
         }
         // The leftover would give the replies the service's address.
@@ -128,7 +136,7 @@ fn must_move(packet: &Packet, scratch: &Scratch) -> bool {
     }
 
     let Some(rewrite) = rewrite else { return false };
-    let continues = !packet.syn && !options::has_expired(net_proto, NEW, ticks_since(rewrite.ts, now()));
+    let continues = !packet.syn && !options::has_expired(net_proto, NEW, ticks_since(rewrite.get().ts, now()));
     if !continues {
         FORWARD.remove(&scratch.arrived);
     }
@@ -153,20 +161,18 @@ fn translates_replies(flow: &Flow) -> bool {
 }
 
 #[inline(always)]
-fn find(reply_flow: &Flow) -> Option<&'static mut DirectFlow> {
+fn find(reply_flow: &Flow) -> Option<Entry<DirectFlow>> {
     let open = if reply_flow.proto() == TCP {
-        OPEN.get_ptr_mut(reply_flow)
+        OPEN.entry(reply_flow)
     } else {
         None
     };
-    // SAFETY: an LRU map is preallocated, so the memory stays valid even if the entry is evicted.
-    open.or_else(|| RECENT.get_ptr_mut(reply_flow))
-        .map(|flow| unsafe { &mut *flow })
+    open.or_else(|| RECENT.entry(reply_flow))
 }
 
 /// An established connection never expires, because the timeouts of services do not apply to it.
 #[inline(always)]
-fn is_live(reply_flow: &Flow, flow: &DirectFlow) -> bool {
-    let state = u32::from(flow.state);
-    state == ESTABLISHED || !options::has_expired(reply_flow.net_proto, state, ticks_since(flow.last_seen, now()))
+fn is_live(reply_flow: &Flow, flow: Entry<DirectFlow>) -> bool {
+    let state = u32::from(flow.get().state);
+    state == ESTABLISHED || !options::has_expired(reply_flow.net_proto, state, ticks_since(flow.get().last_seen, now()))
 }

@@ -8,10 +8,11 @@ use crate::{
     arguments,
     counters::count,
     direct_flows, icmp_quote,
-    maps::{FORWARD, scratch},
+    maps::FORWARD,
     nat,
     parse::{Packet, Parsed, same_addr},
     reverse_nat::{self, Client},
+    scratch::scratch,
     skb::Skb,
 };
 
@@ -36,16 +37,13 @@ pub(crate) fn translate(skb: Skb, packet: &Packet, parsed: Parsed, vtep: u32) ->
 /// Stores the packet for the global functions.
 #[inline(never)]
 fn pass_packet(packet: &Packet) -> bool {
-    let Some(arguments) = arguments::get() else {
-        return false;
-    };
-    arguments.packet = *packet;
-    true
+    arguments::set_packet(packet).is_some()
 }
 
 #[inline(never)]
 fn prepare_entry(skb: Skb, packet: &Packet, vtep: u32) -> bool {
-    let (Some(scratch), Some(mac)) = (scratch(), skb.src_mac()) else {
+    // SAFETY: nothing that this function calls borrows the scratch.
+    let (Some(scratch), Some(mac)) = (unsafe { scratch() }, skb.src_mac()) else {
         return false;
     };
     let client = Client {
@@ -61,7 +59,10 @@ fn prepare_entry(skb: Skb, packet: &Packet, vtep: u32) -> bool {
 
 #[inline(never)]
 fn rewrite_request(skb: Skb, packet: &Packet) -> bool {
-    let Some(scratch) = scratch() else { return false };
+    // SAFETY: nothing that this function calls borrows the scratch.
+    let Some(scratch) = (unsafe { scratch() }) else {
+        return false;
+    };
     scratch.reply_flow.reverse_into(&mut scratch.inner);
     count_failure(nat::rewrite(skb, packet, &scratch.inner))
 }
@@ -69,7 +70,10 @@ fn rewrite_request(skb: Skb, packet: &Packet) -> bool {
 /// Gives a client's error about a reply the port that the task knows.
 #[inline(never)]
 fn translate_error(skb: Skb, packet: &Packet, vtep: u32) -> bool {
-    let Some(scratch) = scratch() else { return true };
+    // SAFETY: nothing that this function calls borrows the scratch.
+    let Some(scratch) = (unsafe { scratch() }) else {
+        return true;
+    };
     if !icmp_quote::read(skb, packet, packet.flow.vni(), scratch)
         || !same_addr(&scratch.quoted.saddr, &packet.flow.daddr)
     {
@@ -84,7 +88,7 @@ fn translate_error(skb: Skb, packet: &Packet, vtep: u32) -> bool {
 
     scratch.outer = packet.flow;
     scratch.inner = scratch.quoted;
-    scratch.inner.dport = rewrite.sport;
+    scratch.inner.dport = rewrite.get().sport;
     count_failure(icmp_quote::rewrite(skb, packet, scratch, &scratch.inner))
 }
 

@@ -17,6 +17,7 @@ use aya_ebpf::{
     },
 };
 use ebpf_abi::{D_TUNNEL, Mac, NodeCfg};
+use packet::map_entry::Entries as _;
 
 use crate::{
     clock::now,
@@ -104,15 +105,14 @@ pub(crate) fn try_decapsulate(skb: Skb, cfg: &NodeCfg, packet: &Packet) -> Optio
     }
 
     // The outer source port is a hash of the inner flow, and stands for it here.
-    // SAFETY: a cell of an array map lives as long as the map; racing writers store the same time.
-    let last_burst = unsafe { &mut *BURSTS.get_ptr_mut(u32::from(u16::from_be(packet.flow.sport)))? };
-    if now().wrapping_sub(*last_burst) >= DEVICE_HOLD_TICKS
+    let last_burst = BURSTS.entry(u32::from(u16::from_be(packet.flow.sport)))?;
+    if now().wrapping_sub(last_burst.get()) >= DEVICE_HOLD_TICKS
         && let Some(sender) = strip_outer_headers(skb, packet)
     {
         return Some(sender);
     }
     if skb.gso_size() != 0 {
-        *last_burst = now();
+        last_burst.set(now());
     }
     None
 }

@@ -2,8 +2,6 @@
 //!
 //! The hooks have no stack to spare, so nothing here is inlined into them.
 
-use core::intrinsics::{AtomicOrdering, atomic_xadd};
-
 use aya_ebpf::{
     bindings::{BPF_F_NO_PREALLOC, BPF_NOEXIST},
     btf_maps::{Array, HashMap},
@@ -16,6 +14,7 @@ use ebpf_abi::{
         BYTES_IN, BYTES_OUT, CONNECTIONS, ENTRIES, FlowCounterKey, RECENT_SYNS, REPEATED_SYNS, SAMPLING_SHIFT,
     },
 };
+use packet::map_entry::{Entries as _, add_atomically};
 
 use crate::{
     counters::count,
@@ -106,10 +105,10 @@ fn classify_syn(skb: Skb, packet: &Packet) -> u32 {
     skb.load(packet.l4 + wire::TCP_SEQUENCE_OFFSET, &mut sequence);
     let fingerprint = u32::from_be(sequence) ^ u32::from(packet.flow.sport);
 
-    // SAFETY: a cell of an array map lives as long as the map. A lost race counts one SYN as new.
+    // A lost race counts one SYN as new.
     let previous = SYNS
-        .get_ptr_mut(fingerprint % RECENT_SYNS)
-        .map(|cell| unsafe { cell.replace(fingerprint) });
+        .entry(fingerprint % RECENT_SYNS)
+        .map(|cell| cell.replace(fingerprint));
     if previous == Some(fingerprint) {
         REPEATED_SYNS
     } else {
@@ -135,17 +134,14 @@ fn add(backend: Addr, service: u32, counter: u32, amount: u64) {
         service,
         counter,
     };
-    let sum = FLOW_COUNTERS.get_ptr_mut(&key).or_else(|| {
+    let sum = FLOW_COUNTERS.entry(&key).or_else(|| {
         // Another CPU may insert it first.
         let _ = FLOW_COUNTERS.insert(&key, 0u64, u64::from(BPF_NOEXIST));
-        FLOW_COUNTERS.get_ptr_mut(&key)
+        FLOW_COUNTERS.entry(&key)
     });
 
     match sum {
-        // SAFETY: an entry of a hash is freed after a grace period. The target has no `AtomicU64::fetch_add`.
-        Some(sum) => unsafe {
-            atomic_xadd::<u64, u64, { AtomicOrdering::Relaxed }>(sum, amount);
-        },
+        Some(sum) => add_atomically(sum, amount),
         None => count(C_UNCOUNTED),
     }
 }

@@ -12,6 +12,7 @@ use ebpf_abi::{
     migration::{FLOW_MAPS, LoadSettings, MAX_FLOW_VALUE},
     size,
 };
+use packet::map_entry::{Entries as _, Entry};
 
 /// Defaults, which the loader overwrites in the object before it loads the programs.
 #[unsafe(no_mangle)]
@@ -43,22 +44,19 @@ impl<K, V: Copy, const SIZE: usize, const INDEX: usize> FlowMap<K, V, SIZE, INDE
     /// Looks up a flow in the current map, and then in the former one. Inlined, it would need more stack than the
     /// hooks can spare.
     #[inline(never)]
-    pub(crate) fn get(&self, key: &K) -> Option<&'static mut V> {
-        let value = match self.current.get_ptr_mut(key) {
-            Some(value) => value,
-            None if Self::former_value_size() == 0 => return None,
-            None => self.take_over(key)?,
-        };
-        // SAFETY: an LRU map is preallocated, so the memory stays valid even if the entry is evicted. Another
-        // CPU may write it meanwhile, but any bytes are a valid `V`, and both store nearly the same.
-        Some(unsafe { &mut *value })
+    pub(crate) fn get(&self, key: &K) -> Option<Entry<V>> {
+        match self.current.entry(key) {
+            None if Self::former_value_size() != 0 => self.take_over(key),
+            found => found,
+        }
     }
 
     /// Writes an entry to both maps, and returns whether the current one took it. `flags` are those of
     /// `bpf_map_update_elem`.
     #[inline(always)]
     pub(crate) fn insert(&self, key: &K, value: &V, flags: u64) -> bool {
-        let Some(padded_value) = Self::padded_value() else {
+        // SAFETY: only this function and `take_over` borrow the buffer, and neither calls the other.
+        let Some(padded_value) = (unsafe { Self::padded_value() }) else {
             return false;
         };
         *padded_value = *value;
@@ -79,8 +77,9 @@ impl<K, V: Copy, const SIZE: usize, const INDEX: usize> FlowMap<K, V, SIZE, INDE
 
     /// Copies an entry of the former map. Fields that it lacks become zeros.
     #[inline(always)]
-    fn take_over(&self, key: &K) -> Option<*mut V> {
-        let padded_value = Self::padded_value()?;
+    fn take_over(&self, key: &K) -> Option<Entry<V>> {
+        // SAFETY: as in `insert`.
+        let padded_value = unsafe { Self::padded_value() }?;
         let from = self.former.get_ptr(key)?.cast::<u32>();
         let to = (&raw mut *padded_value).cast::<u32>();
 
@@ -98,7 +97,7 @@ impl<K, V: Copy, const SIZE: usize, const INDEX: usize> FlowMap<K, V, SIZE, INDE
 
         // This fails if another CPU has copied the entry first. The lookup then finds that copy.
         let _ = self.current.insert(key, &*padded_value, BPF_NOEXIST.into());
-        self.current.get_ptr_mut(key)
+        self.current.entry(key)
     }
 
     /// Returns the size of the former map's values in bytes, or 0 if there is no former map.
@@ -109,8 +108,12 @@ impl<K, V: Copy, const SIZE: usize, const INDEX: usize> FlowMap<K, V, SIZE, INDE
     }
 
     /// Returns this map's staging buffer.
+    ///
+    /// # Safety
+    ///
+    /// No other reference to the buffer may be in use while the result is.
     #[inline(always)]
-    fn padded_value() -> Option<&'static mut V> {
+    unsafe fn padded_value() -> Option<&'static mut V> {
         const { assert!(size_of::<V>() <= MAX_FLOW_VALUE && align_of::<V>() <= 4) };
         // SAFETY: the cell belongs to this CPU and this map, and any bytes are a valid `V`.
         PADDED

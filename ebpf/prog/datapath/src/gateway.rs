@@ -103,7 +103,7 @@ fn forget_balanced_flow(packet: &Packet) {
     let reply_flow = reversed(&packet.flow);
     if REVERSE
         .get(&reply_flow)
-        .is_some_and(|entry| !is_tcp || entry.state() & (NEW | CLOSED) != 0)
+        .is_some_and(|entry| !is_tcp || entry.get().state() & (NEW | CLOSED) != 0)
     {
         REVERSE.remove(&reply_flow);
     }

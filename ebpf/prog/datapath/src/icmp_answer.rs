@@ -23,9 +23,9 @@ use ebpf_abi::{C_REFUSED, C_VIP_PING};
 
 use crate::{
     counters::count,
-    maps::{IcmpError, scratch},
     nat::fold16,
     parse::{ICMP, ICMPV6, Packet},
+    scratch::{self, IcmpError},
     skb::{ETH, MAX_L4_OFFSET, SHOT, Skb},
     wire,
 };
@@ -107,8 +107,10 @@ fn sum<T>(words: &T, seed: u32) -> u32 {
 /// `rest_of_header` is the second word of the ICMP header, in network byte order.
 #[inline(never)]
 fn make_error(skb: Skb, v6: bool, type_and_code: u32, rest_of_header: u32) -> bool {
-    let Some(scratch) = scratch() else { return false };
-    let error = &mut scratch.error;
+    // SAFETY: only this function borrows the error.
+    let Some(error) = (unsafe { scratch::error() }) else {
+        return false;
+    };
     let max_quoted_len = size_of_val(&error.quote) as u32;
     // Masking changes no length in `1..=max_quoted_len`, but proves that range to the verifier of Linux 6.1.
     // `black_box` keeps the compiler from dropping the mask.

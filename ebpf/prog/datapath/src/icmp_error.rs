@@ -19,8 +19,9 @@ use crate::{
     balance,
     counters::{count, drop_packet},
     deliver, icmp_quote,
-    maps::{FORWARD, REVERSE, Scratch, scratch},
+    maps::{FORWARD, REVERSE},
     parse::{Packet, TCP, addr_of_family, same_addr},
+    scratch::{Scratch, scratch},
     skb::{LO, NEXT, Skb},
     tunnel_send,
 };
@@ -43,14 +44,18 @@ pub(crate) fn to_service(skb: Skb, cfg: &NodeCfg, packet: &Packet, vni: u32) -> 
         _ => return drop_packet(D_NO_ROUTE),
     }
 
-    let Some(scratch) = scratch() else { return NEXT };
+    // SAFETY: the steps above have returned, and the tunnel needs no scratch.
+    let Some(scratch) = (unsafe { scratch() }) else {
+        return NEXT;
+    };
     tunnel_send::to_node(skb, cfg, scratch.vtep, scratch.recipient.vni, &scratch.recipient.mac)
 }
 
 /// Finds the backend of the flow that an error quotes, and stores the flow and the target port in the scratch.
 #[inline(never)]
 fn backend_of(skb: Skb, packet: &Packet, vni: u32) -> Option<&'static Backend> {
-    let scratch = scratch()?;
+    // SAFETY: nothing that this function calls borrows the scratch.
+    let scratch = unsafe { scratch() }?;
     // A genuine error is addressed to the sender of the packet that it quotes.
     if !icmp_quote::read(skb, packet, vni, scratch) || !same_addr(&scratch.quoted.saddr, &packet.flow.daddr) {
         return None;
@@ -82,7 +87,10 @@ const NO_ROUTE: u32 = 2;
 /// Records `backend` as the recipient of the error. Returns one of the three constants above.
 #[inline(never)]
 fn set_recipient(packet: &Packet, backend: &Backend) -> u32 {
-    let Some(scratch) = scratch() else { return NO_ROUTE };
+    // SAFETY: nothing that this function calls borrows the scratch.
+    let Some(scratch) = (unsafe { scratch() }) else {
+        return NO_ROUTE;
+    };
     scratch.vtep = backend.vtep;
     scratch.recipient.addr = addr_of_family(packet.v6, backend.addr4, &backend.addr6);
     scratch.recipient.vni = backend.vni;
@@ -112,7 +120,10 @@ const TRANSLATED: i32 = -2;
 /// quoted flow and the untranslated flow. Returns [`NEXT`] for an unknown flow.
 #[inline(never)]
 pub(crate) fn to_endpoint(skb: Skb, cfg: &NodeCfg, packet: &Packet) -> i32 {
-    let Some(scratch) = scratch() else { return NEXT };
+    // SAFETY: nothing that this function calls borrows the scratch.
+    let Some(scratch) = (unsafe { scratch() }) else {
+        return NEXT;
+    };
 
     // Reconstruct the quoted reply as the backend sent it. That is its key in `reverse`.
     scratch.reply_flow = scratch.quoted;
@@ -123,8 +134,8 @@ pub(crate) fn to_endpoint(skb: Skb, cfg: &NodeCfg, packet: &Packet) -> i32 {
     }
     // `forward` has an entry if NAT has changed the client's side too. Its field `pad` holds flags.
     if let Some(port_rewrite) = FORWARD.get(&scratch.arrived) {
-        scratch.reply_flow.dport = port_rewrite.sport;
-        if port_rewrite.pad & MASQUERADE != 0 {
+        scratch.reply_flow.dport = port_rewrite.get().sport;
+        if port_rewrite.get().pad & MASQUERADE != 0 {
             scratch.reply_flow.daddr = scratch.quoted.saddr;
         }
     }
@@ -132,6 +143,7 @@ pub(crate) fn to_endpoint(skb: Skb, cfg: &NodeCfg, packet: &Packet) -> i32 {
     let Some(reverse) = REVERSE.get(&scratch.reply_flow) else {
         return NEXT;
     };
+    let reverse = reverse.get();
     // The entry may belong to another flow that reaches the same backend, such as through another service.
     if !same_addr(&reverse.oaddr, &scratch.quoted.saddr)
         || reverse.oport != scratch.quoted.sport
@@ -169,16 +181,17 @@ pub(crate) fn read_error_from_tunnel(skb: Skb, packet: &Packet, vtep: u32, scrat
 }
 
 /// Rewrites a backend's error so that it comes from the service. Returns the reverse entry, or `None` if the flow is
-/// not translated.
+/// not translated. The entry is a copy in the scratch, so the rest of the run must not borrow that.
 #[inline(never)]
 pub(crate) fn from_backend(skb: Skb, packet: &Packet) -> Option<&'static RevVal> {
-    let scratch = scratch()?;
+    // SAFETY: nothing that this function calls borrows the scratch.
+    let scratch = unsafe { scratch() }?;
     if !icmp_quote::read(skb, packet, packet.flow.vni(), scratch) {
         return None;
     }
 
     scratch.quoted.reverse_into(&mut scratch.reply_flow);
-    scratch.reverse = *REVERSE.get(&scratch.reply_flow)?;
+    scratch.reverse = REVERSE.get(&scratch.reply_flow)?.get();
     // A backend may report only about its own flow, and only to that flow's client.
     if !same_addr(&packet.flow.saddr, &scratch.reply_flow.saddr)
         || !same_addr(&packet.flow.daddr, &scratch.reply_flow.daddr)
@@ -205,7 +218,10 @@ pub(crate) fn from_backend(skb: Skb, packet: &Packet) -> Option<&'static RevVal>
 /// Whether an error from the tunnel comes back from a published port: it quotes what a client sent there.
 #[inline(never)]
 pub(crate) fn is_from_published_port(skb: Skb, packet: &Packet) -> bool {
-    let Some(scratch) = scratch() else { return false };
+    // SAFETY: nothing that this function calls borrows the scratch.
+    let Some(scratch) = (unsafe { scratch() }) else {
+        return false;
+    };
     if !icmp_quote::read(skb, packet, 0, scratch)
         || !same_addr(&scratch.quoted.daddr, &packet.flow.saddr)
         || !same_addr(&scratch.quoted.saddr, &packet.flow.daddr)

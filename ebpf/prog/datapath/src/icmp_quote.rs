@@ -7,9 +7,9 @@ use aya_ebpf::helpers::generated::{bpf_l3_csum_replace, bpf_l4_csum_replace};
 use ebpf_abi::{Addr, Flow};
 
 use crate::{
-    maps::Scratch,
     nat::{addr_diff, fold32, pack_ports, word_diff},
     parse::{Packet, SCTP, TCP, UDP},
+    scratch::Scratch,
     skb::Skb,
     wire,
 };

@@ -16,8 +16,9 @@ use ebpf_abi::{
 use crate::{
     balance::{find_service, has_published_source},
     icmp_quote,
-    maps::{NO_PREALLOC, scratch},
+    maps::NO_PREALLOC,
     parse::{Packet, Parsed, parse_at},
+    scratch::scratch,
     skb::{ETH, Skb},
     wire,
 };
@@ -47,7 +48,8 @@ fn is_published(skb: Skb, l3: usize) -> bool {
     let mut packet = Packet::default();
     match parse_at(skb, l3, 0, &mut packet) {
         Parsed::Ports => find_service(&packet.flow, 0).is_some(),
-        Parsed::Icmp => scratch()
+        // SAFETY: nothing that this function calls borrows the scratch.
+        Parsed::Icmp => unsafe { scratch() }
             .is_some_and(|scratch| icmp_quote::read(skb, &packet, 0, scratch) && has_published_source(&scratch.quoted)),
         _ => false,
     }

@@ -4,8 +4,6 @@
 //! netd recounts it periodically, because the kernel evicts flows without notice. A *cell* is a backend's
 //! index in the array `backends`.
 
-use core::intrinsics::{AtomicOrdering, atomic_xadd};
-
 use aya_ebpf::{bindings::BPF_NOEXIST, btf_maps::HashMap, macros::btf_map};
 use ebpf_abi::{
     Flow, SvcVal,
@@ -13,6 +11,7 @@ use ebpf_abi::{
     options::SVC_LEAST_LOADED,
     size,
 };
+use packet::map_entry::{Entries as _, add_atomically};
 
 use crate::maps::NO_PREALLOC;
 
@@ -55,13 +54,12 @@ fn apply_change(cell: u32, flow: &Flow, old_state: u32, new_state: u32) {
     let proto = flow.proto();
     let difference = load(proto, new_state).wrapping_sub(load(proto, old_state));
 
-    let sum = LOADS.get_ptr_mut(&key).or_else(|| {
+    let sum = LOADS.entry(&key).or_else(|| {
         // Another CPU may insert it first.
         let _ = LOADS.insert(&key, 0u64, BPF_NOEXIST.into());
-        LOADS.get_ptr_mut(&key)
+        LOADS.entry(&key)
     });
     if let Some(sum) = sum {
-        // SAFETY: the kernel frees a removed map entry only after an RCU grace period, so it outlives this run.
-        unsafe { atomic_xadd::<u64, u64, { AtomicOrdering::Relaxed }>(sum, difference) };
+        add_atomically(sum, difference);
     }
 }

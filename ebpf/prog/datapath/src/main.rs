@@ -31,13 +31,13 @@
 //! - Code that runs for each packet is `#[inline(always)]`.
 //! - Code that runs rarely (ICMP, new flows, neighbours) is `#[inline(never)]`, which keeps the 512 bytes of stack
 //!   free for the common path. Such a function takes at most five arguments.
+//! - No `&mut` points into a map that others can reach meanwhile. Entries are cells ([`packet::map_entry`]), and
+//!   the working memory is borrowed in parts ([`scratch`]).
 //! - Every packet pointer is taken again after a helper that may move the packet.
 //! - Values of a hash map are copied before a helper that can sleep in the map, because an LRU entry can be given
 //!   to another flow meanwhile.
 #![no_std]
 #![no_main]
-#![feature(core_intrinsics)]
-#![allow(internal_features, reason = "the only atomic addition on this target")]
 #![allow(unreachable_pub, reason = "the macro makes entry points of its own")]
 
 mod affinity;
@@ -81,6 +81,7 @@ mod reverse_entry;
 mod reverse_nat;
 mod routes;
 mod schedule;
+mod scratch;
 mod sctp;
 mod skb;
 mod sticky;

@@ -1,4 +1,4 @@
-//! Declares the BPF maps that several modules share, and the per-CPU working memory.
+//! Declares the BPF maps that several modules share.
 //!
 //! Names, keys and values are the contract with user space: `ebpf_abi` documents the layouts, and
 //! docs/design/ebpf-maps.md the contents. The sizes here are defaults, which the loader may replace.
@@ -65,73 +65,6 @@ flow_map!(STICKY: Flow => AffVal, size::FLOW_EXTRAS, 4, "sticky", "former_sticky
 pub(crate) static BURSTS: Array<BurstVal, { size::BURSTS as usize }> = Array::new();
 #[btf_map(name = "counters")]
 pub(crate) static COUNTERS: PerCpuArray<u64, { COUNTER_CELLS as usize }> = PerCpuArray::new();
-
-/// An ICMP error from its IP header on. An IPv4 header takes the second half of `ip`.
-#[repr(C)]
-pub(crate) struct IcmpError {
-    pub(crate) ip: [u32; 10],
-    pub(crate) icmp: [u32; 2],
-    /// Long enough for the transport header behind IP options.
-    pub(crate) quote: [u32; 32],
-}
-
-/// Working memory for rare paths that would exceed the 512-byte stack.
-#[repr(C)]
-pub(crate) struct Scratch {
-    /// The flow that an ICMP error quotes.
-    pub(crate) quoted: Flow,
-    /// The flow's key in `reverse`.
-    pub(crate) reply_flow: Flow,
-    /// The new addresses of the error itself.
-    pub(crate) outer: Flow,
-    /// The new addresses and ports of the quoted packet.
-    pub(crate) inner: Flow,
-    /// The flow as it arrived.
-    pub(crate) arrived: FwdKey,
-    /// Offset of the quoted ports in the packet.
-    pub(crate) quoted_ports: u32,
-    /// The flow's entry in `reverse`.
-    pub(crate) reverse: RevVal,
-    /// An IPv6 packet under construction.
-    pub(crate) ip: [u32; 18],
-    /// An ICMP error under construction.
-    pub(crate) error: IcmpError,
-    /// The recipient of an ICMP error.
-    pub(crate) recipient: Target,
-    /// Its node as on the wire; 0: this one.
-    pub(crate) vtep: u32,
-    /// The key in `forward` of a flow that is being removed.
-    pub(crate) removed: FwdKey,
-    /// This CPU's next position in `probation`. It lasts from run to run.
-    pub(crate) probation: u32,
-    pub(crate) least_loaded: LeastLoaded,
-    /// Room for the arguments of a global function.
-    pub(crate) arguments: [u64; 10],
-}
-
-/// The least loaded backend so far. It lies in the scratch map, whose values the verifier does not follow.
-#[repr(C)]
-pub(crate) struct LeastLoaded {
-    pub(crate) load: u64,
-    pub(crate) weight: u32,
-    pub(crate) cell: u32,
-    /// Position in the row at which the comparison began.
-    pub(crate) first: u32,
-    pub(crate) compared: u32,
-}
-
-/// One per CPU. Programs do not interrupt each other, because softirqs are off.
-#[btf_map(name = "scratch")]
-static SCRATCH: PerCpuArray<Scratch, 1> = PerCpuArray::new();
-
-/// This CPU's scratch. It still holds data from the previous run.
-///
-/// Every call returns the same memory. A caller must not rely on a field across a call that uses it too.
-#[inline(always)]
-pub(crate) fn scratch() -> Option<&'static mut Scratch> {
-    // SAFETY: the cell lives as long as the map, and no other CPU or program uses it during this run.
-    SCRATCH.get_ptr_mut(0).map(|scratch| unsafe { &mut *scratch })
-}
 
 /// The node's configuration; `None` until user space has written it.
 #[inline(always)]

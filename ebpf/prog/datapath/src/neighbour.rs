@@ -6,10 +6,10 @@ use ebpf_abi::{Addr, C_NEIGHBOUR, EpCfg, Mac, NodeCfg, gateway::next_hop_mac};
 
 use crate::{
     counters::count,
-    maps::scratch,
     nat::fold16,
     parse::{ICMPV6, IPV4, Packet, same_addr},
     routes::in_pools,
+    scratch,
     skb::{SHOT, Skb},
     wire,
 };
@@ -126,8 +126,10 @@ pub(crate) fn discovery(skb: Skb, cfg: &NodeCfg, endpoint: &EpCfg, packet: &Pack
         return SHOT;
     }
 
-    let Some(scratch) = scratch() else { return SHOT };
-    let words = &mut scratch.ip;
+    // SAFETY: only this function borrows the advertisement.
+    let Some(words) = (unsafe { scratch::advertisement() }) else {
+        return SHOT;
+    };
     // The checksum covers a pseudo header (RFC 8200 8.1), so build that first.
     words[wire::PSEUDO_LENGTH_WORD] = ADVERTISEMENT_LEN.to_be();
     words[wire::PSEUDO_PROTOCOL_WORD] = ICMPV6.to_be();

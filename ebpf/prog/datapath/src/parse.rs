@@ -9,7 +9,8 @@ use ebpf_abi::{Addr, C_FRAGMENTS, D_FRAGMENT_ORDER, D_NO_TARGET, Flow, FragKey, 
 
 use crate::{
     counters::count,
-    maps::{FRAGMENTS, SERVICES, scratch},
+    maps::{FRAGMENTS, SERVICES},
+    scratch,
     skb::{ETH, GSO_BY_FRAGS, MAX_L4_OFFSET, Skb},
     wire,
 };
@@ -124,12 +125,10 @@ pub(crate) fn parse(skb: Skb, vni: u32, packet: &mut Packet) -> Parsed {
 #[inline(always)]
 fn make_opaque(packet: &mut Packet) -> Option<()> {
     const { assert!(size_of::<Packet>() % 4 == 0 && align_of::<Packet>() == 4) };
-    let buffer: *mut [u64; 10] = &raw mut scratch()?.arguments;
-    const { assert!(size_of::<Packet>() <= size_of::<[u64; 10]>()) };
     let words = (&raw mut *packet).cast::<MaybeUninit<u32>>();
-    let buffer = buffer.cast::<MaybeUninit<u32>>();
+    let buffer = scratch::parsed()?.as_ptr().cast::<MaybeUninit<u32>>();
     for word in 0..size_of::<Packet>() / 4 {
-        // SAFETY: the buffer is large enough, and each word gets its own value back.
+        // SAFETY: both have the size of a packet, and each word gets its own value back.
         unsafe {
             buffer.add(word).write_volatile(words.add(word).read());
             words.add(word).write(buffer.add(word).read_volatile());
@@ -385,7 +384,7 @@ fn recall_fragment_ports(flow: &mut Flow, id: u32) -> bool {
         }
         return false;
     };
-    (flow.sport, flow.dport) = (ports.sport, ports.dport);
+    (flow.sport, flow.dport) = (ports.get().sport, ports.get().dport);
     true
 }
 

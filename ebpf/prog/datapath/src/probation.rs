@@ -11,14 +11,15 @@ use ebpf_abi::{
     flow_state::{CLOSED, KEPT, NEW, ticks_since},
     size::{FLOW_EXTRAS, FLOWS_PER_EXTRA},
 };
+use packet::{field, map_entry::Entries as _};
 
 use crate::{
     budget::{Account, Allowance, spend},
     clock::now,
     counters::count,
     flow_map, loads,
-    maps::{AFFINITY, REVERSE, scratch},
-    reverse_entry,
+    maps::{AFFINITY, REVERSE},
+    reverse_entry, scratch,
 };
 
 /// Slots that a CPU claims at once, so that CPUs seldom race for the head.
@@ -54,18 +55,19 @@ pub(crate) fn admit(flow: &Flow, account: Account) {
 
     count(C_OVER_BUDGET);
     let Some(position) = next_position() else { return };
-    let Some(slot) = RING.get_ptr_mut(position & (ring_len() - 1)) else {
+    let Some(slot) = RING.entry(position & (ring_len() - 1)) else {
         return;
     };
-    // SAFETY: a cell of an array map lives as long as the map.
-    let slot = unsafe { &mut *slot };
 
     // If two CPUs claimed one batch, the slot's flow is brand new. It then stays without probation.
-    if slot.position != position {
-        end_probation(slot, account);
+    if field!(slot.position).get() != position {
+        // SAFETY: this run writes the slot only after the call. The stack has no room for a copy.
+        end_probation(unsafe { &*slot.as_ptr() }, account);
     }
-    slot.flow = *flow;
-    (slot.position, slot.created_at, slot.account) = (position, now() as u16, account);
+    field!(slot.flow).set(*flow);
+    field!(slot.position).set(position);
+    field!(slot.created_at).set(now() as u16);
+    field!(slot.account).set(account);
 }
 
 #[inline(always)]
@@ -76,16 +78,15 @@ fn ring_len() -> u32 {
 /// Claims the next position in the ring from this CPU's batch.
 #[inline(always)]
 fn next_position() -> Option<u32> {
-    let cpu_position = &mut scratch()?.probation;
-    // SAFETY: a cell of an array map lives as long as the map.
-    let head = unsafe { &mut *HEAD.get_ptr_mut(0)? };
-    let mut position = *cpu_position;
+    let cpu_position = scratch::probation()?;
+    let head = HEAD.entry(0)?;
+    let mut position = cpu_position.get();
     // An idle CPU gives up its batch before the head comes round to it.
-    if position % BATCH == 0 || head.wrapping_sub(position) > ring_len() / 8 {
-        position = *head;
-        *head = position.wrapping_add(BATCH);
+    if position % BATCH == 0 || head.get().wrapping_sub(position) > ring_len() / 8 {
+        position = head.get();
+        head.set(position.wrapping_add(BATCH));
     }
-    *cpu_position = position.wrapping_add(1);
+    cpu_position.set(position.wrapping_add(1));
     Some(position)
 }
 
@@ -96,18 +97,18 @@ fn end_probation(slot: &Slot, newcomer: Account) {
         let Some(entry) = REVERSE.get(&slot.flow) else {
             return;
         };
-        match judge(slot, newcomer, entry.state(), entry.ts) {
-            Outcome::Keep => entry.set_state(entry.state() | KEPT),
+        match judge(slot, newcomer, entry.get().state(), entry.get().ts) {
+            Outcome::Keep => reverse_entry::set_state(entry, entry.get().state() | KEPT),
             Outcome::Spare => {}
             Outcome::Remove => reverse_entry::remove(&slot.flow, entry),
         }
     } else {
         let Some(entry) = AFFINITY.get(&slot.flow) else { return };
-        match judge(slot, newcomer, entry.state(), entry.ts) {
-            Outcome::Keep => entry.ts |= AffVal::new(0, KEPT, 0).ts,
+        match judge(slot, newcomer, entry.get().state(), entry.get().ts) {
+            Outcome::Keep => field!(entry.ts).set(entry.get().ts | AffVal::new(0, KEPT, 0).ts),
             Outcome::Spare => {}
             Outcome::Remove => {
-                loads::change(entry.backend, &slot.flow, entry.state(), 0);
+                loads::change(entry.get().backend, &slot.flow, entry.get().state(), 0);
                 AFFINITY.remove(&slot.flow);
             }
         }

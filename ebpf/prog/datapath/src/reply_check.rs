@@ -8,8 +8,8 @@ use ebpf_abi::NodeCfg;
 
 use crate::{
     affinity, balance, flow_counters, icmp_quote,
-    maps::scratch,
     parse::{Packet, Parsed, TCP, same_addr},
+    scratch::scratch,
     skb::Skb,
 };
 
@@ -47,7 +47,8 @@ pub(crate) fn check_by_affinity(skb: Skb, cfg: &NodeCfg, packet: &Packet, vni: u
 /// Reads the request that an ICMP error quotes. Returns false unless it went to the error's source.
 #[inline(never)]
 fn read_request(skb: Skb, packet: &Packet) -> bool {
-    scratch().is_some_and(|scratch| {
+    // SAFETY: nothing that this function calls borrows the scratch.
+    unsafe { scratch() }.is_some_and(|scratch| {
         icmp_quote::read(skb, packet, packet.flow.vni(), scratch)
             && same_addr(&scratch.quoted.daddr, &packet.flow.saddr)
     })
@@ -57,7 +58,10 @@ fn read_request(skb: Skb, packet: &Packet) -> bool {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn node_of_request(v6: u32) -> u32 {
-    let Some(scratch) = scratch() else { return 0 };
+    // SAFETY: nothing that this function calls borrows the scratch.
+    let Some(scratch) = (unsafe { scratch() }) else {
+        return 0;
+    };
     let (flow, v6) = (&scratch.quoted, v6 != 0);
     if let Some(backend) = balance::recorded_backend(flow, v6) {
         return backend.vtep;

@@ -9,13 +9,15 @@ use ebpf_abi::{
     flow_state::{CLOSED, NEW, ticks_since},
     options::MASQUERADE,
 };
+use packet::{field, map_entry::Entry};
 
 use crate::{
     budget::{self, Account},
     clock::now,
-    maps::{FORWARD, REVERSE, scratch},
+    maps::{FORWARD, REVERSE},
     options,
     parse::{Packet, RST, TCP},
+    scratch,
 };
 
 /// Records a client's packet in `entry`, whose key is `reply_flow`.
@@ -23,46 +25,48 @@ use crate::{
 /// Returns false, and removes the entry, if the packet begins a new flow and the service's [`MASQUERADE`]
 /// setting in `flags` has changed since the entry was made.
 #[inline(always)]
-pub(crate) fn on_request(entry: &mut RevVal, packet: &Packet, reply_flow: &Flow, flags: u16) -> bool {
+pub(crate) fn on_request(entry: Entry<RevVal>, packet: &Packet, reply_flow: &Flow, flags: u16) -> bool {
     // Most packets change nothing: the entry is from this tick and established, and they have no SYN, FIN or RST.
-    let changes = (entry.ts ^ now()) | (entry.state() & NEW) | u32::from(packet.syn) | u32::from(packet.fin_or_rst);
+    let changes =
+        (entry.get().ts ^ now()) | (entry.get().state() & NEW) | u32::from(packet.syn) | u32::from(packet.fin_or_rst);
     changes == 0 || refresh(entry, packet, reply_flow, flags)
 }
 
 /// The slow path of [`on_request`].
 #[inline(never)]
-fn refresh(entry: &mut RevVal, packet: &Packet, reply_flow: &Flow, flags: u16) -> bool {
+fn refresh(entry: Entry<RevVal>, packet: &Packet, reply_flow: &Flow, flags: u16) -> bool {
     let now = now();
     let net_proto = reply_flow.net_proto;
     // A running flow must keep the source address that its backend knows, so a changed setting waits for
     // the next flow. In TCP a SYN begins one, and in other protocols the first packet after the timeout.
-    if (entry.flags ^ flags) & MASQUERADE != 0
+    if (entry.get().flags ^ flags) & MASQUERADE != 0
         && (packet.syn
-            || packet.proto() != TCP && options::has_expired(net_proto, entry.state(), ticks_since(entry.ts, now)))
+            || packet.proto() != TCP
+                && options::has_expired(net_proto, entry.get().state(), ticks_since(entry.get().ts, now)))
     {
         REVERSE.remove(reply_flow);
         return false;
     }
 
-    entry.ts = now;
+    field!(entry.ts).set(now);
     if packet.syn {
-        entry.set_state(entry.state() & !CLOSED);
+        set_state(entry, entry.get().state() & !CLOSED);
     } else if packet.fin_or_rst & RST != 0 {
         // A client's FIN does not count, since the backend may go on sending.
         close(entry, net_proto);
     } else if !packet.is_later_fragment {
-        entry.set_state(entry.state() & !NEW);
+        set_state(entry, entry.get().state() & !NEW);
     }
     true
 }
 
 /// Records a backend's packet. Returns whether it changed the entry.
 #[inline(always)]
-pub(crate) fn on_reply(entry: &mut RevVal, packet: &Packet) -> bool {
+pub(crate) fn on_reply(entry: Entry<RevVal>, packet: &Packet) -> bool {
     let now = now();
-    let is_new_tick = entry.ts != now;
+    let is_new_tick = entry.get().ts != now;
     if is_new_tick {
-        entry.ts = now;
+        field!(entry.ts).set(now);
     }
     if packet.fin_or_rst != 0 {
         close(entry, packet.flow.net_proto);
@@ -70,28 +74,50 @@ pub(crate) fn on_reply(entry: &mut RevVal, packet: &Packet) -> bool {
     is_new_tick || packet.fin_or_rst != 0
 }
 
+/// Replaces the entry's [`ebpf_abi::flow_state`].
 #[inline(always)]
-fn close(entry: &mut RevVal, net_proto: u32) {
-    entry.set_state(budget::refund(Account::reverse(net_proto), entry.state()) | CLOSED);
+pub(crate) fn set_state(entry: Entry<RevVal>, state: u32) {
+    let mut changed = entry.get();
+    changed.set_state(state);
+    field!(entry.flags).set(changed.flags);
+}
+
+/// Reads an entry in place, where the stack has no room for a copy.
+///
+/// # Safety
+///
+/// This run must not change the entry while the result is in use.
+#[inline(always)]
+pub(crate) unsafe fn read_in_place(entry: Entry<RevVal>) -> &'static RevVal {
+    // SAFETY: the caller's promise.
+    unsafe { &*entry.as_ptr() }
+}
+
+#[inline(always)]
+fn close(entry: Entry<RevVal>, net_proto: u32) {
+    set_state(
+        entry,
+        budget::refund(Account::reverse(net_proto), entry.get().state()) | CLOSED,
+    );
 }
 
 /// Removes `entry`, whose key is `reply_flow`, and the record of its rewritten port in `forward`.
 #[inline(never)]
-pub(crate) fn remove(reply_flow: &Flow, entry: &RevVal) {
-    if entry.flags & REV_PORT != 0
-        && let Some(scratch) = scratch()
+pub(crate) fn remove(reply_flow: &Flow, entry: Entry<RevVal>) {
+    if entry.get().flags & REV_PORT != 0
+        // SAFETY: only this function borrows the key.
+        && let Some(key) = unsafe { scratch::removed_key() }
     {
-        let key = &mut scratch.removed;
-        key.flow.saddr = entry.caddr;
-        key.flow.daddr = entry.oaddr;
-        (key.flow.sport, key.flow.dport, key.vtep) = (entry.cport, entry.oport, entry.vtep);
+        key.flow.saddr = entry.get().caddr;
+        key.flow.daddr = entry.get().oaddr;
+        (key.flow.sport, key.flow.dport, key.vtep) = (entry.get().cport, entry.get().oport, entry.get().vtep);
         // The key in `forward` has the network if the client used a VIP, and none if it used one of this node's
         // published ports. Try both, and recognise the record by its rewritten port.
         for net_proto in [reply_flow.net_proto, reply_flow.proto()] {
             key.flow.net_proto = net_proto;
             if FORWARD
                 .get(key)
-                .is_some_and(|rewrite| rewrite.sport == reply_flow.dport)
+                .is_some_and(|rewrite| rewrite.get().sport == reply_flow.dport)
             {
                 FORWARD.remove(key);
             }

@@ -16,6 +16,7 @@ use ebpf_abi::{
     multicast::is_endpoint_link_local,
     options::MASQUERADE,
 };
+use packet::{field, map_entry::Entry};
 
 use crate::{
     arguments,
@@ -23,11 +24,12 @@ use crate::{
     clock::now,
     counters::count,
     direct_flows, flow_counters, gateway_maps,
-    maps::{FORWARD, REVERSE, SERVICES, Scratch, TARGETS, config, scratch},
+    maps::{FORWARD, REVERSE, SERVICES, TARGETS, config},
     options,
     parse::{Packet, TCP, same_addr},
     probation, proxy_ports, reverse_entry,
     routes::{in_pools, route_of},
+    scratch::{self, Scratch, scratch},
     skb::same_mac,
 };
 
@@ -55,11 +57,11 @@ pub(crate) struct Client {
 
 /// Whether `entry` is the reverse entry of `packet`'s flow.
 #[inline(always)]
-fn is_entry_of(entry: &RevVal, packet: &Packet, vtep: u32) -> bool {
-    same_addr(&entry.oaddr, &packet.flow.daddr)
-        && entry.oport == packet.flow.dport
-        && entry.vtep == vtep
-        && entry.cport == packet.flow.sport
+fn is_entry_of(entry: Entry<RevVal>, packet: &Packet, vtep: u32) -> bool {
+    same_addr(&entry.get().oaddr, &packet.flow.daddr)
+        && entry.get().oport == packet.flow.dport
+        && entry.get().vtep == vtep
+        && entry.get().cport == packet.flow.sport
 }
 
 /// Records the reverse entry of `packet` under the reply flow `reply_flow`. Sets the destination of `reply_flow`
@@ -72,20 +74,22 @@ pub(crate) fn track_request(packet: &Packet, reply_flow: &mut Flow, client: &Cli
         && reverse_entry::on_request(entry, packet, reply_flow, client.flags)
     {
         // A node that has joined anew, or a task's successor, may use the same address and port.
-        if entry.ifindex != client.ifindex || !same_mac(&entry.cmac, &client.mac) {
-            (entry.ifindex, entry.cmac) = (client.ifindex, client.mac);
+        if entry.get().ifindex != client.ifindex || !same_mac(&entry.get().cmac, &client.mac) {
+            field!(entry.ifindex).set(client.ifindex);
+            field!(entry.cmac).set(client.mac);
         }
         return true;
     }
 
-    let (Some(scratch), Some(arguments)) = (scratch(), arguments::get()) else {
+    if !prepare_entry(packet, reply_flow, client) || record_reverse() == 0 {
+        return false;
+    }
+    // SAFETY: both steps have returned.
+    let Some(scratch) = (unsafe { scratch() }) else {
         return false;
     };
-    prepare_entry(packet, reply_flow, client, scratch);
-    arguments.packet = *packet;
-    let recorded = record_reverse() != 0;
     (reply_flow.daddr, reply_flow.dport) = (scratch.reply_flow.daddr, scratch.reply_flow.dport);
-    recorded
+    true
 }
 
 /// Creates the entry that the scratch describes, and returns 0 on failure. The steps do not call each other,
@@ -93,7 +97,8 @@ pub(crate) fn track_request(packet: &Packet, reply_flow: &mut Flow, client: &Cli
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(crate) extern "C" fn record_reverse() -> u32 {
-    let (Some(scratch), Some(arguments)) = (scratch(), arguments::get()) else {
+    // SAFETY: this is a global function, and nothing that it calls borrows the scratch.
+    let (Some(scratch), Some(arguments)) = (unsafe { (scratch(), arguments::get()) }) else {
         return 0;
     };
 
@@ -131,14 +136,19 @@ enum Step {
     Dropped,
 }
 
-/// Writes the flow's keys and its entry to the scratch.
+/// Writes the flow's keys and its entry to the scratch, and the packet to the [`arguments`]. Returns false on failure.
 #[inline(never)]
-fn prepare_entry(packet: &Packet, reply_flow: &Flow, client: &Client, scratch: &mut Scratch) {
+fn prepare_entry(packet: &Packet, reply_flow: &Flow, client: &Client) -> bool {
+    // SAFETY: nothing that this function calls borrows the scratch.
+    let Some(scratch) = (unsafe { scratch() }) else {
+        return false;
+    };
     describe_flow(packet, client, scratch);
     scratch.reply_flow = *reply_flow;
     if client.flags & MASQUERADE != 0 && is_internal_client(&scratch.arrived.flow, reply_flow.vni()) {
         scratch.reverse.flags &= !MASQUERADE;
     }
+    arguments::set_packet(packet).is_some()
 }
 
 /// Writes the flow's entry, and its key in `forward`, to the scratch.
@@ -178,20 +188,21 @@ fn resume_rewritten_flow(packet: &Packet, scratch: &mut Scratch) -> Step {
     let Some(rewrite) = FORWARD.get(&scratch.arrived) else {
         return Step::Unknown;
     };
-    rewrite.ts = scratch.reverse.ts;
-    scratch.reply_flow.dport = rewrite.sport;
-    if rewrite.pad & MASQUERADE != 0 {
+    field!(rewrite.ts).set(scratch.reverse.ts);
+    scratch.reply_flow.dport = rewrite.get().sport;
+    if rewrite.get().pad & MASQUERADE != 0 {
         scratch.reply_flow.daddr = scratch.reverse.oaddr;
     }
 
     if let Some(entry) = REVERSE.get(&scratch.reply_flow) {
         let is_same_flow =
-            is_entry_of(entry, packet, scratch.reverse.vtep) && same_addr(&entry.caddr, &scratch.reverse.caddr);
+            is_entry_of(entry, packet, scratch.reverse.vtep) && same_addr(&entry.get().caddr, &scratch.reverse.caddr);
         if is_same_flow && reverse_entry::on_request(entry, packet, &scratch.reply_flow, scratch.reverse.flags) {
-            (entry.ifindex, entry.cmac) = (scratch.reverse.ifindex, scratch.reverse.cmac);
+            field!(entry.ifindex).set(scratch.reverse.ifindex);
+            field!(entry.cmac).set(scratch.reverse.cmac);
             return Step::Recorded;
         }
-    } else if (rewrite.pad ^ scratch.reverse.flags) & MASQUERADE == 0 {
+    } else if (rewrite.get().pad ^ scratch.reverse.flags) & MASQUERADE == 0 {
         scratch.reverse.flags |= REV_PORT;
         return Step::Free;
     }
@@ -220,9 +231,9 @@ fn recover_preferred_port(packet: &Packet, scratch: &mut Scratch) -> Step {
     scratch.reply_flow.dport = preferred_port_of(&scratch.reverse);
     if let Some(entry) = REVERSE.get(&scratch.reply_flow)
         && is_entry_of(entry, packet, scratch.reverse.vtep)
-        && same_addr(&entry.caddr, &scratch.reverse.caddr)
+        && same_addr(&entry.get().caddr, &scratch.reverse.caddr)
     {
-        entry.ts = scratch.reverse.ts;
+        field!(entry.ts).set(scratch.reverse.ts);
         remember_port(scratch);
         return Step::Recorded;
     }
@@ -278,13 +289,22 @@ fn find_published_port(scratch: &Scratch) -> u16 {
         .map_or(entry.oport, |target| unsafe { (*target).tport })
 }
 
-/// Returns 1 if a direct flow has the key `Scratch::reply_flow`.
+/// Whether a direct flow has the key `reply_flow`.
+#[inline(always)]
+fn is_held_by_direct_flow(reply_flow: &Flow) -> bool {
+    // The callers have borrowed the scratch, so the global function gets a copy of the key.
+    scratch::wanted_key().is_some_and(|key| {
+        key.set(*reply_flow);
+        direct_flow_has_wanted_key() != 0
+    })
+}
+
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn is_held_by_direct_flow() -> u32 {
-    scratch()
-        .is_some_and(|scratch| direct_flows::occupies(&scratch.reply_flow))
-        .into()
+extern "C" fn direct_flow_has_wanted_key() -> u32 {
+    // SAFETY: only the caller writes the key.
+    let key = scratch::wanted_key().map(|key| unsafe { &*key.as_ptr() });
+    key.is_some_and(direct_flows::occupies).into()
 }
 
 #[repr(u32)]
@@ -336,13 +356,13 @@ fn claim_port(scratch: &mut Scratch, must_move: bool) -> Step {
         scratch.reply_flow.daddr = scratch.reverse.oaddr;
     } else {
         let may_keep_port = !must_move && scratch.reverse.flags & REV_DIRECT == 0 && !is_own_reply(scratch);
-        if may_keep_port && is_held_by_direct_flow() == 0 && try_free_key(&scratch.reply_flow, false) {
+        if may_keep_port && !is_held_by_direct_flow(&scratch.reply_flow) && try_free_key(&scratch.reply_flow, false) {
             return Step::Free;
         }
 
         scratch.reply_flow.dport = preferred_port_of(&scratch.reverse);
         remove_predecessor(scratch);
-        if is_held_by_direct_flow() == 0 && try_free_key(&scratch.reply_flow, false) {
+        if !is_held_by_direct_flow(&scratch.reply_flow) && try_free_key(&scratch.reply_flow, false) {
             scratch.reverse.flags |= REV_PORT;
             count(C_PORT_REWRITTEN);
             return Step::Free;
@@ -353,7 +373,7 @@ fn claim_port(scratch: &mut Scratch, must_move: bool) -> Step {
     // Prefer an unused port, since the backend may still hold a closed connection on another.
     if (0..PORT_TRIES).any(|attempt| {
         (draw_random_port(scratch, must_move) || (attempt >= PORT_TRIES / 2 && try_free_key(&scratch.reply_flow, true)))
-            && is_held_by_direct_flow() == 0
+            && !is_held_by_direct_flow(&scratch.reply_flow)
     }) {
         count(C_PORT_REWRITTEN);
         return Step::Free;
@@ -371,9 +391,10 @@ fn is_own_reply(scratch: &Scratch) -> bool {
 /// Removes the entry under `scratch.reply_flow` if it is from an earlier connection with this flow's ends.
 #[inline(never)]
 fn remove_predecessor(scratch: &Scratch) {
-    if let (Some(entry), Some(arguments)) = (REVERSE.get(&scratch.reply_flow), arguments::get())
+    // SAFETY: this runs within the global function `record_reverse`.
+    if let (Some(entry), Some(arguments)) = (REVERSE.get(&scratch.reply_flow), unsafe { arguments::get() })
         && is_entry_of(entry, &arguments.packet, scratch.reverse.vtep)
-        && same_addr(&entry.caddr, &scratch.reverse.caddr)
+        && same_addr(&entry.get().caddr, &scratch.reverse.caddr)
     {
         REVERSE.remove(&scratch.reply_flow);
     }
@@ -400,15 +421,15 @@ fn try_free_key(reply_flow: &Flow, ports_are_scarce: bool) -> bool {
     let Some(entry) = REVERSE.get(reply_flow) else {
         return true;
     };
-    let idle = ticks_since(entry.ts, now());
+    let idle = ticks_since(entry.get().ts, now());
     let yield_ticks = if reply_flow.proto() == TCP {
         TCP_YIELD_TICKS
     } else {
         UDP_YIELD_TICKS
     };
 
-    let free = (ports_are_scarce && entry.state() & (NEW | CLOSED) != 0 && idle >= yield_ticks)
-        || options::has_expired(reply_flow.net_proto, entry.state(), idle);
+    let free = (ports_are_scarce && entry.get().state() & (NEW | CLOSED) != 0 && idle >= yield_ticks)
+        || options::has_expired(reply_flow.net_proto, entry.get().state(), idle);
     if free {
         reverse_entry::remove(reply_flow, entry);
     }

@@ -6,12 +6,17 @@
 
 use aya_ebpf::{btf_maps::LruHashMap, macros::btf_map};
 use ebpf_abi::{BACKEND_ACTIVE, BACKEND_GONE, Backend, Flow, SvcVal, options::SVC_BY_ADDRESS, size};
+use packet::{
+    field,
+    map_entry::{Entries as _, Entry},
+};
 
 use crate::{
     arguments, loads,
-    maps::{BACKENDS, LUT, LeastLoaded, scratch},
+    maps::{BACKENDS, LUT},
     options,
     parse::Packet,
+    scratch::{self, LeastLoaded},
 };
 
 /// No backend: a cell beyond the array.
@@ -101,53 +106,56 @@ pub(crate) fn in_turn(packet: &Packet, service: &SvcVal) -> u32 {
 /// must be the [`arguments`].
 #[inline(always)]
 pub(crate) fn least_loaded(packet: &Packet, service: &SvcVal) -> u32 {
-    let Some(scratch) = scratch() else { return NO_BACKEND };
+    let Some(best) = scratch::least_loaded() else {
+        return NO_BACKEND;
+    };
     // A load of 1 at weight 0 is infinite, so the first backend with a weight replaces it.
-    scratch.least_loaded = LeastLoaded {
+    best.set(LeastLoaded {
         load: 1,
         weight: 0,
         cell: NO_BACKEND,
         first: next_turn(packet, service),
         compared: 0,
-    };
+    });
 
     for _ in 0..WINDOW / STEP {
         if compare_some() == 0 {
             break;
         }
     }
-    scratch.least_loaded.cell
+    best.get().cell
 }
 
 /// Compares the next [`STEP`] backends. Returns 0 at the end of the row.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn compare_some() -> u32 {
-    let (Some(scratch), Some(arguments)) = (scratch(), arguments::get()) else {
+    // SAFETY: this is a global function.
+    let (Some(best), Some(arguments)) = (scratch::least_loaded(), unsafe { arguments::get() }) else {
         return 0;
     };
-    u32::from((0..STEP).all(|_| compare_next(&arguments.packet.flow, &arguments.service, &mut scratch.least_loaded)))
+    u32::from((0..STEP).all(|_| compare_next(&arguments.packet.flow, &arguments.service, best)))
 }
 
 /// Compares the next backend. Returns false at the end of the row, or once the best one is idle.
 #[inline(never)]
-fn compare_next(flow: &Flow, service: &SvcVal, best: &mut LeastLoaded) -> bool {
-    let cell = cell_at(service, best.first.wrapping_add(best.compared));
+fn compare_next(flow: &Flow, service: &SvcVal, best: Entry<LeastLoaded>) -> bool {
+    let cell = cell_at(service, best.get().first.wrapping_add(best.get().compared));
     let Some(backend) = BACKENDS.get(cell) else {
         return false;
     };
     let weight = options::weight(service, backend);
     let load = loads::backend_load(cell, flow, loads::counted_as(service));
     // Compare the quotients of load and weight by cross-multiplying.
-    if load * u64::from(best.weight) < best.load * u64::from(weight) {
-        best.load = load;
-        best.weight = weight;
-        best.cell = cell;
+    if load * u64::from(best.get().weight) < best.get().load * u64::from(weight) {
+        field!(best.load).set(load);
+        field!(best.weight).set(weight);
+        field!(best.cell).set(cell);
     }
 
-    best.compared += 1;
+    field!(best.compared).set(best.get().compared + 1);
     // No backend can beat an idle one.
-    best.load != 0 && best.compared < service.lut_len
+    best.get().load != 0 && best.get().compared < service.lut_len
 }
 
 /// Returns the round-robin counter of the service's port, and advances it.
@@ -156,9 +164,9 @@ fn next_turn(packet: &Packet, service: &SvcVal) -> u32 {
     // All unpublished ports of a VIP share their turns.
     let port = if service.tport == 0 { 0 } else { packet.flow.dport };
     let key = [service.id, u32::from(port) << 16 | packet.proto_and_family()];
-    match TURNS.get_ptr_mut(&key) {
-        // SAFETY: an entry of an LRU map stays readable during the run. Racing CPUs take the same turn.
-        Some(turn) => unsafe { turn.replace((*turn).wrapping_add(1)) },
+    match TURNS.entry(&key) {
+        // Racing CPUs take the same turn.
+        Some(turn) => turn.replace(turn.get().wrapping_add(1)),
         None => {
             // If this fails, the next flow merely takes turn 0 again.
             let _ = TURNS.insert(&key, 1u32, 0);

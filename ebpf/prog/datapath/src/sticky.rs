@@ -9,13 +9,15 @@ use ebpf_abi::{
     flow_state::{exceeds, ticks_since},
     options::OptionKey,
 };
+use packet::{field, map_entry::Entry};
 
 use crate::{
     clock::now,
-    maps::{STICKY, scratch},
+    maps::STICKY,
     options,
     parse::Packet,
     schedule::{self, NO_BACKEND},
+    scratch,
 };
 
 /// The IP protocol's bits in `Flow::net_proto`.
@@ -23,11 +25,8 @@ const PROTO_MASK: u32 = 0xff;
 
 /// Builds the client's key: its flow without the source port. As in IPVS, all unpublished ports of a VIP
 /// share an entry, and so do all published ranges of one service.
-///
-/// The key overwrites the scratch's `reply_flow`.
 #[inline(always)]
-fn key(packet: &Packet, service: &SvcVal) -> Option<&'static mut Flow> {
-    let key = &mut scratch()?.reply_flow;
+fn fill_key(packet: &Packet, service: &SvcVal, key: &mut Flow) {
     *key = packet.flow;
     key.sport = 0;
     // The entries without a target port are those of ranges, and that of a VIP's unpublished ports.
@@ -40,12 +39,13 @@ fn key(packet: &Packet, service: &SvcVal) -> Option<&'static mut Flow> {
             key.dport = service.id as u16;
         }
     }
-    Some(key)
 }
 
 #[inline(always)]
-fn entry(packet: &Packet, service: &SvcVal) -> Option<&'static mut AffVal> {
-    let key = key(packet, service)?;
+fn entry(packet: &Packet, service: &SvcVal) -> Option<Entry<AffVal>> {
+    // SAFETY: only this function and `record` borrow the key, and neither calls the other.
+    let key = unsafe { scratch::sticky_key() }?;
+    fill_key(packet, service, key);
     let found = STICKY.get(key);
     if found.is_some() || service.tport != 0 {
         return found;
@@ -61,9 +61,10 @@ fn entry(packet: &Packet, service: &SvcVal) -> Option<&'static mut AffVal> {
 /// no new flows, or does not listen on this port's target.
 #[inline(never)]
 pub(crate) fn recall(packet: &Packet, service: &SvcVal) -> u32 {
-    let Some(&mut last) = entry(packet, service) else {
+    let Some(last) = entry(packet, service) else {
         return NO_BACKEND;
     };
+    let last = last.get();
     let Some(backend) = schedule::active_backend(last.backend, packet.v6) else {
         return NO_BACKEND;
     };
@@ -93,7 +94,9 @@ pub(crate) fn recall(packet: &Packet, service: &SvcVal) -> u32 {
 /// Remembers `cell` as the client's backend.
 #[inline(never)]
 pub(crate) fn record(packet: &Packet, service: &SvcVal, cell: u32) {
-    if let Some(key) = key(packet, service) {
+    // SAFETY: as in `entry`.
+    if let Some(key) = unsafe { scratch::sticky_key() } {
+        fill_key(packet, service, key);
         STICKY.insert(key, &AffVal::new(cell, 0, now()), 0);
     }
 }
@@ -101,7 +104,7 @@ pub(crate) fn record(packet: &Packet, service: &SvcVal, cell: u32) {
 /// Restarts the client's time, since one of its flows is active.
 #[inline(never)]
 pub(crate) fn refresh(packet: &Packet, service: &SvcVal) {
-    if let Some(last) = entry(packet, service).filter(|last| last.ts != now()) {
-        last.ts = now();
+    if let Some(last) = entry(packet, service).filter(|last| last.get().ts != now()) {
+        field!(last.ts).set(now());
     }
 }

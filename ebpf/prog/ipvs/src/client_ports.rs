@@ -25,12 +25,6 @@ const UNCHANGED: u32 = 1 << 16;
 #[btf_map(name = "port_headers")]
 static HEADERS: PerCpuArray<Headers, 1> = PerCpuArray::new();
 
-#[inline(always)]
-fn stored_headers() -> Option<&'static mut Headers> {
-    // SAFETY: the cell is this CPU's own, and zeros are valid headers.
-    HEADERS.get_ptr_mut(0).map(|headers| unsafe { &mut *headers })
-}
-
 /// Whether a packet at `nvup` may belong to a flow that can collide. Most traffic from outside does not, and is
 /// spared the parser and all hash tables.
 #[inline(always)]
@@ -49,7 +43,11 @@ pub(crate) fn translate(packet: Packet, headers: &Headers, content: Content, ver
     if !matches!(content, Content::Ports | Content::Error) {
         return verdict;
     }
-    let Some(stored) = stored_headers() else { return verdict };
+    let Some(stored) = HEADERS.get_ptr_mut(0) else {
+        return verdict;
+    };
+    // SAFETY: the cell is this CPU's own. Only the steps below read it, after the last write.
+    let stored = unsafe { &mut *stored };
 
     // Field by field, since older verifiers refuse to read padding.
     stored.source = headers.source;
@@ -73,14 +71,15 @@ pub(crate) fn translate(packet: Packet, headers: &Headers, content: Content, ver
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn choose_port(role: u32, ifindex: u32, verdict: i32) -> u32 {
-    let Some(headers) = stored_headers() else {
+    let Some(headers) = HEADERS.get(0) else {
         return UNCHANGED;
     };
     // The sandbox drops a forged source only later. The shortcut has checked the source of what it passes.
     let is_unchecked = role >= role::FROM_VETH && verdict == NEXT;
     let may_write = headers.icmp == 0 && (!is_unchecked || has_own_source(headers, role, ifindex));
 
-    let Some(key) = port_claims::flow_key() else {
+    // SAFETY: the last use of the key comes before the calls of `port_for_peer` and `port_for_client`.
+    let Some(key) = (unsafe { port_claims::flow_key() }) else {
         return UNCHANGED;
     };
     fill_key(headers, role, key);
@@ -123,7 +122,7 @@ fn fill_key(headers: &Headers, role: u32, key: &mut FlowKey) {
 /// Gives the stored packet another client port. Returns false if that fails.
 #[inline(never)]
 fn write_port(packet: Packet, port: u16) -> bool {
-    let Some(headers) = stored_headers() else { return false };
+    let Some(headers) = HEADERS.get(0) else { return false };
     rewrite::client_port(packet, headers, is_client_the_source(headers, packet.class_id()), port).is_some()
 }
 

@@ -11,7 +11,10 @@ use ebpf_abi::{
     multicast::is_ipv4,
     port_ranges::PortBlock,
 };
-use packet::{FIN, RST, SYN, TCP};
+use packet::{
+    FIN, RST, SYN, TCP, field,
+    map_entry::{Entries as _, Entry},
+};
 
 use crate::{
     clock::now,
@@ -45,11 +48,11 @@ fn is_tcp(key: &FlowKey) -> bool {
 }
 
 #[inline(always)]
-fn find_established(key: &FlowKey) -> Option<*mut Flow> {
+fn find_established(key: &FlowKey) -> Option<Entry<Flow>> {
     if is_tcp(key) {
-        STREAMS.get_ptr_mut(key)
+        STREAMS.entry(key)
     } else {
-        DATAGRAMS.get_ptr_mut(key)
+        DATAGRAMS.entry(key)
     }
 }
 
@@ -64,7 +67,7 @@ fn remove_established(key: &FlowKey) {
 
 /// The result of a lookup. An `Option` of a pair would leave a register undefined, and the verifier refuses its spill.
 pub(crate) struct Lookup {
-    pub(crate) flow: Option<&'static mut Flow>,
+    pub(crate) flow: Option<Entry<Flow>>,
     established: bool,
 }
 
@@ -81,7 +84,7 @@ impl Lookup {
     /// Whether a flow was found, and has this ingress node and original client port.
     #[inline(always)]
     fn is_flow_of(&self, ingress: u32, client_port: u16) -> bool {
-        matches!(&self.flow, Some(flow) if flow.ingress == ingress && flow.client_port == client_port)
+        matches!(&self.flow, Some(flow) if flow.get().ingress == ingress && flow.get().client_port == client_port)
     }
 
     #[inline(always)]
@@ -91,8 +94,8 @@ impl Lookup {
         };
         ReturnPath {
             is_known: true,
-            ingress: flow.ingress,
-            client_port: flow.client_port,
+            ingress: flow.get().ingress,
+            client_port: flow.get().client_port,
         }
     }
 }
@@ -101,15 +104,13 @@ impl Lookup {
 #[inline(always)]
 pub(crate) fn find(key: &FlowKey) -> Lookup {
     let (flow, established) = if let Some(flow) = find_established(key) {
-        (flow, true)
-    } else if let Some(flow) = TRANSIENT.get_ptr_mut(key) {
-        (flow, false)
+        (Some(flow), true)
+    } else if let Some(flow) = TRANSIENT.entry(key) {
+        (Some(flow), false)
     } else {
         // Another CPU may have moved the flow between the two lookups.
-        (find_established(key).unwrap_or_default(), true)
+        (find_established(key), true)
     };
-    // SAFETY: the memory of an LRU map's value stays valid for this run.
-    let flow = unsafe { flow.as_mut() };
     Lookup { flow, established }
 }
 
@@ -160,18 +161,18 @@ pub(crate) fn track_request(key: &mut FlowKey, ingress: u32, tcp_flags: u8) -> A
         if idle_timeout(key, ingress).is_none() {
             return Admission::NoTarget;
         }
-        flow.answered = 0;
-        flow.client_closed = 0;
-        flow.task_closed = 0;
+        field!(flow.answered).set(0);
+        field!(flow.client_closed).set(0);
+        field!(flow.task_closed).set(0);
     }
 
-    flow.last_seen = now();
+    field!(flow.last_seen).set(now());
     if tcp_flags & (FIN | RST) != 0 {
-        flow.client_closed = 1;
+        field!(flow.client_closed).set(1);
         close(key, flow, established, tcp_flags);
-    } else if !established && flow.answered != 0 && flow.client_closed & flow.task_closed == 0 {
+    } else if !established && flow.get().answered != 0 && flow.get().client_closed & flow.get().task_closed == 0 {
         // The client goes on after an answer, so the flow is established.
-        let flow = *flow;
+        let flow = flow.get();
         let moved = if is_tcp(key) {
             STREAMS.insert(&*key, &flow, 0)
         } else {
@@ -191,10 +192,10 @@ pub(crate) fn track_reply(key: &FlowKey, tcp_flags: u8) -> ReturnPath {
     let return_path = found.return_path();
     let Some(flow) = found.flow else { return return_path };
 
-    flow.last_seen = now();
-    flow.answered = 1;
+    field!(flow.last_seen).set(now());
+    field!(flow.answered).set(1);
     if tcp_flags & (FIN | RST) != 0 {
-        flow.task_closed = 1;
+        field!(flow.task_closed).set(1);
         close(key, flow, found.established, tcp_flags);
     }
     return_path
@@ -202,12 +203,12 @@ pub(crate) fn track_reply(key: &FlowKey, tcp_flags: u8) -> ReturnPath {
 
 /// Moves a connection that both sides have closed, or one has reset, to the transient flows.
 #[inline(always)]
-fn close(key: &FlowKey, flow: &mut Flow, established: bool, tcp_flags: u8) {
+fn close(key: &FlowKey, flow: Entry<Flow>, established: bool, tcp_flags: u8) {
     if tcp_flags & RST != 0 {
-        flow.client_closed = 1;
-        flow.task_closed = 1;
+        field!(flow.client_closed).set(1);
+        field!(flow.task_closed).set(1);
     }
-    let copy = *flow;
+    let copy = flow.get();
     if established && copy.client_closed & copy.task_closed != 0 && TRANSIENT.insert(key, &copy, 0).is_ok() {
         let _ = STREAMS.remove(key);
     }
@@ -253,11 +254,10 @@ fn idle_timeout(key: &FlowKey, ingress: u32) -> Option<u32> {
 #[inline(always)]
 fn claim_port(key: &mut FlowKey, ingress: u32, idle_s: u32) -> Admission {
     let original_port = key.client_port;
-    let Some(shared) = NEW_KEY.get_ptr_mut(0) else {
+    let Some(shared) = NEW_KEY.entry(0) else {
         return Admission::NoPort;
     };
-    // SAFETY: the cell is this CPU's own.
-    unsafe { *shared = *key };
+    shared.set(*key);
 
     // The sequence depends only on the flow. So it finds its port again if `rewritten` has evicted it.
     let mut random = ingress << 16 ^ u32::from(original_port);
@@ -286,7 +286,7 @@ fn claim_port(key: &mut FlowKey, ingress: u32, idle_s: u32) -> Admission {
 #[inline(never)]
 extern "C" fn take_port(port: u32, ingress: u32, client_port: u32, idle_s: u32) -> u32 {
     let Some(key) = NEW_KEY.get_ptr_mut(0) else { return 0 };
-    // SAFETY: the cell is this CPU's own.
+    // SAFETY: the cell is this CPU's own, and the caller does not touch it during the call.
     let key = unsafe { &mut *key };
     key.client_port = port as u16;
     let new = Flow {
@@ -320,7 +320,7 @@ fn try_take_key(key: &FlowKey, new: &Flow, idle_s: u32) -> bool {
         } else {
             idle_s
         };
-        if new.last_seen.saturating_sub(holder.last_seen) <= limit {
+        if new.last_seen.saturating_sub(holder.get().last_seen) <= limit {
             return false;
         }
         if established {

@@ -14,6 +14,8 @@
 //!
 //! The larger steps are global functions, which the verifier checks only once. They share the per-CPU [`Work`].
 
+use core::ops::{Deref, DerefMut};
+
 use aya_ebpf::{
     bindings::BPF_F_NO_PREALLOC,
     btf_maps::{Array, HashMap, PerCpuArray},
@@ -26,7 +28,10 @@ use ebpf_abi::{
     ipvs::{FlowKey, TargetKey},
     port_tables::{CLOSED, ESTABLISHED, PortEntry, PortTable, UNANSWERED, UNCONFIRMED, idle_lifetime},
 };
-use packet::{ACK, FIN, RST, SYN, TCP};
+use packet::{
+    ACK, FIN, RST, SYN, TCP, field,
+    map_entry::{Entries as _, Entry},
+};
 
 use crate::{clock::now, port_tables};
 
@@ -83,16 +88,59 @@ static DROPS: PerCpuArray<u64, 1> = PerCpuArray::new();
 #[btf_map(name = "port_work")]
 static WORK: PerCpuArray<Work, 1> = PerCpuArray::new();
 
-#[inline(always)]
-fn work() -> Option<&'static mut Work> {
-    // SAFETY: the cell is this CPU's own.
-    WORK.get_ptr_mut(0).map(|work| unsafe { &mut *work })
+/// A global function's access to this CPU's [`Work`].
+///
+/// A global function takes no pointer, so each one makes its own handle. It calls the others through the handle's
+/// methods. These take `&mut self`, which ends every reference into the [`Work`] before the callee changes it.
+struct WorkHandle(*mut Work);
+
+impl WorkHandle {
+    /// # Safety
+    ///
+    /// No reference into the [`Work`] may be in use while the handle lives, except those that the handle returns.
+    #[inline(always)]
+    unsafe fn new() -> Option<WorkHandle> {
+        WORK.get_ptr_mut(0).map(WorkHandle)
+    }
+
+    #[inline(always)]
+    fn is_port_free(&mut self, port: u16) -> bool {
+        is_port_free(port.into()) != 0
+    }
+
+    #[inline(always)]
+    fn save_flow(&mut self, state: u16) {
+        save_flow(state.into());
+    }
+}
+
+impl Deref for WorkHandle {
+    type Target = Work;
+
+    #[inline(always)]
+    fn deref(&self) -> &Work {
+        // SAFETY: the cell is this CPU's own, and the handle's creator has promised that nobody else borrows it.
+        unsafe { &*self.0 }
+    }
+}
+
+impl DerefMut for WorkHandle {
+    #[inline(always)]
+    fn deref_mut(&mut self) -> &mut Work {
+        // SAFETY: as in `deref`.
+        unsafe { &mut *self.0 }
+    }
 }
 
 /// The place for the flow that [`port_for_peer`] and [`port_for_client`] handle.
+///
+/// # Safety
+///
+/// The reference must not be used after a call of either.
 #[inline(always)]
-pub(crate) fn flow_key() -> Option<&'static mut FlowKey> {
-    Some(&mut work()?.key)
+pub(crate) unsafe fn flow_key() -> Option<&'static mut FlowKey> {
+    // SAFETY: the cell is this CPU's own, and the caller's promise covers the other users.
+    WORK.get_ptr_mut(0).map(|work| unsafe { &mut (*work).key })
 }
 
 /// Returns false if no flow to the peer whose address ends in `last_word` is moved. Of `flags`, only
@@ -128,9 +176,8 @@ fn record_move(key: &FlowKey) {
     } else {
         PEER_WAS_UNWATCHED
     };
-    if let Some(cell) = HAS_MOVED.get_ptr_mut(moved_cell(key.task[3], key.protocol)) {
-        // SAFETY: a cell of an array lives as long as the map.
-        unsafe { *cell = value.max(*cell) };
+    if let Some(cell) = HAS_MOVED.entry(moved_cell(key.task[3], key.protocol)) {
+        cell.set(value.max(cell.get()));
     }
 }
 
@@ -144,12 +191,11 @@ fn moved_cell(last_word: u32, flags: u32) -> u32 {
 #[inline(always)]
 pub(crate) fn require_move(last_word: u32) {
     // Without this cell, that filter would skip the packet.
-    if let Some(cell) = HAS_MOVED.get_ptr_mut(moved_cell(last_word, BEHIND_HOST))
-        && let Some(work) = work()
+    if let Some(cell) = HAS_MOVED.entry(moved_cell(last_word, BEHIND_HOST))
+        && let Some(work) = WORK.entry(0)
     {
-        // SAFETY: a cell of an array lives as long as the map.
-        unsafe { *cell = PEER_WAS_WATCHED };
-        work.must_move = 1;
+        cell.set(PEER_WAS_WATCHED);
+        field!(work.must_move).set(1);
     }
 }
 
@@ -178,24 +224,27 @@ fn open_if_new(tracked: u32) -> u32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn track_from_client(event: u32) -> u32 {
-    let Some(work) = work() else { return NO_PORT };
+    // SAFETY: the callers hold no reference into the work.
+    let Some(mut work) = (unsafe { WorkHandle::new() }) else {
+        return NO_PORT;
+    };
     let own_port = work.key.client_port;
     let is_tcp = is_tcp(&work.key);
     let is_syn = event as u8 & (SYN | ACK) == SYN;
     let must_move = core::mem::take(&mut work.must_move);
 
     if let Some(flow) = find(&work.key) {
-        work.flow = *flow;
+        work.flow = flow.get();
         if event == LOOK_UP {
             return work.flow.port.into();
         }
         if is_syn {
-            if flow.state == ESTABLISHED {
-                save_flow(CLOSED.into());
+            if work.flow.state == ESTABLISHED {
+                work.save_flow(CLOSED);
             }
         } else if is_tcp || is_live(&work.key, flow) {
-            continue_flow(flow, is_tcp, event);
-            return flow_port();
+            continue_flow(&mut work, is_tcp, event);
+            return work.flow.port.into();
         }
     }
 
@@ -220,7 +269,10 @@ extern "C" fn track_from_client(event: u32) -> u32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn track_to_client(event: u32) -> u32 {
-    let Some(work) = work() else { return NO_PORT };
+    // SAFETY: the callers hold no reference into the work.
+    let Some(mut work) = (unsafe { WorkHandle::new() }) else {
+        return NO_PORT;
+    };
     let arrived_port = work.key.client_port;
     let is_tcp = is_tcp(&work.key);
 
@@ -230,8 +282,8 @@ extern "C" fn track_to_client(event: u32) -> u32 {
         if let Some(way_back) = find(&work.other_key)
             && (is_tcp || is_live(&work.key, way_back))
         {
-            work.key.client_port = way_back.port;
-            is_first_answer = way_back.state == UNANSWERED;
+            work.key.client_port = way_back.get().port;
+            is_first_answer = way_back.get().state == UNANSWERED;
         }
     }
     let own_port = work.key.client_port;
@@ -240,12 +292,12 @@ extern "C" fn track_to_client(event: u32) -> u32 {
     }
 
     match find(&work.key) {
-        Some(flow) if flow.port == arrived_port => {
-            work.flow = *flow;
+        Some(flow) if flow.get().port == arrived_port => {
+            work.flow = flow.get();
             if is_tcp && event as u8 & RST == 0 {
-                save_flow(UNCONFIRMED.into());
+                work.save_flow(UNCONFIRMED);
             } else {
-                continue_flow(flow, is_tcp, event);
+                continue_flow(&mut work, is_tcp, event);
             }
         }
         // The peer has addressed the client's own port, and expects the answer from there.
@@ -255,14 +307,10 @@ extern "C" fn track_to_client(event: u32) -> u32 {
     own_port.into()
 }
 
+/// Records a further packet of the flow at hand.
 #[inline(always)]
-fn flow_port() -> u32 {
-    work().map_or(NO_PORT, |work| work.flow.port.into())
-}
-
-/// Records a further packet of `flow`, of which [`Work`] must have a copy.
-#[inline(always)]
-fn continue_flow(flow: &PortEntry, is_tcp: bool, event: u32) {
+fn continue_flow(work: &mut WorkHandle, is_tcp: bool, event: u32) {
+    let flow = &work.flow;
     let state = if event as u8 & (FIN | RST) != 0 {
         CLOSED
     } else if is_tcp && flow.state == UNCONFIRMED {
@@ -271,7 +319,7 @@ fn continue_flow(flow: &PortEntry, is_tcp: bool, event: u32) {
         flow.state
     };
     if state != flow.state || flow.last_seen != now() {
-        save_flow(state.into());
+        work.save_flow(state);
     }
 }
 
@@ -280,7 +328,10 @@ fn continue_flow(flow: &PortEntry, is_tcp: bool, event: u32) {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn open_flow(freedom: u32) -> u32 {
-    let Some(work) = work() else { return NO_PORT };
+    // SAFETY: the callers hold no reference into the work.
+    let Some(mut work) = (unsafe { WorkHandle::new() }) else {
+        return NO_PORT;
+    };
     let own_port = work.key.client_port;
     let Some(destination) = work.describe_new_flow() else {
         // The destination may have belonged to a service when an earlier flow had these ports.
@@ -292,14 +343,13 @@ extern "C" fn open_flow(freedom: u32) -> u32 {
 
     let must_move = freedom == MUST_MOVE || destination.has_other_targets != 0;
     let mut port = own_port;
-    if freedom != KEEP_PORT && (must_move || is_port_free(own_port.into()) == 0) {
-        port = find_other_port(own_port, work.flow.holder);
+    if freedom != KEEP_PORT && (must_move || !work.is_port_free(own_port)) {
+        port = find_other_port(&mut work, own_port);
         // Without another port the flow takes its chance, unless it could break an established connection.
         work.select_claim(own_port);
         if port == own_port && port_tables::get(PortTable::Open, &work.other_key).is_some() {
-            if let Some(drops) = DROPS.get_ptr_mut(0) {
-                // SAFETY: the cell is this CPU's own.
-                unsafe { *drops += 1 };
+            if let Some(drops) = DROPS.entry(0) {
+                drops.set(drops.get() + 1);
             }
             return NO_PORT;
         }
@@ -315,20 +365,21 @@ extern "C" fn open_flow(freedom: u32) -> u32 {
 
     work.flow.port = port;
     let awaits_answer = port != own_port && is_tcp(&work.key);
-    save_flow(if awaits_answer { UNANSWERED } else { UNCONFIRMED }.into());
+    work.save_flow(if awaits_answer { UNANSWERED } else { UNCONFIRMED });
     port.into()
 }
 
 /// Returns a free port, or else `own_port`. The sequence depends only on the flow, so a repeated SYN or a UDP flow
 /// that has lost its entry finds its port again.
 #[inline(always)]
-fn find_other_port(own_port: u16, holder: u32) -> u16 {
+fn find_other_port(work: &mut WorkHandle, own_port: u16) -> u16 {
     const FIRST: u32 = MOVED_PORTS.start as u32;
+    let holder = work.flow.holder;
     let mut port = preferred_port(own_port, holder);
     let mut random = holder ^ u32::from(own_port);
     // Opaque, or the compiler unrolls the loop.
     for _ in 0..core::hint::black_box(PORT_ATTEMPTS) {
-        if is_port_free(port.into()) != 0 {
+        if work.is_port_free(port) {
             return port;
         }
         // The generator of Numerical Recipes; its high bits are the good ones.
@@ -342,19 +393,22 @@ fn find_other_port(own_port: u16, holder: u32) -> u16 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn is_port_free(port: u32) -> u32 {
-    let Some(work) = work() else { return 0 };
+    // SAFETY: the only caller is a method that has borrowed the other handle.
+    let Some(mut work) = (unsafe { WorkHandle::new() }) else {
+        return 0;
+    };
     let port = port as u16;
     let own_port = work.key.client_port;
 
     work.select_claim(port);
-    if find_live(&work.other_key).is_some_and(|claim| claim.holder != work.flow.holder) {
+    if find_live(&work.other_key).is_some_and(|claim| claim.get().holder != work.flow.holder) {
         return 0;
     }
 
     // A claim does not keep apart two flows to one destination, of which one is moved to the other's port.
     if has_moved_flows(work.key.task[3], work.key.protocol) {
         work.select_way_back(port);
-        if find_live(&work.other_key).is_some_and(|way_back| way_back.port != own_port) {
+        if find_live(&work.other_key).is_some_and(|way_back| way_back.get().port != own_port) {
             return 0;
         }
     }
@@ -369,7 +423,11 @@ extern "C" fn is_port_free(port: u32) -> u32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn save_flow(state: u32) -> u32 {
-    let Some(work) = work() else { return 0 };
+    // SAFETY: the only caller is a method that has borrowed the other handle.
+    let Some(mut work) = (unsafe { WorkHandle::new() }) else {
+        return 0;
+    };
+    let work = &mut *work;
     let was_open = work.flow.state == ESTABLISHED;
     let is_open = state as u16 == ESTABLISHED;
     work.flow.state = state as u16;
@@ -388,10 +446,10 @@ extern "C" fn save_flow(state: u32) -> u32 {
     let claim = find_live(&work.other_key);
     let mut connections = 0;
     if let Some(claim) = claim {
-        if claim.holder != work.flow.holder {
+        if claim.get().holder != work.flow.holder {
             return 0;
         }
-        connections = claim.connections;
+        connections = claim.get().connections;
     }
 
     let of_others = connections.saturating_sub(was_open.into());
@@ -492,7 +550,7 @@ fn is_tcp(key: &FlowKey) -> bool {
 }
 
 #[inline(always)]
-fn find(key: &FlowKey) -> Option<&'static PortEntry> {
+fn find(key: &FlowKey) -> Option<Entry<PortEntry>> {
     if is_tcp(key) {
         port_tables::get(PortTable::Open, key)
             .or_else(|| find_moved(key))
@@ -503,7 +561,7 @@ fn find(key: &FlowKey) -> Option<&'static PortEntry> {
 }
 
 #[inline(always)]
-fn find_moved(key: &FlowKey) -> Option<&'static PortEntry> {
+fn find_moved(key: &FlowKey) -> Option<Entry<PortEntry>> {
     if has_moved_flows(key.task[3], key.protocol) {
         port_tables::get(PortTable::Moved, key)
     } else {
@@ -512,13 +570,14 @@ fn find_moved(key: &FlowKey) -> Option<&'static PortEntry> {
 }
 
 #[inline(always)]
-fn find_live(key: &FlowKey) -> Option<&'static PortEntry> {
+fn find_live(key: &FlowKey) -> Option<Entry<PortEntry>> {
     find(key).filter(|entry| is_live(key, entry))
 }
 
 /// Whether IPVS or the backend may still know the entry's flow.
 #[inline(always)]
-fn is_live(key: &FlowKey, entry: &PortEntry) -> bool {
+fn is_live(key: &FlowKey, entry: Entry<PortEntry>) -> bool {
+    let entry = entry.get();
     if entry.state == ESTABLISHED {
         return true;
     }

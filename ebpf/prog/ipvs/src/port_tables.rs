@@ -10,6 +10,7 @@ use ebpf_abi::{
     ipvs::FlowKey,
     port_tables::{PortEntry, PortTable, TABLE_CELLS},
 };
+use packet::map_entry::{Entries as _, Entry};
 
 /// The inner size is only that of the loader's template. netd creates the tables.
 ///
@@ -18,22 +19,19 @@ use ebpf_abi::{
 static TABLES: ArrayOfMaps<LruHashMap<FlowKey, PortEntry, 1>, TABLE_CELLS> = ArrayOfMaps::new();
 
 #[inline(never)]
-pub(crate) fn get(table: PortTable, key: &FlowKey) -> Option<&'static PortEntry> {
-    let entry = TABLES
+pub(crate) fn get(table: PortTable, key: &FlowKey) -> Option<Entry<PortEntry>> {
+    TABLES
         .get(table.cell())?
-        .get_ptr(key)
-        .or_else(|| TABLES.get(table.former_cell())?.get_ptr(key));
-    // SAFETY: the memory of an LRU map's value stays valid for this run.
-    entry.map(|entry| unsafe { &*entry })
+        .entry(key)
+        .or_else(|| TABLES.get(table.former_cell())?.entry(key))
 }
 
 /// Overwrites in place if it can, since each insertion into a full map evicts an entry.
 #[inline(always)]
 pub(crate) fn write(table: PortTable, key: &FlowKey, entry: &PortEntry) {
     let Some(map) = TABLES.get(table.cell()) else { return };
-    if let Some(present) = map.get_ptr_mut(key) {
-        // SAFETY: the memory of an LRU map's value stays valid for this run.
-        unsafe { *present = *entry };
+    if let Some(present) = map.entry(key) {
+        present.set(*entry);
     } else {
         let _ = map.insert(key, entry, 0);
     }

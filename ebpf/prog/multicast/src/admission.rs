@@ -7,12 +7,12 @@ use ebpf_abi::{
 };
 use packet::{
     DESTINATION, ETH_P_IP, ETH_P_IPV6, ETHERNET, FRAGMENT, HOP_BY_HOP, Headers, ICMP, ICMPV6, IGMP, Packet, ROUTING,
-    SCTP, TCP, UDP,
+    SCTP, TCP, UDP, map_entry::Entries as _,
 };
 
 use crate::{
     FROM_TASK,
-    maps::{Job, NETWORKS, RECEIVERS, entry, job_pointer},
+    maps::{Job, NETWORKS, RECEIVERS, borrow_job},
 };
 
 /// IPsec's authentication header, behind which the parser does not look.
@@ -40,7 +40,10 @@ pub fn admit<const IN_SANDBOX: bool>(packet: Packet, vni: u32) -> bool {
 /// counterpart. A VXLAN device's ifindex is unique, and a route lookup fails if this namespace lacks that device.
 #[inline(always)]
 fn is_in_own_sandbox(packet: Packet) -> bool {
-    let Some(job) = entry(job_pointer()) else { return false };
+    // SAFETY: nothing that this function calls borrows the job.
+    let Some(job) = (unsafe { borrow_job() }) else {
+        return false;
+    };
 
     const { assert!(size_of::<RouteQuery>() == size_of::<[u32; 16]>()) };
     job.route_query = [0; 16];
@@ -56,7 +59,8 @@ fn is_in_own_sandbox(packet: Packet) -> bool {
 /// Copies the headers into the job. Fails for a packet that a receiver might read otherwise than this program.
 #[inline(always)]
 fn read_packet(packet: Packet) -> Option<()> {
-    let job = entry(job_pointer())?;
+    // SAFETY: nothing that this function calls borrows the job.
+    let job = unsafe { borrow_job() }?;
     let is_v6 = packet.ethertype() == ETH_P_IPV6;
     // SAFETY: the pointer is the program's context, which is valid for the whole run.
     let has_vlan_tag = unsafe { (*packet.0).vlan_present } != 0;
@@ -90,7 +94,8 @@ fn read_packet(packet: Packet) -> Option<()> {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn admit_group_packet(vni: u32, ifindex: u32) -> u32 {
-    let Some(job) = entry(job_pointer()) else { return 0 };
+    // SAFETY: nothing that this function calls borrows the job.
+    let Some(job) = (unsafe { borrow_job() }) else { return 0 };
     u32::from(identify_sender(job, vni, ifindex).is_some() && choose_receivers(job).is_some() && is_carried(job))
 }
 
@@ -98,10 +103,10 @@ extern "C" fn admit_group_packet(vni: u32, ifindex: u32) -> u32 {
 #[inline(always)]
 fn identify_sender(job: &mut Job, vni: u32, ifindex: u32) -> Option<()> {
     job.sender = *job.find_owner(job.headers.source)?;
-    job.network = *entry(NETWORKS.get_ptr_mut(&job.sender.vni))?;
+    job.network = NETWORKS.entry(&job.sender.vni)?.get();
 
     let is_genuine = if vni == FROM_TASK {
-        job.sender.kind == kind::ENDPOINT && entry(RECEIVERS.get_ptr_mut(&job.sender))?.device == ifindex
+        job.sender.kind == kind::ENDPOINT && RECEIVERS.entry(&job.sender)?.get().device == ifindex
     } else {
         // Both data paths have checked that a member's MAC comes from that member.
         let [prefix, high, low] = job.macs[1];

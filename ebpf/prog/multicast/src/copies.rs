@@ -10,10 +10,10 @@ use ebpf_abi::{
     Mac,
     multicast::{MAX_COPIES, counter, kind, tunnel_key},
 };
-use packet::{DROP, Packet};
+use packet::{DROP, Packet, map_entry::Entries as _};
 
 use crate::{
-    maps::{Job, RECEIVERS, TunnelKey, count, entry, job_pointer},
+    maps::{Job, RECEIVERS, TunnelKey, borrow_job, count, job_pointer},
     rate_limit::charge_group_packet,
 };
 
@@ -64,16 +64,17 @@ extern "C" fn prepare_group_copy(previous_error: u32) -> u32 {
     if previous_error != 0 {
         count(counter::COPY_FAILED);
     }
-    entry(job_pointer()).and_then(advance).unwrap_or(0)
+    // SAFETY: `advance` borrows no job by itself.
+    unsafe { borrow_job() }.and_then(advance).unwrap_or(0)
 }
 
 #[inline(always)]
 fn advance(job: &mut Job) -> Option<u32> {
     // The sender's own kernel has looped the packet back, if its socket asks for that.
     if job.is_to_group != 0 && job.next.kind == job.sender.kind && job.next.id == job.sender.id {
-        job.next = entry(RECEIVERS.get_ptr_mut(&job.next))?.next;
+        job.next = RECEIVERS.entry(&job.next)?.get().next;
     }
-    let receiver = entry(RECEIVERS.get_ptr_mut(&job.next))?;
+    let receiver = RECEIVERS.entry(&job.next)?.get();
 
     // In the tunnel, the destination MAC names the node, as it does for unicast.
     job.macs = [receiver.mac, job.network.node_mac];

@@ -12,8 +12,6 @@
 //! because rustc describes a library's other reachable functions as global ones.
 
 #![no_std]
-#![feature(core_intrinsics)]
-#![allow(internal_features, reason = "the only atomic addition on this target")]
 
 mod admission;
 mod copies;

@@ -1,7 +1,5 @@
 //! The maps for multicast. Each data path's object has its own, and [`ebpf_abi::multicast`] defines their layouts.
 
-use core::intrinsics::{AtomicOrdering, atomic_xadd};
-
 use aya_ebpf::{
     bindings::BPF_F_NO_PREALLOC,
     btf_maps::{Array, HashMap, LpmTrie, PerCpuArray, lpm_trie::Key},
@@ -14,7 +12,10 @@ use ebpf_abi::{
         resolve_link_local,
     },
 };
-use packet::Headers;
+use packet::{
+    Headers,
+    map_entry::{Entries as _, add_atomically},
+};
 
 const NO_PREALLOC: usize = BPF_F_NO_PREALLOC as usize;
 const ADDRESS_BITS: u32 = 128;
@@ -83,28 +84,26 @@ impl Job {
     }
 }
 
-/// Turns the result of a lookup into a reference.
-#[inline(always)]
-pub(crate) fn entry<T>(found: Option<*mut T>) -> Option<&'static mut T> {
-    // SAFETY: the memory of a map's value stays valid for this run.
-    found.map(|value| unsafe { &mut *value })
-}
-
 /// This CPU's job. Each function that changes it looks it up by itself, so callers hold only a pointer meanwhile.
 #[inline(always)]
 pub(crate) fn job_pointer() -> Option<*mut Job> {
     JOB.get_ptr_mut(0)
 }
 
+/// Borrows this CPU's job.
+///
+/// # Safety
+///
+/// While the reference lives, the caller must call nothing that borrows the job too.
 #[inline(always)]
-pub(crate) fn add_atomically(sum: &mut u64, amount: u64) {
-    // SAFETY: a reference is writable. The target has no `AtomicU64::fetch_add`.
-    unsafe { atomic_xadd::<u64, u64, { AtomicOrdering::Relaxed }>(sum, amount) };
+pub(crate) unsafe fn borrow_job() -> Option<&'static mut Job> {
+    // SAFETY: no other CPU uses the cell, and the caller's promise covers this one.
+    job_pointer().map(|job| unsafe { &mut *job })
 }
 
 #[inline(always)]
 pub(crate) fn count(cell: u32) {
-    if let Some(sum) = entry(COUNTERS.get_ptr_mut(cell)) {
+    if let Some(sum) = COUNTERS.entry(cell) {
         add_atomically(sum, 1);
     }
 }

@@ -5,8 +5,12 @@
 
 use aya_ebpf::helpers::generated::bpf_ktime_get_coarse_ns;
 use ebpf_abi::multicast::{counter, kind};
+use packet::{
+    field,
+    map_entry::{Entries as _, add_atomically},
+};
 
-use crate::maps::{SENDERS, add_atomically, count, entry, job_pointer};
+use crate::maps::{SENDERS, borrow_job, count};
 
 const BURST_NS: u64 = 1_000_000_000;
 
@@ -15,7 +19,8 @@ const BURST_NS: u64 = 1_000_000_000;
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(crate) extern "C" fn charge_group_packet(length: u32, segment_size: u32) -> u32 {
-    let Some(job) = entry(job_pointer()) else { return 0 };
+    // SAFETY: nothing that this function calls borrows the job.
+    let Some(job) = (unsafe { borrow_job() }) else { return 0 };
     if job.is_to_group == 0 {
         return 1;
     }
@@ -29,23 +34,24 @@ pub(crate) extern "C" fn charge_group_packet(length: u32, segment_size: u32) -> 
         (job.network.packet_cost_ns, counter::SENT, counter::RATE_LIMITED)
     };
 
-    let Some(sender) = entry(SENDERS.get_ptr_mut(&job.sender)) else {
+    let Some(sender) = SENDERS.entry(&job.sender) else {
         return 0;
     };
     // SAFETY: the helper takes no arguments, and has no preconditions.
     let now = unsafe { bpf_ktime_get_coarse_ns() };
-    if sender.spent_until_ns >= now + BURST_NS {
-        add_atomically(&mut sender.dropped, 1);
+    let spent_until_ns = field!(sender.spent_until_ns);
+    if spent_until_ns.get() >= now + BURST_NS {
+        add_atomically(field!(sender.dropped), 1);
         count(dropped_cell);
         return 0;
     }
 
     // A race here forgets the charge of another CPU's packet, and only while the allowance is full.
-    if sender.spent_until_ns < now {
-        sender.spent_until_ns = now;
+    if spent_until_ns.get() < now {
+        spent_until_ns.set(now);
     }
     let datagrams = u64::from(length.checked_div(segment_size).unwrap_or(0)) + 1;
-    add_atomically(&mut sender.spent_until_ns, datagrams * u64::from(cost_ns));
+    add_atomically(spent_until_ns, datagrams * u64::from(cost_ns));
     count(passed_cell);
     1
 }

@@ -3,9 +3,14 @@
 //! [`Packet::parse`] fills a [`Headers`] and classifies the packet. Common headers are read in place, all
 //! else through the kernel's copy functions. Addresses and ports stay in network byte order, and IPv4
 //! addresses are IPv4-mapped. A *task* is the container or process at whose interface the program runs.
+//!
+//! The data path's program shares [`map_entry`] with them.
 
 #![no_std]
+#![feature(core_intrinsics)]
+#![allow(internal_features, reason = "the only atomic addition on this target")]
 
+pub mod map_entry;
 pub mod refusal;
 
 use aya_ebpf::{

@@ -10,11 +10,14 @@ use ebpf_abi::{
     ipvs::FlowKey,
     policy::{DATAGRAM_IDLE, ENFORCE, Flow, Guard, OFF, OUT, probe, state},
 };
-use packet::{ACK, FIN, RST, SYN, TCP, UDP};
+use packet::{
+    ACK, FIN, RST, SYN, TCP, UDP, field,
+    map_entry::{Entries as _, Entry},
+};
 
 use crate::{
     groups::answers_group,
-    maps::{Current, DATAGRAMS, STATE, STREAMS, TRANSIENT, current, entry, generation, now},
+    maps::{Current, DATAGRAMS, STATE, STREAMS, TRANSIENT, current, generation, now},
     probes,
     rules::{Count, admits, has_rule},
 };
@@ -52,12 +55,12 @@ fn is_stream(key: &FlowKey) -> bool {
 }
 
 #[inline(always)]
-fn find_established(key: &FlowKey) -> Option<&'static mut Flow> {
-    entry(if is_stream(key) {
-        STREAMS.get_ptr_mut(key)
+fn find_established(key: &FlowKey) -> Option<Entry<Flow>> {
+    if is_stream(key) {
+        STREAMS.entry(key)
     } else {
-        DATAGRAMS.get_ptr_mut(key)
-    })
+        DATAGRAMS.entry(key)
+    }
 }
 
 #[inline(always)]
@@ -111,10 +114,11 @@ fn track_packet(guard: &Guard, key: &FlowKey, direction: u8, position: Position,
     let known = if position == Position::First {
         probes::find_query(key)
     } else {
-        established.or_else(|| entry(TRANSIENT.get_ptr_mut(key)))
+        established.or_else(|| TRANSIENT.entry(key))
     };
     let known = known.filter(|flow| !probes::has_expired(flow, now));
-    let Some(flow) = known.filter(|flow| is_stream(key) || now <= flow.last_seen.wrapping_add(DATAGRAM_IDLE)) else {
+    let Some(flow) = known.filter(|flow| is_stream(key) || now <= flow.get().last_seen.wrapping_add(DATAGRAM_IDLE))
+    else {
         let verdict = open_flow(guard, key, direction, position, tcp_flags);
         // The new flow starts in `transient`, where the outdated entry would hide it.
         if is_established && verdict == Verdict::Pass {
@@ -123,8 +127,8 @@ fn track_packet(guard: &Guard, key: &FlowKey, direction: u8, position: Position,
         return verdict;
     };
 
-    if flow.probe != probe::NONE {
-        return if direction == flow.direction && flow.probe != probe::QUERY {
+    if flow.get().probe != probe::NONE {
+        return if direction == flow.get().direction && flow.get().probe != probe::QUERY {
             Verdict::PassIfEmpty
         } else {
             Verdict::Pass
@@ -132,31 +136,31 @@ fn track_packet(guard: &Guard, key: &FlowKey, direction: u8, position: Position,
     }
 
     let generation = generation();
-    if flow.generation != generation {
-        let count = if flow.guessed == 0 {
+    if flow.get().generation != generation {
+        let count = if flow.get().guessed == 0 {
             Count::KnownFlow
         } else {
             Count::Nothing
         };
-        if !admits(guard, flow.direction, count) {
+        if !admits(guard, flow.get().direction, count) {
             // The flow is denied, but its entry stays, or the other end's next packet would open it anew.
             //
             // There is one exception. If a datagram flow began before it was tracked, the server may have been
             // mistaken for its opener. So a packet from the other end reverses the flow, if a rule allows that.
-            if position != Position::Any || direction == flow.direction || !has_rule(direction, Count::Nothing) {
-                return if flow.direction == OUT {
+            if position != Position::Any || direction == flow.get().direction || !has_rule(direction, Count::Nothing) {
+                return if flow.get().direction == OUT {
                     Verdict::Refuse
                 } else {
                     Verdict::Drop
                 };
             }
-            flow.direction = direction;
+            field!(flow.direction).set(direction);
         }
-        flow.generation = generation;
+        field!(flow.generation).set(generation);
     }
 
-    if flow.last_seen != now {
-        flow.last_seen = now;
+    if flow.get().last_seen != now {
+        field!(flow.last_seen).set(now);
     }
     if !is_established {
         return promote(guard, key, flow, direction, tcp_flags);
@@ -222,24 +226,24 @@ fn admits_group_answer(guard: &Guard, key: &FlowKey, direction: u8) -> bool {
 /// Handles a packet of a transient flow, which is established when its opener goes on after an answer. The
 /// transient entry stays for the flow's last packets.
 #[inline(always)]
-fn promote(guard: &Guard, key: &FlowKey, flow: &mut Flow, direction: u8, tcp_flags: u8) -> Verdict {
-    if direction != flow.direction {
-        flow.answered = 1;
+fn promote(guard: &Guard, key: &FlowKey, flow: Entry<Flow>, direction: u8, tcp_flags: u8) -> Verdict {
+    if direction != flow.get().direction {
+        field!(flow.answered).set(1);
         return Verdict::Pass;
     }
-    if flow.answered == 0 {
+    if flow.get().answered == 0 {
         return Verdict::Pass;
     }
 
     if !is_stream(key) {
         // If this fails, the flow stays transient, and its opener's next packet tries again.
-        let _ = DATAGRAMS.insert(key, &*flow, 0);
-    } else if flow.promoted == 0 && tcp_flags & (SYN | RST | ACK) == ACK {
-        match STREAMS.insert(key, &*flow, 0) {
-            Ok(()) => flow.promoted = 1,
+        let _ = DATAGRAMS.insert(key, flow.get(), 0);
+    } else if flow.get().promoted == 0 && tcp_flags & (SYN | RST | ACK) == ACK {
+        match STREAMS.insert(key, flow.get(), 0) {
+            Ok(()) => field!(flow.promoted).set(1),
             Err(E2BIG) => {
-                if let Some(full_at) = entry(STATE.get_ptr_mut(state::FULL_AT)) {
-                    *full_at = flow.last_seen.into();
+                if let Some(full_at) = STATE.entry(state::FULL_AT) {
+                    full_at.set(flow.get().last_seen.into());
                 }
                 if guard.mode(direction) == ENFORCE {
                     return Verdict::Refuse;
@@ -254,17 +258,17 @@ fn promote(guard: &Guard, key: &FlowKey, flow: &mut Flow, direction: u8, tcp_fla
 
 /// Records a FIN or RST, and moves a finished connection back to `transient`.
 #[inline(always)]
-fn close(key: &FlowKey, flow: &mut Flow, direction: u8, tcp_flags: u8) {
+fn close(key: &FlowKey, flow: Entry<Flow>, direction: u8, tcp_flags: u8) {
     if direction == OUT {
-        flow.task_closed = 1;
+        field!(flow.task_closed).set(1);
     } else {
-        flow.peer_closed = 1;
+        field!(flow.peer_closed).set(1);
     }
 
-    if tcp_flags & RST != 0 || flow.task_closed & flow.peer_closed != 0 {
+    if tcp_flags & RST != 0 || flow.get().task_closed & flow.get().peer_closed != 0 {
         if TRANSIENT.get_ptr(key).is_none() {
-            flow.promoted = 1;
-            let _ = TRANSIENT.insert(key, &*flow, 0);
+            field!(flow.promoted).set(1);
+            let _ = TRANSIENT.insert(key, flow.get(), 0);
         }
         let _ = STREAMS.remove(key);
     }

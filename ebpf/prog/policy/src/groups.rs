@@ -9,8 +9,9 @@ use ebpf_abi::{
     multicast::{is_group, is_ipv4, resolve_link_local},
     policy::{BROADCAST, GROUP_ANSWER_TICKS, OUT},
 };
+use packet::map_entry::Entries as _;
 
-use crate::maps::{ADDRESS_BITS, Current, RANGES, TRANSIENT, current, entry, now};
+use crate::maps::{ADDRESS_BITS, Current, RANGES, TRANSIENT, current, current_pointer, now};
 
 const ANY_GROUP: [u32; 4] = Addr::v4([255; 4]).w;
 
@@ -25,9 +26,9 @@ pub(crate) fn is_any_group(address: &[u32; 4]) -> bool {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(crate) extern "C" fn generalize_group(direction: u32) -> u32 {
-    let Some(Current { guard, key, headers }) = current() else {
-        return 0;
-    };
+    let Some(current) = current_pointer() else { return 0 };
+    // SAFETY: the only caller is `run`, which holds no reference to the key, and only reads the other fields.
+    let (guard, key, headers) = unsafe { (&(*current).guard, &mut (*current).key, &(*current).headers) };
     if !is_group(&headers.destination) {
         let range = RANGES.get(&Key::new(ADDRESS_BITS, headers.destination));
         if !range.is_some_and(|range| range.id == BROADCAST && range.zone == guard.zone) {
@@ -57,9 +58,10 @@ pub(crate) extern "C" fn answers_group(direction: u32) -> u32 {
     } else {
         request.client = ANY_GROUP;
     }
-    let Some(flow) = entry(TRANSIENT.get_ptr_mut(&request)) else {
+    let Some(flow) = TRANSIENT.entry(&request) else {
         return 0;
     };
+    let flow = flow.get();
     if direction == flow.direction.into() || now() > flow.last_seen.wrapping_add(GROUP_ANSWER_TICKS) {
         return 0;
     }

@@ -9,8 +9,6 @@
 
 #![no_std]
 #![no_main]
-#![feature(core_intrinsics)]
-#![allow(internal_features, reason = "the only atomic addition on this target")]
 #![allow(unreachable_pub, reason = "the macro makes entry points of its own")]
 
 mod flows;
@@ -27,12 +25,12 @@ use ebpf_abi::{
 };
 use packet::{
     ACK, Content, DROP, ETH_P_IP, ETH_P_IPV6, ETHERNET, Headers, ICMP, ICMPV6, IGMP, NEXT, Packet, RST, SCTP, SYN, TCP,
-    refusal,
+    map_entry::Entries as _, refusal,
 };
 
 use crate::{
     flows::{Position, Verdict},
-    maps::{Current, DEVICES, FRAGMENTS, GUARDS, current, entry, now},
+    maps::{Current, DEVICES, FRAGMENTS, GUARDS, current_pointer, now},
 };
 
 const ETH_P_ARP: u32 = 0x0806u16.to_be() as u32;
@@ -67,26 +65,21 @@ pub fn netd_policy(ctx: TcContext) -> i32 {
 #[classifier]
 pub fn netd_policy_out(ctx: TcContext) -> i32 {
     let packet = Packet(ctx.skb.skb);
-    entry(DEVICES.get_ptr_mut(packet.ifindex())).map_or(NEXT, |cell| run(packet, *cell, OUT))
+    DEVICES
+        .entry(&packet.ifindex())
+        .map_or(NEXT, |cell| run(packet, cell.get(), OUT))
 }
 
 /// Returns the verdict of the guard at index `cell`. [`NEXT`] lets the packet pass.
 #[inline(always)]
 fn run(packet: Packet, cell: u32, direction: u8) -> i32 {
-    let (Some(configured), Some(Current { guard, key, headers })) = (GUARDS.get(cell), current()) else {
+    let (Some(configured), Some(current)) = (GUARDS.get(cell), current_pointer()) else {
         return NEXT;
     };
-    (*guard, *headers) = (*configured, Headers::default());
-    let content = parse(packet, headers);
-
-    // Both directions of a flow share one key. For an ICMP error, `headers` describes the quoted packet, which
-    // went the other way. So they are the task's own in an outgoing packet, and in an incoming error.
-    if (direction == IN) == (content == Content::Error) {
-        headers.key_from_task(key);
-    } else {
-        headers.key_to_task(key);
-    }
-    key.protocol |= guard.tag;
+    // SAFETY: the cell is this CPU's own, and this run has not borrowed it yet.
+    let content = store_packet(packet, configured, direction, unsafe { &mut *current });
+    // SAFETY: from here on, only the key changes.
+    let (guard, headers) = unsafe { (&(*current).guard, &(*current).headers) };
 
     if headers.protocol != TCP && headers.icmp == 0 && may_be_group(&headers.destination) {
         let is_to_group = groups::generalize_group(direction.into()) != 0;
@@ -98,6 +91,9 @@ fn run(packet: Packet, cell: u32, direction: u8) -> i32 {
 
     // A first fragment may end before its flags, with padding in their place.
     let is_whole = !headers.is_fragment || headers.transport + DECIDING_BYTES <= headers.end;
+
+    // SAFETY: the global functions read the key too, but the last use of this reference comes before the next one.
+    let key = unsafe { &mut (*current).key };
 
     // Find out whether the packet opens a flow or continues one, unless it needs no rule at all.
     let position = match content {
@@ -123,6 +119,8 @@ fn run(packet: Packet, cell: u32, direction: u8) -> i32 {
     match flows::judge(direction, position) {
         Verdict::Pass => {
             if headers.is_fragment && direction == OUT {
+                // SAFETY: `judge` has returned, and with it every other reference to the key.
+                let key = unsafe { &mut (*current).key };
                 make_fragment_key(key, guard, headers);
                 // If this fails, an enforcing guard drops the later fragments, which is the safe side.
                 let _ = FRAGMENTS.insert(&*key, now(), 0);
@@ -133,12 +131,31 @@ fn run(packet: Packet, cell: u32, direction: u8) -> i32 {
         // This program's own refusals reach the task as incoming resets.
         _ if is_reset && direction == IN => NEXT,
         // An error cannot come from a group's address.
-        Verdict::Refuse if groups::is_any_group(&key.client) => DROP,
+        // SAFETY: nothing changes the key while it is read here.
+        Verdict::Refuse if groups::is_any_group(unsafe { &(*current).key.client }) => DROP,
         Verdict::Refuse if direction == OUT && !is_reset && make_refusal(packet, headers) => {
             packet.redirect(packet.ifindex())
         }
         _ => DROP,
     }
+}
+
+/// Fills `current` with the packet's guard, its headers and the key of its flow.
+#[inline(always)]
+fn store_packet(packet: Packet, configured: &Guard, direction: u8, current: &mut Current) -> Content {
+    let Current { guard, key, headers } = current;
+    (*guard, *headers) = (*configured, Headers::default());
+    let content = parse(packet, headers);
+
+    // Both directions of a flow share one key. For an ICMP error, `headers` describes the quoted packet, which
+    // went the other way. So they are the task's own in an outgoing packet, and in an incoming error.
+    if (direction == IN) == (content == Content::Error) {
+        headers.key_from_task(key);
+    } else {
+        headers.key_to_task(key);
+    }
+    key.protocol |= guard.tag;
+    content
 }
 
 #[inline(never)]
@@ -223,7 +240,9 @@ fn make_fragment_key(key: &mut FlowKey, guard: &Guard, headers: &Headers) {
 #[inline(always)]
 fn has_first_fragment(key: &mut FlowKey, guard: &Guard, headers: &Headers) -> bool {
     make_fragment_key(key, guard, headers);
-    entry(FRAGMENTS.get_ptr_mut(&*key)).is_some_and(|passed_at| now().wrapping_sub(*passed_at) <= FRAGMENT_TICKS)
+    FRAGMENTS
+        .entry(key)
+        .is_some_and(|passed_at| now().wrapping_sub(passed_at.get()) <= FRAGMENT_TICKS)
 }
 
 /// Keeps the answer's buffer out of the caller's stack frame.

@@ -3,8 +3,6 @@
 //! netd writes the configuration: guards, peers, ranges and rules. The program writes the flows and the
 //! counters. All networks of a node share the maps, since their addresses never overlap.
 
-use core::intrinsics::{AtomicOrdering, atomic_xadd};
-
 use aya_ebpf::{
     bindings::BPF_F_NO_PREALLOC,
     btf_maps::{Array, HashMap, LpmTrie, LruHashMap, PerCpuArray},
@@ -87,19 +85,6 @@ pub(crate) static HITS: LruHashMap<EdgeKey, EdgeCounts, MAX_EDGES> = LruHashMap:
 #[btf_map(name = "misses")]
 pub(crate) static MISSES: HashMap<EdgeKey, EdgeCounts, MAX_EDGES, NO_PREALLOC> = HashMap::new();
 
-/// Turns the result of a lookup into a reference.
-#[inline(always)]
-pub(crate) fn entry<T>(found: Option<*mut T>) -> Option<&'static mut T> {
-    // SAFETY: the memory of a map's value stays valid for this run.
-    found.map(|value| unsafe { &mut *value })
-}
-
-#[inline(always)]
-pub(crate) fn increment(sum: &mut u64) {
-    // SAFETY: a reference is writable. The target has no `AtomicU64::fetch_add`.
-    unsafe { atomic_xadd::<u64, u64, { AtomicOrdering::Relaxed }>(sum, 1) };
-}
-
 /// Returns the policy's version, which netd raises at each change.
 #[inline(always)]
 pub(crate) fn generation() -> u32 {
@@ -113,7 +98,14 @@ pub(crate) fn now() -> u32 {
     (unsafe { bpf_ktime_get_coarse_ns() } >> 30) as u32
 }
 
+/// Reads the packet at hand.
 #[inline(always)]
-pub(crate) fn current() -> Option<&'static mut Current> {
-    entry(CURRENT.get_ptr_mut(0))
+pub(crate) fn current() -> Option<&'static Current> {
+    CURRENT.get(0)
+}
+
+/// For the functions that change the packet at hand. They may do so only while no result of [`current`] lives.
+#[inline(always)]
+pub(crate) fn current_pointer() -> Option<*mut Current> {
+    CURRENT.get_ptr_mut(0)
 }

@@ -7,9 +7,12 @@ use ebpf_abi::{
     policy::{Flow, IN, OUT, probe},
     probe_cookie::cookie,
 };
-use packet::{ETH_P_IP, ETHERNET, Headers, Packet};
+use packet::{
+    ETH_P_IP, ETHERNET, Headers, Packet, field,
+    map_entry::{Entries as _, Entry},
+};
 
-use crate::maps::{Current, PROBE_KEY, TRANSIENT, current, entry, now};
+use crate::maps::{Current, PROBE_KEY, TRANSIENT, current, now};
 
 const IPV4_TOTAL_LENGTH_OFFSET: u32 = 2;
 const TCP_SEQUENCE_OFFSET: u32 = 4;
@@ -41,18 +44,18 @@ pub(crate) fn has_no_data(packet: Packet, headers: &Headers) -> bool {
 
 /// Returns the entry by which netd has announced a DNS query of its own.
 #[inline(always)]
-pub(crate) fn find_query(key: &FlowKey) -> Option<&'static mut Flow> {
+pub(crate) fn find_query(key: &FlowKey) -> Option<Entry<Flow>> {
     const DNS_PORT: u16 = 53;
 
     if key.client_port != DNS_PORT.to_be() {
         return None;
     }
-    entry(TRANSIENT.get_ptr_mut(key)).filter(|flow| flow.probe == probe::QUERY)
+    TRANSIENT.entry(key).filter(|flow| flow.get().probe == probe::QUERY)
 }
 
 #[inline(always)]
-pub(crate) fn has_expired(flow: &Flow, now: u32) -> bool {
-    flow.probe != probe::NONE && now > flow.last_seen.wrapping_add(probe::LIFETIME)
+pub(crate) fn has_expired(flow: Entry<Flow>, now: u32) -> bool {
+    flow.get().probe != probe::NONE && now > flow.get().last_seen.wrapping_add(probe::LIFETIME)
 }
 
 /// Returns 1 if the current SYN, with this sequence number, is a probe's. It is a global function, so that
@@ -74,14 +77,18 @@ extern "C" fn admit_sequence(direction: u32, sequence: u32) -> u32 {
 /// On the way out, only this node's netd can vouch for a SYN. It writes the entry before it connects.
 #[inline(always)]
 fn admit_announced(key: &FlowKey, sequence: u32) -> bool {
-    let Some(flow) = entry(TRANSIENT.get_ptr_mut(key)) else {
+    let Some(flow) = TRANSIENT.entry(key) else {
         return false;
     };
     // A probe's entry holds its sequence number in `generation`.
-    if flow.probe == probe::NONE || flow.direction != OUT || flow.generation != sequence || has_expired(flow, now()) {
+    if flow.get().probe == probe::NONE
+        || flow.get().direction != OUT
+        || flow.get().generation != sequence
+        || has_expired(flow, now())
+    {
         return false;
     }
-    flow.probe = probe::PASSED;
+    field!(flow.probe).set(probe::PASSED);
     true
 }
 

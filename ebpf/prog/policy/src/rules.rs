@@ -12,10 +12,14 @@ use ebpf_abi::{
     policy::{ALWAYS, ENFORCE, EdgeCounts, EdgeKey, FOREIGN, Guard, IN, NO_RULE, OFF, RuleKey, VIP, state},
     port_ranges::PortBlock,
 };
+use packet::{
+    field,
+    map_entry::{Entries as _, add_atomically},
+};
 
 use crate::{
     groups::is_any_group,
-    maps::{ADDRESS_BITS, Current, HITS, MISSES, PEERS, RANGES, RULES, STATE, current, entry, increment, now},
+    maps::{ADDRESS_BITS, Current, HITS, MISSES, PEERS, RANGES, RULES, STATE, current, now},
 };
 
 /// How a lookup is counted. It is passed to [`look_up_rule`] as a number.
@@ -90,8 +94,8 @@ fn search_rules(guard: &Guard, key: &FlowKey, edge: &mut EdgeKey) -> Option<u64>
     }
 
     let address = resolve_link_local(&key.client);
-    if let Some(identity) = entry(PEERS.get_ptr_mut(&address)) {
-        edge.peer = *identity;
+    if let Some(identity) = PEERS.entry(&address) {
+        edge.peer = identity.get();
         // A virtual address has its service's identity plus the bit `VIP`. The service's rules apply to it too.
         if edge.peer & VIP != 0
             && let Some(rule) = find_entry(guard, edge, edge.peer)
@@ -141,29 +145,29 @@ fn record_edge(edge: &mut EdgeKey, count: Count, enforces: bool) {
     let is_miss = edge.rule == NO_RULE;
     // An insertion fails if another CPU was first, or if the map is full. The second lookup tells which.
     let found = if is_miss {
-        MISSES.get_ptr_mut(&*edge).or_else(|| {
+        MISSES.entry(edge).or_else(|| {
             let _ = MISSES.insert(&*edge, EdgeCounts::default(), BPF_NOEXIST.into());
-            MISSES.get_ptr_mut(&*edge)
+            MISSES.entry(edge)
         })
     } else {
         // All addresses and ports share a hit's counter. A miss keeps them, as they show which rule is missing.
         (edge.address, edge.port, edge.protocol) = ([0; 4], 0, 0);
-        HITS.get_ptr_mut(&*edge).or_else(|| {
+        HITS.entry(edge).or_else(|| {
             let _ = HITS.insert(&*edge, EdgeCounts::default(), BPF_NOEXIST.into());
-            HITS.get_ptr_mut(&*edge)
+            HITS.entry(edge)
         })
     };
-    let Some(counts) = entry(found) else {
-        if is_miss && let Some(lost) = entry(STATE.get_ptr_mut(state::LOST_MISSES)) {
-            increment(lost);
+    let Some(counts) = found else {
+        if is_miss && let Some(lost) = STATE.entry(state::LOST_MISSES) {
+            add_atomically(lost, 1);
         }
         return;
     };
 
-    counts.last_seen = now().into();
+    field!(counts.last_seen).set(now().into());
     if is_miss && enforces {
-        increment(&mut counts.denied);
-    } else if count == Count::NewFlow || counts.passed == 0 {
-        increment(&mut counts.passed);
+        add_atomically(field!(counts.denied), 1);
+    } else if count == Count::NewFlow || counts.get().passed == 0 {
+        add_atomically(field!(counts.passed), 1);
     }
 }

@@ -6,6 +6,8 @@
 #![no_main]
 #![allow(unreachable_pub, reason = "the macro makes entry points of its own")]
 
+use core::cell::Cell;
+
 use aya_ebpf::{
     EbpfContext,
     bindings::{BPF_F_NO_PREALLOC, BPF_SOCK_OPS_STATE_CB, BPF_SOCK_OPS_STATE_CB_FLAG, BPF_SOCK_OPS_TCP_LISTEN_CB},
@@ -88,9 +90,9 @@ fn report(ctx: &impl EbpfContext, kind: u32) -> bool {
         return false;
     };
     // SAFETY: the memory stays valid for this run. A race between two programs only repeats an event.
-    let armed = unsafe { &mut *armed };
-    if *armed & kind != 0 && EVENTS.output(cookie << KIND_BITS | u64::from(kind), 0).is_ok() {
-        *armed &= !kind;
+    let armed = unsafe { &*armed.cast::<Cell<u32>>() };
+    if armed.get() & kind != 0 && EVENTS.output(cookie << KIND_BITS | u64::from(kind), 0).is_ok() {
+        armed.set(armed.get() & !kind);
     }
     true
 }

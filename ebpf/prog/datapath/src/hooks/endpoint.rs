@@ -91,13 +91,16 @@ pub(crate) fn run(skb: Skb) -> i32 {
         let reverse = match parsed {
             Parsed::Ports => match REVERSE.get(&packet.flow) {
                 Some(entry) => {
-                    if reverse_entry::on_reply(entry, &packet) && entry.vtep == 0 {
+                    let has_changed = reverse_entry::on_reply(entry, &packet);
+                    // SAFETY: the rest of a reply's path changes no entry of `reverse`.
+                    let entry = unsafe { reverse_entry::read_in_place(entry) };
+                    if has_changed && entry.vtep == 0 {
                         affinity::on_local_reply(&packet, entry);
                     }
                     if !deliver::translate_back(skb, &packet, entry) {
                         return drop_packet(D_CHECKSUM);
                     }
-                    Some(&*entry)
+                    Some(entry)
                 }
                 None => None,
             },

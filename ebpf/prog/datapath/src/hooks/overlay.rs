@@ -21,12 +21,13 @@ use crate::{
     balance::has_published_source,
     counters::{count, drop_packet},
     deliver, direct_nat, fib, flow_counters, gateway, groups, icmp_error,
-    maps::{EP_BY_ADDR, EP_BY_MAC, REVERSE, TARGETS, Target, config, scratch},
+    maps::{EP_BY_ADDR, EP_BY_MAC, REVERSE, TARGETS, Target, config},
     member_check, mss, nat,
     parse::{Packet, Parsed, addr_of_family, parse},
     port_ranges, proxy_ports, reply_check, reverse_entry,
     reverse_nat::Client,
     routes::route_of,
+    scratch::scratch,
     skb::{NEXT, SHOT, Skb, same_mac},
 };
 
@@ -195,13 +196,16 @@ fn handle_early_reply(skb: Skb, cfg: &NodeCfg, packet: &Packet, parsed: Parsed, 
             if !is_from_node(&packet.flow, vtep) {
                 return drop_packet(D_SPOOF_MEMBER);
             }
-            if reverse_entry::on_reply(reverse, packet) {
+            let has_changed = reverse_entry::on_reply(reverse, packet);
+            // SAFETY: the rest of a reply's path changes no entry of `reverse`.
+            let reverse = unsafe { reverse_entry::read_in_place(reverse) };
+            if has_changed {
                 affinity::on_local_reply(packet, reverse);
             }
             if !translate_back_out_of_line(skb, packet, reverse) {
                 return drop_packet(D_CHECKSUM);
             }
-            &*reverse
+            reverse
         }
         Parsed::Icmp => match icmp_error::from_backend(skb, packet) {
             Some(reverse) if is_from_node(&packet.flow, vtep) => reverse,
@@ -247,7 +251,10 @@ fn is_from_node(flow: &Flow, vtep: u32) -> bool {
 /// Handles an external client's ICMP error about a packet from backend `endpoint`.
 #[inline(never)]
 fn handle_early_error(skb: Skb, cfg: &NodeCfg, packet: &Packet, vtep: u32, endpoint: &EpAddrVal) -> i32 {
-    let Some(scratch) = scratch() else { return SHOT };
+    // SAFETY: the last use comes before `to_endpoint` borrows the scratch.
+    let Some(scratch) = (unsafe { scratch() }) else {
+        return SHOT;
+    };
     if !icmp_error::read_error_from_tunnel(skb, packet, vtep, scratch) {
         return drop_packet(D_NO_TARGET);
     }
@@ -359,7 +366,8 @@ fn find_target_of_wildcard_port(flow: &Flow, addr: &Addr) -> Option<&'static Tar
 /// Handles an ICMP error about a packet from the backend.
 #[inline(never)]
 fn handle_late_error(skb: Skb, cfg: &NodeCfg, packet: &Packet, vtep: u32, endpoint: &EpMacVal) -> i32 {
-    let (Some(scratch), Some(mac)) = (scratch(), skb.dst_mac()) else {
+    // SAFETY: the last use comes before `to_endpoint` borrows the scratch.
+    let (Some(scratch), Some(mac)) = (unsafe { scratch() }, skb.dst_mac()) else {
         return SHOT;
     };
     if !icmp_error::read_error_from_tunnel(skb, packet, vtep, scratch) {
