@@ -11,6 +11,8 @@ pub fn reboot(host: &Host) -> anyhow::Result<()> {
         "ip link del nv64",
         "nft delete table inet netd",
         "nft delete table inet netd-nat64",
+        "nft delete table ip netd-detour",
+        "nft delete table ip6 netd-detour",
         "find /run/netd/netns /run/netns -type f -exec umount {} ;",
         "rm -rf /run/netd /run/netns",
     ] {

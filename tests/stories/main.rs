@@ -83,6 +83,7 @@ mod kernel_names;
 mod last_task;
 mod managers;
 mod map_sizes;
+mod masqueraded_flows;
 mod mesh;
 mod monitoring;
 mod moved_address;

@@ -16,6 +16,7 @@
 
 pub mod client_ports;
 pub mod crc32c;
+pub mod detour;
 pub mod egress;
 pub mod flow_counters;
 pub mod flow_state;
@@ -479,7 +480,7 @@ pub struct FragKey {
     pub net_proto: u32,
 }
 
-/// Value of `fragments`: the ports of the first fragment.
+/// Value of `fragments`: the ports of the first fragment, or the sign that another fragment came before it.
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct FragVal {
@@ -487,6 +488,10 @@ pub struct FragVal {
     pub sport: u16,
     /// Destination port as on the wire.
     pub dport: u16,
+    /// The tick from which the id may belong to another datagram, or 0 for never.
+    pub expires_at: u32,
+    /// Zeros, or a random number if the fragments came out of order. The ports are then unknown.
+    pub token: [u32; 2],
 }
 
 /// Key of map `targets`: a port that an endpoint serves through the mesh.
@@ -630,7 +635,7 @@ const _: () = {
     assert!(size_of::<Flow>() == 40 && size_of::<AffVal>() == 8);
     assert!(size_of::<RevVal>() == 56);
     assert!(size_of::<FwdKey>() == 44 && size_of::<FwdVal>() == 8);
-    assert!(size_of::<FragKey>() == 40 && size_of::<FragVal>() == 4);
+    assert!(size_of::<FragKey>() == 40 && size_of::<FragVal>() == 16);
     assert!(size_of::<TargetKey>() == 24 && size_of::<TargetVal>() == 4);
 };
 

@@ -52,8 +52,8 @@ use std::{
 use aya::programs::SchedClassifier;
 pub use ebpf_abi::client_ports::MOVED_PORTS;
 use ebpf_abi::{
-    ABI, Addr, AffVal, Backend, COUNTERS, EpAddrKey, EpAddrVal, EpCfg, EpExtraKey, EpMacKey, EpMacVal, Flow, FwdKey,
-    FwdVal, MemberVal, NodeCfg, PoolKey, RevVal, RouteKey, RouteVal, SvcKey, SvcVal, TargetKey, TargetVal,
+    ABI, Addr, Backend, COUNTERS, EpAddrKey, EpAddrVal, EpCfg, EpExtraKey, EpMacKey, EpMacVal, Flow, FwdKey, FwdVal,
+    MemberVal, NodeCfg, PoolKey, RevVal, RouteKey, RouteVal, SvcKey, SvcVal, TargetKey, TargetVal,
     gateway::{GatewayKey, Place},
 };
 use mesh::ebpf::{PurgedBackend, Sizes};
@@ -109,6 +109,7 @@ pub struct DataPath {
     affinity_map: OwnedFd,
     reverse_map: OwnedFd,
     forward_map: OwnedFd,
+    moved_clients_map: OwnedFd,
     counters_map: OwnedFd,
     /// Attaches clsact filters even if the kernel has tcx, so that tests cover what kernels before 6.6 do.
     clsact: bool,
@@ -142,6 +143,8 @@ pub struct DataPath {
     pub network_mtus: MirroredMap<u32, u32>,
     /// WireGuard's UDP port, in its only cell.
     pub wireguard_port: MirroredMap<u32, u32>,
+    /// Its only cell is 1 while the host has the rules of [`crate::firewall::DetourTable`].
+    pub detour_ready: MirroredMap<u32, u32>,
     /// Subnets of all networks.
     pub pools: MirroredMap<PoolKey, u32>,
     /// Target ports of endpoints.
@@ -183,6 +186,7 @@ impl DataPath {
             affinity_map: open_map("affinity")?,
             reverse_map: open_map("reverse")?,
             forward_map: open_map("forward")?,
+            moved_clients_map: open_map("moved_clients")?,
             counters_map: open_map("counters")?,
             clsact: false,
             services: MirroredMap::open("services", open_map("services")?)?,
@@ -201,6 +205,7 @@ impl DataPath {
             l3_devices: MirroredMap::open("l3_devices", open_map("l3_devices")?)?,
             network_mtus: MirroredMap::open("network_mtus", open_map("network_mtus")?)?,
             wireguard_port: MirroredMap::open_array("wireguard_port", open_map("wireguard_port")?)?,
+            detour_ready: MirroredMap::open_array("detour_ready", open_map("detour_ready")?)?,
             pools: MirroredMap::open("pools", open_map("pools")?)?,
             targets: MirroredMap::open("targets", open_map("targets")?)?,
             lut: Lut::new(open_map("lut")?, installed.sizes.lut),
@@ -387,9 +392,7 @@ impl DataPath {
         };
         let addresses: BTreeSet<(u32, Addr)> = gone.iter().flat_map(|purged| addresses_of(&purged.backend)).collect();
 
-        let affinity = purge(&self.affinity_map, "affinity", |_: &Flow, value: &AffVal| {
-            cells.contains(&value.backend)
-        })?;
+        let affinity = self.purge_affinity(|_, value| cells.contains(&value.backend))?;
         self.balancing.clear_loads(&cells)?;
 
         // `reverse` is keyed by a flow's replies, whose source is the backend. A flow whose client port was rewritten

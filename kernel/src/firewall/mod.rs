@@ -13,6 +13,7 @@
 //! [`Firewall::changed`] detects foreign changes to netd's rules, and the next [`Firewall::apply`] repairs
 //! them.
 
+mod detour_table;
 pub mod dns_port;
 pub(crate) mod ebpf_table;
 mod error;
@@ -31,6 +32,7 @@ use std::os::fd::BorrowedFd;
 use mesh::lower::ipvs::rules::{Rules, nft::build_table};
 
 pub use self::{
+    detour_table::DetourTable,
     error::FirewallError,
     nat_bypass::NatBypass,
     seen_sources::SeenSources,

@@ -9,7 +9,7 @@ use anyhow::{Context, ensure};
 use lab::{Lab, OUTSIDE_V4, OUTSIDE_V6};
 use tests::{by_ipvs, counter, fetch_whole, grows, in_lab_with, vip_of, without_addresses};
 
-use scene::{Scene, both};
+use scene::{PROBE, Scene, both};
 
 #[test]
 fn real_packets_cross_an_ipv4_underlay() {
@@ -20,6 +20,32 @@ fn real_packets_cross_an_ipv4_underlay() {
 #[ignore = "lane packets"]
 fn real_packets_cross_an_ipv6_underlay() {
     in_lab_with("real6", without_addresses(2), |lab| story(lab, true));
+}
+
+#[test]
+fn fragments_arrive_in_any_order() {
+    in_lab_with("reordered", without_addresses(2), |lab| {
+        let scene = Scene::new(lab, false)?;
+        let Scene { n1, n2, client, .. } = scene;
+        let nodes = format!("{} {}", both(n1), both(n2));
+        let vip = vip_of(n1, "web")?;
+        let vips = format!("{} {}", vip.v4, vip.v6.context("web has no IPv6 VIP")?);
+        scene.probe(client, None, "reordered", &nodes)?;
+        scene.probe(n1, Some("task"), "reordered", &format!("{vips} {}", n1.v4()))?;
+
+        n1.serve("own", &[&PROBE[..], &["serve", "8"]].concat())?;
+        scene.probe(client, None, "reordered=8", &both(n1))?;
+
+        // The network between the nodes may reorder them too.
+        scene.probe(n1, None, "reordered_request", &both(n1))?;
+        scene.probe(n2, None, "reordered_reply", &both(n1))?;
+
+        n1.netctl("service update web --allow-from 192.0.2.0/24")?.ok()?;
+        scene.probe(client, None, "reordered_denied", &nodes)?;
+        n1.netctl("service update web --policy-in enforce")?.ok()?;
+        scene.probe(n1, Some("task"), "reordered_denied", &vips)?;
+        scene.finish()
+    });
 }
 
 fn story(lab: &Lab, ipv6: bool) -> anyhow::Result<()> {
@@ -36,8 +62,7 @@ fn story(lab: &Lab, ipv6: bool) -> anyhow::Result<()> {
 fn from_outside(scene: &Scene<'_>, mtu: u32) -> anyhow::Result<()> {
     let checks = format!("fragments,path_mtu={mtu},options={mtu},segments_mtu={mtu},segments,classes,closed_client");
     scene.probe(scene.client, None, &checks, &both(scene.n1))?;
-    let checks = format!("priority_tag,reordered={}", u8::from(by_ipvs()));
-    scene.probe(scene.client, None, &checks, &scene.n1.v4().to_string())
+    scene.probe(scene.client, None, "priority_tag", &scene.n1.v4().to_string())
 }
 
 fn from_a_task(scene: &Scene<'_>) -> anyhow::Result<()> {
@@ -119,11 +144,7 @@ fn drops_are_named(scene: &Scene<'_>) -> anyhow::Result<()> {
         .ok()?;
     grows(scene.n1, multicast, before, 3)?;
     let status = scene.n1.netctl("status")?.all().replace('_', " ");
-    for reason in [
-        "too big for tunnel",
-        "fragment before first",
-        "multicast or local destination",
-    ] {
+    for reason in ["too big for tunnel", "multicast or local destination"] {
         ensure!(status.contains(reason), "{reason} is missing: {status}");
     }
     Ok(())

@@ -1,6 +1,6 @@
 """Datagrams with uncommon properties.
 
-    probe.py serve                     reports to each client how its datagram arrived
+    probe.py serve [PORT]              reports to each client how its datagram arrived
     probe.py relay DEVICE PORT PEER    connects a tun device to the peer's
     probe.py CHECK[=VALUE],... FIRST_PORT ADDRESS...
 """
@@ -22,6 +22,11 @@ CLASS, RECV_CLASS, TTL, RECV_ERRORS, DISCOVER = (1, 67), (13, 66), (2, 16), (11,
 PMTUDISC_PROBE = 3
 TUNSETIFF, TUN_WITHOUT_INFO = 0x400454CA, 0x1001
 ETH_P_ALL = 3
+VXLAN_PORT = 4789
+# Bytes of an Ethernet header, and of VXLAN's header with the inner one.
+ETHERNET, VXLAN = 14, 22
+# A datagram of three fragments, which is too large for the tunnel in one piece.
+FRAGMENT_SIZE, DATAGRAM_SIZE = 1200, 3000
 # Expedited forwarding with ECT(0), and with "congestion experienced".
 EF, EF_CONGESTED = 0xBA, 0xBB
 
@@ -72,19 +77,19 @@ def equal(got, wanted):
     assert got == wanted, f"got {got}, wanted {wanted}"
 
 
-def serve():
+def serve(port=PORT):
     sockets, errors = [Socket("0.0.0.0"), Socket("::")], {}
     sockets[1].setsockopt(so.IPPROTO_IPV6, so.IPV6_V6ONLY, 1)
     for s in sockets:
         s.set(RECV_CLASS, 1)
         s.setsockopt(so.SOL_UDP, UDP_GRO, 1)
-        s.bind(("", PORT))
+        s.bind(("", int(port)))
     print("ready", flush=True)
     while True:
         for s in select.select(sockets, [], [])[0]:
             try:
-                number, mtu, _, port = s.error()
-                errors[port] = [number, mtu]
+                number, mtu, _, quoted_port = s.error()
+                errors[quoted_port] = [number, mtu]
             except BlockingIOError:
                 try:
                     answer(s, errors)
@@ -238,7 +243,7 @@ def outer_class(to):
         pass
     v6 = packet[0] >> 4 == 6
     equal(int.from_bytes(packet[:2], "big") >> (4 if v6 else 0) & 0xFF, EF)
-    peer = connect(so.inet_ntop(so.AF_INET6, packet[24:40]) if v6 else so.inet_ntoa(packet[16:20]), 4789)
+    peer = connect(so.inet_ntop(so.AF_INET6, packet[24:40]) if v6 else so.inet_ntoa(packet[16:20]), VXLAN_PORT)
     vxlan = bytearray(packet[peer.headers :])
     # The inner UDP checksum was left to the network card.
     vxlan[48:50] = bytes(2)
@@ -284,10 +289,93 @@ def priority_tag(to):
     equal(send_frames(to, b"\x81\0\xa0\0", [(0, 64)]).report()["size"], 56)
 
 
-def reordered(to, carried):
-    s = send_frames(to, b"", [(32, 64), (0, 32)])
-    if carried:
-        equal(s.report()["size"], 56)
+def checksum(data: bytes) -> bytes:
+    return (-sum(struct.unpack(f"!{len(data) // 2}H", data)) % 0xFFFF or 0xFFFF).to_bytes(2, "big")
+
+
+def make_fragments(model: bytes, data: bytes) -> list[bytes]:
+    """Returns the fragments of a datagram that has the addresses and ports of the IP packet `model`."""
+    v6 = model[0] >> 4 == 6
+    addresses, ports = (model[8:40], model[40:44]) if v6 else (model[12:20], model[20:24])
+    header = ports + struct.pack("!H", 8 + len(data))
+    udp = header + checksum(addresses + struct.pack("!2H", so.IPPROTO_UDP, 8 + len(data)) + header + data) + data
+
+    fragment_id = int.from_bytes(os.urandom(2), "big")
+    made = []
+    for start in range(0, len(udp), FRAGMENT_SIZE):
+        piece = udp[start : start + FRAGMENT_SIZE]
+        more = start + FRAGMENT_SIZE < len(udp)
+        if v6:
+            ip = struct.pack("!IHBB", 6 << 28, 8 + len(piece), so.IPPROTO_FRAGMENT, 64) + addresses
+            ip += struct.pack("!BxHI", so.IPPROTO_UDP, start | more, fragment_id)
+        else:
+            ip = struct.pack("!5H", 0x4500, 20 + len(piece), fragment_id, more << 13 | start // 8, 0x4011)
+            ip += checksum(ip + addresses) + addresses
+        made.append(ip + piece)
+    return made
+
+
+def capture_frame(s: Socket, text: bytes) -> bytes:
+    """Sends a request, and returns an outgoing frame that contains `text`."""
+    with so.socket(so.AF_PACKET, so.SOCK_RAW, 0) as tap:
+        tap.bind(("eth0", ETH_P_ALL))
+        tap.settimeout(WAIT)
+        s.send(padded({"captured": True}, 0))
+        while True:
+            frame, (_, _, direction, _, _) = tap.recvfrom(65536)
+            if direction == so.PACKET_OUTGOING and text in frame:
+                return frame
+
+
+def send_in_order(frame: bytes, order: tuple[int, ...]) -> None:
+    made = make_fragments(frame[ETHERNET:], padded({}, DATAGRAM_SIZE))
+    with so.socket(so.AF_PACKET, so.SOCK_RAW, 0) as wire:
+        wire.bind(("eth0", 0))
+        for index in order:
+            wire.send(frame[:ETHERNET] + made[index])
+
+
+def reordered(to: str, port: int = PORT) -> None:
+    """A datagram arrives in every order of its fragments, and from its own port."""
+    for order in itertools.permutations(range(3)):
+        s = connect(to, port)
+        frame = capture_frame(s, b"captured")
+        seen_port = s.report()["port"]
+        send_in_order(frame, order)
+        report = s.report()
+        equal((order, report["size"], report["port"]), (order, DATAGRAM_SIZE, seen_port))
+
+
+def reordered_denied(to: str) -> None:
+    s = connect(to)
+    send_in_order(capture_frame(s, b"captured"), (2, 1, 0))
+    try:
+        report = s.report(1)
+    except TimeoutError:
+        return
+    raise AssertionError(f"got {report}")
+
+
+def reverse_in_tunnel(to: str, text: bytes) -> Socket:
+    """On a node: captures its own tunnel packet with `text`, and sends another datagram of that flow backwards."""
+    s = connect(to)
+    outer = capture_frame(s, text)[ETHERNET:]
+    s.report()
+    v6 = outer[0] >> 4 == 6
+    peer = connect(so.inet_ntop(so.AF_INET6, outer[24:40]) if v6 else so.inet_ntoa(outer[16:20]), VXLAN_PORT)
+    tunnel = outer[peer.headers :]
+    for fragment in reversed(make_fragments(tunnel[VXLAN:], padded({"size": DATAGRAM_SIZE}, DATAGRAM_SIZE))):
+        peer.send(tunnel[:VXLAN] + fragment)
+    return s
+
+
+def reordered_request(to: str) -> None:
+    equal(reverse_in_tunnel(to, b"captured").report()["size"], DATAGRAM_SIZE)
+
+
+def reordered_reply(to: str) -> None:
+    """Runs on the backend's node, whose only outgoing packet with a report is in the tunnel."""
+    equal(reverse_in_tunnel(to, b'"size"').report()["size"], DATAGRAM_SIZE)
 
 
 def main(checks, *arguments):

@@ -9,7 +9,7 @@ use packet::field;
 use crate::{parse::Packet, scratch};
 
 /// What the caller stores before the call, and the global function reads back.
-#[repr(C)]
+#[repr(C, align(8))]
 pub(crate) struct Arguments {
     pub(crate) packet: Packet,
     pub(crate) service: SvcVal,

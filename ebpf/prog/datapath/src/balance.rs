@@ -18,9 +18,9 @@ use crate::{
     arguments::{self, Arguments},
     budget::Account,
     counters::count,
-    flow_counters, host_socket,
+    detour, flow_counters, host_socket,
     maps::{AFFINITY, BACKENDS, SERVICES, TARGETS},
-    options,
+    masqueraded, options,
     parse::{Packet, TCP, UDP, addr_of_family},
     port_ranges, probation,
     routes::{in_pools, route_of},
@@ -45,7 +45,7 @@ pub(crate) enum Picked {
     Backend(&'static Backend),
     /// No backend: refuse the client.
     NoBackend,
-    /// The packet is not for the service: its source is forged or not allowed, or its connection is the host's.
+    /// The packet is not for the service: its source is forged or not allowed, or the host must see it.
     Verdict(i32),
 }
 
@@ -193,6 +193,12 @@ pub(crate) fn pick_backend(packet: &Packet, service: &SvcVal, origin: Origin) ->
         && belongs_to_host(skb, packet, service)
     {
         return Picked::Verdict(NEXT);
+    }
+    if let Origin::Wire(skb) = origin
+        && !packet.syn
+        && masqueraded::may_be_reply(skb, &packet.flow, service)
+    {
+        return Picked::Verdict(detour::start(skb, packet));
     }
 
     let allowed = service.flags & SVC_ALLOW == 0

@@ -15,6 +15,7 @@ use crate::{
     deliver,
     gateway_maps::{Trie, find_client, remember_key},
     maps::REVERSE,
+    masqueraded,
     parse::{ICMP, ICMPV6, Packet, Parsed, TCP},
     reply_check,
     skb::{SHOT, Skb},
@@ -129,6 +130,7 @@ pub(crate) fn receive_from_tunnel(skb: Skb, cfg: &NodeCfg, packet: &Packet) -> i
                 return SHOT;
             }
             count(C_GATEWAY);
+            masqueraded::note_request(packet);
             skb.to_host_at(exit.ifindex)
         }
         Some(recipient) => deliver_here(skb, cfg, packet, recipient),

@@ -17,6 +17,7 @@ use crate::{
     balance::{find_service, has_published_source},
     icmp_quote,
     maps::NO_PREALLOC,
+    masqueraded,
     parse::{Packet, Parsed, parse_at},
     scratch::scratch,
     skb::{ETH, Skb},
@@ -47,7 +48,11 @@ pub(crate) fn normalize_frame(skb: Skb, cfg: &NodeCfg) -> bool {
 fn is_published(skb: Skb, l3: usize) -> bool {
     let mut packet = Packet::default();
     match parse_at(skb, l3, 0, &mut packet) {
-        Parsed::Ports => find_service(&packet.flow, 0).is_some(),
+        Parsed::Ports if find_service(&packet.flow, 0).is_some() => true,
+        Parsed::Ports => {
+            masqueraded::note_request(&packet);
+            false
+        }
         // SAFETY: nothing that this function calls borrows the scratch.
         Parsed::Icmp => unsafe { scratch() }
             .is_some_and(|scratch| icmp_quote::read(skb, &packet, 0, scratch) && has_published_source(&scratch.quoted)),

@@ -18,12 +18,13 @@
 //!
 //! | job | start at |
 //! |---|---|
-//! | reading packets | [`skb`], [`parse`] |
+//! | reading packets | [`skb`], [`parse`], [`fragments`] |
 //! | choosing a backend | [`balance`], [`affinity`], [`schedule`] |
 //! | translation and delivery | [`deliver`], [`nat`], [`reverse_nat`], [`fib`] |
 //! | flows straight to a task | [`direct_flows`], [`direct_nat`] |
 //! | VXLAN | [`tunnel_send`], [`direct_tunnel`], [`member_check`] |
 //! | ICMP and ARP | [`icmp_answer`], [`icmp_error`], [`neighbour`] |
+//! | help from the host's netfilter | [`detour`], [`masqueraded`] |
 //! | defence against floods | [`probation`], [`budget`] |
 //!
 //! # Rules
@@ -47,6 +48,7 @@ mod budget;
 mod clock;
 mod counters;
 mod deliver;
+mod detour;
 mod direct_flows;
 mod direct_nat;
 mod direct_tunnel;
@@ -54,6 +56,7 @@ mod egress;
 mod fib;
 mod flow_counters;
 mod flow_map;
+mod fragments;
 mod gateway;
 mod gateway_maps;
 mod groups;
@@ -67,6 +70,7 @@ mod ipvs_fragments;
 mod link_layer;
 mod loads;
 mod maps;
+mod masqueraded;
 mod member_check;
 mod mss;
 mod nat;

@@ -1,16 +1,13 @@
 //! Parses IPv4 and IPv6 headers into one structure: addresses, ports, fragments, options.
 //!
-//! Every hook begins with [`parse`]. Fragments are not reassembled. Instead, the map `fragments` remembers
-//! the ports of each first fragment, so that the later ones are treated as part of the same flow.
+//! Every hook begins with [`parse`]. [`fragments`] finds the ports of a fragment that has none.
 
 use core::mem::MaybeUninit;
 
-use ebpf_abi::{Addr, C_FRAGMENTS, D_FRAGMENT_ORDER, D_NO_TARGET, Flow, FragKey, FragVal, SvcKey};
+use ebpf_abi::{Addr, D_FRAGMENT_ORDER, D_NO_TARGET, Flow};
 
 use crate::{
-    counters::count,
-    maps::{FRAGMENTS, SERVICES},
-    scratch,
+    fragments, scratch,
     skb::{ETH, GSO_BY_FRAGS, MAX_L4_OFFSET, Skb},
     wire,
 };
@@ -59,8 +56,8 @@ pub(crate) struct Packet {
     pub(crate) dont_fragment: bool,
     /// Not the first fragment: has no transport header.
     pub(crate) is_later_fragment: bool,
-    /// Older verifiers refuse to read padding.
-    _padding: u8,
+    /// A fragment of a datagram whose first fragment did not come first. Only that one has ports.
+    pub(crate) is_reordered: bool,
 }
 
 impl Packet {
@@ -253,7 +250,7 @@ pub(crate) fn parse_at(skb: Skb, l3: usize, vni: u32, packet: &mut Packet) -> Pa
 
     if let Some(id) = fragment_id {
         if packet.is_later_fragment {
-            return if recall_fragment_ports(&mut packet.flow, id) {
+            return if fragments::recall_ports(skb, packet, id, l3 as u32) {
                 Parsed::Ports
             } else {
                 Parsed::NoPorts
@@ -273,7 +270,7 @@ pub(crate) fn parse_at(skb: Skb, l3: usize, vni: u32, packet: &mut Packet) -> Pa
         }
     }
     if let Some(id) = fragment_id {
-        remember_fragment_ports(&packet.flow, id);
+        fragments::remember_ports(packet, id);
     }
     Parsed::Ports
 }
@@ -355,59 +352,4 @@ fn skip_extensions(skb: Skb, walk: &mut ExtensionWalk) -> bool {
         }
     }
     matches!(walk.next, TCP | UDP | SCTP | ICMPV6)
-}
-
-#[inline(always)]
-fn frag_key(flow: &Flow, id: u32) -> FragKey {
-    FragKey {
-        saddr: flow.saddr,
-        daddr: flow.daddr,
-        id,
-        net_proto: flow.net_proto,
-    }
-}
-
-/// The `net_proto` of a marker entry: a later fragment arrived before the first one, and went to the host.
-/// Only the first fragment's ports show whether that counts as a drop for a service.
-const OVERTAKEN: u32 = 0;
-
-/// Fills in the ports of a later fragment. Returns false if its first fragment has not been seen.
-#[inline(never)]
-fn recall_fragment_ports(flow: &mut Flow, id: u32) -> bool {
-    let mut key = frag_key(flow, id);
-    let Some(ports) = FRAGMENTS.get(&key) else {
-        // The network's id lies above the protocol's byte, and is 0 outside the overlay networks.
-        let is_outside_overlay = key.net_proto >> 8 == 0;
-        if is_outside_overlay {
-            key.net_proto = OVERTAKEN;
-            FRAGMENTS.insert(&key, &FragVal::default(), 0);
-        }
-        return false;
-    };
-    (flow.sport, flow.dport) = (ports.get().sport, ports.get().dport);
-    true
-}
-
-/// Remembers the ports of a first fragment. Counts a drop if it is for a service and was [`OVERTAKEN`].
-#[inline(never)]
-fn remember_fragment_ports(flow: &Flow, id: u32) {
-    count(C_FRAGMENTS);
-    let overtaken = {
-        let mut key = frag_key(flow, id);
-        let sport = flow.sport;
-        let dport = flow.dport;
-        FRAGMENTS.insert(&key, &FragVal { sport, dport }, 0);
-        key.net_proto = OVERTAKEN;
-        FRAGMENTS.remove(&key)
-    };
-
-    let service_key = || SvcKey {
-        addr: flow.daddr,
-        vni: 0,
-        port: flow.dport,
-        proto: flow.net_proto as u16 & 0xff,
-    };
-    if overtaken && SERVICES.get_ptr(service_key()).is_some() {
-        count(D_FRAGMENT_ORDER);
-    }
 }

@@ -11,7 +11,7 @@ use packet::{
     map_entry::{Entries as _, Entry},
 };
 
-use crate::{arguments::Arguments, maps::Target, parse::Packet};
+use crate::{arguments::Arguments, detour::Origin, maps::Target, parse::Packet};
 
 #[repr(C)]
 struct Memory {
@@ -24,14 +24,16 @@ struct Memory {
     removed_key: FwdKey,
     wanted_key: Flow,
     least_loaded: LeastLoaded,
+    origin: Origin,
     probation: u32,
+    fragment_token: [u32; 2],
 }
 
 #[btf_map(name = "scratch")]
 static MEMORY: PerCpuArray<Memory, 1> = PerCpuArray::new();
 
-/// What the steps of a translation pass to each other.
-#[repr(C)]
+/// What the steps of a translation pass to each other. The alignment lets the compiler copy eight bytes at once.
+#[repr(C, align(8))]
 pub(crate) struct Scratch {
     /// The flow that an ICMP error quotes.
     pub(crate) quoted: Flow,
@@ -54,7 +56,7 @@ pub(crate) struct Scratch {
 }
 
 /// An ICMP error from its IP header on. An IPv4 header takes the second half of `ip`.
-#[repr(C)]
+#[repr(C, align(8))]
 pub(crate) struct IcmpError {
     pub(crate) ip: [u32; 10],
     pub(crate) icmp: [u32; 2],
@@ -112,6 +114,8 @@ borrowed_part!(/// A client's key in `sticky`.
     sticky_key: Flow);
 borrowed_part!(/// The key in `forward` of a flow that is being removed.
     removed_key: FwdKey);
+borrowed_part!(/// Where the packet at hand came from, if it takes a detour.
+    origin: Origin);
 
 shared_part!(/// See [`crate::arguments`].
     arguments: Arguments);
@@ -123,3 +127,5 @@ shared_part!(/// The state of the schedulers `lc` and `wlc`.
     least_loaded: LeastLoaded);
 shared_part!(/// This CPU's next position in the map `probation`. It lasts from run to run.
     probation: u32);
+shared_part!(/// The token of the packet at hand, if [`Packet::is_reordered`].
+    fragment_token: [u32; 2]);

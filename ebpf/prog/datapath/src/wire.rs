@@ -9,6 +9,8 @@ pub(crate) const ETHERTYPE_OFFSET: usize = 12;
 
 // IPv4 (RFC 791).
 pub(crate) const IPV4_LEN: u32 = 20;
+pub(crate) const IPV4_FRAGMENT_OFFSET: u32 = 6;
+pub(crate) const IPV4_TTL_OFFSET: u32 = 8;
 pub(crate) const IPV4_CHECKSUM_OFFSET: u32 = 10;
 pub(crate) const IPV4_SOURCE_OFFSET: u32 = 12;
 pub(crate) const IPV4_WORDS: usize = 5;
@@ -25,12 +27,15 @@ pub(crate) const MAPPED_IPV4_WORD: usize = 3;
 /// Version 4 and a header without options, in the header's first word.
 pub(crate) const IPV4_VERSION_IHL: u32 = 0x4500_0000;
 pub(crate) const IPV4_DONT_FRAGMENT: u32 = 0x4000;
+pub(crate) const IPV4_MORE_FRAGMENTS: u32 = 0x2000;
 pub(crate) const IPV4_FRAGMENT_OFFSET_MASK: u32 = 0x1fff;
 /// The fragment offset and the flag "more fragments". Every fragment has one of these bits set.
 pub(crate) const IPV4_FRAGMENT_MASK: u32 = 0x3fff;
 
 // IPv6 and its extension headers (RFC 8200).
 pub(crate) const IPV6_LEN: u32 = 40;
+pub(crate) const IPV6_NEXT_HEADER_OFFSET: u32 = 6;
+pub(crate) const IPV6_HOP_LIMIT_OFFSET: u32 = 7;
 pub(crate) const IPV6_SOURCE_OFFSET: u32 = 8;
 pub(crate) const IPV6_DESTINATION_OFFSET: u32 = 24;
 pub(crate) const IPV6_WORDS: usize = 10;
@@ -43,6 +48,10 @@ pub(crate) const IPV6_DESTINATION_WORD: usize = 6;
 /// Version 6, in the header's first word.
 pub(crate) const IPV6_VERSION: u32 = 0x6000_0000;
 pub(crate) const IPV6_FRAGMENT_OFFSET_MASK: u16 = 0xfff8;
+pub(crate) const IPV6_MORE_FRAGMENTS: u32 = 1;
+pub(crate) const FRAGMENT_HEADER_LEN: u32 = 8;
+/// Where a fragment header has its offset and its flag.
+pub(crate) const FRAGMENT_FIELD_OFFSET: u32 = 2;
 pub(crate) const HOP_BY_HOP: u32 = 0;
 pub(crate) const ROUTING: u32 = 43;
 pub(crate) const FRAGMENT: u32 = 44;

@@ -26,7 +26,7 @@ use crate::{
             batch::{open, transact},
             clause::{DESTINATION_PORT, equal, load},
             encode::{AcceptRule, delete_rule, insert_rule},
-            message::{NAT64_TABLE, TABLE, attrs, comment_of},
+            message::{DETOUR_TABLE, NAT64_TABLE, TABLE, attrs, comment_of},
             read::{BaseChain, base_chains},
             uapi::*,
         },
@@ -102,7 +102,8 @@ fn filter_chains(hooks: [u32; 2]) -> Result<Option<(Socket, Vec<BaseChain>)>, Fi
         other => other?,
     };
     chains.retain(|chain| {
-        chain.table != TABLE && chain.table != NAT64_TABLE && chain.kind == "filter" && hooks.contains(&chain.hook)
+        let is_ours = [TABLE, NAT64_TABLE, DETOUR_TABLE].contains(&chain.table.as_str());
+        !is_ours && chain.kind == "filter" && hooks.contains(&chain.hook)
     });
     Ok(Some((socket, chains)))
 }

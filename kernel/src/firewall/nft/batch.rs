@@ -45,6 +45,15 @@ impl Part {
             is_abort: false,
         }
     }
+
+    /// Addresses the message to a table of another family than `inet`.
+    pub(in crate::firewall) fn in_family(mut self, family: u8) -> Self {
+        // The body begins with `struct nfgenmsg`, and that with the family.
+        if let Some(first) = self.request.body.first_mut() {
+            *first = family;
+        }
+        self
+    }
 }
 
 pub(in crate::firewall) enum BatchError {

@@ -208,6 +208,11 @@ pub(super) fn write_expression(writer: &mut Writer, expression: &Expression) {
                 .be32(NFTA_NAT_REG_ADDR_MIN, register(*address));
         }),
         Expression::Masquerade => write_named(writer, "masq", |_| {}),
+        Expression::Duplicate(address, device) => write_named(writer, "dup", |writer| {
+            writer
+                .be32(NFTA_DUP_SREG_ADDR, register(*address))
+                .be32(NFTA_DUP_SREG_DEV, register(*device));
+        }),
         Expression::NoTrack => write_named(writer, "notrack", |_| {}),
         Expression::Verdict(verdict) => write_named(writer, "immediate", |writer| {
             let code = match verdict {

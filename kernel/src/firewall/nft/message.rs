@@ -9,6 +9,8 @@ pub(in crate::firewall) const TABLE: &str = "netd";
 /// The table of translated ports on the eBPF data path.
 pub(in crate::firewall) const NAT64_TABLE: &str = "netd-nat64";
 pub(in crate::firewall) const EGRESS_TABLE: &str = "netd-egress";
+/// The only table of netd in the families `ip` and `ip6`.
+pub(in crate::firewall) const DETOUR_TABLE: &str = "netd-detour";
 /// Comment of the table, by which it is known as ours.
 pub(super) const TABLE_COMMENT: &str = "netd";
 /// `NFNL_SUBSYS_NFTABLES`.
@@ -119,7 +121,7 @@ pub(in crate::firewall) fn classify_event(kind: u16, body: &[u8]) -> MessageCont
         Some(NAT64_TABLE | EGRESS_TABLE) => command <= kind::DEL_RULE,
         other => other == Some(TABLE),
     };
-    if body.first() == Some(&INET) && is_ours {
+    if (body.first() == Some(&INET) && is_ours) || table.as_deref() == Some(DETOUR_TABLE) {
         MessageContext::Ours
     } else if command <= kind::DEL_RULE {
         // The commands for tables, chains and rules have the lowest numbers.

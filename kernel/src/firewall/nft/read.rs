@@ -62,14 +62,23 @@ pub(in crate::firewall) fn rule_comments(
     socket: &mut Socket,
     table: &str,
 ) -> Result<Option<Vec<String>>, FirewallError> {
-    match socket.get(&request(kind::GET_TABLE, 0, |writer| {
+    rule_comments_in(socket, INET, table)
+}
+
+/// Like [`rule_comments`], for a table of any family.
+pub(in crate::firewall) fn rule_comments_in(
+    socket: &mut Socket,
+    family: u8,
+    table: &str,
+) -> Result<Option<Vec<String>>, FirewallError> {
+    match socket.get(&request_of(family, kind::GET_TABLE, 0, |writer| {
         _ = writer.string(NFTA_TABLE_NAME, table)
     })) {
         Ok(_) => {}
         Err(e) if e.is(Errno::ENOENT) || e.is(Errno::EAFNOSUPPORT) => return Ok(None),
         Err(e) => return Err(read_error("the table")(e)),
     }
-    let rules = list_objects(socket, INET, kind::GET_RULE, table, None).map_err(read_error("rules"))?;
+    let rules = list_objects(socket, family, kind::GET_RULE, table, None).map_err(read_error("rules"))?;
     let comment = |rule| {
         attrs(rule)
             .get(NFTA_RULE_USERDATA)

@@ -118,6 +118,10 @@ pub(crate) const NFT_CT_DST_IP: u32 = 20;
 pub(crate) const NFT_CT_DST_IP6: u32 = 22;
 pub(crate) const IP_CT_DIR_ORIGINAL: u8 = 0;
 
+// The expression `dup`.
+pub(crate) const NFTA_DUP_SREG_ADDR: u16 = 1;
+pub(crate) const NFTA_DUP_SREG_DEV: u16 = 2;
+
 // The expression `fib`.
 pub(crate) const NFTA_FIB_DREG: u16 = 1;
 pub(crate) const NFTA_FIB_RESULT: u16 = 2;

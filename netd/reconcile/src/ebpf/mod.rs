@@ -4,6 +4,7 @@
 //! it has written, updates that incrementally where it can, and otherwise falls back to a full comparison.
 
 mod balancing;
+mod detour;
 mod objects;
 
 use std::{
@@ -15,6 +16,7 @@ use std::{
 
 use balancing::BalancingMaps;
 use cluster::rows::Facts;
+use detour::DetourRules;
 use ebpf_abi::options::SVC_LEAST_LOADED;
 use kernel::{
     bpf::{self, BpfError, DataPath},
@@ -51,6 +53,7 @@ pub(crate) struct Ebpf {
     caches_stale: bool,
     timeouts: NetworkTimeouts,
     nat64: Nat64Rules,
+    detour: DetourRules,
     egress_table: EgressTable,
     withheld: WithheldRows,
     /// The last pass, if it had no problems.
@@ -81,6 +84,7 @@ impl Ebpf {
             caches_stale: false,
             timeouts: NetworkTimeouts::default(),
             nat64: Nat64Rules::default(),
+            detour: DetourRules::default(),
             egress_table: EgressTable::default(),
             withheld: WithheldRows::default(),
             last_clean: None,
@@ -135,6 +139,7 @@ impl Ebpf {
     pub(crate) fn request_resync(&mut self) {
         self.resync_due = true;
         self.nat64.request_resync();
+        self.detour.request_resync();
     }
 
     /// Whether a program has lost its attachment to a device.
@@ -188,6 +193,7 @@ impl Ebpf {
         // Remove programs first, while their targets still exist.
         bpf::remove(bpffs)?;
         Nat64Rules::default().remove()?;
+        DetourRules::default().remove()?;
         EgressTable::default().remove()?;
         Ok(failed_steps(&fabric::reconcile(&overlay::DesiredOverlay::default())?))
     }
@@ -206,6 +212,7 @@ impl Ebpf {
             self.growth.finish(&mut datapath, &mut PassOutcome::default());
             datapath.unload()?;
         }
+        self.detour.remove()?;
         Ok(())
     }
 
@@ -262,6 +269,11 @@ impl Ebpf {
         };
         if !only_add {
             outcome.writes += u64::from(self.egress_table.apply(egress_rules(&pass.host.egress))?);
+        }
+        // Like the packet filter, the rules turn conntrack on, which a node without networks does not need.
+        let has_networks = !overlay.desired.networks.is_empty();
+        if has_networks || !only_add {
+            self.detour.pass(datapath, has_networks, outcome)?;
         }
         outcome.mtu = overlay.desired.node.as_ref().map_or(0, |node| node.mtu);
         outcome.warnings.extend_from_slice(&warnings);
@@ -352,6 +364,7 @@ fn reread_maps(datapath: &mut DataPath) -> Result<bool, BpfError> {
         datapath.l3_devices.refresh()?,
         datapath.network_mtus.refresh()?,
         datapath.wireguard_port.refresh()?,
+        datapath.detour_ready.refresh()?,
         datapath.ep_config.refresh()?,
         datapath.ep_extra.refresh()?,
         datapath.gateways.refresh()?,

@@ -16,11 +16,11 @@ use crate::{
     affinity,
     balance::{Origin, Picked, find_published_port, find_vip_port, find_vip_wildcard, pick_backend},
     counters::{count, drop_packet},
-    deliver, direct_nat, egress, flow_counters, gateway, groups,
+    deliver, detour, direct_nat, egress, flow_counters, gateway, groups,
     hooks::forward,
     icmp_answer, icmp_error,
     maps::{EP_BY_ADDR, EP_CONFIG, EP_EXTRA as EXTRA, REVERSE, config},
-    mss, neighbour,
+    masqueraded, mss, neighbour,
     parse::{ARP, Packet, Parsed, TCP, UDP, parse, same_addr},
     proxy_ports, reverse_entry,
     reverse_nat::Client,
@@ -85,6 +85,9 @@ pub(crate) fn run(skb: Skb) -> i32 {
     if let Some(verdict) = drop_if_forbidden(skb, &packet, parsed) {
         return verdict;
     }
+    if packet.is_reordered {
+        return detour::start_disguised(skb, cfg, &packet, 0);
+    }
 
     // A backend's reply gets the service's address back, and returns the way that the request came.
     if endpoint.flags & EP_BACKEND != 0 {
@@ -144,6 +147,7 @@ pub(crate) fn run(skb: Skb) -> i32 {
                 return match next_hop {
                     Some(to) if to.kind == kind::EXIT => {
                         count(C_EP_OUTSIDE);
+                        masqueraded::note_request(&packet);
                         NEXT
                     }
                     Some(to) => gateway::send(skb, cfg, &packet, to),
@@ -173,6 +177,7 @@ pub(crate) fn run(skb: Skb) -> i32 {
                 }
                 _ => {
                     count(C_EP_OUTSIDE);
+                    masqueraded::note_request(&packet);
                     return match parsed {
                         Parsed::Icmp => icmp_error::to_service(skb, cfg, &packet, 0),
                         _ => NEXT,

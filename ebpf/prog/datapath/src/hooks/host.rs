@@ -1,12 +1,14 @@
 //! Handles local processes that connect to the node's address or 127.0.0.1, at the ingress of the host's loopback.
 //!
-//! Packets to a published port are balanced like those from outside. All others go on to the host.
+//! Packets to a published port are balanced like those from outside. All others go on to the host, except those that
+//! return from a [`detour`].
 
 use ebpf_abi::{Addr, D_CHECKSUM, Flow, REV_HOST};
 
 use crate::{
     balance::{Origin, Picked, find_service, is_early, pick_backend},
     counters::drop_packet,
+    detour,
     hooks::forward,
     icmp_answer, icmp_error,
     maps::config,
@@ -21,6 +23,10 @@ use crate::{
 #[inline(always)]
 pub(crate) fn run(skb: Skb) -> i32 {
     let Some(cfg) = config() else { return NEXT };
+    if detour::is_under_way(skb) {
+        return detour::return_to_origin(skb);
+    }
+
     let mut packet = Packet::default();
     match parse(skb, 0, &mut packet) {
         Parsed::Ports => {}

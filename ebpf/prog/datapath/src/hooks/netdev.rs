@@ -9,11 +9,11 @@ use ebpf_abi::{CFG_DIRECT, D_NOT_MEMBER, D_SPOOF_WIRE, NodeCfg, REV_OUTSIDE, und
 use crate::{
     balance::{Origin, Picked, find_service, pick_backend},
     counters::drop_packet,
-    direct_tunnel,
+    detour, direct_tunnel,
     hooks::{forward, overlay},
     icmp_answer, icmp_error, link_layer,
     maps::config,
-    member_check, mss,
+    masqueraded, member_check, mss,
     parse::{Packet, Parsed, UDP, parse},
     proxy_ports,
     reverse_nat::Client,
@@ -56,6 +56,7 @@ pub(crate) fn run(skb: Skb) -> i32 {
     let mut packet = Packet::default();
     match parse(skb, 0, &mut packet) {
         Parsed::Ports => {}
+        Parsed::Icmp if masqueraded::may_be_error(skb, &packet) => return detour::start(skb, &packet),
         Parsed::Icmp => return icmp_error::to_service(skb, cfg, &packet, NO_NETWORK),
         _ => return NEXT,
     }
@@ -74,10 +75,15 @@ pub(crate) fn run(skb: Skb) -> i32 {
         return NEXT;
     }
     let Some(service) = find_service(&packet.flow, NO_NETWORK) else {
+        masqueraded::note_request(&packet);
         return NEXT;
     };
     if proxy_ports::is_reserved(service) {
         return NEXT;
+    }
+    // The other fragments have no ports, and go to the host anyway.
+    if packet.is_reordered {
+        return detour::start(skb, &packet);
     }
 
     // A client could forge a member's address and VXLAN port as its source. The backend's reply would then

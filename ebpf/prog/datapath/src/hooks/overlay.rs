@@ -20,7 +20,9 @@ use crate::{
     affinity,
     balance::has_published_source,
     counters::{count, drop_packet},
-    deliver, direct_nat, fib, flow_counters, gateway, groups, icmp_error,
+    deliver, detour, direct_nat,
+    direct_tunnel::Sender,
+    fib, flow_counters, gateway, groups, icmp_error,
     maps::{EP_BY_ADDR, EP_BY_MAC, REVERSE, TARGETS, Target, config},
     member_check, mss, nat,
     parse::{Packet, Parsed, addr_of_family, parse},
@@ -37,10 +39,17 @@ const LOCALHOST: u32 = u32::from_ne_bytes([127, 0, 0, 1]);
 #[inline(always)]
 pub(crate) fn run(skb: Skb) -> i32 {
     let Some(cfg) = config() else { return SHOT };
-    match member_check::sender(skb, cfg) {
-        Ok(sender) => handle_inner_packet(skb, cfg, sender.vni, sender.vtep, &mut Packet::default()),
-        Err(reason) => drop_packet(reason),
-    }
+    let sender = match member_check::sender(skb, cfg) {
+        Ok(sender) => sender,
+        Err(reason) => {
+            let mut sender = Sender { vni: 0, vtep: 0 };
+            if !detour::restore_from_tunnel(skb, &mut sender) {
+                return drop_packet(reason);
+            }
+            sender
+        }
+    };
+    handle_inner_packet(skb, cfg, sender.vni, sender.vtep, &mut Packet::default())
 }
 
 /// Handles a decapsulated packet that member `vtep` sent into network `vni`. Overwrites `packet`, which saves stack.
@@ -59,6 +68,9 @@ pub(super) fn handle_inner_packet(skb: Skb, cfg: &NodeCfg, vni: u32, vtep: u32, 
     let target = if same_mac(&dst_mac, &cfg.mac) {
         if let Some(verdict) = groups::carry(skb, packet, vni) {
             return verdict;
+        }
+        if packet.is_reordered && needs_ports(cfg, packet, vtep) {
+            return detour::start_disguised(skb, cfg, packet, vtep);
         }
         let endpoint = match to_this_node(skb, cfg, packet, parsed, vtep) {
             Ok(verdict) => return verdict,
@@ -90,6 +102,9 @@ pub(super) fn handle_inner_packet(skb: Skb, cfg: &NodeCfg, vni: u32, vtep: u32, 
         };
         // SAFETY: the kernel frees a removed map entry only after an RCU grace period, so it outlives this run.
         let endpoint = unsafe { &*endpoint };
+        if packet.is_reordered {
+            return detour::start_disguised(skb, cfg, packet, vtep);
+        }
         match parsed {
             Parsed::Ports => {}
             Parsed::Icmp => return handle_late_error(skb, cfg, packet, vtep, endpoint),
@@ -119,6 +134,12 @@ pub(super) fn handle_inner_packet(skb: Skb, cfg: &NodeCfg, vni: u32, vtep: u32, 
         flags,
     };
     deliver::to_backend(skb, cfg, packet, &target, packet.flow.saddr, client)
+}
+
+/// Whether a fragment for this node's MAC may belong to a translated flow. Those between two tasks pass in any order.
+#[inline(always)]
+fn needs_ports(cfg: &NodeCfg, packet: &Packet, vtep: u32) -> bool {
+    cfg.flags & CFG_EARLY != 0 || !is_from_node(&packet.flow, vtep)
 }
 
 /// Handles traffic between tasks, and replies to this node's clients. Returns `Err` with the endpoint for an external

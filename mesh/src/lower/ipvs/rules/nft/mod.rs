@@ -194,6 +194,9 @@ pub enum Expression {
     DestinationAddress(Family, Register),
     /// SNAT to the output device's address.
     Masquerade,
+    /// Sends a copy to the address in the first register, through the device whose index is in the second. A table of
+    /// the family `inet` cannot have it.
+    Duplicate(Register, Register),
     NoTrack,
     Verdict(Verdict),
 }
