@@ -43,6 +43,34 @@ fn flows_outlast_every_change_of_size() {
 }
 
 #[test]
+fn a_removed_service_leaves_no_clients_or_turns() {
+    in_lab("leftovers", 1, |lab| {
+        form_ebpf_cluster(lab)?;
+        let n1 = lab.host("n1")?;
+        let count_entries = |map: &str| -> anyhow::Result<usize> {
+            let dump = n1.sh(&format!("bpftool -j map dump pinned /sys/fs/bpf/netd/map_{map}"))?;
+            Ok(dump.json::<Vec<serde_json::Value>>()?.len())
+        };
+
+        for (name, port) in [("kept", 80), ("removed", 81)] {
+            let flags = format!("--network app --lb rr --sticky source-ip -p {port}:80");
+            n1.netctl(&format!("service create {name} {flags} -- {} serve", n1.tool()))?
+                .ok()?;
+            all_answered(lab.client()?, None, &format!("--to {} -n 2", n1.at(port)))?;
+        }
+        ensure!([count_entries("sticky")?, count_entries("turns")?] == [2, 2]);
+
+        n1.netctl("service rm removed")?.ok()?;
+        eventually(
+            "only the other service's entries to stay",
+            Duration::from_secs(30),
+            || Ok([count_entries("sticky")?, count_entries("turns")?] == [1, 1]),
+        )
+        .map(drop)
+    });
+}
+
+#[test]
 #[ignore = "lane packets"]
 fn the_lookup_table_grows_with_the_services() {
     in_lab("many-rows", 1, |lab| {

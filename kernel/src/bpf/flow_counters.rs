@@ -99,7 +99,7 @@ impl DataPath {
         batch::purge(&open_map(&self.dir, MAP)?, MAP, is_stale).map(drop)
     }
 
-    fn service_ids(&self) -> BTreeSet<u32> {
+    pub(super) fn service_ids(&self) -> BTreeSet<u32> {
         self.services.get_all().values().map(|service| service.id).collect()
     }
 

@@ -33,6 +33,7 @@ mod pinned_program;
 pub mod policy;
 pub mod port_tables;
 pub mod probe;
+mod scheduler_state;
 pub mod socket_events;
 mod stale_flows;
 mod sys;
@@ -109,6 +110,8 @@ pub struct DataPath {
     affinity_map: OwnedFd,
     reverse_map: OwnedFd,
     forward_map: OwnedFd,
+    sticky_map: OwnedFd,
+    turns_map: OwnedFd,
     moved_clients_map: OwnedFd,
     counters_map: OwnedFd,
     /// Attaches clsact filters even if the kernel has tcx, so that tests cover what kernels before 6.6 do.
@@ -186,6 +189,8 @@ impl DataPath {
             affinity_map: open_map("affinity")?,
             reverse_map: open_map("reverse")?,
             forward_map: open_map("forward")?,
+            sticky_map: open_map("sticky")?,
+            turns_map: open_map("turns")?,
             moved_clients_map: open_map("moved_clients")?,
             counters_map: open_map("counters")?,
             clsact: false,
@@ -394,6 +399,7 @@ impl DataPath {
 
         let affinity = self.purge_affinity(|_, value| cells.contains(&value.backend))?;
         self.balancing.clear_loads(&cells)?;
+        self.forget_sticky_clients(&cells)?;
 
         // `reverse` is keyed by a flow's replies, whose source is the backend. A flow whose client port was rewritten
         // has an entry in `forward` too, keyed by the original addresses and ports and by the node.

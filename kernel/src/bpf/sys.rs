@@ -67,6 +67,7 @@ macro_rules! plain {
 plain!(
     u32,
     u64,
+    [u32; 2],
     ebpf_abi::Addr,
     ebpf_abi::Mac,
     ebpf_abi::gateway::GatewayKey,

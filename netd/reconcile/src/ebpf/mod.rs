@@ -301,8 +301,9 @@ impl Ebpf {
         outcome.warnings.extend(self.stale_flows.warning());
         self.nat64.apply(&now, only_add, outcome);
         if services_removed {
-            // Counters are keyed by a service's index, which a new service may reuse.
+            // Counters and turns are keyed by a service's index, which a new service may reuse.
             datapath.sweep_flow_counters()?;
+            datapath.sweep_scheduler_state()?;
         }
 
         self.growth.grow_for_traffic(datapath, outcome);
