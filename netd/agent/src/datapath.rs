@@ -93,6 +93,13 @@ pub struct Reconciled {
 }
 
 impl Reconciled {
+    /// Whether WireGuard's device has a problem, and reaches no peer.
+    pub fn has_lost_tunnel(&self) -> bool {
+        self.encryption
+            .as_ref()
+            .is_some_and(|status| status.report.device_problem.is_some() && status.reached.is_empty())
+    }
+
     /// Returns the node's problems, followed by those of its endpoints.
     pub fn all_problems(&self) -> Vec<String> {
         let of_endpoints = self.endpoints.iter().map(|(id, why)| format!("endpoint {id}: {why}"));

@@ -4,6 +4,8 @@ use anyhow::{Context, Result, ensure};
 use lab::{Host, Lab, eventually};
 use model::api::AddressView;
 use tests::{
+    create_app_network,
+    encryption::{set_encryption, start_wireguard_go},
     half_alive::{HalfFault, filter_at_switch},
     in_cluster, start_tally,
 };
@@ -90,6 +92,43 @@ fn the_address_leaves_a_host_with_two_cards_and_a_frozen_one() {
         thaw()?;
         all_is_well(lab)
     });
+}
+
+#[test]
+#[ignore = "lane packets"]
+fn the_address_leaves_a_holder_without_wireguard() {
+    in_cluster("nowireguard", 3, end_wireguard_of_holder);
+}
+
+/// Each of two nodes sees one broken tunnel, so only the holder itself can tell whose fault that is.
+#[test]
+#[ignore = "lane packets"]
+fn the_address_leaves_one_of_two_nodes_without_wireguard() {
+    in_cluster("nowireguard2", 2, end_wireguard_of_holder);
+}
+
+/// The last node holds the address, and the only task runs on n1.
+fn end_wireguard_of_holder(lab: &Lab) -> Result<()> {
+    let [n1, .., last] = lab.nodes() else { unreachable!() };
+    for node in lab.nodes() {
+        start_wireguard_go(node, "nw0")?;
+    }
+    create_app_network(n1)?;
+    let flags = "--network app --constraint node.hostname==n1 -p 80";
+    n1.netctl(&format!("service create web {flags} -- {} serve", n1.tool()))?
+        .ok()?;
+    set_encryption(n1, "on")?;
+    give_to(lab, last)?;
+
+    for pid in last.processes("wireguard-go --foreground nw0")? {
+        last.kill_process(pid)?;
+    }
+    leaves(lab, last)?;
+    recovers(lab, &[format!("{ADDRESS}:80")])?;
+
+    start_wireguard_go(last, "nw0")?;
+    all_is_well(lab)?;
+    recovers(lab, &[last.at(80)]).map(drop)
 }
 
 /// The switch keeps ARP for the address from n3, as if a tunnel joined two sites with one subnet.

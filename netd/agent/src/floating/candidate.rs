@@ -53,6 +53,8 @@ pub(super) struct Round<'a> {
     pub(super) serves: bool,
     /// Whether this node has been asked to pass its addresses to standbys.
     pub(super) hands_over: bool,
+    /// Whether this node's own end of the encrypted tunnel is gone.
+    pub(super) has_lost_tunnel: bool,
     /// The neighbours that were queried in this tick, with their devices. All candidates hear the answer, so
     /// each neighbour is asked only once.
     pub(super) asked: &'a RefCell<BTreeSet<(u32, IpAddr)>>,
@@ -97,6 +99,7 @@ impl Candidate {
     pub(super) fn tick(&mut self, rtnl: &mut Rtnl, round: &Round<'_>) -> Result<AddressRow, RtnlError> {
         self.refusal
             .take_if(|(refused_at, _)| round.now >= *refused_at + REFUSAL_PAUSE);
+        self.penalties.set_lost_tunnel(round.has_lost_tunnel);
         let penalties = self
             .penalties
             .update(round.now, round.me, self.address, round.intent, round.facts);

@@ -22,7 +22,7 @@ use super::{
     follower::{Follower, FollowerRound, wanted_device},
     links::HostLinks,
 };
-use crate::{gossip::Gossip, local_view::LocalView};
+use crate::{datapath::Reconciled, gossip::Gossip, local_view::LocalView};
 
 /// An IPv6 address that is tentative for this many ticks will never finish duplicate address detection.
 const MAX_TENTATIVE_TICKS: u32 = 50;
@@ -66,14 +66,14 @@ impl Controller {
 
     /// Advances all elections by one step. Blocking.
     ///
-    /// `served` has the addresses on which the data path serves. With `hands_over`, this node offers its
+    /// `datapath` is the result of the reconciler's last pass. With `hands_over`, this node offers its
     /// addresses to the other nodes.
     pub(super) fn tick(
         &mut self,
         intent: &Arc<Intent>,
         view: &LocalView,
         gossip: &Gossip,
-        served: &BTreeSet<IpAddr>,
+        datapath: &Reconciled,
         hands_over: bool,
     ) -> Result<(), Box<dyn Error>> {
         self.observe(intent)?;
@@ -99,9 +99,10 @@ impl Controller {
                 facts: &facts,
                 answering: &answering,
                 peers: Peers::new(view.me(), address, intent, &facts, &answering, eligibility),
-                serves: served.contains(&address),
+                serves: datapath.floating.contains(&address),
                 asked: &asked,
                 hands_over,
+                has_lost_tunnel: datapath.has_lost_tunnel(),
             };
             let row = candidate.tick(&mut self.rtnl, &round)?;
             gossip.put(RowKey::Address(address), RowBody::Address(row))?;
@@ -114,8 +115,9 @@ impl Controller {
                 me: view.me(),
                 intent,
                 facts: &facts,
-                serves: served.contains(&address),
+                serves: datapath.floating.contains(&address),
                 hands_over,
+                has_lost_tunnel: datapath.has_lost_tunnel(),
             };
             let follower = self.followers.entry(address).or_default();
             let row = follower.tick(&mut self.rtnl, address, &round);

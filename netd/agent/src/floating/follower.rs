@@ -34,6 +34,8 @@ pub(super) struct FollowerRound<'a> {
     pub(super) serves: bool,
     /// Whether this node has been asked to pass its addresses to standbys.
     pub(super) hands_over: bool,
+    /// Whether this node's own end of the encrypted tunnel is gone.
+    pub(super) has_lost_tunnel: bool,
 }
 
 #[derive(Default)]
@@ -75,6 +77,7 @@ impl Follower {
             None => should_have(round.intent, address, round.me),
         };
 
+        self.penalties.set_lost_tunnel(round.has_lost_tunnel);
         let part = NodePart {
             mac: uplink.as_ref().and_then(|uplink| uplink.device.mac),
             own: uplink.map_or(Ipv4Addr::UNSPECIFIED.into(), |uplink| uplink.own),

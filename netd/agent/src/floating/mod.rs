@@ -91,7 +91,7 @@ impl FloatingAddresses {
         loop {
             let intent = self.view.intent();
             let hands_over = self.handovers.receiver_count() > 0;
-            block_in_place(|| controller.tick(&intent, &self.view, gossip, &datapath.status().floating, hands_over))?;
+            block_in_place(|| controller.tick(&intent, &self.view, gossip, &datapath.status(), hands_over))?;
             self.failure.send_replace(None);
             self.handovers.send_replace(());
             if intent.fields.cluster.addresses.is_empty() {

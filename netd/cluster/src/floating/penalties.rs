@@ -57,6 +57,10 @@ pub struct PenaltyWatch {
     intent_revision: u64,
     /// The same for the facts.
     facts_seq: u64,
+    /// This node's own end of all tunnels is out of order.
+    has_lost_tunnel: bool,
+    /// That has changed since the last update.
+    is_outdated: bool,
     /// The services that answer on the address only through a task on its holder.
     needed: Vec<Name>,
     /// Those that have had a ready task here.
@@ -66,14 +70,21 @@ pub struct PenaltyWatch {
 }
 
 impl PenaltyWatch {
-    /// Returns the current penalties. They are recomputed only if `intent` or `facts` has changed.
+    /// Says whether this node has lost its own end of all tunnels, such as WireGuard's device.
+    pub fn set_lost_tunnel(&mut self, has_lost_tunnel: bool) {
+        self.is_outdated |= self.has_lost_tunnel != has_lost_tunnel;
+        self.has_lost_tunnel = has_lost_tunnel;
+    }
+
+    /// Returns the current penalties. They are recomputed only if one of the inputs has changed.
     pub fn update(&mut self, now: Duration, me: NodeId, address: IpAddr, intent: &Intent, facts: &Facts) -> Penalties {
         if self.intent_revision != intent.revision {
             self.needed = needed_services(intent, address);
             self.served.retain(|name| self.needed.contains(name));
         }
 
-        if self.intent_revision != intent.revision || self.facts_seq != facts.seq {
+        if self.is_outdated || self.intent_revision != intent.revision || self.facts_seq != facts.seq {
+            self.is_outdated = false;
             self.intent_revision = intent.revision;
             self.facts_seq = facts.seq;
             let before = std::mem::take(&mut self.pressing_at);
@@ -121,7 +132,9 @@ impl PenaltyWatch {
             found.push((AddressPenalty::BrokenTunnel, BROKEN_TUNNEL_GRACE));
         }
         let ready_nodes = facts.health.values().filter(|health| **health == NodeHealth::Ready);
-        if broken_tunnels > 1 && 2 * broken_tunnels >= ready_nodes.count() {
+        let has_lost_most = broken_tunnels > 1 && 2 * broken_tunnels >= ready_nodes.count();
+        // Both ends of a single broken tunnel count it. Only the one that knows of its own fault is worse off.
+        if has_lost_most || (broken_tunnels > 0 && self.has_lost_tunnel) {
             found.push((AddressPenalty::MostTunnelsBroken, BROKEN_TUNNEL_GRACE));
         }
         found

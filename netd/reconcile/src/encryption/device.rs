@@ -81,20 +81,21 @@ impl Device {
 
     /// Reads replies and sends the probes that are due. Returns whether a pass is needed.
     pub(super) fn poll(&mut self) -> bool {
-        if let Some((_, echo)) = &self.echo
-            && let Some(last) = &self.last
-        {
+        if let Some(last) = &self.last {
+            // Without a socket there has never been a device. Its probes go unanswered like any others.
+            let echo = self.echo.as_ref().map(|(_, echo)| echo);
             let before = self.peer_states();
             let trials_before = self.probes.trials();
 
             let mut replies = Replies::default();
-            for reply in echo.replies() {
+            for reply in echo.into_iter().flat_map(EchoSocket::replies) {
                 match reply.size {
                     TRIAL_PROBE_LENGTH => replies.to_trials.insert(reply.from),
                     _ => replies.to_probes.insert(reply.from),
                 };
             }
             for address in self.probes.advance(&replies, self.sends_trials, Instant::now()) {
+                let Some(echo) = echo else { continue };
                 // The trial goes first. It bypasses this host's NAT, and so may arrive from another address, which the
                 // peer then sends to. The tracked probe corrects that at once.
                 if self.sends_trials {
@@ -135,8 +136,11 @@ impl Device {
     }
 
     /// Starts probing new peers, and starts over for those whose tunnel has changed.
+    ///
+    /// Probes go on while the device has a problem. Only they tell whether it still carries packets, and gossip keeps
+    /// each peer's last result until it gets another.
     fn update_probed_peers(&mut self, desired: &DesiredDevice) {
-        if !desired.probe || self.problem.is_some() {
+        if !desired.probe {
             self.probes = Probes::default();
             return;
         }
@@ -181,10 +185,7 @@ impl Device {
     ) -> Result<(), WireguardError> {
         let device = namespace.ensure_device()?;
         let mut observed = namespace.observe(&device)?;
-        if observed.peers.is_empty() {
-            // A new device has no sessions. Fresh probes start a handshake with every peer.
-            self.probes = Probes::default();
-        }
+        let is_new = observed.peers.is_empty();
         let handshakes = desired
             .peers
             .iter()
@@ -200,6 +201,10 @@ impl Device {
         }
 
         namespace.bring_up(&device, inner_address(desired.me), desired.mtu, desired.port)?;
+        if is_new {
+            // A new device has no sessions. Fresh probes start a handshake with every peer.
+            self.probes = Probes::default();
+        }
         if self.echo.is_none() {
             self.echo = Some((namespace.id(), namespace.echo_socket()?));
         }

@@ -211,7 +211,8 @@ fn describe_problems(device: &Device, intent: &Intent, facts: &Facts, me: NodeId
         .probes
         .silent()
         .into_iter()
-        .filter(|id| view::is_forwarding(facts, *id));
+        // The device's own problem explains the silence better than a closed port.
+        .filter(|id| view::is_forwarding(facts, *id) && device.problem.is_none());
     let (apart, silent): (Vec<_>, Vec<_>) = silent.partition(|id| nat::are_both_behind_nat(intent, me, *id));
 
     let silent = silent
