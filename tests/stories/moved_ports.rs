@@ -2,9 +2,12 @@
 //!
 //! This cluster is small enough for the guest that has IPVS. `moved_address` has the failures and their times.
 
-use tests::in_lab;
+use tests::{in_cluster, in_lab};
 
-use crate::moved_address::{ROUTED, TRANSLATED, cloud::Cloud, create_web, is_served, shows};
+use crate::{
+    egress::is_refused,
+    moved_address::{ROUTED, TRANSLATED, cloud::Cloud, create_web, is_served, shows},
+};
 
 #[test]
 fn ports_answer_on_each_holder() {
@@ -23,5 +26,23 @@ fn ports_answer_on_each_holder() {
             }
         }
         Ok(())
+    });
+}
+
+#[test]
+fn an_address_is_refused_if_no_holder_has_its_family() {
+    in_cluster("moved-family", 2, |lab| {
+        let n1 = lab.host("n1")?;
+        n1.netctl("service create move-ip --mode replicated-job --replicas 0 -- true")?
+            .ok()?;
+        n1.sh("ip -6 address flush dev eth0 scope global")?.ok()?;
+
+        let add = "address add 2001:db8:9::7 --moved-by move-ip --detach";
+        for flags in ["", "--translated"] {
+            let line = format!("{add} --constraint node.hostname==n1 {flags}");
+            is_refused(n1, &line, "has an IPv6 address")?;
+        }
+        // n2 has IPv6.
+        n1.netctl(add)?.ok().map(drop)
     });
 }

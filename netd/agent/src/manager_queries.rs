@@ -92,6 +92,7 @@ fn answer_network_query(query: NodeQuery, ports: &PortRegister) -> NodeAnswer {
         NodeQuery::RangeFree { range, except } => ports.check_range(&range, &except),
         NodeQuery::PortsInUse => ports.auto_ports_in_use(),
         NodeQuery::AddressFree(address) => floating::check_free(address),
+        NodeQuery::HasUplink(address) => floating::check_uplink(address),
         NodeQuery::HostRoutes | NodeQuery::ManagerAddress | NodeQuery::CanRun(_) | NodeQuery::Logs { .. } => {
             NodeAnswer::Failed {
                 why: "another handler answers this query".into(),

@@ -6,12 +6,15 @@ use std::net::IpAddr;
 
 use cluster::{
     floating::{self, Eligibility},
-    view::overlay_containing,
+    view::{node_row, overlay_containing},
 };
-use model::{ApiError, Code, Intent, NodeId, floating::AddressSpec, reasons::v0_4};
+use model::{ApiError, Code, Intent, NodeId, Release, floating::AddressSpec, reasons::v0_4};
 use netd_rpc::message::{NodeAnswer, NodeQuery};
 
 use crate::Manager;
+
+/// Older releases skip [`NodeQuery::HasUplink`].
+const FIRST_RELEASE_WITH_UPLINK_QUERY: Release = Release(0, 6);
 
 /// One node's report that an address is in use.
 struct Conflict {
@@ -60,10 +63,16 @@ impl Manager {
         })
     }
 
-    /// Refuses a new address for a job to move, if a node has it already.
+    /// Refuses an address for a job to move, if no node could hold it, or if it is new and a node has it already.
     ///
     /// Answers on the link do not count, because a provider's router may answer for every address.
-    pub async fn check_moved_address(&self, intent: &Intent, address: IpAddr) -> Result<(), ApiError> {
+    pub async fn check_moved_address(
+        &self,
+        intent: &Intent,
+        address: IpAddr,
+        spec: &AddressSpec,
+    ) -> Result<(), ApiError> {
+        self.check_uplinks(intent, address, spec).await?;
         if intent.fields.cluster.addresses.contains_key(&address) {
             return Ok(());
         }
@@ -84,6 +93,37 @@ impl Manager {
             return Err(error.because("in_use").about("address", address));
         }
         Ok(())
+    }
+
+    /// Refuses if every node that may hold `address` lacks a device for it, such as one with IPv6.
+    ///
+    /// A node that cannot be asked may have one.
+    async fn check_uplinks(&self, intent: &Intent, address: IpAddr, spec: &AddressSpec) -> Result<(), ApiError> {
+        let eligibility = Eligibility::new(intent, spec);
+        let facts = self.node.facts();
+        for &node in intent.nodes.keys().filter(|node| eligibility.may_take(**node)) {
+            let release = node_row(&facts, node).and_then(|row| Release::read(&row.version));
+            if release < Some(FIRST_RELEASE_WITH_UPLINK_QUERY) {
+                return Ok(());
+            }
+            let answer = self.ask_while_living(node, NodeQuery::HasUplink(address)).await;
+            if !matches!(answer, Some((_, Ok(NodeAnswer::NotHere)))) {
+                return Ok(());
+            }
+        }
+
+        let (family, flag) = if address.is_ipv4() {
+            ("IPv4", "-4")
+        } else {
+            ("IPv6", "-6")
+        };
+        Err(ApiError::new(
+            Code::Invalid,
+            format!(
+                "no node may hold {address}: none within the constraints has an {family} address and a default route"
+            ),
+            format!("set up {family} on the hosts, and check it with: ip {flag} route get {address}"),
+        ))
     }
 
     /// Refuses an egress address that is neither floating nor an address of exactly one living node.

@@ -144,6 +144,15 @@ impl HostLinks {
     }
 }
 
+/// Whether this host has an [`Uplink`] for `address`. Blocking.
+pub(crate) fn check_uplink(address: IpAddr) -> NodeAnswer {
+    match Rtnl::open().and_then(|mut rtnl| HostLinks::read(&mut rtnl)) {
+        Ok(host) if host.uplink(address).is_some() => NodeAnswer::Free,
+        Ok(_) => NodeAnswer::NotHere,
+        Err(e) => NodeAnswer::Failed { why: chain(&e) },
+    }
+}
+
 /// Whether this host is on the link of `address`, and whether the address is free there. Blocking.
 pub(crate) fn check_free(address: IpAddr) -> NodeAnswer {
     let host = match Rtnl::open().and_then(|mut rtnl| HostLinks::read(&mut rtnl)) {

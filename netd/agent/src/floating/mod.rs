@@ -31,7 +31,7 @@ use tokio::{
 
 use crate::{datapath_handle::DatapathHandle, gossip::Gossip, local_view::LocalView};
 use controller::Controller;
-pub(crate) use links::check_free;
+pub(crate) use links::{check_free, check_uplink};
 pub use locked::yield_while_locked;
 
 /// Bounds a handover. This is longer than the election waits for a successor.

@@ -64,7 +64,7 @@ pub(crate) async fn add(
     let changed = change(&member, |intent| async move {
         if let Some(mover) = &moved_by {
             let command = floating::add_moved_command(&intent, address, &spec, mover)?;
-            manager.check_moved_address(&intent, address).await?;
+            manager.check_moved_address(&intent, address, &spec).await?;
             return Ok(command);
         }
         let command = floating::add_command(&intent, address, &spec)?;
