@@ -2,7 +2,7 @@
 
 use anyhow::ensure;
 use lab::{Host, eventually};
-use model::spec::Behaviour;
+use model::{api::UpgradeView, format::CURRENT, spec::Behaviour};
 use serde_json::{Value, json};
 use tests::managers::{SETTLED, http};
 use tests::{in_lab, inspect_service, status};
@@ -45,6 +45,31 @@ fn only_the_operator_raises_the_format() {
         n1.netctl("cluster update worker-access=operate")?.ok()?;
         n2.netctl("network create x")?.ok().map(drop)
     });
+}
+
+#[test]
+fn an_older_format_keeps_its_features_and_one_step_finishes_all_upgrades() {
+    for (format, has_features_of_0_5) in [("0.4", false), ("0.5", true)] {
+        in_lab("older-format", 1, |lab| {
+            lab.form_cluster_with(&format!("--set format={format}"))?;
+            let n1 = lab.host("n1")?;
+            let upgrade = || n1.netctl("cluster upgrade -o json")?.json::<UpgradeView>();
+            let nat64 = || anyhow::Ok(n1.netctl("cluster inspect -f key=nat64")?.ok()?.stdout);
+
+            let before = upgrade()?;
+            ensure!(before.format == format && !before.finished, "{before:?}");
+            n1.netctl("service create of-4 --behaviour swarm")?.ok()?;
+            let of_0_5 = n1.netctl("service create of-5 --volumes stay-all")?;
+            ensure!(of_0_5.success() == has_features_of_0_5, "{of_0_5:?}");
+            let nat64_before = nat64()?;
+
+            n1.netctl(FINISH)?.ok()?;
+            let after = upgrade()?;
+            ensure!(after.format == CURRENT.to_string() && after.finished, "{after:?}");
+            ensure!(nat64()? == nat64_before, "the upgrade has changed a default");
+            n1.netctl("service create later --volumes stay-all")?.ok().map(drop)
+        });
+    }
 }
 
 /// Creates a service as Docker's API of 0.3 does. Returns the stored field.

@@ -27,17 +27,19 @@ fn is_loopback(listen: &str) -> bool {
     matches!(listen.parse(), Ok(ListenAddress { at: AddressName::Address(address), .. }) if address.is_loopback())
 }
 
-/// Parses the requested data format of a new cluster. An older format lets nodes of that release join. The default
-/// is [`CURRENT`]. Returns `None` for [`UNNAMED`], which predates the field.
+/// Parses the requested data format of a new cluster. The default is [`CURRENT`], and [`PREVIOUS`] lets nodes of that
+/// release join. Every format that `cluster init` has ever accepted stays valid.
+///
+/// Returns `None` for [`UNNAMED`], which predates the field.
 fn initial_format(requested: Option<String>) -> Result<Option<Release>, ApiError> {
     let Some(requested) = requested else {
         return Ok(Some(CURRENT));
     };
     match Release::read(requested.trim()) {
-        Some(format @ (CURRENT | PREVIOUS)) => Ok(Some(format)),
         Some(UNNAMED) => Ok(None),
+        Some(format) if (UNNAMED..=CURRENT).contains(&format) => Ok(Some(format)),
         _ => {
-            let message = format!("format: \"{requested:.80}\" is not {UNNAMED}, {PREVIOUS} or {CURRENT}");
+            let message = format!("format: \"{requested:.80}\" is not a release from {UNNAMED} to {CURRENT}");
             Err(ApiError::new(Code::Invalid, message, format!("format={PREVIOUS}")))
         }
     }
@@ -181,5 +183,23 @@ impl Daemon {
             settings.set(change)?;
         }
         Ok(settings)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_cluster_takes_each_format_since_0_3() {
+        let parse = |text: &str| initial_format(Some(text.to_owned())).map_err(|error| error.code);
+
+        assert_eq!(parse("0.3"), Ok(None));
+        for minor in 4..=CURRENT.1 {
+            assert_eq!(parse(&format!("0.{minor}")), Ok(Some(Release(0, minor))));
+        }
+        for refused in ["0.2", &format!("0.{}", CURRENT.1 + 1), "1.0", "new", ""] {
+            assert_eq!(parse(refused), Err(Code::Invalid), "{refused}");
+        }
     }
 }

@@ -36,6 +36,11 @@ fn with_two_services(name: &str, story: impl FnOnce(&Lab, [&Host; 3]) -> Result<
     });
 }
 
+/// A version of this release that no real node has, so that it identifies one row.
+fn marked_version(mark: u8) -> String {
+    format!("{}.{mark}", model::format::CURRENT)
+}
+
 /// Waits for no node, since n3 may have no netd.
 fn set_access(manager: &Host, role: &str) -> Result<()> {
     manager
@@ -118,10 +123,10 @@ fn it_reads_no_secret_beyond_its_tasks() {
 
         // Under n2's name it would meet the constraint of `web`.
         let thief = Thief::on(n3)?;
-        let mut renamed = node_row(n3, STOLEN, "0.5.91");
+        let mut renamed = node_row(n3, STOLEN, &marked_version(91));
         renamed.hostname = "n2".to_owned();
         thief.gossip(n1, &[(STOLEN, renamed)])?;
-        shows_version(n1, STOLEN, Some("0.5.91"))?;
+        shows_version(n1, STOLEN, Some(&marked_version(91)))?;
         for (access, name) in [("read", "n3"), ("operate", "n2")] {
             set_access(n1, access)?;
             thief.report(n1, NodeReport::default())?;
@@ -244,19 +249,22 @@ fn it_speaks_for_no_other_node() {
         n2.kill_netd()?;
         n3.kill_netd()?;
         let thief = Thief::on(n3)?;
-        let forged = (HONEST, node_row(n2, HONEST, "0.5.91"));
-        thief.gossip(n1, &[forged.clone(), (STOLEN, node_row(n3, STOLEN, "0.5.92"))])?;
-        shows_version(n1, STOLEN, Some("0.5.92"))?;
-        ensure!(inspect_node(n1, "n2")?.version.as_deref() != Some("0.5.91"));
+        let forged = (HONEST, node_row(n2, HONEST, &marked_version(91)));
+        thief.gossip(
+            n1,
+            &[forged.clone(), (STOLEN, node_row(n3, STOLEN, &marked_version(92)))],
+        )?;
+        shows_version(n1, STOLEN, Some(&marked_version(92)))?;
+        ensure!(inspect_node(n1, "n2")?.version != Some(marked_version(91)));
         Thief::on(n2)?.gossip(n1, &[forged])?;
-        shows_version(n1, HONEST, Some("0.5.91"))?;
+        shows_version(n1, HONEST, Some(&marked_version(91)))?;
 
         set_access(n1, "read")?;
         // Its own row, with the MAC by which the data paths know n2.
-        thief.gossip(n1, &[(STOLEN, node_row(n3, HONEST, "0.5.93"))])?;
+        thief.gossip(n1, &[(STOLEN, node_row(n3, HONEST, &marked_version(93)))])?;
         shows_version(n1, STOLEN, None)?;
         set_access(n1, "operate")?;
-        shows_version(n1, STOLEN, Some("0.5.93"))
+        shows_version(n1, STOLEN, Some(&marked_version(93)))
     });
 }
 

@@ -49,7 +49,7 @@ pub(crate) enum Verb {
         /// Encrypt the traffic between nodes with WireGuard; same as --set encryption=on.
         #[arg(long, conflicts_with = "force_new")]
         encrypt: bool,
-        /// Initial cluster setting, as for netctl cluster update; may be repeated. format=0.4 lets nodes of 0.4 join.
+        /// Initial cluster setting, as for netctl cluster update; may be repeated. format=0.5 lets nodes of 0.5 join.
         #[arg(long, value_name = "KEY=VALUE", value_parser = settings::parse_setting)]
         set: Vec<(String, String)>,
         /// How long to wait for netd.

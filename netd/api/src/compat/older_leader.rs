@@ -38,44 +38,58 @@ pub(crate) fn check(member: &ClusterMember, req: &Repeatable) -> Result<(), ApiE
         .leader()
         .filter(|leader| *leader != member.me)
         .and_then(|leader| node_row(&facts, leader));
-    if leader.is_none_or(|row| Release::read(&row.version) >= Some(CURRENT)) {
+    let Some(leader) = leader else {
+        return Ok(());
+    };
+    let leader_release = Release::read(&leader.version);
+    if leader_release >= Some(CURRENT) {
         return Ok(());
     }
 
     if req.path == "/v1/cluster/upgrade" {
         upgrade::refuse_obstacles(upgrade::view(&intent, &facts, member.me).waits_for)?;
     }
+    // A leader judges the features of its own release better, even if the cluster's format is older than the leader.
+    // For example, it accepts a newer field that has its default value.
+    if leader_release < Some(Release(0, 5)) {
+        check_features_up_to_0_5(&intent, req)?;
+    }
+    Ok(())
+}
+
+/// Fails if `req` uses a feature of release 0.4 or 0.5 that the cluster's format lacks.
+fn check_features_up_to_0_5(intent: &Intent, req: &Repeatable) -> Result<(), ApiError> {
     if uses_policy(req) {
-        upgrade::require(&intent, policy::modes::RELEASE, "policy")?;
+        upgrade::require(intent, policy::modes::RELEASE, "policy")?;
     }
     if req.path == "/v1/cluster/update"
         && let Some(key) = find_setting_of_0_5(&req.body)
     {
-        upgrade::require(&intent, Release(0, 5), &format!("the setting {key}"))?;
+        upgrade::require(intent, Release(0, 5), &format!("the setting {key}"))?;
     }
     if req.path == "/v1/cluster/update" && sets_stay_all(&req.body) {
-        upgrade::require(&intent, model::task_data::RELEASE, "the policy stay-all")?;
+        upgrade::require(intent, model::task_data::RELEASE, "the policy stay-all")?;
     }
     if req.path.starts_with("/v1/addresses/")
         && serde_json::from_slice::<Value>(&req.body).is_ok_and(|body| body.get("moved_by").is_some())
     {
-        cluster::floating::moved::check_release(&intent)?;
+        cluster::floating::moved::check_release(intent)?;
     }
     if let Some(rest) = req.path.strip_prefix("/v1/services/") {
         let body: Value = serde_json::from_slice(&req.body).unwrap_or_default();
         let spec = body.get("spec").unwrap_or(&body);
         for (key, _) in spec.as_object().into_iter().flatten() {
             if let Some(since) = ServiceFields::since(key) {
-                upgrade::require(&intent, since, &format!("the field {key}"))?;
+                upgrade::require(intent, since, &format!("the field {key}"))?;
             }
         }
         if let Some(Ok(name)) = rest.split(['/', '?']).next().map(str::parse)
             && let Ok(spec) = serde_json::from_value(spec.clone())
         {
-            super::gateway_mark::check(&intent, &name, &spec)?;
-            super::egress_label::check(&intent, &name, &spec)?;
-            if has_new_route_labels(&intent, &name, &spec) {
-                upgrade::require(&intent, Release(0, 5), "a path or option in the labels of HTTPS")?;
+            super::gateway_mark::check(intent, &name, &spec)?;
+            super::egress_label::check(intent, &name, &spec)?;
+            if has_new_route_labels(intent, &name, &spec) {
+                upgrade::require(intent, Release(0, 5), "a path or option in the labels of HTTPS")?;
             }
         }
     }

@@ -197,12 +197,10 @@ fn rank_tasks(member: &ClusterMember, destination: &Destination) -> Vec<(NodeId,
 
     candidates.sort_by_cached_key(|endpoint| {
         let is_ready = endpoint.row.state == EndpointState::Ready && view::is_usable(&facts, *endpoint);
-        let node = view::node_row(&facts, endpoint.node);
-        let has_this_release = node.is_some_and(|node| node.version == env!("CARGO_PKG_VERSION"));
         // A row lists only some ports, and none on loopback, so a task without the port is still worth a try.
         let lists_port = endpoint.row.listening.contains(&(Proto::Tcp, destination.port.get()));
         let is_local = endpoint.node == member.me;
-        (!is_ready, !has_this_release, !lists_port, !is_local, endpoint.row.slot)
+        (!is_ready, !lists_port, !is_local, endpoint.row.slot)
     });
     let best = candidates.into_iter().take(MAX_TRIES);
     best.map(|endpoint| (endpoint.node, endpoint.id.clone())).collect()

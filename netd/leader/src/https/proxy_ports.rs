@@ -316,7 +316,7 @@ mod tests {
     #[test]
     fn nothing_is_recorded_before_the_upgrade_is_finished() {
         let mut leader = Leader::new();
-        leader.intent.fields.cluster.format = Some(model::format::PREVIOUS);
+        leader.intent.fields.cluster.format = Some(model::Release(0, 4));
         assert_eq!(leader.round(1, 0), "");
     }
 }

@@ -275,7 +275,7 @@ fn a_field_waits_for_the_format_of_its_release() {
 #[test]
 fn a_manager_that_skipped_a_release_writes_no_field_beside_older_members() {
     let (_, mut facts) = members(&["198.18.0.1", "198.18.0.2"]);
-    for (id, version) in [(NodeId(1), "0.4.0"), (NODE, "0.2.0")] {
+    for (id, version) in [(NodeId(1), env!("CARGO_PKG_VERSION")), (NODE, "0.2.0")] {
         let rows = facts.rows.get_mut(&id).unwrap();
         if let model::RowBody::Node(row) = &mut rows.get_mut(&model::RowKey::Node).unwrap().body {
             row.version = version.into();
