@@ -175,7 +175,8 @@ fn what_an_older_release_wrote_opens_whole() {
             );
             n1.netctl("service scale db=2 --detach")?.ok()?;
             let upgrade: Value = n1.netctl("cluster upgrade -o json")?.json()?;
-            ensure!(upgrade["finished"] == keeps_all_data(&format), "{upgrade}");
+            let is_current = format.ends_with(model::format::CURRENT.1.to_string());
+            ensure!(upgrade["finished"] == is_current, "{upgrade}");
             Ok(())
         });
     }
