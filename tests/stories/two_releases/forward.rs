@@ -1,29 +1,29 @@
-//! `netctl forward` works between upgraded nodes, and names a node that is not upgraded.
+//! `netctl forward` reaches a task on a node of the other release.
 
-use tests::forward::{expect_refusal, start};
+use tests::forward::start;
 use tests::in_lab;
 
 use super::form;
 
 #[test]
 #[ignore = "needs old programs: cargo xtask test --old-release REV"]
-fn a_task_on_an_old_node_takes_no_forwarded_connection() {
+fn each_release_forwards_to_a_task_of_the_other() {
     in_lab("old-forward", 3, |lab| {
         form(lab, &["n3"], 2)?;
         let n1 = lab.host("n1")?;
-        let server = format!("--network app --publish 80 -- {} serve", n1.tool());
-        n1.netctl(&format!("service create web --constraint node.hostname==n3 {server}"))?
-            .ok()?;
-        expect_refusal(n1, "8080:web:80", "older than 0.5\nhint: upgrade netd on n3")?;
+        lab.trust_workers()?;
 
-        // Today's netctl meets the old netd, which keeps running.
-        let n3 = lab.host("n3")?;
-        n3.use_programs(None)?;
-        expect_refusal(n3, "8080:web:80", "is older than 0.5, and cannot forward")?;
+        for (client, home, port) in [("n1", "n3", 8081), ("n3", "n1", 8082)] {
+            let server = format!(
+                "--network app --constraint node.hostname=={home} -- {} serve",
+                n1.tool()
+            );
+            n1.netctl(&format!("service create on-{home} {server}"))?.ok()?;
 
-        n1.netctl("service update web --constraint-rm node.hostname==n3 --replicas 3")?
-            .ok()?;
-        let _forward = start(n1, "8080:web:80")?;
-        n1.sh("curl -sS http://localhost:8080/")?.ok().map(drop)
+            let client = lab.host(client)?;
+            let _forward = start(client, &format!("{port}:on-{home}:80"))?;
+            client.sh(&format!("curl -sS http://localhost:{port}/"))?.ok()?;
+        }
+        Ok(())
     });
 }

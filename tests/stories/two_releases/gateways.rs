@@ -1,12 +1,15 @@
-//! Gateways and `--egress` wait for the end of the upgrade, and running tasks gain their on-link routes without losing a
-//! connection.
+//! A gateway that the old release has set up keeps working during the upgrade, and its clients keep their connections.
 
-use anyhow::{Context, ensure};
-use lab::{Host, eventually};
+use anyhow::Context;
+use lab::eventually;
 use tests::managers::SETTLED;
 use tests::{all_answered, answers_ping, in_lab};
 
-use super::{form, start_netd};
+use super::{form, upgrade};
+
+/// Addresses that only the gateway leads to.
+const BEHIND_V4: &str = "192.168.9.1";
+const BEHIND_V6: &str = "fd99::1";
 
 /// Exchanges bytes with each address until the file `argv[1]` exists.
 const CLIENT: &str = "
@@ -29,83 +32,47 @@ while all(connection.send(connection.recv(1)) for connection in connections):
 
 #[test]
 #[ignore = "needs old programs: cargo xtask test --old-release REV"]
-fn a_gateway_waits_for_the_end_of_the_upgrade() {
+fn a_gateway_serves_throughout_the_upgrade() {
     in_lab("old-gateway", 2, |lab| {
         form(lab, &["n1", "n2"], 2)?;
         let n1 = lab.host("n1")?;
         let n2 = lab.host("n2")?;
         n1.netctl("network create first --ipv6")?.ok()?;
-        n1.netctl("service create vpn --network app")?.ok()?;
+        n1.netctl("service create vpn --network app --gateway")?.ok()?;
         let vpn = n1.attach("vpn", "app", Some("vpn"))?;
         let vpn6 = vpn.v6.context("no IPv6 address")?;
 
-        // Release 0.4 has a route to the subnet of a second network, which the upgrade must replace.
         let netns = n2.attach("task", "first", None)?.netns;
         n2.netctl(&format!("endpoint add task.app --netns {netns} --network app"))?
             .ok()?;
         answers_ping(n2, "task", &vpn.v4)?;
-        n1.serve_in_netns("vpn", "echo", &["/usr/bin/python3", "-S", "-c", SERVER])?;
-        let done = lab.folder().join("done").display().to_string();
-        let python = ["ip", "netns", "exec", "task", "/usr/bin/python3", "-S", "-c"];
-        let mut client = n2.spawn("client", &[&python[..], &[CLIENT, &done, &vpn.v4, &vpn6]].concat())?;
-        client.line("connected", SETTLED)?;
-
-        upgrade(n2)?;
-        eventually("the old manager to lead", SETTLED, || {
-            n1.netctl("cluster transfer n1")?;
-            Ok(tests::managers::leader(lab, n2)?.name() == "n1")
-        })?;
-        refuses_gateways_and_egress(n2)?;
-        upgrade(n1)?;
-        refuses_gateways_and_egress(n2)?;
-
-        eventually("the upgrade to finish", SETTLED, || {
-            Ok(n1.netctl("cluster upgrade --finish")?.success())
-        })?;
-        n1.netctl("service update vpn --gateway")?.ok()?;
-        n1.serve_in_netns("vpn", "serve", &["lab-tool", "serve", "--port", "80"])?;
-        for (address, via, to) in [
-            ("192.168.9.1", &vpn.v4, "192.168.9.1:80"),
-            ("fd99::1", &vpn6, "[fd99::1]:80"),
-        ] {
+        for (address, via) in [(BEHIND_V4, &vpn.v4), (BEHIND_V6, &vpn6)] {
             n1.sh_in(Some("vpn"), &format!("ip addr add {address} dev lo"))?.ok()?;
             n2.sh_in(Some("task"), &format!("ip route add {address} via {via}"))?
                 .ok()?;
             answers_ping(n2, "task", address)?;
-            all_answered(n2, Some("task"), &format!("--to {to} -n 2"))?;
         }
+
+        n1.serve_in_netns("vpn", "serve", &["lab-tool", "serve", "--port", "80"])?;
+        n1.serve_in_netns("vpn", "echo", &["/usr/bin/python3", "-S", "-c", SERVER])?;
+        let done = lab.folder().join("done").display().to_string();
+        let python = ["ip", "netns", "exec", "task", "/usr/bin/python3", "-S", "-c"];
+        let mut client = n2.spawn(
+            "client",
+            &[&python[..], &[CLIENT, &done, BEHIND_V4, BEHIND_V6]].concat(),
+        )?;
+        client.line("connected", SETTLED)?;
+
+        for node in [n2, n1] {
+            upgrade(node)?;
+            all_answered(n2, Some("task"), &format!("--to {BEHIND_V4}:80 -n 2"))?;
+            all_answered(n2, Some("task"), &format!("--to [{BEHIND_V6}]:80 -n 2"))?;
+        }
+        eventually("the upgrade to finish", SETTLED, || {
+            Ok(n1.netctl("cluster upgrade --finish")?.success())
+        })?;
 
         std::fs::write(done, "")?;
         client.line("kept", SETTLED).map(drop)
     });
-}
-
-pub(super) fn upgrade(node: &Host) -> anyhow::Result<()> {
-    node.stop_netd()?;
-    node.stop_runner()?;
-    node.use_programs(None)?;
-    start_netd(node, false)?;
-    node.start_runner()?;
-    node.sees_ready(2, SETTLED).map(drop)
-}
-
-fn refuses_gateways_and_egress(node: &Host) -> anyhow::Result<()> {
-    let stack = "services: {vpn: {image: vpn, deploy: {labels: {netd.gateway: 'true'}}}}";
-    node.script(r#"printf %s "$1" >/run/stack.yml"#, &[stack])?;
-    for line in [
-        "service create other --network app --gateway",
-        "service update vpn --gateway",
-        "service update vpn --label-add netd.gateway=true",
-        "stack deploy --resolve-image never -c /run/stack.yml shop",
-        &format!("service create other --network app --egress {}", node.v4()),
-        &format!("service update vpn --egress {}", node.v4()),
-        &format!("service update vpn --label-add netd.egress={}", node.v4()),
-    ] {
-        let refused = node.netctl(line)?;
-        ensure!(
-            !refused.success() && refused.stderr.contains("cluster upgrade --finish"),
-            "{refused:?}"
-        );
-    }
-    Ok(())
 }

@@ -4,7 +4,7 @@
 
 mod forward;
 mod gateways;
-mod moved_address;
+mod older_format;
 mod way_back;
 
 use std::collections::BTreeSet;
@@ -20,9 +20,9 @@ use tests::{
 };
 
 /// The flag with which a new cluster admits the old programs.
-const OLD_FORMAT: &str = "--set format=0.4";
-/// A command that needs today's format.
-const NEW_FEATURE: &str = "service create new --volumes stay-all";
+const OLD_FORMAT: &str = "--set format=0.5";
+/// A command that needs the format of the old release.
+const FEATURE_OF_0_5: &str = "service create new --volumes stay-all";
 
 #[test]
 #[ignore = "needs old programs: cargo xtask test --old-release REV"]
@@ -68,13 +68,13 @@ fn a_new_worker_works_with_old_managers() {
         form(lab, &["n1", "n2"], 2)?;
         let n3 = lab.host("n3")?;
         n3.netctl("network create x")?.ok()?;
-        for line in ["cluster upgrade --finish", NEW_FEATURE] {
-            let refused = n3.netctl(line)?;
-            ensure!(
-                refused.code == 1 && refused.stderr.contains("cluster upgrade --finish"),
-                "{refused:?}"
-            );
-        }
+        let refused = n3.netctl("cluster upgrade --finish")?;
+        ensure!(
+            refused.code == 1 && refused.stderr.contains("n1 runs 0.5"),
+            "{refused:?}"
+        );
+        n3.netctl(FEATURE_OF_0_5)?.ok()?;
+        n3.netctl("service rm new")?.ok()?;
         use_cluster(lab, "n1", "n2")
     });
 }
@@ -142,7 +142,7 @@ fn the_old_netctl_keeps_its_exit_codes() {
     in_lab("old-codes", 1, |lab| {
         let n1 = lab.host("n1")?;
         lab.form_cluster()?;
-        n1.netctl(NEW_FEATURE)?.ok()?;
+        n1.netctl(FEATURE_OF_0_5)?.ok()?;
         n1.use_programs(Some(&old_programs()?))?;
         for (line, code) in [
             ("network create app", 0),
@@ -179,8 +179,23 @@ fn start_netd(node: &Host, old: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Restarts the daemons of a node with today's programs, in a cluster of two nodes.
+fn upgrade(node: &Host) -> anyhow::Result<()> {
+    node.stop_netd()?;
+    node.stop_runner()?;
+    node.use_programs(None)?;
+    start_netd(node, false)?;
+    node.start_runner()?;
+    node.sees_ready(2, SETTLED).map(drop)
+}
+
 /// Forms a cluster whose first nodes are managers. n1 leads, and the workers join through the follower n2.
 fn form(lab: &Lab, old: &[&str], managers: usize) -> anyhow::Result<()> {
+    form_with(lab, old, managers, if old.contains(&"n1") { "" } else { OLD_FORMAT })
+}
+
+/// Like [`form`], with these flags for `cluster init`.
+fn form_with(lab: &Lab, old: &[&str], managers: usize, flags: &str) -> anyhow::Result<()> {
     for name in old {
         lab.host(name)?.use_programs(Some(&old_programs()?))?;
     }
@@ -189,7 +204,7 @@ fn form(lab: &Lab, old: &[&str], managers: usize) -> anyhow::Result<()> {
         node.start_runner()?;
     }
     let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
-    n1.init_cluster_with(if old.contains(&"n1") { "" } else { OLD_FORMAT })?;
+    n1.init_cluster_with(flags)?;
     let token = n1.netctl("cluster token manager -q")?.ok()?.stdout;
     for manager in &lab.nodes()[1..managers] {
         manager.join(n1, token.trim())?.ok()?;
@@ -217,9 +232,7 @@ fn use_cluster(lab: &Lab, leading: &str, follower: &str) -> anyhow::Result<()> {
     let follower = lab.host(follower)?;
     create_and_publish(lab, follower)?;
     read_everywhere(lab, lab.host(leading)?)?;
-    // An old leader does not know the setting, and a new one waits for the format.
-    let refused = follower.netctl("cluster update nat64=on")?;
-    ensure!(!refused.success() && refused.stderr.contains("nat64"), "{refused:?}");
+    follower.netctl("cluster update site-update-order=start-first")?.ok()?;
     diagnose_everywhere(lab)?;
     change_and_remove(lab, follower)?;
     ensure!(leader(lab, follower)?.name() == leading, "{leading} lost the lead");

@@ -10,7 +10,7 @@ use tests::managers::{SETTLED, all_reached, http, leader};
 use tests::{SERVICE, address_kept, create_app_network, desired_tasks, in_lab, inspect_service};
 
 use super::{
-    NEW_FEATURE, OLD_FORMAT, change_and_remove, create_and_publish, form, old_programs, read_everywhere, start_netd,
+    FEATURE_OF_0_5, OLD_FORMAT, change_and_remove, create_and_publish, form, old_programs, read_everywhere, start_netd,
 };
 
 /// Long enough for both rounds through four nodes with debug programs.
@@ -39,7 +39,7 @@ fn an_upgrade_and_a_downgrade_keep_tasks_and_connections() {
         load.unharmed("the upgrade and the downgrade")?;
         datagrams.unharmed("the upgrade and the downgrade")?;
 
-        for name in ["once", "2048"] {
+        for name in ["once", "2048", "new"] {
             n1.netctl(&format!("service rm {name}"))?.ok()?;
         }
         n1.netctl("cluster update worker-access=operate")?.ok()?;
@@ -53,7 +53,7 @@ fn an_upgrade_and_a_downgrade_keep_tasks_and_connections() {
         late.use_programs(Some(&old_programs()?))?;
         start_netd(late, true)?;
         let refused = late.join(n1, &n1.join_token()?)?;
-        ensure!(refused.stderr.contains("needs 0.5 or newer"), "{refused:?}");
+        ensure!(refused.stderr.contains("needs 0.6 or newer"), "{refused:?}");
         Ok(())
     });
 }
@@ -84,7 +84,7 @@ fn a_cluster_that_never_finished_its_last_upgrade_is_upgraded_too() {
         }
 
         let needs_format_4 = "service create newer --behaviour swarm";
-        for line in [needs_format_4, NEW_FEATURE] {
+        for line in [needs_format_4, FEATURE_OF_0_5] {
             let refused = n1.netctl(line)?;
             ensure!(refused.stderr.contains("cluster upgrade --finish"), "{refused:?}");
         }
@@ -92,7 +92,7 @@ fn a_cluster_that_never_finished_its_last_upgrade_is_upgraded_too() {
             Ok(n1.netctl("cluster upgrade --finish")?.ok()?.success())
         })?;
         n1.netctl(needs_format_4)?.ok()?;
-        n1.netctl(NEW_FEATURE)?.ok()?;
+        n1.netctl(FEATURE_OF_0_5)?.ok()?;
         change_and_remove(lab, n1)
     });
 }
@@ -111,7 +111,7 @@ fn a_backup_leads_back_from_a_finished_upgrade() {
         for line in [
             &*format!("cluster backup {files}"),
             "cluster upgrade --finish",
-            NEW_FEATURE,
+            FEATURE_OF_0_5,
             "cluster leave --force",
         ] {
             n1.netctl(line)?.ok()?;
@@ -122,6 +122,31 @@ fn a_backup_leads_back_from_a_finished_upgrade() {
         n1.sees_ready(2, SETTLED)?;
         install(n2, Some(&old_programs()?))?;
         n2.sees_ready(2, SETTLED)?;
+        create_and_publish(lab, n1)
+    });
+}
+
+#[test]
+#[ignore = "needs old programs: cargo xtask test --old-release REV"]
+fn the_old_release_is_refused_after_the_upgrade_and_loses_nothing() {
+    in_lab("too-old", 2, |lab| {
+        lab.form_cluster()?;
+        let n1 = lab.host("n1")?;
+        create_app_network(n1)?;
+
+        for node in lab.nodes() {
+            install(node, Some(&old_programs()?))?;
+            eventually(&format!("the refusal of {}", node.name()), SETTLED, || {
+                let status = node.netctl("status")?;
+                ensure!(
+                    !status.success() && status.all().contains("needs 0.6 or newer"),
+                    "{status:?}"
+                );
+                Ok(true)
+            })?;
+            install(node, None)?;
+            n1.sees_ready(2, SETTLED)?;
+        }
         create_and_publish(lab, n1)
     });
 }
@@ -173,8 +198,7 @@ fn use_as_before(manager: &Host) -> anyhow::Result<()> {
     eventually("a task to end for good", SETTLED, || {
         Ok(inspect_service(manager, "once")?.complete == 1)
     })?;
-    let refused = manager.netctl(NEW_FEATURE)?;
-    ensure!(refused.stderr.contains("cluster upgrade --finish"), "{refused:?}");
+    manager.netctl(FEATURE_OF_0_5)?.ok()?;
     for round in 0..12 {
         manager.netctl(&format!("node label n1 round={round}"))?.ok()?;
     }
@@ -185,6 +209,7 @@ fn read_stored(node: &Host) -> anyhow::Result<Vec<Value>> {
     let mut stored = Vec::new();
     for (line, part) in [
         ("service inspect 2048", "spec"),
+        ("service inspect new", "spec"),
         ("service inspect once", "complete"),
         ("network inspect small", "subnet"),
         ("node inspect n4", "access"),
