@@ -9,7 +9,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use ebpf_abi::names::{SOA, TTL};
 
 use crate::{
-    lookup::{LookupResult, look_up},
+    lookup::{LookupResult, is_alias_with_dot, look_up},
     table::{Addresses, Form, NameTable, View},
     wire::{self, BadQuery, CLASS_IN, QUESTION_NAME, Query, Reply, Section, Transport, rcode, rtype},
 };
@@ -24,6 +24,9 @@ pub enum QueryAction {
     /// Ask an upstream resolver, but send the denial in `out` unless that resolver knows the name. A service may
     /// take the name at any moment, so clients must not cache an upstream denial, which can last for a day.
     ForwardOrReply,
+    /// Ask an upstream resolver, and pass its reply through [`crate::upstream::keep_name_alive`]; `out` is empty.
+    /// The cluster has this name's addresses, and the outside may have its other records.
+    ForwardOtherType,
     /// Not a query, and a reply might start a loop; `out` is empty.
     Drop,
 }
@@ -34,8 +37,8 @@ const ROOT: &[u8] = &[0];
 /// Answers a query with the names visible in `view`. `shuffle_seed`, a counter or random number, selects the order of
 /// addresses.
 ///
-/// Accepts any input: malformed messages get FORMERR or are dropped. Refuses ANY (RFC 8482), zone transfers and classes
-/// other than IN. External names do not exist if all networks of the view are internal.
+/// Accepts any input: malformed messages get FORMERR or are dropped. Refuses zone transfers, classes other than IN,
+/// and ANY for the cluster's names. External names do not exist if all networks of the view are internal.
 pub fn answer(
     table: &NameTable,
     view: &View,
@@ -83,6 +86,17 @@ fn answer_client(
     }
 
     let mut found = look_up(table, view, &query.name, query.qtype);
+    // A proxy often has a public domain as its alias. Like Docker, netd takes over only its addresses, and its MX
+    // record, whose absence leads mail to those addresses (RFC 5321 5.1). ACME clients need the domain's SOA and NS.
+    if matches!(found, LookupResult::Alias(_))
+        && !matches!(query.qtype, rtype::A | rtype::AAAA | rtype::MX)
+        && task_view.is_some()
+        && table.forwards(view)
+        && is_alias_with_dot(table, view, &query.name)
+    {
+        return QueryAction::ForwardOtherType;
+    }
+
     if matches!(found, LookupResult::Foreign) {
         if task_view.is_none() {
             return reply_with_error(&query, transport, rcode::REFUSED, out);
@@ -101,6 +115,10 @@ fn answer_client(
         } else {
             LookupResult::NxDomain
         };
+    }
+
+    if query.qtype == rtype::ANY {
+        return reply_with_error(&query, transport, rcode::REFUSED, out);
     }
 
     let is_forwarded = matches!(found, LookupResult::UnknownHost { .. }) && task_view.is_some() && table.forwards(view);
@@ -134,8 +152,8 @@ fn rejection_code(query: &Query<'_>) -> Option<u8> {
     }
     match query.qtype {
         0 | rtype::OPT => Some(rcode::FORMERR),
-        // TKEY, TSIG, IXFR, AXFR, MAILB, MAILA and ANY.
-        rtype::TKEY..=rtype::ANY => Some(rcode::REFUSED),
+        // TKEY, TSIG, IXFR, AXFR, MAILB and MAILA.
+        rtype::TKEY..rtype::ANY => Some(rcode::REFUSED),
         _ if query.qclass != CLASS_IN => Some(rcode::REFUSED),
         _ => None,
     }

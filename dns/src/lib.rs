@@ -9,7 +9,7 @@
 //! These queries are never forwarded:
 //!
 //! - `X`, `tasks.X`, `<slot>.X` and `_port._proto.X` of a service X, also with one of its networks as a suffix;
-//! - aliases of endpoints in the view;
+//! - aliases in the view, except for other types than A, AAAA and MX of an alias with a dot;
 //! - a single label that is an alias anywhere in the cluster, except for the types NS and SOA;
 //! - reverse names of addresses in our subnets.
 //!

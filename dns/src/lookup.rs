@@ -170,6 +170,25 @@ fn look_up_alias<'t>(table: &'t NameTable, view: &View, labels: &[&[u8]]) -> Opt
     unqualified.or_else(|| qualified_alias(table, *suffix_network?, rest))
 }
 
+/// Whether `name` is an alias in the view that has a dot, such as `example.org`, and so may be a public name too.
+///
+/// The dots that netd adds do not count: `tasks.cache` and `cache.shop` are forms of the alias `cache`.
+pub(crate) fn is_alias_with_dot(table: &NameTable, view: &View, name: &QName) -> bool {
+    let labels: Vec<&[u8]> = name.labels().collect();
+    view.networks.iter().any(|vni| {
+        let has_own_dot = match labels.len() {
+            0 | 1 => false,
+            2 => {
+                let key = NameBuffer::alias_key(*vni, &labels);
+                table.aliases.contains_key(&*key) || table.service_aliases.contains_key(&*key)
+            }
+            // At most one label is a prefix.
+            _ => true,
+        };
+        has_own_dot && alias_on_network(table, *vni, &labels).is_some()
+    })
+}
+
 /// Whether `labels` have the form of a name of a service on the network `vni`.
 fn names_service(table: &NameTable, vni: Vni, labels: &[&[u8]]) -> bool {
     ServicePart::parse(labels).is_some_and(|part| service_on_network(table, vni, &part).is_some())

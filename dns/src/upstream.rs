@@ -255,6 +255,19 @@ impl UpstreamQuery {
     }
 }
 
+/// Turns NXDOMAIN into "no such record" in a reply for a name that has addresses in the cluster. A caching client would
+/// otherwise deny those addresses too (RFC 8020).
+pub fn keep_name_alive(reply: &mut [u8]) {
+    let Some(flags) = reply.get_mut(2..).and_then(|rest| rest.first_chunk_mut()) else {
+        return;
+    };
+    let old = u16::from_be_bytes(*flags);
+    if old & flag::RCODE == u16::from(rcode::NXDOMAIN) {
+        // The changed reply is no longer the one that was validated.
+        *flags = (old & !(flag::RCODE | flag::AD)).to_be_bytes();
+    }
+}
+
 /// Subtracts `age` from the TTL at each of the ascending `offsets` that lies within `records`.
 fn reduce_ttls(records: &mut [u8], offsets: &[u16], age: u32) {
     for offset in offsets {

@@ -141,3 +141,50 @@ fn a_name_without_a_dot_is_forwarded_unless_the_cluster_has_it() {
         assert!(super::parse(&denial).answers.is_empty(), "{name} in {view:?}");
     }
 }
+
+#[test]
+fn an_alias_with_a_dot_hides_only_the_outside_addresses_and_mail_servers() {
+    use QueryAction::{ForwardOtherType, Reply};
+    use RecordType::{A, AAAA, ANY, CAA, CNAME, HTTPS, MX, NS, SOA, SRV, TXT};
+
+    let mut intent = intent();
+    let web = intent.services.get_mut(&"web".parse::<model::Name>().unwrap()).unwrap();
+    let aliases = web.spec.aliases.entry("app".parse().unwrap()).or_default();
+    for alias in ["example.org", "shop"] {
+        aliases.add(alias).unwrap();
+    }
+    let rows = [named(201, EndpointState::Ready, &["mail.example.com", "163.com"])];
+    let names = NameTable::new(&intent, &rows);
+    let open = view(&[DB, APP]);
+    let shut_in = View {
+        is_shut_in: true,
+        ..open.clone()
+    };
+
+    for (view, name, for_other_types) in [
+        (&open, "example.org.", ForwardOtherType),
+        (&open, "tasks.example.org.", ForwardOtherType),
+        (&open, "mail.example.com.", ForwardOtherType),
+        (&open, "163.com.", ForwardOtherType),
+        (&open, "shop.", Reply),
+        (&open, "tasks.shop.", Reply),
+        (&open, "shop.app.", Reply),
+        (&open, "example.org.app.", Reply),
+        (&open, "web.app.", Reply),
+        (&shut_in, "example.org.", Reply),
+    ] {
+        for qtype in [A, AAAA, MX, ANY, CAA, CNAME, HTTPS, NS, SOA, SRV, TXT] {
+            let query = query(name, qtype, None);
+            let is_own_type = matches!(qtype, A | AAAA | MX);
+            let action = crate::answer(&names, view, &query, Transport::Udp, 0, &mut Vec::new());
+            assert_eq!(
+                action,
+                if is_own_type { Reply } else { for_other_types },
+                "{name} {qtype}"
+            );
+
+            let for_host = crate::answer_host(&names, &query, Transport::Udp, 0, &mut Vec::new());
+            assert_eq!(for_host, Reply, "{name} {qtype}");
+        }
+    }
+}

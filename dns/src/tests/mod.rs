@@ -174,7 +174,7 @@ pub(super) fn ask(t: &NameTable, v: &View, query: &[u8], transport: Transport, s
     let mut out = vec![1, 2, 3];
     match answer(t, v, query, transport, spin, &mut out) {
         QueryAction::Reply | QueryAction::ForwardOrReply => Some(parse(&out)),
-        QueryAction::Forward => {
+        QueryAction::Forward | QueryAction::ForwardOtherType => {
             assert!(out.is_empty());
             None
         }

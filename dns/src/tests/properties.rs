@@ -101,7 +101,7 @@ proptest! {
                 prop_assert_eq!(m.metadata.id.to_be_bytes(), [q[0], q[1]]);
                 prop_assert!(tr == Transport::Tcp || out.len() <= 1232);
             }
-            QueryAction::Forward | QueryAction::ForwardOrReply => prop_assert!(UpstreamQuery::parse(&q, tr).is_some()),
+            QueryAction::Forward | QueryAction::ForwardOrReply | QueryAction::ForwardOtherType => prop_assert!(UpstreamQuery::parse(&q, tr).is_some()),
             QueryAction::Drop => prop_assert!(out.is_empty()),
         }
     }

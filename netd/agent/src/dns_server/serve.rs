@@ -69,10 +69,11 @@ impl Upstreams {
     /// Returns the resolvers that must still be asked, or `None` if the table's `action` and `reply` are final.
     fn lookup(&self, table: &NameTable, source: IpAddr, action: QueryAction, reply: &[u8]) -> Option<Lookup> {
         let docker = if is_relayed(source) { None } else { self.docker.as_ref() };
-        if matches!(action, QueryAction::Forward | QueryAction::ForwardOrReply) {
+        if !matches!(action, QueryAction::Reply | QueryAction::Drop) {
             return Some(Lookup::Foreign {
                 servers: self.servers.locate(table),
                 docker: docker.cloned(),
+                is_alias: action == QueryAction::ForwardOtherType,
             });
         }
 
@@ -92,6 +93,8 @@ enum Lookup {
         docker: Option<DockerResolver>,
         /// The task's own servers. Empty means the host's.
         servers: Vec<Resolver>,
+        /// Whether the cluster has addresses for the name, so that the reply must not deny its existence.
+        is_alias: bool,
     },
 }
 
@@ -145,7 +148,9 @@ impl Context {
         };
         match action {
             QueryAction::Reply => self.stats.count_reply(out),
-            QueryAction::Forward | QueryAction::ForwardOrReply => Counters::increment(&self.stats.foreign),
+            QueryAction::Forward | QueryAction::ForwardOrReply | QueryAction::ForwardOtherType => {
+                Counters::increment(&self.stats.foreign);
+            }
             QueryAction::Drop => Counters::increment(&self.stats.dropped),
         }
         action
@@ -160,7 +165,11 @@ impl Context {
                     *out = reply;
                 }
             }
-            Lookup::Foreign { docker, servers } => {
+            Lookup::Foreign {
+                docker,
+                servers,
+                is_alias,
+            } => {
                 // Only `QueryAction::ForwardOrReply` leaves a reply here.
                 let mut denial = std::mem::take(out);
                 if let Some(docker) = &docker
@@ -180,6 +189,9 @@ impl Context {
 
                 if !denial.is_empty() {
                     replace_negative_reply(out, denial);
+                }
+                if is_alias {
+                    dns::upstream::keep_name_alive(out);
                 }
                 self.stats.count_reply(out);
             }
