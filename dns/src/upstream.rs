@@ -12,6 +12,10 @@ use crate::wire::{self, Edns, HEADER_LEN, OPT_LEN, Query, Reader, Transport, fla
 /// Maximum time in the cache, in seconds, whatever the record's TTL.
 pub const MAX_TTL: u32 = 3600;
 
+/// The largest UDP reply with foreign records, in bytes, if the client accepts as much. It travels only over the task's
+/// loopback, so it is never fragmented. Upstream servers are asked for less: see [`wire::UDP_MAX`].
+const CLIENT_UDP_MAX: u16 = 4096;
+
 /// The bytes of the type and class, which end a question and precede a record's TTL.
 const TYPE_AND_CLASS_LEN: usize = 4;
 const TTL_LEN: usize = 4;
@@ -104,7 +108,7 @@ impl UpstreamQuery {
             flags: query.flags,
             question: query.question.to_vec(),
             edns: query.edns,
-            limit: query.limit(transport),
+            limit: query.limit(transport, CLIENT_UDP_MAX),
             key: UpstreamKey(key),
         })
     }
@@ -197,8 +201,12 @@ impl UpstreamQuery {
             return failure;
         }
 
-        UpstreamAnswer::read(message, reader, header.flags, counts)
-            .map_or(UpstreamReply::NextServer, UpstreamReply::Answer)
+        let mut answer = UpstreamAnswer::read(message, reader, header.flags, counts);
+        if answer.is_none() && header.flags & flag::TC != 0 {
+            // Some servers cut a long message at any byte. Its flag still says that TCP will do.
+            answer = UpstreamAnswer::read(message, reader, header.flags, [0; 3]);
+        }
+        answer.map_or(UpstreamReply::NextServer, UpstreamReply::Answer)
     }
 
     /// Compares the name ignoring case, and type and class exactly. Length octets are never letters, so the name can be

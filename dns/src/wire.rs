@@ -8,7 +8,7 @@ pub(crate) use ebpf_abi::names::UDP_MAX;
 /// Determines the maximum size of a reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Transport {
-    /// 512 octets, or what the client says it takes, at most [`UDP_MAX`].
+    /// 512 octets, or what the client says it takes. For the cluster's names, at most [`UDP_MAX`].
     Udp,
     /// 65,535 octets.
     Tcp,
@@ -325,13 +325,13 @@ impl<'q> Query<'q> {
         })
     }
 
-    /// Maximum size of the reply, in bytes.
-    pub(crate) fn limit(&self, transport: Transport) -> usize {
+    /// Maximum size of the reply, in bytes. `udp_max` caps the size that the client has offered.
+    pub(crate) fn limit(&self, transport: Transport, udp_max: u16) -> usize {
         match transport {
             Transport::Tcp => usize::from(u16::MAX),
             Transport::Udp => self
                 .edns
-                .map_or(UDP_MIN, |edns| edns.size.clamp(UDP_MIN, UDP_MAX))
+                .map_or(UDP_MIN, |edns| edns.size.clamp(UDP_MIN, udp_max))
                 .into(),
         }
     }
@@ -398,7 +398,7 @@ impl<'q, 'o> Reply<'q, 'o> {
         out.clear();
         out.resize(HEADER_LEN, 0);
         out.extend(query.question);
-        let max_len = query.limit(transport) - query.edns.map_or(0, |_| OPT_LEN);
+        let max_len = query.limit(transport, UDP_MAX) - query.edns.map_or(0, |_| OPT_LEN);
         Reply {
             query,
             transport,

@@ -255,3 +255,21 @@ fn a_proof_that_does_not_fit_is_missed() {
     f.reply(&answer, 0, &mut out);
     assert_eq!(sections(&out), (0, 0, 0, true));
 }
+
+#[test]
+fn a_message_that_is_cut_within_a_record_counts_as_truncated() {
+    let answers = (0..60).map(|n| a("www.example.com.", 60, n)).collect();
+    let mut message = upstream(ResponseCode::NoError, answers, vec![]);
+    message.metadata.truncation = true;
+    let verdict = asked(None).classify_response(7, &message.to_vec().unwrap()[..512]);
+    assert!(matches!(verdict, UpstreamReply::Answer(answer) if answer.truncated()));
+}
+
+#[test]
+fn a_client_gets_a_datagram_as_large_as_it_accepts() {
+    let answers = (0..200).map(|n| a("www.example.com.", 60, n)).collect();
+    let answer = judged(&upstream(ResponseCode::NoError, answers, vec![]));
+    let mut out = Vec::new();
+    asked(Some(4096)).reply(&answer, 0, &mut out);
+    assert_eq!(sections(&out), (200, 0, 0, false));
+}
