@@ -18,11 +18,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use netd_util::IgnorePoison;
 use ring::rand::{SecureRandom, SystemRandom};
 use tokio::{
     sync::{OnceCell, Semaphore},
-    time::timeout,
+    time::{sleep, timeout},
 };
 
 use super::{
@@ -39,7 +40,8 @@ use super::{
 pub(super) struct ForwardConfig {
     /// Where the host's resolvers are named; read again within a second after a change. Default `/etc/resolv.conf`.
     pub(super) resolv_conf: PathBuf,
-    /// Timeout of every attempt but the last, which gets the full timeout of resolv.conf(5). Default 2 s.
+    /// Time after which the next attempt begins, while the earlier one may still be answered. The client uses the
+    /// same resolv.conf(5) timeout as netd, so a lost datagram must be repeated well before that. Default 2 s.
     pub(super) retry_timeout: Duration,
     /// Maximum upstream queries in flight on this node; further ones get SERVFAIL. Default 1,024.
     pub(super) max_in_flight: usize,
@@ -79,6 +81,9 @@ pub(super) enum Failure {
 
 /// The result of an upstream query, shared by all clients that asked the same question.
 type SharedAnswer = Arc<OnceCell<Result<Arc<UpstreamAnswer>, Failure>>>;
+
+/// The result of asking one server once. `Ok(None)` means that it has responded without a usable answer.
+type AttemptResult = io::Result<Option<UpstreamAnswer>>;
 
 #[derive(Default)]
 struct PendingQuery {
@@ -230,7 +235,8 @@ impl DnsForwarder {
         answer.await.clone()
     }
 
-    /// Tries each resolver in turn, and retries silent ones up to the `attempts` of resolv.conf(5).
+    /// Tries each resolver in turn, and retries silent ones up to the `attempts` of resolv.conf(5). The first answer
+    /// wins, also if it belongs to an earlier attempt.
     ///
     /// A resolver that has failed to respond to an earlier query is asked last, and only once. After another one
     /// has refused the query, it gets no more time than [`SilentServers::remaining_grace`].
@@ -257,6 +263,7 @@ impl DnsForwarder {
 
         let mut failed: Vec<Resolver> = Vec::new();
         let mut has_response = false;
+        let mut overdue = FuturesUnordered::new();
         for attempts_left in (0..conf.attempts()).rev() {
             let is_first_attempt = attempts_left + 1 == conf.attempts();
             for resolver in std::mem::take(&mut servers) {
@@ -272,7 +279,16 @@ impl DnsForwarder {
                     mode.limit = grace;
                 }
 
-                let result = self.ask_with_fallback(query, &resolver, mode, stats).await;
+                let mut attempt = netd_sync::boxed(self.attempt(query, resolver.clone(), mode, stats));
+                let result = tokio::select! {
+                    biased;
+                    result = &mut attempt => result,
+                    Some(answer) = first_answer(&mut overdue) => return Ok(answer),
+                    () = sleep(self.retry_timeout), if attempts_left > 0 => {
+                        overdue.push(attempt);
+                        Err(io::ErrorKind::TimedOut.into())
+                    }
+                };
                 if let Err(e) = &result {
                     tracing::debug!(%server, error = %e, "the resolver does not respond");
                     if e.kind() == io::ErrorKind::TimedOut && !self.is_silent(&resolver) {
@@ -282,7 +298,6 @@ impl DnsForwarder {
                 } else {
                     has_response = true;
                     failed.retain(|other| other.address != server);
-                    self.silent_servers(&resolver).remove(server);
                 }
 
                 // Only a response shows that the others' silence is not due to the network.
@@ -305,6 +320,19 @@ impl DnsForwarder {
         })
     }
 
+    /// Asks a server once. If it responds, it no longer counts as silent.
+    async fn attempt(
+        &self,
+        query: &UpstreamQuery,
+        server: Resolver,
+        mode: QueryMode,
+        stats: &Counters,
+    ) -> AttemptResult {
+        let answer = self.ask_with_fallback(query, &server, mode, stats).await?;
+        self.silent_servers(&server).remove(server.address);
+        Ok(answer)
+    }
+
     fn is_silent(&self, server: &Resolver) -> bool {
         self.silent_servers(server).contains(server.address)
     }
@@ -321,19 +349,18 @@ impl DnsForwarder {
         }
 
         // A server that needs longer than a first attempt would delay queries again.
-        let mode = self.mode_for_attempt(query, conf, conf.attempts().saturating_sub(1));
+        let mut mode = self.mode_for_attempt(query, conf, conf.attempts().saturating_sub(1));
+        if conf.attempts() > 1 {
+            mode.limit = mode.limit.min(self.retry_timeout);
+        }
         let forwarder = self.clone();
         let query = query.clone();
         let server = server.clone();
         netd_sync::spawn(async move {
+            let address = server.address;
             let uncounted = Counters::default();
-            if forwarder
-                .ask_with_fallback(&query, &server, mode, &uncounted)
-                .await
-                .is_ok()
-            {
-                tracing::debug!(server = %server.address, "the resolver responds again");
-                forwarder.silent_servers(&server).remove(server.address);
+            if forwarder.attempt(&query, server, mode, &uncounted).await.is_ok() {
+                tracing::debug!(server = %address, "the resolver responds again");
             }
         });
     }
@@ -345,11 +372,7 @@ impl DnsForwarder {
             tcp: conf.has_option("use-vc"),
             // Silence may mean that something on the way drops EDNS. DNSSEC cannot be requested without it.
             without_edns: is_retry && !query.asks_for_dnssec(),
-            // The client uses the same resolv.conf timeout, so retry a lost datagram well before it.
-            limit: match attempts_left {
-                0 => conf.timeout(),
-                _ => conf.timeout().min(self.retry_timeout),
-            },
+            limit: conf.timeout(),
         }
     }
 
@@ -361,7 +384,7 @@ impl DnsForwarder {
         server: &Resolver,
         mode: QueryMode,
         stats: &Counters,
-    ) -> io::Result<Option<UpstreamAnswer>> {
+    ) -> AttemptResult {
         let mut attempt = std::pin::pin!(self.ask_server(query, server, mode, stats));
         let early = timeout(TASK_HEAD_START, &mut attempt).await;
         if !matches!(early, Ok(Ok(Some(_))))
@@ -383,15 +406,14 @@ impl DnsForwarder {
         result
     }
 
-    /// Makes one attempt, falling back to TCP if the answer is truncated. `Ok(None)` means that the server
-    /// replied without a usable answer.
+    /// Makes one attempt, falling back to TCP if the answer is truncated.
     async fn ask_server(
         &self,
         query: &UpstreamQuery,
         server: &Resolver,
         mode: QueryMode,
         stats: &Counters,
-    ) -> io::Result<Option<UpstreamAnswer>> {
+    ) -> AttemptResult {
         let by_tcp = || async { timeout(mode.limit, self.ask_tcp(query, server, mode.without_edns)).await? };
         if mode.tcp {
             return by_tcp().await;
@@ -419,7 +441,7 @@ impl DnsForwarder {
         server: &Resolver,
         mut without_edns: bool,
         stats: &Counters,
-    ) -> io::Result<Option<UpstreamAnswer>> {
+    ) -> AttemptResult {
         let socket = server.connect_udp().await?;
         let mut id = self.random_id()?;
         socket.send(&encode_query(query, id, without_edns)).await?;
@@ -440,12 +462,7 @@ impl DnsForwarder {
         }
     }
 
-    async fn ask_tcp(
-        &self,
-        query: &UpstreamQuery,
-        server: &Resolver,
-        mut without_edns: bool,
-    ) -> io::Result<Option<UpstreamAnswer>> {
+    async fn ask_tcp(&self, query: &UpstreamQuery, server: &Resolver, mut without_edns: bool) -> AttemptResult {
         loop {
             // Reconnect each time: a server may close the connection after a query that it cannot parse.
             let mut stream = server.connect_tcp().await?;
@@ -458,6 +475,16 @@ impl DnsForwarder {
             }
         }
     }
+}
+
+/// Waits for the first of `attempts` that gets an answer. Returns `None` once all have failed.
+async fn first_answer(attempts: &mut FuturesUnordered<impl Future<Output = AttemptResult>>) -> Option<UpstreamAnswer> {
+    while let Some(result) = attempts.next().await {
+        if let Ok(Some(answer)) = result {
+            return Some(answer);
+        }
+    }
+    None
 }
 
 fn encode_query(query: &UpstreamQuery, id: u16, without_edns: bool) -> Vec<u8> {
