@@ -81,6 +81,7 @@ fn services_tasks_unknown_and_foreign_names() {
         );
         let failed = dig(n1, "t1", "uncached.example.org A")?.stdout;
         ensure!(failed.contains("SERVFAIL") || failed.contains("timed out"), "{failed}");
+        a_flood_of_queries_shows_in_the_status(n1)?;
 
         n1.netctl(&format!("service rm {SERVICE}"))?.ok()?;
         eventually("the name to go", Duration::from_secs(20), || {
@@ -89,6 +90,23 @@ fn services_tasks_unknown_and_foreign_names() {
         })?;
         Ok(())
     });
+}
+
+/// The host's resolver must be silent, so that the queries wait.
+fn a_flood_of_queries_shows_in_the_status(n1: &Host) -> anyhow::Result<()> {
+    let flood = r"
+import socket
+client = socket.socket(type=socket.SOCK_DGRAM)
+for number in range(2000):
+    client.sendto(b'\0\7\1\0\0\1\0\0\0\0\0\0\4%04d\4test\0\0\1\0\1' % number, ('127.0.0.11', 53))
+";
+    n1.run(&["nsenter", "--net=/run/netns/t1", "python3", "-c", flood])?
+        .ok()?;
+    eventually("the limit in the status", Duration::from_secs(10), || {
+        let status = n1.netctl("status")?.all();
+        Ok(status.contains("limit of 1024 distinct queries") && status.contains("/run/netns/t1"))
+    })?;
+    Ok(())
 }
 
 /// A network named like a top-level domain shadows only its services' names.

@@ -13,14 +13,17 @@ use std::{
 use dns::{Transport, rcode};
 use kernel::{
     firewall::{FirewallError, NatBypass},
-    netns::{Netns, run_in},
+    netns::{Netns, visit},
 };
 use tokio::{
     net::{TcpSocket, UdpSocket},
     time::timeout,
 };
 
-use super::framing::{read, write};
+use super::{
+    framing::{read, write},
+    quota::{Limit, Quota},
+};
 use crate::dns_address::DNS_PORT;
 
 /// Source of relayed queries. Docker's rule still applies to them.
@@ -59,8 +62,15 @@ impl DockerResolver {
         }
     }
 
-    /// Returns Docker's reply, unless Docker is away, slow or fails.
-    pub(super) async fn ask(&self, query: &[u8], transport: Transport, limit: Duration) -> Option<Vec<u8>> {
+    /// Returns Docker's reply, unless Docker is away, slow or fails, or too many queries wait for it.
+    pub(super) async fn ask(
+        &self,
+        query: &[u8],
+        transport: Transport,
+        limit: Duration,
+        quota: &Quota,
+    ) -> Option<Vec<u8>> {
+        let _permit = quota.acquire(Limit::Relayed)?;
         let reply = match transport {
             Transport::Udp => timeout(limit, self.ask_udp(query)).await,
             Transport::Tcp => timeout(limit, self.ask_tcp(query)).await,
@@ -97,6 +107,6 @@ impl DockerResolver {
 
     async fn open_in_namespace<T: Send + 'static>(&self, open: fn() -> io::Result<T>) -> io::Result<T> {
         let netns = self.netns.clone();
-        netd_sync::spawn_blocking(move || run_in(&netns, open).map_err(io::Error::other)?).await?
+        netd_sync::spawn_blocking(move || visit(&netns, open).map_err(io::Error::other)?).await?
     }
 }

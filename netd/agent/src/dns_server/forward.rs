@@ -22,7 +22,7 @@ use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use netd_util::IgnorePoison;
 use ring::rand::{SecureRandom, SystemRandom};
 use tokio::{
-    sync::{OnceCell, Semaphore},
+    sync::OnceCell,
     time::{sleep, timeout},
 };
 
@@ -30,6 +30,7 @@ use super::{
     cache::Cache,
     framing::{read, write},
     own_servers::Resolver,
+    quota::{Limit, Quota},
     resolv_conf::ResolvConf,
     resolvers::Resolvers,
     silent_servers::SilentServers,
@@ -43,8 +44,6 @@ pub(super) struct ForwardConfig {
     /// Time after which the next attempt begins, while the earlier one may still be answered. The client uses the
     /// same resolv.conf(5) timeout as netd, so a lost datagram must be repeated well before that. Default 2 s.
     pub(super) retry_timeout: Duration,
-    /// Maximum upstream queries in flight on this node; further ones get SERVFAIL. Default 1,024.
-    pub(super) max_in_flight: usize,
     /// Maximum number of cached answers. Default 8,192.
     pub(super) cache_entries: usize,
     /// Cache size in bytes. Default 8 MiB.
@@ -56,7 +55,6 @@ impl Default for ForwardConfig {
         ForwardConfig {
             resolv_conf: "/etc/resolv.conf".into(),
             retry_timeout: Duration::from_secs(2),
-            max_in_flight: 1024,
             cache_entries: 8192,
             cache_bytes: 8 << 20,
         }
@@ -101,7 +99,6 @@ pub(super) struct DnsForwarder {
     retry_timeout: Duration,
     /// Selects the resolver to ask first (`options rotate`).
     rotation: AtomicUsize,
-    permits: Semaphore,
     cache: Mutex<Cache>,
     /// Merges identical queries, because duplicates in flight make forgery easier (RFC 5452 5).
     pending: Pending,
@@ -126,6 +123,8 @@ struct Waiter<'f> {
     pending: &'f Pending,
     key: &'f UpstreamKey,
     answer: SharedAnswer,
+    /// Whether another client was already waiting for this query.
+    is_duplicate: bool,
 }
 
 impl<'f> Waiter<'f> {
@@ -137,6 +136,7 @@ impl<'f> Waiter<'f> {
             pending,
             key,
             answer: query.answer.clone(),
+            is_duplicate: query.waiters > 1,
         }
     }
 }
@@ -163,7 +163,6 @@ impl DnsForwarder {
             silent: SilentServers::default(),
             retry_timeout: config.retry_timeout,
             rotation: AtomicUsize::new(0),
-            permits: Semaphore::new(config.max_in_flight.min(Semaphore::MAX_PERMITS)),
             cache: Mutex::new(Cache::new(config.cache_entries, config.cache_bytes)),
             pending: Mutex::default(),
             random: SystemRandom::new(),
@@ -176,11 +175,11 @@ impl DnsForwarder {
     }
 
     /// Whether the host's resolvers know this top-level domain. Returns `false` on timeout.
-    pub(super) async fn is_top_level(self: &Arc<Self>, name: &model::Name, stats: &Counters) -> bool {
+    pub(super) async fn is_top_level(self: &Arc<Self>, name: &model::Name, quota: &Quota, stats: &Counters) -> bool {
         let Some(query) = UpstreamQuery::top_level(name) else {
             return false;
         };
-        let answer = timeout(TOP_LEVEL_TIMEOUT, self.ask_shared(&query, &[], stats)).await;
+        let answer = timeout(TOP_LEVEL_TIMEOUT, self.ask_shared(&query, &[], quota, stats)).await;
         matches!(answer, Ok(Ok(answer)) if answer.has_ns())
     }
 
@@ -190,6 +189,7 @@ impl DnsForwarder {
         self: &Arc<Self>,
         mut query: UpstreamQuery,
         servers: &[Resolver],
+        quota: &Quota,
         stats: &Counters,
         out: &mut Vec<u8>,
     ) -> Option<Failure> {
@@ -207,7 +207,7 @@ impl DnsForwarder {
             return None;
         }
 
-        let result = self.ask_shared(&query, servers, stats).await;
+        let result = self.ask_shared(&query, servers, quota, stats).await;
         match &result {
             Ok(answer) => query.reply(answer, 0, out),
             Err(_) => {
@@ -223,12 +223,17 @@ impl DnsForwarder {
         self: &Arc<Self>,
         query: &UpstreamQuery,
         servers: &[Resolver],
+        quota: &Quota,
         stats: &Counters,
     ) -> Result<Arc<UpstreamAnswer>, Failure> {
-        let _permit = self.permits.try_acquire().map_err(|_| Failure::NoResponse)?;
+        let acquire = |limit| quota.acquire(limit).ok_or(Failure::NoResponse);
         let waiter = Waiter::new(&self.pending, query.key());
+        let _duplicate = waiter.is_duplicate.then(|| acquire(Limit::Duplicates)).transpose()?;
+
         let answer = waiter.answer.get_or_init(|| async {
-            let answer = Arc::new(self.ask(query, servers, stats).await?);
+            let _permits = (acquire(Limit::Namespace)?, acquire(Limit::Node)?);
+            // Boxed, so that the clients which only wait do not carry this large future.
+            let answer = Arc::new(netd_sync::boxed(self.ask(query, servers, stats)).await?);
             lock(&self.cache).put(query.key().clone(), answer.clone(), Instant::now());
             Ok(answer)
         });

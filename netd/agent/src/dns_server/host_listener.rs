@@ -5,6 +5,7 @@ use std::{net::SocketAddrV4, sync::Arc, time::Duration};
 use netd_sync::watch;
 
 use super::{
+    own_servers::OwnServers,
     serve::{Context, Listener, Upstreams},
     sockets::Sockets,
 };
@@ -18,8 +19,14 @@ pub(super) type HostListener = Option<Result<SocketAddrV4, String>>;
 /// Listens on `address` until the future is dropped, and publishes the outcome of each attempt in `state`.
 pub(super) async fn run(context: Arc<Context>, address: SocketAddrV4, state: watch::Sender<HostListener>) {
     loop {
+        // This listener refuses foreign names, so it never asks these.
+        let upstreams = Upstreams {
+            servers: OwnServers::default(),
+            docker: None,
+            quota: context.new_quota("the host"),
+        };
         let sockets = Sockets::open(address, false);
-        match sockets.and_then(|sockets| Listener::start(context.clone(), None, sockets, Upstreams::default())) {
+        match sockets.and_then(|sockets| Listener::start(context.clone(), None, sockets, upstreams)) {
             Ok(_listener) => {
                 state.send_replace(Some(Ok(address)));
                 // The listener works in the background for as long as it is kept alive here.

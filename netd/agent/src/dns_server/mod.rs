@@ -6,7 +6,7 @@
 //! - `kernel_names` and `kernel_driver` maintain an eBPF program that answers common queries in the kernel.
 //! - `serve` answers the rest, with `udp_thread` and `prepared_table` as its fast path.
 //! - `sockets` and `port_diversion` open a namespace's sockets, and `host_listener` those of the host.
-//! - `forward` and `docker` resolve *foreign* names, which do not belong to the cluster.
+//! - `forward` and `docker` resolve *foreign* names, which do not belong to the cluster. `quota` limits them.
 
 mod cache;
 mod docker;
@@ -18,6 +18,7 @@ mod kernel_names;
 mod own_servers;
 mod port_diversion;
 mod prepared_table;
+mod quota;
 mod resolv_conf;
 mod resolvers;
 mod serve;
@@ -53,6 +54,7 @@ use model::{Shared, api::NamesStatus};
 use netd_config::Config;
 use netd_sync::watch;
 use own_servers::{OwnServers, ServerSettings};
+use quota::Quota;
 use serve::{Context, Listener, Upstreams};
 use sockets::Sockets;
 use stats::Stats;
@@ -293,7 +295,8 @@ impl DnsServer {
         };
 
         let policy_pins = self.policy_pins.clone();
-        let (sockets, upstreams) = blocking(move || open_sockets(netns, wanted, policy_pins))
+        let quota = self.context.new_quota(&path.display().to_string());
+        let (sockets, upstreams) = blocking(move || open_sockets(netns, wanted, policy_pins, quota))
             .await
             .ok_or(DnsProblem::Stopping)??;
         let listener = Listener::start(self.context.clone(), Some(view), sockets, upstreams)
@@ -328,6 +331,11 @@ impl DnsServer {
         let kernel = self.kernel.as_ref().and_then(|kernel| kernel.report().problem);
         let host = self.host_listener.borrow().clone().and_then(Result::err);
         kernel.into_iter().chain(host).collect()
+    }
+
+    /// A message for each limit on forwarded queries that was reached within the last minute.
+    pub fn overload_problems(&self) -> Vec<String> {
+        self.context.node_quota.problems(std::time::Instant::now())
     }
 
     async fn with_kernel<T: Send + 'static>(&self, f: fn(&mut KernelNames) -> T) -> Option<T> {
@@ -369,7 +377,8 @@ impl DnsServer {
     /// Whether this is the name of a top-level domain, as the host's resolvers know it.
     pub async fn is_top_level(&self, name: &model::Name) -> bool {
         let context = &self.context;
-        context.forwarder().is_top_level(name, &context.stats).await
+        let quota = context.new_quota("netd's check of a network's name");
+        context.forwarder().is_top_level(name, &quota, &context.stats).await
     }
 
     /// Counters since netd started. The replies include answers from the kernel's table, at most a second late.
@@ -459,6 +468,7 @@ fn open_sockets(
     netns: Arc<Netns>,
     wanted: EndpointNs,
     policy_pins: Option<PathBuf>,
+    quota: Arc<Quota>,
 ) -> Result<(Sockets, Upstreams), DnsProblem> {
     let settings = wanted.server_settings();
     let EndpointNs {
@@ -479,7 +489,7 @@ fn open_sockets(
 
     let servers = OwnServers::new(settings, netns.clone(), address, policy_pins);
     let docker = docker.then(|| DockerResolver::new(netns, address));
-    Ok((sockets, Upstreams { servers, docker }))
+    Ok((sockets, Upstreams { servers, docker, quota }))
 }
 
 /// Runs `f` on a thread that may block, and passes its panic on. Returns `None` if the runtime is stopping.

@@ -21,7 +21,6 @@ use netd_sync::watch;
 use tokio::{
     net::{TcpListener, TcpStream},
     runtime::Handle,
-    sync::Semaphore,
     task::{JoinHandle, JoinSet},
     time::{sleep, timeout},
 };
@@ -33,15 +32,18 @@ use super::{
     own_servers::{OwnServers, Resolver, ServerSettings},
     port_diversion::Diversion,
     prepared_table::PreparedTable,
+    quota::{Limit, NodeQuota, Quota},
     sockets::Sockets,
     stats::Counters,
     udp_thread::{Registration, UdpThread},
 };
 
-/// Forwarded UDP queries in flight per namespace. Further ones get SERVFAIL, so that one task cannot starve the others.
-const FORWARDED_MAX: usize = 64;
-/// TCP connections that one namespace may have open; more are closed at once.
-const CONNECTIONS_MAX: usize = 32;
+/// UDP queries of one namespace that tokio may have at once. Further ones are dropped, as by a full socket.
+///
+/// The [`Quota`] ends waiting queries before that, so only a flood that outruns tokio gets here.
+const BACKLOG_MAX: usize = 2 * Limit::Duplicates.size();
+/// TCP connections of one namespace that are served at once. Further ones wait in the listener's queue.
+pub(super) const CONNECTIONS_MAX: usize = 256;
 /// How long a TCP connection may be idle, and how long one message may take (RFC 7766 6.2.3: seconds).
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause after an unexpected socket error, to avoid a busy loop.
@@ -52,17 +54,15 @@ const DOCKER_LOCAL_TIMEOUT: Duration = Duration::from_secs(1);
 const DOCKER_FOREIGN_TIMEOUT: Duration = Duration::from_millis(4500);
 /// Time after which a name without a dot is denied. It outlasts one dead resolver, but not the 5 s that clients wait.
 const DOTLESS_TIMEOUT: Duration = Duration::from_secs(3);
-/// Lookups on this node that may continue after [`DOTLESS_TIMEOUT`]. They no longer count towards [`FORWARDED_MAX`].
-const OVERDUE_MAX: usize = 64;
 
 /// The networks whose names a listener answers. `None` stands for the host, which sees all networks.
 type SharedView = Arc<ArcSwapOption<View>>;
 
 /// Where a namespace's queries go if the table lacks the name.
-#[derive(Default)]
 pub(super) struct Upstreams {
     pub(super) servers: OwnServers,
     pub(super) docker: Option<DockerResolver>,
+    pub(super) quota: Arc<Quota>,
 }
 
 impl Upstreams {
@@ -104,8 +104,7 @@ pub(super) struct Context {
     pub(super) prepared: Arc<PreparedTable>,
     udp_thread: UdpThread,
     forwarder: Arc<DnsForwarder>,
-    /// Enforces [`OVERDUE_MAX`].
-    overdue_lookups: Arc<Semaphore>,
+    pub(super) node_quota: Arc<NodeQuota>,
     /// Advances with each query, to vary the order of addresses in answers.
     rotation: AtomicU32,
     pub(super) stats: Counters,
@@ -118,7 +117,7 @@ impl Context {
             prepared: Arc::new(PreparedTable::new()),
             udp_thread: UdpThread::default(),
             forwarder: Arc::new(forwarder),
-            overdue_lookups: Arc::new(Semaphore::new(OVERDUE_MAX)),
+            node_quota: Arc::new(NodeQuota::new()),
             rotation: AtomicU32::new(0),
             stats: Counters::default(),
         }
@@ -126,6 +125,11 @@ impl Context {
 
     pub(super) fn forwarder(&self) -> &Arc<DnsForwarder> {
         &self.forwarder
+    }
+
+    /// Creates the limits of one namespace, which messages call `client`.
+    pub(super) fn new_quota(&self, client: &str) -> Arc<Quota> {
+        Arc::new(Quota::new(self.node_quota.clone(), client))
     }
 
     fn table(&self) -> Arc<NameTable> {
@@ -157,11 +161,18 @@ impl Context {
     }
 
     /// Replaces the table's reply in `out` if a resolver has a better one.
-    async fn forward(self: &Arc<Self>, lookup: Lookup, query: &[u8], transport: Transport, out: &mut Vec<u8>) {
+    async fn forward(
+        self: &Arc<Self>,
+        lookup: Lookup,
+        quota: &Arc<Quota>,
+        query: &[u8],
+        transport: Transport,
+        out: &mut Vec<u8>,
+    ) {
         match lookup {
             Lookup::OtherContainer(docker) => {
                 // `answer` has already counted the table's reply to this query.
-                if let Some(reply) = docker.ask(query, transport, DOCKER_LOCAL_TIMEOUT).await {
+                if let Some(reply) = docker.ask(query, transport, DOCKER_LOCAL_TIMEOUT, quota).await {
                     *out = reply;
                 }
             }
@@ -173,13 +184,13 @@ impl Context {
                 // Only `QueryAction::ForwardOrReply` leaves a reply here.
                 let mut denial = std::mem::take(out);
                 if let Some(docker) = &docker
-                    && let Some(reply) = docker.ask(query, transport, DOCKER_FOREIGN_TIMEOUT).await
+                    && let Some(reply) = docker.ask(query, transport, DOCKER_FOREIGN_TIMEOUT, quota).await
                 {
                     *out = reply;
                 } else if let Some(query) = UpstreamQuery::parse(query, transport) {
                     if denial.is_empty() {
-                        self.forwarder.resolve(query, &servers, &self.stats, out).await;
-                    } else if let Some(reply) = self.resolve_dotless(query, servers).await {
+                        self.forwarder.resolve(query, &servers, quota, &self.stats, out).await;
+                    } else if let Some(reply) = self.resolve_dotless(query, servers, quota.clone()).await {
                         *out = reply;
                     } else {
                         tracing::debug!("no resolver has answered for a name without a dot");
@@ -199,13 +210,18 @@ impl Context {
     }
 
     /// Returns the reply for a name without a dot, or `None` if no resolver responds within [`DOTLESS_TIMEOUT`].
-    async fn resolve_dotless(self: &Arc<Self>, query: UpstreamQuery, servers: Vec<Resolver>) -> Option<Vec<u8>> {
+    async fn resolve_dotless(
+        self: &Arc<Self>,
+        query: UpstreamQuery,
+        servers: Vec<Resolver>,
+        quota: Arc<Quota>,
+    ) -> Option<Vec<u8>> {
         let context = self.clone();
         let mut lookup = netd_sync::boxed(async move {
             let mut reply = Vec::new();
             let failure = context
                 .forwarder
-                .resolve(query, &servers, &context.stats, &mut reply)
+                .resolve(query, &servers, &quota, &context.stats, &mut reply)
                 .await;
             (failure != Some(Failure::NoResponse)).then_some(reply)
         });
@@ -214,13 +230,8 @@ impl Context {
         }
 
         // The forwarder learns which resolvers are dead only when a later one responds. If the lookup ended here,
-        // the next one would spend its time on the same dead resolvers.
-        if let Ok(permit) = self.overdue_lookups.clone().try_acquire_owned() {
-            netd_sync::spawn(async move {
-                lookup.await;
-                drop(permit);
-            });
-        }
+        // the next one would spend its time on the same dead resolvers. It still counts towards the quota.
+        netd_sync::spawn(lookup);
         None
     }
 }
@@ -358,26 +369,26 @@ impl UdpServer {
         })
     }
 
-    /// Forwards a query in the background, and empties `reply` so that the caller sends nothing. If too many
-    /// queries are in flight, writes SERVFAIL to `reply` instead.
+    /// Forwards a query in the background, and empties `reply` so that the caller sends nothing.
     fn forward(&mut self, lookup: Lookup, query: &[u8], from: SocketAddrV4, reply: &mut Vec<u8>) {
+        let mut reply = reply.split_off(0);
         while self.forwarded.try_join_next().is_some() {}
-        if self.forwarded.len() < FORWARDED_MAX {
-            let context = self.context.clone();
-            let socket = self.socket.clone();
-            let query = query.to_vec();
-            let mut reply = reply.split_off(0);
-            let lookup = async move {
-                context.forward(lookup, &query, Transport::Udp, &mut reply).await;
-                // The client retries, as for any lost datagram.
-                let _ = socket.send_to(&reply, from);
-            };
-            self.forwarded.spawn_on(lookup, &self.runtime);
-        } else if let Some(foreign) = UpstreamQuery::parse(query, Transport::Udp) {
-            Counters::increment(&self.context.stats.failed);
-            foreign.reply_with_error(rcode::SERVFAIL, reply);
-            self.context.stats.count_reply(reply);
+        if self.forwarded.len() >= BACKLOG_MAX {
+            return Counters::increment(&self.context.stats.failed);
         }
+
+        let context = self.context.clone();
+        let quota = self.upstreams.quota.clone();
+        let socket = self.socket.clone();
+        let query = query.to_vec();
+        let lookup = async move {
+            context
+                .forward(lookup, &quota, &query, Transport::Udp, &mut reply)
+                .await;
+            // The client retries, as for any lost datagram.
+            let _ = socket.send_to(&reply, from);
+        };
+        self.forwarded.spawn_on(lookup, &self.runtime);
     }
 }
 
@@ -393,14 +404,16 @@ async fn accept_connections(context: Arc<Context>, view: SharedView, upstreams: 
             }
         };
 
+        connections.spawn(netd_sync::boxed(serve_connection(
+            context.clone(),
+            view.clone(),
+            upstreams.clone(),
+            stream,
+        )));
+
         while connections.try_join_next().is_some() {}
-        if connections.len() < CONNECTIONS_MAX {
-            connections.spawn(netd_sync::boxed(serve_connection(
-                context.clone(),
-                view.clone(),
-                upstreams.clone(),
-                stream,
-            )));
+        if connections.len() >= CONNECTIONS_MAX {
+            connections.join_next().await;
         }
     }
 }
@@ -419,7 +432,11 @@ async fn serve_connection(context: Arc<Context>, view: SharedView, upstreams: Ar
             &mut reply,
         );
         match upstreams.lookup(&context.table(), from.ip(), action, &reply) {
-            Some(lookup) => context.forward(lookup, &query, Transport::Tcp, &mut reply).await,
+            Some(lookup) => {
+                context
+                    .forward(lookup, &upstreams.quota, &query, Transport::Tcp, &mut reply)
+                    .await
+            }
             None if action == QueryAction::Drop => return,
             None => {}
         }

@@ -14,9 +14,14 @@ use kernel::{
     },
     netns::Netns,
 };
+use nix::sys::socket::{setsockopt, sockopt};
 
 use super::port_diversion::Diversion;
 use crate::dns_address::DNS_PORT;
+
+/// The UDP socket's receive buffer in bytes. The kernel doubles it and charges about 800 for a query, so it holds 2,500
+/// of them. The default loses queries from a burst of 130 lookups for both families.
+const RECEIVE_BUFFER: usize = 1 << 20;
 
 /// The sockets of a namespace, opened inside it, usable anywhere.
 pub(super) struct Sockets {
@@ -39,6 +44,9 @@ impl Sockets {
         } else {
             UdpSocket::bind(address)
         }?;
+        // In a user namespace, netd may not exceed `net.core.rmem_max`.
+        setsockopt(&udp, sockopt::RcvBufForce, &RECEIVE_BUFFER)
+            .or_else(|_| setsockopt(&udp, sockopt::RcvBuf, &RECEIVE_BUFFER))?;
         let tcp = TcpListener::bind(address)?;
         udp.set_nonblocking(true)?;
         tcp.set_nonblocking(true)?;

@@ -24,7 +24,7 @@ pub struct Stats {
     pub foreign: u64,
     /// Foreign queries answered from the cache.
     pub cached: u64,
-    /// Foreign queries that no resolver answered, or that exceeded the in-flight limit.
+    /// Foreign queries that no resolver answered, or that exceeded a limit.
     pub failed: u64,
     /// Messages from resolvers' addresses that answered no query of ours.
     pub forged: u64,

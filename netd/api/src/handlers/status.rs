@@ -195,6 +195,7 @@ pub(crate) fn local_problems(daemon: &Daemon, member: &ClusterMember) -> Vec<Str
     problems.extend(daemon.problems());
     problems.extend(member.credentials().renewal_problem());
     problems.extend(member.names().problems());
+    problems.extend(member.names().server().overload_problems());
     problems.extend(member.confinement_problems());
     problems.extend(member.sweep_problem());
     problems.extend(member.rate_limit_problems());

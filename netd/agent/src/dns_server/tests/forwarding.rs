@@ -1,5 +1,7 @@
 //! Foreign names, with a resolver in the host's namespace.
 
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+
 use super::*;
 
 /// Names that the fake resolver was asked for, by protocol.
@@ -200,6 +202,45 @@ fn equal_questions_are_asked_once() {
         });
         assert_eq!(answers.await, 40);
         assert_eq!(log.lock().unwrap().len(), 1);
+    });
+}
+
+#[test]
+fn only_distinct_queries_in_flight_count_towards_a_tasks_limit() {
+    let lab = Lab::new();
+    let (task, other) = (lab.netns("task"), lab.netns("other"));
+    lab.host(|| async {
+        resolver().await;
+        let conf = "nameserver 127.0.0.1\noptions timeout:30 attempts:1\n";
+        let (server, _tables) = server(lab.file("resolv.conf", conf));
+        server.sync(wanted(&[(&task, &[APP]), (&other, &[APP])])).await;
+        let limit = quota::Limit::Namespace.size();
+        // Each query holds a socket.
+        let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
+        setrlimit(Resource::RLIMIT_NOFILE, most, most).unwrap();
+
+        // The answer after each batch shows that netd has read it, and that the limit is not reached.
+        let client = inside(&task, || UdpSocket::bind("127.0.0.1:0").unwrap()).await;
+        let ask_dead_zone = |number: usize| {
+            let query = question(&format!("silent.{number}.example.com."), 3, 1232);
+            client.send_to(&query, (ADDRESS, 53)).unwrap();
+        };
+        for number in 1..limit {
+            ask_dead_zone(number);
+            ask_dead_zone(number);
+            if number % 33 == 0 {
+                assert_eq!(udp(&task, &format!("n{number}.example.com.")).await, "192.0.2.1");
+            }
+        }
+        assert_eq!(udp(&task, "known.example.com.").await, "192.0.2.1");
+        assert!(server.overload_problems().is_empty());
+
+        ask_dead_zone(limit);
+        assert_eq!(udp(&task, "new.example.com.").await, "ServFail");
+        assert_eq!(udp(&task, "known.example.com.").await, "192.0.2.1");
+        assert_eq!(udp(&other, "new.example.com.").await, "192.0.2.1");
+        let problem = server.overload_problems().concat();
+        assert!(problem.contains(task.to_str().unwrap()), "{problem}");
     });
 }
 

@@ -149,20 +149,16 @@ fn connections_are_bounded_in_number_and_idle_time() {
         let (server, _tables) = server(lab.file("resolv.conf", ""));
         server.sync(wanted(&[(&task, &[APP])])).await;
         let began = Instant::now();
-        let (first, last) = inside(&task, move || {
-            let mut open: Vec<TcpStream> = (0..33).map(|_| connect().unwrap()).collect();
-            let mut closed = |n: usize| open[n].read(&mut [0]).map(|n| (n, began.elapsed())).unwrap();
-            let last = closed(32);
-            (closed(0), last)
+        let _idle = inside(&task, || {
+            Vec::from_iter((0..serve::CONNECTIONS_MAX).map(|_| connect().unwrap()))
         })
         .await;
+
+        assert_eq!(tcp(&task, &["web."]).await, ["10.77.0.2"]);
+        let waited = began.elapsed();
         assert!(
-            last.0 == 0 && last.1 < Duration::from_secs(9),
-            "one too many is closed at once: {last:?}"
-        );
-        assert!(
-            first.0 == 0 && first.1 > Duration::from_secs(9),
-            "an idle one after 10 s: {first:?}"
+            waited > Duration::from_secs(9),
+            "one too many waits until an idle one is closed after 10 s: {waited:?}"
         );
         assert_eq!(udp(&task, "web.").await, "10.77.0.2");
     });
