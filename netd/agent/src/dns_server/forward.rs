@@ -5,11 +5,15 @@
 
 use dns::{
     rcode,
-    upstream::{UpstreamAnswer, UpstreamKey, UpstreamQuery, UpstreamReply},
+    upstream::{
+        UpstreamAnswer, UpstreamKey, UpstreamQuery, UpstreamReply,
+        systemd_stub::{self, StubVerdict},
+    },
 };
 use std::{
     collections::BTreeMap,
     io,
+    net::SocketAddr,
     path::PathBuf,
     sync::{
         Arc, Mutex, MutexGuard,
@@ -36,11 +40,16 @@ use super::{
     silent_servers::SilentServers,
     stats::Counters,
 };
+use crate::host_peers::SYSTEMD_RESOLV_CONF;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ForwardConfig {
     /// Where the host's resolvers are named; read again within a second after a change. Default `/etc/resolv.conf`.
     pub(super) resolv_conf: PathBuf,
+    /// Where systemd-resolved names the servers behind its stub. Default [`SYSTEMD_RESOLV_CONF`].
+    pub(super) systemd_resolv_conf: PathBuf,
+    /// netd's own listener for the host, which may be one of those servers. Default: none.
+    pub(super) host_listener: Option<SocketAddr>,
     /// Time after which the next attempt begins, while the earlier one may still be answered. The client uses the
     /// same resolv.conf(5) timeout as netd, so a lost datagram must be repeated well before that. Default 2 s.
     pub(super) retry_timeout: Duration,
@@ -54,6 +63,8 @@ impl Default for ForwardConfig {
     fn default() -> Self {
         ForwardConfig {
             resolv_conf: "/etc/resolv.conf".into(),
+            systemd_resolv_conf: SYSTEMD_RESOLV_CONF.into(),
+            host_listener: None,
             retry_timeout: Duration::from_secs(2),
             cache_entries: 8192,
             cache_bytes: 8 << 20,
@@ -94,6 +105,8 @@ type Pending = Mutex<BTreeMap<UpstreamKey, PendingQuery>>;
 
 pub(super) struct DnsForwarder {
     resolvers: Resolvers,
+    behind_stub: Resolvers,
+    host_listener: Option<SocketAddr>,
     /// The servers that do not respond to the host.
     silent: SilentServers,
     retry_timeout: Duration,
@@ -160,6 +173,8 @@ impl DnsForwarder {
     pub(super) fn new(config: ForwardConfig) -> Self {
         DnsForwarder {
             resolvers: Resolvers::new(config.resolv_conf),
+            behind_stub: Resolvers::new(config.systemd_resolv_conf),
+            host_listener: config.host_listener,
             silent: SilentServers::default(),
             retry_timeout: config.retry_timeout,
             rotation: AtomicUsize::new(0),
@@ -233,11 +248,53 @@ impl DnsForwarder {
         let answer = waiter.answer.get_or_init(|| async {
             let _permits = (acquire(Limit::Namespace)?, acquire(Limit::Node)?);
             // Boxed, so that the clients which only wait do not carry this large future.
-            let answer = Arc::new(netd_sync::boxed(self.ask(query, servers, stats)).await?);
+            let answer = Arc::new(netd_sync::boxed(self.ask_and_correct(query, servers, stats)).await?);
             lock(&self.cache).put(query.key().clone(), answer.clone(), Instant::now());
             Ok(answer)
         });
         answer.await.clone()
+    }
+
+    /// Like [`Self::ask`], but replaces those answers of systemd-resolved that are valid only on the host.
+    async fn ask_and_correct(
+        self: &Arc<Self>,
+        query: &UpstreamQuery,
+        servers: &[Resolver],
+        stats: &Counters,
+    ) -> Result<UpstreamAnswer, Failure> {
+        let result = self.ask(query, servers, stats).await;
+        let conf = self.resolv_conf();
+        let has_asked_stub = servers.is_empty() && conf.servers.iter().any(|server| systemd_stub::is_stub(server.ip()));
+        if !has_asked_stub || result == Err(Failure::NoResponse) {
+            return result;
+        }
+
+        match systemd_stub::judge(query, result.as_ref().ok()) {
+            StubVerdict::PassOn => result,
+            StubVerdict::Replace => self.ask_behind_stub(query, stats).await,
+            StubVerdict::AskServersToo => self.ask_behind_stub(query, stats).await.or(result),
+            StubVerdict::DependsOn(other) => match self.ask(&other, servers, stats).await {
+                Ok(answer) if systemd_stub::has_own_loopback(&answer) => self.ask_behind_stub(query, stats).await,
+                _ => result,
+            },
+        }
+    }
+
+    async fn ask_behind_stub(
+        self: &Arc<Self>,
+        query: &UpstreamQuery,
+        stats: &Counters,
+    ) -> Result<UpstreamAnswer, Failure> {
+        tracing::debug!("asking the servers behind systemd-resolved");
+        let mut addresses = self.behind_stub.get(Instant::now()).servers.clone();
+        // The host's listener would show a task the names of all networks.
+        addresses.retain(|address| Some(*address) != self.host_listener);
+        if addresses.is_empty() {
+            return Err(Failure::Refused);
+        }
+
+        let servers: Vec<_> = addresses.into_iter().map(Resolver::of_host).collect();
+        self.ask(query, &servers, stats).await
     }
 
     /// Tries each resolver in turn, and retries silent ones up to the `attempts` of resolv.conf(5). The first answer

@@ -164,6 +164,7 @@ impl DnsServer {
     pub fn start(table: watch::Receiver<Arc<NameTable>>, config: &Config) -> DnsServer {
         let forward = ForwardConfig {
             resolv_conf: config.dns.resolv_conf.clone(),
+            host_listener: config.dns.host_listen.map(Into::into),
             ..ForwardConfig::default()
         };
         let mut server = DnsServer::new(table.clone(), forward);

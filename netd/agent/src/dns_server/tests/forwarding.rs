@@ -245,6 +245,34 @@ fn only_distinct_queries_in_flight_count_towards_a_tasks_limit() {
 }
 
 #[test]
+fn the_hosts_listener_is_never_asked_in_place_of_systemd_resolved() {
+    let lab = Lab::new();
+    let task = lab.netns("task");
+    lab.host(|| async {
+        // The stub refuses `broken.local`, as systemd-resolved does for all of that domain.
+        resolver_at("127.0.0.53").await;
+        let listener = resolver_at("127.0.0.153").await;
+        let behind = resolver().await;
+        let config = ForwardConfig {
+            resolv_conf: lab.file("stub-resolv.conf", "nameserver 127.0.0.53\n"),
+            systemd_resolv_conf: lab.file("resolv.conf", "nameserver 127.0.0.153\nnameserver 127.0.0.1\n"),
+            host_listener: Some(([127, 0, 0, 153], 53).into()),
+            ..ForwardConfig::default()
+        };
+        let (_tables, table) = watch::channel(table(2));
+        let server = DnsServer::new(table, config);
+        assert!(server.sync(wanted(&[(&task, &[APP])])).await.is_empty());
+
+        // A public name that the stub fails on may be forged, so no other server is asked for it.
+        for name in ["www.example.com.", "broken.example.com.", "broken.local."] {
+            udp(&task, name).await;
+        }
+        assert_eq!(*behind.lock().unwrap(), ["udp broken.local."]);
+        assert!(listener.lock().unwrap().is_empty());
+    });
+}
+
+#[test]
 fn internal_networks_ask_nobody() {
     let lab = Lab::new();
     let task = lab.netns("task");

@@ -6,6 +6,8 @@
 //! The server parses an [`UpstreamQuery`], sends its encoding, and lets it classify what comes back. It may cache the
 //! [`UpstreamAnswer`], from which each client's query writes its own reply.
 
+pub mod systemd_stub;
+
 use crate::table::Form;
 use crate::wire::{self, Edns, HEADER_LEN, OPT_LEN, Query, Reader, Transport, flag, rcode, rtype};
 

@@ -1,0 +1,98 @@
+//! Decides which answers of systemd-resolved's stub a task may get.
+//!
+//! netd asks the stub, so that the host's split DNS, DNS over TLS and validation apply to tasks too. But the stub also
+//! serves `/etc/hosts`, where a host's own public name often has the address 127.0.1.1. In a task, that address leads
+//! to the task itself. And the stub keeps some names from its servers. For these cases netd asks the servers behind
+//! the stub, as Swarm does for all names.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use super::{ANSWER, TYPE_AND_CLASS_LEN, UpstreamAnswer, UpstreamKey, UpstreamQuery};
+use crate::wire::{QName, Reader, flag, rcode, rtype};
+
+/// The addresses of the full stub and of the proxy stub. See systemd-resolved.service(8).
+const ADDRESSES: [Ipv4Addr; 2] = [Ipv4Addr::new(127, 0, 0, 53), Ipv4Addr::new(127, 0, 0, 54)];
+
+/// Whether a resolver of the host is a stub of systemd-resolved.
+pub fn is_stub(server: IpAddr) -> bool {
+    ADDRESSES.iter().any(|address| server == *address)
+}
+
+/// What to do with the stub's response.
+#[derive(Debug, PartialEq, Eq)]
+pub enum StubVerdict {
+    PassOn,
+    /// The answer is the host's own loopback address. Only the servers behind the stub may answer.
+    Replace,
+    /// The stub has not asked its servers. Ask them, and keep the stub's response if they fail.
+    AskServersToo,
+    /// `/etc/hosts` has the name, but in the other family only, which hides the public addresses of this one.
+    /// Treat the answer as [`StubVerdict::Replace`] if this query gets an [own loopback address](has_own_loopback).
+    DependsOn(UpstreamQuery),
+}
+
+/// Judges the stub's response to `query`. `answer` is `None` if the stub has responded with an error.
+pub fn judge(query: &UpstreamQuery, answer: Option<&UpstreamAnswer>) -> StubVerdict {
+    let Some(answer) = answer.filter(|answer| answer.flags & flag::RCODE == u16::from(rcode::NOERROR)) else {
+        return if is_kept_from_servers(query) {
+            StubVerdict::AskServersToo
+        } else {
+            StubVerdict::PassOn
+        };
+    };
+    if has_own_loopback(answer) {
+        return StubVerdict::Replace;
+    }
+
+    // The stub marks only its own answers as authoritative.
+    let is_own_and_empty = answer.flags & flag::AA != 0 && answer.counts[ANSWER] == 0;
+    match for_other_family(query) {
+        Some(other) if is_own_and_empty => StubVerdict::DependsOn(other),
+        _ => StubVerdict::PassOn,
+    }
+}
+
+/// Whether the answer has a loopback address that the stub has made up. Such records have a TTL of 0.
+pub fn has_own_loopback(answer: &UpstreamAnswer) -> bool {
+    let ttl_offsets = answer.ttl_offsets.iter().take(answer.counts[ANSWER].into());
+    ttl_offsets
+        .filter_map(|offset| usize::from(*offset).checked_sub(TYPE_AND_CLASS_LEN))
+        .filter_map(|offset| Reader::new(&answer.records, offset).record_fields())
+        .any(|record| {
+            let address = match record.rtype {
+                rtype::A => <[u8; 4]>::try_from(record.data).ok().map(IpAddr::from),
+                rtype::AAAA => <[u8; 16]>::try_from(record.data).ok().map(IpAddr::from),
+                _ => None,
+            };
+            record.ttl == 0 && address.is_some_and(|address| address.is_loopback())
+        })
+}
+
+/// By default, the stub leaves hosts without a dot to LLMNR, and names below `local` to multicast DNS.
+fn is_kept_from_servers(query: &UpstreamQuery) -> bool {
+    let mut reader = Reader::new(&query.question, 0);
+    let Some(name) = QName::read(&mut reader) else {
+        return false;
+    };
+    let is_address_query = matches!(reader.u16(), Some(rtype::A | rtype::AAAA));
+    let is_below_local = name.labels().next_back() == Some(b"local".as_slice());
+    is_below_local || (name.labels().len() == 1 && is_address_query)
+}
+
+/// Turns an A query into one for AAAA, and the reverse. Returns `None` for other types.
+fn for_other_family(query: &UpstreamQuery) -> Option<UpstreamQuery> {
+    let type_offset = query.question.len().checked_sub(TYPE_AND_CLASS_LEN)?;
+    let other_type = match Reader::new(&query.question, type_offset).u16()? {
+        rtype::A => rtype::AAAA,
+        rtype::AAAA => rtype::A,
+        _ => return None,
+    };
+
+    // The key begins like the question, so the type has the same offset in both.
+    let mut other = query.clone();
+    let UpstreamKey(key) = &mut other.key;
+    for bytes in [&mut other.question, key] {
+        *bytes.get_mut(type_offset..)?.first_chunk_mut()? = other_type.to_be_bytes();
+    }
+    Some(other)
+}
