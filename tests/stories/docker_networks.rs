@@ -20,6 +20,7 @@ fn containers_join_networks_and_share_names() {
         let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
         let _driver = prepare(lab)?;
         first_instruction(n1).context("the first instruction")?;
+        names_right_after_the_command(n1).context("names right after the command")?;
         names_and_aliases(n1, n2).context("names and aliases")?;
         beside_a_bridge(n1, n2).context("beside a bridge")?;
         refusals(n1).context("refusals")?;
@@ -186,6 +187,33 @@ fn first_instruction(n1: &Host) -> Result<()> {
     let v6 = vip_of(n1, "web")?.v6.context("web has no IPv6 VIP")?;
     reaches(n1, "run --rm --network app lab:1", "web:80")?;
     reaches(n1, "run --rm --network app lab:1", &format!("[{v6}]:80 --udp"))
+}
+
+/// Scripts start a database, and its client in the next line.
+fn names_right_after_the_command(n1: &Host) -> Result<()> {
+    // The driver's periodic comparison would bring a name only after 5 s.
+    const BEFORE_RESYNC: Duration = Duration::from_secs(3);
+
+    n1.attach("near", "app", None)?;
+    n1.docker(&format!("run -d --name joiner {SERVER}"))?.ok()?;
+    let run = format!("run -d --name starter --network app --network-alias starter-alias {SERVER}");
+    let connect = "network connect --alias joiner-alias app joiner".to_owned();
+
+    for (name, command) in [("starter", run), ("joiner", connect)] {
+        n1.docker(&command)?.ok()?;
+        let addresses = resolve(n1, "near", &format!("{name} A"))?;
+        ensure!(
+            !addresses.is_empty(),
+            "{name} does not resolve after `docker {command}`"
+        );
+        // Docker reveals a container's aliases only as the command ends.
+        eventually(&format!("the alias of {name}"), BEFORE_RESYNC, || {
+            Ok(!resolve(n1, "near", &format!("{name}-alias A"))?.is_empty())
+        })?;
+    }
+
+    n1.docker("rm -f starter joiner")?.ok()?;
+    n1.netctl("endpoint rm near")?.ok().map(drop)
 }
 
 fn names_and_aliases(n1: &Host, n2: &Host) -> Result<()> {

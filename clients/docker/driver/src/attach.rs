@@ -36,8 +36,9 @@ pub(crate) async fn begin(driver: &Arc<Driver>, id: String, sandbox: PathBuf) ->
     })?;
     let endpoint = joining_endpoint(driver, &id).ok_or_else(|| missing_record(&format!("endpoint {id}")))?;
 
+    // The container's name is then fetched while netd attaches the endpoint.
+    driver.sync_docker.notify_one();
     if Sandbox::find(&endpoint.sandbox).is_none() {
-        driver.sync_docker.notify_one();
         tokio::spawn(attach_at_start(driver.clone(), id));
         return Ok(());
     }

@@ -25,11 +25,11 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Network {
-    /// By container id.
+    /// By container id. While a container starts, Docker 28 uses `ep-` and the endpoint's id instead.
     containers: BTreeMap<String, Member>,
 }
 
-#[derive(Deserialize)]
+#[derive(Clone, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Member {
     name: String,
@@ -97,61 +97,85 @@ async fn sync_all(driver: &Driver, docker: &Docker) -> BTreeSet<String> {
     }
 
     let mut problems = Vec::new();
+    let mut to_inspect = Vec::new();
     for (network, endpoints) in by_network {
-        match get::<Network>(docker, &format!("/networks/{network}")).await {
-            Ok(network) => {
-                for (id, endpoint) in endpoints {
-                    problems.extend(
-                        sync_endpoint(driver, docker, network.as_ref(), &id, &endpoint)
-                            .await
-                            .err(),
-                    );
-                }
+        let network = match get::<Network>(docker, &format!("/networks/{network}")).await {
+            Ok(network) => network,
+            Err(e) => {
+                problems.push(e);
+                continue;
             }
-            Err(e) => problems.push(e),
+        };
+        for (id, endpoint) in endpoints {
+            match sync_membership(driver, docker, network.as_ref(), &id, &endpoint) {
+                Ok(Some(member)) if needs_inspection(&endpoint, member) => to_inspect.push((id, member.clone())),
+                Ok(_) => {}
+                Err(e) => problems.push(e),
+            }
         }
+    }
+
+    // These requests come last, because each waits for the end of its container's start.
+    for (id, member) in to_inspect {
+        problems.extend(inspect_container(driver, docker, &id, &member).await.err());
     }
     problems.iter().map(describe_error).collect()
 }
 
-/// Updates the record of one endpoint. `network` is `None` if Docker does not know the endpoint's network.
-async fn sync_endpoint(
+/// Updates the record of one endpoint from its network's list of members, and returns its entry there.
+///
+/// `network` is `None` if Docker does not know the endpoint's network.
+fn sync_membership<'n>(
     driver: &Driver,
     docker: &Docker,
-    network: Option<&Network>,
+    network: Option<&'n Network>,
     id: &str,
     endpoint: &Endpoint,
-) -> Result<(), ApiError> {
-    let mut members = network.into_iter().flat_map(|network| &network.containers);
-    let Some((container_id, member)) = members.find(|(_, member)| endpoint_id(&member.endpoint) == id) else {
+) -> Result<Option<&'n Member>, ApiError> {
+    let mut members = network.into_iter().flat_map(|network| network.containers.values());
+    let Some(member) = members.find(|member| endpoint_id(&member.endpoint) == id) else {
         // An engine that lacks the network, and has never confirmed the endpoint, may be the wrong one. Delete nothing.
         if network.is_none() && endpoint.container.is_none() {
             return Err(wrong_engine(docker, id));
         }
         driver.store.update(id, |record| record.stage = Stage::Deleted)?;
         driver.sync_netd.notify_one();
-        return Ok(());
+        return Ok(None);
     };
 
-    let is_new_or_renamed = endpoint.container.as_ref() != Some(&member.name);
-    if endpoint.stage == Stage::Joined && (is_new_or_renamed || endpoint.dns.is_none()) {
-        let container: Option<Container> = get(docker, &format!("/containers/{container_id}/json")).await?;
-        let servers = container
-            .iter()
-            .flat_map(|container| &container.host_config.dns)
-            .flatten();
-        let dns = servers.filter_map(|server| server.parse().ok()).collect();
-
-        // The container may have left since the network was fetched. The next round then deletes the endpoint.
-        if let Some(aliases) = container.and_then(|container| collect_aliases(container, member)) {
-            driver.store.update(id, |record| {
-                record.container = Some(member.name.clone());
-                record.aliases = aliases;
-                record.dns = Some(dns);
-            })?;
-        }
+    // The list has the container's name during its start, so that name can resolve before `docker run` returns.
+    let mut aliases = Aliases::default();
+    if endpoint.aliases.names().is_empty() && aliases.add(&member.name).is_ok() {
+        driver.store.update(id, |record| record.aliases = aliases)?;
         driver.sync_netd.notify_one();
     }
+    Ok(Some(member))
+}
+
+fn needs_inspection(endpoint: &Endpoint, member: &Member) -> bool {
+    let is_new_or_renamed = endpoint.container.as_ref() != Some(&member.name);
+    endpoint.stage == Stage::Joined && (is_new_or_renamed || endpoint.dns.is_none())
+}
+
+/// Records all names of the endpoint's container, and its DNS servers.
+async fn inspect_container(driver: &Driver, docker: &Docker, id: &str, member: &Member) -> Result<(), ApiError> {
+    // The network's list lacks the id of a container that is starting.
+    let container: Option<Container> = get(docker, &format!("/containers/{}/json", member.name)).await?;
+    let servers = container
+        .iter()
+        .flat_map(|container| &container.host_config.dns)
+        .flatten();
+    let dns = servers.filter_map(|server| server.parse().ok()).collect();
+
+    // The container may have left, or been renamed, since the network was fetched. The next round sees that.
+    if let Some(aliases) = container.and_then(|container| collect_aliases(container, member)) {
+        driver.store.update(id, |record| {
+            record.container = Some(member.name.clone());
+            record.aliases = aliases;
+            record.dns = Some(dns);
+        })?;
+    }
+    driver.sync_netd.notify_one();
     Ok(())
 }
 
