@@ -57,7 +57,10 @@ fn answer(packet: Packet) -> Option<i32> {
     let query = Query::parse(packet, &headers)?;
     let mut entry = NameEntry::default();
     let mut key = NameKey::default();
-    if query.read_name(packet, &mut key).is_some() && maps::find(view, &mut key, &mut entry).is_some() {
+    if query.read_name(packet, &mut key).is_some()
+        && maps::find(view, &mut key, &mut entry).is_some()
+        && !query.may_be_forwarded(&key, &entry)
+    {
         maps::count_answer();
         return reply::from_entry(packet, &mut headers, &query, &entry);
     }

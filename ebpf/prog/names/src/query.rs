@@ -2,11 +2,12 @@
 
 use core::hint::black_box;
 
-use ebpf_abi::names::{MAX_NAME, NameKey};
+use ebpf_abi::names::{MAX_NAME, NameEntry, NameKey, rank};
 
 use crate::packet::{Headers, Packet, QUESTION};
 
 pub(crate) const A: u16 = 1;
+const MX: u16 = 15;
 pub(crate) const AAAA: u16 = 28;
 pub(crate) const OPT: u16 = 41;
 const DS: u16 = 43;
@@ -87,6 +88,16 @@ impl Query {
             *word = lower_case(*word);
         }
         Some(())
+    }
+
+    /// Whether netd may forward this query although the table has its name: an alias with a dot can be a public
+    /// domain, whose other records must stay visible.
+    #[inline(always)]
+    pub(crate) fn may_be_forwarded(&self, key: &NameKey, entry: &NameEntry) -> bool {
+        let [first_label_len, ..] = key.name[0].to_ne_bytes();
+        // A single label stands between its length and the root's zero.
+        let has_dot = self.end != QUESTION + 1 + u32::from(first_label_len) + 1 + TYPE_AND_CLASS_LEN;
+        !matches!(self.qtype, A | AAAA | MX) && entry.rank == rank::ALIAS && has_dot
     }
 }
 

@@ -57,7 +57,7 @@ impl Random {
         let name = self.name();
         let mut mixed_case = |c: char| self.pick(&[c, c.to_ascii_uppercase()]);
         let name: String = name.chars().map(&mut mixed_case).collect();
-        let other = self.pick(&[0, 6, 12, 16, 33, 41, 43, 48, 65, 248, 249, 255, 256]);
+        let other = self.pick(&[0, 6, 12, 15, 16, 33, 41, 43, 48, 65, 248, 249, 255, 256]);
         let mut query = query(&name, self.pick(&[1, 1, 28, 28, other]));
         (query[2], query[3]) = (self.below(8) as u8, self.below(256) as u8);
         if self.below(2) == 0 {
