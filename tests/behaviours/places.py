@@ -308,12 +308,21 @@ class Host(Place):
 class Task(Place):
     """A service, and its task."""
 
-    def __init__(self, name: str, node: Host, networks: list[Network], flags: str = "", has_vip: bool = False) -> None:
+    def __init__(
+        self,
+        name: str,
+        node: Host,
+        networks: list[Network],
+        flags: str = "",
+        has_vip: bool = False,
+        aliases: tuple[str, ...] = (),
+    ) -> None:
         self.name = name
         self.node = node
         self.networks = networks
         self.flags = flags
         self.has_vip = has_vip
+        self.aliases = aliases
 
     def exchange(self, call: Call) -> CallResult:
         return cast(CallResult, self.node.call("forward", self.name, call))

@@ -98,6 +98,11 @@ class Session:
         with open(path) as file:
             return file.read().strip()
 
+    def install(self, path: str, program: bytes) -> None:
+        with open(path, "wb") as file:
+            file.write(program)
+        os.chmod(path, 0o755)
+
     def library(self, function: str, *arguments: object) -> object:
         """Calls a function of the module `socket`, such as `getaddrinfo`."""
         return getattr(socket, function)(*arguments)

@@ -1,122 +1,104 @@
-"""The resolvers outside the cluster, and enough of DNS's format (RFC 1035) to query a task's resolver directly."""
+"""The resolvers outside the cluster. They answer from zones.py.
+
+Words in a name's first label make a resolver misbehave for that name, as in `slow-7.known.test`:
+
+    slow, sluggish   responds after 0.3 s, or after 3 s
+    held             responds when a row sets `release`
+    dead             never responds
+    lossy            ignores the first query
+    ancient          rejects EDNS with FORMERR
+    oversize         sends a datagram of any size
+    chopped          truncates a datagram within a record
+    notcp            closes a TCP connection without a response
+"""
 
 import socket
-import struct
+import threading
+import time
+from collections import Counter
 from contextlib import suppress
-from ipaddress import IPv4Address
-from typing import NamedTuple
 
-from probe import accept_forever, in_background
+import zones
+from messages import AUTHENTIC, PLAIN_SIZE, TRUNCATED, Query, Record, Type, decode_query, encode_response, with_length
+from probe import SocketAddress, accept_forever, in_background
 
-A, MX, TXT, AAAA, SRV, OPT = 1, 15, 16, 28, 33, 41
-CODES = ["NOERROR", "FORMERR", "SERVFAIL", "NXDOMAIN", "NOTIMP", "REFUSED"]
-HEADER = struct.Struct("!6H")
-RESPONSE, TRUNCATED, RECURSION_DESIRED, RECURSION_AVAILABLE = 0x8000, 0x200, 0x100, 0x80
-POINTER_TO_QUESTION = 0xC00C
-# The type and the class, which follow the name in a question.
-QUESTION_TAIL_SIZE = 4
-
-# The first address of every name that the resolvers know.
-KNOWN_ADDRESS = "198.19.1.1"
+DELAYS = {"slow": 0.3, "sluggish": 3}
+# From asm-generic/socket.h. Python lacks this name.
+SO_RCVBUFFORCE = 33
 
 # The addresses of the resolvers that have received a query, by its name.
 asked: dict[str, set[str]] = {}
+# The number of queries, by name and type.
+query_counts: Counter[tuple[str, int]] = Counter()
+release = threading.Event()
 
 
-class Response(NamedTuple):
-    code: str
-    flags: int
-    records: int
-    question: str
-    first_ttl: int | None
+def respond(query: Query, is_udp: bool) -> bytes:
+    words = zones.words_of(query.name)
+    if "ancient" in words and query.edns_size:
+        return encode_response(query._replace(edns_size=None), "FORMERR", [], [])
+
+    code, answers, authority = zones.look_up(query.name, query.type)
+    is_signed = "signed" in words and query.wants_dnssec
+    if is_signed:
+        answers.append(Record(query.name, Type.RRSIG, zones.SIGNATURE))
+    response = encode_response(query, code, answers, authority, AUTHENTIC if is_signed else 0)
+
+    size = query.edns_size or PLAIN_SIZE
+    if not is_udp or len(response) <= size or "oversize" in words:
+        return response
+    if "chopped" in words:
+        return encode_response(query, code, answers, authority, TRUNCATED)[:size]
+    return encode_response(query, code, [], [], TRUNCATED)
 
 
-def encode_query(name: str, record_type: int, edns_size: int | None = None) -> bytes:
-    labels = b"".join(bytes([len(label)]) + label.encode() for label in name.split("."))
-    edns = struct.pack("!BHHIH", 0, OPT, edns_size, 0, 0) if edns_size else b""
-    question = labels + struct.pack("!BHH", 0, record_type, 1)
-    return HEADER.pack(7, RECURSION_DESIRED, 1, 0, 0, bool(edns)) + question + edns
+def receive(message: bytes, server: str) -> Query | None:
+    """Records a query. Returns None if it gets no response."""
+    query = decode_query(message)
+    asked.setdefault(query.name, set()).add(server)
+    query_counts[query.name, query.type] += 1
+
+    words = zones.words_of(query.name)
+    is_lost = "lossy" in words and query_counts[query.name, query.type] == 1
+    return None if "dead" in words or is_lost else query
 
 
-def read_name(message: bytes, offset: int) -> tuple[str, int]:
-    """Returns the labels before any pointer, and the offset behind the name."""
-    labels = []
-    while 0 < message[offset] < 64:
-        end = offset + 1 + message[offset]
-        labels.append(message[offset + 1 : end].decode())
-        offset = end
-    return ".".join(labels), offset + (2 if message[offset] else 1)
-
-
-def decode_response(message: bytes) -> Response:
-    _, flags, _, records, _, _ = HEADER.unpack_from(message)
-    question, end = read_name(message, HEADER.size)
-    ttl = None
-    if records:
-        _, end = read_name(message, end + QUESTION_TAIL_SIZE)
-        _, _, ttl = struct.unpack_from("!HHI", message, end)
-    return Response(CODES[flags & 15], flags, records, question, ttl)
-
-
-def look_up(name: str, record_type: int) -> tuple[str, list[bytes]]:
-    """Returns the response code, and the data of each record."""
-    if name == "broken.test":
-        return "SERVFAIL", []
-    if name == "refused.test":
-        return "REFUSED", []
-    if name not in ("nas", "wiki.corp.test") and not name.endswith(".known.test"):
-        return "NXDOMAIN", []
-
-    # 60 addresses take about 1,000 bytes.
-    count = 60 if name.startswith("many") else 1
-    data = {
-        A: [(IPv4Address(KNOWN_ADDRESS) + number).packed for number in range(count)],
-        AAAA: [socket.inet_pton(socket.AF_INET6, "fd19:1::1")],
-        TXT: [b"\5hello"],
-        MX: [b"\0\1\4mail\4test\0"],
-        SRV: [b"\0\1\0\1\0\x50\3www\4test\0"],
-    }
-    return "NOERROR", data.get(record_type, [])
-
-
-def respond(query: bytes, server: str, is_udp: bool) -> bytes:
-    identifier, *_, has_edns = HEADER.unpack_from(query)
-    name, end = read_name(query, HEADER.size)
-    (record_type,) = struct.unpack_from("!H", query, end)
-    asked.setdefault(name.lower(), set()).add(server)
-
-    code, data = look_up(name.lower(), record_type)
-    flags = RESPONSE | RECURSION_DESIRED | RECURSION_AVAILABLE | CODES.index(code)
-    records = [struct.pack("!HHHIH", POINTER_TO_QUESTION, record_type, 1, 300, len(one)) + one for one in data]
-    if is_udp and not has_edns and end + QUESTION_TAIL_SIZE + sum(map(len, records)) > 512:
-        flags |= TRUNCATED
-        records = []
-
-    question = query[HEADER.size : end + QUESTION_TAIL_SIZE]
-    return HEADER.pack(identifier, flags, 1, len(records), 0, 0) + question + b"".join(records)
-
-
-def with_length(message: bytes) -> bytes:
-    return struct.pack("!H", len(message)) + message
+def delay(query: Query) -> None:
+    words = zones.words_of(query.name)
+    time.sleep(sum(DELAYS.get(word, 0) for word in words))
+    if "held" in words:
+        release.wait()
 
 
 def serve_connection(connection: socket.socket, _client: object) -> None:
     with suppress(OSError), connection, connection.makefile("rb") as stream:
         while length := stream.read(2):
-            query = stream.read(int.from_bytes(length, "big"))
-            connection.sendall(with_length(respond(query, connection.getsockname()[0], is_udp=False)))
+            query = receive(stream.read(int.from_bytes(length, "big")), connection.getsockname()[0])
+            if query is None:
+                continue
+            if "notcp" in zones.words_of(query.name):
+                return
+            delay(query)
+            connection.sendall(with_length(respond(query, is_udp=False)))
+
+
+def answer_datagram(server: socket.socket, query: Query, client: SocketAddress) -> None:
+    delay(query)
+    server.sendto(respond(query, is_udp=True), client)
 
 
 def serve_datagrams(server: socket.socket, is_dead: bool) -> None:
     while True:
-        query, client = server.recvfrom(4096)
-        if not is_dead:
-            server.sendto(respond(query, server.getsockname()[0], is_udp=True), client)
+        message, client = server.recvfrom(4096)
+        if not is_dead and (query := receive(message, server.getsockname()[0])):
+            in_background(answer_datagram, server, query, client)
 
 
 def start(address: str, is_dead: bool = False) -> None:
     server = socket.socket(type=socket.SOCK_DGRAM)
+    # The resolver itself must lose nothing of a burst.
+    server.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, 4 << 20)
     server.bind((address, 53))
     in_background(serve_datagrams, server, is_dead)
     if not is_dead:
-        in_background(accept_forever, socket.create_server((address, 53)), serve_connection)
+        in_background(accept_forever, socket.create_server((address, 53), backlog=1024), serve_connection)

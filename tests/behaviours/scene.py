@@ -7,8 +7,10 @@ from pathlib import Path
 import probe
 import resolver
 from places import Host, LabError, Network, Task, wait_for
+from zones import DOMAIN
 
 n1 = Host("n1", "198.18.0.11")
+# In the rows of the part `direct`, its resolver is systemd-resolved.
 n2 = Host("n2", "198.18.0.12")
 # The lab's switch: the nodes' default gateway and resolver, and every machine beyond them.
 outside = Host("outside", "198.18.0.1")
@@ -45,6 +47,8 @@ vpn = Task("vpn", n1, [front], f"{ROUTER} --dns {OWN_RESOLVER} --dns-search corp
 gateway = Task("gateway", n2, [front], f"{ROUTER} --label netd.gateway=true")
 stranger = Task("stranger", n1, [back], f"--dns {DEAD_RESOLVER} --dns {OWN_RESOLVER}")
 isolated = Task("isolated", n1, [internal])
+PROXY_ALIASES = ("cache", "private.test", DOMAIN, f"www.{DOMAIN}", f"broken.{DOMAIN}")
+proxy = Task("proxy", n2, [front], f"--hostname mail.{DOMAIN}", aliases=PROXY_ALIASES)
 app6 = Task("app6", n1, [dual])
 near6 = Task("near6", n1, [dual], host_ports(DUAL_HOST_PORT, DUAL_HOST_PORT_OF_IPV4_SERVER))
 far6 = Task("far6", n2, [dual])
@@ -54,12 +58,14 @@ pair = Task("pair", n2, [front, internal], "--replicas 2" + publish("ingress", I
 
 # The services that the rows of each part use.
 SERVICES = {
-    "direct": [app, near, far, vpn, gateway, stranger, isolated],
+    "direct": [app, near, far, vpn, gateway, stranger, isolated, proxy],
     "ipv6": [app6, near6, far6],
     "balanced": [app, far, web, pair],
 }
 
 PROBE = f"/usr/bin/python3 -S {probe.DIRECTORY}/probe.py"
+# The compiler for each C library. The tasks have their host's glibc, but no musl.
+COMPILERS = {"glibc": "gcc -pthread", "musl": "musl-gcc -static"}
 
 
 class Containers:
@@ -82,6 +88,9 @@ class Containers:
     def create_network(self, flags: str) -> None:
         n1.shell(f"{self.command} network create -d overlay {flags}")
 
+    def network_flags(self, network: Network, aliases: tuple[str, ...]) -> str:
+        return f"--network name={network.name}" + "".join(f",alias={alias}" for alias in aliases)
+
     def create_service(self, name: str, flags: str) -> None:
         # `docker service update` sorts the mounts. In another order, scaling would replace the tasks.
         mounts = f"--mount type=bind,src={probe.DIRECTORY},dst={probe.DIRECTORY}"
@@ -103,6 +112,9 @@ class Processes:
 
     def create_network(self, flags: str) -> None:
         n1.shell(f"netctl network create {flags}")
+
+    def network_flags(self, network: Network, aliases: tuple[str, ...]) -> str:
+        return f"--network {network.name}" + "".join(f" --alias {network.name}:{alias}" for alias in aliases)
 
     def create_service(self, name: str, flags: str) -> None:
         # netctl has flags where Docker's client needs labels.
@@ -139,6 +151,19 @@ def prepare_hosts(chosen_runtime: Runtime) -> None:
         runtime.prepare(node)
 
 
+def lookup_program(library: str) -> str:
+    return f"{probe.DIRECTORY}/lookup-{library}"
+
+
+def install_lookup_programs() -> None:
+    """Links lookup.c with each C library, and copies the programs to where the tasks see them."""
+    source = Path(__file__).with_name("lookup.c")
+    for library, compiler in COMPILERS.items():
+        outside.shell(f"{compiler} -o /run/lookup {source}")
+        for node in n1, n2:
+            node.call("install", lookup_program(library), Path("/run/lookup").read_bytes())
+
+
 def create_network(network: Network) -> None:
     ipv6 = f"--ipv6 --subnet {network.subnet6}" if network.subnet6 else ""
     runtime.create_network(f"{network.name} --subnet {network.subnet} {ipv6} {network.flags}")
@@ -147,7 +172,7 @@ def create_network(network: Network) -> None:
 def create_service(task: Task) -> None:
     flags = f"--constraint node.hostname=={task.node.name} --endpoint-mode {'vip' if task.has_vip else 'dnsrr'}"
     # Docker's client sorts the networks, and netctl does not.
-    flags += "".join(f" --network {network.name}" for network in sorted(task.networks))
+    flags += "".join(f" {runtime.network_flags(network, task.aliases)}" for network in sorted(task.networks))
     runtime.create_service(task.name, f"{flags} {task.flags}")
 
 
@@ -160,6 +185,8 @@ def start_services(parts: list[str]) -> None:
 
     for task in tasks:
         create_service(task)
+    if "direct" in parts:
+        install_lookup_programs()
     for task in tasks:
         wait_until_running(task)
     for task in tasks:

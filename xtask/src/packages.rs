@@ -329,6 +329,11 @@ pub const STORIES: &[Package] = &[
         program: "faketime",
         purpose: "a node with a wrong clock",
     },
+    Package {
+        name: "musl-tools",
+        program: "musl-gcc",
+        purpose: "lookups through Alpine's C library",
+    },
 ];
 /// Extra packages for the stock kernel lanes.
 pub const KERNEL61: &[Package] = &[BUSYBOX, KMOD, IPTABLES, IPVSADM, NFTABLES, IPROUTE2, PING, UTIL_LINUX];

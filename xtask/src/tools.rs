@@ -10,6 +10,7 @@ use lab::Tool;
 use crate::engines;
 use crate::packages::{self, Apt};
 use crate::process::output;
+use crate::suite::Suite;
 
 /// Fetches the tools that the cache lacks. Returns a line for each that cannot be had.
 pub(crate) fn fetch_missing() -> Vec<String> {
@@ -90,6 +91,7 @@ fn unpack(tool: Tool, scratch: &Path) -> anyhow::Result<PathBuf> {
             Apt::default().unpack(&Vec::from_iter(names.iter().map(String::as_str)), &root)?;
             Ok(root)
         }
+        Tool::SystemdResolved => unpack_systemd_resolved(&root),
         Tool::Traefik => from_conda_forge("traefik", "3", &root),
     }
 }
@@ -110,6 +112,38 @@ fn with_debian_libraries(tool: Tool, package: &str, link: &Path) -> anyhow::Resu
 
     let libraries = packages.join(format!("usr/lib/{}-linux-gnu", std::env::consts::ARCH));
     link_with_libraries(&packages.join("usr/sbin").join(tool.name()), &libraries, link)
+}
+
+/// Unpacks systemd-resolved with systemd's private library, which must have the very same version.
+fn unpack_systemd_resolved(link: &Path) -> anyhow::Result<PathBuf> {
+    let packages = empty_packages_directory(Tool::SystemdResolved)?;
+    let mut names = Apt::default().missing_for(&["libsystemd-shared"])?;
+    names.extend(["libsystemd-shared".into(), "systemd-resolved".into()]);
+    Apt::default().unpack(&Vec::from_iter(names.iter().map(String::as_str)), &packages)?;
+
+    let triple = format!("{}-linux-gnu", std::env::consts::ARCH);
+    let directories = [
+        format!("usr/lib/{triple}/systemd"),
+        format!("usr/lib/{triple}"),
+        format!("lib/{triple}"),
+    ];
+    let libraries = std::env::join_paths(directories.map(|directory| packages.join(directory)))?;
+    // Debian 13 has moved the program below /usr.
+    let program = ["lib", "usr/lib"]
+        .map(|directory| packages.join(directory).join("systemd/systemd-resolved"))
+        .into_iter()
+        .find(|program| program.exists())
+        .context("the package systemd-resolved lacks its program")?;
+    link_with_libraries(&program, Path::new(&libraries), link)
+}
+
+/// Fetches systemd-resolved if one of the stories runs it.
+pub(crate) fn ensure_systemd_resolved_for(stories: &[Suite]) -> anyhow::Result<()> {
+    let is_needed = |story: &Suite| ["behaviours", "docker_behaviours"].contains(&story.name.as_str());
+    if stories.iter().any(is_needed) {
+        ensure(Tool::SystemdResolved)?;
+    }
+    Ok(())
 }
 
 /// Returns the permanent place for the packages of a tool, without the remains of an interrupted attempt.

@@ -4,35 +4,19 @@ import socket
 import time
 from contextlib import suppress
 
+import messages
 import resolver
-from places import TCP, UDP, Task
-from resolver import AAAA, MX, SRV, TXT, A, Response
+from lookups import each_type, query, summary
+from messages import Response, Type
+from places import TCP, Task
 from scene import OWN_RESOLVER, app, app6, far, far6, isolated, near, stranger, vpn
 from steps import was_asked_outside
 from table import Observation, each, ipv6_row, row, tcp_and_udp
-
-
-def query(task: Task, name: str, record_type: int = A, kind: int = UDP, edns_size: int | None = None) -> Response:
-    message = resolver.encode_query(name, record_type, edns_size)
-    client = task.connect("127.0.0.11", 53, kind)
-    if kind == UDP:
-        client.send(message)
-        return resolver.decode_response(client.recv(65535))
-
-    client.sendall(resolver.with_length(message))
-    length = int.from_bytes(client.recv(2), "big")
-    response = b""
-    while len(response) < length and (more := client.recv(length)):
-        response += more
-    return resolver.decode_response(response)
-
-
-def summary(response: Response) -> str:
-    return "truncated" if response.flags & resolver.TRUNCATED else f"{response.code}, {response.records} records"
+from zones import KNOWN_ADDRESS
 
 
 def first_ttl(response: Response) -> int | str:
-    return "no record" if response.first_ttl is None else response.first_ttl
+    return response.answers[0].ttl if response.answers else "no record"
 
 
 def resolv_conf(task: Task) -> str:
@@ -84,17 +68,17 @@ def _() -> Observation:
 
 @row("a query for a service")
 def _() -> Observation:
-    return tcp_and_udp(lambda kind: summary(query(app, "near", A, kind)))
+    return tcp_and_udp(lambda kind: summary(query(app, "near", Type.A, kind)))
 
 
 @row("an AAAA or MX query for a service on an IPv4 network")
 def _() -> Observation:
-    return each({"AAAA": AAAA, "MX": MX}, lambda record_type: summary(query(app, "near", record_type)))
+    return each_type([Type.AAAA, Type.MX], lambda record_type: summary(query(app, "near", record_type)))
 
 
 @row("a TXT query for a service")
 def _() -> Observation:
-    return summary(query(app, "near", TXT))
+    return summary(query(app, "near", Type.TXT))
 
 
 @row("TTL of a service's record")
@@ -106,7 +90,7 @@ def _() -> Observation:
 def _() -> Observation:
     def is_proper(name: str) -> bool:
         response = query(app, name)
-        return response.question == name and response.flags & resolver.RECURSION_AVAILABLE != 0
+        return response.question == name and response.flags & messages.RECURSION_AVAILABLE != 0
 
     return each({"service": "nEaR", "outside": "cAsE.known.test"}, is_proper)
 
@@ -129,7 +113,7 @@ def _() -> Observation:
 
 @row("a name without a dot that the host's resolver knows")
 def _() -> Observation:
-    return app.resolve("nas") == [resolver.KNOWN_ADDRESS]
+    return app.resolve("nas") == [KNOWN_ADDRESS]
 
 
 @row("`host.docker.internal`")
@@ -139,8 +123,8 @@ def _() -> Observation:
 
 @row("outside records of the types A, AAAA, MX, SRV and TXT")
 def _() -> Observation:
-    types = {"A": A, "AAAA": AAAA, "MX": MX, "SRV": SRV, "TXT": TXT}
-    return each(types, lambda record_type: summary(query(app, "www.known.test", record_type)))
+    types = [Type.A, Type.AAAA, Type.MX, Type.SRV, Type.TXT]
+    return each_type(types, lambda record_type: summary(query(app, "www.known.test", record_type)))
 
 
 @row("TTL of an outside record of 300 s")
@@ -150,7 +134,7 @@ def _() -> Observation:
 
 @row("the search list completes a short name")
 def _() -> Observation:
-    return vpn.resolve("wiki") == [resolver.KNOWN_ADDRESS]
+    return vpn.resolve("wiki") == [KNOWN_ADDRESS]
 
 
 @row("a service resolves in spite of a search list and `ndots:2`")

@@ -4,7 +4,7 @@ import socket
 import time
 from contextlib import suppress
 
-import resolver
+from messages import Type, encode_query
 from places import UDP, CommandFailed, Task
 from scene import OWN_RESOLVER, app, gateway, outside, vpn
 from steps import ignore_icmp_outside, send_one_way, was_asked_outside
@@ -67,7 +67,7 @@ def _() -> Observation:
 def _() -> Observation:
     vpn.add("address", f"{OWN_RESOLVER}/32 dev lo")
     server = vpn.bind(UDP, OWN_RESOLVER, 53)
-    vpn.connect("127.0.0.11", 53, UDP).send(resolver.encode_query("tunnel.known.test", resolver.A))
+    vpn.connect("127.0.0.11", 53, UDP).send(encode_query("tunnel.known.test", Type.A))
     return b"tunnel" in server.recv(512).lower()
 
 

@@ -30,11 +30,13 @@ pub enum Tool {
     Promtool,
     /// The unpacked package of OpenSSH's server. Installing it would start one on this machine.
     Sshd,
+    /// Unpacked too, since installing it would replace this machine's `/etc/resolv.conf`.
+    SystemdResolved,
     Traefik,
 }
 
 impl Tool {
-    pub const ALL: [Tool; 16] = [
+    pub const ALL: [Tool; 17] = [
         Tool::Buildx,
         Tool::Caddy,
         Tool::Pebble,
@@ -50,6 +52,7 @@ impl Tool {
         Tool::Prometheus,
         Tool::Promtool,
         Tool::Sshd,
+        Tool::SystemdResolved,
         Tool::Traefik,
     ];
 
@@ -71,6 +74,7 @@ impl Tool {
             Tool::Prometheus => "prometheus",
             Tool::Promtool => "promtool",
             Tool::Sshd => "sshd",
+            Tool::SystemdResolved => "systemd-resolved",
             Tool::Traefik => "traefik",
         }
     }

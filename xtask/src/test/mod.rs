@@ -315,6 +315,7 @@ fn run_stories(chosen: &[Suite], all: &[Suite], args: &Args, report: &Report) ->
     if chosen.iter().any(|story| with_ssh.contains(&&*story.name)) {
         crate::tools::ensure(lab::Tool::Sshd)?;
     }
+    crate::tools::ensure_systemd_resolved_for(chosen)?;
     let seconds = stories::run(chosen, &build::programs_for_stories()?, report)?;
     if args.record {
         stories::record(seconds, all)?;

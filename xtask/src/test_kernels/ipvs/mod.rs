@@ -119,7 +119,9 @@ fn kernel_tests(kernel: &Suite, wanted: &str) -> Vec<Work> {
 fn stories(wanted: &str) -> anyhow::Result<Vec<Work>> {
     // For the stories with a load, a debug build is too slow on the guest's single CPU.
     let programs = build::optimised_programs_for_stories()?;
-    Ok(story_tests(&suite::stories_alone()?, wanted, &programs))
+    let stories = suite::stories_alone()?;
+    crate::tools::ensure_systemd_resolved_for(&stories)?;
+    Ok(story_tests(&stories, wanted, &programs))
 }
 
 /// Selects the tests that have `wanted` in their names and that this kernel can run.
