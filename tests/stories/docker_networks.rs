@@ -196,10 +196,16 @@ fn names_right_after_the_command(n1: &Host) -> Result<()> {
 
     n1.attach("near", "app", None)?;
     n1.docker(&format!("run -d --name joiner {SERVER}"))?.ok()?;
-    let run = format!("run -d --name starter --network app --network-alias starter-alias {SERVER}");
-    let connect = "network connect --alias joiner-alias app joiner".to_owned();
+    let run = |name| format!("run -d --name {name} --network app --network-alias {name}-alias {SERVER}");
+    // The driver races with the rest of the start, so a single start could pass by luck.
+    let commands = [
+        ("db1", run("db1")),
+        ("db2", run("db2")),
+        ("db3", run("db3")),
+        ("joiner", "network connect --alias joiner-alias app joiner".to_owned()),
+    ];
 
-    for (name, command) in [("starter", run), ("joiner", connect)] {
+    for (name, command) in commands {
         n1.docker(&command)?.ok()?;
         let addresses = resolve(n1, "near", &format!("{name} A"))?;
         ensure!(
@@ -212,7 +218,7 @@ fn names_right_after_the_command(n1: &Host) -> Result<()> {
         })?;
     }
 
-    n1.docker("rm -f starter joiner")?.ok()?;
+    n1.docker("rm -f db1 db2 db3 joiner")?.ok()?;
     n1.netctl("endpoint rm near")?.ok().map(drop)
 }
 

@@ -18,6 +18,7 @@ use tokio::time::sleep;
 
 use crate::{
     driver::{Driver, describe_error, missing_record, with_retries},
+    netd_sync,
     sandbox::Sandbox,
     store::{Endpoint, Stage, age},
 };
@@ -51,7 +52,10 @@ pub(crate) async fn begin(driver: &Arc<Driver>, id: String, sandbox: PathBuf) ->
         Stage::Deleted
     };
     finish(driver, &id, stage)?;
-    attached.map(drop)
+
+    // The name must be in netd before Docker's command returns. After a failure, the loop tries again and logs it.
+    let _ = netd_sync::sync_endpoint(driver, &id, Some(attached?)).await;
+    Ok(())
 }
 
 /// Continues the starts that an earlier driver left unfinished, and so releases the containers that it held.

@@ -52,7 +52,7 @@ async fn sync_all(driver: &Driver) -> BTreeSet<String> {
 }
 
 /// Reconciles one endpoint. `view` is netd's side, or `None` if netd lacks it.
-async fn sync_endpoint(driver: &Driver, id: &str, view: Option<EndpointView>) -> Result<(), ApiError> {
+pub(crate) async fn sync_endpoint(driver: &Driver, id: &str, view: Option<EndpointView>) -> Result<(), ApiError> {
     let Some(endpoint) = driver.store.endpoint(id) else {
         // netd keeps endpoints over a reboot, and the driver does not. A lost record alone must not cut a
         // container off, so the endpoint is removed only if its namespace is gone too.
