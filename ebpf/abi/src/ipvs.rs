@@ -143,6 +143,15 @@ impl TargetRangeKey {
         }
     }
 
+    /// Builds the key for a block of ports in host mode, which admit only the flows that enter at this node.
+    ///
+    /// The first byte of a block's word is zero, so no key of [`Self::new`] matches.
+    #[inline(always)]
+    pub const fn for_this_node(address: &[u32; 4], mut block: PortBlock) -> Self {
+        block.word |= u32::from_ne_bytes([1, 0, 0, 0]);
+        Self::new(address, block)
+    }
+
     /// Builds the key for a single port of an IPv4 task that only some IPv4 clients may reach: those whose address
     /// shares its first `client_bits` with `client`.
     ///

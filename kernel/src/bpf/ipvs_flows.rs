@@ -19,7 +19,7 @@ use ebpf_abi::{
     ipvs::{CRC_FACTORS, ShortcutTask, TargetKey, TargetRangeKey},
     port_ranges::PortBlock,
 };
-use mesh::ipvs::{Target, TargetRange, rules::Transport};
+use mesh::ipvs::{Target, TargetClients, TargetRange, rules::Transport};
 use overlay::{GatewayRows, ipvs::Shortcuts};
 
 pub use super::pinned_program::remove;
@@ -253,8 +253,9 @@ fn range_keys(ranges: &BTreeMap<TargetRange, u32>) -> BTreeMap<TargetRangeKey, u
         let task = address_words(range.address);
         for block in blocks {
             let key = match range.clients {
-                None => TargetRangeKey::new(&task, block),
-                Some(subnet) => {
+                TargetClients::All => TargetRangeKey::new(&task, block),
+                TargetClients::ThisNode => TargetRangeKey::for_this_node(&task, block),
+                TargetClients::Subnet(subnet) => {
                     let first_client = u32::from_ne_bytes(subnet.network().octets());
                     TargetRangeKey::for_clients(task[3], block, first_client, subnet.prefix_len().into())
                 }

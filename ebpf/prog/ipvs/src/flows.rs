@@ -233,6 +233,15 @@ fn idle_timeout(key: &FlowKey, ingress: u32) -> Option<u32> {
         return Some(*seconds);
     }
 
+    // A port in host mode is closed to other nodes. Its flows are tracked all the same, or their replies would take
+    // the task's way out.
+    if ingress == HERE {
+        range = TargetRangeKey::for_this_node(&key.task, port);
+        if let Some(seconds) = TARGET_RANGES.get(&Key::new(range.prefix_len, range.data)) {
+            return Some(*seconds);
+        }
+    }
+
     // A routed port admits only the proxy's network. Otherwise the programs on every IPVS host would reach it.
     if is_ipv4(&key.task) {
         range = TargetRangeKey::for_clients(key.task[3], port, key.client[3], u32::BITS);

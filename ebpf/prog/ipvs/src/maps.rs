@@ -26,7 +26,7 @@ pub(crate) struct FragmentKey {
 #[btf_map(name = "targets")]
 pub(crate) static TARGETS: HashMap<TargetKey, u32, MAX_TARGETS> = HashMap::new();
 
-/// The same for ranges of ports, and for the ports that only the HTTPS proxy may reach.
+/// The same for ranges of ports, for ports in host mode, and for the ports that only the HTTPS proxy may reach.
 #[btf_map(name = "target_ranges")]
 pub(crate) static TARGET_RANGES: LpmTrie<[u32; 5], u32, MAX_TARGETS, { BPF_F_NO_PREALLOC as usize }> = LpmTrie::new();
 /// Flows that are not established, or closed. So floods and short connections evict no established flow.

@@ -53,7 +53,7 @@ pub struct Lowered {
     pub targets: BTreeMap<Target, u32>,
     /// Like `published`, for ranges.
     pub ranges: BTreeSet<PublishedRange>,
-    /// Like `targets`, for ranges and for the ports that only the HTTPS proxy may reach.
+    /// Like `targets`, for ranges, for ports in host mode, and for the ports that only the HTTPS proxy may reach.
     pub target_ranges: BTreeMap<TargetRange, u32>,
     /// The ports to which the HTTPS proxy may connect, each with the VIP that serves it.
     pub proxy_ports: BTreeMap<SocketAddrV4, Ipv4Addr>,

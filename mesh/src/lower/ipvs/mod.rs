@@ -23,5 +23,5 @@ pub use refusal::is_refusing_address;
 pub use scheduler::{SchedFlags, Scheduler};
 pub use table::{
     BY_ADDRESS, Dest, DestKey, Family, Forward, IpvsService, IpvsTable, IpvsTimeouts, MARK_BASE, MARK_COUNT, Mark,
-    ServiceKey, Settings, Target, TargetRange, mark_of,
+    ServiceKey, Settings, Target, TargetClients, TargetRange, mark_of,
 };

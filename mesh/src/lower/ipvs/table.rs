@@ -46,8 +46,18 @@ pub struct TargetRange {
     pub proto: Proto,
     pub first: u16,
     pub last: u16,
-    /// The only sources that may reach it. If set, `address` is IPv4 and the range is a single port.
-    pub clients: Option<ipnet::Ipv4Net>,
+    pub clients: TargetClients,
+}
+
+/// The clients from outside a task's network that may reach a [`TargetRange`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum TargetClients {
+    /// All, through any node.
+    All,
+    /// Only those that enter at this node.
+    ThisNode,
+    /// Only these sources. The target's address is IPv4, and its range is a single port.
+    Subnet(ipnet::Ipv4Net),
 }
 
 /// Identifies a service by address family, and by packet mark or destination.

@@ -68,7 +68,7 @@ fn an_open_port_is_for_the_proxy_alone() {
     assert_eq!(lowered.proxy_ports, [(dialed(VIP), VIP.parse().unwrap())].into());
     let admitted = lowered.target_ranges.keys();
     let admitted = admitted.map(|range| format!("{}:{} from {:?}", range.address, range.first, range.clients));
-    assert_eq!(Vec::from_iter(admitted), ["10.77.1.1:8080 from Some(10.99.0.0/16)"]);
+    assert_eq!(Vec::from_iter(admitted), ["10.77.1.1:8080 from Subnet(10.99.0.0/16)"]);
 }
 
 #[test]

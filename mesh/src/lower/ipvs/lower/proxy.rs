@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 use model::{Proto, Vni};
 
 use super::{
-    super::table::{Family, TargetRange},
+    super::table::{Family, TargetClients, TargetRange},
     Lowering, Sandbox, idle_timeout,
     ports::choose_vip,
     service::{UsableBackends, candidates_in},
@@ -50,7 +50,7 @@ pub(super) fn local_targets(wanted: &DesiredMesh, networks: &BTreeMap<Vni, Sandb
                         proto: Proto::Tcp,
                         first: port,
                         last: port,
-                        clients: Some(*subnet),
+                        clients: TargetClients::Subnet(*subnet),
                     };
                     targets.insert(target, idle_timeout(backend, Proto::Tcp, networks));
                 }

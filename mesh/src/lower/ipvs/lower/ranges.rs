@@ -14,7 +14,7 @@ use model::{Proto, Vni, spec::SourceIp};
 use super::{
     super::{
         rules::{Allow, PublishedRange},
-        table::{Family, TargetRange},
+        table::{Family, TargetClients, TargetRange},
     },
     Lowering, PortTargets, Sandbox, idle_timeout,
 };
@@ -93,25 +93,36 @@ fn range_destination(range: &MeshRange, targets: &PortTargets<'_>) -> Option<IpA
     Some(best.address)
 }
 
-/// The ranges at local backends to which other nodes may send clients, with their idle timeouts in seconds.
+/// The ports of local backends to which ranges and ports in host mode lead, with their idle timeouts in seconds.
 pub(super) fn local_target_ranges(
     wanted: &DesiredMesh,
     networks: &BTreeMap<Vni, Sandbox>,
 ) -> BTreeMap<TargetRange, u32> {
     let mut targets = BTreeMap::new();
     for service in wanted.services.values() {
-        for &MeshRange { proto, first, last, .. } in service.ranges.iter().filter(|range| !range.host) {
-            for backend in service.backends.values().filter(|backend| backend.is_local()) {
-                let timeout = idle_timeout(backend, proto, networks);
+        for (id, backend) in service.backends.iter().filter(|(_, backend)| backend.is_local()) {
+            let ranges = service.ranges.iter();
+            let of_ranges = ranges.map(|range| (range.proto, range.first, range.last, range.host));
+            let of_ports = service.ports.iter().filter(|port| port.host).map(|port| {
+                let target = service.target(id, port);
+                (port.proto, target, target, port.host)
+            });
+
+            for (proto, first, last, is_host_mode) in of_ranges.chain(of_ports) {
+                let clients = if is_host_mode {
+                    TargetClients::ThisNode
+                } else {
+                    TargetClients::All
+                };
                 for address in backend.addresses() {
                     let target = TargetRange {
                         address,
                         proto,
                         first,
                         last,
-                        clients: None,
+                        clients,
                     };
-                    targets.insert(target, timeout);
+                    targets.insert(target, idle_timeout(backend, proto, networks));
                 }
             }
         }

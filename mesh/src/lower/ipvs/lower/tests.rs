@@ -619,3 +619,54 @@ fn a_sticky_port_with_another_target_is_persistent_by_address() {
             .all(|key| key.destination.is_none())
     );
 }
+
+#[test]
+fn targets_in_host_mode_are_tracked_but_closed_to_other_nodes() {
+    let rtp = |host| crate::MeshRange {
+        first: 10_000,
+        last: 20_000,
+        proto: Proto::Udp,
+        host,
+        on: None,
+    };
+
+    // Each row: ports, a range, the single targets that other nodes may use, and the entries of `target_ranges`.
+    for (ports, range, open, expected) in [
+        (
+            &[("25:2525,mode=host", 1)][..],
+            None,
+            &[][..],
+            &["2525-2525/tcp ThisNode"][..],
+        ),
+        (&[("53/udp,mode=host", 1)], None, &[], &["53-53/udp ThisNode"]),
+        (
+            &[("25,mode=host", 1), ("26:25", 2)],
+            None,
+            &[25],
+            &["25-25/tcp ThisNode"],
+        ),
+        (&[("25", 1)], None, &[25], &[]),
+        (&[], Some(rtp(true)), &[], &["10000-20000/udp ThisNode"]),
+        (&[], Some(rtp(false)), &[], &["10000-20000/udp All"]),
+    ] {
+        let (id, local) = backend(1, APP, 1);
+        let mut mail = service(ports, [(id, local), backend(2, APP, 2)]);
+        mail.ranges.extend(range);
+        let lowered = lower(&wanted([mail]));
+
+        for address in local.addresses() {
+            let targets = lowered.targets.keys().filter(|target| target.address == address);
+            assert_eq!(Vec::from_iter(targets.map(|target| target.port)), open, "{ports:?}");
+
+            let ranges = lowered.target_ranges.keys().filter(|range| range.address == address);
+            let ranges =
+                ranges.map(|range| format!("{}-{}/{} {:?}", range.first, range.last, range.proto, range.clients));
+            assert_eq!(Vec::from_iter(ranges), expected, "{ports:?}");
+        }
+        assert_eq!(
+            lowered.target_ranges.len(),
+            2 * expected.len(),
+            "only the local task counts"
+        );
+    }
+}
