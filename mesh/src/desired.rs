@@ -105,6 +105,8 @@ pub struct MeshService {
     /// The networks in the order in which a task chooses its default route. Published ports prefer the earlier ones,
     /// because a UDP socket on `0.0.0.0` replies from the address of that route. Empty if no UDP port is published.
     pub reply_networks: Vec<Vni>,
+    /// The subnets of those networks. A client in one of them gets its replies from the task's address there.
+    pub reply_subnets: Vec<ipnet::IpNet>,
     /// Endpoints that are ready or draining.
     pub backends: BTreeMap<BackendId, Backend>,
     /// Overrides of [`MeshPort::target`], for backends whose tasks an update has not replaced yet.

@@ -49,6 +49,7 @@ fn has_same_definition(old: &MeshService, new: &MeshService) -> bool {
         vip_marks: _,
         udp_marks: _,
         reply_networks: _,
+        reply_subnets: _,
         silent: _,
         keeps_udp_flows: _,
         has_udp_listener: _,

@@ -6,6 +6,7 @@ use std::{
 };
 
 use ebpf_abi::nat64;
+use ipnet::IpNet;
 use model::Proto;
 
 use crate::{
@@ -32,7 +33,9 @@ pub fn may_strand_udp_flows(before: Option<&MeshService>, after: &MeshService) -
     let backends_changed = (had_listener || after.has_udp_listener)
         && (has_draining || has_silent)
         && (!had_listener || !changed_udp_backends(before, after).is_empty());
-    !same_ports || families_changed || !same_ranges || has_moved || backends_changed
+    let may_reply_elsewhere =
+        after.reply_networks.len() > 1 && before.is_none_or(|before| before.reply_networks != after.reply_networks);
+    !same_ports || may_reply_elsewhere || families_changed || !same_ranges || has_moved || backends_changed
 }
 
 /// The backends that have begun or ceased to take or to keep UDP flows. Without `before`, that may be all.
@@ -77,6 +80,8 @@ pub struct UdpServices<'a> {
     vips: BTreeMap<(IpAddr, Option<u16>), Staying>,
     ports: BTreeMap<u16, Vec<(&'a MeshPort, Staying)>>,
     ranges: Vec<(&'a MeshRange, Staying)>,
+    /// The backends whose tasks have their default route on another network, each with its service's subnets.
+    without_default_route: BTreeMap<IpAddr, &'a [IpNet]>,
 }
 
 impl<'a> UdpServices<'a> {
@@ -85,6 +90,7 @@ impl<'a> UdpServices<'a> {
         let mut index = UdpServices::default();
         for service in services {
             index.add_vips(service);
+            index.add_backends_without_default_route(service);
 
             // Without a local task, a port in host mode may belong to another service.
             let runs_here = runs_here(service);
@@ -110,6 +116,35 @@ impl<'a> UdpServices<'a> {
                 }
             }
         }
+    }
+
+    fn add_backends_without_default_route(&mut self, service: &'a MeshService) {
+        if service.reply_networks.len() < 2 {
+            return;
+        }
+
+        for family in Family::ALL {
+            let mut by_task: BTreeMap<_, Vec<_>> = BTreeMap::new();
+            for (id, backend) in &service.backends {
+                if let Some((slot, address)) = backend.slot.zip(backend.address(family)) {
+                    let rank = service.reply_rank(backend.vni);
+                    by_task.entry((id.node, slot)).or_default().push((rank, address));
+                }
+            }
+
+            for backends in by_task.values() {
+                let best_rank = backends.iter().map(|(rank, _)| *rank).min();
+                for (_, address) in backends.iter().filter(|(rank, _)| Some(*rank) != best_rank) {
+                    self.without_default_route.insert(*address, &service.reply_subnets);
+                }
+            }
+        }
+    }
+
+    /// Whether the task at `current` would answer `client` from another address, because its default route has moved.
+    pub fn replies_from_elsewhere(&self, client: IpAddr, current: IpAddr) -> bool {
+        let subnets = self.without_default_route.get(&current);
+        subnets.is_some_and(|subnets| !subnets.iter().any(|subnet| subnet.contains(&client)))
     }
 
     /// Whether a flow to the virtual address `to` must leave the backend at `current`.
@@ -251,6 +286,35 @@ mod tests {
         assert!(!leaves_first_backend(&keeping, 53));
         keeping.silent = silent.silent;
         assert!(leaves_first_backend(&keeping, 53));
+    }
+
+    #[test]
+    fn an_outside_client_follows_the_default_route_to_another_network() {
+        let [front, back] = [4096, 4097].map(|number| Vni::try_from(number).unwrap());
+        let mut before = dns_service(&[Active, Active]);
+        for (backend, (vni, subnet)) in before.backends.values_mut().zip([(front, 0), (back, 1)]) {
+            backend.slot = Some(1);
+            backend.vni = vni;
+            backend.v4 = Some([10, 0, subnet, 1].into());
+        }
+        before.reply_networks = vec![front, back];
+        before.reply_subnets = vec!["10.0.0.0/24".parse().unwrap(), "10.0.1.0/24".parse().unwrap()];
+        let after = MeshService {
+            reply_networks: vec![back, front],
+            ..before.clone()
+        };
+        assert!(may_strand_udp_flows(Some(&before), &after));
+        assert!(!may_strand_udp_flows(Some(&after), &after));
+
+        for (service, client, current, moves) in [
+            (&before, [198, 18, 0, 99], [10, 0, 0, 1], false),
+            (&after, [198, 18, 0, 99], [10, 0, 0, 1], true),
+            (&after, [198, 18, 0, 99], [10, 0, 1, 1], false),
+            (&after, [10, 0, 0, 77], [10, 0, 0, 1], false),
+        ] {
+            let found = UdpServices::new([service]).replies_from_elsewhere(client.into(), current.into());
+            assert_eq!(found, moves, "{client:?} at {current:?}");
+        }
     }
 
     #[test]

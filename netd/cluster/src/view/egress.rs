@@ -95,6 +95,25 @@ pub fn shared_network<'a>(intent: &Intent, service: &'a Service, gateway: &Name)
         .min_by_key(|network| intent.networks.get(*network).is_none_or(|network| network.internal))
 }
 
+/// Whether `network` leads to the gateway that is the way out of `service`.
+pub fn leads_to_gateway(intent: &Intent, service: &Service, network: &Name) -> bool {
+    let gateway = model::egress::gateway_of(&service.spec).and_then(|name| intent.services.get(name));
+    gateway.is_some_and(|gateway| gateway.spec.fields.gateway && gateway.spec.networks.contains(network))
+}
+
+/// Lists a service's networks in the order in which its tasks choose their default route of each address family.
+///
+/// Those that lead to its gateway come first, and internal ones last. The crate `overlay` writes the routes, and must
+/// agree with this order.
+pub fn networks_by_default_route<'a>(intent: &Intent, service: &'a Service) -> Vec<&'a Name> {
+    let mut names = Vec::from_iter(&service.spec.networks);
+    names.sort_by_key(|name| {
+        let is_internal = intent.networks.get(*name).is_none_or(|network| network.internal);
+        (!leads_to_gateway(intent, service, name), is_internal)
+    });
+    names
+}
+
 /// Describes each way out that refuses its service's connections now.
 pub fn problems(intent: &Intent, facts: &Facts) -> Vec<Problem> {
     let mut problems = Vec::new();

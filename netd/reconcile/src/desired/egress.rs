@@ -11,7 +11,7 @@ use cluster::{
     rows::Facts,
     view::{
         self,
-        egress::{egress_of, gateway_endpoint, holder, proven_node_addresses},
+        egress::{egress_of, gateway_endpoint, holder, leads_to_gateway, proven_node_addresses},
         gateways::has_place_in_service,
     },
 };
@@ -105,8 +105,11 @@ impl EgressInputs<'_> {
                 plan.ways.extend(way.map(|way| (client, way)));
             }
 
-            let gateway = egress.gateway().and_then(|name| self.intent.services.get(name));
-            if gateway.is_some_and(|gateway| gateway.spec.networks.contains(network_name)) {
+            let service = endpoint
+                .service
+                .as_ref()
+                .and_then(|name| self.intent.services.get(name));
+            if service.is_some_and(|service| leads_to_gateway(self.intent, service, network_name)) {
                 plan.beside_gateway.insert(id.clone());
             }
         }

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cluster::view::egress::leads_to_gateway;
 use mesh::{Backend, BackendId, BackendLocation, BackendState, MeshPort, MeshService, ipvs::VIP_MARKS};
 use model::{EndpointId, Intent, Map, api::PortMapping, intent::Network};
 use netd_agent::endpoints::{Endpoint, attachment::answers_on, endpoint_mac};
@@ -70,11 +71,23 @@ pub(super) fn add_services(
         return;
     }
 
-    // A container has the same mappings on each of its networks. The one with its default route gets them: the
-    // first interface on a network that is not internal. Comparing lengths first puts `eth2` before `eth10`.
+    // A container has the same mappings on each of its networks. The one with its default route gets them: the first
+    // interface that leads to its gateway, or else to a network that is not internal. Comparing lengths first puts
+    // `eth2` before `eth10`.
     mapped.sort_by_key(|mapped| {
         let interface = &mapped.endpoint.interface;
-        (mapped.network.internal, interface.len(), interface.clone())
+        let service = mapped
+            .endpoint
+            .service
+            .as_ref()
+            .and_then(|name| intent.services.get(name));
+        let has_gateway = service.is_some_and(|service| leads_to_gateway(intent, service, &mapped.endpoint.network));
+        (
+            !has_gateway,
+            mapped.network.internal,
+            interface.len(),
+            interface.clone(),
+        )
     });
 
     let mut served = BTreeSet::new();

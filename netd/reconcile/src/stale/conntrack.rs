@@ -9,6 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use cluster::view::egress::networks_by_default_route;
 use kernel::conntrack::ConntrackError;
 use mesh::{
     ipvs::rules::Transport,
@@ -221,13 +222,12 @@ impl ConntrackSweep {
 
 fn add_vips(translations: &mut HostTranslations, intent: &Intent) {
     for service in intent.services.values() {
-        // The first network that is not internal has the default route.
-        let names = service.spec.networks.iter();
-        let main = names.min_by_key(|name| intent.networks.get(*name).is_none_or(|network| network.internal));
-        if let Some(vip) = main.and_then(|name| service.vips.get(name)) {
-            translations.main_vips.insert(vip.v4.into());
-            translations.main_vips.extend(vip.v6.map(IpAddr::V6));
-        }
+        // The default route of IPv6 may be on a later network than that of IPv4.
+        let names = networks_by_default_route(intent, service);
+        let vips = Vec::from_iter(names.into_iter().filter_map(|name| service.vips.get(name)));
+        let main_v4 = vips.first().map(|vip| IpAddr::V4(vip.v4));
+        let main_v6 = vips.iter().find_map(|vip| vip.v6).map(IpAddr::V6);
+        translations.main_vips.extend(main_v4.into_iter().chain(main_v6));
 
         for address in service_addresses(Some(service)) {
             translations

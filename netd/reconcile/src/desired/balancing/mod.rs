@@ -12,8 +12,8 @@ use std::{
 use cluster::{
     rows::Facts,
     view::{
-        EndpointFact, ServiceSelection, distance, endpoints, endpoints_at, is_usable, node_row, remote_target_port,
-        some_translate_early,
+        EndpointFact, ServiceSelection, distance, egress::networks_by_default_route, endpoints, endpoints_at,
+        is_usable, node_row, remote_target_port, some_translate_early,
     },
 };
 use mesh::{Backend, BackendId, BackendLocation, BackendState, MeshPort};
@@ -210,10 +210,14 @@ impl<'a> MeshInputs<'a> {
             ports: service.ports.values().map(|port| mesh_port(port, self.host)).collect(),
             ranges: ranges.iter().map(|range| mesh_range(range, self.host)).collect(),
             nat64: nat64::for_service(self.intent, self.host, Some(name), service.networks()),
-            reply_networks: reply_networks(self.intent, service),
             proxy: proxy::access_to(self.intent, name, service),
             ..mesh::MeshService::default()
         };
+
+        for network in reply_networks(self.intent, service) {
+            wanted.reply_networks.push(network.vni);
+            wanted.reply_subnets.extend(network.subnets());
+        }
 
         for (name, vip) in &service.vips {
             let Some(network) = self.intent.networks.get(name) else {
@@ -436,17 +440,15 @@ fn udp_mark(network: &Network, vip: Vip) -> Option<u32> {
 }
 
 /// Computes [`mesh::MeshService::reply_networks`]. TCP replies from the address that was asked, so it needs none.
-fn reply_networks(intent: &Intent, service: &Service) -> Vec<model::Vni> {
+fn reply_networks<'a>(intent: &'a Intent, service: &Service) -> Vec<&'a Network> {
     let of_ports = service.ports.values().map(|port| port.spec.proto);
     let of_ranges = service.spec.fields.port_ranges.iter().map(|range| range.proto);
     if !of_ports.chain(of_ranges).any(|proto| proto == Proto::Udp) {
         return Vec::new();
     }
 
-    let names = service.spec.networks.iter();
-    let mut networks = Vec::from_iter(names.filter_map(|name| intent.networks.get(name)));
-    networks.sort_by_key(|network| network.internal);
-    networks.iter().map(|network| network.vni).collect()
+    let names = networks_by_default_route(intent, service).into_iter();
+    names.filter_map(|name| intent.networks.get(name)).collect()
 }
 
 /// A node's balancing weight, from its label.

@@ -13,7 +13,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use cluster::{
     rows::Facts,
     task_changes::changed_services,
-    view::{changed_node_rows, gateways},
+    view::{changed_node_rows, egress, gateways},
 };
 use model::{EndpointId, Intent, Map, Name, Shared, proxy_reach};
 use netd_agent::endpoints::Endpoint;
@@ -118,6 +118,24 @@ impl ViewInputs {
     /// The services whose definition differs in the log.
     fn redefined_services(&self, before: &ViewInputs) -> BTreeSet<Name> {
         let mut services = changed_services(&before.intent, &self.intent);
+
+        // A gateway's networks decide where its users have their default route, and so where their UDP ports lead.
+        let is_gateway = |name: &&Name| {
+            let mut versions = [&before.intent, &self.intent].into_iter();
+            versions.any(|intent| gateways::is_gateway_service(intent, Some(name)))
+        };
+        let changed_gateways = BTreeSet::from_iter(services.iter().filter(is_gateway).cloned());
+        if !changed_gateways.is_empty() {
+            for (name, _, way_out) in egress::users(&self.intent) {
+                if way_out
+                    .gateway()
+                    .is_some_and(|gateway| changed_gateways.contains(gateway))
+                {
+                    services.insert(name.clone());
+                }
+            }
+        }
+
         let recorded_ports = &before.intent.fields.cluster.proxy_ports;
         for (name, ..) in recorded_ports.diff(&self.intent.fields.cluster.proxy_ports) {
             services.insert(name.clone());

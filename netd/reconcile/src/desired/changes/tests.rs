@@ -393,3 +393,48 @@ fn an_unused_network_has_backends_only_for_published_ports() {
     assert!(follower.follow(&used).is_none());
     assert_eq!(backends(MeshFollower::new(used).whole()), [1, 1]);
 }
+
+#[test]
+fn udp_ports_follow_the_default_route_to_the_network_of_a_gateway() {
+    // `app` has the VNI 4097, and the others count on from there.
+    let networks = [("back", 4098, false), ("closed", 4099, true)];
+    let mut before = view();
+    let intent = Arc::make_mut(&mut before.intent);
+    for (network, vni, internal) in networks {
+        let copy = Network {
+            vni: Vni::try_from(vni).unwrap(),
+            internal,
+            ..intent.networks[&name("app")].clone()
+        };
+        intent.networks.insert(name(network), copy);
+    }
+
+    let web = intent.services.get_mut(&name("web")).unwrap();
+    web.spec.networks = ["closed", "app", "back"].map(name).into();
+    web.spec.fields.egress = Some("api".parse().unwrap());
+    let port = model::intent::PublishedPort {
+        spec: "53/udp".parse().unwrap(),
+        auto: false,
+        mark: 1,
+    };
+    web.ports.insert(port.spec.key(), port);
+
+    // Each row changes only the gateway.
+    let mut follower = MeshFollower::new(before.clone());
+    for (is_gateway, gateway_networks, expected) in [
+        (true, &["back"][..], [4098, 4097, 4099]),
+        (true, &["closed"], [4099, 4097, 4098]),
+        (true, &["closed", "back"], [4098, 4099, 4097]),
+        (true, &["back", "app"], [4097, 4098, 4099]),
+        (false, &["back"], [4097, 4098, 4099]),
+    ] {
+        let mut now = before.clone();
+        let gateway = Arc::make_mut(&mut now.intent).services.get_mut(&name("api")).unwrap();
+        gateway.spec.fields.gateway = is_gateway;
+        gateway.spec.networks = gateway_networks.iter().copied().map(name).collect();
+
+        let change = follower.follow(&now).unwrap();
+        let order = change.after.services[&2].reply_networks.iter().map(|vni| vni.get());
+        assert_eq!(Vec::from_iter(order), expected, "{gateway_networks:?}");
+    }
+}
