@@ -5,6 +5,7 @@
 //! *backend* is one task's interface on one network. On IPVS, a firewall *mark* leads a packet to its service.
 
 mod changes;
+mod kept_ports;
 mod nat64;
 mod proxy;
 
@@ -114,6 +115,8 @@ pub struct MeshService {
     /// Published ports whose target a backend does not listen on. It gets no new flows through them; established ones
     /// continue.
     pub silent: BTreeMap<BackendId, BTreeSet<MeshPort>>,
+    /// Numbers of published ports on which a backend listens itself, besides their target. At a VIP they stay as they are.
+    pub kept_ports: BTreeMap<BackendId, BTreeSet<(Proto, u16)>>,
     /// Backends that take no new flows, but keep those of UDP. Other such backends lose them to one that takes new flows.
     pub keeps_udp_flows: BTreeSet<BackendId>,
     /// Whether some backend may listen on a UDP port.

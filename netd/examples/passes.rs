@@ -299,6 +299,7 @@ impl Load {
                     awaits_ack: false,
                     probe_key: None,
                     namespace_fault: None,
+                    unlisted_ports: Vec::new(),
                     extras: Default::default(),
                 };
                 let key = RowKey::Endpoint(Self::endpoint(service, backend)?);

@@ -117,7 +117,14 @@ impl RuleSet<'_> {
                 let is_outside = client.network.is_none() || server.network.is_none();
                 let is_routed = proxy::reaches(self.intent, client, server, port);
                 if client.network == server.network || is_outside || is_routed {
-                    let verdict = self.judge(client, server, port);
+                    // A task reaches a service's name at its VIP, which may translate the port.
+                    let is_to_vip = client.network == server.network && server.addresses.is_empty();
+                    let port_of_tasks = if is_to_vip {
+                        self.port_behind_vip(server, port)
+                    } else {
+                        port
+                    };
+                    let verdict = self.judge(client, server, port_of_tasks);
                     judgements.push(Judgement {
                         verdict,
                         client,

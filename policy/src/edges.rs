@@ -9,14 +9,14 @@ use ebpf_abi::{
     Addr,
     policy::{EdgeCounts, EdgeKey, HERE, IN, NO_RULE, NODES, OUTSIDE, PUBLISHED, VIP},
 };
-use model::{Intent, Name, api::PolicyEdge};
+use model::{Name, api::PolicyEdge};
 
 use crate::{
     identity,
     party::Party,
     rule::{Port, Rule},
     rule_set::RuleSet,
-    verdict::{Permit, translated_ports},
+    verdict::Permit,
 };
 
 /// The value of [`PolicyEdge::rule`] for traffic that needs no rule, such as that to a published port.
@@ -39,8 +39,8 @@ struct Resolver<'a> {
 }
 
 /// Converts a node's counters to edges, leaving out those of removed networks and rules. `now` is in ticks.
-pub fn from_counters(intent: &Intent, counters: &[(EdgeKey, EdgeCounts)], now: u64) -> Vec<PolicyEdge> {
-    let set = &RuleSet::new(intent);
+pub fn from_counters(set: &RuleSet<'_>, counters: &[(EdgeKey, EdgeCounts)], now: u64) -> Vec<PolicyEdge> {
+    let intent = set.intent;
     let resolver = Resolver {
         set,
         services: intent.services.keys().map(|name| (identity::of(name), name)).collect(),
@@ -165,13 +165,10 @@ impl Resolver<'_> {
             protocol: key.protocol,
             number: u16::from_be(key.port),
         };
-        if key.peer & VIP != 0
-            && let Some(service) = self.set.service_of(to)
-            && let Some((_, target)) = translated_ports(service).find(|(published, _)| *published == port)
-        {
-            return target;
+        if key.peer & VIP == 0 {
+            return port;
         }
-        port
+        self.set.port_behind_vip(to, port)
     }
 }
 

@@ -20,7 +20,10 @@ use ebpf_abi::{
     port_ranges::PortBlock,
 };
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use model::{Intent, Name, https::PROXY, intent::Service, proxy_port::ProxyPort, proxy_reach, spec::PolicyMode};
+use model::{
+    Intent, Name, https::PROXY, intent::Service, kept_ports::KeptPorts, proxy_port::ProxyPort, proxy_reach,
+    spec::PolicyMode,
+};
 
 use crate::{
     identity,
@@ -30,7 +33,6 @@ use crate::{
     published::{Audience, published_targets},
     rule::{End, Port, Ports},
     rule_set::RuleSet,
-    verdict::translated_ports,
 };
 
 /// The entries that users' rules may take. The rest of the map is kept for health checks and published ports.
@@ -123,13 +125,14 @@ pub fn build_tables(
     intent: &Intent,
     locals: &BTreeMap<EndpointKey, Local>,
     node_addresses: &BTreeSet<IpAddr>,
+    kept_ports: &KeptPorts,
 ) -> Tables {
     // A node that has lost its last guard must equal one that never had any.
     if locals.is_empty() {
         return Tables::default();
     }
 
-    let set = &RuleSet::new(intent);
+    let set = &RuleSet::new(intent).with_kept_ports(kept_ports.clone());
     let mut lowering = Lowering {
         set,
         node_addresses,
@@ -314,7 +317,8 @@ impl Lowering<'_> {
         let Some(vip) = service.vips.get(&local.network) else {
             return;
         };
-        if translated_ports(service).next().is_none() {
+        let translated = self.set.translated_ports(name, &local.network);
+        if translated.is_empty() {
             return;
         }
 
@@ -322,7 +326,7 @@ impl Lowering<'_> {
             addresses: vec![vip.v4.into()],
             ..Party::of_service(name, &local.network)
         });
-        for (published, target) in translated_ports(service) {
+        for (published, target) in translated {
             let rule = self
                 .set
                 .find_rule(ends, &server_ends, target)

@@ -9,7 +9,7 @@ use std::{
     fmt,
 };
 
-use model::{Intent, Name, ServiceSpec, intent::Service};
+use model::{Intent, Name, ServiceSpec, intent::Service, kept_ports::KeptPorts};
 
 use crate::{
     labels,
@@ -50,6 +50,7 @@ pub struct RuleSet<'a> {
     selected: BTreeMap<End, Vec<&'a Name>>,
     /// The networks on which a service forwards for outside clients.
     pub(crate) gateway_networks: BTreeSet<&'a Name>,
+    pub(crate) kept_ports: KeptPorts,
 }
 
 impl<'a> RuleSet<'a> {
@@ -78,6 +79,7 @@ impl<'a> RuleSet<'a> {
             by_destination: BTreeMap::new(),
             selected: BTreeMap::new(),
             gateway_networks: gateways.flat_map(|service| service.networks()).collect(),
+            kept_ports: KeptPorts::new(),
         };
         for (index, (rule, _)) in set.rules.iter().enumerate() {
             set.by_destination.entry(rule.to.clone()).or_default().push(index);
@@ -90,6 +92,12 @@ impl<'a> RuleSet<'a> {
             }
         }
         set
+    }
+
+    /// Names the published ports that VIPs do not translate. Whatever concerns a port of a VIP needs them.
+    #[must_use]
+    pub fn with_kept_ports(self, kept_ports: KeptPorts) -> Self {
+        RuleSet { kept_ports, ..self }
     }
 
     fn is_in_any_rule(&self, end: &End) -> bool {

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, fmt, net::IpAddr};
 
-use model::{intent::Service, spec::PolicyMode};
+use model::{Name, PublishMode, kept_ports::KeptPort, spec::PolicyMode};
 
 use crate::{
     party::Party,
@@ -112,19 +112,42 @@ impl RuleSet<'_> {
             .flat_map(|from| to.iter().flat_map(|to| self.rules_between(from, to)));
         between.map(|(rule, _)| rule).find(|rule| rule.covers(port))
     }
-}
 
-/// The pairs of published port and target port that differ, at a service's virtual addresses.
-pub(crate) fn translated_ports(service: &Service) -> impl Iterator<Item = (Port, Port)> {
-    let ports = service
-        .ports
-        .values()
-        .map(|port| port.spec)
-        .filter(|port| port.published != port.target && port.mode != model::PublishMode::Host);
-    ports.map(|port| {
-        (
-            Port::new(port.proto, port.published),
-            Port::new(port.proto, port.target),
-        )
-    })
+    /// The pairs of port and target port that differ, at the virtual address (VIP) of a service on one network.
+    pub(crate) fn translated_ports(&self, name: &Name, network: &Name) -> Vec<(Port, Port)> {
+        let Some((service, network)) = self.intent.services.get(name).zip(self.intent.networks.get(network)) else {
+            return Vec::new();
+        };
+
+        let mut pairs = Vec::new();
+        for port in service.ports.values().map(|port| port.spec) {
+            if port.published == port.target || port.mode == PublishMode::Host {
+                continue;
+            }
+            let as_kept = KeptPort {
+                service: name.clone(),
+                vni: network.vni,
+                proto: port.proto,
+                number: port.published,
+            };
+            if !self.kept_ports.contains(&as_kept) {
+                pairs.push((
+                    Port::new(port.proto, port.published),
+                    Port::new(port.proto, port.target),
+                ));
+            }
+        }
+        pairs
+    }
+
+    /// The port at which a connection to `port` of the VIP of `server` reaches its tasks.
+    pub(crate) fn port_behind_vip(&self, server: &Party, port: Port) -> Port {
+        let Some((name, network)) = server.service.as_ref().zip(server.network.as_ref()) else {
+            return port;
+        };
+        let mut translated = self.translated_ports(name, network).into_iter();
+        translated
+            .find(|(published, _)| *published == port)
+            .map_or(port, |(_, target)| target)
+    }
 }

@@ -20,7 +20,6 @@ use crate::{
     published::{Audience, published_targets},
     rule::{End, Rule},
     rule_set::{Origin, RuleSet},
-    verdict::translated_ports,
 };
 
 impl RuleSet<'_> {
@@ -93,8 +92,11 @@ impl RuleSet<'_> {
     /// Reports a rule that names a published port instead of the port on which the tasks listen.
     fn find_published_port(&self, rule: &Rule) -> Option<String> {
         let End::Service(name) = &rule.to else { return None };
-        let (published, target) = translated_ports(self.intent.services.get(name)?)
-            .find(|(published, _)| published.narrowest_ports() == rule.ports)?;
+        let service = self.intent.services.get(name)?;
+        let mut translated = service
+            .networks()
+            .flat_map(|network| self.translated_ports(name, network));
+        let (published, target) = translated.find(|(published, _)| published.narrowest_ports() == rule.ports)?;
         Some(format!(
             "{} is a published port; rules name its target, {}",
             published.number, target.number

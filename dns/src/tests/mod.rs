@@ -128,6 +128,7 @@ pub(super) fn endpoint(net: u32, service: &str, slot: Option<u32>, host: u8, sta
         awaits_ack: false,
         probe_key: None,
         namespace_fault: None,
+        unlisted_ports: Vec::new(),
         extras: Default::default(),
     }
 }

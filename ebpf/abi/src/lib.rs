@@ -174,8 +174,8 @@ pub struct SvcVal {
 /// The published port has separate entries for client tasks on some networks. A client must reach a backend on the
 /// network they share, because the backend's reply leaves there.
 pub const SVC_NETWORKS: u16 = 1;
-/// While the target port changes, some backends that this node translates for listen on a port other than `tport`. Map
-/// `targets` holds their ports under [`TARGET_HERE`].
+/// Some backends that this node translates for need a port other than `tport`: while the target port changes, or with
+/// [`TARGET_KEPT_AT_VIP`]. Map `targets` holds their ports under [`TARGET_HERE`].
 pub const SVC_TARGETS: u16 = 2;
 /// The entry is a routed port at a VIP, in the place of a published port. It exists only for the endpoints with
 /// [`EP_PROXY`]. All other clients are treated as if it were missing.
@@ -522,13 +522,17 @@ pub const TARGET_EARLY: u16 = 0x200;
 /// holds the endpoint's own port.
 pub const TARGET_PROXY: u16 = 0x400;
 
+/// Flag in [`TargetVal::flags`]: the endpoint listens on the published port itself. So a packet to a VIP keeps its
+/// port, and only one to a node's address gets [`TargetVal::tport`].
+pub const TARGET_KEPT_AT_VIP: u16 = 1;
+
 /// Value of map `targets`.
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct TargetVal {
     /// Port of the endpoint as on the wire; 0: unchanged.
     pub tport: u16,
-    /// [`options::MASQUERADE`] or zero.
+    /// A combination of [`options::MASQUERADE`] and [`TARGET_KEPT_AT_VIP`].
     pub flags: u16,
 }
 

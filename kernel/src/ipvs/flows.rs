@@ -11,7 +11,7 @@ use model::Proto;
 /// One entry of the connection table.
 pub struct Connection {
     proto: Proto,
-    pub(super) client: SocketAddr,
+    pub client: SocketAddr,
     /// The address that the client has sent to.
     pub destination: SocketAddr,
     /// The address that IPVS has chosen.

@@ -22,6 +22,7 @@ impl<'a> ChangedBackends<'a> {
                 let mut changed = BTreeSet::new();
                 add_differing_keys(&old.backends, &new.backends, &mut changed);
                 add_differing_keys(&old.others, &new.others, &mut changed);
+                add_differing_keys(&old.kept_ports, &new.kept_ports, &mut changed);
                 of_service.insert(*index, changed);
             }
         }
@@ -45,6 +46,7 @@ fn has_same_definition(old: &MeshService, new: &MeshService) -> bool {
         // These are compared for each backend.
         backends: _,
         others: _,
+        kept_ports: _,
         // These affect only the entries of the service, such as its rows.
         vip_marks: _,
         udp_marks: _,

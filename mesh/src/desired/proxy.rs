@@ -52,6 +52,6 @@ impl MeshService {
     /// The port of the backend `id` at which the proxy's connections to the port `number` arrive.
     pub(crate) fn proxy_target(&self, id: &BackendId, number: u16) -> u16 {
         self.published_at_vips(number)
-            .map_or(number, |published| self.target(id, published))
+            .map_or(number, |published| self.target_at_vip(id, published))
     }
 }

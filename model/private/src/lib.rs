@@ -13,6 +13,7 @@ pub mod data_sharing;
 pub mod egress;
 pub mod format;
 pub mod https;
+pub mod kept_ports;
 pub mod link_local;
 pub mod proxy_reach;
 pub mod pushed_image;

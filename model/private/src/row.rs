@@ -27,6 +27,7 @@ const TAG_AWAITS_ACK: u16 = 6;
 const TAG_PROBE_KEY: u16 = 7;
 const TAG_IPV4_PORTS: u16 = 12;
 const TAG_NAMESPACE_FAULT: u16 = 13;
+const TAG_UNLISTED_PORTS: u16 = 14;
 
 /// One version of a record.
 ///
@@ -91,6 +92,9 @@ impl From<RowBody> for PackedBody {
                 if let Some(fault) = row.namespace_fault {
                     fields.push((TAG_NAMESPACE_FAULT, fault.encode()));
                 }
+                if !row.unlisted_ports.is_empty() {
+                    fields.push((TAG_UNLISTED_PORTS, encode_ports(&row.unlisted_ports)));
+                }
                 PackedBody::ExtendedEndpoint(row, fields)
             }
             RowBody::Tombstone => PackedBody::Tombstone,
@@ -125,10 +129,34 @@ impl TryFrom<PackedBody> for RowBody {
                     .iter()
                     .find(|(tag, _)| *tag == TAG_NAMESPACE_FAULT)
                     .and_then(|(_, bytes)| NamespaceFault::decode(bytes)),
+                unlisted_ports: fields
+                    .iter()
+                    .find(|(tag, _)| *tag == TAG_UNLISTED_PORTS)
+                    .map(|(_, bytes)| decode_ports(bytes))
+                    .unwrap_or_default(),
                 ..row
             }),
         })
     }
+}
+
+fn encode_ports(ports: &[(Proto, u16)]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for (proto, port) in ports {
+        bytes.push(proto.number());
+        bytes.extend(port.to_be_bytes());
+    }
+    bytes
+}
+
+/// Skips the ports of unknown protocols.
+fn decode_ports(bytes: &[u8]) -> Vec<(Proto, u16)> {
+    let ports = bytes.as_chunks().0.iter().filter_map(|&[number, high, low]| {
+        let mut known = [Proto::Tcp, Proto::Udp, Proto::Sctp].into_iter();
+        let proto = known.find(|proto| proto.number() == number)?;
+        Some((proto, u16::from_be_bytes([high, low])))
+    });
+    ports.take(EndpointRow::MAX_UNLISTED).collect()
 }
 
 /// What other nodes need to know to send traffic to an endpoint.
@@ -163,6 +191,10 @@ pub struct EndpointRow {
     /// Set if its namespace keeps it from being ready. Encoded by [`RowBody`].
     #[serde(skip)]
     pub namespace_fault: Option<NamespaceFault>,
+    /// Numbers of published ports that are the endpoint's own too, although `listening` lacks them: it has closed
+    /// their listeners, or that list had no room. At most [`EndpointRow::MAX_UNLISTED`]. Encoded by [`RowBody`].
+    #[serde(skip)]
+    pub unlisted_ports: Vec<(Proto, u16)>,
 }
 
 /// The key with which other nodes prove to a node's policy program that a connection is a probe of netd. Tasks must not
@@ -192,6 +224,7 @@ impl EndpointRow {
             || self.awaits_ack
             || self.probe_key.is_some()
             || self.namespace_fault.is_some()
+            || !self.unlisted_ports.is_empty()
     }
 
     /// The ports at which the endpoint's IPv6 address is known to refuse clients that IPv4 would serve.
@@ -205,6 +238,9 @@ impl EndpointRow {
 
     /// Most listening ports in a row.
     pub const MAX_LISTENING: usize = released_model::EndpointRow::MAX_LISTENING;
+
+    /// Most entries of `unlisted_ports`.
+    pub const MAX_UNLISTED: usize = 8;
 
     /// See [`released_model::EndpointRow::list`].
     pub fn list(listening: &BTreeSet<(Proto, u16)>, published: &BTreeSet<(Proto, u16)>) -> Vec<(Proto, u16)> {

@@ -45,6 +45,7 @@ pub(crate) fn check_aliases(
         awaits_ack: false,
         probe_key: None,
         namespace_fault: None,
+        unlisted_ports: Vec::new(),
         extras: EndpointExtras {
             aliases: aliases.clone(),
             ..EndpointExtras::default()

@@ -137,6 +137,7 @@ impl RowPublisher<'_> {
         };
         let modes = policy::modes::of_endpoint(&intent, endpoint.service.as_ref(), &endpoint.network, &[]);
         let cannot_attach = !endpoint.attached && endpoint.problem.is_some();
+        let listening = EndpointRow::list(&endpoint.listening, &endpoint.expected_ports(&intent));
         Some(EndpointRow {
             vni: endpoint.vni,
             v4: Some(network.v4(endpoint.offset)),
@@ -145,7 +146,8 @@ impl RowPublisher<'_> {
             service: endpoint.service.clone(),
             slot: endpoint.slot,
             state: endpoint.state(&intent),
-            listening: EndpointRow::list(&endpoint.listening, &endpoint.expected_ports(&intent)),
+            unlisted_ports: endpoint.unlisted_ports(&intent, &listening),
+            listening,
             ipv4_only: endpoint.ipv4_only && v6.is_some(),
             ipv4_ports: if v6.is_some() && !endpoint.ipv4_only {
                 endpoint.ports_without_ipv6(&intent)

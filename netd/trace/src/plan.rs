@@ -8,7 +8,7 @@ use std::{
 };
 
 use cluster::outside_peers::is_given_out;
-use cluster::view::{self, EndpointFact};
+use cluster::view::{self, EndpointFact, kept_ports::keeps_port};
 use ipnet::IpNet;
 use model::{
     EndpointId, Intent, Name, NodeId, Proto, PublishAddress, PublishMode, Vni,
@@ -39,6 +39,8 @@ struct PendingCandidate {
     candidate: Candidate,
     /// A message if the endpoint does not listen on the port's target.
     missing_listener: Option<String>,
+    /// The probe goes to a VIP, and the endpoint listens on that port itself, although it is published with another target.
+    keeps_port: bool,
 }
 
 /// How a published port covers an address. A variant takes precedence over those after it.
@@ -290,8 +292,11 @@ fn find_candidates<'a>(
     to: SocketAddr,
     ipv6: bool,
 ) -> Vec<Candidate> {
+    // A VIP has no ports of mode host.
+    let is_to_vip = vip_owner(view.intent, to.ip()).is_some();
     let published_port = service.and_then(|(_, service)| {
-        let port = service.ports.values().find(|port| has_number(port, proto, to))?;
+        let mut ports = service.ports.values().filter(|port| has_number(port, proto, to));
+        let port = ports.find(|port| !is_to_vip || port.spec.mode != PublishMode::Host)?;
         Some((service, port))
     });
 
@@ -306,10 +311,26 @@ fn find_candidates<'a>(
         };
         if is_target {
             let address = SocketAddr::new(address, to.port());
-            candidates.push(PendingCandidate::new(view, endpoint, address, published_port));
+            let keeps_port =
+                is_to_vip && published_port.is_some_and(|(service, port)| keeps_port(service, endpoint.row, port));
+            let pending = PendingCandidate::new(view, endpoint, address, published_port.filter(|_| !keeps_port));
+            candidates.push(PendingCandidate { keeps_port, ..pending });
         }
     }
+    prefer_kept_port(&mut candidates, proto, to.port());
     exclude_without_listener(candidates)
+}
+
+/// Excludes the candidates for which a VIP would translate `port`, if a usable one listens on that port itself.
+fn prefer_kept_port(candidates: &mut [PendingCandidate], proto: Proto, port: u16) {
+    let is_served = |pending: &PendingCandidate| pending.keeps_port && pending.candidate.exclusion.is_none();
+    if !candidates.iter().any(is_served) {
+        return;
+    }
+    for pending in candidates.iter_mut().filter(|pending| !pending.keeps_port) {
+        let exclusion = &mut pending.candidate.exclusion;
+        exclusion.get_or_insert_with(|| format!("nothing listens on {port}/{proto}"));
+    }
 }
 
 impl PendingCandidate {
@@ -355,6 +376,7 @@ impl PendingCandidate {
         Self {
             candidate,
             missing_listener,
+            keeps_port: false,
         }
     }
 }

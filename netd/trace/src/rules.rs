@@ -98,7 +98,8 @@ fn judge_outward(view: View<'_>, observations: &Observations, rules: &RuleSet) -
         return None;
     }
 
-    let port = match plan.candidates.first() {
+    let usable = plan.candidates.iter().find(|backend| backend.exclusion.is_none());
+    let port = match usable.or(plan.candidates.first()) {
         Some(backend) if is_vip => backend.address.port(),
         _ => probe.to.port(),
     };

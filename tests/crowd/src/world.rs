@@ -193,6 +193,7 @@ fn add_endpoints(
                 awaits_ack: false,
                 probe_key: None,
                 namespace_fault: None,
+                unlisted_ports: Vec::new(),
                 extras: Default::default(),
             };
             let key = RowKey::Endpoint(EndpointId::task(service, slot));

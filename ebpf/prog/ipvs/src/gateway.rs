@@ -223,9 +223,13 @@ pub(crate) fn watch_from_host(packet: Packet, headers: &Headers, content: Conten
             {
                 remember_key(&flow_of(headers, subnet.vni), BY_HOST);
             }
-        } else if u16::from_be(headers.ports[0]) >= MOVED_PORTS.start {
-            // The client's direct flows make no claims, so this one leaves its port free for them.
-            port_claims::require_move(headers.destination[3]);
+        } else {
+            // The sandbox's rules must tell this client of the VIP from that of a published port.
+            packet.set_mark(mark::BEHIND_GATEWAY);
+            if u16::from_be(headers.ports[0]) >= MOVED_PORTS.start {
+                // The client's direct flows make no claims, so this one leaves its port free for them.
+                port_claims::require_move(headers.destination[3]);
+            }
         }
     }
     NEXT

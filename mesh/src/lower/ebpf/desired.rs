@@ -16,7 +16,7 @@ use std::{
 
 use ebpf_abi::{
     Addr, BACKEND_ACTIVE, BACKEND_DRAINING, BACKEND_EARLY, Backend as Cell, SVC_NETWORKS, SVC_TARGETS, SvcKey,
-    TARGET_EARLY, TARGET_HERE, TargetKey, TargetVal, options::OptionKey, port_ranges,
+    TARGET_EARLY, TARGET_HERE, TARGET_KEPT_AT_VIP, TargetKey, TargetVal, options::OptionKey, port_ranges,
 };
 use model::{Feature, Proto, Vni, spec::Lb};
 
@@ -337,7 +337,7 @@ impl ServiceBuilder<'_> {
         let flags = options::vip_flags(self.service);
 
         for (wire_port, port) in ports {
-            let mut entry = self.port_entry(port, &candidates, set, Family::of(address));
+            let mut entry = self.vip_port_entry(port, &candidates, set, Family::of(address));
             entry.flags |= flags;
             self.maps.add_entry(wire_port.service_key(addr, vni.get()), entry);
         }
@@ -385,6 +385,35 @@ impl ServiceBuilder<'_> {
         }
     }
 
+    /// Like [`Self::port_entry`] at a VIP, where the backends that keep the port take precedence.
+    fn vip_port_entry(
+        &mut self,
+        port: &MeshPort,
+        candidates: &[Candidate<'_>],
+        full_set: Option<usize>,
+        family: Family,
+    ) -> ServiceEntry {
+        let service = self.service;
+        let mut entry = self.port_entry(port, candidates, full_set, family);
+        if service.kept_ports.is_empty() {
+            return entry;
+        }
+
+        let mut keepers = candidates.to_vec();
+        keepers.retain(|(id, _)| service.keeps_port(id, port));
+        // A draining one counts too, since the programs translate each packet of its open connections.
+        if keepers.iter().any(|(_, backend)| is_translated_here(backend)) {
+            entry.flags |= SVC_TARGETS;
+        }
+        if keepers
+            .iter()
+            .any(|(id, backend)| service.serves_kept_port(id, backend, port))
+        {
+            entry.set = self.intern_set(&keepers);
+        }
+        entry
+    }
+
     /// Finds or adds the set of the nearest candidates that take new flows. Returns `None` if it would be empty.
     fn intern_set(&mut self, candidates: &[Candidate<'_>]) -> Option<usize> {
         let lb = self.service.traffic.lb;
@@ -425,7 +454,7 @@ impl ServiceBuilder<'_> {
 
         for (wire_port, port) in ports {
             let target = self.service.target(id, port).to_be();
-            self.add_target(backend, *wire_port, target);
+            self.add_port_target(id, backend, *wire_port, port);
             // Packets that their sender has translated early arrive with the target port.
             if self.wanted.early {
                 let translated = WirePort {
@@ -444,15 +473,29 @@ impl ServiceBuilder<'_> {
     fn add_port_overrides(&mut self, id: &BackendId, backend: &Backend) {
         for port in &self.service.ports {
             let target = self.service.target(id, port);
-            if target != port.target {
-                self.add_target(backend, WirePort::of(port).with_flag(TARGET_HERE), target.to_be());
+            if target != port.target || self.service.keeps_port(id, port) {
+                self.add_port_target(id, backend, WirePort::of(port).with_flag(TARGET_HERE), port);
             }
         }
     }
 
+    /// Adds the entries of `targets` that lead the published `port` to a backend, under `wire_port`.
+    fn add_port_target(&mut self, id: &BackendId, backend: &Backend, wire_port: WirePort, port: &MeshPort) {
+        let flags = if self.service.keeps_port(id, port) {
+            TARGET_KEPT_AT_VIP
+        } else {
+            0
+        };
+        self.add_flagged_target(backend, wire_port, self.service.target(id, port).to_be(), flags);
+    }
+
     /// Adds an entry of `targets` for each address of a backend. `tport` is as in [`ServiceEntry`].
-    fn add_target(&mut self, backend: &Backend, WirePort { port, proto }: WirePort, tport: u16) {
-        let flags = options::target_flags(&self.service.traffic);
+    fn add_target(&mut self, backend: &Backend, wire_port: WirePort, tport: u16) {
+        self.add_flagged_target(backend, wire_port, tport, 0);
+    }
+
+    fn add_flagged_target(&mut self, backend: &Backend, WirePort { port, proto }: WirePort, tport: u16, flags: u16) {
+        let flags = flags | options::target_flags(&self.service.traffic);
         for address in backend.addresses() {
             let key = TargetKey {
                 addr: encode_address(address),

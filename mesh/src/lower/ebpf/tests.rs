@@ -18,6 +18,7 @@ use crate::desired::{Backend, BackendId, BackendLocation, BackendState, DesiredM
 mod histories;
 mod incremental;
 mod ipvs_peers;
+mod kept_ports;
 mod limits;
 mod nat64;
 mod nat64_changes;

@@ -89,8 +89,17 @@ impl Destinations {
             let of_node = node_addresses
                 .iter()
                 .filter(|ip| port.on.as_ref().is_none_or(|on| on.contains(ip)));
-            for address in of_node.chain(vips.iter().filter(|_| !port.host)) {
-                targets.insert((*address, Some((port.proto, port.published))), destination);
+            let number = Some((port.proto, port.published));
+            targets.extend(of_node.map(|address| ((*address, number), destination)));
+
+            // A kept port of a VIP leads to one port for its tasks, and to another for the clients of the host.
+            let is_kept = service.kept_ports.keys().any(|id| service.keeps_port(id, port));
+            let at_vip = Destination {
+                has_other_targets: (has_other_targets || is_kept).into(),
+                ..destination
+            };
+            if !port.host {
+                targets.extend(vips.iter().map(|address| ((*address, number), at_vip)));
             }
         }
         for (key, destination) in targets {

@@ -6,6 +6,7 @@
 //! A service is balanced in the sandbox of each network where it has a VIP, among its backends there. A published port
 //! leads to the VIP of the network with the most backends.
 
+mod kept_ports;
 mod outline;
 mod ports;
 mod proxy;
@@ -272,6 +273,7 @@ impl Lowering {
                     ports: BTreeMap::new(),
                     other,
                     other_udp,
+                    ..VipMarks::default()
                 };
 
                 for (key, port) in &ports {
@@ -281,6 +283,7 @@ impl Lowering {
                     marks.ports.insert(*key, mark);
                     let ipvs_service = build_service(service, &candidates, family, Some(port), port.proto);
                     self.add_port_service(vni, mark, family, port, ipvs_service);
+                    self.add_kept_port(service, &candidates, family, port, &mut marks);
                 }
                 if let Some(mark) = other {
                     self.add_service(

@@ -279,6 +279,7 @@ impl Agent {
             listening: Default::default(),
             ipv4_only: false,
             listeners_by_family: Default::default(),
+            closed_listeners: Default::default(),
             awaits_ack: false,
             served: false,
             loopback: Default::default(),

@@ -4,7 +4,7 @@
 //! decides when to read them again.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     ops::RangeInclusive,
     path::{Path, PathBuf},
     sync::Mutex,
@@ -15,7 +15,7 @@ use kernel::{
     netns::{self, Netns},
     sockdiag::{self, ListeningPorts},
 };
-use model::{EndpointId, Intent, Proto, row::Ipv4Ports};
+use model::{EndpointId, EndpointRow, Intent, Proto, PublishMode, row::Ipv4Ports};
 use netd_util::IgnorePoison;
 
 use super::{Endpoint, Endpoints};
@@ -108,6 +108,32 @@ impl Endpoint {
         // A row has room for few runs, and one range must not take them all.
         whole.into_iter().chain(partial).collect()
     }
+
+    /// Computes [`EndpointRow::unlisted_ports`] for a row whose listening ports are `listed`.
+    pub(crate) fn unlisted_ports(&self, intent: &Intent, listed: &[(Proto, u16)]) -> Vec<(Proto, u16)> {
+        let mut ports = self.redirected_ports(intent);
+        ports.retain(|port| self.listening.contains(port) || self.closed_listeners.contains(port));
+        ports.retain(|port| !listed.contains(port));
+        ports.into_iter().take(EndpointRow::MAX_UNLISTED).collect()
+    }
+
+    /// The published ports that lead to another port of this endpoint, and that its VIP has too.
+    fn redirected_ports(&self, intent: &Intent) -> BTreeSet<(Proto, u16)> {
+        let Some(service) = self.find_service(intent) else {
+            return BTreeSet::new();
+        };
+        let redirected = service.ports.values().filter(|port| {
+            let target = self.target(service, port).unwrap_or(port.spec.target);
+            port.spec.mode != PublishMode::Host && target != port.spec.published
+        });
+        redirected.map(|port| (port.spec.proto, port.spec.published)).collect()
+    }
+
+    /// Adds to [`Endpoint::closed_listeners`]. Nothing of a UDP socket outlives it, so those are left out.
+    pub(super) fn note_closed_listeners(&mut self, ports: impl Iterator<Item = (Proto, u16)>) {
+        self.closed_listeners
+            .extend(ports.filter(|(proto, _)| *proto != Proto::Udp));
+    }
 }
 
 /// Joins the listeners for IPv4 between which none accepts IPv6. Each listener is a port, and whether it accepts IPv6.
@@ -145,7 +171,9 @@ impl Endpoints {
                 || endpoint.loopback != ports.loopback
                 || endpoint.ipv4_only != ports.ipv4_only;
             endpoint.ipv4_only = ports.ipv4_only;
-            endpoint.listening = ports.reachable.clone();
+            let former = std::mem::replace(&mut endpoint.listening, ports.reachable.clone());
+            endpoint.note_closed_listeners(former.into_iter());
+            endpoint.closed_listeners.retain(|port| !ports.reachable.contains(port));
             endpoint.loopback = ports.loopback.clone();
 
             if !ports.reachable.is_empty() {
@@ -155,6 +183,17 @@ impl Endpoints {
             }
         });
         changed
+    }
+
+    /// Forgets the closed listeners on ports that no VIP would redirect.
+    pub(super) fn forget_unpublished_listeners(&mut self, intent: &Intent, id: &EndpointId) {
+        let Some(endpoint) = self.get(id).filter(|endpoint| !endpoint.closed_listeners.is_empty()) else {
+            return;
+        };
+        let needed = &endpoint.closed_listeners & &endpoint.redirected_ports(intent);
+        if needed != endpoint.closed_listeners {
+            self.update_volatile(id, |endpoint| endpoint.closed_listeners = needed);
+        }
     }
 }
 

@@ -133,6 +133,10 @@ pub struct Endpoint {
     /// so that a task that shuts down keeps its translated connections.
     #[serde(skip)]
     pub listeners_by_family: BTreeMap<(Proto, u16), bool>,
+    /// The numbers of redirected ports on which it has accepted connections, and listens no more. Its VIP must not
+    /// start to translate those connections. Restored from its last row after a restart.
+    #[serde(skip)]
+    pub closed_listeners: BTreeSet<(Proto, u16)>,
     /// See [`model::EndpointRow::awaits_ack`].
     #[serde(skip)]
     pub awaits_ack: bool,
@@ -308,6 +312,7 @@ impl Endpoints {
     /// Applies a newer intent. Ports published without replacing a task become part of its origin.
     pub fn apply_intent<'a>(&mut self, intent: &Intent, ids: impl IntoIterator<Item = &'a EndpointId>) {
         for id in ids {
+            self.forget_unpublished_listeners(intent, id);
             let Some(endpoint) = self.get(id) else { continue };
             let Some(mut current) = endpoint.current_origin(intent) else {
                 continue;
@@ -338,13 +343,15 @@ impl Endpoints {
         }
     }
 
-    /// Restores `served` and `names` from this node's last rows after a restart.
+    /// Restores `served`, `names` and `closed_listeners` from this node's last rows after a restart.
     pub fn restore_served<'a>(&mut self, rows: impl IntoIterator<Item = (&'a RowKey, &'a model::Shared<Row>)>) {
         for (key, row) in rows {
             if let (RowKey::Endpoint(id), RowBody::Endpoint(row)) = (key, &row.body) {
                 self.update_volatile(id, |endpoint| {
                     endpoint.served = row.state == EndpointState::Ready;
                     endpoint.names = task_names::from_row(row, &endpoint.extras.aliases);
+                    // The first reading removes those that are still open.
+                    endpoint.note_closed_listeners(row.listening.iter().chain(&row.unlisted_ports).copied());
                 });
             }
         }

@@ -35,6 +35,7 @@ pub(super) fn endpoint(vni: Vni, offset: u32) -> Endpoint {
         listening: BTreeSet::new(),
         ipv4_only: false,
         listeners_by_family: Default::default(),
+        closed_listeners: Default::default(),
         awaits_ack: false,
         served: false,
         loopback: Default::default(),
@@ -244,6 +245,7 @@ fn a_port_waits_for_its_own_listener_and_everything_else_goes_on() {
             awaits_ack: false,
             probe_key: None,
             namespace_fault: None,
+            unlisted_ports: Vec::new(),
             extras: Default::default(),
         };
         Row {
@@ -391,4 +393,49 @@ fn a_new_health_check_takes_no_running_task_out_before_it_has_judged_it() {
     t.record_status(&intent, &id, &says(2, Some(false))).unwrap();
     assert_eq!(state(&t, &intent), Some(EndpointState::Starting));
     std::fs::remove_dir_all(&dir).unwrap();
+}
+
+#[test]
+fn a_row_remembers_a_closed_listener_only_for_connections_to_a_redirected_port() {
+    let (mut intent, vni) = intent();
+    let mut broker = Service::default();
+    for text in ["9092:9094", "9092:9094/udp", "80:80"] {
+        let port = PublishedPort {
+            spec: text.parse().unwrap(),
+            auto: false,
+            mark: 1,
+        };
+        broker.ports.insert(port.spec.key(), port);
+    }
+    intent.services.insert("broker".parse().unwrap(), broker);
+
+    let dir = std::env::temp_dir().join(format!("netd-closed-listeners-{}", std::process::id()));
+    std::fs::create_dir_all(&dir).unwrap();
+    let id: EndpointId = "broker.1".parse().unwrap();
+    let task = Endpoint {
+        service: Some("broker".parse().unwrap()),
+        ..endpoint(vni, 32)
+    };
+    let mut table = Endpoints::open(&dir).unwrap();
+    table.put([(id.clone(), task)].into()).unwrap();
+    std::fs::remove_dir_all(&dir).unwrap();
+
+    let open = [
+        (Proto::Tcp, 80),
+        (Proto::Tcp, 9092),
+        (Proto::Tcp, 9094),
+        (Proto::Udp, 9092),
+    ];
+    for (listening, expected) in [(&open[..], &[][..]), (&[], &[(Proto::Tcp, 9092)]), (&open, &[])] {
+        let ports = kernel::sockdiag::ListeningPorts {
+            reachable: listening.iter().copied().collect(),
+            ..Default::default()
+        };
+        table.set_listening(&id, &ports);
+        table.apply_intent(&intent, [&id]);
+
+        let task = table.get(&id).unwrap();
+        assert_eq!(task.unlisted_ports(&intent, listening), expected);
+        assert_eq!(Vec::from_iter(task.closed_listeners.iter().copied()), expected);
+    }
 }

@@ -342,6 +342,7 @@ mod tests {
                 awaits_ack: false,
                 probe_key: None,
                 namespace_fault: None,
+                unlisted_ports: Vec::new(),
                 extras: Default::default(),
             }),
         };

@@ -57,6 +57,7 @@ impl Scene {
             awaits_ack: false,
             probe_key: None,
             namespace_fault: None,
+            unlisted_ports: Vec::new(),
             extras: Default::default(),
         });
         let row = Row {

@@ -88,6 +88,7 @@ pub(crate) fn endpoint() -> EndpointRow {
         awaits_ack: false,
         probe_key: None,
         namespace_fault: None,
+        unlisted_ports: Vec::new(),
         extras: Default::default(),
     }
 }
@@ -176,6 +177,7 @@ fn the_largest_row_fits_a_packet() {
         awaits_ack: true,
         probe_key: Some(model::row::ProbeKey([7; 16])),
         namespace_fault: Some(model::row::NamespaceFault::NoWayOut),
+        unlisted_ports: vec![(Proto::Tcp, 65_000); EndpointRow::MAX_UNLISTED],
         extras,
         service: Some(name(&"s".repeat(63))),
         ..endpoint()

@@ -197,6 +197,7 @@ impl ChangingView {
             awaits_ack: false,
             probe_key: None,
             namespace_fault: None,
+            unlisted_ports: Vec::new(),
             extras: Default::default(),
         };
         if has_alias {

@@ -76,6 +76,7 @@ impl World {
                 awaits_ack: false,
                 probe_key: None,
                 namespace_fault: None,
+                unlisted_ports: Vec::new(),
                 extras: Default::default(),
             });
             let key = RowKey::Endpoint(EndpointId::task(service, slot));

@@ -8,6 +8,7 @@ mod changes;
 pub mod egress;
 pub mod gateways;
 pub mod holders;
+pub mod kept_ports;
 mod locality;
 pub mod ways_out;
 

@@ -111,16 +111,41 @@ pub(crate) fn sandbox_rules(
     desired: &overlay::DesiredOverlay,
     lowered: &Lowered,
 ) -> BTreeMap<Vni, rules::SandboxRules> {
-    let rules_for_network = |vni: &Vni| {
+    let rules_for_network = |(vni, network): (&Vni, &overlay::OverlayNetwork)| {
+        let balanced = lowered.networks.get(vni);
         let sandbox = rules::SandboxRules {
             prefix: names::VETH_PREFIX.to_owned(),
             up: names::SANDBOX_END.to_owned(),
             is_vacant: desired.endpoints.values().all(|endpoint| endpoint.vni != *vni),
-            marks: lowered.networks.get(vni).map(destination_marks).unwrap_or_default(),
+            marks: balanced.map(destination_marks).unwrap_or_default(),
+            kept: balanced
+                .map(|sandbox| kept_port_rules(sandbox, network))
+                .unwrap_or_default(),
         };
         (*vni, sandbox)
     };
-    desired.networks.keys().map(rules_for_network).collect()
+    desired.networks.iter().map(rules_for_network).collect()
+}
+
+fn kept_port_rules(sandbox: &Sandbox, network: &overlay::OverlayNetwork) -> rules::KeptPortRules {
+    let mut kept = rules::KeptPortRules::default();
+    for (vip, vip_marks) in &sandbox.vips {
+        for ((proto, port), mark) in &vip_marks.kept {
+            let destination = rules::Destination {
+                address: *vip,
+                transport: (*proto).into(),
+                port: Some(*port),
+            };
+            kept.marks.insert(destination, *mark);
+        }
+        kept.clients
+            .extend(vip_marks.proxy_subnets.iter().copied().map(ipnet::IpNet::V4));
+    }
+
+    if !kept.marks.is_empty() {
+        kept.clients.extend(network.subnets().map(|subnet| subnet.trunc()));
+    }
+    kept
 }
 
 /// The packet mark for each destination.
@@ -286,7 +311,7 @@ mod tests {
         let marks = VipMarks {
             ports: [((Proto::Tcp, 80), MARK_BASE + 1)].into(),
             other: Some(MARK_BASE + VIP_MARKS),
-            other_udp: None,
+            ..VipMarks::default()
         };
         let sandbox = Sandbox {
             vips: [(vip, marks)].into(),

@@ -17,7 +17,7 @@ use std::{
 
 use cluster::{
     rows::Facts,
-    view::{changed_node_rows, gateways::node_addresses},
+    view::{changed_endpoints, changed_node_rows, gateways::node_addresses, kept_ports},
 };
 use ebpf_abi::policy::{Guard, MAX_EDGES, MAX_STREAMS};
 use kernel::bpf::{
@@ -25,8 +25,9 @@ use kernel::bpf::{
     policy::{GuardError, PolicyProgram, Veth},
 };
 use model::{
-    EndpointId, Intent, Map, Name,
+    EndpointId, EndpointRow, Intent, Map, Name,
     error::chain,
+    kept_ports::KeptPorts,
     reasons::v0_4::CANNOT_ENFORCE,
     row::{Datapath, ProbeKey},
 };
@@ -69,6 +70,8 @@ pub(crate) struct Guards {
     facts: Arc<Facts>,
     /// The endpoints that need a guard.
     locals: BTreeMap<u64, Local>,
+    /// The ports of VIPs that rules name by their own number, and not by their target.
+    kept_ports: KeptPorts,
     tables: Tables,
     /// The guarded endpoints that may reach nothing outside the cluster.
     shut_in: BTreeSet<u64>,
@@ -96,6 +99,7 @@ impl Guards {
             intent: Arc::default(),
             facts: Arc::default(),
             locals: BTreeMap::new(),
+            kept_ports: KeptPorts::new(),
             tables: Tables::default(),
             shut_in: BTreeSet::new(),
             is_written: false,
@@ -191,8 +195,14 @@ impl Guards {
         let locals = wanted::locals(&intent, endpoints);
         let needs_guards = !locals.is_empty();
         let nodes_differ = || changed_node_rows(&self.facts, facts).next().is_some();
-        if locals != self.locals || (needs_guards && (rules_may_differ(&self.intent, &intent) || nodes_differ())) {
-            self.tables = lower::build_tables(&intent, &locals, &node_addresses(&intent, facts));
+        let kept_ports = if needs_guards {
+            kept_ports::all(&intent, facts)
+        } else {
+            KeptPorts::new()
+        };
+        let inputs_differ = locals != self.locals || kept_ports != self.kept_ports;
+        if inputs_differ || (needs_guards && (rules_may_differ(&self.intent, &intent) || nodes_differ())) {
+            self.tables = lower::build_tables(&intent, &locals, &node_addresses(&intent, facts), &kept_ports);
             self.shut_in = wanted::shut_in(&intent, &locals);
             self.is_written = false;
         }
@@ -200,6 +210,7 @@ impl Guards {
         self.intent = intent;
         self.facts = facts.clone();
         self.locals = locals;
+        self.kept_ports = kept_ports;
     }
 
     /// Returns the endpoint's id if it must enforce policy, and its task does not run yet.
@@ -415,6 +426,9 @@ impl Guards {
         if self.has_stopping_services || self.only_add {
             return None;
         }
+        if self.kept_ports_differ(facts) {
+            return None;
+        }
 
         let networks = self.networks();
         let program = self.program.as_mut()?;
@@ -435,6 +449,22 @@ impl Guards {
         }
         self.facts = facts.clone();
         Some(writes)
+    }
+
+    /// Whether VIPs keep other ports with `facts`. Reads all endpoints only if a changed one may affect such a port.
+    fn kept_ports_differ(&self, facts: &Facts) -> bool {
+        let may_matter = |row: &EndpointRow| {
+            let Some(name) = &row.service else { return false };
+            let service = self.intent.services.get(name);
+            service.is_some_and(|service| kept_ports::ports_kept_by(service, row).next().is_some())
+                || self.kept_ports.iter().any(|port| port.service == *name)
+        };
+
+        let changes = changed_endpoints(&self.facts, facts, &BTreeSet::new());
+        let mut rows = changes
+            .iter()
+            .flat_map(|change| change.before.into_iter().chain(change.now));
+        rows.any(may_matter) && kept_ports::all(&self.intent, facts) != self.kept_ports
     }
 }
 

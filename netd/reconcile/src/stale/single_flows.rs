@@ -1,6 +1,7 @@
 //! Deletes the stale UDP flows of IPVS whose destination must stay, because it has other flows too.
 //!
 //! - When `53:5353/udp` is published, an older flow to port 53 of the VIP still leads to port 53 of its backend.
+//!   Likewise, it still leads to port 5353 when the backend has begun to listen on 53.
 //! - A VIP's *shared* service has TCP connections, and may have UDP flows: those of a sticky service, and those that
 //!   release 0.4 has balanced.
 //!
@@ -42,6 +43,7 @@ type FlowListing = Result<Vec<Connection>, KernelError>;
 #[derive(Default)]
 pub(crate) struct SingleFlowSweep {
     udp_ports: BTreeSet<Destination>,
+    kept_udp_ports: BTreeSet<Destination>,
     shared: BTreeMap<ServiceKey, SharedService>,
     due_at: BTreeSet<Instant>,
     sweeps_left: u32,
@@ -62,10 +64,13 @@ impl SingleFlowSweep {
     pub(crate) fn note_rules(&mut self, rules: &SandboxRules) {
         let marked = rules.marks.keys().copied();
         let ports = BTreeSet::from_iter(marked.filter(|to| to.transport == Transport::Udp && to.port.is_some()));
-        if !ports.is_subset(&self.udp_ports) {
+        let kept = rules.kept.marks.keys().copied();
+        let kept_ports = BTreeSet::from_iter(kept.filter(|to| to.transport == Transport::Udp));
+        if !ports.is_subset(&self.udp_ports) || !kept_ports.is_subset(&self.kept_udp_ports) {
             self.due_at.insert(Instant::now());
         }
         self.udp_ports = ports;
+        self.kept_udp_ports = kept_ports;
     }
 
     /// Notes the backends that will be written. `sandbox` may have only some of the `installed` services.
@@ -132,7 +137,10 @@ impl SingleFlowSweep {
             return false;
         };
         let deleted = listing.and_then(|mut flows| {
-            flows.retain(|flow| self.is_stale(rules, table, flow.destination, flow.backend, now));
+            flows.retain(|flow| {
+                is_stale_at_kept_port(rules, table, flow.client, flow.destination, flow.backend)
+                    .unwrap_or_else(|| self.is_stale(rules, table, flow.destination, flow.backend, now))
+            });
             delete_flows(sandbox, &flows).map(|()| flows.len())
         });
 
@@ -200,6 +208,34 @@ impl SingleFlowSweep {
         let leaves_at = self.shared.get(key).and_then(|shared| shared.leaving.get(&any_port));
         !service.dests.contains_key(&any_port) || leaves_at.is_some_and(|due| *due <= now)
     }
+}
+
+/// Judges a flow to a port that the VIP keeps. Returns `None` for other ports, and for the clients of the published one.
+fn is_stale_at_kept_port(
+    rules: &SandboxRules,
+    table: &IpvsTable,
+    client: SocketAddr,
+    to: SocketAddr,
+    backend: SocketAddr,
+) -> Option<bool> {
+    let mark = rules.kept.marks.get(&Destination {
+        address: to.ip(),
+        transport: Transport::Udp,
+        port: Some(to.port()),
+    })?;
+    let service = table.services.get(&ServiceKey::by_mark(*mark, Family::of(to.ip())))?;
+
+    // This also covers a client behind a gateway, which its address does not reveal.
+    let same_port = DestKey {
+        address: backend.ip(),
+        port: 0,
+    };
+    if is_refusing_address(backend.ip()) || (backend.port() == to.port() && service.dests.contains_key(&same_port)) {
+        return Some(false);
+    }
+
+    let is_in_network = rules.kept.clients.iter().any(|subnet| subnet.contains(&client.ip()));
+    is_in_network.then_some(true)
 }
 
 fn start_listing(sandbox: &Path) -> Result<Receiver<FlowListing>, KernelError> {

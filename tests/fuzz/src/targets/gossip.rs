@@ -100,6 +100,7 @@ fn sample_rows() -> Vec<Row> {
         awaits_ack: false,
         probe_key: None,
         namespace_fault: None,
+        unlisted_ports: Vec::new(),
         extras: Default::default(),
     };
     let mut extended = endpoint.clone();

@@ -292,6 +292,7 @@ fn endpoint_row(host: usize, view: &Intent, service: &Name, slot: u32, e: SimEnd
         awaits_ack: false,
         probe_key: None,
         namespace_fault: None,
+        unlisted_ports: Vec::new(),
         extras: Default::default(),
     })
 }

@@ -18,7 +18,7 @@ use ebpf_abi::{
 
 use crate::{
     affinity,
-    balance::has_published_source,
+    balance::{has_published_source, port_of_target},
     counters::{count, drop_packet},
     deliver, detour, direct_nat,
     direct_tunnel::Sender,
@@ -118,7 +118,7 @@ pub(super) fn handle_inner_packet(skb: Skb, cfg: &NodeCfg, vni: u32, vtep: u32, 
         flags |= port_mapping.flags & MASQUERADE;
         Target {
             addr,
-            port: port_mapping.tport,
+            port: port_of_target(port_mapping, &packet.flow),
             ifindex: endpoint.ifindex,
             vni,
             mac: dst_mac,
@@ -399,7 +399,7 @@ fn handle_late_error(skb: Skb, cfg: &NodeCfg, packet: &Packet, vtep: u32, endpoi
     let Some(port_mapping) = find_target(&scratch.arrived.flow, &addr, scratch.arrived.flow.dport) else {
         return drop_packet(D_NO_TARGET);
     };
-    (scratch.recipient.addr, scratch.recipient.port) = (addr, port_mapping.tport);
+    (scratch.recipient.addr, scratch.recipient.port) = (addr, port_of_target(port_mapping, &scratch.arrived.flow));
     (scratch.recipient.ifindex, scratch.recipient.vni, scratch.recipient.mac) =
         (endpoint.ifindex, packet.flow.vni(), mac);
     match icmp_error::to_endpoint(skb, cfg, packet) {

@@ -79,6 +79,7 @@ fn endpoint(n: usize, offset: u32, service: &str, slot: u32) -> EndpointRow {
         awaits_ack: false,
         probe_key: None,
         namespace_fault: None,
+        unlisted_ports: Vec::new(),
         extras: Default::default(),
     }
 }

@@ -65,7 +65,7 @@ impl ServiceBuilder<'_> {
         let service = self.service;
         let set = self.intern_set(candidates);
         match service.published_at_vips(number) {
-            Some(published) => self.port_entry(published, candidates, set, Family::V4),
+            Some(published) => self.vip_port_entry(published, candidates, set, Family::V4),
             None => ServiceEntry {
                 service: self.index,
                 tport: number.to_be(),

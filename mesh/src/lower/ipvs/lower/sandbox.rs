@@ -5,6 +5,7 @@ use std::{
     net::IpAddr,
 };
 
+use ipnet::Ipv4Net;
 use model::Proto;
 
 use super::super::table::{BY_ADDRESS, DestKey, Family, IpvsTable, Mark, ServiceKey, Target};
@@ -53,7 +54,9 @@ impl Sandbox {
             keys.insert(ServiceKey::by_address(to));
         }
         for (vip, marks) in &self.vips {
-            keys.extend(marks.other_udp.map(|mark| ServiceKey::by_mark(mark, Family::of(*vip))));
+            let kept = marks.kept.iter().filter(|((proto, _), _)| *proto == Proto::Udp);
+            let udp_marks = kept.map(|(_, mark)| *mark).chain(marks.other_udp);
+            keys.extend(udp_marks.map(|mark| ServiceKey::by_mark(mark, Family::of(*vip))));
         }
         keys
     }
@@ -107,6 +110,10 @@ impl Sandbox {
 pub struct VipMarks {
     /// Published ports.
     pub ports: BTreeMap<(Proto, u16), Mark>,
+    /// Replaces some of `ports` for the clients in the network, which reach the same port of a backend.
+    pub kept: BTreeMap<(Proto, u16), Mark>,
+    /// The subnets of the HTTPS proxy, if it counts among those clients.
+    pub proxy_subnets: Vec<Ipv4Net>,
     /// All others, which lead to the same port of a backend.
     pub other: Option<Mark>,
     /// Replaces `other` for UDP.

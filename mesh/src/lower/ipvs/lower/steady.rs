@@ -69,13 +69,15 @@ fn select_needed_backends(
     Some(needed)
 }
 
-/// Whether the service compares its backends with each other: to choose one of several networks, the nearest nodes, or
-/// the task behind a port in host mode. Sticky services count on every kernel, because one without the scheduler `mh`
+/// Whether the service compares its backends with each other: to choose one of several networks, the nearest nodes, the
+/// tasks that keep a port, or the task behind a port in host mode.
+/// Sticky services count on every kernel, because one without the scheduler `mh`
 /// divides their weights by the common factor.
 fn compares_its_backends(service: &MeshService) -> bool {
     service.vips.len() != 1
         || service.traffic.sticky.is_some()
         || service.distances.has_preference()
+        || !service.kept_ports.is_empty()
         || service.ports.iter().any(|port| port.host)
         || service.ranges.iter().any(|range| range.host)
 }

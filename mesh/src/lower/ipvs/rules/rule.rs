@@ -177,6 +177,8 @@ pub enum Match {
     ReplyFrom(IpAddr),
     /// Its flow began with a packet to this address.
     OriginalDestination(IpAddr),
+    /// The packet has exactly this mark.
+    Marked(Mark),
     /// The reverse-path check fails.
     ReversePathFails,
     /// The packet matches an entry of the named list.

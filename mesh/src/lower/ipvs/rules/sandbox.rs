@@ -6,7 +6,13 @@
 //! No rule here uses conntrack, so the kernel registers no hooks for it. The overlay's tc filters track flows
 //! from outside.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use ebpf_abi::ipvs::mark::BEHIND_GATEWAY;
+use ipnet::IpNet;
 
 use super::{
     super::{Family, Mark},
@@ -25,6 +31,16 @@ pub struct SandboxRules {
     /// Marks by destination, for packets from tasks or the host. Covers VIPs, and the ports that this network's
     /// services publish on the node's addresses.
     pub marks: BTreeMap<Destination, Mark>,
+    pub kept: KeptPortRules,
+}
+
+/// The published ports that a VIP does not translate for the clients in its network.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct KeptPortRules {
+    /// These win over [`SandboxRules::marks`], for the `clients` and for those behind a gateway.
+    pub marks: BTreeMap<Destination, Mark>,
+    /// The subnets of the network and of the HTTPS proxy. The host passes on no published port's client from them.
+    pub clients: BTreeSet<IpNet>,
 }
 
 /// The destination of the packets that get one mark.
@@ -40,6 +56,8 @@ pub struct Destination {
 const MARKS: &str = "marks";
 /// The list of marks by address and protocol, for all other ports.
 const ANY_PORT: &str = "anyport";
+/// The list of the marks of kept ports.
+const KEPT: &str = "kept";
 
 impl SandboxRules {
     /// The whole rule set.
@@ -54,6 +72,7 @@ impl SandboxRules {
         rules.add(Raw, hook, [NotIn(Device::prefix(&self.prefix))], Action::Return);
 
         // The marks are set in `raw` too, because each further table adds hooks for every packet.
+        self.kept.add_to(&mut rules, hook, Family::V4);
         let lists = self.mark_lists();
         for (name, _) in &lists {
             rules.add(Raw, hook, [InFamily(Family::V4)], Action::MarkBy(name));
@@ -66,6 +85,7 @@ impl SandboxRules {
             rules.add(Raw, hook, spoofed, Action::Drop);
         }
         // `MarkBy` ends the chain, so IPv6 packets get their marks only after that check.
+        self.kept.add_to(&mut rules, hook, Family::V6);
         for (name, _) in &lists {
             rules.add(Raw, hook, [InFamily(Family::V6)], Action::MarkBy(name));
         }
@@ -76,35 +96,49 @@ impl SandboxRules {
 
     /// The named lists of marks, in the order of their lookups. A port's own mark comes first, and so wins.
     fn mark_lists(&self) -> Vec<(&'static str, List)> {
-        let key = ListKey {
-            from: false,
-            to: true,
-            transport: true,
-            port: true,
-        };
-        let mut by_port = List::new(key, ValueKind::Marks);
-        let mut any_port = List::new(ListKey { port: false, ..key }, ValueKind::Marks);
-
-        for (destination, mark) in &self.marks {
-            let entry = ListEntry {
-                family: Family::of(destination.address),
-                from: None,
-                to: Some(destination.address),
-                transport: Some(destination.transport),
-                port: destination.port,
-            };
-            let list = if entry.port.is_some() {
-                &mut by_port
-            } else {
-                &mut any_port
-            };
-            list.entries.insert(entry, ListValue::Mark(*mark));
-        }
-
-        let mut lists = vec![(MARKS, by_port)];
-        if !any_port.entries.is_empty() {
-            lists.push((ANY_PORT, any_port));
+        let (by_port, any_port): (Vec<_>, Vec<_>) = self.marks.iter().partition(|(to, _)| to.port.is_some());
+        let mut lists = vec![(MARKS, mark_list(by_port, true))];
+        if !any_port.is_empty() {
+            lists.push((ANY_PORT, mark_list(any_port, false)));
         }
         lists
     }
+}
+
+impl KeptPortRules {
+    /// Adds the rules of one family. Without a kept port there are none, so that other networks pay nothing.
+    fn add_to(&self, rules: &mut Rules, hook: Hook, family: Family) {
+        if self.marks.keys().all(|to| Family::of(to.address) != family) {
+            return;
+        }
+        rules.lists.insert(KEPT, mark_list(&self.marks, true));
+
+        for subnet in self.clients.iter().filter(|subnet| Family::of(subnet.addr()) == family) {
+            rules.add(TableName::Raw, hook, [Match::From(*subnet)], Action::MarkBy(KEPT));
+        }
+        let behind_gateway = [Match::InFamily(family), Match::Marked(BEHIND_GATEWAY)];
+        rules.add(TableName::Raw, hook, behind_gateway, Action::MarkBy(KEPT));
+    }
+}
+
+/// Builds a list of marks by destination. Either all destinations have a port, or none.
+fn mark_list<'a>(marks: impl IntoIterator<Item = (&'a Destination, &'a Mark)>, has_ports: bool) -> List {
+    let key = ListKey {
+        from: false,
+        to: true,
+        transport: true,
+        port: has_ports,
+    };
+    let mut list = List::new(key, ValueKind::Marks);
+    for (destination, mark) in marks {
+        let entry = ListEntry {
+            family: Family::of(destination.address),
+            from: None,
+            to: Some(destination.address),
+            transport: Some(destination.transport),
+            port: destination.port,
+        };
+        list.entries.insert(entry, ListValue::Mark(*mark));
+    }
+    list
 }

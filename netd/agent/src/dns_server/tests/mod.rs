@@ -155,6 +155,7 @@ fn table(endpoints: u8) -> Arc<NameTable> {
             awaits_ack: false,
             probe_key: None,
             namespace_fault: None,
+            unlisted_ports: Vec::new(),
             extras: Default::default(),
         })
         .collect();

@@ -185,6 +185,7 @@ fn endpoint(block: u32, state: EndpointState) -> RowBody {
         awaits_ack: false,
         probe_key: None,
         namespace_fault: None,
+        unlisted_ports: Vec::new(),
         extras: Default::default(),
     })
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use axum::{Extension, extract::State};
-use cluster::{outage, view};
+use cluster::{outage, rows::Facts, view};
 use kernel::bpf::policy::Counters;
 use model::{
     ApiError, Intent,
@@ -34,9 +34,15 @@ async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
         .map_err(|e| ApiError::internal("policy", e))
 }
 
+/// The cluster's rules, with the ports that its VIPs keep now.
+fn current_rules<'a>(intent: &'a Intent, facts: &Facts) -> RuleSet<'a> {
+    RuleSet::new(intent).with_kept_ports(view::kept_ports::all(intent, facts))
+}
+
 /// Reads this node's counters from the kernel, with the busiest edges first.
 pub(crate) async fn read(member: &ClusterMember) -> Result<NodePolicy, ApiError> {
     let intent = member.intent();
+    let facts = member.facts();
     let pin_dir = member.config.policy_pin_dir();
     let cannot_enforce = member.reconciled().policy_failure.clone();
     let mut node = NodePolicy {
@@ -52,7 +58,7 @@ pub(crate) async fn read(member: &ClusterMember) -> Result<NodePolicy, ApiError>
         };
 
         node.counted_s = Some(edges::ticks_to_seconds(counters.now.saturating_sub(counters.since)));
-        node.edges = edges::from_counters(&intent, &counters.edges, counters.now);
+        node.edges = edges::from_counters(&current_rules(&intent, &facts), &counters.edges, counters.now);
         node.edges
             .sort_by_key(|edge| std::cmp::Reverse(edge.connections() + edge.denied_in + edge.denied_out));
         if counters.lost_misses > 0 || node.edges.len() > MAX_EDGES {
@@ -77,6 +83,7 @@ pub(crate) async fn all(
     Extension(caller): Extension<Caller>,
 ) -> Result<Answer<PolicyView>, Fail> {
     let intent = daemon.cluster()?.intent();
+    let facts = daemon.cluster()?.facts();
     let mut view = PolicyView::default();
     if modes::are_used(&intent) {
         let answers = NodeCall::get(&daemon, &caller, "/v1/policy/local")
@@ -98,11 +105,13 @@ pub(crate) async fn all(
         }
     }
 
-    Ok(Answer(run_blocking(move || complete_view(&intent, view)).await?))
+    Ok(Answer(
+        run_blocking(move || complete_view(&intent, &facts, view)).await?,
+    ))
 }
 
 /// Merges the nodes' edges, and adds the rules with their hits and the modes of networks and services.
-fn complete_view(intent: &Intent, mut view: PolicyView) -> PolicyView {
+fn complete_view(intent: &Intent, facts: &Facts, mut view: PolicyView) -> PolicyView {
     // Drop invalid suggestions of rules: netctl prints them as commands, and a worker may send any text.
     view.edges
         .retain(|edge| edge.missing.as_ref().is_none_or(|text| edges::is_learnable(text)));
@@ -114,7 +123,7 @@ fn complete_view(intent: &Intent, mut view: PolicyView) -> PolicyView {
         *sum = sum.saturating_add(edge.connections());
     }
 
-    let rule_set = RuleSet::new(intent);
+    let rule_set = current_rules(intent, facts);
     for (rule, origin) in &rule_set.rules {
         let text = rule.to_string();
         view.rules.push(PolicyRule {
@@ -168,7 +177,7 @@ pub(crate) async fn check(
     let verdict = run_blocking(move || {
         let frozen = frozen::find_guards(&intent, outage::frozen_endpoints(&facts));
         let service_at = |address| view::service_at(&intent, &facts, address).cloned();
-        RuleSet::new(&intent).check(&question, service_at, &frozen, &route.unwrap_or(Route::Unknown))
+        current_rules(&intent, &facts).check(&question, service_at, &frozen, &route.unwrap_or(Route::Unknown))
     });
     Ok(Answer(verdict.await??))
 }

@@ -40,6 +40,7 @@ fn set_task(view: &mut ChangingView, service: &str, node: u8, state: Option<Endp
         awaits_ack: false,
         probe_key: None,
         namespace_fault: None,
+        unlisted_ports: Vec::new(),
         extras: Default::default(),
     });
     let row = Row {

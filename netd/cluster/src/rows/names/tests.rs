@@ -65,6 +65,7 @@ fn a_confined_worker_names_its_own_tasks_and_plain_containers() {
             awaits_ack: false,
             probe_key: None,
             namespace_fault: None,
+            unlisted_ports: Vec::new(),
             extras: EndpointExtras {
                 aliases: [names(allowed), names(refused)].concat().try_into().unwrap(),
                 ..EndpointExtras::default()

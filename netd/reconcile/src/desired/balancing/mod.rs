@@ -13,7 +13,7 @@ use cluster::{
     rows::Facts,
     view::{
         EndpointFact, ServiceSelection, distance, egress::networks_by_default_route, endpoints, endpoints_at,
-        is_usable, node_row, remote_target_port, some_translate_early,
+        is_usable, kept_ports::ports_kept_by, node_row, remote_target_port, some_translate_early,
     },
 };
 use mesh::{Backend, BackendId, BackendLocation, BackendState, MeshPort};
@@ -78,6 +78,7 @@ pub(super) struct DraftEntry {
     backend: Option<Backend>,
     others: Option<BTreeMap<MeshPort, u16>>,
     silent: Option<BTreeSet<MeshPort>>,
+    kept_ports: Option<BTreeSet<(Proto, u16)>>,
     ipv4_ports: Option<Ipv4Ports>,
     keeps_udp_flows: bool,
     not_listening: bool,
@@ -94,6 +95,7 @@ impl Draft {
             backend: service.backends.get(id).copied(),
             others: service.others.get(id).cloned(),
             silent: service.silent.get(id).cloned(),
+            kept_ports: service.kept_ports.get(id).cloned(),
             ipv4_ports: nat64.and_then(|nat64| nat64.ipv4_ports.get(id)).cloned(),
             keeps_udp_flows: service.keeps_udp_flows.contains(id),
             not_listening: self.not_listening.contains(id),
@@ -110,6 +112,9 @@ impl Draft {
         service.backends.extend(entry.backend.map(|value| (id.clone(), value)));
         service.others.extend(entry.others.map(|value| (id.clone(), value)));
         service.silent.extend(entry.silent.map(|value| (id.clone(), value)));
+        service
+            .kept_ports
+            .extend(entry.kept_ports.map(|value| (id.clone(), value)));
         if let Some(nat64) = &mut service.nat64 {
             nat64
                 .ipv4_ports
@@ -134,6 +139,7 @@ impl Draft {
         self.service.backends.remove(id);
         self.service.others.remove(id);
         self.service.silent.remove(id);
+        self.service.kept_ports.remove(id);
         if let Some(nat64) = &mut self.service.nat64 {
             nat64.ipv4_ports.remove(id);
         }
@@ -269,6 +275,12 @@ impl<'a> MeshInputs<'a> {
             node: endpoint.node,
             endpoint: endpoint.id.clone(),
         };
+        // This comes first, because a local endpoint that is not ready stays a backend for its open connections.
+        let kept_ports = BTreeSet::from_iter(ports_kept_by(service, endpoint.row));
+        if !kept_ports.is_empty() {
+            draft.service.kept_ports.insert(id.clone(), kept_ports);
+        }
+
         let state = self.backend_state(endpoint).filter(|_| is_usable(facts, endpoint));
         let Some((state, location)) = state.zip(backend_location(intent, facts, host, endpoint)) else {
             if !endpoint.row.listening.is_empty() {

@@ -41,6 +41,7 @@ fn an_endpoint_of_ours_is_in_the_maps_before_its_row_is() {
         listening: Default::default(),
         ipv4_only: false,
         listeners_by_family: Default::default(),
+        closed_listeners: Default::default(),
         awaits_ack: false,
         served: false,
         loopback: Default::default(),
@@ -201,6 +202,7 @@ fn a_port_without_a_listener_is_reported_and_holds_up_nothing_else() {
         awaits_ack: false,
         probe_key: None,
         namespace_fault: None,
+        unlisted_ports: Vec::new(),
         extras: Default::default(),
     };
     let ports = |state, on: &[u16]| served_ports(&intent, &row(state, on)).map(Vec::from_iter);
@@ -311,6 +313,7 @@ fn a_task_elsewhere_is_asked_where_it_listens_until_it_is_replaced() {
             awaits_ack: false,
             probe_key: None,
             namespace_fault: None,
+            unlisted_ports: Vec::new(),
             extras: Default::default(),
         };
         remote_target_port(&service, &row, &port)

@@ -61,6 +61,7 @@ fn endpoint(id: &str, of: &str, state: EndpointState) -> (RowKey, Shared<Row>) {
         awaits_ack: false,
         probe_key: None,
         namespace_fault: None,
+        unlisted_ports: Vec::new(),
         extras: Default::default(),
     };
     row(2, RowKey::Endpoint(id.parse().unwrap()), RowBody::Endpoint(body))
@@ -167,6 +168,7 @@ fn local_endpoint() -> Endpoint {
         listening: BTreeSet::new(),
         ipv4_only: false,
         listeners_by_family: Default::default(),
+        closed_listeners: Default::default(),
         awaits_ack: false,
         served: false,
         loopback: Default::default(),
@@ -436,5 +438,50 @@ fn udp_ports_follow_the_default_route_to_the_network_of_a_gateway() {
         let change = follower.follow(&now).unwrap();
         let order = change.after.services[&2].reply_networks.iter().map(|vni| vni.get());
         assert_eq!(Vec::from_iter(order), expected, "{gateway_networks:?}");
+    }
+}
+
+#[test]
+fn the_mesh_and_policy_agree_on_the_ports_that_a_vip_keeps() {
+    use model::Proto::Tcp;
+
+    // Each row: the published port, the task's listeners, those that it has closed, and whether it keeps 9092.
+    for (published, listening, closed, is_kept) in [
+        ("9092:9094", &[9092, 9094][..], &[][..], true),
+        ("9092:9094", &[9094], &[], false),
+        ("9092:9094", &[], &[9092], true),
+        ("9092:9092", &[9092], &[], false),
+        ("9092:9094/udp", &[9092], &[], false),
+        ("9092:9094,mode=host", &[9092, 9094], &[], false),
+        // A full list may lack higher ports, but proves no listener there.
+        ("9092:94", &Vec::from_iter(31..=94), &[], false),
+    ] {
+        let mut now = view();
+        let port = model::intent::PublishedPort {
+            spec: published.parse().unwrap(),
+            auto: false,
+            mark: 1,
+        };
+        let web = Arc::make_mut(&mut now.intent).services.get_mut(&name("web")).unwrap();
+        web.ports.insert(port.spec.key(), port);
+
+        let (key, mut task) = endpoint("web.1", "web", EndpointState::Ready);
+        let RowBody::Endpoint(body) = &mut task.body else {
+            panic!()
+        };
+        body.listening = listening.iter().map(|port| (Tcp, *port)).collect();
+        body.unlisted_ports = closed.iter().map(|port| (Tcp, *port)).collect();
+        set(Arc::make_mut(&mut now.facts), (key, task));
+
+        let mesh = balancing::desired_mesh(&now.intent, &now.facts, &now.host, &now.endpoints);
+        let of_mesh = mesh.services[&2]
+            .kept_ports
+            .values()
+            .flatten()
+            .map(|(_, number)| *number);
+        let of_policy = cluster::view::kept_ports::all(&now.intent, &now.facts);
+        let expected = Vec::from_iter(is_kept.then_some(9092));
+        assert_eq!(Vec::from_iter(of_mesh), expected, "{published} {listening:?}");
+        assert_eq!(Vec::from_iter(of_policy.iter().map(|port| port.number)), expected);
     }
 }

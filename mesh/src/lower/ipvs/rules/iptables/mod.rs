@@ -245,6 +245,7 @@ struct RuleMatches {
     input: Option<String>,
     output: Option<String>,
     port: Option<String>,
+    mark: Option<String>,
     rest: Vec<&'static str>,
     conntrack_addresses: Vec<String>,
 }
@@ -313,6 +314,7 @@ impl RuleMatches {
             Match::OriginalDestination(address) => self
                 .conntrack_addresses
                 .push(format!("-m conntrack --ctorigdst {address}")),
+            Match::Marked(mark) => self.mark = Some(format!("-m mark --mark {mark:#x}")),
             Match::ReversePathFails => self.rest.push("-m rpfilter --invert"),
         }
     }
@@ -333,7 +335,7 @@ impl RuleMatches {
 
     /// Formats the whole rule, with `target` (such as `-j DROP`) at its end.
     fn line(&self, target: &str) -> String {
-        let parts = [&self.from, &self.to, &self.input, &self.output, &self.port];
+        let parts = [&self.from, &self.to, &self.input, &self.output, &self.port, &self.mark];
         let parts = parts.into_iter().flatten().map(String::as_str);
         let rest = self
             .conntrack_addresses

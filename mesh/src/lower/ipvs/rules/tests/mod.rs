@@ -105,6 +105,7 @@ fn sandbox() -> SandboxRules {
         prefix: "nv".into(),
         up: "nvup".into(),
         is_vacant: false,
+        kept: Default::default(),
         marks: marks
             .into_iter()
             .map(|(d, n)| (d, super::super::MARK_BASE + n))
@@ -420,7 +421,7 @@ proptest! {
         let marks: BTreeMap<_, _> = vips.iter().map(|((a, t, p), m)| {
             (Destination { address: address(*a), transport: *t, port: Some(*p) }, super::super::MARK_BASE + m)
         }).collect();
-        let rules = SandboxRules { marks: marks.clone(), prefix: "nv".into(), up: "nvup".into(), is_vacant: false }.rules();
+        let rules = SandboxRules { marks: marks.clone(), prefix: "nv".into(), up: "nvup".into(), is_vacant: false, ..SandboxRules::default() }.rules();
         let family = if wide { Family::V6 } else { Family::V4 };
         let tables = iptables::build_tables(&rules);
         let chains = &tables[&(TableName::Raw, family)].ours;
@@ -460,4 +461,29 @@ proptest! {
         let _ = iptables::change(Family::V4, &saved, &iptables::build_tables(&host().rules()));
         let _ = iptables::plan_removal(Family::V4, &saved);
     }
+}
+
+#[test]
+fn only_clients_inside_the_network_get_the_mark_of_a_kept_port() {
+    let mut sandbox = sandbox();
+    let kept_mark = super::super::MARK_BASE + 0x40_0001;
+    sandbox
+        .kept
+        .marks
+        .insert(to("10.128.0.2", Transport::Tcp, Some(80)), kept_mark);
+    sandbox.kept.clients = ["10.128.0.0/16", "fd00:80::/64"]
+        .map(|subnet| subnet.parse().unwrap())
+        .into();
+
+    let text = nft::table(&sandbox.rules()).to_string();
+    let lookups = Vec::from_iter(text.lines().filter(|line| line.contains(" map @")));
+    assert!(
+        lookups[0].contains("saddr 10.128.0.0/16") && lookups[0].contains("@kept4"),
+        "{text}"
+    );
+    assert!(
+        lookups[1].contains("meta mark 0x67000000") && lookups[1].contains("@kept4"),
+        "{text}"
+    );
+    assert!(lookups[2..].iter().all(|line| !line.contains("@kept")), "{text}");
 }

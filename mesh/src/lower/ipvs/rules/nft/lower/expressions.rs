@@ -305,6 +305,12 @@ impl RuleBuilder {
                     .push(Flow(FlowKey::FirstDestination(Family::of(*address)), REG0));
                 self.expressions.push(Compare(REG0, Comparison::Is, octets(*address)));
             }
+            Match::Marked(mark) => {
+                self.push_text(format!("meta mark {mark:#x}"));
+                self.expressions.push(Meta(MetaKey::Mark, REG0));
+                self.expressions
+                    .push(Compare(REG0, Comparison::Is, mark.to_ne_bytes().to_vec()));
+            }
             Match::ReversePathFails => {
                 self.push_text("fib saddr . iif oif missing");
                 self.expressions.push(WayBack(REG0));
