@@ -255,6 +255,8 @@ pub struct ListeningPorts {
     pub ipv4_only: bool,
     /// The reachable ports that accept IPv6.
     pub ipv6: BTreeSet<(Proto, u16)>,
+    /// The reachable UDP sockets that are bound to one address.
+    pub bound_udp: BTreeSet<SocketAddr>,
 }
 
 /// Lists the listening ports of the calling thread's namespace, which should be an endpoint's. Skips the
@@ -266,6 +268,9 @@ pub fn listening_ports(resolver: Ipv4Addr) -> Result<ListeningPorts, SockDiagErr
         let address = listener.at.ip().to_canonical();
         if address.is_ipv6() && !address.is_loopback() {
             ports.ipv6.insert((listener.proto, listener.at.port()));
+        }
+        if listener.proto == Proto::Udp && !address.is_loopback() && !address.is_unspecified() {
+            ports.bound_udp.insert(SocketAddr::new(address, listener.at.port()));
         }
         let group = if address.is_loopback() {
             &mut ports.loopback

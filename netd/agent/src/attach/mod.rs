@@ -280,6 +280,7 @@ impl Agent {
             ipv4_only: false,
             listeners_by_family: Default::default(),
             closed_listeners: Default::default(),
+            bound_udp: Default::default(),
             awaits_ack: false,
             served: false,
             loopback: Default::default(),

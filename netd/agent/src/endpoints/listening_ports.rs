@@ -15,7 +15,7 @@ use kernel::{
     netns::{self, Netns},
     sockdiag::{self, ListeningPorts},
 };
-use model::{EndpointId, EndpointRow, Intent, Proto, PublishMode, row::Ipv4Ports};
+use model::{EndpointId, EndpointRow, Intent, Proto, PublishMode, intent::Network, row::Ipv4Ports};
 use netd_util::IgnorePoison;
 
 use super::{Endpoint, Endpoints};
@@ -109,6 +109,21 @@ impl Endpoint {
         whole.into_iter().chain(partial).collect()
     }
 
+    /// Computes [`EndpointRow::has_bound_udp_target`]. `network` must be the endpoint's.
+    pub(crate) fn has_bound_udp_target(&self, intent: &Intent, network: &Network) -> bool {
+        let Some(service) = self.find_service(intent).filter(|_| !self.bound_udp.is_empty()) else {
+            return false;
+        };
+        let targets = self.published(intent);
+        let ranges = &service.spec.fields.port_ranges;
+
+        self.bound_udp.iter().any(|socket| {
+            let is_target = targets.contains(&(Proto::Udp, socket.port()))
+                || ranges.iter().any(|range| range.has(Proto::Udp, socket.port()));
+            is_target && network.offset_of(socket.ip()) == Some(self.offset)
+        })
+    }
+
     /// Computes [`EndpointRow::unlisted_ports`] for a row whose listening ports are `listed`.
     pub(crate) fn unlisted_ports(&self, intent: &Intent, listed: &[(Proto, u16)]) -> Vec<(Proto, u16)> {
         let mut ports = self.redirected_ports(intent);
@@ -169,12 +184,14 @@ impl Endpoints {
         self.update_volatile(id, |endpoint| {
             changed = endpoint.listening != ports.reachable
                 || endpoint.loopback != ports.loopback
+                || endpoint.bound_udp != ports.bound_udp
                 || endpoint.ipv4_only != ports.ipv4_only;
             endpoint.ipv4_only = ports.ipv4_only;
             let former = std::mem::replace(&mut endpoint.listening, ports.reachable.clone());
             endpoint.note_closed_listeners(former.into_iter());
             endpoint.closed_listeners.retain(|port| !ports.reachable.contains(port));
             endpoint.loopback = ports.loopback.clone();
+            endpoint.bound_udp = ports.bound_udp.clone();
 
             if !ports.reachable.is_empty() {
                 let by_family = merge_listeners(&endpoint.listeners_by_family, ports);

@@ -25,7 +25,7 @@ mod unused_blocks;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -137,6 +137,9 @@ pub struct Endpoint {
     /// start to translate those connections. Restored from its last row after a restart.
     #[serde(skip)]
     pub closed_listeners: BTreeSet<(Proto, u16)>,
+    /// The UDP sockets in its namespace that are bound to one address, other than a loopback address.
+    #[serde(skip)]
+    pub bound_udp: BTreeSet<SocketAddr>,
     /// See [`model::EndpointRow::awaits_ack`].
     #[serde(skip)]
     pub awaits_ack: bool,

@@ -36,6 +36,7 @@ pub(super) fn endpoint(vni: Vni, offset: u32) -> Endpoint {
         ipv4_only: false,
         listeners_by_family: Default::default(),
         closed_listeners: Default::default(),
+        bound_udp: Default::default(),
         awaits_ack: false,
         served: false,
         loopback: Default::default(),
@@ -246,6 +247,7 @@ fn a_port_waits_for_its_own_listener_and_everything_else_goes_on() {
             probe_key: None,
             namespace_fault: None,
             unlisted_ports: Vec::new(),
+            has_bound_udp_target: false,
             extras: Default::default(),
         };
         Row {

@@ -156,6 +156,7 @@ fn table(endpoints: u8) -> Arc<NameTable> {
             probe_key: None,
             namespace_fault: None,
             unlisted_ports: Vec::new(),
+            has_bound_udp_target: false,
             extras: Default::default(),
         })
         .collect();

@@ -62,6 +62,8 @@ pub(super) struct Draft {
     not_listening: BTreeSet<BackendId>,
     /// The backends that may listen on a UDP port.
     listening_on_udp: BTreeSet<BackendId>,
+    /// The backends to whose own address a published UDP port's target is bound.
+    bound_to_address: BTreeSet<BackendId>,
     /// The backends of a sticky service that listen on a TCP port.
     sticky_over_tcp: BTreeSet<BackendId>,
     /// The endpoints that listen but are no backends, for example because their node does not answer.
@@ -83,6 +85,7 @@ pub(super) struct DraftEntry {
     keeps_udp_flows: bool,
     not_listening: bool,
     listening_on_udp: bool,
+    bound_to_address: bool,
     sticky_over_tcp: bool,
     withheld: bool,
 }
@@ -100,6 +103,7 @@ impl Draft {
             keeps_udp_flows: service.keeps_udp_flows.contains(id),
             not_listening: self.not_listening.contains(id),
             listening_on_udp: self.listening_on_udp.contains(id),
+            bound_to_address: self.bound_to_address.contains(id),
             sticky_over_tcp: self.sticky_over_tcp.contains(id),
             withheld: self.withheld.contains(id),
         }
@@ -125,6 +129,7 @@ impl Draft {
             (&mut service.keeps_udp_flows, entry.keeps_udp_flows),
             (&mut self.not_listening, entry.not_listening),
             (&mut self.listening_on_udp, entry.listening_on_udp),
+            (&mut self.bound_to_address, entry.bound_to_address),
             (&mut self.sticky_over_tcp, entry.sticky_over_tcp),
             (&mut self.withheld, entry.withheld),
         ] {
@@ -146,6 +151,7 @@ impl Draft {
         self.not_listening.remove(id);
         self.withheld.remove(id);
         self.listening_on_udp.remove(id);
+        self.bound_to_address.remove(id);
         self.service.keeps_udp_flows.remove(id);
         self.sticky_over_tcp.remove(id);
     }
@@ -157,6 +163,11 @@ impl Draft {
         open_ports_without_listener(&mut service);
         service.may_reset = self.withheld.is_empty();
         service.has_udp_listener = !self.listening_on_udp.is_empty();
+
+        // A server that has bound one address gets datagrams only there, whichever network has the default route.
+        let bound = self.bound_to_address.iter().filter_map(|id| service.backends.get(id));
+        let bound_networks = BTreeSet::from_iter(bound.map(|backend| backend.vni));
+        service.reply_networks.sort_by_key(|vni| !bound_networks.contains(vni));
 
         // IPVS remembers a sticky client for each mark. Its TCP and UDP must reach the same task, so they share one.
         if !self.sticky_over_tcp.is_empty() && self.prefer.is_empty() {
@@ -243,6 +254,7 @@ impl<'a> MeshInputs<'a> {
             not_listening: BTreeSet::new(),
             withheld: BTreeSet::new(),
             listening_on_udp: BTreeSet::new(),
+            bound_to_address: BTreeSet::new(),
             sticky_over_tcp: BTreeSet::new(),
             prefer: service.spec.fields.prefer.clone(),
         }
@@ -320,6 +332,9 @@ impl<'a> MeshInputs<'a> {
 
         if may_listen_on_udp(endpoint) {
             draft.listening_on_udp.insert(id.clone());
+        }
+        if endpoint.row.has_bound_udp_target {
+            draft.bound_to_address.insert(id.clone());
         }
         if keeps_udp_flows(endpoint) {
             draft.service.keeps_udp_flows.insert(id.clone());

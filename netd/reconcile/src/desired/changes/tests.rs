@@ -62,6 +62,7 @@ fn endpoint(id: &str, of: &str, state: EndpointState) -> (RowKey, Shared<Row>) {
         probe_key: None,
         namespace_fault: None,
         unlisted_ports: Vec::new(),
+        has_bound_udp_target: false,
         extras: Default::default(),
     };
     row(2, RowKey::Endpoint(id.parse().unwrap()), RowBody::Endpoint(body))
@@ -169,6 +170,7 @@ fn local_endpoint() -> Endpoint {
         ipv4_only: false,
         listeners_by_family: Default::default(),
         closed_listeners: Default::default(),
+        bound_udp: Default::default(),
         awaits_ack: false,
         served: false,
         loopback: Default::default(),
@@ -439,6 +441,23 @@ fn udp_ports_follow_the_default_route_to_the_network_of_a_gateway() {
         let order = change.after.services[&2].reply_networks.iter().map(|vni| vni.get());
         assert_eq!(Vec::from_iter(order), expected, "{gateway_networks:?}");
     }
+
+    // The task has bound its address on `app`, although its gateway is on `back`.
+    let gateway = Arc::make_mut(&mut before.intent)
+        .services
+        .get_mut(&name("api"))
+        .unwrap();
+    gateway.spec.fields.gateway = true;
+    gateway.spec.networks = vec![name("back")];
+    let (key, mut task) = endpoint("web.1", "web", EndpointState::Ready);
+    let RowBody::Endpoint(body) = &mut task.body else {
+        panic!()
+    };
+    body.has_bound_udp_target = true;
+    set(Arc::make_mut(&mut before.facts), (key, task));
+
+    let change = follower.follow(&before).unwrap();
+    assert_eq!(change.after.services[&2].reply_networks[0], vni());
 }
 
 #[test]
