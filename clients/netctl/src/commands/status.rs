@@ -393,6 +393,14 @@ fn append_problems(text: &mut String, status: &Status, extras: &Extras, out: Out
         for warning in netd_swarm::service::label_warnings(&view.service.spec) {
             text.push_str(&format!("note: service {}: {warning}\n", view.name));
         }
+
+        let networks = status
+            .networks
+            .iter()
+            .map(|view| (&view.name, &view.network, &view.annotations));
+        if let Some(warning) = netd_swarm::service::lost_udp_replies(&view.service.spec, networks) {
+            text.push_str(&format!("warning: service {}: {warning}\n", view.name));
+        }
     }
 
     let all = list_problems(status);

@@ -82,6 +82,11 @@ pub fn docker_network(info: &NetworkInfo) -> Option<DockerNetwork> {
     })
 }
 
+/// Whether each node's dockerd provides the network, such as a macvlan.
+pub(crate) fn has_local_driver(annotations: &model::Annotations) -> bool {
+    NetworkAnnotation::read(annotations).is_some_and(|annotation| annotation.local.is_some())
+}
+
 /// Returns the name of the network's driver.
 pub fn driver(info: &NetworkInfo) -> String {
     let local = NetworkAnnotation::read(&info.annotations).and_then(|annotation| annotation.local);

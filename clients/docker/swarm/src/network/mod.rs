@@ -17,6 +17,7 @@ mod target;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use annotation::has_local_driver;
 pub use annotation::{docker_network, driver, has_encrypted_option, is_attachable, unmet_protection};
 pub use answer::{addresses, in_task, to_docker};
 pub use operations::{Created, create, list, remove};

@@ -33,6 +33,7 @@ mod request;
 mod spec_annotation;
 #[cfg(test)]
 mod tests;
+mod udp_replies;
 mod wire;
 
 pub use credentials::credentials_of;
@@ -43,3 +44,4 @@ pub use label_warnings::label_warnings;
 pub use operations::{Options, apply, create, dry_run, remove, rollback, update};
 pub use render::{Ids, is_visible, mode, name, spec, task_template, to_docker, update_state};
 pub use request::{is_edited_copy, translate};
+pub use udp_replies::lost_udp_replies;

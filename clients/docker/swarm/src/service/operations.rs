@@ -183,7 +183,11 @@ async fn write_service(
     if let Some(deployment) = &options.deployment {
         deployment.annotate(name, &mut spec, stored.map(|stored| &stored.service.spec));
     }
-    let network_warnings = networks::prepare(netd, &spec, &networks).await?;
+    let mut network_warnings = networks::prepare(netd, &spec, &networks).await?;
+    let known = networks
+        .iter()
+        .map(|info| (&info.name, &info.network, &info.annotations));
+    network_warnings.extend(super::lost_udp_replies(&spec, known));
 
     // A cluster whose format is older than 0.4 cannot store `behaviour`, and infers its value.
     if stored.is_none() && cluster_format(netd).await? >= Release(0, 4) {

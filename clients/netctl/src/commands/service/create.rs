@@ -103,6 +103,7 @@ pub(super) async fn run(cx: &Context, args: Create) -> CommandResult {
     }
     let sentence = format!("service {} created{automatic_ports}", args.name);
     crate::commands::datapath::warn_of_bypassed_rules(cx, std::slice::from_ref(&args.name)).await;
+    super::udp_replies::warn_of_lost_replies(cx, &args.name).await;
     wait_and_report(cx, &args.wait, &args.name, &changed, &sentence).await
 }
 

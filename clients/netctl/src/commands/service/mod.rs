@@ -19,6 +19,7 @@ mod registry;
 mod remove;
 mod route_flags;
 mod run_lists;
+mod udp_replies;
 mod update;
 
 pub(super) use flags::Pair;

@@ -241,6 +241,7 @@ pub(super) async fn publish(cx: &Context, PublishArgs { ports, route }: PublishA
 
     let answer: PublishAnswer = cx.client.post("/v1/publish", &ports.request()?).await?;
     crate::commands::datapath::warn_of_bypassed_rules(cx, std::slice::from_ref(&answer.service)).await;
+    super::udp_replies::warn_of_lost_replies(cx, &answer.service).await;
     if ports.wait.detach {
         let sentence = format!(
             "{} -> {}; not waiting for the nodes (revision {})",

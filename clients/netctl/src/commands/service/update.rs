@@ -227,6 +227,7 @@ async fn wait_for_rollout(
     target: RolloutTarget,
 ) -> CommandResult {
     crate::commands::datapath::warn_of_bypassed_rules(cx, std::slice::from_ref(name)).await;
+    super::udp_replies::warn_of_lost_replies(cx, name).await;
     if !wait.detach {
         let mut progress = Progress::new(cx.out);
         wait::rolled_out(cx, wait, name, target, &mut progress).await?;
