@@ -549,7 +549,7 @@ proptest! {
     }
 
     #[test]
-    fn garbage_does_no_harm(bytes in proptest::collection::vec(any::<u8>(), 0..600)) {
+    fn decoding_garbage_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..600)) {
         let _ = decode_all(&bytes);
     }
 

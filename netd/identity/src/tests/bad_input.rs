@@ -75,7 +75,7 @@ proptest! {
     }
 
     #[test]
-    fn requests(bytes in spoil(good_csr())) {
+    fn a_spoilt_request_causes_no_panic(bytes in spoil(good_csr())) {
         let _ = Csr::parse(&pem("CERTIFICATE REQUEST", &bytes));
     }
 

@@ -530,7 +530,22 @@ proptest! {
     }
 
     #[test]
-    fn garbage_is_no_message(mut bytes in prop::collection::vec(any::<u8>(), 0..100)) {
+    fn a_cut_extended_or_newer_message_is_refused(message in any_message(), extra in any::<u8>()) {
+        let bytes = message.encode().unwrap();
+        prop_assert!(Message::decode(&bytes).is_ok());
+
+        for length in 0..bytes.len() {
+            prop_assert!(Message::decode(&bytes[..length]).is_err(), "{length} of {} bytes", bytes.len());
+        }
+        let extended = [&bytes[..], &[extra]].concat();
+        prop_assert!(Message::decode(&extended).is_err());
+        let newer = [&[bytes[0] + 1], &bytes[1..]].concat();
+        prop_assert!(Message::decode(&newer).is_err());
+    }
+
+    /// Random bytes can be a valid message, so only a panic is a fault.
+    #[test]
+    fn decoding_garbage_never_panics(mut bytes in prop::collection::vec(any::<u8>(), 0..100)) {
         let _ = Message::decode(&bytes);
         bytes.insert(0, 1);
         let _ = Message::decode(&bytes);

@@ -237,13 +237,31 @@ proptest! {
         prop_assert_eq!(other, log.state);
     }
 
-    /// Decoding arbitrary bytes never panics.
     #[test]
-    fn garbage_is_refused(mut bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn a_cut_extended_or_newer_command_is_refused(command in any_command(), extra in any::<u8>()) {
+        let bytes = Envelope { request: 1_u64.into(), time_ms: 1, command }.encode().unwrap();
+        prop_assert!(Envelope::decode(&bytes).is_ok());
+
+        for length in 0..bytes.len() {
+            prop_assert!(Envelope::decode(&bytes[..length]).is_err(), "{length} of {} bytes", bytes.len());
+        }
+        let extended = [&bytes[..], &[extra]].concat();
+        prop_assert!(Envelope::decode(&extended).is_err());
+        let newer = [&[bytes[0] + 1], &bytes[1..]].concat();
+        prop_assert!(Envelope::decode(&newer).is_err());
+    }
+
+    /// Random bytes can be a valid command, so only a panic is a fault.
+    #[test]
+    fn decoding_garbage_never_panics(mut bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         let _ = Envelope::decode(&bytes);
         let _ = State::decode(&bytes);
+        // Behind the number of each encoding, the bytes reach the decoder of the body.
         bytes.insert(0, 1);
         let _ = Envelope::decode(&bytes);
-        let _ = State::decode(&bytes);
+        for encoding in [2, 3] {
+            bytes[0] = encoding;
+            let _ = State::decode(&bytes);
+        }
     }
 }

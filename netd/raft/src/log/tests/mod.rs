@@ -302,9 +302,9 @@ proptest! {
         check_recovery(&ops, stop, kept);
     }
 
-    /// Any file content is an error or a log, never a panic.
+    /// A segment of garbage may count as a torn write. A snapshot never does.
     #[test]
-    fn garbage_is_no_log(mut bytes in prop::collection::vec(any::<u8>(), 0..300), sound_head in any::<bool>()) {
+    fn garbage_gives_no_entry_and_no_snapshot(mut bytes in prop::collection::vec(any::<u8>(), 0..300), sound_head in any::<bool>()) {
         if sound_head {
             let head = segment::Head {
                 epoch: 1,
@@ -315,9 +315,11 @@ proptest! {
         }
         let disk = Sim::default();
         disk.put("log-0000000000000001", bytes.clone());
-        let _ = open(&disk, 1);
+        if let Ok(Some((_, recovered))) = open(&disk, 1) {
+            prop_assert!(recovered.start.entries.is_empty());
+        }
         disk.put("snap-0000000000000001", bytes);
-        let _ = open(&disk, 1);
+        prop_assert!(open(&disk, 1).is_err());
     }
 }
 
