@@ -325,6 +325,11 @@ pub const STORIES: &[Package] = &[
     IPTABLES,
     BPFTOOL,
     Package {
+        name: "conntrack",
+        program: "conntrack",
+        purpose: "listing the flows that a kernel tracks",
+    },
+    Package {
         name: "faketime",
         program: "faketime",
         purpose: "a node with a wrong clock",

@@ -4,12 +4,13 @@ mod routed;
 
 use std::{
     net::{IpAddr, SocketAddr, UdpSocket},
-    os::fd::AsFd,
-    time::{Duration, Instant},
+    os::fd::{AsFd, AsRawFd},
+    time::Duration,
 };
 
 use ipnet::IpNet;
 use model::{EndpointId, Mac, NodeId, Vni};
+use nix::sys::socket::{MsgFlags, recv, setsockopt, sockopt};
 use overlay::{OverlayEndpoint, OverlayNetwork, OverlayNode, RemoteNode, names};
 
 use super::*;
@@ -570,62 +571,76 @@ fn change_endpoints(
     round
 }
 
-/// Not a benchmark: a guard against a cost that grows with what is there already.
-#[test]
-fn attaching_stays_quick() {
-    let w = World::new("fabric-quick");
-    let names: Vec<String> = (0..40).map(|i| format!("t{i}")).collect();
-    names.iter().for_each(|n| drop(w.task(n)));
-    let ids: Vec<(&str, u32, u8, &str, &str)> = names
-        .iter()
-        .enumerate()
-        .map(|(i, n)| (n.as_str(), 4096, i as u8, n.as_str(), "eth0"))
-        .collect();
-    w.settle(&w.with(&ids[..1]));
-    let start = Instant::now();
-    w.settle(&w.with(&ids[..39]));
-    let batch = start.elapsed();
-    let start = Instant::now();
-    let round = change_endpoints(&w.node, &w.with(&ids[..39]), &w.with(&ids), |d| {
-        overlay::wanted_objects(d, abilities())
-    });
-    let single = start.elapsed();
-    assert!(round.report.done > 10, "{:?}", round.report);
-    assert!(
-        round.plan.steps.iter().all(|s| !s.to_string().contains("t38")),
-        "{:#?}",
-        texts(&round.plan)
-    );
-    assert_eq!(
-        overlay::wanted_rows(&w.with(&ids), &round.veths.unwrap())
-            .ep_config
-            .len(),
-        1
-    );
-    let start = Instant::now();
-    assert_eq!(w.settle(&w.with(&ids)).plan.steps, []);
-    let idle = start.elapsed();
-    let out = || {
-        let start = Instant::now();
-        w.settle(&w.with(&[]));
-        start.elapsed()
-    };
-    let mut all_out = out();
-    // Retry: slow code is slow every time, a busy machine is not.
-    for _ in 0..2 {
-        if all_out < Duration::from_millis(1000) {
-            break;
-        }
-        w.settle(&w.with(&ids));
-        all_out = out();
+/// Forty tasks, each with the arguments of its endpoint for [`World::with`].
+fn forty_tasks<'a>(w: &World, names: &'a [String; 40]) -> Vec<(&'a str, u32, u8, &'a str, &'a str)> {
+    let mut endpoints = Vec::new();
+    for (number, name) in (0..).zip(names) {
+        w.task(name);
+        endpoints.push((name.as_str(), 4096, number, name.as_str(), "eth0"));
     }
-    eprintln!(
-        "38 endpoints {batch:?} ({:?} each); one more {single:?}; nothing to do {idle:?}; all removed {all_out:?}",
-        batch / 38
-    );
-    assert!(batch / 38 < Duration::from_millis(100), "{batch:?}");
-    assert!(
-        all_out < Duration::from_millis(1000),
-        "one by one it takes 30 ms each: {all_out:?}"
-    );
+    endpoints
+}
+
+#[test]
+fn the_fortieth_endpoint_takes_as_many_steps_as_the_second() {
+    let w = World::new("fabric-steps");
+    let names = std::array::from_fn(|i| format!("t{i}"));
+    let ids = forty_tasks(&w, &names);
+    let attach_after = |count: usize| {
+        let before = w.with(&ids[..count]);
+        w.settle(&before);
+        change_endpoints(&w.node, &before, &w.with(&ids[..=count]), |d| {
+            overlay::wanted_objects(d, abilities())
+        })
+    };
+
+    let second = attach_after(1);
+    let fortieth = attach_after(39);
+
+    assert!(second.report.done > 10, "{:?}", second.report);
+    assert_eq!(fortieth.report.done, second.report.done, "{:#?}", texts(&fortieth.plan));
+    let rows = overlay::wanted_rows(&w.with(&ids), &fortieth.veths.unwrap());
+    assert_eq!(rows.ep_config.len(), 1);
+    assert_eq!(w.settle(&w.with(&ids)).plan.steps, []);
+}
+
+/// Each request to delete devices waits about 30 ms for the kernel's readers.
+#[test]
+fn many_endpoints_are_deleted_with_one_request() {
+    let w = World::new("fabric-deletion");
+    let names = std::array::from_fn(|i| format!("t{i}"));
+    w.settle(&w.with(&forty_tasks(&w, &names)));
+    let links = w.node.rtnl().unwrap().links().unwrap();
+    let is_endpoint = |name: &String| names.iter().any(|id| veth(id) == *name);
+    let veths: Vec<u32> = links.iter().filter(|l| is_endpoint(&l.name)).map(|l| l.index).collect();
+    assert_eq!(veths.len(), 40);
+
+    let mut events = link_events_during(&w.node, || drop(w.settle(&w.with(&[]))));
+
+    // The kernel takes all devices of one request down, and only then deletes them. With several requests, the two
+    // kinds of events would alternate.
+    events.retain(|(_, index)| veths.contains(index));
+    let kinds: Vec<u16> = events.iter().map(|(kind, _)| *kind).collect();
+    let first_deletion = kinds.iter().position(|kind| *kind == libc::RTM_DELLINK).unwrap();
+    assert_eq!(kinds[first_deletion..], [libc::RTM_DELLINK; 40]);
+}
+
+/// Returns the message type and the ifindex of each event about a device of `ns`, in order.
+fn link_events_during(ns: &Netns, work: impl FnOnce()) -> Vec<(u16, u32)> {
+    let open = || netlink_sys::Socket::new(netlink_sys::protocols::NETLINK_ROUTE).unwrap();
+    let mut socket = netns::run_in(ns, open).unwrap();
+    setsockopt(&socket, sockopt::RcvBufForce, &(8 << 20)).unwrap();
+    let group = libc::RTMGRP_LINK.cast_unsigned();
+    socket.bind(&netlink_sys::SocketAddr::new(0, group)).unwrap();
+
+    work();
+
+    let mut events = Vec::new();
+    // A `struct nlmsghdr`, and a `struct ifinfomsg` up to its index.
+    let mut message = [0; 24];
+    while recv(socket.as_raw_fd(), &mut message, MsgFlags::MSG_DONTWAIT).is_ok() {
+        let kind = u16::from_ne_bytes(message[4..6].try_into().unwrap());
+        events.push((kind, u32::from_ne_bytes(message[20..].try_into().unwrap())));
+    }
+    events
 }

@@ -13,7 +13,7 @@ use tests::{by_ipvs, known};
 
 use super::{
     add_backend, clients_of_port,
-    kept_socket::{KeptSockets, bind_in, follow_in_time, open_in},
+    kept_socket::{KeptSockets, bind_in, open_in},
     node_ports, vip_ports,
 };
 use crate::cni::plugin::LIMIT;
@@ -29,25 +29,21 @@ pub(super) fn finish_with_draining_task(lab: &Lab) -> anyhow::Result<()> {
     .ok()?;
     n1.attach("old", "app", Some("game"))?;
     add_backend(n1, "new", "game", &[PORT])?;
-    follow_in_time(|| drain_and_close(lab, None))?;
+    drain_and_close(lab, None)?;
 
     // With IPVS, a sticky service has one virtual server for TCP and UDP. Its flows remain there when it stops being
     // sticky, as do those that release 0.4 has balanced.
     if by_ipvs() {
         for change in [None, Some("service update game --sticky none --detach")] {
-            follow_in_time(|| {
-                n1.netctl("service update game --sticky source-ip --detach")?.ok()?;
-                drain_and_close(lab, change)
-            })
-            .with_context(|| format!("sticky, then {change:?}"))?;
+            n1.netctl("service update game --sticky source-ip --detach")?.ok()?;
+            drain_and_close(lab, change).with_context(|| format!("sticky, then {change:?}"))?;
         }
     }
     Ok(())
 }
 
-/// Returns the time from the closing of the old task's socket until all clients have reached the new task. The
-/// command `change` runs when they have their flows.
-fn drain_and_close(lab: &Lab, change: Option<&str>) -> anyhow::Result<Duration> {
+/// The clients stay with the old task until it closes its socket. The command `change` runs when they have their flows.
+fn drain_and_close(lab: &Lab, change: Option<&str>) -> anyhow::Result<()> {
     let n1 = lab.host("n1")?;
     let listener = open_in(n1, Some("old"), &format!("[::]:{PORT}"), TcpListener::bind)?;
     let server = serve_until_dropped(n1, "old")?;
@@ -76,10 +72,9 @@ fn drain_and_close(lab: &Lab, change: Option<&str>) -> anyhow::Result<Duration> 
     clients.stay_with("old", "a drain")?;
 
     drop(server);
-    let time = clients.reach("new", "closing the socket")?;
+    clients.follow_in_time(lab, Some("new"), "closing the socket")?;
     connection.write_all(b"x")?;
-    accepted.read_exact(&mut [0]).context("the connection has ended too")?;
-    Ok(time)
+    accepted.read_exact(&mut [0]).context("the connection has ended too")
 }
 
 /// Clients of the port in host mode, the other port, the range and the VIP.

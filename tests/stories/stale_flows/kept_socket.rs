@@ -1,38 +1,22 @@
 //! A UDP client that keeps its socket, as WireGuard and syslog do.
 
 use std::{
-    fs::File,
+    fs::{self, File},
     net::{SocketAddr, UdpSocket},
     time::{Duration, Instant},
 };
 
 use anyhow::{anyhow, bail, ensure};
-use lab::{Host, traffic::parse_answer};
+use lab::{Host, Lab, traffic::parse_answer};
 use nix::sched::{CloneFlags, setns};
 
 /// The time within which a client follows a change.
 const PROMISE: Duration = Duration::from_secs(2);
-const ATTEMPTS: usize = 6;
 /// The time after which a client counts as lost, even on a busy machine.
 const LIMIT: Duration = Duration::from_secs(10);
 const INTERVAL: Duration = Duration::from_millis(100);
 /// Unanswered datagrams in a row after which a port counts as closed.
 const CLOSED_AFTER: usize = 3;
-
-/// Repeats a change until its clients have once followed within [`PROMISE`]. `change` returns the time that they took.
-///
-/// A busy machine can only add time, so the best attempt is the one that measures netd.
-pub(super) fn follow_in_time(mut change: impl FnMut() -> anyhow::Result<Duration>) -> anyhow::Result<()> {
-    let mut times = Vec::new();
-    for _ in 0..ATTEMPTS {
-        let time = change()?;
-        if time <= PROMISE {
-            return Ok(());
-        }
-        times.push(time);
-    }
-    bail!("the clients took {times:.1?} instead of {PROMISE:?}")
-}
 
 /// Opens a socket on a host, or in one of its named namespaces.
 pub(super) fn open_in<T: Send + 'static>(
@@ -87,13 +71,31 @@ impl KeptSockets {
         self.0.iter().map(read_last_answer).collect()
     }
 
-    /// Waits until `task` has answered on all sockets. Returns the time that this took.
-    pub(super) fn reach(&self, task: &str, after: &str) -> anyhow::Result<Duration> {
-        self.wait_for_answers(Some(task), 1, after)
+    /// Waits until `task` has answered on all sockets.
+    pub(super) fn reach(&self, task: &str, after: &str) -> anyhow::Result<()> {
+        self.wait_for_answers(Some(task), after, || Ok(()))
     }
 
-    pub(super) fn reach_nobody(&self, after: &str) -> anyhow::Result<Duration> {
-        self.wait_for_answers(None, CLOSED_AFTER, after)
+    pub(super) fn reach_nobody(&self, after: &str) -> anyhow::Result<()> {
+        self.wait_for_answers(None, after, || Ok(()))
+    }
+
+    /// Waits until `task`, or nobody, answers on all sockets. Fails if that takes longer than [`PROMISE`].
+    ///
+    /// The time in which a node works, or waits for a CPU, depends on the machine, and only [`LIMIT`] bounds it. The
+    /// promise is held against the rounds after which all nodes sleep: then netd waits for a timer, or does nothing.
+    pub(super) fn follow_in_time(&self, lab: &Lab, task: Option<&str>, after: &str) -> anyhow::Result<()> {
+        let mut idle_rounds = 0;
+        self.wait_for_answers(task, after, || {
+            if !lab.nodes().iter().any(has_runnable_thread) {
+                idle_rounds += 1;
+            }
+            ensure!(
+                INTERVAL * idle_rounds <= PROMISE,
+                "after {after}: the nodes have slept for {PROMISE:?}, and the clients do not reach {task:?} yet"
+            );
+            Ok(())
+        })
     }
 
     /// Checks that no other task answers in the time in which netd would move a flow.
@@ -106,10 +108,17 @@ impl KeptSockets {
                 "{after} moved a flow: {answers:?}"
             );
         }
-        self.reach(task, after).map(drop)
+        self.reach(task, after)
     }
 
-    fn wait_for_answers(&self, task: Option<&str>, rounds: usize, after: &str) -> anyhow::Result<Duration> {
+    /// Calls `on_miss` after each round with another answer than that of `task`.
+    fn wait_for_answers(
+        &self,
+        task: Option<&str>,
+        after: &str,
+        mut on_miss: impl FnMut() -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        let rounds = if task.is_some() { 1 } else { CLOSED_AFTER };
         let began = Instant::now();
         let mut history = Vec::new();
         let mut in_a_row = 0;
@@ -120,6 +129,7 @@ impl KeptSockets {
                 continue;
             }
 
+            on_miss()?;
             in_a_row = 0;
             history.push((began.elapsed(), answers));
             // Rounds count instead of the clock, which also runs while the whole machine stalls.
@@ -129,8 +139,18 @@ impl KeptSockets {
             }
         }
         println!("after {after}: {:.1?}", began.elapsed());
-        Ok(began.elapsed())
+        Ok(())
     }
+}
+
+/// Whether a thread on this host runs, waits for a CPU, or waits inside the kernel.
+fn has_runnable_thread(host: &Host) -> bool {
+    // Processes and threads may end meanwhile.
+    let entries = |directory| fs::read_dir(directory).into_iter().flatten().flatten();
+    entries(host.path_from_outside("/proc"))
+        .flat_map(|process| entries(process.path().join("task")))
+        .filter_map(|thread| fs::read_to_string(thread.path().join("stat")).ok())
+        .any(|stat| stat.contains(") R ") || stat.contains(") D "))
 }
 
 fn read_last_answer(socket: &UdpSocket) -> Option<String> {

@@ -10,7 +10,7 @@ use lab::{Host, Lab, eventually, until};
 use tests::{create_app_network, in_cluster, known, no_problems, vip_of};
 
 use crate::cni::plugin::{Container, LIMIT};
-use kept_socket::{KeptSockets, bind_in, follow_in_time};
+use kept_socket::{KeptSockets, bind_in};
 
 #[test]
 fn a_udp_client_that_keeps_its_socket_follows_every_change() {
@@ -77,17 +77,15 @@ fn follow_tasks_in_host_mode(lab: &Lab) -> anyhow::Result<()> {
         .ok()?;
     clients.reach("updated", "an update")?;
 
-    follow_in_time(|| {
-        n1.netctl("service scale vpn=0")?.ok()?;
-        let closing = clients.reach_nobody("scaling to 0")?;
-        n1.netctl("service scale vpn=1")?.ok()?;
-        Ok(closing.max(clients.reach("updated", "scaling back")?))
-    })?;
+    n1.netctl("service scale vpn=0")?.ok()?;
+    clients.follow_in_time(lab, None, "scaling to 0")?;
+    n1.netctl("service scale vpn=1")?.ok()?;
+    clients.follow_in_time(lab, Some("updated"), "scaling back")?;
 
     n1.netctl("service rm vpn")?.ok()?;
     clients.reach_nobody("the removal")?;
     n1.netctl(&create)?.ok()?;
-    clients.reach("vpn.1", "a second creation").map(drop)
+    clients.reach("vpn.1", "a second creation")
 }
 
 /// Leaves the service `first` with the backends `near` on n1, which is unhealthy, and `far` on n2.
@@ -105,16 +103,13 @@ fn follow_backends(lab: &Lab) -> anyhow::Result<()> {
 
     add_backend(n2, "far", "first", &[80, 10_000])?;
     known(lab, "first", 2)?;
-    follow_in_time(|| {
-        n1.netctl("endpoint update near --healthy false")?.ok()?;
-        let leaving = clients.reach("far", "a failed health check")?;
-        n1.netctl("endpoint update near --healthy true")?.ok()?;
-        n2.netctl("endpoint update far --healthy false")?.ok()?;
-        let returning = clients.reach("near", "a failure on the other node")?;
-        n2.netctl("endpoint update far --healthy true")?.ok()?;
-        known(lab, "first", 2)?;
-        Ok(leaving.max(returning))
-    })?;
+    n1.netctl("endpoint update near --healthy false")?.ok()?;
+    clients.follow_in_time(lab, Some("far"), "a failed health check")?;
+    n1.netctl("endpoint update near --healthy true")?.ok()?;
+    n2.netctl("endpoint update far --healthy false")?.ok()?;
+    clients.follow_in_time(lab, Some("near"), "a failure on the other node")?;
+    n2.netctl("endpoint update far --healthy true")?.ok()?;
+    known(lab, "first", 2)?;
 
     n1.netctl("service update first --sticky source-ip --lb rr")?.ok()?;
     n2.netctl("endpoint drain far")?.ok()?;
@@ -122,7 +117,7 @@ fn follow_backends(lab: &Lab) -> anyhow::Result<()> {
     sticky.reach("near", "turning sticky")?;
     n2.netctl("endpoint undrain far")?.ok()?;
     n1.netctl("endpoint update near --healthy false")?.ok()?;
-    sticky.reach("far", "the failure of a sticky backend").map(drop)
+    sticky.reach("far", "the failure of a sticky backend")
 }
 
 /// Leaves the service `second` with the backend `other` on n1.
@@ -153,12 +148,10 @@ fn follow_ports(lab: &Lab) -> anyhow::Result<()> {
     n2.start_netd()?;
     of_n2.reach("other", "a change without netd")?;
 
-    follow_in_time(|| {
-        n1.netctl("service unpublish second 6000/udp")?.ok()?;
-        let closing = clients.reach_nobody("unpublishing again")?;
-        n1.netctl("service publish second 6000/udp --mode host")?.ok()?;
-        Ok(closing.max(clients.reach("other-port", "a new mode and target")?))
-    })
+    n1.netctl("service unpublish second 6000/udp")?.ok()?;
+    clients.follow_in_time(lab, None, "unpublishing again")?;
+    n1.netctl("service publish second 6000/udp --mode host")?.ok()?;
+    clients.follow_in_time(lab, Some("other-port"), "a new mode and target")
 }
 
 /// A client of two services' ranges has a task of its own in each.
@@ -186,9 +179,8 @@ fn follow_port_mappings(lab: &Lab) -> anyhow::Result<()> {
     let peer = bind_in(client, None, &client.at(7001))?;
     let mut buffer = [0; 16];
 
-    let mut number = 0;
-    let mut add_and_delete = || {
-        number += 1;
+    // The second container meets what the first one has left.
+    for number in 1..=2 {
         let name = &format!("mapped{number}");
         let address = format!("10.77.9.{number}");
         let container = Container::new(n1, name)?
@@ -196,7 +188,7 @@ fn follow_port_mappings(lab: &Lab) -> anyhow::Result<()> {
             .env(&format!("CNI_ARGS=IP={address}"));
         container.call("ADD")?;
         serve_as(n1, name, name, 80)?;
-        let opening = clients.reach(name, "adding a container")?;
+        clients.follow_in_time(lab, Some(name), "adding a container")?;
 
         // A masqueraded flow keeps its port, unless the entry of the former container still holds that.
         bind_in(n1, Some(name), "0.0.0.0:7001")?.send_to(b"hello", peer.local_addr()?)?;
@@ -204,18 +196,10 @@ fn follow_port_mappings(lab: &Lab) -> anyhow::Result<()> {
         ensure!(source.port() == 7001, "{name} appears as {source}");
 
         container.call("DEL")?;
-        let closing = clients.reach_nobody("deleting a container")?;
+        clients.follow_in_time(lab, None, "deleting a container")?;
         eventually("conntrack to forget the container", LIMIT, || {
-            // Not every kernel has this file.
-            Ok(!n1
-                .sh("cat /proc/net/nf_conntrack")?
-                .stdout
-                .contains(&format!("src={address} ")))
+            Ok(!tests::tracked_flows(n1)?.contains(&format!("src={address} ")))
         })?;
-        anyhow::Ok(opening.max(closing))
-    };
-
-    // The later containers meet what the first one has left.
-    add_and_delete()?;
-    follow_in_time(add_and_delete)
+    }
+    Ok(())
 }

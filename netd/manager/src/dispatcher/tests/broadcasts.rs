@@ -94,23 +94,16 @@ async fn many_streams_are_told_of_many_changes_in_few_rounds() {
 #[tokio::test]
 async fn a_single_change_is_told_at_once_however_many_streams_there_are() {
     let m = manager().await;
-    let mut w = worker(&m).await;
+    // With this many streams, rounds are 400 ms apart.
     let streams: Vec<_> = (0..4000).map(|_| m.dispatcher.rounds()).collect();
-    let mut took = Vec::new();
-    for n in 0..5 {
-        let begun = Instant::now();
-        m.port
-            .change(|i| i.nodes.get_mut(&NodeId(1)).unwrap().hostname = format!("h{n}"));
-        let want = m.port.intent.borrow().revision;
-        soon(w.intent.wait_for(|i| i.revision >= want)).await.unwrap();
-        let time = begun.elapsed();
-        took.push(time);
-        // Rounds are 400 ms apart. Waiting for one would slow every attempt; a busy machine slows only some.
-        if time < Duration::from_millis(300) {
-            break;
-        }
-        tokio::time::sleep(Duration::from_millis(500)).await;
+
+    m.port
+        .change(|i| i.nodes.get_mut(&NodeId(1)).unwrap().hostname = "renamed".to_owned());
+    // The runtime has one thread. Yielding runs the tasks that are ready, and waits for no timer.
+    for _ in 0..10 {
+        tokio::task::yield_now().await;
     }
-    assert!(took.iter().any(|t| *t < Duration::from_millis(300)), "{took:?}");
-    drop(streams);
+
+    let revision = m.port.intent.borrow().revision;
+    assert!(streams.iter().all(|stream| stream.borrow().intent.revision == revision));
 }
