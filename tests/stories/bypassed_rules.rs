@@ -9,13 +9,13 @@ use tests::{all_answered, by_ipvs, create_app_network, create_web, in_lab, manag
 const SOON: Duration = Duration::from_secs(30);
 
 #[test]
-fn a_bypassed_rule_is_shown_with_its_replacement() {
-    in_lab("bypass", 2, |lab| {
-        let (n1, n2, client) = (lab.host("n1")?, lab.host("n2")?, lab.client()?);
-        for node in lab.nodes() {
-            node.start_netd()?;
-            node.start_runner()?;
-        }
+fn init_and_join_name_the_data_path() {
+    in_lab("announced", 2, |lab| {
+        let n1 = lab.host("n1")?;
+        let n2 = lab.host("n2")?;
+        n1.start_netd()?;
+        n2.start_netd()?;
+
         let announcement = if by_ipvs() {
             "is IPVS: datapath.mode is ipvs"
         } else {
@@ -24,9 +24,16 @@ fn a_bypassed_rule_is_shown_with_its_replacement() {
         for said in [n1.init_cluster()?, n2.join(n1, &n1.join_token()?)?.ok()?] {
             ensure!(said.stderr.contains(announcement), "{said:?}");
         }
-        if by_ipvs() {
-            return Ok(());
-        }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_bypassed_rule_is_shown_with_its_replacement() {
+    assert!(!by_ipvs(), "only eBPF bypasses rules");
+    in_lab("bypass", 2, |lab| {
+        let (n1, n2, client) = (lab.host("n1")?, lab.host("n2")?, lab.client()?);
+        lab.form_cluster_with("")?;
         create_app_network(n1)?;
         create_web(lab, "app", 1)?;
         let rules = "iptables -N DOCKER-USER || true; iptables -I FORWARD -j DOCKER-USER

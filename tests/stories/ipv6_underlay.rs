@@ -174,13 +174,9 @@ fn to_itself(n1: &Host) -> anyhow::Result<()> {
 
 /// The tunnel's packets are not in the host's table of connections: their source port differs for each flow within.
 fn untracked(node: &Host) -> anyhow::Result<()> {
-    let table = node.sh("cat /proc/net/nf_conntrack")?;
-    if !table.success() {
-        println!("{}: this kernel does not list its connections", node.name());
-        return Ok(());
-    }
+    let table = tests::tracked_flows(node)?;
     let to_tunnel = |line: &&str| line.split_whitespace().any(|field| field == "dport=4789");
-    let tunnel: Vec<&str> = table.stdout.lines().filter(to_tunnel).collect();
+    let tunnel: Vec<&str> = table.lines().filter(to_tunnel).collect();
     ensure!(tunnel.is_empty(), "{}: {tunnel:?}", node.name());
     Ok(())
 }

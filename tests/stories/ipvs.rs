@@ -1,6 +1,6 @@
 //! IPVS only: inspecting virtual servers and rules, and repairing them after foreign changes.
 //!
-//! On a host without IPVS, checks the error instead. Other files have the mesh stories for both data paths.
+//! One test checks the error on a kernel without IPVS. Other files have the mesh stories for both data paths.
 
 use std::time::Duration;
 
@@ -19,9 +19,7 @@ const REPAIRED_SLOWLY: Duration = Duration::from_secs(8);
 
 #[test]
 fn servers_are_to_be_seen_and_what_others_do_is_mended() {
-    if !by_ipvs() {
-        return in_lab("ipvs", 1, refused_by_name);
-    }
+    assert!(by_ipvs(), "try: cargo xtask test --lane ipvs --e2e ipvs::");
     in_cluster("ipvs", 3, |lab| {
         let (n1, client) = (lab.host("n1")?, lab.client()?);
         create_app_network(n1)?;
@@ -41,14 +39,18 @@ fn servers_are_to_be_seen_and_what_others_do_is_mended() {
     });
 }
 
+#[test]
+fn a_kernel_without_ipvs_is_refused_by_name() {
+    in_lab("no-ipvs", 1, refused_by_name);
+}
+
 /// On a kernel without IPVS, `datapath.mode = "ipvs"` must not fall back. The error names the missing feature and the
 /// fix.
 fn refused_by_name(lab: &Lab) -> anyhow::Result<()> {
     let n1 = lab.host("n1")?;
-    if shell(n1, "test -e /proc/net/ip_vs || modprobe -n ip_vs")?.success() {
-        println!("this kernel has IPVS: the story is that of a run over it");
-        return Ok(());
-    }
+    let has_ipvs = shell(n1, "test -e /proc/net/ip_vs || modprobe -n ip_vs")?.success();
+    ensure!(!has_ipvs, "this test needs a kernel without IPVS");
+
     let file = n1.folder().join("ipvs.toml");
     std::fs::write(&file, "[datapath]\nmode = \"ipvs\"\n")?;
     let said = n1.run(&["netd", "--config", &file.display().to_string()])?;

@@ -12,6 +12,7 @@ pub mod demo;
 pub mod deny;
 pub mod ebpf;
 pub mod engines;
+mod features;
 pub mod fuzz;
 pub mod model;
 pub mod old_release;

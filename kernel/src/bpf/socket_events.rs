@@ -168,10 +168,7 @@ mod tests {
 
     #[test]
     fn the_verifier_takes_the_programs() {
-        // netd polls on a kernel without cookies.
-        if NetnsCookie::current().is_ok() {
-            assert_eq!(load(Path::new("")).unwrap().programs().count(), 5);
-        }
+        assert_eq!(load(Path::new("")).unwrap().programs().count(), 5);
     }
 
     #[test]

@@ -56,10 +56,7 @@ mod tests {
         let users = users.iter().map(String::as_str);
         let all = ["-r", "xt_ipvs"].into_iter().chain(users).chain(["ip_vs"]);
         let modprobe = std::fs::read_to_string("/proc/sys/kernel/modprobe").unwrap_or_default();
-        if !is_loaded() {
-            // User-Mode Linux has it built in.
-            return;
-        }
+        assert!(is_loaded(), "this test needs ip_vs as a loaded module");
         let done = Command::new(modprobe.trim()).args(all).status().unwrap();
         assert!(done.success() && !is_loaded());
         load().unwrap();

@@ -610,7 +610,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_kernel_lacks_is_named_and_what_it_has_works() {
+    fn the_probe_names_a_lack_exactly_if_the_kernel_refuses_a_filter() {
         let lacks = crate::fabric::tc_probe::lacks().unwrap();
         let folder = Folder::new("tc");
         let ns = netns::create(&folder.path().join("a")).unwrap();
@@ -621,11 +621,20 @@ mod tests {
         assert_eq!(rtnl.classifiers(1, &tunnel).unwrap(), []);
         let adds: Vec<Request> = all().iter().map(|c| add(1, c, 1)).collect();
         let results = rtnl.execute(&adds).unwrap();
-        eprintln!("this kernel lacks {lacks:?}");
         assert_eq!(lacks.is_empty(), results.iter().all(Result::is_ok), "{results:?}");
-        if !lacks.is_empty() {
-            return;
-        }
+    }
+
+    #[test]
+    #[ignore = "needs the tc filters of IPVS: cargo xtask test --lane ipvs"]
+    fn filters_are_added_read_back_and_deleted() {
+        assert_eq!(crate::fabric::tc_probe::lacks().unwrap(), []);
+        let folder = Folder::new("tc-filters");
+        let ns = netns::create(&folder.path().join("a")).unwrap();
+        let mut rtnl = ns.rtnl().unwrap();
+        rtnl.execute_all(&[add_clsact(1)]).unwrap();
+        let adds: Vec<Request> = all().iter().map(|c| add(1, c, 1)).collect();
+        rtnl.execute_all(&adds).unwrap();
+
         let seen = rtnl.classifiers(1, &tunnel).unwrap();
         let mut read: Vec<Classifier> = seen.iter().filter_map(|s| s.classifier).collect();
         read.sort();

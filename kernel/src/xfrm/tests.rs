@@ -28,10 +28,7 @@ fn isolated(test: impl FnOnce() + Send + 'static) {
 #[test]
 fn a_policy_is_seen_when_it_comes_and_when_it_goes() {
     isolated(|| {
-        let Some(mut events) = Events::open().unwrap() else {
-            assert!(!has_policies().unwrap());
-            return;
-        };
+        let mut events = Events::open().unwrap().expect("this test needs CONFIG_XFRM_USER");
         let (notify, notified) = mpsc::channel();
         let watcher = std::thread::spawn(move || {
             for _ in 0..2 {

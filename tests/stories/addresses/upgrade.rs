@@ -36,13 +36,11 @@ fn a_full_24_of_release_0_2_takes_a_16th_service() {
     });
 }
 
-/// Does nothing unless `NETD_WRITE_FULL_24` names a folder with the programs of release 0.2.
+/// `NETD_WRITE_FULL_24` must name a folder with the programs of release 0.2.
 #[test]
 #[ignore = "writes the archive"]
 fn write() {
-    let Some(programs) = std::env::var_os("NETD_WRITE_FULL_24") else {
-        return;
-    };
+    let programs = std::env::var_os("NETD_WRITE_FULL_24").expect("NETD_WRITE_FULL_24");
     in_lab("addresses-write", 1, |lab| {
         let n1 = lab.host("n1")?;
         n1.use_programs(Some(Path::new(&programs)))?;

@@ -114,17 +114,16 @@ pub(crate) fn open_state_folder(host: &Host) -> Result<()> {
 }
 
 /// Demands IPVS, so that netd does not start. Returns `None` on a kernel that has it.
-pub(crate) fn missing_module(host: &Host) -> Result<Option<Fault<'_>>> {
-    if host.sh("test -e /proc/net/ip_vs")?.success() || host.script("modprobe -n ip_vs", &[]).is_ok() {
-        return Ok(None);
-    }
+pub(crate) fn missing_module(host: &Host) -> Result<Fault<'_>> {
     host.stop_netd()?;
     host.use_data_path("ipvs")?;
-    host.start_netd().err().context("netd started without IPVS")?;
-    Ok(Some(Fault(Box::new(|| {
+    host.start_netd()
+        .err()
+        .context("netd has started, but this fault needs a kernel without IPVS")?;
+    Ok(Fault(Box::new(|| {
         host.use_data_path("ebpf")?;
         host.start_netd().map(drop)
-    }))))
+    })))
 }
 
 /// `taker` gets the address of `owner` beside its own.

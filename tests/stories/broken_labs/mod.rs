@@ -13,13 +13,12 @@ use tests::{by_ipvs, in_lab, in_lab_with, load::command};
 
 type Step = (&'static str, fn(&Lab) -> Result<()>);
 
-const TEN_FAULTS: [Step; 10] = [
+const NINE_FAULTS: [Step; 9] = [
     ("wrong MTU", wrong_mtu),
     ("closed 4789/udp", closed_tunnel_port),
     ("FORWARD policy DROP", forward_policy_drop),
     ("clock off by an hour", clock_off),
     ("full disk", full_disk),
-    ("missing module", missing_module),
     ("dead resolver", dead_resolver),
     ("port taken", port_taken),
     ("no netd-run", no_runner),
@@ -33,14 +32,20 @@ fn a_healthy_lab_passes_and_a_safe_fault_is_fixed() {
 
 #[test]
 #[ignore = "lane operations"]
-fn ten_faults_on_ipv4() {
-    story("broken4", true, &TEN_FAULTS);
+fn nine_faults_on_ipv4() {
+    story("broken4", true, &NINE_FAULTS);
 }
 
 #[test]
 #[ignore = "lane operations"]
-fn ten_faults_on_ipv6() {
-    story("broken6", false, &TEN_FAULTS);
+fn nine_faults_on_ipv6() {
+    story("broken6", false, &NINE_FAULTS);
+}
+
+#[test]
+#[ignore = "lane operations"]
+fn a_missing_module_is_named() {
+    story("no-module", true, &[("missing module", missing_module)]);
 }
 
 #[test]
@@ -279,10 +284,7 @@ fn full_disk(lab: &Lab) -> Result<()> {
 
 fn missing_module(lab: &Lab) -> Result<()> {
     let [n1, n2, _] = nodes(lab)?;
-    let Some(fault) = faults::missing_module(n2)? else {
-        eprintln!("this kernel has IPVS, so no module is missing");
-        return Ok(());
-    };
+    let fault = faults::missing_module(n2)?;
     doctor::names(n1, &["netd n2"], "its netd does not; sudo netctl doctor")?;
     doctor::names_with(n2, &config_flag(n2), 4, &["netd n2", "kernel n2"], "lacks IPVS")?;
     trace::no_daemon(n1)?;

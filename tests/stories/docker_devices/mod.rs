@@ -122,7 +122,6 @@ fn tasks_get_devices_and_gpus() {
         let (n1, n2) = form(lab, gpus::install)?;
         nodes::refusals(n1).context("refusals")?;
         nodes::plugged_in_later(n1, n2).context("a loop device")?;
-        nodes::cdi(n1, n2).context("CDI")?;
         gpus::counted(n1, n2).context("counted GPUs")?;
         gpus::shared(n1, n2).context("shared GPUs")
     });
@@ -134,7 +133,7 @@ fn privileges_come_and_go() {
     in_lab("privileges", 2, |lab| {
         let (n1, n2) = form(lab, |_| Ok(()))?;
         nodes::on_another_node(n1).context("an update to another node's device")?;
-        privileges::by_flags(n1, n2).context("flags")?;
+        privileges::by_flags(n1, n2, false).context("flags")?;
         privileges::by_labels(n1, n2).context("labels")?;
         privileges::denied(n1).context("privileged-tasks=deny")
     });
@@ -142,9 +141,24 @@ fn privileges_come_and_go() {
 
 #[test]
 #[ignore = "lane docker"]
+fn a_privileged_task_comes_and_goes() {
+    in_lab("privileged", 2, |lab| {
+        let (n1, n2) = form(lab, |_| Ok(()))?;
+        privileges::by_flags(n1, n2, true)
+    });
+}
+
+#[test]
+#[ignore = "lane docker"]
+fn a_cdi_file_gives_devices_and_variables() {
+    in_lab("cdi", 2, |lab| {
+        let (n1, n2) = form(lab, |_| Ok(()))?;
+        nodes::cdi(n1, n2)
+    });
+}
+
+#[test]
+#[ignore = "lane docker"]
 fn a_cdi_file_is_enough_for_amds_gpus() {
-    // Engine 20.10 has no CDI.
-    if lab::Engine::of_environment().unwrap() == lab::Engine::V28 {
-        in_lab("amd-gpus", 2, |lab| gpus::of_amd(form(lab, gpus::install_amd)?.0));
-    }
+    in_lab("amd-gpus", 2, |lab| gpus::of_amd(form(lab, gpus::install_amd)?.0));
 }

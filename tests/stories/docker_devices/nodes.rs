@@ -1,7 +1,7 @@
 //! Device nodes and CDI names.
 
 use anyhow::{Result, ensure};
-use lab::{Engine, Host};
+use lab::Host;
 
 use super::{LIMIT, create, equals_dockers, refused, sees, shows};
 
@@ -77,9 +77,6 @@ pub(super) fn plugged_in_later(n1: &Host, n2: &Host) -> Result<()> {
 }
 
 pub(super) fn cdi(n1: &Host, n2: &Host) -> Result<()> {
-    if Engine::of_environment()? != Engine::V28 {
-        return Ok(());
-    }
     n2.script(CDI_FILES, &[])?;
     shows(n1, "node inspect n2", "example.org/seat=a")?;
     let flags = "--device example.org/fuse=0 --device example.org/seat=a";

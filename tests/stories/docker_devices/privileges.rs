@@ -23,19 +23,8 @@ fn write_stack(host: &Host, labels: &str) -> Result<()> {
     Ok(std::fs::write(host.path_from_outside("/run/stack.yml"), file)?)
 }
 
-/// Engine 20.10 asks for every capability, even one that the machine's root lacks.
-fn runs_privileged(host: &Host) -> Result<bool> {
-    let plain = host.docker("run --rm --network none --privileged lab:1 true")?;
-    if plain.stderr.contains("unable to apply caps") {
-        println!("NOT RUN: --privileged, which fails in a plain docker run here");
-        return Ok(false);
-    }
-    plain.ok().map(|_| true)
-}
-
-pub(super) fn by_flags(n1: &Host, n2: &Host) -> Result<()> {
+pub(super) fn by_flags(n1: &Host, n2: &Host, privileged: bool) -> Result<()> {
     n2.sh("touch /dev/shm/of-host")?.ok()?;
-    let privileged = runs_privileged(n2)?;
     let flags = &format!("--privileged={privileged} --pid host --ipc host --runtime marking");
     let effects = &format!("{}pid ipc marked eth0", if privileged { "privileged " } else { "" });
     create(n1, "agent", flags)?.ok()?;

@@ -7,11 +7,6 @@ use super::peer::{self, LIMIT};
 
 pub(super) fn stay_closed_for_the_uplink(lab: &Lab) -> Result<()> {
     let n2 = lab.host("n2")?;
-    // Without nf_tables, netd's own rules share the chain, and it adds no others.
-    if !n2.sh("nft list table inet netd")?.success() {
-        return Ok(());
-    }
-
     let chain = "add chain inet other forward { type filter hook forward priority 0; policy drop; }";
     n2.script(r#"nft add table inet other; nft "$1""#, &[chain])?;
     let mut rules = String::new();

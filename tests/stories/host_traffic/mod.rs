@@ -23,7 +23,17 @@ fn hosts_share_subnets_with_outside_machines_and_segments_fit() {
         subnets::are_shared(lab, &task, &web, &outside).context("sharing a subnet")?;
         allocation::spares_peers(lab).context("allocating around peers")?;
         allocation::released_vip_leaks_nothing(lab, &outside).context("releasing a VIP")?;
-        foreign_chains::stay_closed_for_the_uplink(lab).context("another program's chain")?;
         segments::fit_the_encrypted_tunnel(lab).context("clamping with encryption")
+    });
+}
+
+/// Needs nf_tables. With iptables, netd's own rules share the chain, and it adds no others.
+#[test]
+fn a_foreign_chain_admits_tasks_and_not_the_uplink() {
+    in_lab("foreign-chain", 2, |lab| {
+        let _outside = peer::start(lab.switch(), None, "serve 7000")?;
+        subnets::form_cluster_around_peers(lab)?;
+        lab.host("n2")?.attach("web", "app", Some("web"))?;
+        foreign_chains::stay_closed_for_the_uplink(lab)
     });
 }

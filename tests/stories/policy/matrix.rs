@@ -55,6 +55,36 @@ pub(super) fn holds_inside_wireguard(scene: &Scene<'_>) -> Result<()> {
     to_db(scene, &scene.cron[0], "dropped")
 }
 
+/// Probes only the task's own addresses. With IPVS, a VIP forwards only the published ports of SCTP.
+pub(super) fn holds_for_sctp(scene: &Scene<'_>) -> Result<()> {
+    scene.allow(RULES)?;
+    let addresses = [scene.db.at.v4.clone(), scene.db.at.v6.clone().context("no IPv6")?];
+
+    for (inward, outward, encryption) in [
+        ("enforce", "off", "off"),
+        ("off", "enforce", "off"),
+        ("enforce", "off", "on"),
+    ] {
+        scene.modes(inward, outward)?;
+        if encryption == "on" {
+            tests::encryption::set_encryption(scene.n1, encryption)?;
+        }
+        for client in scene.web.iter().chain(&scene.cron).chain([&scene.plain]) {
+            let mut probes = Vec::new();
+            for port in [80, 81] {
+                let is_allowed = ALLOWED.contains(&(client.service, "sctp", port));
+                // SCTP takes no notice of a port that is unreachable, so a refusal looks like a drop.
+                let result = if is_allowed { "passes" } else { "dropped" };
+                probes.extend(addresses.clone().map(|address| ("sctp", address, port, result)));
+            }
+            client
+                .expect(&probes)
+                .with_context(|| format!("in {inward}, out {outward}, encryption {encryption}"))?;
+        }
+    }
+    Ok(())
+}
+
 fn to_db(scene: &Scene<'_>, client: &Client<'_>, denied: &'static str) -> Result<()> {
     let result = |proto, port| {
         if ALLOWED.contains(&(client.service, proto, port)) {
@@ -67,11 +97,7 @@ fn to_db(scene: &Scene<'_>, client: &Client<'_>, denied: &'static str) -> Result
     let own = [scene.db.at.v4.clone(), scene.db.at.v6.clone().context("no IPv6")?];
     let mut probes = Vec::from(vips.clone().map(|vip| ("tcp", vip, 8081, result("tcp", 81))));
     for address in vips.iter().chain(&own) {
-        for (kind, proto) in [("tcp", "tcp"), ("udp", "udp"), ("fragments", "udp"), ("sctp", "sctp")] {
-            // With IPVS, a VIP forwards only the published ports of SCTP.
-            if kind == "sctp" && vips.contains(address) {
-                continue;
-            }
+        for (kind, proto) in [("tcp", "tcp"), ("udp", "udp"), ("fragments", "udp")] {
             probes.extend([80, 81].map(|port| (kind, address.clone(), port, result(proto, port))));
         }
     }

@@ -40,3 +40,12 @@ pub(crate) fn all_steps(lab: &Lab) -> Result<()> {
 fn the_kernel_enforces_the_rules() {
     tests::in_lab("policy", 2, all_steps);
 }
+
+pub(crate) fn sctp_steps(lab: &Lab) -> Result<()> {
+    matrix::holds_for_sctp(&Scene::new(lab)?)
+}
+
+#[test]
+fn the_rules_hold_for_sctp() {
+    tests::in_lab("policy-sctp", 2, sctp_steps);
+}

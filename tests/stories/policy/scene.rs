@@ -39,33 +39,17 @@ impl<'a> Client<'a> {
 }
 
 pub(super) fn expect(host: &Host, netns: Option<&str>, probes: &[Probe]) -> Result<()> {
-    // SCTP takes no notice of a port that is unreachable.
-    let wanted = |(kind, .., result): &Probe| {
-        if (*kind, *result) == ("sctp", "refused") {
-            "dropped"
-        } else {
-            *result
-        }
-    };
     let words = String::from_iter(probes.iter().map(|probe| {
         format!(
             " {},{},{},{}",
             probe.0,
             probe.1,
             probe.2,
-            if wanted(probe) == "dropped" { 0.7 } else { 10.0 }
+            if probe.3 == "dropped" { 0.7 } else { 10.0 }
         )
     }));
     let results: Vec<String> = host.sh_in(netns, &format!("python3 -S {PEER} probe{words}"))?.json()?;
-    let is_skipped = |result: &str| {
-        result == "unsupported" && !std::env::var("NETD_LANE").is_ok_and(|lane| lane.starts_with("kernel"))
-    };
-    let wrong = Vec::from_iter(
-        probes
-            .iter()
-            .zip(&results)
-            .filter(|(probe, result)| wanted(probe) != *result && !is_skipped(result)),
-    );
+    let wrong = Vec::from_iter(probes.iter().zip(&results).filter(|(probe, result)| probe.3 != *result));
     ensure!(
         results.len() == probes.len() && wrong.is_empty(),
         "from {netns:?} on {}: {wrong:?}",

@@ -35,17 +35,22 @@ const KINDS: [(&str, &str); 4] = [
 
 #[test]
 #[ignore = "lane packets"]
-fn real_packets_cross_every_kind_of_device() {
+fn real_packets_cross_a_tun_device() {
+    cross(&KINDS[..1]);
+}
+
+#[test]
+#[ignore = "lane packets"]
+fn real_packets_cross_wireguard_vlan_and_bond_devices() {
+    cross(&KINDS[1..]);
+}
+
+fn cross(kinds: &[(&'static str, &'static str)]) {
     in_lab_with("devices", without_addresses(2), |lab| {
         let scene = Scene::new(lab, false)?;
-        let has_all = std::env::var("NETD_LANE").is_ok_and(|lane| lane.starts_with("kernel"));
-        for (kind, number) in KINDS.into_iter().zip([20, 30, 40, 50]) {
-            match connect(kind, number, [scene.n1, scene.client], 1300) {
-                Err(e) if !has_all && format!("{e:#}").contains("Unknown device type") => {
-                    println!("{}: not in this kernel", kind.0);
-                }
-                made => made.and_then(|()| carries(&scene, kind, number)).context(kind.0)?,
-            }
+        for (&kind, number) in kinds.iter().zip([20, 30, 40]) {
+            connect(kind, number, [scene.n1, scene.client], 1300).context(kind.0)?;
+            carries(&scene, kind, number).context(kind.0)?;
         }
         if !by_ipvs() {
             grows(scene.n1, "drop_too_big_for_route_to_client", 0, 2)?;

@@ -27,13 +27,8 @@ const WORKER_PATHS: [&str; 5] = [
 
 #[test]
 fn each_release_reads_every_answer_and_its_updates_keep_newer_fields() {
-    if std::env::var_os("NETD_LANE").is_some() {
-        return println!("NOT RUN: the lanes of other kernels build no released clients");
-    }
     let readers = Reader::all().unwrap();
-    if readers.is_empty() {
-        return println!("NOT RUN: this clone lacks the commits of the releases; try: git fetch --unshallow");
-    }
+    assert!(!readers.is_empty(), "xtask has built no released client");
     in_lab("released", 2, |lab| {
         let manager = lab.host("n1")?;
         let worker = lab.host("n2")?;

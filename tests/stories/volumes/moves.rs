@@ -33,6 +33,7 @@ for path in ["big", "--help", "a folder", "a folder/empty"]:
 
 /// XFS lists each access control list twice. The folder also gets a default list, which new files would inherit.
 const MOUNT_XFS: &str = r#"
+[ -e /dev/loop-control ] || $(cat /proc/sys/kernel/modprobe) loop
 truncate -s 400M $1/../xfs.img; mkfs.xfs -q $1/../xfs.img; mount -o loop $1/../xfs.img $1
 python3 -c '
 import os, struct, sys
@@ -76,11 +77,7 @@ pub(super) fn whole(lab: &Lab) -> Result<()> {
     ensure!(pid()? == before, "a refused move has stopped the task");
 
     n1.netctl("volume rm db --node n3")?.ok()?;
-    if n3.sh("grep -qw xfs /proc/filesystems && losetup -f")?.success() {
-        n3.script(MOUNT_XFS, &[&folder(n3, "")])?;
-    } else {
-        println!("NOT RUN: a move to XFS, since this kernel lacks XFS or loop devices");
-    }
+    n3.script(MOUNT_XFS, &[&folder(n3, "")]).context("mounting XFS")?;
     n1.netctl("volume move db n3")?.ok()?;
     runs_on(n1, "db", "n3")?;
     has_files(n3, &files)?;

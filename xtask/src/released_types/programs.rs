@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 
 use super::{RELEASES, build_folder, folder_of, read, readers, write};
 use crate::{build, old_release, process};
@@ -31,12 +31,12 @@ pub(super) fn check_interfaces() -> anyhow::Result<()> {
 /// Lists the programs in the file `readers`, for the story.
 pub(super) fn build_readers() -> anyhow::Result<()> {
     let workspace = Workspace::generate()?;
-    for reason in &workspace.missing_readers {
-        println!("NOT RUN: the story released_clients for {reason}");
-    }
-    if !workspace.readers.is_empty() {
-        workspace.build("--bins")?;
-    }
+    ensure!(
+        workspace.missing_readers.is_empty(),
+        "the story released_clients needs the sources of {}",
+        workspace.missing_readers.join("\nand of ")
+    );
+    workspace.build("--bins")?;
     write(&workspace.folder.join("readers"), &workspace.readers.join("\n"))
 }
 

@@ -325,6 +325,7 @@ fn run_stories(chosen: &[Suite], all: &[Suite], args: &Args, report: &Report) ->
 
 /// Runs test programs two at a time, the largest first.
 fn run_suites(suites: &[Suite], options: &[&str], report: &Report) -> anyhow::Result<()> {
+    let suites = crate::features::runnable_here(suites)?;
     let programs = Profile::Debug.output()?;
     let mut queue: Vec<&Suite> = suites.iter().collect();
     queue.sort_by_key(|suite| suite.tests.len());

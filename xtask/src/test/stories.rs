@@ -18,6 +18,7 @@ const WORKERS: usize = 4;
 
 /// Runs the stories with the binaries in `programs`. Returns the seconds of each test that had a process to itself.
 pub(super) fn run(stories: &[Suite], programs: &Path, report: &Report) -> anyhow::Result<Seconds> {
+    let stories = &crate::features::runnable_here(stories)?;
     for story in stories.iter().filter(|story| !story.include_ignored) {
         let sums = Sums {
             ignored: story.tests.iter().filter(|test| test.ignored).count() as u64,

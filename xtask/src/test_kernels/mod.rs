@@ -1,6 +1,5 @@
 //! Lanes: tests on another kernel than the one of this machine.
 
-mod features;
 mod init;
 pub mod ipvs;
 mod machine;

@@ -66,14 +66,7 @@ fn messages_above_the_mtu_reach_another_target_port() {
 }
 
 fn every_way_carries(bytes: usize) {
-    if open(false).is_err() {
-        assert_ne!(
-            std::env::var("NETD_LANE").as_deref(),
-            Ok("kernel61"),
-            "this lane has SCTP"
-        );
-        return;
-    }
+    open(false).expect("this test needs a kernel with SCTP");
     both_tunnels(move |w| {
         let mut lab = Lab::new(w);
         publish(&mut lab);

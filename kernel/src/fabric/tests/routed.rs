@@ -373,10 +373,7 @@ fn what_changes_is_changed_in_place_and_what_somebody_breaks_is_mended() {
 #[test]
 fn one_shape_follows_the_other_and_leaves_nothing_behind() {
     let filter = netns::run_in_new(|| crate::firewall::ebpf_table::set(&overlay::Filter::default())).unwrap();
-    if let Err(e) = filter {
-        eprintln!("the other shape is not tried here: {e}");
-        return;
-    }
+    filter.expect("the shape for eBPF needs nf_tables");
     let c = Cluster::new("routed-shapes");
     let a = c.task("a");
     let d = c.desired(1, &[("a", 4096, 5)]);

@@ -208,9 +208,7 @@ fn client_filters(w: &World) -> Vec<String> {
 
 #[test]
 fn a_rule_for_one_family_admits_no_client_of_the_other() {
-    if !has_nftables() {
-        return;
-    }
+    assert!(has_nftables(), "this test needs nf_tables");
     let w = world("fw-family");
     let table = "table inet own { chain forward { type filter hook forward priority 0; ct state established accept
         meta nfproto ipv6 tcp dport 5432 accept; ip saddr 128.0.0.0/1 accept; tcp dport 5432 drop; }; }\n";
@@ -226,9 +224,7 @@ fn a_rule_for_one_family_admits_no_client_of_the_other() {
 
 #[test]
 fn allow_lists_and_rules_before_routing_guard_ports_too() {
-    if !has_nftables() {
-        return;
-    }
+    assert!(has_nftables(), "this test needs nf_tables");
     for (hook, rules, guards) in [
         ("forward", "policy drop; ip saddr 128.0.0.0/1 accept", true),
         ("forward", "ip saddr 128.0.0.0/1 accept; drop", true),
@@ -343,9 +339,7 @@ fn rules_against_clients_are_told_from_those_of_the_firewalls_themselves() {
 
 #[test]
 fn a_firewalld_that_owns_its_table_is_no_obstacle_once_it_admits_the_traffic() {
-    if !has_nftables() {
-        return;
-    }
+    assert!(has_nftables(), "this test needs nf_tables");
     let whole = include_str!("firewalld-2.nft");
     for (left_out, advice) in [
         ("nothing", None),

@@ -173,9 +173,7 @@ fn the_tunnel_is_for_members_and_not_tracked_and_everything_else_is() {
 
 #[test]
 fn a_published_port_comes_before_newer_nat_rules_of_docker() {
-    if !has_nftables() {
-        return;
-    }
+    assert!(has_nftables(), "this test needs nf_tables");
     for tool in ["iptables-nft", "iptables-legacy"] {
         let w = world("fw-first");
         let mut fw = firewall(&w.node, FirewallKind::Nftables, &w.folder);

@@ -196,11 +196,9 @@ async fn many_at_once_and_snapshots_between() {
 
 /// The child process that `kill_9` kills, not a test by itself. Prints each acknowledged write.
 #[tokio::test]
+#[ignore = "run by what_was_acknowledged_survives_kill_9"]
 async fn child_that_is_killed() {
-    let Ok(dir) = std::env::var("NETD_STORE_TEST_DIR") else {
-        return;
-    };
-    let dir = PathBuf::from(dir);
+    let dir = PathBuf::from(std::env::var("NETD_STORE_TEST_DIR").unwrap());
     let store = match Store::open(&dir, KEY, discarding_sender()).unwrap() {
         Some(s) => s,
         None => Store::create(&dir, KEY, init(), discarding_sender()).unwrap(),
@@ -238,7 +236,12 @@ async fn what_was_acknowledged_survives_kill_9() {
     let mut acknowledged: BTreeMap<u64, u8> = BTreeMap::new();
     for round in 0..6 {
         let mut child = Process::new(std::env::current_exe().unwrap())
-            .args(["--exact", "store::tests::child_that_is_killed", "--nocapture"])
+            .args([
+                "--exact",
+                "--ignored",
+                "store::tests::child_that_is_killed",
+                "--nocapture",
+            ])
             .env("NETD_STORE_TEST_DIR", dir.raft())
             .stdout(Stdio::piped())
             .stderr(Stdio::null())

@@ -25,9 +25,9 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 
 use super::Part;
-use super::features::{self, Feature, Sieve};
 use super::parallel_guests::{self, Work};
 use crate::build::{self, Profile};
+use crate::features::{self, Feature, Sieve};
 use crate::packages;
 use crate::process::{self, quoted};
 use crate::suite::{self, Suite};
@@ -35,14 +35,22 @@ pub(super) use program::{host, script, visible};
 pub use program::{run_program, run_wired};
 pub use uml::Wire;
 
-/// Name prefixes of this lane's tests in `kernel`: cgroup v2, IPVS, its rules and its overlay. Each part gets its own guest.
-const KERNEL: [(&str, &str); 4] = [
+/// Name prefixes of this lane's tests in `kernel`: cgroup v2, IPVS, its rules, its overlay and its tc filters. Each
+/// part gets its own guest.
+const KERNEL: [(&str, &str); 5] = [
     ("cgroup", "cgroup::"),
     ("ipvs", "ipvs::"),
     ("firewall", "firewall::"),
     ("overlay", "fabric::tests::routed::"),
+    ("tc", "rtnl::tc::"),
 ];
-const LACKING: &[Feature] = &[features::NF_TABLES, features::UNALIGNED_PACKET_ACCESS];
+const LACKING: &[Feature] = &[
+    features::NF_TABLES,
+    features::UNALIGNED_PACKET_ACCESS,
+    features::EBPF_NODES,
+    features::KERNEL_WITHOUT_IPVS,
+    features::RELEASED_CLIENTS,
+];
 /// The prefix of xtask's own tests of failing guests.
 const LANE: &str = "test_kernels::ipvs::uml::tests::";
 /// The name of the check of rules made by hand.
@@ -154,8 +162,8 @@ fn self_test(xtask: &Suite) -> anyhow::Result<()> {
     let found = xtask.tests.iter().any(|test| test.name.starts_with(LANE));
     ensure!(found, "{} has no test {LANE}*", xtask.program.display());
     // Most of them wait most of the time.
-    process::succeed(Command::new(&xtask.program).args(["--ignored", "--test-threads=4", LANE]))
-        .context("the lane itself failed")
+    let options = ["--ignored", "--test-threads=4", "--skip", "a_guest_that_stays", LANE];
+    process::succeed(Command::new(&xtask.program).args(options)).context("the lane itself failed")
 }
 
 /// Checks that the benchmark contenders' rules still carry traffic with this build.

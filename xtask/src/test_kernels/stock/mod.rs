@@ -18,10 +18,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 
 use super::Part;
-use super::features::{self, Feature, Sieve};
 use super::ipvs::{self, visible};
 use super::parallel_guests::{self, Work};
 use crate::build;
+use crate::features::{self, Feature, Sieve};
 use crate::packages;
 use crate::process::quoted;
 use crate::suite::{self, Suite};
@@ -52,8 +52,10 @@ pub(super) const KERNEL510: Stock = Stock {
         features::TABLE_OWNERS,
         features::REDIRECT_ABOVE_MTU,
         features::ENCAP_L2_ETH,
+        features::NETNS_COOKIES,
     ],
 };
+const LACKING_IN_ALL: &[Feature] = &[features::KERNEL_WITHOUT_IPVS, features::RELEASED_CLIENTS];
 /// Name prefixes of the tests in `kernel`, with their options. Each part gets its own guest.
 const KERNEL: [(&str, &str, &str); 5] = [
     ("bpf", "bpf::", ""),
@@ -88,7 +90,7 @@ const DEBUG_STORY_LIMIT: Duration = Duration::from_secs(20 * 60);
 pub(super) fn run(stock: &Stock, part: Part, filter: Option<&str>) -> anyhow::Result<()> {
     packages::ensure(packages::KERNEL61)?;
     let wanted = filter.unwrap_or_default();
-    let mut sieve = Sieve::new(stock.lacking);
+    let mut sieve = Sieve::new(&[stock.lacking, LACKING_IN_ALL].concat());
     let work = match part {
         Part::Unit => kernel_tests(wanted, &mut sieve)?,
         Part::Stories => stories(filter, &mut sieve)?,
@@ -237,6 +239,10 @@ fn stories(filter: Option<&str>, sieve: &mut Sieve) -> anyhow::Result<Vec<Work>>
     let built = build::optimised_programs_for_stories()?;
     let folder = quoted(&built.display().to_string());
     let environment = format!("export NETD_BIN_DIR={folder}\n{}", ipvs::host());
+    let mut datapaths = [
+        ("ebpf", Sieve::new(&[features::IPVS_NODES])),
+        ("ipvs", Sieve::new(&[features::EBPF_NODES])),
+    ];
     let mut all = Vec::new();
     for story in &stories {
         if BOTH.contains(&story.name.as_str()) {
@@ -245,13 +251,18 @@ fn stories(filter: Option<&str>, sieve: &mut Sieve) -> anyhow::Result<Vec<Work>>
             all.extend(work.map(|work| work.after(&environment)));
             continue;
         }
-        for datapath in ["ebpf", "ipvs"] {
+        for (datapath, of_datapath) in &mut datapaths {
             let name = format!("{}, {datapath}", story.name);
             let environment = format!("{environment}export NETD_LAB_DATAPATH={datapath}\n");
             // One lab at a time in a guest.
-            let work = Work::of(story, " --test-threads=1", |test| sieve.admits(test));
+            let work = Work::of(story, " --test-threads=1", |test| {
+                sieve.admits(test) && of_datapath.admits(test)
+            });
             all.extend(work.map(|work| work.named(&name).after(&environment)));
         }
+    }
+    for (_, of_datapath) in &datapaths {
+        print!("{}", of_datapath.reasons());
     }
     Ok(all)
 }

@@ -12,10 +12,9 @@ use super::*;
 use crate::{firewall::Firewall, ipvs::Ipvs};
 
 #[test]
+#[ignore = "needs the tc filters of IPVS: cargo xtask test --lane ipvs"]
 fn members_alone_may_send() {
-    if !*CLASSIFIERS {
-        return;
-    }
+    assert!(*CLASSIFIERS, "this kernel lacks the tc filters");
     let c = Cluster::new("routed-members");
     let a = c.task("a");
     // Hosts 2 and 3 only send frames that the test crafts.
@@ -79,10 +78,9 @@ fn members_alone_may_send() {
 }
 
 #[test]
+#[ignore = "needs the tc filters of IPVS: cargo xtask test --lane ipvs"]
 fn the_shortcut_needs_no_route_and_stays_in_its_network() {
-    if !*CLASSIFIERS {
-        return;
-    }
+    assert!(*CLASSIFIERS, "this kernel lacks the tc filters");
     let c = Cluster::new("routed-shortcut");
     let (a, neighbour, stranger) = (c.task("a"), c.task("neighbour"), c.task("stranger"));
     let tasks = [("a", 4096, 5), ("neighbour", 4096, 6), ("stranger", 4097, 5)];
@@ -179,10 +177,9 @@ fn answer(server: &UdpSocket, text: u8) -> u16 {
 
 /// A client uses one port through two nodes that have no task, and through the task's own node.
 #[test]
+#[ignore = "needs the tc filters of IPVS: cargo xtask test --lane ipvs"]
 fn each_ingress_node_has_its_own_flow() {
-    if !*CLASSIFIERS {
-        return;
-    }
+    assert!(*CLASSIFIERS, "this kernel lacks the tc filters");
     let c = Cluster::new("routed-last");
     let a = c.task("a");
     let mut d = c.desired(1, &[("a", 4096, 5)]);
@@ -210,8 +207,8 @@ fn each_ingress_node_has_its_own_flow() {
     let ports = [second.brings(&server, 1), third.brings(&server, 2)];
     assert!(ports[0] == 12345 && ports[1] != 12345, "{ports:?}");
 
-    let balanced = netns::run_in(&sandbox, || {
-        let mut ipvs = Ipvs::open().ok()?;
+    netns::run_in(&sandbox, || {
+        let mut ipvs = Ipvs::open().unwrap();
         let key = ServiceKey::by_mark(mark, Family::V4);
         let dest = DestKey {
             address: ip("10.77.16.5"),
@@ -234,13 +231,8 @@ fn each_ingress_node_has_its_own_flow() {
         let seen = ipvs.observe().unwrap();
         let report = ipvs.apply(&plan(&seen, &wanted));
         assert!(report.failed.is_empty(), "{:?}", report.failed.first());
-        Some(())
     })
     .unwrap();
-    if balanced.is_none() {
-        eprintln!("the task's own node is not asked here: this kernel lacks IPVS");
-        return;
-    }
     set_up(&c.hosts[&1], "lo", &["203.0.113.9/32"], None);
     let client = socket(&c.hosts[&1], "203.0.113.9:12345");
     client.set_read_timeout(Some(Duration::from_secs(20))).unwrap();

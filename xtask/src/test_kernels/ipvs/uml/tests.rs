@@ -83,11 +83,10 @@ fn a_guest_that_hangs_is_a_failure_and_ended() {
 #[test]
 #[ignore = "a part of the next test"]
 fn a_guest_that_stays() {
-    if std::env::var_os("NETD_LANE_STAY").is_some() {
-        // Keep printing, because a guest's last output may stay buffered in its terminal.
-        let script = "sleep 600 & while echo here; do sleep 1; done";
-        let _ = run(script, &[], LIMIT, &mut |line| println!("{line}"));
-    }
+    // Keep printing, because a guest's last output may stay buffered in its terminal.
+    let script = "sleep 600 & while echo here; do sleep 1; done";
+    let ended = run(script, &[], LIMIT, &mut |line| println!("{line}"));
+    panic!("nobody has killed this process: {ended:?}");
 }
 
 #[test]
@@ -100,7 +99,6 @@ fn who_is_killed_leaves_no_guest() {
             "--nocapture",
             "test_kernels::ipvs::uml::tests::a_guest_that_stays",
         ])
-        .env("NETD_LANE_STAY", "1")
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
