@@ -171,15 +171,17 @@ pub(crate) fn describe_flow(packet: &Packet, client: &Client, scratch: &mut Scra
     scratch.arrived.vtep = client.vtep;
 }
 
-/// Whether the client is the ingress node itself, or a task on the backend's network.
+/// Whether the client is the ingress node itself or a task on the backend's network, or has called a VIP. Only the
+/// other clients of a published port are masqueraded.
 #[inline(always)]
 fn is_internal_client(flow: &Flow, vni: u32) -> bool {
     let loopback = flow.daddr.is_v4() && u32::from_be(flow.daddr.w[3]) >> 24 == 127;
     loopback
         || same_addr(&flow.saddr, &flow.daddr)
         || route_of(vni, &flow.saddr).is_some()
-        // Only the HTTPS proxy addresses a VIP from another network.
-        || (proxy_ports::is_overlay_address(&flow.daddr) && proxy_ports::is_overlay_address(&flow.saddr))
+        // The HTTPS proxy and the clients behind a gateway call a VIP from outside its network. With the VIP as their
+        // source, policy would take them for the task itself.
+        || proxy_ports::is_overlay_address(&flow.daddr)
 }
 
 /// Continues a flow that already has another port.
