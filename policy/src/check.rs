@@ -158,11 +158,9 @@ impl RuleSet<'_> {
                     "netctl service ls",
                 )),
             },
-            End::Range(range) if range.prefix_len() == range.max_prefix_len() => Ok(vec![Party::at(
-                self.intent,
-                range.addr(),
-                service_at(range.addr()).as_ref(),
-            )]),
+            End::Range(range) if range.prefix_len() == range.max_prefix_len() => {
+                Ok(vec![self.party_at(range.addr(), service_at(range.addr()).as_ref())])
+            }
             End::Nodes => Ok(vec![Party::node()]),
             End::Outside => Ok(vec![Party::default()]),
             _ => Err(invalid_question(format!(

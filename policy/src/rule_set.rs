@@ -7,6 +7,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
+    net::IpAddr,
 };
 
 use model::{Intent, Name, ServiceSpec, intent::Service, kept_ports::KeptPorts};
@@ -51,6 +52,8 @@ pub struct RuleSet<'a> {
     /// The networks on which a service forwards for outside clients.
     pub(crate) gateway_networks: BTreeSet<&'a Name>,
     pub(crate) kept_ports: KeptPorts,
+    /// Addresses of nodes besides those in the intent.
+    further_node_addresses: BTreeSet<IpAddr>,
 }
 
 impl<'a> RuleSet<'a> {
@@ -80,6 +83,7 @@ impl<'a> RuleSet<'a> {
             selected: BTreeMap::new(),
             gateway_networks: gateways.flat_map(|service| service.networks()).collect(),
             kept_ports: KeptPorts::new(),
+            further_node_addresses: BTreeSet::new(),
         };
         for (index, (rule, _)) in set.rules.iter().enumerate() {
             set.by_destination.entry(rule.to.clone()).or_default().push(index);
@@ -98,6 +102,20 @@ impl<'a> RuleSet<'a> {
     #[must_use]
     pub fn with_kept_ports(self, kept_ports: KeptPorts) -> Self {
         RuleSet { kept_ports, ..self }
+    }
+
+    /// Lets `nodes` also match these addresses. The intent has only the one by which each node has joined.
+    #[must_use]
+    pub fn with_node_addresses(mut self, addresses: BTreeSet<IpAddr>) -> Self {
+        self.further_node_addresses = addresses;
+        self
+    }
+
+    /// Like [`Party::at`], but knows the addresses of [`Self::with_node_addresses`].
+    pub fn party_at(&self, address: IpAddr, holder: Option<&Name>) -> Party {
+        let mut party = Party::at(self.intent, address, holder);
+        party.is_node |= self.further_node_addresses.contains(&address);
+        party
     }
 
     fn is_in_any_rule(&self, end: &End) -> bool {

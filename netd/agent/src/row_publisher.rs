@@ -57,8 +57,8 @@ impl RowPublisher<'_> {
         netd_config::failures::record_result("publish this node's row", "", &published);
     }
 
-    /// The host's addresses besides the announced ones. Only gateways and `--egress` need them, and each change costs
-    /// all nodes a pass.
+    /// The host's addresses besides the announced ones. Only gateways, `--egress` and policy need them, and each
+    /// change costs all nodes a pass.
     fn other_addresses(&self, announced: &NodeAddresses) -> Vec<IpAddr> {
         if !needs_other_addresses(&self.view.intent()) {
             return Vec::new();
@@ -74,7 +74,7 @@ impl RowPublisher<'_> {
         NodeRow::fit_addresses(addresses)
     }
 
-    /// Republishes this node's row when the cluster settings, the use of gateways or the host's addresses change.
+    /// Republishes this node's row when the cluster settings, the need for other addresses or the host's addresses change.
     pub(crate) async fn keep_node_row(&self) {
         let mut intents = self.view.intent_changes();
         let mut passes = self.datapath.status_changes();
@@ -326,10 +326,10 @@ impl RowInputs {
     }
 }
 
-/// Whether a service is a gateway, or has chosen its way out.
+/// Whether a service is a gateway or has chosen its way out, or policy is in use.
 fn needs_other_addresses(intent: &Intent) -> bool {
     let mut all_fields = intent.services.values().map(|service| &service.spec.fields);
-    all_fields.any(|fields| fields.gateway || fields.egress.is_some())
+    all_fields.any(|fields| fields.gateway || fields.egress.is_some()) || policy::modes::are_used(intent)
 }
 
 fn endpoint_of(key: &RowKey) -> Option<EndpointId> {

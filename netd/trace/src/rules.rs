@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use cluster::{
     outage,
-    view::{node_row, service_at},
+    view::{node_row, service_at, trusted_node_addresses},
 };
 use model::{
     NodeId, Proto,
@@ -83,7 +83,9 @@ pub(crate) fn blame_policy_for_name(view: View<'_>, source: &Source, name: &str)
 
 /// Identifies who has `address`, in the terms of policy rules.
 fn party_at(view: View<'_>, address: IpAddr) -> Party {
-    Party::at(view.intent, address, service_at(view.intent, view.facts, address))
+    let mut party = Party::at(view.intent, address, service_at(view.intent, view.facts, address));
+    party.is_node |= trusted_node_addresses(view.intent, view.facts).contains(&address);
+    party
 }
 
 /// Judges the probe as the client sent it. Returns `None` if a task addresses the VIP of its own service.

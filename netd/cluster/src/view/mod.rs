@@ -106,6 +106,19 @@ pub fn node_row(facts: &Facts, node: NodeId) -> Option<&NodeRow> {
     }
 }
 
+/// The addresses that the nodes name as their own in their rows, and that a rule of policy for `nodes` covers.
+///
+/// A confined worker's word does not count. It could otherwise open any address to the tasks that have such a rule.
+pub fn trusted_node_addresses(intent: &Intent, facts: &Facts) -> BTreeSet<IpAddr> {
+    let trusted = intent.nodes.keys().filter(|node| !intent.is_confined(**node));
+    let mut addresses = BTreeSet::new();
+    for row in trusted.filter_map(|node| node_row(facts, *node)) {
+        addresses.extend([row.datapath_addr, row.gossip.ip()]);
+        addresses.extend(&row.other_addresses);
+    }
+    addresses
+}
+
 /// Whether any member lacks late translation, so that senders must translate packets for its backends.
 pub fn some_translate_early(intent: &Intent, facts: &Facts) -> bool {
     let mut rows = intent.nodes.keys().filter_map(|id| node_row(facts, *id));

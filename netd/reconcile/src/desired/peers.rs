@@ -8,7 +8,7 @@ use std::{
     net::IpAddr,
 };
 
-use cluster::{rows::Facts, view::node_row};
+use cluster::{rows::Facts, view::trusted_node_addresses};
 use ebpf_abi::{
     Addr,
     policy::{HERE, NODES, VIP},
@@ -26,13 +26,8 @@ pub(crate) fn all_identities(
     networks: &BTreeSet<Name>,
     host_addresses: &BTreeSet<IpAddr>,
 ) -> BTreeMap<Addr, u64> {
-    let rows = intent
-        .nodes
-        .keys()
-        .filter(|node| !intent.is_confined(**node))
-        .filter_map(|node| node_row(facts, *node));
-    let nodes = rows
-        .flat_map(|row| [row.datapath_addr, row.gossip.ip()])
+    let nodes = trusted_node_addresses(intent, facts)
+        .into_iter()
         .chain(identity::node_addresses(intent));
     let mut peers = BTreeMap::from_iter(nodes.map(|address| (encode_address(address), NODES)));
 

@@ -177,7 +177,8 @@ pub(crate) async fn check(
     let verdict = run_blocking(move || {
         let frozen = frozen::find_guards(&intent, outage::frozen_endpoints(&facts));
         let service_at = |address| view::service_at(&intent, &facts, address).cloned();
-        current_rules(&intent, &facts).check(&question, service_at, &frozen, &route.unwrap_or(Route::Unknown))
+        let rules = current_rules(&intent, &facts).with_node_addresses(view::trusted_node_addresses(&intent, &facts));
+        rules.check(&question, service_at, &frozen, &route.unwrap_or(Route::Unknown))
     });
     Ok(Answer(verdict.await??))
 }
