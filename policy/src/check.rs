@@ -48,8 +48,14 @@ impl RuleSet<'_> {
     ) -> Result<PolicyAnswer, ApiError> {
         let (asked, port) = parse_question(question)?;
         let mut clients = self.resolve_parties(&asked.from, &service_at)?;
-        keep_network_of_way_out(&mut clients, route);
         let servers = self.resolve_parties(&asked.to, &service_at)?;
+        if let [server] = &servers[..]
+            && server.network.is_none()
+            && !clients.iter().any(|client| server.is_group_of(self.intent, client))
+            && let Err(why) = self.keep_sides_towards_outside(&mut clients, server.addresses.first().copied(), route)
+        {
+            return Ok(unreachable_answer(format!("{} {why}", asked.from)));
+        }
 
         let judgements = self.judge_pairs(&clients, &servers, port);
         // Prefer a pair that passes, and among those one that a rule allows.
@@ -167,16 +173,6 @@ impl RuleSet<'_> {
                 "{end} stands for many; name one service or address"
             ))),
         }
-    }
-}
-
-/// Keeps only the client's side on the network of its egress gateway, since its packets leave by no other.
-fn keep_network_of_way_out(clients: &mut Vec<Party>, route: &Route) {
-    if let Route::Egress(ways) = route
-        && let Some(network) = ways.iter().find_map(|way| way.network.as_ref())
-        && let Some(client) = clients.iter().find(|client| client.network.as_ref() == Some(network))
-    {
-        *clients = vec![client.clone()];
     }
 }
 

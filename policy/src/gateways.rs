@@ -51,9 +51,7 @@ impl RuleSet<'_> {
                 Route::Unknown => inside.service.as_ref() != Some(name),
                 Route::Direct => false,
                 Route::Gateway { service, network: used } => service == name && used == network,
-                Route::Egress(ways) => ways
-                    .iter()
-                    .any(|way| way.gateway.as_ref() == Some(name) && way.network.as_ref() == Some(network)),
+                Route::Egress(ways) => ways.iter().any(|way| way.gateway.as_ref() == Some(name)),
             };
             if !is_gateway || !is_on_route {
                 continue;

@@ -12,6 +12,7 @@
 
 pub mod admission;
 mod check;
+mod default_route;
 pub mod edges;
 mod egress;
 pub mod frozen;

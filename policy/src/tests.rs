@@ -513,6 +513,40 @@ fn a_check_follows_the_way_out() {
 }
 
 #[test]
+fn a_check_judges_the_network_of_the_default_route_and_every_address_of_a_node() {
+    let mut intent = cluster();
+    let dual = Network {
+        vni: 4101.try_into().unwrap(),
+        subnet: "10.2.0.0/24".parse().unwrap(),
+        subnet6: Some("fd00:2::/64".parse().unwrap()),
+        ..intent.networks[&name("app")].clone()
+    };
+    intent.networks.insert(name("dual"), dual);
+    add(&mut intent, "one", &[(labels::OUT, "enforce")]);
+    let mut both = intent.services[&name("one")].clone();
+    both.spec.networks.push(name("dual"));
+    intent.services.insert(name("both"), both);
+    intent.fields.cluster.policy_rules = ["network:app outside:80".to_owned(), "one nodes".to_owned()].into();
+
+    let rules = RuleSet::new(&intent).with_node_addresses(["192.0.2.22".parse().unwrap()].into());
+    for (from, to, passes) in [
+        ("one", "192.0.2.1:80", true),
+        ("one", "[2001:db8::1]:80", false),
+        ("both", "192.0.2.1:80", true),
+        ("both", "[2001:db8::1]:80", false),
+        ("one", "192.0.2.22:22", true),
+        ("one", "192.0.2.23:22", false),
+    ] {
+        let question = model::api::PolicyQuestion {
+            from: from.to_owned(),
+            to: to.to_owned(),
+        };
+        let answer = rules.check(&question, |_| None, &[], &crate::Route::Unknown).unwrap();
+        assert_eq!(answer.passes, passes, "{from} {to}: {answer:?}");
+    }
+}
+
+#[test]
 fn a_frozen_guard_denies_the_new_tasks_that_it_knows_by_address() {
     let guard = crate::frozen::FrozenGuard {
         node: model::NodeId(2),
