@@ -2,6 +2,7 @@
 
 mod flows;
 mod judge;
+mod known_faults;
 mod mismatch;
 mod packets;
 mod shrink;
@@ -83,6 +84,11 @@ impl Checker {
         all.shuffle(&mut self.random);
         let wanted = all.into_iter().filter(|probe| is_wanted(&self.rig, probe)).take(count);
         wanted.map(|probe| Case::new(&self.rig.model, probe)).collect()
+    }
+
+    /// Whether a known fault decides the probe. Traces and the checks during changes leave such probes out.
+    fn meets_known_fault(&self, probe: &Probe) -> bool {
+        self.rig.uses_ipvs() && known_faults::passes_through_host(&self.rig.model, probe)
     }
 
     fn select(&mut self, candidates: Vec<Case>, count: usize) -> Vec<Case> {

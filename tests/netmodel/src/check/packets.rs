@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::Result;
 
 use super::Checker;
-use super::judge::judge;
+use super::known_faults::{Verdict, verdict};
 use super::mismatch::{Mismatch, Subject, Symptom};
 use crate::plan::probes::Case;
 use crate::spec::{Model, Place, Probe};
@@ -57,11 +57,13 @@ impl Checker {
         let observations = self.rig.round().probe(cases)?;
         let (mut failed, mut passed) = (Vec::new(), Vec::new());
         for (case, observed) in cases.iter().zip(observations) {
-            match judge(&case.prediction.outcome, &observed) {
-                Some(symptom) => {
-                    failed.push((case.probe, Mismatch::of_case(&self.rig.model, case, symptom, &observed)))
+            let model = &self.rig.model;
+            match verdict(model, self.rig.uses_ipvs(), case, &observed) {
+                Verdict::Agrees => passed.push(case.clone()),
+                Verdict::KnownFault(name) => *self.totals.excused.entry(name).or_default() += 1,
+                Verdict::Differs(symptom) => {
+                    failed.push((case.probe, Mismatch::of_case(model, case, symptom, &observed)))
                 }
-                None => passed.push(case.clone()),
             }
         }
         Ok((failed, passed))

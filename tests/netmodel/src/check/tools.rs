@@ -7,24 +7,25 @@ use rand::seq::SliceRandom;
 use serde_json::json;
 
 use super::Checker;
+use super::known_faults::POLICY_CHECK_MISSES_PUBLISHED_PORTS;
 use super::mismatch::{Mismatch, Subject, Symptom};
 use crate::plan::probes::Case;
 use crate::rig::api::{self, PolicyAnswer, Trace};
 use crate::rig::{MANAGER, Rig};
 use crate::spec::machines::{INTERNET, OUTSIDE_PORTS};
-use crate::spec::{Connection, Family, Model, Node, Outcome, Place, Probe, Protocol, ServiceId, Source};
+use crate::spec::{
+    Connection, Family, GATEWAY_IS_CLOSED, Model, Node, Outcome, Place, Probe, Protocol, ServiceId, Source,
+};
 
 /// A node takes part in 8 traces at a time.
 const CONCURRENT_TRACES: usize = 6;
 
-/// `policy check` calls a connection denied, although the client reaches the server by a published port of another
-/// node. docs/reference/policy.md describes that way under "Published ports".
-const PUBLISHED_PORT_EXCEPTION: &str = "policy check ignores the way through a published port";
-
 impl Checker {
     /// Traces up to `count` of the cases.
     pub(super) fn check_traces(&mut self, cases: &[Case], count: usize) -> Result<Vec<Mismatch>> {
-        let traceable = cases.iter().filter(|case| trace_request(case).is_some());
+        let traceable = cases
+            .iter()
+            .filter(|case| trace_request(case).is_some() && !self.meets_known_fault(&case.probe));
         let cases = self.select(traceable.cloned().collect(), count);
         self.totals.traces += cases.len();
 
@@ -78,7 +79,11 @@ impl Checker {
                     ],
                 });
             } else if !passes && question.passes_by_published_port(model) {
-                *self.totals.excused.entry(PUBLISHED_PORT_EXCEPTION).or_default() += 1;
+                *self
+                    .totals
+                    .excused
+                    .entry(POLICY_CHECK_MISSES_PUBLISHED_PORTS)
+                    .or_default() += 1;
             }
         }
         Ok(mismatches)
@@ -212,21 +217,31 @@ impl Question {
                 to,
                 protocol: self.protocol,
             };
-            model.predict(&Probe::Connection(connection)).outcome.is_answered()
+            // `policy check` ends at a gateway, since it cannot know what the gateway's program does.
+            let prediction = model.predict(&Probe::Connection(connection));
+            prediction.outcome.is_answered() || prediction.rule == GATEWAY_IS_CLOSED
         })
     }
 
+    /// Two services may share several networks. `policy check` calls a connection denied if one of them denies it.
     fn passes_directly(&self, model: &Model) -> bool {
-        let addresses = match self.server {
-            Server::Outside(address) => vec![address],
-            Server::Service(service) => {
-                let tasks = model.placement.tasks_of(service);
-                Vec::from_iter(tasks.flat_map(|(_, task)| task.addresses.values().filter_map(|own| own.v4)))
-            }
+        let is_answered = |address| self.is_answered(model, SocketAddr::new(address, self.port));
+        let service = match self.server {
+            Server::Outside(address) => return is_answered(address),
+            Server::Service(service) => service,
         };
-        addresses
-            .into_iter()
-            .any(|address| self.is_answered(model, SocketAddr::new(address, self.port)))
+
+        let networks_of = |service| &model.cluster.services[&service].networks;
+        let shared = networks_of(service)
+            .iter()
+            .filter(|network| networks_of(self.client).contains(network));
+        let verdicts = Vec::from_iter(shared.map(|network| {
+            let tasks = model.placement.tasks_of(service);
+            tasks
+                .filter_map(|(_, task)| task.address(network, Family::V4))
+                .any(is_answered)
+        }));
+        !verdicts.is_empty() && !verdicts.contains(&false)
     }
 
     fn passes_by_published_port(&self, model: &Model) -> bool {

@@ -61,6 +61,10 @@ impl Rig {
         host(&self.lab, node)
     }
 
+    pub fn uses_ipvs(&self) -> bool {
+        self.host(MANAGER).data_path().is_ok_and(|mode| mode == "ipvs")
+    }
+
     /// The latest warnings and errors in the daemons' logs.
     pub fn logged_warnings(&self) -> String {
         let logs = self.lab.tail(30);

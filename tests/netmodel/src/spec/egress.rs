@@ -8,6 +8,9 @@ use super::connections::ranges_of;
 use super::policy::{End, Flow};
 use super::{Egress, Family, Model, NetworkId, Protocol, ServiceId, TaskId};
 
+/// The rule for a connection that reaches its gateway, and ends there.
+pub const GATEWAY_IS_CLOSED: &str = "the gateway's own way out is closed";
+
 /// An open way out.
 pub(super) struct WayOut {
     pub(super) rule: &'static str,
@@ -105,7 +108,7 @@ impl Model {
         let way = self.way_out(forwarder, to, protocol);
         Ok(WayOut {
             rule: "a task leaves through its gateway's task with the lowest slot",
-            sources: way.map_err(|_| "the gateway's own way out is closed")?.sources,
+            sources: way.map_err(|_| GATEWAY_IS_CLOSED)?.sources,
         })
     }
 }

@@ -29,6 +29,7 @@ mod published;
 pub(crate) mod tests;
 
 pub use cluster::*;
+pub use egress::GATEWAY_IS_CLOSED;
 pub use placement::*;
 pub use prediction::*;
 pub use probe::*;
