@@ -47,6 +47,8 @@ pub enum Order {
     },
     /// Counts plain tunnel packets on all devices, until the round ends.
     WatchWire,
+    /// The agent answers with [`Report::Confirmed`], and has then started all earlier probes.
+    Confirm,
     /// Gives up the probes that still wait. The agent answers with [`Report::RoundEnded`].
     EndRound,
 }
@@ -57,11 +59,21 @@ pub enum Report {
     /// The first message, once all listeners are open.
     Hello(Hello),
     /// The agent, as a server, has received a request.
-    Heard { id: ProbeId, port: u16, source: IpAddr },
+    Heard {
+        id: ProbeId,
+        port: u16,
+        source: IpAddr,
+    },
     /// The agent, as a client, has finished a probe.
-    Ended { id: ProbeId, ending: Ending },
+    Ended {
+        id: ProbeId,
+        ending: Ending,
+    },
+    Confirmed,
     /// The agent has reported all that it has received so far.
-    RoundEnded { plain_tunnel_packets: u64 },
+    RoundEnded {
+        plain_tunnel_packets: u64,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,7 +90,9 @@ pub enum Ending {
     Answered,
     /// A multicast packet has left. It expects no answer.
     Sent,
+    /// The name exists. It may have no address of that family.
     Resolved(Vec<IpAddr>),
+    NoSuchName,
     /// The socket's error, such as a refusal.
     Failed(String),
 }

@@ -5,10 +5,10 @@ use anyhow::Result;
 use super::Checker;
 use super::judge::judge;
 use super::mismatch::{Mismatch, Symptom};
-use crate::plan::probes::{Case, client_service, server_service};
+use crate::plan::probes::{Case, client_service};
 use crate::protocol::Ending;
 use crate::rig::Observation;
-use crate::spec::{Connection, Egress, Model, Probe, ServiceId, Source};
+use crate::spec::{Connection, Egress, Model, Node, Probe, PublishedPorts, ServiceId, Source};
 
 /// The number of flows that are open at a time.
 const OPEN_FLOWS: usize = 40;
@@ -96,14 +96,19 @@ fn concerns(before: &Model, after: &Model, probe: &Probe) -> bool {
     let stays_possible = new.is_answered() && old.arrivals().iter().all(|arrival| new.arrivals().contains(arrival));
 
     let client_has_changed = client_service(probe).is_some_and(|id| way_out_has_changed(before, after, id));
-    let server_has_changed = server_service(before, probe).is_some_and(|id| {
-        let entrances = |model: &Model| {
-            let service = model.cluster.services.get(&id)?;
-            Some((service.ports.clone(), service.masquerade, service.dnsrr))
-        };
-        entrances(before) != entrances(after)
+    !stays_possible || client_has_changed || entrance(before, probe) != entrance(after, probe)
+}
+
+/// What a connection passes on its way in: the node that has its destination, and the port if that is published.
+fn entrance(model: &Model, probe: &Probe) -> Option<(Option<Node>, Option<(PublishedPorts, bool)>)> {
+    let Probe::Connection(connection) = probe else {
+        return None;
+    };
+    let published = model.cluster.services.values().find_map(|service| {
+        let ports = service.publication_of(connection.protocol, connection.to.port())?;
+        Some((ports.clone(), service.masquerade))
     });
-    !stays_possible || client_has_changed || server_has_changed || before.placement.holders != after.placement.holders
+    Some((model.placement.node_at(connection.to.ip()), published))
 }
 
 fn way_out_has_changed(before: &Model, after: &Model, client: ServiceId) -> bool {
@@ -112,10 +117,16 @@ fn way_out_has_changed(before: &Model, after: &Model, client: ServiceId) -> bool
         return true;
     }
 
-    // A gateway keeps its clients' connections in its task, which any change of its own may replace.
-    let Some(Egress::Gateway(gateway)) = egress(after) else {
-        return false;
-    };
-    before.cluster.services.get(&gateway) != after.cluster.services.get(&gateway)
-        || !before.placement.tasks_of(gateway).eq(after.placement.tasks_of(gateway))
+    match egress(after) {
+        Some(Egress::Addresses(addresses)) => addresses
+            .iter()
+            .any(|address| before.placement.node_at(address) != after.placement.node_at(address)),
+        // A gateway keeps its clients' connections in its task, which any change of its own may replace.
+        Some(Egress::Gateway(gateway)) => {
+            before.cluster.services.get(&gateway) != after.cluster.services.get(&gateway)
+                || !before.placement.tasks_of(gateway).eq(after.placement.tasks_of(gateway))
+                || way_out_has_changed(before, after, gateway)
+        }
+        Some(Egress::Node) | None => false,
+    }
 }

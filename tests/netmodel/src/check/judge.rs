@@ -21,6 +21,7 @@ pub(super) fn judge(expected: &Outcome, observed: &Observation) -> Option<Sympto
     };
     match expected {
         Outcome::Resolved(expected) => (addresses.as_ref() != Some(expected)).then_some(Symptom::WrongAddresses),
+        Outcome::NoSuchName => (observed.ending != Some(Ending::NoSuchName)).then_some(Symptom::WrongAddresses),
         Outcome::Blocked if observed.ending == Some(Ending::Answered) => Some(Symptom::Leak),
         Outcome::Blocked => addresses
             .is_some_and(|found| !found.is_empty())
@@ -103,6 +104,12 @@ mod tests {
             (&copied, vec![right], &None, None),
             (&copied, vec![], &None, Some(Symptom::NotHeard)),
             (&no_address, vec![], &address, Some(Symptom::WrongAddresses)),
+            (
+                &no_address,
+                vec![],
+                &Some(Ending::NoSuchName),
+                Some(Symptom::WrongAddresses),
+            ),
             (&no_address, vec![], &None, Some(Symptom::WrongAddresses)),
         ] {
             let observed = Observation {

@@ -4,8 +4,9 @@
 use super::judge::judge;
 use super::mismatch::Symptom;
 use crate::plan::probes::Case;
-use crate::rig::Observation;
-use crate::spec::{Model, Place, Probe, PublishMode};
+use crate::protocol::Ending;
+use crate::rig::{Heard, Observation};
+use crate::spec::{Model, Place, Probe, PublishMode, ServiceId};
 
 /// `policy check` calls a connection denied, although the client reaches the server by a published port of another
 /// node. See "Published ports" in docs/reference/policy.md.
@@ -25,10 +26,10 @@ pub(super) enum Verdict {
 }
 
 /// Like [`judge`], but recognises the known faults.
-pub(super) fn verdict(model: &Model, is_ipvs: bool, case: &Case, observed: &Observation) -> Verdict {
+pub(super) fn verdict(model: &Model, case: &Case, observed: &Observation) -> Verdict {
     match judge(&case.prediction.outcome, observed) {
         None => Verdict::Agrees,
-        Some(Symptom::WrongSource | Symptom::Leak) if is_ipvs && is_hidden_neighbour(model, case, observed) => {
+        Some(Symptom::WrongSource | Symptom::Leak) if is_hidden_neighbour(model, case, observed) => {
             Verdict::KnownFault(IPVS_HIDES_NEIGHBOUR)
         }
         Some(symptom) => Verdict::Differs(symptom),
@@ -37,28 +38,39 @@ pub(super) fn verdict(model: &Model, is_ipvs: bool, case: &Case, observed: &Obse
 
 /// Whether a task has called such a port of its own node, and a task of that service has seen the node's address.
 fn is_hidden_neighbour(model: &Model, case: &Case, observed: &Observation) -> bool {
-    let has_nodes_address = |address| model.placement.node_at(address).is_some();
-    passes_through_host(model, &case.probe) && observed.heard.iter().all(|heard| has_nodes_address(heard.source))
+    let Some((service, target)) = target_behind_host(model, &case.probe) else {
+        return false;
+    };
+    let is_at_target =
+        |heard: &Heard| matches!(heard.server, Place::Task(task) if task.service == service) && heard.port == target;
+    matches!(&observed.heard[..], [heard] if is_at_target(heard) && model.placement.node_at(heard.source).is_some())
+        && observed.ending == Some(Ending::Answered)
 }
 
-/// Whether the probe is a neighbour's call of its own node, at a port that IPVS handles only in the host.
-pub(super) fn passes_through_host(model: &Model, probe: &Probe) -> bool {
+/// If the probe is a neighbour's call of its own node, at a port that IPVS handles only in the host, returns the
+/// service and the target of that port.
+pub(super) fn target_behind_host(model: &Model, probe: &Probe) -> Option<(ServiceId, u16)> {
     let Probe::Connection(connection) = probe else {
-        return false;
+        return None;
     };
     let Place::Task(client) = connection.client else {
-        return false;
+        return None;
     };
-    let own_node = model.placement.tasks.get(&client).map(|task| task.node);
-    if own_node.is_none() || own_node != model.placement.node_at(connection.to.ip()) {
-        return false;
-    }
-
-    let services = model.cluster.services.values();
-    let mut ports = services.filter_map(|service| service.publication_of(connection.protocol, connection.to.port()));
-    ports.any(|ports| ports.mode == PublishMode::Host || ports.published.len() > MOST_SINGLE_PORTS)
-        && model
+    let is_at_own_node = model.placement.node_at(connection.to.ip()) == Some(model.placement.tasks.get(&client)?.node);
+    if !model.uses_ipvs
+        || !is_at_own_node
+        || !model
             .predict(probe)
             .rule
             .starts_with("a neighbour that calls its own node")
+    {
+        return None;
+    }
+
+    let port = connection.to.port();
+    model.cluster.services.iter().find_map(|(id, service)| {
+        let ports = service.publication_of(connection.protocol, port)?;
+        let passes_host = ports.mode == PublishMode::Host || ports.published.len() > MOST_SINGLE_PORTS;
+        passes_host.then(|| (*id, ports.target_of(port)))
+    })
 }

@@ -12,7 +12,7 @@ pub mod walk;
 
 use std::collections::BTreeMap;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use rand::SeedableRng;
 use rand::seq::SliceRandom;
 
@@ -21,6 +21,9 @@ use crate::plan::{Random, Recipe, commands};
 use crate::rig::Rig;
 use crate::spec::{Cluster, Probe};
 use mismatch::Mismatch;
+
+/// A run fails if more than one in so many probes shows a mismatch that does not repeat.
+const PROBES_FOR_EACH_VANISHED: usize = 1000;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct Options {
@@ -88,7 +91,7 @@ impl Checker {
 
     /// Whether a known fault decides the probe. Traces and the checks during changes leave such probes out.
     fn meets_known_fault(&self, probe: &Probe) -> bool {
-        self.rig.uses_ipvs() && known_faults::passes_through_host(&self.rig.model, probe)
+        known_faults::target_behind_host(&self.rig.model, probe).is_some()
     }
 
     fn select(&mut self, candidates: Vec<Case>, count: usize) -> Vec<Case> {
@@ -151,6 +154,17 @@ impl Checker {
         loop {
             std::thread::park();
         }
+    }
+
+    /// Ends a run without a lasting mismatch.
+    fn finish(&mut self) -> Result<()> {
+        let vanished: usize = self.totals.vanished.values().sum();
+        ensure!(
+            vanished * PROBES_FOR_EACH_VANISHED <= self.totals.probes,
+            "{vanished} of {} probes failed once and then passed, which is too many for bad luck",
+            self.totals.probes
+        );
+        self.rig.clear()
     }
 
     fn print_totals(&self) {

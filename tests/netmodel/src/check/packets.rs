@@ -30,12 +30,20 @@ impl Checker {
         }
 
         // A floating address may have moved meanwhile, towards a node that serves it better.
+        let holders = self.rig.model.placement.holders.clone();
         std::thread::sleep(SETTLING);
         self.rig.wait_for_rest()?;
+
+        // A lost packet may be bad luck on a busy machine. A leak cannot, so it needs no second proof.
+        let is_leak = |(_, mismatch): &mut (Probe, Mismatch)| mismatch.symptom == Symptom::Leak;
+        let mut confirmed = Vec::new();
+        if holders == self.rig.model.placement.holders {
+            confirmed.extend(suspects.extract_if(.., is_leak).map(|(_, mismatch)| mismatch));
+        }
+
         let model = &self.rig.model;
         let mut open = Vec::from_iter(suspects.iter().map(|(probe, _)| Case::new(model, *probe)));
 
-        let mut confirmed = Vec::new();
         for _ in 0..REPETITIONS {
             let (failed, passed) = self.probe(&open)?;
             suspects.retain(|(suspect, _)| failed.iter().all(|(probe, _)| probe != suspect));
@@ -58,7 +66,7 @@ impl Checker {
         let (mut failed, mut passed) = (Vec::new(), Vec::new());
         for (case, observed) in cases.iter().zip(observations) {
             let model = &self.rig.model;
-            match verdict(model, self.rig.uses_ipvs(), case, &observed) {
+            match verdict(model, case, &observed) {
                 Verdict::Agrees => passed.push(case.clone()),
                 Verdict::KnownFault(name) => *self.totals.excused.entry(name).or_default() += 1,
                 Verdict::Differs(symptom) => {

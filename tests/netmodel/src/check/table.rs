@@ -63,7 +63,7 @@ pub fn run(args: &Args, options: &Options) -> Result<()> {
         "netd differs from the model; to repeat: cargo xtask model table --clusters {}",
         failed.join(",")
     );
-    checker.rig.clear()
+    checker.finish()
 }
 
 fn check_cluster(checker: &mut Checker, number: usize, recipe: &Recipe, effort: Effort) -> Result<Vec<Mismatch>> {

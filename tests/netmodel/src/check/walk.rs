@@ -96,7 +96,7 @@ pub fn run(args: &Args, options: &Options) -> Result<()> {
     }
 
     checker.print_totals();
-    checker.rig.clear()
+    checker.finish()
 }
 
 /// What an operator does for an operation, each with the cluster that it leads to.

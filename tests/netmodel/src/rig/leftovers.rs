@@ -45,7 +45,9 @@ const TRACES: &[&str] = &[
 /// size, or hold flows that the kernel evicts by itself.
 const COUNT_MAP_ENTRIES: &str = r#"
 for map in /sys/fs/bpf/netd*/map_*; do
-    bpftool map show pinned "$map" 2>/dev/null | grep -Eq '^[0-9]+: (hash|lpm_trie) ' || continue
+    [ -e "$map" ] || continue
+    description=$(bpftool map show pinned "$map")
+    echo "$description" | grep -Eq '^[0-9]+: (hash|lpm_trie) ' || continue
     echo "$map" "$(bpftool --json map dump pinned "$map" | grep -o '"key":\[' | wc -l)"
 done
 "#;

@@ -24,7 +24,7 @@ pub use round::{Heard, Observation, Round};
 pub const MANAGER: Node = Node(1);
 
 /// The longest time from the end of a command until the cluster is at rest.
-const REST_LIMIT: Duration = Duration::from_secs(40);
+const REST_LIMIT: Duration = Duration::from_secs(90);
 const REST_POLL: Duration = Duration::from_millis(100);
 
 pub struct Rig {
@@ -45,7 +45,10 @@ impl Rig {
         lab.form_cluster_with("").context("forming the cluster")?;
 
         let mut rig = Rig {
-            model: Model::default(),
+            model: Model {
+                uses_ipvs: host(&lab, MANAGER).data_path()? == "ipvs",
+                ..Model::default()
+            },
             agents,
             empty_maps: BTreeMap::new(),
             lab,
@@ -59,10 +62,6 @@ impl Rig {
 
     pub fn host(&self, node: Node) -> &Host {
         host(&self.lab, node)
-    }
-
-    pub fn uses_ipvs(&self) -> bool {
-        self.host(MANAGER).data_path().is_ok_and(|mode| mode == "ipvs")
     }
 
     /// The latest warnings and errors in the daemons' logs.
@@ -87,7 +86,7 @@ impl Rig {
             services: Default::default(),
             ..self.model.cluster.clone()
         };
-        self.take_steps_without_waiting(&emptied)?;
+        self.take_steps_quickly(&emptied)?;
         self.wait_for_rest()?;
 
         // Each command costs every node a pass, so all rules change in one request, while there are no tasks.
@@ -101,14 +100,17 @@ impl Rig {
             self.model.cluster.rules = cluster.rules.clone();
         }
 
-        self.take_steps_without_waiting(cluster)?;
+        self.take_steps_quickly(cluster)?;
         self.wait_for_rest()
     }
 
-    fn take_steps_without_waiting(&mut self, to: &Cluster) -> Result<()> {
+    fn take_steps_quickly(&mut self, to: &Cluster) -> Result<()> {
         for Step { command, cluster } in commands::steps(&self.model.cluster, to) {
-            let command = command.replacen("service create", "service create --detach", 1);
-            let command = command.replacen("service rm", "service rm --detach", 1);
+            let mut command = command.replacen("service rm", "service rm --detach", 1);
+            // On a guest's one slow CPU, a dozen tasks at once would exceed netd's time limit for an attach.
+            if std::env::var_os("NETD_LANE").is_none() {
+                command = command.replacen("service create", "service create --detach", 1);
+            }
             netctl(self.host(MANAGER), &command)?;
             self.model.cluster = cluster;
         }

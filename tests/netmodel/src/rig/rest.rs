@@ -26,6 +26,7 @@ pub(super) fn read_placement(lab: &Lab, agents: &Agents, cluster: &Cluster) -> R
     let model = Model {
         cluster: cluster.clone(),
         placement,
+        ..Model::default()
     };
     for (address, holder) in &model.placement.holders {
         let lasting = model.lasting_holders(*address);

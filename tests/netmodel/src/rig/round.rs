@@ -138,14 +138,22 @@ impl<'a> Round<'a> {
                 orders.entry(client).or_default().push(job.order.clone());
             }
         }
-        for (client, orders) in &orders {
+        let mut batch = Batch::new(jobs);
+        for (client, orders) in &mut orders {
+            orders.push(Order::Confirm);
             self.agents.send(*client, orders)?;
+            batch.starting.insert(*client);
         }
 
-        let mut batch = Batch::new(jobs);
         let mut last_report = Instant::now();
         loop {
-            let limit = if batch.awaited.is_empty() { LINGER } else { SILENCE };
+            let limit = if batch.starting.iter().any(|client| self.agents.is_living(*client)) {
+                AGENT_LIMIT
+            } else if batch.awaited.is_empty() {
+                LINGER
+            } else {
+                SILENCE
+            };
             let Some(left) = limit.checked_sub(last_report.elapsed()) else {
                 break;
             };
@@ -183,6 +191,8 @@ impl<'a> Round<'a> {
 struct Batch<'a> {
     jobs: &'a [Job<'a>],
     observations: Vec<Observation>,
+    /// The clients that have not confirmed their orders yet.
+    starting: BTreeSet<AgentId>,
     /// The positions of the probes that still lack an expected event.
     awaited: BTreeSet<usize>,
     plain_tunnel_packets: u64,
@@ -198,6 +208,7 @@ impl<'a> Batch<'a> {
         let is_awaited = |position: &usize| !observations[*position].is_complete(jobs[*position].expected);
         Batch {
             jobs,
+            starting: BTreeSet::new(),
             awaited: (0..jobs.len()).filter(is_awaited).collect(),
             observations,
             plain_tunnel_packets: 0,
@@ -220,6 +231,7 @@ impl<'a> Batch<'a> {
             }),
             Report::Ended { id, ending } => self.update(id, |observation| observation.ending = Some(ending)),
             Report::RoundEnded { plain_tunnel_packets } => self.plain_tunnel_packets += plain_tunnel_packets,
+            Report::Confirmed => drop(self.starting.remove(&agent)),
             Report::Hello(_) => {}
         }
     }
@@ -235,6 +247,8 @@ impl<'a> Batch<'a> {
         change(&mut self.observations[position]);
         if self.observations[position].is_complete(self.jobs[position].expected) {
             self.awaited.remove(&position);
+        } else {
+            self.awaited.insert(position);
         }
     }
 }
@@ -245,7 +259,8 @@ impl Observation {
         match expected {
             Outcome::Blocked | Outcome::Open(_) => true,
             Outcome::AnsweredOrBlocked(_) => self.heard.is_empty() || self.ending.is_some(),
-            Outcome::Answered(_) | Outcome::Resolved(_) => self.ending.is_some(),
+            // The server's report may come after the client's, but the end of the batch waits for it.
+            Outcome::Answered(_) | Outcome::Resolved(_) | Outcome::NoSuchName => self.ending.is_some(),
             Outcome::Copied(copies) => self.ending.is_some() && self.heard.len() >= copies.len(),
         }
     }
@@ -307,6 +322,7 @@ impl fmt::Display for Observation {
         match &self.ending {
             None => f.write_str("the client got nothing"),
             Some(Ending::Answered) => f.write_str("the client got its answer"),
+            Some(Ending::NoSuchName) => f.write_str("no such name"),
             Some(Ending::Sent) => f.write_str("it was sent"),
             Some(Ending::Resolved(addresses)) => write!(f, "the addresses {addresses:?}"),
             Some(Ending::Failed(error)) => write!(f, "the client got \"{error}\""),

@@ -1,7 +1,7 @@
 //! The specification of netd's network, as a pure function.
 //!
 //! [`Model::predict`] takes what the user has asked for ([`Cluster`]) and what netd was free to choose
-//! ([`Placement`]), and says what a [`Probe`] will observe. It is written from the manual, and knows no data path.
+//! ([`Placement`]), and says what a [`Probe`] will observe. It is written from the manual.
 //!
 //! | module | page in docs/reference |
 //! |---|---|
@@ -39,6 +39,8 @@ pub use probe::*;
 pub struct Model {
     pub cluster: Cluster,
     pub placement: Placement,
+    /// The nodes' data path. It decides only what a host reaches besides its own tasks.
+    pub uses_ipvs: bool,
 }
 
 impl Model {

@@ -72,7 +72,7 @@ impl Model {
         let rule = "a task resolves only the names of its own networks";
         match self.predict_foreign_name(lookup).outcome {
             Outcome::Blocked => Prediction::blocked(rule),
-            _ => resolved(rule, []),
+            _ => no_such_name(rule),
         }
     }
 
@@ -82,7 +82,7 @@ impl Model {
         let addresses = INTERNET.get(lookup.family);
 
         if self.enforces_out(id) && !self.has_rule_to_the_outside(id) {
-            return resolved("under policy-out, foreign names need a rule that leads outside", []);
+            return no_such_name("under policy-out, foreign names need a rule that leads outside");
         }
         if let Egress::Gateway(_) = service.egress {
             return match self.way_out_after_policy(lookup.client, SocketAddr::new(RESOLVER, 53), Protocol::Udp) {
@@ -91,7 +91,7 @@ impl Model {
             };
         }
         if service.networks.iter().all(|network| self.is_internal(network)) {
-            return resolved("foreign names do not exist for a task with only internal networks", []);
+            return no_such_name("foreign names do not exist for a task with only internal networks");
         }
         resolved("the node's resolvers answer for foreign names", addresses)
     }
@@ -101,5 +101,12 @@ fn resolved(rule: &'static str, addresses: impl IntoIterator<Item = IpAddr>) -> 
     Prediction {
         rule,
         outcome: Outcome::Resolved(BTreeSet::from_iter(addresses)),
+    }
+}
+
+fn no_such_name(rule: &'static str) -> Prediction {
+    Prediction {
+        rule,
+        outcome: Outcome::NoSuchName,
     }
 }

@@ -201,20 +201,22 @@ impl Model {
                 && ports.protocol == connection.protocol
                 && ports.targets().contains(&to.port)
         });
-        if is_local || is_ingress_target {
+        if self.uses_ipvs && (is_local || is_ingress_target) {
             let rule = "with IPVS, a host also reaches VIPs, and the targets of ingress ports on other nodes";
             return Prediction::open(rule, arrival);
         }
-        Prediction::blocked("a host does not reach the tasks of other nodes")
+        Prediction::blocked("a host reaches neither VIPs nor the tasks of other nodes")
     }
 }
 
 /// A VIP answers on every port. It leads an ingress port to its target, unless the task listens on that very port.
+/// A host counts as a client of the published port, and always reaches the target.
 fn port_behind_vip(service: &Service, connection: &Connection) -> u16 {
     let port = connection.to.port();
     let is_listening = service.listeners.iter().any(|listener| listener.port == port);
+    let is_kept = is_listening && !matches!(connection.client, Place::Host(_));
     match service.publication_of(connection.protocol, port) {
-        Some(ports) if ports.mode == PublishMode::Ingress && !is_listening => ports.target_of(port),
+        Some(ports) if ports.mode == PublishMode::Ingress && !is_kept => ports.target_of(port),
         _ => port,
     }
 }

@@ -27,8 +27,10 @@ pub enum Outcome {
     Open(Vec<Arrival>),
     /// Each of these servers hears the packet once, and no other one does.
     Copied(Vec<Arrival>),
-    /// The lookup returns exactly these addresses. An empty set stands for any answer without one.
+    /// The lookup returns exactly these addresses. Without any, the name still exists.
     Resolved(BTreeSet<IpAddr>),
+    /// The lookup returns NXDOMAIN.
+    NoSuchName,
 }
 
 /// A way in which a request may arrive.
@@ -97,7 +99,7 @@ impl Outcome {
             | Outcome::AnsweredOrBlocked(arrivals)
             | Outcome::Open(arrivals)
             | Outcome::Copied(arrivals) => arrivals,
-            Outcome::Blocked | Outcome::Resolved(_) => &[],
+            Outcome::Blocked | Outcome::Resolved(_) | Outcome::NoSuchName => &[],
         }
     }
 
@@ -115,6 +117,7 @@ impl fmt::Display for Outcome {
             Outcome::AnsweredOrBlocked(_) => write!(f, "nobody hears it, or answered by {}", list("; or by ")),
             Outcome::Open(_) => write!(f, "heard at most by {}", list("; or by ")),
             Outcome::Copied(_) => write!(f, "heard by [{}]", list("; and ")),
+            Outcome::NoSuchName => f.write_str("no such name"),
             Outcome::Resolved(addresses) => write!(f, "the addresses {addresses:?}"),
         }
     }

@@ -57,7 +57,11 @@ fn model(recipe: &Recipe) -> Model {
             placement.tasks.insert(TaskId { service: id, slot }, task);
         }
     }
-    Model { cluster, placement }
+    Model {
+        cluster,
+        placement,
+        uses_ipvs: false,
+    }
 }
 
 fn task(service: u8) -> Place {

@@ -53,12 +53,23 @@ impl Client {
         keep: bool,
     ) -> Option<Report> {
         let socket = open_socket(from, to, protocol);
-        self.start(id, socket, Stage::Connecting, keep.then_some(id))
+        match protocol {
+            Protocol::Tcp => self.start(id, socket, Stage::Connecting, keep.then_some(id)),
+            Protocol::Udp => self.send_request(id, socket, keep.then_some(id)),
+        }
     }
 
     pub(crate) fn repeat(&mut self, id: ProbeId, flow: ProbeId) -> Option<Report> {
         let socket = self.kept.remove(&flow).ok_or(Errno::ENOTCONN);
-        self.start(id, socket, Stage::Connecting, Some(flow))
+        self.send_request(id, socket, Some(flow))
+    }
+
+    fn send_request(&mut self, id: ProbeId, socket: nix::Result<OwnedFd>, flow: Option<ProbeId>) -> Option<Report> {
+        let socket = socket.and_then(|socket| {
+            send(socket.as_raw_fd(), &payload::encode(id), MsgFlags::MSG_NOSIGNAL)?;
+            Ok(socket)
+        });
+        self.start(id, socket, Stage::AwaitingReply, flow)
     }
 
     pub(crate) fn look_up(&mut self, id: ProbeId, name: &str, family: Family) -> Option<Report> {
@@ -149,7 +160,7 @@ impl Pending {
         let length = recv(socket, &mut buffer, MsgFlags::empty())?;
         let reply = &buffer[..length];
         let ending = if self.stage == Stage::AwaitingRecords {
-            dns::addresses(reply).map(Ending::Resolved)
+            dns::ending(reply)
         } else {
             (payload::decode(reply) == Some(self.id)).then_some(Ending::Answered)
         };

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use netmodel::protocol::Ending;
 use netmodel::spec::Family;
 use netmodel::spec::machines::{FOREIGN_NAME, INTERNET};
 
@@ -49,8 +50,16 @@ pub(crate) fn query(id: u16, name: &str, family: Family) -> Vec<u8> {
     .concat()
 }
 
-/// The addresses in the answer section of `response`. Returns `None` if the message is malformed.
-pub(crate) fn addresses(response: &[u8]) -> Option<Vec<IpAddr>> {
+/// What a lookup has found. Returns `None` if the response is malformed.
+pub(crate) fn ending(response: &[u8]) -> Option<Ending> {
+    Some(match response.get(3)? & 0x0f {
+        0 => Ending::Resolved(addresses(response)?),
+        NAME_ERROR => Ending::NoSuchName,
+        code => Ending::Failed(format!("response code {code}")),
+    })
+}
+
+fn addresses(response: &[u8]) -> Option<Vec<IpAddr>> {
     let number_at = |position: usize| Some(u16::from_be_bytes(*response.get(position..)?.first_chunk()?));
     let mut position = skip_name(response, HEADER_BYTES)? + 4;
 

@@ -172,6 +172,7 @@ impl Agent {
             Order::Lookup { id, name, family } => reports.extend(self.client.look_up(id, &name, family)),
             Order::Multicast { id, from, to } => reports.push(client::send_to_group(id, from, to)),
             Order::WatchWire => self.wire = Some(WireWatch::start()?),
+            Order::Confirm => reports.push(Report::Confirmed),
             Order::EndRound => {
                 self.client.give_up();
                 let plain_tunnel_packets = self.wire.take().map_or(0, WireWatch::count_tunnel_packets);
