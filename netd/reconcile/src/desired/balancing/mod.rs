@@ -18,7 +18,7 @@ use cluster::{
 };
 use mesh::{Backend, BackendId, BackendLocation, BackendState, MeshPort};
 use model::{
-    EndpointId, EndpointState, Intent, Map, Name, NodeId, Proto, PublishAddress, PublishMode,
+    EndpointId, EndpointState, Intent, Map, Name, NodeId, Proto, PublishAddress, PublishMode, Release, Vni,
     intent::{BLOCK, Network, PublishedPort, Service, Vip},
     row::{Ipv4Ports, listens},
     spec::{Lb, Locality},
@@ -26,6 +26,9 @@ use model::{
 use netd_agent::endpoints::{Endpoint, endpoint_mac};
 
 use super::{HostFacts, nat64, port_mappings, proxy, routed_addresses, underlay};
+
+/// The first release whose nodes report [`model::EndpointRow::has_bound_udp_target`].
+const REPORTS_BOUND_TARGETS: Release = Release(0, 6);
 
 /// The desired mesh. This node's endpoints (`own`) enter the maps as soon as they are attached, before their rows say
 /// ready. So the first packet from another node finds them.
@@ -64,6 +67,10 @@ pub(super) struct Draft {
     listening_on_udp: BTreeSet<BackendId>,
     /// The backends to whose own address a published UDP port's target is bound.
     bound_to_address: BTreeSet<BackendId>,
+    /// The backends whose node is too old to report such a binding.
+    binding_unknown: BTreeSet<BackendId>,
+    /// The service's `reply_networks` as such nodes order them.
+    older_reply_networks: Vec<Vni>,
     /// The backends of a sticky service that listen on a TCP port.
     sticky_over_tcp: BTreeSet<BackendId>,
     /// The endpoints that listen but are no backends, for example because their node does not answer.
@@ -86,6 +93,7 @@ pub(super) struct DraftEntry {
     not_listening: bool,
     listening_on_udp: bool,
     bound_to_address: bool,
+    binding_unknown: bool,
     sticky_over_tcp: bool,
     withheld: bool,
 }
@@ -104,6 +112,7 @@ impl Draft {
             not_listening: self.not_listening.contains(id),
             listening_on_udp: self.listening_on_udp.contains(id),
             bound_to_address: self.bound_to_address.contains(id),
+            binding_unknown: self.binding_unknown.contains(id),
             sticky_over_tcp: self.sticky_over_tcp.contains(id),
             withheld: self.withheld.contains(id),
         }
@@ -130,6 +139,7 @@ impl Draft {
             (&mut self.not_listening, entry.not_listening),
             (&mut self.listening_on_udp, entry.listening_on_udp),
             (&mut self.bound_to_address, entry.bound_to_address),
+            (&mut self.binding_unknown, entry.binding_unknown),
             (&mut self.sticky_over_tcp, entry.sticky_over_tcp),
             (&mut self.withheld, entry.withheld),
         ] {
@@ -152,6 +162,7 @@ impl Draft {
         self.withheld.remove(id);
         self.listening_on_udp.remove(id);
         self.bound_to_address.remove(id);
+        self.binding_unknown.remove(id);
         self.service.keeps_udp_flows.remove(id);
         self.sticky_over_tcp.remove(id);
     }
@@ -165,9 +176,13 @@ impl Draft {
         service.has_udp_listener = !self.listening_on_udp.is_empty();
 
         // A server that has bound one address gets datagrams only there, whichever network has the default route.
-        let bound = self.bound_to_address.iter().filter_map(|id| service.backends.get(id));
-        let bound_networks = BTreeSet::from_iter(bound.map(|backend| backend.vni));
-        service.reply_networks.sort_by_key(|vni| !bound_networks.contains(vni));
+        if self.binding_unknown.is_empty() {
+            let bound = self.bound_to_address.iter().filter_map(|id| service.backends.get(id));
+            let bound_networks = BTreeSet::from_iter(bound.map(|backend| backend.vni));
+            service.reply_networks.sort_by_key(|vni| !bound_networks.contains(vni));
+        } else {
+            service.reply_networks = self.older_reply_networks;
+        }
 
         // IPVS remembers a sticky client for each mark. Its TCP and UDP must reach the same task, so they share one.
         if !self.sticky_over_tcp.is_empty() && self.prefer.is_empty() {
@@ -249,12 +264,20 @@ impl<'a> MeshInputs<'a> {
             }
         }
 
+        let older_reply_networks = if wanted.reply_networks.is_empty() {
+            Vec::new()
+        } else {
+            networks_with_internal_last(self.intent, service)
+        };
+
         Draft {
             service: wanted,
             not_listening: BTreeSet::new(),
             withheld: BTreeSet::new(),
             listening_on_udp: BTreeSet::new(),
             bound_to_address: BTreeSet::new(),
+            binding_unknown: BTreeSet::new(),
+            older_reply_networks,
             sticky_over_tcp: BTreeSet::new(),
             prefer: service.spec.fields.prefer.clone(),
         }
@@ -335,6 +358,9 @@ impl<'a> MeshInputs<'a> {
         }
         if endpoint.row.has_bound_udp_target {
             draft.bound_to_address.insert(id.clone());
+        }
+        if draft.service.reply_networks.len() > 1 && cannot_report_binding(facts, endpoint.node) {
+            draft.binding_unknown.insert(id.clone());
         }
         if keeps_udp_flows(endpoint) {
             draft.service.keeps_udp_flows.insert(id.clone());
@@ -476,6 +502,19 @@ fn reply_networks<'a>(intent: &'a Intent, service: &Service) -> Vec<&'a Network>
 
     let names = networks_by_default_route(intent, service).into_iter();
     names.filter_map(|name| intent.networks.get(name)).collect()
+}
+
+/// A service's networks in the order of release 0.5, which ignores egress gateways.
+fn networks_with_internal_last(intent: &Intent, service: &Service) -> Vec<Vni> {
+    let names = service.spec.networks.iter();
+    let mut networks = Vec::from_iter(names.filter_map(|name| intent.networks.get(name)));
+    networks.sort_by_key(|network| network.internal);
+    networks.iter().map(|network| network.vni).collect()
+}
+
+fn cannot_report_binding(facts: &Facts, node: NodeId) -> bool {
+    let release = node_row(facts, node).and_then(|row| Release::read(&row.version));
+    release.is_some_and(|release| release < REPORTS_BOUND_TARGETS)
 }
 
 /// A node's balancing weight, from its label.
