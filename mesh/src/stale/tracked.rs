@@ -132,7 +132,7 @@ pub struct HostTranslations {
     /// The subnets of all networks.
     pub subnets: Vec<IpNet>,
     pub holders: BTreeMap<IpAddr, AddressHolder>,
-    /// Each service's VIPs on the network of its tasks' default route, from which their UDP replies come.
+    /// Each service's VIPs on the network from which its tasks' UDP replies come.
     pub main_vips: BTreeSet<IpAddr>,
     /// The addresses that have lost or changed their holder since the entries were last judged.
     pub released: BTreeSet<IpAddr>,

@@ -26,6 +26,7 @@ use std::{
 
 use model::{EndpointId, Map, NodeId, Vni, row::Datapath};
 
+pub(crate) use balancing::publishes_udp;
 pub(crate) use changes::{ChangedVips, MeshFollower, ViewInputs};
 pub(crate) use network::desired_endpoint;
 pub(crate) use packet_rules::{host_rules, sandbox_rules};

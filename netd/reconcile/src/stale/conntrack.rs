@@ -18,7 +18,7 @@ use mesh::{
 use model::{EndpointState, Intent, Proto, PublishMode, error::chain, intent::Service, row::Datapath};
 use netd_agent::endpoints::Endpoint;
 
-use crate::desired::ViewInputs;
+use crate::desired::{ViewInputs, publishes_udp};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// The pauses before the sweeps that follow one that has moved clients. A former task that sends to its client may
@@ -180,15 +180,15 @@ impl ConntrackSweep {
     }
 
     fn describe_host(&self) -> HostTranslations {
-        let Some(ViewInputs {
+        let Some(view) = &self.view else {
+            return HostTranslations::default();
+        };
+        let ViewInputs {
             intent,
             host,
             endpoints,
             ..
-        }) = &self.view
-        else {
-            return HostTranslations::default();
-        };
+        } = view;
         let addresses = host.addresses.iter().map(|address| (*address).into());
         let mut translations = HostTranslations {
             ports: self.ports.clone(),
@@ -201,7 +201,7 @@ impl ConntrackSweep {
 
         // With eBPF, no port of the host leads to a VIP.
         if host.datapath == Datapath::Ipvs {
-            add_vips(&mut translations, intent);
+            add_vips(&mut translations, view);
         }
         for endpoint in endpoints.values() {
             let service = endpoint.service.as_ref().and_then(|name| intent.services.get(name));
@@ -220,11 +220,26 @@ impl ConntrackSweep {
     }
 }
 
-fn add_vips(translations: &mut HostTranslations, intent: &Intent) {
+fn add_vips(translations: &mut HostTranslations, view: &ViewInputs) {
+    let intent = &view.intent;
+    // Which network a UDP port leads to also depends on the service's backends.
+    let mut with_choice = BTreeSet::new();
+    for (name, service) in &intent.services {
+        if service.vips.len() > 1 && publishes_udp(service) {
+            with_choice.insert(name.clone());
+        }
+    }
+    let wanted = (!with_choice.is_empty()).then(|| view.mesh_of(with_choice));
+
     for service in intent.services.values() {
-        // The default route of IPv6 may be on a later network than that of IPv4.
-        let names = networks_by_default_route(intent, service);
-        let vips = Vec::from_iter(names.into_iter().filter_map(|name| service.vips.get(name)));
+        let vips = match wanted.as_ref().and_then(|wanted| wanted.services.get(&service.index)) {
+            Some(balanced) => Vec::from_iter(balanced.reply_networks.iter().filter_map(|vni| balanced.vips.get(vni))),
+            None => {
+                let names = networks_by_default_route(intent, service);
+                Vec::from_iter(names.into_iter().filter_map(|name| service.vips.get(name)))
+            }
+        };
+        // The first network may lack IPv6.
         let main_v4 = vips.first().map(|vip| IpAddr::V4(vip.v4));
         let main_v6 = vips.iter().find_map(|vip| vip.v6).map(IpAddr::V6);
         translations.main_vips.extend(main_v4.into_iter().chain(main_v6));

@@ -494,14 +494,18 @@ fn udp_mark(network: &Network, vip: Vip) -> Option<u32> {
 
 /// Computes [`mesh::MeshService::reply_networks`]. TCP replies from the address that was asked, so it needs none.
 fn reply_networks<'a>(intent: &'a Intent, service: &Service) -> Vec<&'a Network> {
-    let of_ports = service.ports.values().map(|port| port.spec.proto);
-    let of_ranges = service.spec.fields.port_ranges.iter().map(|range| range.proto);
-    if !of_ports.chain(of_ranges).any(|proto| proto == Proto::Udp) {
+    if !publishes_udp(service) {
         return Vec::new();
     }
 
     let names = networks_by_default_route(intent, service).into_iter();
     names.filter_map(|name| intent.networks.get(name)).collect()
+}
+
+pub(crate) fn publishes_udp(service: &Service) -> bool {
+    let of_ports = service.ports.values().map(|port| port.spec.proto);
+    let of_ranges = service.spec.fields.port_ranges.iter().map(|range| range.proto);
+    of_ports.chain(of_ranges).any(|proto| proto == Proto::Udp)
 }
 
 /// A service's networks in the order of release 0.5, which ignores egress gateways.

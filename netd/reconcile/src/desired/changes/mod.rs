@@ -13,7 +13,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use cluster::{
     rows::Facts,
     task_changes::changed_services,
-    view::{changed_node_rows, egress, gateways},
+    view::{EndpointIndex, changed_node_rows, egress, gateways},
 };
 use model::{EndpointId, Intent, Map, Name, Shared, proxy_reach};
 use netd_agent::endpoints::Endpoint;
@@ -41,6 +41,14 @@ impl ViewInputs {
             host: &self.host,
             own: &self.endpoints,
         }
+    }
+
+    /// Builds the part of the mesh that has only `services`.
+    pub(crate) fn mesh_of(&self, services: BTreeSet<Name>) -> mesh::DesiredMesh {
+        let selection = EndpointIndex::new(&self.facts).select(services);
+        let inputs = self.mesh_inputs();
+        let early = cluster::view::some_translate_early(&self.intent, &self.facts);
+        inputs.finish(inputs.drafts(Some(&selection)), early)
     }
 
     /// The same node in a later state of the cluster.

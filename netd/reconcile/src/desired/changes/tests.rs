@@ -473,6 +473,8 @@ fn udp_ports_follow_the_default_route_to_the_network_of_a_gateway() {
 
     let change = follower.follow(&before).unwrap();
     assert_eq!(change.after.services[&2].reply_networks[0], vni());
+    let alone = before.mesh_of([name("web")].into());
+    assert_eq!(alone.services[&2].reply_networks[0], vni());
 }
 
 #[test]
