@@ -108,7 +108,7 @@ impl ViewInputs {
         })
     }
 
-    /// Whether host and networks are unchanged, apart from the interfaces of endpoints and their ways out.
+    /// Whether host, networks and the cluster's format are unchanged, apart from the interfaces of endpoints and their ways out.
     ///
     /// It must cover all that the translator's rules read, besides their ports.
     fn has_same_host(&self, before: &ViewInputs) -> bool {
@@ -119,6 +119,7 @@ impl ViewInputs {
         };
         (self.host.same(&before.host) || stripped(&self.host) == stripped(&before.host))
             && self.intent.networks == before.intent.networks
+            && model::format::of(&self.intent) == model::format::of(&before.intent)
             && super::nat64::has_same_settings(&before.intent, &self.intent)
             && proxy_reach::is_on(&before.intent) == proxy_reach::is_on(&self.intent)
     }
