@@ -127,7 +127,7 @@ impl Endpoint {
     /// Computes [`EndpointRow::unlisted_ports`] for a row whose listening ports are `listed`.
     pub(crate) fn unlisted_ports(&self, intent: &Intent, listed: &[(Proto, u16)]) -> Vec<(Proto, u16)> {
         let mut ports = self.redirected_ports(intent);
-        ports.retain(|port| self.listening.contains(port) || self.closed_listeners.contains(port));
+        ports.retain(|port| self.listening.contains(port) || (self.draining && self.closed_listeners.contains(port)));
         ports.retain(|port| !listed.contains(port));
         ports.into_iter().take(EndpointRow::MAX_UNLISTED).collect()
     }
@@ -145,7 +145,13 @@ impl Endpoint {
     }
 
     /// Adds to [`Endpoint::closed_listeners`]. Nothing of a UDP socket outlives it, so those are left out.
+    ///
+    /// Only a draining endpoint remembers any. A ready one would attract the port's new flows, and refuse them all.
     pub(super) fn note_closed_listeners(&mut self, ports: impl Iterator<Item = (Proto, u16)>) {
+        if !self.draining {
+            self.closed_listeners.clear();
+            return;
+        }
         self.closed_listeners
             .extend(ports.filter(|(proto, _)| *proto != Proto::Udp));
     }

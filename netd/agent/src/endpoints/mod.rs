@@ -133,7 +133,7 @@ pub struct Endpoint {
     /// so that a task that shuts down keeps its translated connections.
     #[serde(skip)]
     pub listeners_by_family: BTreeMap<(Proto, u16), bool>,
-    /// The numbers of redirected ports on which it has accepted connections, and listens no more. Its VIP must not
+    /// The numbers of redirected ports whose listeners it has closed during its drain. Its VIP must not
     /// start to translate those connections. Restored from its last row after a restart.
     #[serde(skip)]
     pub closed_listeners: BTreeSet<(Proto, u16)>,

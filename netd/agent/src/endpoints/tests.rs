@@ -428,7 +428,15 @@ fn a_row_remembers_a_closed_listener_only_for_connections_to_a_redirected_port()
         (Proto::Tcp, 9094),
         (Proto::Udp, 9092),
     ];
-    for (listening, expected) in [(&open[..], &[][..]), (&[], &[(Proto::Tcp, 9092)]), (&open, &[])] {
+    for (is_draining, listening, expected) in [
+        (false, &open[..], &[][..]),
+        (false, &[], &[]),
+        (true, &[], &[]),
+        (true, &open, &[]),
+        (true, &[], &[(Proto::Tcp, 9092)]),
+        (true, &open, &[]),
+    ] {
+        table.update_volatile(&id, |task| task.draining = is_draining);
         let ports = kernel::sockdiag::ListeningPorts {
             reachable: listening.iter().copied().collect(),
             ..Default::default()
