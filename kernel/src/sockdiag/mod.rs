@@ -257,12 +257,15 @@ pub struct ListeningPorts {
     pub ipv6: BTreeSet<(Proto, u16)>,
     /// The reachable UDP sockets that are bound to one address.
     pub bound_udp: BTreeSet<SocketAddr>,
+    /// The reachable ports without a wildcard listener, once for each address that they are bound to.
+    pub bound_only: BTreeSet<(Proto, SocketAddr)>,
 }
 
 /// Lists the listening ports of the calling thread's namespace, which should be an endpoint's. Skips the
 /// sockets on `resolver`, which are netd's or Docker's.
 pub fn listening_ports(resolver: Ipv4Addr) -> Result<ListeningPorts, SockDiagError> {
     let mut ports = ListeningPorts::default();
+    let mut wildcards = BTreeSet::new();
     for listener in listeners()?.iter().filter(|socket| socket.at.ip() != resolver) {
         // Java binds 127.0.0.1 as a mapped address.
         let address = listener.at.ip().to_canonical();
@@ -272,6 +275,14 @@ pub fn listening_ports(resolver: Ipv4Addr) -> Result<ListeningPorts, SockDiagErr
         if listener.proto == Proto::Udp && !address.is_loopback() && !address.is_unspecified() {
             ports.bound_udp.insert(SocketAddr::new(address, listener.at.port()));
         }
+        if address.is_unspecified() {
+            wildcards.insert((listener.proto, listener.at.port()));
+        } else if !address.is_loopback() && listener.proto != Proto::Sctp {
+            // An SCTP socket may have further addresses.
+            ports
+                .bound_only
+                .insert((listener.proto, SocketAddr::new(address, listener.at.port())));
+        }
         let group = if address.is_loopback() {
             &mut ports.loopback
         } else {
@@ -280,6 +291,9 @@ pub fn listening_ports(resolver: Ipv4Addr) -> Result<ListeningPorts, SockDiagErr
         group.insert((listener.proto, listener.at.port()));
     }
 
+    ports
+        .bound_only
+        .retain(|(proto, at)| !wildcards.contains(&(*proto, at.port())));
     ports.loopback.retain(|port| !ports.reachable.contains(port));
     ports.ipv4_only = ports.ipv6.is_empty() && !ports.reachable.is_empty();
     Ok(ports)

@@ -137,7 +137,7 @@ impl RowPublisher<'_> {
         };
         let modes = policy::modes::of_endpoint(&intent, endpoint.service.as_ref(), &endpoint.network, &[]);
         let cannot_attach = !endpoint.attached && endpoint.problem.is_some();
-        let listening = EndpointRow::list(&endpoint.listening, &endpoint.expected_ports(&intent));
+        let listening = endpoint.listed_ports(&intent);
         Some(EndpointRow {
             vni: endpoint.vni,
             v4: Some(network.v4(endpoint.offset)),

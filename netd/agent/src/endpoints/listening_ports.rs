@@ -124,9 +124,39 @@ impl Endpoint {
         })
     }
 
+    /// Computes [`EndpointRow::listening`].
+    pub(crate) fn listed_ports(&self, intent: &Intent) -> Vec<(Proto, u16)> {
+        let expected = self.expected_ports(intent);
+        // A listed port is kept at the VIP. The target of another port must stay listed, or it would get no flows.
+        let hidden = &self.redirected_ports_bound_elsewhere(intent) - &expected;
+        if hidden.is_empty() {
+            return EndpointRow::list(&self.listening, &expected);
+        }
+        EndpointRow::list(&(&self.listening - &hidden), &expected)
+    }
+
+    /// The redirected ports on whose numbers the task listens only at other addresses, such as that of another
+    /// network. This endpoint's VIP must go on translating them.
+    fn redirected_ports_bound_elsewhere(&self, intent: &Intent) -> BTreeSet<(Proto, u16)> {
+        let Some((_, network)) = intent.network_by_vni(self.vni) else {
+            return BTreeSet::new();
+        };
+
+        let mut here = BTreeSet::new();
+        let mut elsewhere = BTreeSet::new();
+        for (proto, at) in &self.bound_only {
+            if network.offset_of(at.ip()) == Some(self.offset) {
+                here.insert((*proto, at.port()));
+            } else {
+                elsewhere.insert((*proto, at.port()));
+            }
+        }
+        &(&elsewhere - &here) & &self.redirected_ports(intent)
+    }
+
     /// Computes [`EndpointRow::unlisted_ports`] for a row whose listening ports are `listed`.
     pub(crate) fn unlisted_ports(&self, intent: &Intent, listed: &[(Proto, u16)]) -> Vec<(Proto, u16)> {
-        let mut ports = self.redirected_ports(intent);
+        let mut ports = &self.redirected_ports(intent) - &self.redirected_ports_bound_elsewhere(intent);
         ports.retain(|port| self.listening.contains(port) || (self.draining && self.closed_listeners.contains(port)));
         ports.retain(|port| !listed.contains(port));
         ports.into_iter().take(EndpointRow::MAX_UNLISTED).collect()
@@ -198,6 +228,12 @@ impl Endpoints {
             endpoint.closed_listeners.retain(|port| !ports.reachable.contains(port));
             endpoint.loopback = ports.loopback.clone();
             endpoint.bound_udp = ports.bound_udp.clone();
+
+            let mut bound_only = endpoint.bound_only.clone();
+            bound_only.retain(|(proto, at)| endpoint.closed_listeners.contains(&(*proto, at.port())));
+            bound_only.extend(&ports.bound_only);
+            changed |= endpoint.bound_only != bound_only;
+            endpoint.bound_only = bound_only;
 
             if !ports.reachable.is_empty() {
                 let by_family = merge_listeners(&endpoint.listeners_by_family, ports);

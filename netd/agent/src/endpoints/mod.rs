@@ -140,6 +140,9 @@ pub struct Endpoint {
     /// The UDP sockets in its namespace that are bound to one address, other than a loopback address.
     #[serde(skip)]
     pub bound_udp: BTreeSet<SocketAddr>,
+    /// The addresses of its listeners, open or in `closed_listeners`, whose ports have no wildcard listener.
+    #[serde(skip)]
+    pub bound_only: BTreeSet<(Proto, SocketAddr)>,
     /// See [`model::EndpointRow::awaits_ack`].
     #[serde(skip)]
     pub awaits_ack: bool,

@@ -37,6 +37,7 @@ pub(super) fn endpoint(vni: Vni, offset: u32) -> Endpoint {
         listeners_by_family: Default::default(),
         closed_listeners: Default::default(),
         bound_udp: Default::default(),
+        bound_only: Default::default(),
         awaits_ack: false,
         served: false,
         loopback: Default::default(),
@@ -447,5 +448,21 @@ fn a_row_remembers_a_closed_listener_only_for_connections_to_a_redirected_port()
         let task = table.get(&id).unwrap();
         assert_eq!(task.unlisted_ports(&intent, listening), expected);
         assert_eq!(Vec::from_iter(task.closed_listeners.iter().copied()), expected);
+    }
+
+    // A listener counts only at the endpoint's own address.
+    let (_, network) = intent.network_by_vni(vni).unwrap();
+    for (address, is_listed) in [(network.v4(32), true), (std::net::Ipv4Addr::new(192, 0, 2, 1), false)] {
+        let ports = kernel::sockdiag::ListeningPorts {
+            reachable: open.into(),
+            bound_only: [(Proto::Tcp, std::net::SocketAddr::from((address, 9092)))].into(),
+            ..Default::default()
+        };
+        table.set_listening(&id, &ports);
+
+        let task = table.get(&id).unwrap();
+        let listed = task.listed_ports(&intent);
+        assert_eq!(listed.contains(&(Proto::Tcp, 9092)), is_listed, "{address}");
+        assert!(task.unlisted_ports(&intent, &listed).is_empty());
     }
 }

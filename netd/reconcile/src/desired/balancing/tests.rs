@@ -43,6 +43,7 @@ fn an_endpoint_of_ours_is_in_the_maps_before_its_row_is() {
         listeners_by_family: Default::default(),
         closed_listeners: Default::default(),
         bound_udp: Default::default(),
+        bound_only: Default::default(),
         awaits_ack: false,
         served: false,
         loopback: Default::default(),

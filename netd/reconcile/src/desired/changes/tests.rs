@@ -171,6 +171,7 @@ fn local_endpoint() -> Endpoint {
         listeners_by_family: Default::default(),
         closed_listeners: Default::default(),
         bound_udp: Default::default(),
+        bound_only: Default::default(),
         awaits_ack: false,
         served: false,
         loopback: Default::default(),
