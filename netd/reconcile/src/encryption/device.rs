@@ -82,7 +82,7 @@ impl Device {
     /// Reads replies and sends the probes that are due. Returns whether a pass is needed.
     pub(super) fn poll(&mut self) -> bool {
         if let Some(last) = &self.last {
-            // Without a socket there has never been a device. Its probes go unanswered like any others.
+            // The socket is missing only if it or its namespace cannot be opened. The probes then go unanswered.
             let echo = self.echo.as_ref().map(|(_, echo)| echo);
             let before = self.peer_states();
             let trials_before = self.probes.trials();
@@ -163,6 +163,10 @@ impl Device {
         // If the namespace was replaced, close the old socket. It would keep the old namespace alive, whose device
         // holds WireGuard's port.
         self.echo.take_if(|(id, _)| *id != namespace.id());
+        // The device of an earlier run still forwards if a later step fails, so it must be probed.
+        if self.echo.is_none() {
+            self.echo = Some((namespace.id(), namespace.echo_socket().map_err(|e| chain(&e))?));
+        }
 
         let keys = WireguardKeys::load_and_rotate(&desired.state_dir, &desired.own).map_err(|e| {
             format!(
@@ -204,9 +208,6 @@ impl Device {
         if is_new {
             // A new device has no sessions. Fresh probes start a handshake with every peer.
             self.probes = Probes::default();
-        }
-        if self.echo.is_none() {
-            self.echo = Some((namespace.id(), namespace.echo_socket()?));
         }
         Ok(())
     }
