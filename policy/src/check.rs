@@ -57,6 +57,7 @@ impl RuleSet<'_> {
             return Ok(unreachable_answer(format!("{} {why}", asked.from)));
         }
 
+        let servers = Vec::from_iter(servers.into_iter().map(|server| self.identify_server(server)));
         let judgements = self.judge_pairs(&clients, &servers, port);
         // Prefer a pair that passes, and among those one that a rule allows.
         let best = judgements
@@ -164,9 +165,11 @@ impl RuleSet<'_> {
                     "netctl service ls",
                 )),
             },
-            End::Range(range) if range.prefix_len() == range.max_prefix_len() => {
-                Ok(vec![self.party_at(range.addr(), service_at(range.addr()).as_ref())])
-            }
+            End::Range(range) if range.prefix_len() == range.max_prefix_len() => Ok(vec![Party::at(
+                self.intent,
+                range.addr(),
+                service_at(range.addr()).as_ref(),
+            )]),
             End::Nodes => Ok(vec![Party::node()]),
             End::Outside => Ok(vec![Party::default()]),
             _ => Err(invalid_question(format!(

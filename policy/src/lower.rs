@@ -121,10 +121,12 @@ struct Lowering<'a> {
 /// Builds the maps for the local endpoints that have a mode. `locals` is keyed by [`Guard::endpoint`].
 ///
 /// `node_addresses` are those from which no gateway may send. Not all of them have the identity [`NODES`].
+/// A rule to `nodes` also leads to `further_addresses`, which lack that identity.
 pub fn build_tables(
     intent: &Intent,
     locals: &BTreeMap<EndpointKey, Local>,
     node_addresses: &BTreeSet<IpAddr>,
+    further_addresses: &BTreeSet<IpAddr>,
     kept_ports: &KeptPorts,
 ) -> Tables {
     // A node that has lost its last guard must equal one that never had any.
@@ -132,7 +134,9 @@ pub fn build_tables(
         return Tables::default();
     }
 
-    let set = &RuleSet::new(intent).with_kept_ports(kept_ports.clone());
+    let set = &RuleSet::new(intent)
+        .with_kept_ports(kept_ports.clone())
+        .with_node_addresses(further_addresses.clone());
     let mut lowering = Lowering {
         set,
         node_addresses,
@@ -359,6 +363,15 @@ impl Lowering<'_> {
             End::Nodes => {
                 self.add_entries(side, HERE, ports, rule);
                 self.add_entries(side, NODES, ports, rule);
+                if side.direction == OUT {
+                    let further = set
+                        .further_node_addresses
+                        .iter()
+                        .map(|address| End::Range((*address).into()));
+                    for range in further.filter(|range| set.is_outside(range)) {
+                        self.allow_peer(side, local, &range, ports, rule);
+                    }
+                }
             }
             End::Range(range) => {
                 // A single address in a network may be the identity of an endpoint without a service.

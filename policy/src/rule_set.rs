@@ -53,7 +53,7 @@ pub struct RuleSet<'a> {
     pub(crate) gateway_networks: BTreeSet<&'a Name>,
     pub(crate) kept_ports: KeptPorts,
     /// Addresses of nodes besides those in the intent.
-    further_node_addresses: BTreeSet<IpAddr>,
+    pub(crate) further_node_addresses: BTreeSet<IpAddr>,
 }
 
 impl<'a> RuleSet<'a> {
@@ -104,18 +104,22 @@ impl<'a> RuleSet<'a> {
         RuleSet { kept_ports, ..self }
     }
 
-    /// Lets `nodes` also match these addresses. The intent has only the one by which each node has joined.
+    /// Lets `nodes` also match servers at these addresses. The intent has only the one by which each node has joined.
     #[must_use]
     pub fn with_node_addresses(mut self, addresses: BTreeSet<IpAddr>) -> Self {
         self.further_node_addresses = addresses;
         self
     }
 
-    /// Like [`Party::at`], but knows the addresses of [`Self::with_node_addresses`].
-    pub fn party_at(&self, address: IpAddr, holder: Option<&Name>) -> Party {
-        let mut party = Party::at(self.intent, address, holder);
-        party.is_node |= self.further_node_addresses.contains(&address);
-        party
+    /// Marks a connection's server as a node if it has an address of [`Self::with_node_addresses`].
+    ///
+    /// That does not hold for clients: a stranger may have the same private address as a far node's second device.
+    pub fn identify_server(&self, mut server: Party) -> Party {
+        server.is_node |= server
+            .addresses
+            .iter()
+            .any(|address| self.further_node_addresses.contains(address));
+        server
     }
 
     fn is_in_any_rule(&self, end: &End) -> bool {

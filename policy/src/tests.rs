@@ -329,7 +329,7 @@ fn compare(mut intent: Intent, add: Vec<String>) {
     }
     let (set, tables) = (
         RuleSet::new(&intent),
-        lower::build_tables(&intent, &locals, &BTreeSet::new(), &BTreeSet::new()),
+        lower::build_tables(&intent, &locals, &BTreeSet::new(), &BTreeSet::new(), &BTreeSet::new()),
     );
     for (local, guard) in locals.values().map(Local::party).zip(tables.guards.values()) {
         for (peer, identity) in &peers {
@@ -348,7 +348,13 @@ fn compare(mut intent: Intent, add: Vec<String>) {
 
 #[test]
 fn a_node_without_guards_needs_no_entries() {
-    let tables = lower::build_tables(&Intent::default(), &BTreeMap::new(), &BTreeSet::new(), &BTreeSet::new());
+    let tables = lower::build_tables(
+        &Intent::default(),
+        &BTreeMap::new(),
+        &BTreeSet::new(),
+        &BTreeSet::new(),
+        &BTreeSet::new(),
+    );
     assert_eq!((tables.ranges.len(), tables.rules.len()), (0, 0));
 }
 
@@ -707,7 +713,13 @@ fn guards_pass_the_proxy_to_routed_ports_alone() {
         (3, enforcing(PROXY, PROXY, [10, 2, 0, 1])),
         (4, enforcing("neighbour", PROXY, [10, 2, 0, 2])),
     ]);
-    let tables = lower::build_tables(&routing_cluster(), &locals, &BTreeSet::new(), &BTreeSet::new());
+    let tables = lower::build_tables(
+        &routing_cluster(),
+        &locals,
+        &BTreeSet::new(),
+        &BTreeSet::new(),
+        &BTreeSet::new(),
+    );
 
     for (guard, direction, peer, (protocol, number), expected) in [
         (1, IN, "10.2.0.1", (6, 80), true),
@@ -822,7 +834,7 @@ fn a_port_of_a_vip_is_judged_by_the_port_that_it_reaches() {
             modes: modes::of_endpoint(&intent, Some(&name("web")), &name("app"), &[]),
             mapped: Vec::new(),
         };
-        let tables = lower::build_tables(&intent, &[(1, web)].into(), &BTreeSet::new(), &kept);
+        let tables = lower::build_tables(&intent, &[(1, web)].into(), &BTreeSet::new(), &BTreeSet::new(), &kept);
 
         // The program tries the VIP's own identity first, and then that of its service.
         let guard = &tables.guards[&1];

@@ -40,7 +40,7 @@ pub(crate) fn add_policy_hops(view: View<'_>, observations: &Observations, hops:
         return;
     }
 
-    let rules = RuleSet::new(view.intent);
+    let rules = RuleSet::new(view.intent).with_node_addresses(trusted_node_addresses(view.intent, view.facts));
     let has_failed = !matches!(observations.response, Response::Answer(_));
     if let Some(verdict) = judge_outward(view, observations, &rules) {
         let direction = if observations.plan.entry_gateway.is_some() {
@@ -83,9 +83,7 @@ pub(crate) fn blame_policy_for_name(view: View<'_>, source: &Source, name: &str)
 
 /// Identifies who has `address`, in the terms of policy rules.
 fn party_at(view: View<'_>, address: IpAddr) -> Party {
-    let mut party = Party::at(view.intent, address, service_at(view.intent, view.facts, address));
-    party.is_node |= trusted_node_addresses(view.intent, view.facts).contains(&address);
-    party
+    Party::at(view.intent, address, service_at(view.intent, view.facts, address))
 }
 
 /// Judges the probe as the client sent it. Returns `None` if a task addresses the VIP of its own service.
@@ -94,7 +92,7 @@ fn judge_outward(view: View<'_>, observations: &Observations, rules: &RuleSet) -
     // A gateway's guard takes what it forwards for the gateway's own connection.
     let gateway = plan.entry_gateway.as_ref();
     let client = party_at(view, gateway.map_or(probe.from.ip(), |gateway| gateway.address));
-    let server = party_at(view, probe.to.ip());
+    let server = rules.identify_server(party_at(view, probe.to.ip()));
     let is_vip = plan.network.is_some() && plan.service.is_some();
     if is_vip && client.service == server.service {
         return None;
@@ -124,7 +122,7 @@ fn judge_masqueraded(view: View<'_>, observations: &Observations, rules: &RuleSe
     if packet.from.ip() == probe.from.ip() || client.network.is_none() {
         return None;
     }
-    let server = party_at(view, packet.to.ip());
+    let server = rules.identify_server(party_at(view, packet.to.ip()));
     Some(rules.judge(&client, &server, Port::new(probe.proto, packet.to.port())))
 }
 

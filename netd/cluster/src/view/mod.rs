@@ -106,7 +106,7 @@ pub fn node_row(facts: &Facts, node: NodeId) -> Option<&NodeRow> {
     }
 }
 
-/// The addresses that the nodes name as their own in their rows, and that a rule of policy for `nodes` covers.
+/// The addresses that the nodes name as their own in their rows, and to which a rule of policy for `nodes` leads.
 ///
 /// A confined worker's word does not count. It could otherwise open any address to the tasks that have such a rule.
 pub fn trusted_node_addresses(intent: &Intent, facts: &Facts) -> BTreeSet<IpAddr> {

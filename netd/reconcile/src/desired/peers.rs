@@ -8,7 +8,7 @@ use std::{
     net::IpAddr,
 };
 
-use cluster::{rows::Facts, view::trusted_node_addresses};
+use cluster::{rows::Facts, view::node_row};
 use ebpf_abi::{
     Addr,
     policy::{HERE, NODES, VIP},
@@ -26,8 +26,14 @@ pub(crate) fn all_identities(
     networks: &BTreeSet<Name>,
     host_addresses: &BTreeSet<IpAddr>,
 ) -> BTreeMap<Addr, u64> {
-    let nodes = trusted_node_addresses(intent, facts)
-        .into_iter()
+    // A node's further addresses get no identity, since a stranger near this node may have the same private one.
+    let rows = intent
+        .nodes
+        .keys()
+        .filter(|node| !intent.is_confined(**node))
+        .filter_map(|node| node_row(facts, *node));
+    let nodes = rows
+        .flat_map(|row| [row.datapath_addr, row.gossip.ip()])
         .chain(identity::node_addresses(intent));
     let mut peers = BTreeMap::from_iter(nodes.map(|address| (encode_address(address), NODES)));
 
@@ -54,6 +60,13 @@ pub(crate) fn all_identities(
         peers.extend(endpoint_identities(intent, facts, networks, *node));
     }
     peers
+}
+
+/// The addresses of nodes that a rule for `nodes` covers only as destinations.
+pub(crate) fn further_node_addresses(intent: &Intent, facts: &Facts) -> BTreeSet<IpAddr> {
+    let trusted = intent.nodes.keys().filter(|node| !intent.is_confined(**node));
+    let rows = trusted.filter_map(|node| node_row(facts, *node));
+    rows.flat_map(|row| row.other_addresses.iter().copied()).collect()
 }
 
 /// Returns the identities of one node's endpoints on `networks`, from the rows that it has gossiped.

@@ -202,7 +202,13 @@ impl Guards {
         };
         let inputs_differ = locals != self.locals || kept_ports != self.kept_ports;
         if inputs_differ || (needs_guards && (rules_may_differ(&self.intent, &intent) || nodes_differ())) {
-            self.tables = lower::build_tables(&intent, &locals, &node_addresses(&intent, facts), &kept_ports);
+            self.tables = lower::build_tables(
+                &intent,
+                &locals,
+                &node_addresses(&intent, facts),
+                &peers::further_node_addresses(&intent, facts),
+                &kept_ports,
+            );
             self.shut_in = wanted::shut_in(&intent, &locals);
             self.is_written = false;
         }
