@@ -147,10 +147,11 @@ impl TargetRangeKey {
 
     /// Builds the key for a block of ports in host mode, which admit only the flows that enter at this node.
     ///
-    /// The first byte of a block's word is zero, so no key of [`Self::new`] matches.
+    /// It sets a flag in the first byte of the block's word, which is otherwise zero. So no key of [`Self::new`] matches.
     #[inline(always)]
     pub const fn for_this_node(address: &[u32; 4], mut block: PortBlock) -> Self {
-        block.word |= u32::from_ne_bytes([1, 0, 0, 0]);
+        const THIS_NODE_ONLY: u32 = u32::from_ne_bytes([1, 0, 0, 0]);
+        block.word |= THIS_NODE_ONLY;
         Self::new(address, block)
     }
 

@@ -31,7 +31,7 @@ impl DataPath {
             // A flow to a published port is keyed without a network.
             if flow.vni() == 0 {
                 services.is_stale_at_node(to, current)
-                    || services.replies_from_elsewhere(decode_address(flow.saddr), current)
+                    || services.serves_on_other_network(decode_address(flow.saddr), current)
             } else {
                 services.is_stale_at_vip(to, current)
             }

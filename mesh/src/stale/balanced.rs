@@ -80,8 +80,9 @@ pub struct UdpServices<'a> {
     vips: BTreeMap<(IpAddr, Option<u16>), Staying>,
     ports: BTreeMap<u16, Vec<(&'a MeshPort, Staying)>>,
     ranges: Vec<(&'a MeshRange, Staying)>,
-    /// The backends whose tasks have their default route on another network, each with its service's subnets.
-    without_default_route: BTreeMap<IpAddr, &'a [IpNet]>,
+    /// The backends whose tasks serve UDP on another network, by their default route or a bound address, each
+    /// with its service's subnets.
+    off_reply_network: BTreeMap<IpAddr, &'a [IpNet]>,
 }
 
 impl<'a> UdpServices<'a> {
@@ -90,7 +91,7 @@ impl<'a> UdpServices<'a> {
         let mut index = UdpServices::default();
         for service in services {
             index.add_vips(service);
-            index.add_backends_without_default_route(service);
+            index.add_backends_off_reply_network(service);
 
             // Without a local task, a port in host mode may belong to another service.
             let runs_here = runs_here(service);
@@ -118,7 +119,7 @@ impl<'a> UdpServices<'a> {
         }
     }
 
-    fn add_backends_without_default_route(&mut self, service: &'a MeshService) {
+    fn add_backends_off_reply_network(&mut self, service: &'a MeshService) {
         if service.reply_networks.len() < 2 {
             return;
         }
@@ -135,15 +136,16 @@ impl<'a> UdpServices<'a> {
             for backends in by_task.values() {
                 let best_rank = backends.iter().map(|(rank, _)| *rank).min();
                 for (_, address) in backends.iter().filter(|(rank, _)| Some(*rank) != best_rank) {
-                    self.without_default_route.insert(*address, &service.reply_subnets);
+                    self.off_reply_network.insert(*address, &service.reply_subnets);
                 }
             }
         }
     }
 
-    /// Whether the task at `current` would answer `client` from another address, because its default route has moved.
-    pub fn replies_from_elsewhere(&self, client: IpAddr, current: IpAddr) -> bool {
-        let subnets = self.without_default_route.get(&current);
+    /// Whether the task at `current` serves `client` on another network, because its default route or its server's
+    /// bound address is there.
+    pub fn serves_on_other_network(&self, client: IpAddr, current: IpAddr) -> bool {
+        let subnets = self.off_reply_network.get(&current);
         subnets.is_some_and(|subnets| !subnets.iter().any(|subnet| subnet.contains(&client)))
     }
 
@@ -312,7 +314,7 @@ mod tests {
             (&after, [198, 18, 0, 99], [10, 0, 1, 1], false),
             (&after, [10, 0, 0, 77], [10, 0, 0, 1], false),
         ] {
-            let found = UdpServices::new([service]).replies_from_elsewhere(client.into(), current.into());
+            let found = UdpServices::new([service]).serves_on_other_network(client.into(), current.into());
             assert_eq!(found, moves, "{client:?} at {current:?}");
         }
     }

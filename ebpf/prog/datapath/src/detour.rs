@@ -52,8 +52,9 @@ pub(crate) struct Origin {
     vtep: u32,
     /// The protocol in the IPv4 header, or in the fragment header of IPv6.
     next_header: u8,
-    /// 1 or 0, like the next field.
+    /// 1 if the packet must not be fragmented, otherwise 0.
     dont_fragment: u8,
+    /// 1 if [`start_disguised`] has replaced the packet's addresses, otherwise 0.
     is_disguised: u16,
 }
 
