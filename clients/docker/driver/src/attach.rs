@@ -17,6 +17,7 @@ use serde_json::json;
 use tokio::time::sleep;
 
 use crate::{
+    docker_sync,
     driver::{Driver, describe_error, missing_record, with_retries},
     netd_sync,
     sandbox::Sandbox,
@@ -37,14 +38,16 @@ pub(crate) async fn begin(driver: &Arc<Driver>, id: String, sandbox: PathBuf) ->
     })?;
     let endpoint = joining_endpoint(driver, &id).ok_or_else(|| missing_record(&format!("endpoint {id}")))?;
 
-    // The container's name is then fetched while netd attaches the endpoint.
-    driver.sync_docker.notify_one();
     if Sandbox::find(&endpoint.sandbox).is_none() {
-        tokio::spawn(attach_at_start(driver.clone(), id));
+        tokio::spawn(attach_at_start(driver.clone(), id.clone()));
+        docker_sync::fetch_name(driver, &id, &endpoint).await;
         return Ok(());
     }
 
-    let attached = with_retries(|| attach(driver, &id, &endpoint)).await;
+    let (attached, ()) = tokio::join!(
+        with_retries(|| attach(driver, &id, &endpoint)),
+        docker_sync::fetch_name(driver, &id, &endpoint),
+    );
     // dockerd gets the error and gives up the start, so a failed endpoint is removed instead of retried.
     let stage = if attached.is_ok() {
         Stage::Joined

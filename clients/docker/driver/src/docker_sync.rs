@@ -5,7 +5,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::PathBuf,
     time::Duration,
 };
 
@@ -21,6 +20,8 @@ use crate::{
 
 /// Docker answers about a container only once it has started. One that hangs must not delay the others for long.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long `Join` waits for a container's name. At boot it waits in vain, because Docker's API is still closed.
+const NAME_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -68,9 +69,9 @@ struct Attachment {
     dns_names: Option<Vec<String>>,
 }
 
-pub(crate) async fn run(driver: &Driver, socket: PathBuf) {
-    let activation = SocketActivation::new(&socket, "dockerd");
-    let docker = Docker::unversioned(&socket, REQUEST_TIMEOUT);
+pub(crate) async fn run(driver: &Driver) {
+    let activation = SocketActivation::new(&driver.docker_socket, "dockerd");
+    let docker = Docker::unversioned(&driver.docker_socket, REQUEST_TIMEOUT);
     // A request would start a stopped dockerd through docker.socket.
     let unless_stopped = async || {
         if activation.is_asleep() {
@@ -80,6 +81,20 @@ pub(crate) async fn run(driver: &Driver, socket: PathBuf) {
         }
     };
     driver.repeat(&driver.sync_docker, unless_stopped).await;
+}
+
+/// Records the name of a joining endpoint's container, if Docker reports it within [`NAME_TIMEOUT`].
+///
+/// `Join` cannot leave this to the loop, which may be waiting for another container. After a failure, the loop tries
+/// again and logs the problem.
+pub(crate) async fn fetch_name(driver: &Driver, id: &str, endpoint: &Endpoint) {
+    let docker = Docker::unversioned(&driver.docker_socket, NAME_TIMEOUT);
+    let path = format!("/networks/{}", endpoint.docker_network);
+    if let Ok(Some(network)) = get::<Network>(&docker, &path).await
+        && let Some(member) = find_member(&network, id)
+    {
+        let _ = record_name(driver, id, member);
+    }
 }
 
 /// Compares every joined endpoint with Docker, and returns a message for each problem.
@@ -132,8 +147,7 @@ fn sync_membership<'n>(
     id: &str,
     endpoint: &Endpoint,
 ) -> Result<Option<&'n Member>, ApiError> {
-    let mut members = network.into_iter().flat_map(|network| network.containers.values());
-    let Some(member) = members.find(|member| endpoint_id(&member.endpoint) == id) else {
+    let Some(member) = network.and_then(|network| find_member(network, id)) else {
         // An engine that lacks the network, and has never confirmed the endpoint, may be the wrong one. Delete nothing.
         if network.is_none() && endpoint.container.is_none() {
             return Err(wrong_engine(docker, id));
@@ -143,13 +157,29 @@ fn sync_membership<'n>(
         return Ok(None);
     };
 
-    // The list has the container's name during its start, so that name can resolve before `docker run` returns.
+    record_name(driver, id, member)?;
+    Ok(Some(member))
+}
+
+fn find_member<'n>(network: &'n Network, id: &str) -> Option<&'n Member> {
+    network
+        .containers
+        .values()
+        .find(|member| endpoint_id(&member.endpoint) == id)
+}
+
+/// Gives an endpoint without aliases its container's name, which the network lists even during the container's start.
+fn record_name(driver: &Driver, id: &str, member: &Member) -> Result<(), ApiError> {
+    let is_unnamed = driver
+        .store
+        .endpoint(id)
+        .is_some_and(|endpoint| endpoint.aliases.names().is_empty());
     let mut aliases = Aliases::default();
-    if endpoint.aliases.names().is_empty() && aliases.add(&member.name).is_ok() {
+    if is_unnamed && aliases.add(&member.name).is_ok() {
         driver.store.update(id, |record| record.aliases = aliases)?;
         driver.sync_netd.notify_one();
     }
-    Ok(Some(member))
+    Ok(())
 }
 
 fn needs_inspection(endpoint: &Endpoint, member: &Member) -> bool {

@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeSet,
+    path::PathBuf,
     time::{Duration, Instant},
 };
 
@@ -22,6 +23,7 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) struct Driver {
     pub(crate) netd: Client,
+    pub(crate) docker_socket: PathBuf,
     pub(crate) store: Store,
     /// Held while an IPv4 address is chosen.
     pub(crate) offering: Mutex<()>,
@@ -32,9 +34,10 @@ pub(crate) struct Driver {
 }
 
 impl Driver {
-    pub(crate) fn new(netd: Client, store: Store) -> Driver {
+    pub(crate) fn new(netd: Client, docker_socket: PathBuf, store: Store) -> Driver {
         Driver {
             netd: netd.with_timeout(NETD_TIMEOUT),
+            docker_socket,
             store,
             offering: Mutex::default(),
             sync_netd: Notify::new(),

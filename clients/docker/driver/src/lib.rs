@@ -6,8 +6,8 @@
 //!
 //! `plugin` dispatches dockerd's calls to `ipam` and `network`, which keep their records in `store`. `attach` and
 //! `sandbox` connect a starting container. The loops `docker_sync` and `netd_sync` reconcile the records with both
-//! daemons. Only the former uses Docker's API: no call may wait for it, because it is closed while dockerd starts
-//! containers at boot.
+//! daemons. Only the former uses Docker's API: no call may depend on it, because it is closed while dockerd starts
+//! containers at boot. `Join` waits for the container's name, but only briefly, and succeeds without it.
 
 mod attach;
 mod docker_sync;
@@ -61,7 +61,8 @@ pub async fn main() -> anyhow::Result<()> {
 
     // Only root may connect: a caller can attach any namespace.
     umask(Mode::S_IRWXG | Mode::S_IRWXO);
-    let driver = Arc::new(Driver::new(Client::new(cli.socket), Store::open(&cli.state_dir)?));
+    let store = Store::open(&cli.state_dir)?;
+    let driver = Arc::new(Driver::new(Client::new(cli.socket), cli.docker_socket, store));
     let listener = listen(&cli.listen).with_context(|| format!("cannot listen on {}", cli.listen.display()))?;
     tracing::info!("ready on {}", cli.listen.display());
 
@@ -69,7 +70,7 @@ pub async fn main() -> anyhow::Result<()> {
     tokio::select! {
         served = axum::serve(listener, plugin::router(driver.clone())) => served.context("cannot serve dockerd"),
         () = netd_sync::run(&driver) => Ok(()),
-        () = docker_sync::run(&driver, cli.docker_socket) => Ok(()),
+        () = docker_sync::run(&driver) => Ok(()),
     }
 }
 
