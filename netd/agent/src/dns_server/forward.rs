@@ -74,6 +74,8 @@ impl Default for ForwardConfig {
 
 /// Timeout of the top-level domain check. Short, since it only produces a warning.
 const TOP_LEVEL_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the servers behind systemd-resolved may delay its denial. With DNS over TLS, a firewall may drop port 53.
+const SECOND_OPINION_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a server on this host may leave a task's query unanswered before the host asks it too.
 const TASK_HEAD_START: Duration = Duration::from_millis(250);
 /// UDP receive buffer in bytes; larger than the size we advertise.
@@ -272,7 +274,12 @@ impl DnsForwarder {
         match systemd_stub::judge(query, result.as_ref().ok()) {
             StubVerdict::PassOn => result,
             StubVerdict::Replace => self.ask_behind_stub(query, stats).await,
-            StubVerdict::AskServersToo => self.ask_behind_stub(query, stats).await.or(result),
+            StubVerdict::AskServersToo => {
+                match timeout(SECOND_OPINION_TIMEOUT, self.ask_behind_stub(query, stats)).await {
+                    Ok(Ok(answer)) => Ok(answer),
+                    _ => result,
+                }
+            }
             StubVerdict::DependsOn(other) => match self.ask(&other, servers, stats).await {
                 Ok(answer) if systemd_stub::has_own_loopback(&answer) => self.ask_behind_stub(query, stats).await,
                 _ => result,

@@ -273,6 +273,27 @@ fn the_hosts_listener_is_never_asked_in_place_of_systemd_resolved() {
 }
 
 #[test]
+fn a_dead_server_behind_systemd_resolved_delays_its_refusal_only_briefly() {
+    let lab = Lab::new();
+    let task = lab.netns("task");
+    lab.host(|| async {
+        resolver_at("127.0.0.53").await;
+        let _dead = UdpSocket::bind("127.0.0.2:53").unwrap();
+        let config = ForwardConfig {
+            resolv_conf: lab.file("stub-resolv.conf", "nameserver 127.0.0.53\noptions timeout:30\n"),
+            systemd_resolv_conf: lab.file("resolv.conf", "nameserver 127.0.0.2\n"),
+            ..ForwardConfig::default()
+        };
+        let (_tables, table) = watch::channel(table(2));
+        let server = DnsServer::new(table, config);
+        assert!(server.sync(wanted(&[(&task, &[APP])])).await.is_empty());
+
+        // The client gives up long before the timeout of resolv.conf.
+        assert_eq!(udp(&task, "broken.local.").await, "ServFail");
+    });
+}
+
+#[test]
 fn internal_networks_ask_nobody() {
     let lab = Lab::new();
     let task = lab.netns("task");
