@@ -382,11 +382,12 @@ impl DnsForwarder {
                 }
             }
         }
-        Err(if has_response {
-            Failure::Refused
-        } else {
-            Failure::NoResponse
-        })
+        if has_response {
+            return Err(Failure::Refused);
+        }
+
+        // A slow resolver that counts as silent gets no second attempt, so its first one may still be open.
+        first_answer(&mut overdue).await.ok_or(Failure::NoResponse)
     }
 
     /// Asks a server once. If it responds, it no longer counts as silent.

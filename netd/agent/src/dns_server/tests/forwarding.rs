@@ -381,6 +381,40 @@ fn a_dead_first_resolver_is_awaited_once_and_gets_its_place_back() {
 }
 
 #[test]
+fn a_slow_resolver_is_awaited_when_the_other_one_is_gone() {
+    let lab = Lab::new();
+    let task = lab.netns("task");
+    lab.host(|| async {
+        let slow = Arc::new(tokio::net::UdpSocket::bind("127.0.0.2:53").await.unwrap());
+        tokio::spawn(async move {
+            let mut query = [0; 512];
+            loop {
+                let (length, from) = slow.recv_from(&mut query).await.unwrap();
+                let reply = fake(&query[..length]).0.to_vec().unwrap();
+                let slow = slow.clone();
+                tokio::spawn(async move {
+                    tokio::time::sleep(Duration::from_secs(2)).await;
+                    slow.send_to(&reply, from).await.unwrap();
+                });
+            }
+        });
+        // This resolver answers once, which marks the slow one as silent, and then closes its port.
+        let fast = UdpSocket::bind("127.0.0.1:53").unwrap();
+        std::thread::spawn(move || {
+            let mut query = [0; 512];
+            let (length, from) = fast.recv_from(&mut query).unwrap();
+            fast.send_to(&fake(&query[..length]).0.to_vec().unwrap(), from).unwrap();
+        });
+        let (server, _tables) = server(lab.file("resolv.conf", "nameserver 127.0.0.2\nnameserver 127.0.0.1\n"));
+        assert!(server.sync(wanted(&[(&task, &[APP])])).await.is_empty());
+
+        for name in ["first.example.com.", "second.example.com."] {
+            assert_eq!(udp(&task, name).await, "192.0.2.1", "{name}");
+        }
+    });
+}
+
+#[test]
 fn refused_names_await_a_dead_resolver_once() {
     let lab = Lab::new();
     let task = lab.netns("task");
