@@ -82,17 +82,17 @@ impl KeptSockets {
 
     /// Waits until `task`, or nobody, answers on all sockets. Fails if that takes longer than [`PROMISE`].
     ///
-    /// The time in which a node works, or waits for a CPU, depends on the machine, and only [`LIMIT`] bounds it. The
-    /// promise is held against the rounds after which all nodes sleep: then netd waits for a timer, or does nothing.
+    /// The time in which netd works, or waits for a CPU, depends on the machine, and only [`LIMIT`] bounds it. The
+    /// promise is held against the rounds after which netd sleeps on all nodes: then it waits for a timer, or is idle.
     pub(super) fn follow_in_time(&self, lab: &Lab, task: Option<&str>, after: &str) -> anyhow::Result<()> {
         let mut idle_rounds = 0;
         self.wait_for_answers(task, after, || {
-            if !lab.nodes().iter().any(has_runnable_thread) {
+            if !lab.nodes().iter().any(is_netd_busy) {
                 idle_rounds += 1;
             }
             ensure!(
                 INTERVAL * idle_rounds <= PROMISE,
-                "after {after}: the nodes have slept for {PROMISE:?}, and the clients do not reach {task:?} yet"
+                "after {after}: netd has slept for {PROMISE:?}, and the clients do not reach {task:?} yet"
             );
             Ok(())
         })
@@ -143,12 +143,18 @@ impl KeptSockets {
     }
 }
 
-/// Whether a thread on this host runs, waits for a CPU, or waits inside the kernel.
-fn has_runnable_thread(host: &Host) -> bool {
-    // Processes and threads may end meanwhile.
-    let entries = |directory| fs::read_dir(directory).into_iter().flatten().flatten();
-    entries(host.path_from_outside("/proc"))
-        .flat_map(|process| entries(process.path().join("task")))
+/// Whether a thread of this host's netd runs, waits for a CPU, or waits inside the kernel.
+fn is_netd_busy(host: &Host) -> bool {
+    let Ok(pid) = host.netd_pid() else {
+        return false;
+    };
+
+    // Threads may end meanwhile.
+    let threads = fs::read_dir(format!("/proc/{pid}/task"))
+        .into_iter()
+        .flatten()
+        .flatten();
+    threads
         .filter_map(|thread| fs::read_to_string(thread.path().join("stat")).ok())
         .any(|stat| stat.contains(") R ") || stat.contains(") D "))
 }
