@@ -182,7 +182,7 @@ pub(crate) fn is_alias_with_dot(table: &NameTable, view: &View, name: &QName) ->
                 let key = NameBuffer::alias_key(*vni, &labels);
                 table.aliases.contains_key(&*key) || table.service_aliases.contains_key(&*key)
             }
-            // At most one label is a prefix.
+            // At most one label is a prefix, so the alias keeps a dot: `tasks.example.org` is a form of `example.org`.
             _ => true,
         };
         has_own_dot && alias_on_network(table, *vni, &labels).is_some()

@@ -113,7 +113,7 @@ pub(crate) fn open_state_folder(host: &Host) -> Result<()> {
     host.script("chmod 777 $1", &[&state(host)]).map(drop)
 }
 
-/// Demands IPVS, so that netd does not start. Returns `None` on a kernel that has it.
+/// Demands IPVS, so that netd does not start. Fails on a kernel that has it.
 pub(crate) fn missing_module(host: &Host) -> Result<Fault<'_>> {
     host.stop_netd()?;
     host.use_data_path("ipvs")?;

@@ -175,7 +175,10 @@ fn what_an_older_release_wrote_opens_whole() {
             );
             n1.netctl("service scale db=2 --detach")?.ok()?;
             let upgrade: Value = n1.netctl("cluster upgrade -o json")?.json()?;
-            let is_current = format.ends_with(model::format::CURRENT.1.to_string());
+            let current_directory = model::format::CURRENT.1.to_string();
+            let is_current = format
+                .file_name()
+                .is_some_and(|name| name == current_directory.as_str());
             ensure!(upgrade["finished"] == is_current, "{upgrade}");
             Ok(())
         });

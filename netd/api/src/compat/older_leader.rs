@@ -49,8 +49,8 @@ pub(crate) fn check(member: &ClusterMember, req: &Repeatable) -> Result<(), ApiE
     if req.path == "/v1/cluster/upgrade" {
         upgrade::refuse_obstacles(upgrade::view(&intent, &facts, member.me).waits_for)?;
     }
-    // A leader judges the features of its own release better, even if the cluster's format is older than the leader.
-    // For example, it accepts a newer field that has its default value.
+    // Only leaders before 0.5 need this check. A later one knows these features, and judges them better itself: for
+    // example, it accepts a newer field that has its default value.
     if leader_release < Some(Release(0, 5)) {
         check_features_up_to_0_5(&intent, req)?;
     }
