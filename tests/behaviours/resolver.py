@@ -3,7 +3,7 @@
 Words in a name's first label make a resolver misbehave for that name, as in `slow-7.known.test`:
 
     slow, sluggish   responds after 0.3 s, or after 3 s
-    held             responds when a row sets `release`
+    held             responds over UDP when a row sets `release`
     dead             never responds
     lossy            ignores the first query
     ancient          rejects EDNS with FORMERR
@@ -12,6 +12,8 @@ Words in a name's first label make a resolver misbehave for that name, as in `sl
     notcp            closes a TCP connection without a response
 """
 
+import heapq
+import select
 import socket
 import threading
 import time
@@ -23,6 +25,7 @@ from messages import AUTHENTIC, PLAIN_SIZE, TRUNCATED, Query, Record, Type, deco
 from probe import SocketAddress, accept_forever, in_background
 
 DELAYS = {"slow": 0.3, "sluggish": 3}
+POLL_SECONDS = 0.05
 # From asm-generic/socket.h. Python lacks this name.
 SO_RCVBUFFORCE = 33
 
@@ -63,11 +66,8 @@ def receive(message: bytes, server: str) -> Query | None:
     return None if "dead" in words or is_lost else query
 
 
-def delay(query: Query) -> None:
-    words = zones.words_of(query.name)
-    time.sleep(sum(DELAYS.get(word, 0) for word in words))
-    if "held" in words:
-        release.wait()
+def delay_of(query: Query) -> float:
+    return sum(DELAYS.get(word, 0) for word in zones.words_of(query.name))
 
 
 def serve_connection(connection: socket.socket, _client: object) -> None:
@@ -78,20 +78,29 @@ def serve_connection(connection: socket.socket, _client: object) -> None:
                 continue
             if "notcp" in zones.words_of(query.name):
                 return
-            delay(query)
+            time.sleep(delay_of(query))
             connection.sendall(with_length(respond(query, is_udp=False)))
 
 
-def answer_datagram(server: socket.socket, query: Query, client: SocketAddress) -> None:
-    delay(query)
-    server.sendto(respond(query, is_udp=True), client)
-
-
 def serve_datagrams(server: socket.socket, is_dead: bool) -> None:
+    """Serves all queries in one thread, since a guest's slow CPU cannot start hundreds in time."""
+    address = server.getsockname()[0]
+    # A heap of responses, by the time at which they are due.
+    delayed: list[tuple[float, bytes, SocketAddress]] = []
+    held: list[tuple[float, bytes, SocketAddress]] = []
+
     while True:
-        message, client = server.recvfrom(4096)
-        if not is_dead and (query := receive(message, server.getsockname()[0])):
-            in_background(answer_datagram, server, query, client)
+        if select.select([server], [], [], POLL_SECONDS if delayed or held else None)[0]:
+            message, client = server.recvfrom(4096)
+            if not is_dead and (query := receive(message, address)):
+                response = time.monotonic() + delay_of(query), respond(query, is_udp=True), client
+                heapq.heappush(held if "held" in zones.words_of(query.name) else delayed, response)
+
+        while held and release.is_set():
+            heapq.heappush(delayed, held.pop())
+        while delayed and delayed[0][0] <= time.monotonic():
+            _, message, client = heapq.heappop(delayed)
+            server.sendto(message, client)
 
 
 def start(address: str, is_dead: bool = False) -> None:

@@ -20,12 +20,13 @@ cat >/run/hosts <<END
 127.0.1.1 cloud.example.test cloud
 198.19.2.2 nas.example.test
 END
-mount --bind /run/hosts /etc/hosts
 
 # As root it would switch to the user systemd-resolve, which exists only where its package is installed.
 chown nobody /run/systemd/resolve
 capabilities=+net_bind_service,+net_raw,+setpcap
-SYSTEMD_LOG_TARGET=console setpriv --reuid nobody --inh-caps $capabilities --ambient-caps $capabilities "$1" &
+# Only this program sees that file. Tasks that are processes would read it too, and never ask their resolver.
+SYSTEMD_LOG_TARGET=console unshare --mount sh -c 'mount --bind /run/hosts /etc/hosts && exec "$@"' sh \
+    setpriv --reuid nobody --inh-caps $capabilities --ambient-caps $capabilities "$1" &
 
 until dig @127.0.0.53 +time=1 +tries=1 localhost >/dev/null; do
     kill -0 $!
