@@ -45,8 +45,11 @@ pub fn judge(query: &UpstreamQuery, answer: Option<&UpstreamAnswer>) -> StubVerd
     }
 
     // The stub marks only its own answers as authoritative.
-    let is_own_and_empty = answer.flags & flag::AA != 0 && answer.counts[ANSWER] == 0;
+    let is_own_and_empty = answer.flags & flag::AA != 0 && addresses(answer).is_empty();
     match for_other_family(query) {
+        // The stub has followed a cached CNAME into `/etc/hosts`. For the other family it may have used its cache
+        // instead, so that query would show nothing.
+        Some(_) if is_own_and_empty && answer.counts[ANSWER] > 0 => StubVerdict::AskServersToo,
         Some(other) if is_own_and_empty => StubVerdict::DependsOn(other),
         _ => StubVerdict::PassOn,
     }
@@ -54,18 +57,26 @@ pub fn judge(query: &UpstreamQuery, answer: Option<&UpstreamAnswer>) -> StubVerd
 
 /// Whether the answer has a loopback address that the stub has made up. Such records have a TTL of 0.
 pub fn has_own_loopback(answer: &UpstreamAnswer) -> bool {
+    addresses(answer)
+        .into_iter()
+        .any(|(address, ttl)| ttl == 0 && address.is_loopback())
+}
+
+/// Returns the addresses in the answer section, each with its TTL.
+fn addresses(answer: &UpstreamAnswer) -> Vec<(IpAddr, u32)> {
     let ttl_offsets = answer.ttl_offsets.iter().take(answer.counts[ANSWER].into());
     ttl_offsets
         .filter_map(|offset| usize::from(*offset).checked_sub(TYPE_AND_CLASS_LEN))
         .filter_map(|offset| Reader::new(&answer.records, offset).record_fields())
-        .any(|record| {
+        .filter_map(|record| {
             let address = match record.rtype {
                 rtype::A => <[u8; 4]>::try_from(record.data).ok().map(IpAddr::from),
                 rtype::AAAA => <[u8; 16]>::try_from(record.data).ok().map(IpAddr::from),
                 _ => None,
             };
-            record.ttl == 0 && address.is_some_and(|address| address.is_loopback())
+            Some((address?, record.ttl))
         })
+        .collect()
 }
 
 /// By default, the stub leaves hosts without a dot to LLMNR, and names below `local` to multicast DNS.

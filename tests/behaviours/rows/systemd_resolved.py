@@ -42,6 +42,8 @@ def _() -> Observation:
 
 @row("with systemd-resolved, a CNAME of such a name")
 def _() -> Observation:
+    # The stub looks for the target in /etc/hosts only once it has the CNAME in its cache.
+    query(n2, f"files.{DOMAIN}", server=STUB)
     return resolve(f"files.{DOMAIN}")
 
 
