@@ -479,7 +479,9 @@ impl HostRules {
             }
         }
         for address in self.default_sources() {
-            let matches = [Out(self.network_devices()), Listed(MASKED)];
+            // In host mode the list has the task's own address. A task that its VIP leads to itself has that
+            // destination too, but has passed no published port.
+            let matches = [Out(self.network_devices()), Listed(MASKED), Translated];
             rules.add(Nat, Postrouting, matches, Action::Source(address));
         }
     }
