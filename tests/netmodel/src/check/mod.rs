@@ -25,6 +25,9 @@ use mismatch::Mismatch;
 /// A run fails if more than one in so many probes shows a mismatch that does not repeat.
 const PROBES_FOR_EACH_VANISHED: usize = 1000;
 
+/// The examples that are printed for each kind of mismatch.
+const SHOWN_OF_A_KIND: usize = 3;
+
 #[derive(Debug, Clone, clap::Args)]
 pub struct Options {
     /// How many kinds of mismatches are shrunk to their smallest cluster. Each takes a minute or more.
@@ -120,7 +123,7 @@ impl Checker {
         }
         for (kind, examples) in &kinds {
             println!("MISMATCH, {} of this kind: {kind}", examples.len());
-            for example in examples.iter().take(3) {
+            for example in examples.iter().take(SHOWN_OF_A_KIND) {
                 println!("{example}");
             }
         }

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use anyhow::Result;
 
-use super::Checker;
 use super::known_faults::{Verdict, verdict};
 use super::mismatch::{Mismatch, Subject, Symptom};
+use super::{Checker, SHOWN_OF_A_KIND};
 use crate::plan::probes::Case;
 use crate::spec::{Model, Place, Probe};
 
@@ -51,11 +51,12 @@ impl Checker {
             open = passed;
         }
 
-        if let (Some((_, example)), true) = (suspects.first(), confirmed.is_empty()) {
-            println!("{} did not show again, such as:\n{example}", suspects.len());
-        }
         for (_, mismatch) in suspects {
-            *self.totals.vanished.entry(mismatch.kind()).or_default() += 1;
+            let count = self.totals.vanished.entry(mismatch.kind()).or_default();
+            *count += 1;
+            if *count <= SHOWN_OF_A_KIND {
+                println!("This did not show again:\n{mismatch}");
+            }
         }
         Ok(confirmed)
     }

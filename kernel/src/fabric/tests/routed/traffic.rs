@@ -5,6 +5,7 @@ use std::{
     net::{TcpListener, TcpStream},
     os::fd::AsRawFd,
     thread,
+    time::Instant,
 };
 
 use nix::sys::socket::{

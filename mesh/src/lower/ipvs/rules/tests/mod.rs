@@ -475,7 +475,7 @@ fn only_clients_inside_the_network_get_the_mark_of_a_kept_port() {
         .map(|subnet| subnet.parse().unwrap())
         .into();
 
-    let text = nft::table(&sandbox.rules()).to_string();
+    let text = nft::build_table(&sandbox.rules()).to_string();
     let lookups = Vec::from_iter(text.lines().filter(|line| line.contains(" map @")));
     assert!(
         lookups[0].contains("saddr 10.128.0.0/16") && lookups[0].contains("@kept4"),
