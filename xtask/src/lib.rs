@@ -7,6 +7,7 @@ mod arch;
 pub mod bench;
 pub mod build;
 mod cache;
+mod cpu_time;
 mod cross;
 pub mod demo;
 pub mod deny;

@@ -108,6 +108,17 @@ impl Suite {
     /// Runs its tests with the binaries in `programs`, and passes each line of output to `show`. A program that dies
     /// counts as one failed test.
     pub(crate) fn run(&self, options: &[&str], programs: &Path, show: &mut dyn FnMut(&str)) -> anyhow::Result<Sums> {
+        self.run_and_notify(options, programs, show, &mut |_| ())
+    }
+
+    /// Like [`Suite::run`], and passes the process id of the test program to `started`.
+    pub(crate) fn run_and_notify(
+        &self,
+        options: &[&str],
+        programs: &Path,
+        show: &mut dyn FnMut(&str),
+        started: &mut dyn FnMut(u32),
+    ) -> anyhow::Result<Sums> {
         let (read, write) = std::io::pipe().context("making a pipe")?;
         let mut command = Command::new(&self.program);
         command
@@ -129,6 +140,7 @@ impl Suite {
             .with_context(|| format!("running {}", self.program.display()))?;
         // It holds the pipe's other end, which would never close.
         drop(command);
+        started(child.id());
         let mut last_sums = None;
         for line in BufReader::new(read).split(b'\n') {
             let line = line.context("reading what a test says")?;

@@ -64,7 +64,7 @@ impl LongLane {
             .into_iter()
             .partition(|story| self.with_release.contains(&story.name.as_str()));
         let programs = build::programs_for_stories()?;
-        report.check("stories", || stories::run(&small, &programs, report).map(drop));
+        report.check("stories", || stories::run(&small, &programs, false, report).map(drop));
 
         let mut on_ipvs = small;
         on_ipvs.retain(schedule::runs_on_ipvs);
@@ -74,7 +74,7 @@ impl LongLane {
 
         if !large.is_empty() {
             let release = report.prepare("release build", build::optimised_programs_for_stories)?;
-            report.check("large labs", || stories::run(&large, &release, report).map(drop));
+            report.check("large labs", || stories::run(&large, &release, false, report).map(drop));
         }
         if let Some(kernel) = kernel {
             report.check("kernel", || super::run_suites(&[kernel], &["--test-threads=1"], report));
@@ -109,7 +109,7 @@ pub(super) fn docker(filter: Option<&str>, report: &Report) -> anyhow::Result<()
         }));
     }
     let programs = build::programs_for_stories()?;
-    report.check("stories", || stories::run(&runs, &programs, report).map(drop));
+    report.check("stories", || stories::run(&runs, &programs, false, report).map(drop));
     not_run.iter().for_each(|line| eprintln!("{line}"));
     Ok(())
 }

@@ -95,7 +95,7 @@ pub struct Args {
     /// Build this git revision and run only the story `two_releases`, with its programs beside today's. Also in the lane ipvs.
     #[arg(long, value_name = "REV", conflicts_with_all = ["unit", "guests"])]
     old_release: Option<String>,
-    /// Write the stories' seconds to tests/stories/seconds.txt, which decides their order.
+    /// Write the stories' elapsed and CPU seconds to tests/stories/seconds.txt, which decides their order.
     #[arg(long, conflicts_with_all = ["unit", "lane", "old_release"])]
     record: bool,
     /// Run only tests with this in their name, or in that of their program or story. Stories come first.
@@ -316,7 +316,7 @@ fn run_stories(chosen: &[Suite], all: &[Suite], args: &Args, report: &Report) ->
         crate::tools::ensure(lab::Tool::Sshd)?;
     }
     crate::tools::ensure_systemd_resolved_for(chosen)?;
-    let seconds = stories::run(chosen, &build::programs_for_stories()?, report)?;
+    let seconds = stories::run(chosen, &build::programs_for_stories()?, args.record, report)?;
     if args.record {
         stories::record(seconds, all)?;
     }

@@ -51,8 +51,16 @@ pub(super) const SECONDS_FILE: &str = "tests/stories/seconds.txt";
 /// For a test that [`SECONDS_FILE`] does not know yet.
 const UNKNOWN_SECONDS: u64 = 30;
 
-/// Seconds by the name of the test.
-pub(super) type Seconds = BTreeMap<String, u64>;
+/// What one test usually takes, in seconds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Cost {
+    pub(super) elapsed: u64,
+    /// Of all its processes. `None`: not measured.
+    pub(super) cpu: Option<u64>,
+}
+
+/// Costs by the name of the test.
+pub(super) type Seconds = BTreeMap<String, Cost>;
 
 pub(super) fn is_main(story: &Suite) -> bool {
     MAIN.contains(&story.name.as_str())
@@ -92,7 +100,7 @@ impl Schedule {
                 ..story.clone()
             }));
         }
-        let usual = |name: &String| seconds.get(name).copied().unwrap_or(UNKNOWN_SECONDS);
+        let usual = |name: &String| seconds.get(name).map_or(UNKNOWN_SECONDS, |cost| cost.elapsed);
         jobs.sort_by_key(|job| std::cmp::Reverse(job.tests.iter().map(|test| usual(&test.name)).sum::<u64>()));
         let mut schedule = Schedule::default();
         for job in jobs {
@@ -108,20 +116,25 @@ impl Schedule {
     }
 }
 
-/// Reads lines of seconds and a test's name. Skips all others.
+/// Reads lines of elapsed seconds, CPU seconds and a test's name. Skips all others.
 pub(super) fn parse_seconds(text: &str) -> Seconds {
     let entry = |line: &str| {
-        let (seconds, test) = line.split_once(' ')?;
-        Some((test.trim().to_owned(), seconds.parse().ok()?))
+        let mut words = line.split_whitespace();
+        let cost = Cost {
+            elapsed: words.next()?.parse().ok()?,
+            cpu: words.next()?.parse().ok(),
+        };
+        Some((words.next()?.to_owned(), cost))
     };
     text.lines().filter_map(entry).collect()
 }
 
 pub(super) fn print_seconds(seconds: &Seconds) -> String {
     let mut text =
-        "# Usual seconds, so that long tests start first. To refresh: cargo xtask test --e2e --record\n".to_owned();
-    for (test, seconds) in seconds {
-        text += &format!("{seconds:<3} {test}\n");
+        "# Elapsed and CPU seconds. Long tests start first. To refresh: cargo xtask test --e2e --record\n".to_owned();
+    for (test, Cost { elapsed, cpu }) in seconds {
+        let cpu = cpu.map_or("-".to_owned(), |cpu| cpu.to_string());
+        text += &format!("{elapsed:<4} {cpu:<4} {test}\n");
     }
     text
 }
@@ -148,7 +161,7 @@ mod tests {
             "package::b",
             "rolling_updates::a",
         ]);
-        let seconds = parse_seconds("# note\n2   dns::quick\n90  dns::slow\n20  package::a\n20  package::b\n");
+        let seconds = parse_seconds("# note\n2 1 dns::quick\n90 - dns::slow\n20 9 package::a\n20 9 package::b\n");
         assert_eq!(parse_seconds(&print_seconds(&seconds)), seconds);
         let schedule = Schedule::new(&stories, &seconds);
         assert_eq!(

@@ -9,15 +9,18 @@ use std::time::Instant;
 use anyhow::{Context, anyhow, ensure};
 
 use super::report::Report;
-use super::schedule::{self, SECONDS_FILE, Schedule, Seconds};
+use super::schedule::{self, Cost, SECONDS_FILE, Schedule, Seconds};
 use crate::build;
+use crate::cpu_time::CpuMeter;
 use crate::suite::{Suite, Sums};
 
 /// Tests that run at the same time, on two CPUs or more.
 const WORKERS: usize = 4;
 
 /// Runs the stories with the binaries in `programs`. Returns the seconds of each test that had a process to itself.
-pub(super) fn run(stories: &[Suite], programs: &Path, report: &Report) -> anyhow::Result<Seconds> {
+///
+/// Measuring their CPU time costs a few percent of a CPU, so `measures_cpu` must ask for it.
+pub(super) fn run(stories: &[Suite], programs: &Path, measures_cpu: bool, report: &Report) -> anyhow::Result<Seconds> {
     let stories = &crate::features::runnable_here(stories)?;
     for story in stories.iter().filter(|story| !story.include_ignored) {
         let sums = Sums {
@@ -29,6 +32,7 @@ pub(super) fn run(stories: &[Suite], programs: &Path, report: &Report) -> anyhow
     let schedule = Schedule::new(stories, &usual_seconds());
     let run = Run {
         programs,
+        measures_cpu,
         report,
         jobs: schedule.loaded.len() + schedule.shared.len() + schedule.alone.len(),
         progress: Mutex::default(),
@@ -60,6 +64,7 @@ pub(super) fn record(measured: Seconds, all: &[Suite]) -> anyhow::Result<()> {
 
 struct Run<'a> {
     programs: &'a Path,
+    measures_cpu: bool,
     report: &'a Report,
     jobs: usize,
     progress: Mutex<Progress>,
@@ -104,12 +109,16 @@ impl Run<'_> {
         println!("... {name}");
         let start = Instant::now();
         let mut output = String::new();
-        let sums = job.run(&["--test-threads=1"], self.programs, &mut |line| {
+        let mut collect = |line: &str| {
             if !line.trim().is_empty() {
                 output += &format!("{line}\n");
             }
-        })?;
+        };
+        let mut meter = None;
+        let mut start_meter = |pid| meter = self.measures_cpu.then(|| CpuMeter::start(pid));
+        let sums = job.run_and_notify(&["--test-threads=1"], self.programs, &mut collect, &mut start_meter)?;
         let seconds = start.elapsed().as_secs();
+        let cpu = meter.map(|meter| meter.finish().as_secs());
         self.report.count(job.title(), sums);
         // Under the lock, so that the output of two tests does not interleave.
         let mut progress = self.progress.lock().unwrap_or_else(PoisonError::into_inner);
@@ -122,7 +131,9 @@ impl Run<'_> {
         if sums.failed > 0 {
             progress.failed.push(name);
         } else if let [test] = &job.tests[..] {
-            progress.seconds.insert(test.name.clone(), seconds);
+            progress
+                .seconds
+                .insert(test.name.clone(), Cost { elapsed: seconds, cpu });
         }
         Ok(())
     }
