@@ -327,14 +327,18 @@ fn compare(mut intent: Intent, add: Vec<String>) {
             is_node.then_some(NODES),
         ));
     }
-    let (set, tables) = (
-        RuleSet::new(&intent),
-        lower::build_tables(&intent, &locals, &BTreeSet::new(), &BTreeSet::new(), &BTreeSet::new()),
-    );
+    let further = BTreeSet::from(["10.9.0.2".parse().unwrap()]);
+    let set = RuleSet::new(&intent).with_node_addresses(further.clone());
+    let tables = lower::build_tables(&intent, &locals, &BTreeSet::new(), &further, &BTreeSet::new());
     for (local, guard) in locals.values().map(Local::party).zip(tables.guards.values()) {
         for (peer, identity) in &peers {
             for port in [(6, 80), (6, 82), (17, 81), (1, 0)].map(|(protocol, number)| Port { protocol, number }) {
-                for (direction, from, to) in [(IN, peer, &local), (OUT, &local, peer)] {
+                // A node's further address counts as the node only where it is the destination.
+                let destination = Party {
+                    is_node: peer.is_node || further.contains(&peer.addresses[0]),
+                    ..peer.clone()
+                };
+                for (direction, from, to) in [(IN, peer, &local), (OUT, &local, &destination)] {
                     assert_eq!(
                         allows(&tables, guard, direction, (peer.addresses[0], *identity), port),
                         set.judge(from, to, port).permit.is_some(),

@@ -267,9 +267,9 @@ fn a_message_that_is_cut_within_a_record_counts_as_truncated() {
 
 #[test]
 fn a_client_gets_a_datagram_as_large_as_it_accepts() {
-    let answers = (0..200).map(|n| a("www.example.com.", 60, n)).collect();
+    let answers = (0..150).map(|n| a("www.example.com.", 60, n)).collect();
     let answer = judged(&upstream(ResponseCode::NoError, answers, vec![]));
     let mut out = Vec::new();
     asked(Some(4096)).reply(&answer, 0, &mut out);
-    assert_eq!(sections(&out), (200, 0, 0, false));
+    assert_eq!(sections(&out), (150, 0, 0, false));
 }

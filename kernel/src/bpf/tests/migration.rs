@@ -13,7 +13,6 @@ use std::{
 use aya::programs::{SchedClassifier, TcAttachType};
 use ebpf_abi::{NodeCfg, migration::FLOW_MAPS};
 use mesh::ebpf::Sizes;
-use object::{Object as _, ObjectSection as _};
 
 use super::{
     detached::bench,
@@ -22,6 +21,7 @@ use super::{
     lifecycle::overwrite_config,
     packets::{ACK, SYN},
     traffic::serve,
+    wider_build::wider_object,
     world::{ifindex, ip, isolated, run},
 };
 use crate::{
@@ -33,31 +33,6 @@ use crate::{
     },
     testing::hear,
 };
-
-/// The object of a build that has appended eight bytes to the values of flows, services, endpoints and the node.
-fn wider_object() -> Vec<u8> {
-    const STRUCT: u32 = 4;
-    let mut elf = THIS_BUILD.elf.to_vec();
-    let file = object::File::parse(THIS_BUILD.elf).unwrap();
-    let (start, len) = file.section_by_name(".BTF").unwrap().file_range().unwrap();
-    let btf = &mut elf[start as usize..][..len as usize];
-    let word = |btf: &[u8], at: usize| u32::from_le_bytes(btf[at..at + 4].try_into().unwrap());
-    let [header, types, types_len, strings] = [4, 8, 12, 16].map(|at| word(btf, at) as usize);
-    for name in [
-        "AffVal", "RevVal", "FwdVal", "FragVal", "SvcVal", "Backend", "EpCfg", "NodeCfg",
-    ] {
-        let text = format!("\0{name}\0");
-        let mut table = btf[header + strings..].windows(text.len());
-        let offset = table.position(|w| w == text.as_bytes()).unwrap() as u32 + 1;
-        // A type begins with its name, its kind and its size.
-        let mut words = (header + types..header + types + types_len).step_by(4);
-        let is_it = |at: &usize| word(btf, *at) == offset && word(btf, at + 4) >> 24 == STRUCT;
-        let size = words.find(is_it).unwrap() + 8;
-        let wider = word(btf, size) + 8;
-        btf[size..size + 4].copy_from_slice(&wider.to_le_bytes());
-    }
-    elf
-}
 
 fn shape(dir: &Path, map: &str) -> (u32, u32) {
     let shape = sys::shape(sys::open_pin(&map_pin(dir, map)).unwrap().as_fd()).unwrap();

@@ -18,4 +18,5 @@ mod programs;
 mod sctp;
 mod traffic;
 mod tunnel;
+mod wider_build;
 mod world;
