@@ -13,10 +13,8 @@ use std::{
 
 use kernel::rtnl::{Neighbour, PROTOCOL, Rtnl, RtnlError};
 
-use crate::dns_server::read_resolv_conf;
+use crate::dns_server::{SYSTEMD_RESOLV_CONF, read_resolv_conf};
 
-/// Where systemd-resolved lists the servers behind its stub at 127.0.0.53.
-pub(crate) const SYSTEMD_RESOLV_CONF: &str = "/run/systemd/resolve/resolv.conf";
 /// How long conntrack is read. The leader waits 3 s for a node's answer.
 const CONNTRACK_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -56,7 +56,7 @@ fn netd_all_installs_every_program_of_the_daemon_and_the_clients() {
             let source = target.src_path.canonicalize().unwrap();
             if package.name == "netd-all" {
                 installed.insert(source);
-            } else if package.name.starts_with("net") {
+            } else if package.name.starts_with("netd") || package.name == "netctl" {
                 programs.insert(source);
             }
         }

@@ -19,7 +19,6 @@ use tokio::time::sleep;
 use crate::{
     docker_sync,
     driver::{Driver, describe_error, missing_record, with_retries},
-    netd_sync,
     sandbox::Sandbox,
     store::{Endpoint, Stage, age},
 };
@@ -31,7 +30,13 @@ const SLOW_START: Duration = Duration::from_secs(120);
 const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Handles `Join`. Attaches the endpoint `id` at once if the namespace exists, and otherwise in the background.
-pub(crate) async fn begin(driver: &Arc<Driver>, id: String, sandbox: PathBuf) -> Result<(), ApiError> {
+///
+/// Returns netd's view of the endpoint if it is attached already.
+pub(crate) async fn begin(
+    driver: &Arc<Driver>,
+    id: String,
+    sandbox: PathBuf,
+) -> Result<Option<EndpointView>, ApiError> {
     driver.store.update(&id, |endpoint| {
         endpoint.stage = Stage::Joining;
         endpoint.sandbox = sandbox;
@@ -41,7 +46,7 @@ pub(crate) async fn begin(driver: &Arc<Driver>, id: String, sandbox: PathBuf) ->
     if Sandbox::find(&endpoint.sandbox).is_none() {
         tokio::spawn(attach_at_start(driver.clone(), id.clone()));
         docker_sync::fetch_name(driver, &id, &endpoint).await;
-        return Ok(());
+        return Ok(None);
     }
 
     let (attached, ()) = tokio::join!(
@@ -55,10 +60,7 @@ pub(crate) async fn begin(driver: &Arc<Driver>, id: String, sandbox: PathBuf) ->
         Stage::Deleted
     };
     finish(driver, &id, stage)?;
-
-    // The name must be in netd before Docker's command returns. After a failure, the loop tries again and logs it.
-    let _ = netd_sync::sync_endpoint(driver, &id, Some(attached?)).await;
-    Ok(())
+    attached.map(Some)
 }
 
 /// Continues the starts that an earlier driver left unfinished, and so releases the containers that it held.

@@ -21,6 +21,7 @@ use crate::{
     attach,
     driver::{Driver, describe_error, invalid, missing_record, with_retries},
     ipam::{self, ADDRESS_SPACE, CREATE_HINT},
+    netd_sync,
     store::{Endpoint, Stage, endpoint_id},
 };
 
@@ -208,7 +209,11 @@ async fn check_access(driver: &Driver, service: &Name) -> Result<(), ApiError> {
 
 /// Handles `Join`, by attaching the container's namespace.
 pub(crate) async fn join(driver: &Arc<Driver>, request: Join) -> Result<Value, ApiError> {
-    attach::begin(driver, endpoint_id(&request.id), request.sandbox_key).await?;
+    let id = endpoint_id(&request.id);
+    if let Some(view) = attach::begin(driver, id.clone(), request.sandbox_key).await? {
+        // The name must be in netd before Docker's command returns. After a failure, the loop tries again and logs it.
+        let _ = netd_sync::sync_endpoint(driver, &id, Some(view)).await;
+    }
 
     // Docker publishes ports on a bridge. Its gateway service adds `docker_gwbridge` to a container without one.
     let publishes = request.options["com.docker.network.portmap"][0].is_object();

@@ -6,14 +6,8 @@
 use ebpf_abi::SvcVal;
 use packet::field;
 
+pub(crate) use crate::scratch::Arguments;
 use crate::{parse::Packet, scratch};
-
-/// What the caller stores before the call, and the global function reads back.
-#[repr(C, align(8))]
-pub(crate) struct Arguments {
-    pub(crate) packet: Packet,
-    pub(crate) service: SvcVal,
-}
 
 /// Stores the packet for the next global function.
 #[inline(always)]

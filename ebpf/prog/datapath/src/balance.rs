@@ -13,6 +13,7 @@ use ebpf_abi::{
     options::{SVC_ALLOW, SVC_IN_TURN, SVC_LEAST_LOADED, SVC_STICKY},
 };
 
+pub(crate) use crate::service_lookup::find_service;
 use crate::{
     affinity,
     arguments::{self, Arguments},
@@ -26,6 +27,7 @@ use crate::{
     proxy_ports::is_overlay_address,
     routes::{in_pools, route_of},
     schedule::{self, NO_BACKEND},
+    service_lookup::destination_key,
     skb::{NEXT, SHOT, Skb},
     sticky,
 };
@@ -48,27 +50,6 @@ pub(crate) enum Picked {
     NoBackend,
     /// The packet is not for the service: its source is forged or not allowed, or the host must see it.
     Verdict(i32),
-}
-
-#[inline(always)]
-fn destination_key(flow: &Flow, vni: u32) -> SvcKey {
-    SvcKey {
-        addr: flow.daddr,
-        vni,
-        port: flow.dport,
-        proto: flow.net_proto as u16 & 0xff,
-    }
-}
-
-/// Looks up the service at the flow's destination, by its exact port or else in the published ranges.
-#[inline(always)]
-pub(crate) fn find_service(flow: &Flow, vni: u32) -> Option<&'static SvcVal> {
-    let mut key = destination_key(flow, vni);
-    match SERVICES.get_ptr(&key) {
-        // SAFETY: the kernel frees a removed map entry only after an RCU grace period, so it outlives this run.
-        Some(entry) => Some(unsafe { &*entry }),
-        None => port_ranges::find_service(&mut key),
-    }
 }
 
 /// Looks up an exact port of a VIP. Ranges need no lookup here, because [`find_vip_wildcard`] covers them.

@@ -7,10 +7,7 @@
 //! A packet from the wire goes unchanged. A fragment from a task or the tunnel is *disguised*: it gets loopback
 //! addresses and an unused protocol. So the host neither forwards nor delivers it, even without the rules.
 
-use aya_ebpf::{
-    btf_maps::{Array, LruHashMap},
-    macros::btf_map,
-};
+use aya_ebpf::{btf_maps::LruHashMap, macros::btf_map};
 use ebpf_abi::{
     Addr, D_FRAGMENT_ORDER, D_MALFORMED, Flow, Mac, NodeCfg,
     detour::{MARK_OUTBOUND, MARK_RETURNED},
@@ -18,8 +15,10 @@ use ebpf_abi::{
 };
 use packet::map_entry::Entries as _;
 
+pub(crate) use crate::detour_state::is_ready;
 use crate::{
     counters::drop_packet,
+    detour_state::Origin,
     direct_tunnel::Sender,
     fib, fragments,
     nat::{fold16, word_diff},
@@ -32,36 +31,9 @@ use crate::{
 /// The IP protocol of a disguised fragment, which is reserved for experiments (RFC 3692).
 const DISGUISED_PROTOCOL: u8 = 253;
 
-/// Not 0 while netd's rules exist.
-#[btf_map(name = "detour_ready")]
-static READY: Array<u32, 1> = Array::new();
-
 /// Where the packets on a detour came from, by the source and the destination that the host sees.
 #[btf_map(name = "detours")]
 static ORIGINS: LruHashMap<[Addr; 2], Origin, { size::FRAGMENTS as usize }> = LruHashMap::new();
-
-/// What the way through the host changes in a packet.
-#[repr(C)]
-#[derive(Clone, Copy)]
-pub(crate) struct Origin {
-    flow: Flow,
-    macs: [Mac; 2],
-    /// The device at whose ingress the packet goes on.
-    ifindex: u32,
-    /// The member that has sent it through the tunnel, or 0.
-    vtep: u32,
-    /// The protocol in the IPv4 header, or in the fragment header of IPv6.
-    next_header: u8,
-    /// 1 if the packet must not be fragmented, otherwise 0.
-    dont_fragment: u8,
-    /// 1 if [`start_disguised`] has replaced the packet's addresses, otherwise 0.
-    is_disguised: u16,
-}
-
-#[inline(always)]
-pub(crate) fn is_ready() -> bool {
-    READY.get(0).is_some_and(|ready| *ready != 0)
-}
 
 /// Whether the packet is on its way to netd's rules, or back from them.
 #[inline(always)]

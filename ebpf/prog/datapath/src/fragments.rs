@@ -2,13 +2,13 @@
 //!
 //! Only the first fragment has ports. If it arrives first, the map `fragments` remembers them, and the later fragments
 //! pass one by one as packets of the same flow. Otherwise the datagram is *reordered*: the map records that instead,
-//! and the hooks send all of its fragments on a [`detour`], from which they return in order.
+//! and the hooks send all of its fragments on a [detour](crate::detour), from which they return in order.
 
 use aya_ebpf::{bindings::BPF_NOEXIST, helpers::generated::bpf_get_prandom_u32};
 use ebpf_abi::{Addr, C_FRAGMENTS, Flow, FragKey, FragVal};
 use packet::{field, map_entry::Entry};
 
-use crate::{clock::now, counters::count, detour, maps::FRAGMENTS, parse::Packet, scratch, skb::Skb, wire};
+use crate::{clock::now, counters::count, detour_state, headers::Packet, maps::FRAGMENTS, scratch, skb::Skb, wire};
 
 /// Ticks for which a receiver waits for missing fragments: 60 s for IPv6 (RFC 8200 4.5), less for IPv4.
 const REASSEMBLY_TICKS: u32 = 60;
@@ -20,7 +20,7 @@ const LINGER_TICKS: u32 = 2;
 #[inline(never)]
 pub(crate) fn recall_ports(skb: Skb, packet: &mut Packet, id: u32, l3: u32) -> bool {
     let key = make_key(&packet.flow, id);
-    if find_live(&key).is_none() && detour::is_ready() {
+    if find_live(&key).is_none() && detour_state::is_ready() {
         // This fails if another CPU has just handled a fragment. Its entry then decides.
         FRAGMENTS.insert(&key, &reordered_datagram(), BPF_NOEXIST.into());
     }

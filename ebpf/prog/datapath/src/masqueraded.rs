@@ -14,12 +14,12 @@ use ebpf_abi::{Addr, Flow, SvcVal, flow_state::ticks_since, nat64::SVC_NAT64, si
 use packet::map_entry::{Entries as _, Entry};
 
 use crate::{
-    balance::find_service,
     clock::now,
     detour, icmp_quote,
     maps::AFFINITY,
     parse::{Packet, TCP},
     scratch::scratch,
+    service_lookup::find_service,
     skb::Skb,
 };
 

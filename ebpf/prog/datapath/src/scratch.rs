@@ -11,7 +11,14 @@ use packet::{
     map_entry::{Entries as _, Entry},
 };
 
-use crate::{arguments::Arguments, detour::Origin, maps::Target, parse::Packet};
+use crate::{detour_state::Origin, headers::Packet, maps::Target};
+
+/// What the caller stores before it calls a global function, and that function reads back.
+#[repr(C, align(8))]
+pub(crate) struct Arguments {
+    pub(crate) packet: Packet,
+    pub(crate) service: ebpf_abi::SvcVal,
+}
 
 #[repr(C)]
 struct Memory {

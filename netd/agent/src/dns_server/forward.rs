@@ -30,6 +30,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
+use super::SYSTEMD_RESOLV_CONF;
 use super::{
     cache::Cache,
     framing::{read, write},
@@ -40,7 +41,6 @@ use super::{
     silent_servers::SilentServers,
     stats::Counters,
 };
-use crate::host_peers::SYSTEMD_RESOLV_CONF;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ForwardConfig {

@@ -65,6 +65,9 @@ use crate::endpoints::Scope;
 pub use crate::dns_address::ADDRESS;
 pub use resolv_conf::ResolvConf;
 
+/// Where systemd-resolved lists the servers behind its stub at 127.0.0.53.
+pub(crate) const SYSTEMD_RESOLV_CONF: &str = "/run/systemd/resolve/resolv.conf";
+
 /// Reads a resolv.conf(5).
 pub fn read_resolv_conf(file: &Path) -> Arc<ResolvConf> {
     resolvers::Resolvers::new(file.to_owned()).get(std::time::Instant::now())

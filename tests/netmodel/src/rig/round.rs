@@ -13,7 +13,7 @@ use anyhow::{Result, ensure};
 use super::agents::{AgentId, Agents};
 use crate::plan::probes::Case;
 use crate::protocol::{Ending, Order, ProbeId, Report};
-use crate::spec::machines::{GROUP_PORT, INTERNET, office};
+use crate::spec::machines::{GROUP_PORT, INTERNET};
 use crate::spec::{Connection, Family, Model, Outcome, Place, Probe, Source};
 
 /// Probes in flight at a time. More could overflow a listener's backlog or a queue of the kernel.
@@ -297,7 +297,7 @@ fn bound_address(connection: &Connection) -> Option<SocketAddr> {
     match (connection.client, connection.source) {
         // The router would otherwise choose its address on the nodes' link.
         (Place::Internet, _) => INTERNET.get(family).map(|address| SocketAddr::new(address, 0)),
-        (Place::Task(task), Source::Office) => Some(SocketAddr::new(office(task.service, family), 0)),
+        (Place::Task(task), Source::Office) => Some(SocketAddr::new(task.service.office(family), 0)),
         (_, Source::Port(port)) => Some(SocketAddr::new(unspecified(family), port)),
         _ => None,
     }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
 
 use ipnet::IpNet;
@@ -48,6 +48,17 @@ pub struct Network {
 /// The service with the name `s` and this number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ServiceId(pub u8);
+
+impl ServiceId {
+    /// The address of a machine in the office behind a gateway. Each service has an office of its own, and one that is
+    /// no gateway sends from that address as a forgery.
+    pub fn office(self, family: Family) -> IpAddr {
+        match family {
+            Family::V4 => Ipv4Addr::new(192, 168, 9, 10 + self.0).into(),
+            Family::V6 => Ipv6Addr::new(0x2001, 0xdb8, 9, 0, 0, 0, 0, 10 + u16::from(self.0)).into(),
+        }
+    }
+}
 
 impl fmt::Display for ServiceId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -7,8 +7,6 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use serde::{Deserialize, Serialize};
 
-use super::ServiceId;
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Family {
     V4,
@@ -79,15 +77,6 @@ pub const LOOPBACK: Addresses = Addresses::both(Ipv4Addr::LOCALHOST, Ipv6Addr::L
 /// A container on a bridge of [`CONTAINER_HOST`], which masquerades it as Docker does. netd does not know it.
 pub const CONTAINER: IpAddr = IpAddr::V4(Ipv4Addr::new(172, 17, 0, 2));
 pub const CONTAINER_HOST: Node = Node(2);
-
-/// The address of a machine in the office behind a gateway. Each service has an office of its own, and one that is
-/// no gateway sends from that address as a forgery.
-pub fn office(service: ServiceId, family: Family) -> IpAddr {
-    match family {
-        Family::V4 => Ipv4Addr::new(192, 168, 9, 10 + service.0).into(),
-        Family::V6 => Ipv6Addr::new(0x2001, 0xdb8, 9, 0, 0, 0, 0, 10 + u16::from(service.0)).into(),
-    }
-}
 
 /// The port on which each node's host has a program of its own.
 pub const HOST_PORT: u16 = 7000;

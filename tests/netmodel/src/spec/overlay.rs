@@ -3,7 +3,6 @@
 use ipnet::IpNet;
 
 use super::connections::ranges_of;
-use super::machines::office;
 use super::policy::{End, Flow};
 use super::{
     Arrival, Binding, Connection, Model, NetworkId, Node, Outcome, Place, Prediction, Protocol, PublishMode, Service,
@@ -129,7 +128,7 @@ impl Model {
             return Prediction::blocked("only a gateway may send from an address that is not its own");
         }
 
-        let office = office(sender.service, connection.family());
+        let office = sender.service.office(connection.family());
         let server = to.task.service;
         let flow = Flow {
             client: End::External(office),

@@ -68,7 +68,7 @@ pub enum Source {
     Any,
     /// This port. No prediction depends on it, not even if a service has published it.
     Port(u16),
-    /// The address of [the task's office](super::machines::office).
+    /// The address of [the task's office](ServiceId::office).
     ///
     /// For a gateway, the model covers only the VIPs of other services. Any other server would need a route of its own
     /// to answer.

@@ -18,7 +18,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use netmodel::protocol::{CONTROL_SOCKET, Hello, Order, Report};
-use netmodel::spec::{Family, Listener, ServiceId, machines};
+use netmodel::spec::{Family, Listener, ServiceId};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use client::Client;
@@ -85,15 +85,14 @@ fn main() -> Result<()> {
 }
 
 fn become_gateway(service: ServiceId) -> Result<()> {
-    let (office4, office6) = (
-        machines::office(service, Family::V4),
-        machines::office(service, Family::V6),
-    );
+    let (office4, office6) = (service.office(Family::V4), service.office(Family::V6));
     for line in [
         "iptables-legacy -w -t nat -A POSTROUTING -d 198.18.0.0/15 -j MASQUERADE".to_owned(),
         "ip6tables-legacy -w -t nat -A POSTROUTING -d fd18::/64,fd19::/64 -j MASQUERADE".to_owned(),
         format!("ip address replace {office4} dev lo"),
-        format!("ip address replace {office6} dev lo"),
+        format!("ip address replace {office6} dev lo nodad"),
+        // The kernel adds the address's own route from a work queue, which takes minutes in a busy guest.
+        format!("ip route replace local {office6} dev lo table local metric 1024"),
     ] {
         let status = Command::new("sh").args(["-c", &line]).status()?;
         ensure!(status.success(), "`{line}` ended with {status}");
