@@ -19,7 +19,7 @@ use netlink_packet_route::{
     address::AddressMessage,
     link::{LinkAttribute, LinkExtentMask, LinkMessage},
     neighbour::NeighbourMessage,
-    route::{RouteAddress, RouteAttribute, RouteMessage},
+    route::{RouteAddress, RouteAttribute, RouteFlags, RouteMessage},
     rule::RuleMessage,
 };
 use netlink_sys::protocols::NETLINK_ROUTE;
@@ -171,7 +171,8 @@ impl Rtnl {
                 other => other?,
             };
             let routes = replies.flat_map(|reply| match reply {
-                Message::NewRoute(route) => decode::routes(route),
+                // The kernel also lists what it has cached from ICMP: a redirect, or the MTU of a path.
+                Message::NewRoute(route) if !route.header.flags.contains(RouteFlags::Cloned) => decode::routes(route),
                 _ => Vec::new(),
             });
             all_routes.extend(routes);
