@@ -22,6 +22,27 @@ const MAIN: &[&str] = &[
     "services",
     "stored_formats",
 ];
+/// The stories of `cargo xtask test --further`, which guard a landing beside the main ones.
+const FURTHER: &[&str] = &[
+    "cluster_address",
+    "cluster_upgrade",
+    "colliding_flows",
+    "egress",
+    "gateways",
+    "ipv6_clients",
+    "last_task",
+    "masqueraded_flows",
+    "multicast",
+    "node_failures",
+    "outside_clients",
+    "policy",
+    "port_ranges",
+    "rolling_updates",
+    "several_networks",
+    "task_namespaces",
+    "traffic_options",
+    "volumes",
+];
 /// These measure short times, load containers, or start 50 nodes, so they run alone.
 const ALONE: &[&str] = &["node_failures", "mesh", "page", "docker_under_load", "docker_https"];
 /// These make hundreds of connections per second for minutes, so they start first and run one at a time.
@@ -66,13 +87,17 @@ pub(super) fn is_main(story: &Suite) -> bool {
     MAIN.contains(&story.name.as_str())
 }
 
+pub(super) fn is_further(story: &Suite) -> bool {
+    FURTHER.contains(&story.name.as_str())
+}
+
 pub(super) fn runs_on_ipvs(story: &Suite) -> bool {
     ON_IPVS.contains(&story.name.as_str())
 }
 
 /// The names in this file's lists that are no story.
 pub(super) fn unknown_stories(all: &[Suite]) -> Vec<&'static str> {
-    let mut listed = [MAIN, ALONE, LOADED, UNDIVIDED, ON_IPVS].concat();
+    let mut listed = [MAIN, FURTHER, ALONE, LOADED, UNDIVIDED, ON_IPVS].concat();
     listed.retain(|name| !all.iter().any(|story| story.name == *name));
     listed
 }

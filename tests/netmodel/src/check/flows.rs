@@ -99,8 +99,16 @@ fn concerns(before: &Model, after: &Model, probe: &Probe) -> bool {
     !stays_possible || client_has_changed || entrance(before, probe) != entrance(after, probe)
 }
 
-/// What a connection passes on its way in: the node that has its destination, and the port if that is published.
-fn entrance(model: &Model, probe: &Probe) -> Option<(Option<Node>, Option<(PublishedPorts, bool)>)> {
+/// What a connection passes on its way in.
+#[derive(PartialEq)]
+struct Entrance {
+    /// The node that has its destination address.
+    node: Option<Node>,
+    /// Its port if that is published, and whether the port masquerades.
+    published: Option<(PublishedPorts, bool)>,
+}
+
+fn entrance(model: &Model, probe: &Probe) -> Option<Entrance> {
     let Probe::Connection(connection) = probe else {
         return None;
     };
@@ -108,7 +116,10 @@ fn entrance(model: &Model, probe: &Probe) -> Option<(Option<Node>, Option<(Publi
         let ports = service.publication_of(connection.protocol, connection.to.port())?;
         Some((ports.clone(), service.masquerade))
     });
-    Some((model.placement.node_at(connection.to.ip()), published))
+    Some(Entrance {
+        node: model.placement.node_at(connection.to.ip()),
+        published,
+    })
 }
 
 fn way_out_has_changed(before: &Model, after: &Model, client: ServiceId) -> bool {

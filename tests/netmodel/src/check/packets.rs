@@ -16,6 +16,8 @@ const SETTLING: Duration = Duration::from_secs(1);
 /// by chance.
 const REPETITIONS: usize = 4;
 
+type Failure = (Probe, Mismatch);
+
 impl Checker {
     /// Sends each probe, and returns the mismatches that show again a moment later. Counts those that do not.
     pub(super) fn check_packets(&mut self, cases: &[Case]) -> Result<Vec<Mismatch>> {
@@ -35,7 +37,7 @@ impl Checker {
         self.rig.wait_for_rest()?;
 
         // A lost packet may be bad luck on a busy machine. A leak cannot, so it needs no second proof.
-        let is_leak = |(_, mismatch): &mut (Probe, Mismatch)| mismatch.symptom == Symptom::Leak;
+        let is_leak = |(_, mismatch): &mut Failure| mismatch.symptom == Symptom::Leak;
         let mut confirmed = Vec::new();
         if holders == self.rig.model.placement.holders {
             confirmed.extend(suspects.extract_if(.., is_leak).map(|(_, mismatch)| mismatch));
@@ -62,7 +64,7 @@ impl Checker {
     }
 
     /// Sends each probe once. Returns those that have failed, and those that have passed.
-    fn probe(&mut self, cases: &[Case]) -> Result<(Vec<(Probe, Mismatch)>, Vec<Case>)> {
+    fn probe(&mut self, cases: &[Case]) -> Result<(Vec<Failure>, Vec<Case>)> {
         let observations = self.rig.round().probe(cases)?;
         let (mut failed, mut passed) = (Vec::new(), Vec::new());
         for (case, observed) in cases.iter().zip(observations) {
