@@ -14,7 +14,10 @@ impl Model {
         if let Some(network) = self.network_at(address) {
             return self.predict_in_network(connection, network);
         }
-        if connection.source == Source::Office {
+
+        // A gateway's program masquerades its office, whose connections to the outside are then the gateway's own.
+        let is_gateway = matches!(connection.client, Place::Task(task) if self.service(task.service).gateway);
+        if connection.source == Source::Office && !is_gateway {
             return Prediction::blocked("no task sends from an outside address by its node");
         }
 
