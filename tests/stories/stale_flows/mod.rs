@@ -144,7 +144,8 @@ fn follow_ports(lab: &Lab) -> anyhow::Result<()> {
             .success())
     })?;
     clients.reach("other", "the port's move")?;
-    of_vip.reach("other", "publishing the VIP's port")?;
+    // The task listens on 6000 itself, so its VIP does not translate that port.
+    of_vip.reach("other-port", "publishing the VIP's port")?;
     n2.start_netd()?;
     of_n2.reach("other", "a change without netd")?;
 
