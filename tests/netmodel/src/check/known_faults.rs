@@ -6,7 +6,7 @@ use super::mismatch::Symptom;
 use crate::plan::probes::Case;
 use crate::protocol::Ending;
 use crate::rig::{Heard, Observation};
-use crate::spec::{Model, Place, Probe, PublishMode, ServiceId};
+use crate::spec::{Model, NEIGHBOUR_KEEPS_ADDRESS, NEIGHBOUR_NEEDS_RULE, Place, Probe, PublishMode, ServiceId};
 
 /// `policy check` calls a connection denied, although the client reaches the server by a published port of another
 /// node. See "Published ports" in docs/reference/policy.md.
@@ -57,13 +57,13 @@ pub(super) fn target_behind_host(model: &Model, probe: &Probe) -> Option<(Servic
         return None;
     };
     let is_at_own_node = model.placement.node_at(connection.to.ip()) == Some(model.placement.tasks.get(&client)?.node);
-    if !model.uses_ipvs
-        || !is_at_own_node
-        || !model
-            .predict(probe)
-            .rule
-            .starts_with("a neighbour that calls its own node")
-    {
+    if !model.uses_ipvs || !is_at_own_node {
+        return None;
+    }
+    if !matches!(
+        model.predict(probe).rule,
+        NEIGHBOUR_KEEPS_ADDRESS | NEIGHBOUR_NEEDS_RULE
+    ) {
         return None;
     }
 

@@ -8,7 +8,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 
 use super::agents::{AgentId, Agents};
 use crate::plan::probes::Case;
@@ -99,11 +99,17 @@ impl<'a> Round<'a> {
 
     /// Sends the probes, and returns the number of packets of the plain tunnel that cross the switch meanwhile.
     pub fn count_plain_tunnel_packets(&mut self, cases: &[Case]) -> Result<u64> {
-        if let Some(switch) = self.agents.at(Place::Internet) {
-            self.agents.send(switch, &[Order::WatchWire])?;
+        let switch = self.agents.at(Place::Internet).context("the switch has no agent")?;
+        self.agents.send(switch, &[Order::WatchWire, Order::Confirm])?;
+
+        let start = Instant::now();
+        while !matches!(self.agents.receive(AGENT_LIMIT), Some((_, _, Report::Confirmed))) {
+            ensure!(
+                start.elapsed() < AGENT_LIMIT,
+                "the switch's agent does not watch the wire"
+            );
         }
-        // The switch's agent needs a moment to open its socket.
-        std::thread::sleep(LINGER);
+
         let jobs = self.jobs(cases, false);
         Ok(self.run_batch(&jobs)?.1)
     }
