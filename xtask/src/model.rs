@@ -18,7 +18,7 @@ const GUEST_LIMIT: Duration = Duration::from_secs(6 * 60 * 60);
 enum Lane {
     /// IPVS with iptables, in User-Mode Linux.
     Ipvs,
-    /// IPVS with nf_tables and the kernel's WireGuard, on Debian's Linux 6.1, emulated. Several times slower.
+    /// IPVS with nf_tables and the kernel's WireGuard, on Debian's Linux 6.1, emulated.
     Kernel61,
 }
 
