@@ -160,7 +160,7 @@ fn lacks_libraries(program: &Path) -> anyhow::Result<bool> {
 }
 
 /// Patches the file, since a wrapper script would not survive runc's execution of `/proc/self/exe`.
-fn use_unpacked_libraries(program: &Path, root: &Path) -> anyhow::Result<()> {
+pub(crate) fn use_unpacked_libraries(program: &Path, root: &Path) -> anyhow::Result<()> {
     packages::ensure(packages::PATCHELF)?;
     let patchelf = |arguments: &[&str]| output(Command::new("patchelf").args(arguments).arg(program));
     let folders =

@@ -140,11 +140,6 @@ const BUSYBOX: Package = Package {
     purpose: "starting the guest",
 };
 
-const USER_MODE_LINUX: Package = Package {
-    name: "user-mode-linux",
-    program: "linux.uml",
-    purpose: "a kernel with IPVS",
-};
 const KMOD: Package = Package {
     name: "kmod",
     program: "modprobe",
@@ -351,7 +346,7 @@ pub const PROFILE: &[Package] = &[Package {
     purpose: "profiles of the kernel",
 }];
 /// Extra packages for the IPVS lane.
-pub const IPVS: &[Package] = &[USER_MODE_LINUX, KMOD, IPTABLES, IPVSADM, IPROUTE2, UTIL_LINUX, TCPDUMP];
+pub const IPVS: &[Package] = &[KMOD, IPTABLES, IPVSADM, IPROUTE2, UTIL_LINUX, TCPDUMP];
 
 /// Folders that hold programs even where a person's PATH leaves them out.
 const MORE: [&str; 2] = ["/usr/sbin", "/sbin"];

@@ -3,7 +3,7 @@
 //! Each test program, and each test of a story, gets its own guest, so a kernel crash affects no other. One guest runs
 //! per host CPU.
 //!
-//! Limits of this kernel (Debian's 6.1):
+//! Limits of this kernel (Debian's 6.12):
 //!
 //! - nf_tables lacks IPv4, IPv6 and inet, so netd uses iptables-legacy.
 //! - It has bpf(2), bpffs and clsact, but no BTF, JIT or unaligned access. It rejects the eBPF data path's programs

@@ -7,6 +7,7 @@
 //! everything, even after `kill -9`. That matters: the guest kernel intercepts its programs' system calls with
 //! ptrace(2), and they must never reach the host.
 
+mod package;
 mod seat;
 
 use std::fs::File;
@@ -20,6 +21,7 @@ use nix::sys::memfd::{MFdFlags, memfd_create};
 
 use crate::test_kernels::init::{self, Guest};
 use crate::test_kernels::machine::Machine;
+use package::Package;
 use seat::Seat;
 
 /// Guest memory in MiB, allocated on use. Enough for six hosts with in-memory disks, or two daemons with ten thousand
@@ -28,9 +30,6 @@ const MEMORY: u32 = 4096;
 
 /// A private mount that holds the guest's memory and init script.
 const OWN: &str = "/dev/shm";
-
-/// Where Debian's package has its modules.
-const MODULES: &str = "/usr/lib/uml/modules";
 
 /// The uid and gid of `nobody`.
 const NOBODY: &str = "65534";
@@ -81,11 +80,12 @@ pub(super) fn boot(
     limit: Duration,
     each: &mut dyn FnMut(&str),
 ) -> anyhow::Result<i32> {
+    let package = Package::get()?;
     let guest = Guest {
         lane: "ipvs",
         preloaded: init::MODULES,
         terminal: "/dev/tty1",
-        modules: Path::new(MODULES),
+        modules: &package.modules,
         visible,
     };
     let mut first = File::from(memfd_create("netd-lane", MFdFlags::MFD_CLOEXEC).context("making a file in memory")?);
@@ -95,14 +95,14 @@ pub(super) fn boot(
         .context("writing the guest's first program")?;
     let root = nix::unistd::geteuid().is_root();
     let seat = Seat::take();
-    let machine = Machine::start(command(root, seat.as_ref(), wire).stdin(first))
+    let machine = Machine::start(command(&package.kernel, root, seat.as_ref(), wire).stdin(first))
         .context("running setpriv, unshare, taskset and linux.uml")?;
     init::follow(machine, limit, each)
 }
 
 /// Started by root, the guest runs as `nobody` with read access to everything. Otherwise it runs as the caller, in a
 /// user namespace.
-fn command(root: bool, seat: Option<&Seat>, wire: Option<&Wire>) -> Command {
+fn command(kernel: &Path, root: bool, seat: Option<&Seat>, wire: Option<&Wire>) -> Command {
     let mut command = Command::new("setpriv");
     // Killing xtask kills this process, which kills the guest's init.
     command.args(["--pdeathsig", "KILL"]);
@@ -128,7 +128,7 @@ fn command(root: bool, seat: Option<&Seat>, wire: Option<&Wire>) -> Command {
         command.args(["taskset", "--cpu-list", &seat.cpu().to_string()]);
     }
     command
-        .arg("linux.uml")
+        .arg(kernel)
         .arg(format!("mem={MEMORY}M"))
         .args(COMMAND_LINE)
         .args(wire.map(|wire| format!("vec0:transport=raw,ifname=eth0,depth=128,gro=1,mac={}", wire.mac)));

@@ -105,8 +105,12 @@ fn who_is_killed_leaves_no_guest() {
     let lines = BufReader::new(owner.stdout.take().unwrap()).lines();
     assert!(lines.map_while(Result::ok).any(|line| line == "here"));
     let all = below(owner.id());
+    let kernel = super::Package::get().unwrap().kernel;
     // The wrappers (unshare, sh, setsid) have this name only among their arguments.
-    let kernels: Vec<_> = all.iter().filter(|(_, line)| line.starts_with("linux.uml")).collect();
+    let kernels: Vec<_> = all
+        .iter()
+        .filter(|(_, line)| line.starts_with(&*kernel.to_string_lossy()))
+        .collect();
     // The kernel, and a process for each of the guest's.
     assert!(kernels.len() > 2, "{all:?}");
     let cpus: BTreeSet<String> = kernels
