@@ -65,6 +65,8 @@ pub mod mark {
     pub const GATEWAY: u32 = 0x6700_0000;
     /// A packet that a gateway has forwarded to a VIP. No network has the VNI 0.
     pub const BEHIND_GATEWAY: u32 = GATEWAY;
+    /// A reply that returns through this node's host. It is no new flow, even if it goes to a published port.
+    pub const REPLY_TO_HOST: u32 = 0x6900_0000;
     /// A task's packet that leaves the network with the task's own address as its source.
     pub const OWN_SOURCE: u32 = 0x6a00_0000;
     /// A packet that another member has brought in from outside. The low bits hold its node id.

@@ -9,7 +9,8 @@ use std::{
 use ebpf_abi::{
     Addr,
     client_ports::{Destination, address_cell},
-    ipvs::TargetKey,
+    ipvs::{TargetKey, TargetRangeKey},
+    port_ranges::PortBlock,
     port_tables::{CLOSED_TCP_CELL, IDLE_UDP_CELL},
 };
 use mesh::ipvs::{DestinationKey, Destinations, Lowered};
@@ -17,6 +18,7 @@ use mesh::ipvs::{DestinationKey, Destinations, Lowered};
 use super::{BpfError, MirroredMap, sys::Plain};
 
 pub(super) const DESTINATIONS: &str = "destinations";
+pub(super) const NODE_RANGES: &str = "node_ranges";
 pub(super) const WATCHED: &str = "watched";
 pub(super) const TIMEOUTS: &str = "port_timeouts";
 
@@ -27,6 +29,7 @@ unsafe impl Plain for Destination {}
 #[derive(Debug)]
 pub struct DestinationMaps {
     entries: MirroredMap<TargetKey, Destination>,
+    ranges: MirroredMap<TargetRangeKey, Destination>,
     watched_cells: MirroredMap<u32, u32>,
     timeouts: MirroredMap<u32, u32>,
     watched: BTreeSet<IpAddr>,
@@ -37,6 +40,7 @@ impl DestinationMaps {
     pub(super) fn open(open_map: impl Fn(&str) -> Result<OwnedFd, BpfError>) -> Result<Self, BpfError> {
         Ok(DestinationMaps {
             entries: MirroredMap::open(DESTINATIONS, open_map(DESTINATIONS)?)?,
+            ranges: MirroredMap::open(NODE_RANGES, open_map(NODE_RANGES)?)?,
             watched_cells: MirroredMap::open_array(WATCHED, open_map(WATCHED)?)?,
             timeouts: MirroredMap::open_array(TIMEOUTS, open_map(TIMEOUTS)?)?,
             watched: BTreeSet::new(),
@@ -46,6 +50,7 @@ impl DestinationMaps {
 
     pub(super) fn refresh(&mut self) -> Result<(), BpfError> {
         self.entries.refresh()?;
+        self.ranges.refresh()?;
         self.watched_cells.refresh()?;
         self.timeouts.refresh().map(drop)
     }
@@ -54,6 +59,7 @@ impl DestinationMaps {
     pub fn set(&mut self, wanted: Destinations, lowered: &Lowered) -> Result<u64, BpfError> {
         let mut writes = self.timeouts.sync(&longest_timeouts(lowered))?.writes();
         writes += self.entries.sync(&encode_entries(&wanted))?.writes();
+        writes += self.ranges.sync(&encode_ranges(&wanted))?.writes();
         writes += self.watched_cells.sync(&encode_cells(&wanted.watched))?.writes();
         self.watched = wanted.watched;
         self.shared = wanted.shared;
@@ -64,6 +70,7 @@ impl DestinationMaps {
     pub fn add(&mut self, wanted: &Destinations, lowered: &Lowered) -> Result<u64, BpfError> {
         let mut writes = self.timeouts.add(&longest_timeouts(lowered))?.writes();
         writes += self.entries.add(&encode_entries(wanted))?.writes();
+        writes += self.ranges.add(&encode_ranges(wanted))?.writes();
         Ok(writes + self.watched_cells.add(&encode_cells(&wanted.watched))?.writes())
     }
 
@@ -84,6 +91,7 @@ impl DestinationMaps {
         }
 
         let mut writes = self.entries.replace(&old, &new)?;
+        writes += self.ranges.replace(&encode_ranges(before), &encode_ranges(after))?;
         if before.watched != after.watched {
             self.watched.retain(|address| !before.watched.contains(address));
             self.watched.extend(&after.watched);
@@ -109,6 +117,17 @@ fn encode_entries(destinations: &Destinations) -> BTreeMap<TargetKey, Destinatio
             protocol: port.map_or(0, |(proto, _)| proto.number().into()),
         };
         entries.insert(key, *destination);
+    }
+    entries
+}
+
+fn encode_ranges(destinations: &Destinations) -> BTreeMap<TargetRangeKey, Destination> {
+    let mut entries = BTreeMap::new();
+    for (range, destination) in &destinations.ranges {
+        let address = address_words(range.addresses.addr());
+        for block in PortBlock::covering(range.transport.number(), range.first, range.last) {
+            entries.insert(TargetRangeKey::new(&address, block), *destination);
+        }
     }
     entries
 }

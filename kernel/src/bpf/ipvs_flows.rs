@@ -57,6 +57,7 @@ static PINNED: PinnedProgram = PinnedProgram {
         MEMBERS,
         FACTORS,
         ipvs_destinations::DESTINATIONS,
+        ipvs_destinations::NODE_RANGES,
         ipvs_destinations::WATCHED,
         ipvs_destinations::TIMEOUTS,
         port_tables::TABLES,

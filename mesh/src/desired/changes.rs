@@ -50,6 +50,7 @@ fn has_same_definition(old: &MeshService, new: &MeshService) -> bool {
         // These affect only the entries of the service, such as its rows.
         vip_marks: _,
         udp_marks: _,
+        backend_marks: _,
         reply_networks: _,
         reply_subnets: _,
         silent: _,

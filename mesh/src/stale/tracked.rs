@@ -292,7 +292,6 @@ mod tests {
             on: None,
             to: address_of("vip"),
             allow: Allow::All,
-            networks: BTreeSet::new(),
             masquerade: false,
         };
         HostTranslations {

@@ -96,6 +96,12 @@ pub(crate) fn all_steps(lab: &Lab) -> anyhow::Result<()> {
         }
     }
 
+    for mode in ["ingress", "host"] {
+        scene
+            .task_connects_by_range(&web, mode)
+            .with_context(|| format!("a range of mode {mode}"))?;
+    }
+
     let [web, _] = &web;
     scene.forged_source_claims_no_port(web, &other[0])?;
     if scene.uses_ipvs(n2)? {
@@ -230,6 +236,26 @@ impl Scene<'_> {
         // Flows to different services cannot meet.
         for to in other.both_ways(TARGET) {
             self.run_in_task(node, "kept", &[at(web.vip, TARGET), to])?;
+        }
+        Ok(())
+    }
+
+    fn task_connects_by_range(&self, web: &[Service], mode: &str) -> anyhow::Result<()> {
+        let ranges = ["tcp", "udp"].map(|protocol| format!("{TARGET}-1100/{protocol}"));
+        for range in &ranges {
+            self.n1
+                .netctl(&format!("service publish web {range} --mode {mode}"))?
+                .ok()?;
+        }
+
+        for web in web {
+            let mut ways = web.both_ways(TARGET);
+            ways.push(without_fragments(web.published_on(self.n2, TARGET)));
+            self.run_in_task(self.n2, "pairs", &ways)?;
+        }
+
+        for range in &ranges {
+            self.n1.netctl(&format!("service unpublish web {range}"))?.ok()?;
         }
         Ok(())
     }

@@ -92,8 +92,12 @@ pub fn netd_flows(ctx: TcContext) -> i32 {
         }
         role::FROM_MEMBER if packet.mark() & mark::KIND == mark::OUTSIDE => ingress = packet.mark() & !mark::KIND,
         role::FROM_MEMBER | role::FROM_HOST | role::TO_HOST => {
+            if packet.class_id() == role::FROM_HOST {
+                packet.set_from_host();
+            }
             return client_ports::translate(packet, &headers, content, NEXT);
         }
+        role::FROM_HERE if content == Content::Ports && is_reply_to_neighbour(packet, &headers) => return PASS,
         role::FROM_TASK | role::FROM_RESTRICTED_TASK => {
             let verdict = from_task(packet, &headers, content);
             // A reply in a known flow has lost this mark. It returns the way that it came, whatever its next hop.
@@ -138,6 +142,16 @@ pub fn netd_flows(ctx: TcContext) -> i32 {
         PASS if task.veth != 0 => shortcut::deliver(packet, &task),
         verdict => verdict,
     }
+}
+
+/// Whether a packet to a task has an address of the host as its source, but does not come from the host.
+///
+/// It then answers the task's call of a port that its own node publishes. It must open no flow from outside, even if
+/// the task has called from one of its own targets: the task's next packet would count as a reply, and miss IPVS.
+#[inline(always)]
+fn is_reply_to_neighbour(packet: Packet, headers: &Headers) -> bool {
+    // Other addresses may share the cell of a watched one. The filter at `nvup` notes their packets too.
+    !packet.is_from_host() && port_claims::is_watched(headers.source[3])
 }
 
 /// Whether [`multicast`] carries the packet. Only the first filter of a veth or a tunnel offers it one.
@@ -242,7 +256,7 @@ fn fragment_key(headers: &Headers) -> FragmentKey {
 #[inline(always)]
 fn mark_for_ingress(packet: Packet, ingress: u32) -> i32 {
     if ingress == HERE {
-        packet.set_mark(0);
+        packet.set_mark(mark::REPLY_TO_HOST);
         return PASS;
     }
     packet.set_mark(mark::LEAD_BACK | ingress);

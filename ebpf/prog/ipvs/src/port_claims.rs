@@ -18,14 +18,15 @@ use core::ops::{Deref, DerefMut};
 
 use aya_ebpf::{
     bindings::BPF_F_NO_PREALLOC,
-    btf_maps::{Array, HashMap, PerCpuArray},
+    btf_maps::{Array, HashMap, LpmTrie, PerCpuArray, lpm_trie::Key},
     macros::btf_map,
 };
 use ebpf_abi::{
     client_ports::{
         ADDRESS_CELLS, Destination, MAX_DESTINATIONS, MOVED_PORTS, address_cell, hash_address, preferred_port,
     },
-    ipvs::{FlowKey, TargetKey},
+    ipvs::{FlowKey, TargetKey, TargetRangeKey},
+    port_ranges::PortBlock,
     port_tables::{CLOSED, ESTABLISHED, PortEntry, PortTable, UNANSWERED, UNCONFIRMED, idle_lifetime},
 };
 use packet::{
@@ -73,6 +74,9 @@ struct Work {
 
 #[btf_map(name = "destinations")]
 static DESTINATIONS: HashMap<TargetKey, Destination, MAX_DESTINATIONS, { BPF_F_NO_PREALLOC as usize }> = HashMap::new();
+/// The same for the ranges that this node's addresses publish.
+#[btf_map(name = "node_ranges")]
+static NODE_RANGES: LpmTrie<[u32; 5], Destination, MAX_DESTINATIONS, { BPF_F_NO_PREALLOC as usize }> = LpmTrie::new();
 #[btf_map(name = "port_timeouts")]
 static TIMEOUTS: Array<u32, 2> = Array::new();
 /// Not 0 in the cell of each peer to which a flow was ever moved. Tasks' flows have cells of their own, so that
@@ -505,9 +509,12 @@ impl Work {
             key.port = 0;
             key.protocol = 0;
             DESTINATIONS.get_ptr(&key)
-        })?;
-        // SAFETY: the kernel frees a removed entry only after an RCU grace period, so it outlives this run.
-        let destination = unsafe { &*found };
+        });
+        let destination = match found {
+            // SAFETY: the kernel frees a removed entry only after an RCU grace period, so it outlives this run.
+            Some(found) => unsafe { &*found },
+            None => self.find_range_of_node()?,
+        };
 
         self.flow.service = destination.service;
         self.flow.state = UNCONFIRMED;
@@ -520,6 +527,14 @@ impl Work {
             _ => TASKS,
         };
         Some(destination)
+    }
+
+    /// Looks for the flow's destination among the ranges that this node publishes.
+    #[inline(always)]
+    fn find_range_of_node(&self) -> Option<&'static Destination> {
+        let port = PortBlock::single(self.key.protocol as u8, self.key.task_port);
+        let range = TargetRangeKey::new(&self.key.task, port);
+        NODE_RANGES.get(&Key::new(range.prefix_len, range.data))
     }
 
     /// Sets `other_key` to the flow from another port of this client to the same peer.

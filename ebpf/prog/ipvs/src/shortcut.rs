@@ -4,7 +4,7 @@
 //! the sandbox's other filters, rules and routes would lead it to the same place. Every other packet goes on
 //! to them, unchanged. A *member* is a node of the cluster.
 
-use ebpf_abi::ipvs::{ShortcutTask, role};
+use ebpf_abi::ipvs::{ShortcutTask, mark, role};
 use packet::{Content, DROP, Headers, NEXT, PASS, Packet};
 
 use crate::{
@@ -73,6 +73,7 @@ pub(crate) fn from_task(packet: Packet, headers: &Headers, content: Content) -> 
         return NEXT;
     }
     if return_path.ingress == HERE {
+        packet.set_mark(mark::REPLY_TO_HOST);
         return pass_to_routing(packet);
     }
     match maps::member(return_path.ingress).and_then(|member| packet.set_macs(*member, task.node_mac)) {

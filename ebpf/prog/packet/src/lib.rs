@@ -32,6 +32,8 @@ const PACKET_HOST: u32 = 0;
 const PACKET_OTHERHOST: u32 = 3;
 /// A value of `tc_index`, ASCII "nt". Unlike a mark, it stays when the packet enters another namespace.
 const STAMP: u32 = 0x6e74;
+/// Another value of `tc_index`, ASCII "nh".
+const FROM_HOST: u32 = 0x6e68;
 
 pub const TCP: u8 = 6;
 pub const UDP: u8 = 17;
@@ -214,6 +216,19 @@ impl Packet {
     pub fn is_stamped(self) -> bool {
         // SAFETY: the pointer is the program's context, which is valid for the whole run.
         unsafe { (*self.0).tc_index == STAMP }
+    }
+
+    /// Notes that the packet has entered the sandbox from the host. A mark would not do, since the rules replace it.
+    #[inline(always)]
+    pub fn set_from_host(self) {
+        // SAFETY: the pointer is the program's context, which is valid for the whole run.
+        unsafe { (*self.0).tc_index = FROM_HOST }
+    }
+
+    #[inline(always)]
+    pub fn is_from_host(self) -> bool {
+        // SAFETY: the pointer is the program's context, which is valid for the whole run.
+        unsafe { (*self.0).tc_index == FROM_HOST }
     }
 
     /// Lets the sandbox route a frame that went to another MAC than its veth's.

@@ -82,8 +82,11 @@ pub(crate) static FRAGMENTS: LruHashMap<FlowKey, u32, 4096> = LruHashMap::new();
 pub(crate) static HITS: LruHashMap<EdgeKey, EdgeCounts, MAX_EDGES> = LruHashMap::new();
 
 /// Counters of flows without a rule. This map evicts nothing, so that netd can tell whether it is complete.
+///
+/// It is preallocated. Otherwise a burst of new entries would empty the kernel's small reserve for programs
+/// (kernel/bpf/memalloc.c), and lose counts although the map has room.
 #[btf_map(name = "misses")]
-pub(crate) static MISSES: HashMap<EdgeKey, EdgeCounts, MAX_EDGES, NO_PREALLOC> = HashMap::new();
+pub(crate) static MISSES: HashMap<EdgeKey, EdgeCounts, MAX_EDGES> = HashMap::new();
 
 /// Returns the policy's version, which netd raises at each change.
 #[inline(always)]

@@ -166,6 +166,7 @@ fn sandbox(services: u32) -> SandboxRules {
         prefix: "nv".into(),
         up: "nvup".into(),
         is_vacant: false,
+        ranges: Default::default(),
         kept: Default::default(),
         marks: (0..services).map(mark).chain([(any, MARK_BASE + 0x1000)]).collect(),
     }

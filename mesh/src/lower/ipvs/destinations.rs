@@ -11,7 +11,8 @@ use std::{
 use ebpf_abi::client_ports::Destination;
 use model::Proto;
 
-use crate::desired::{Backend, DesiredMesh, MeshPort, MeshService, is_publishable, vip_addresses};
+use super::rules::NodeRange;
+use crate::desired::{Backend, DesiredMesh, MeshPort, MeshRange, MeshService, is_publishable, vip_addresses};
 
 /// An address with one of its ports, or with `None` for all other ports.
 pub type DestinationKey = (IpAddr, Option<(Proto, u16)>);
@@ -20,6 +21,8 @@ pub type DestinationKey = (IpAddr, Option<(Proto, u16)>);
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Destinations {
     pub entries: BTreeMap<DestinationKey, Destination>,
+    /// The published ranges, each at a single address of this node.
+    pub ranges: BTreeMap<NodeRange, Destination>,
     /// Flows through the host can collide only if they have one of these addresses.
     pub watched: BTreeSet<IpAddr>,
     /// Keys that several services have, such as a backend with port mappings of its own. The entries of these
@@ -39,7 +42,10 @@ impl Destinations {
         };
 
         for (index, service) in &wanted.services {
-            if service.vips.is_empty() && served_ports(service).next().is_none() {
+            if service.vips.is_empty()
+                && served_ports(service).next().is_none()
+                && served_ranges(service).next().is_none()
+            {
                 continue;
             }
 
@@ -75,6 +81,14 @@ impl Destinations {
         let vips = Vec::from_iter(service.vips.values().flat_map(vip_addresses));
         for vip in &vips {
             self.add((*vip, None), same_port);
+        }
+
+        for range in served_ranges(service) {
+            let addresses = node_addresses
+                .iter()
+                .filter(|ip| range.on.as_ref().is_none_or(|on| on.contains(ip)));
+            self.ranges
+                .extend(addresses.map(|address| (NodeRange::new((*address).into(), range), same_port)));
         }
 
         // A port that is published on several addresses appears once for each.
@@ -127,6 +141,12 @@ impl Destinations {
 fn served_ports(service: &MeshService) -> impl Iterator<Item = &MeshPort> {
     let has_local_backend = service.backends.values().any(Backend::is_local);
     service.ports.iter().filter(move |port| !port.host || has_local_backend)
+}
+
+/// The same for ranges.
+fn served_ranges(service: &MeshService) -> impl Iterator<Item = &MeshRange> {
+    let ranges = service.ranges.iter();
+    ranges.filter(|range| !range.host || service.backends.values().any(Backend::is_local))
 }
 
 fn has_two_ports_to_one_target(service: &MeshService) -> bool {

@@ -118,6 +118,7 @@ pub(crate) fn sandbox_rules(
             up: names::SANDBOX_END.to_owned(),
             is_vacant: desired.endpoints.values().all(|endpoint| endpoint.vni != *vni),
             marks: balanced.map(destination_marks).unwrap_or_default(),
+            ranges: balanced.map(|sandbox| sandbox.near_ranges.clone()).unwrap_or_default(),
             kept: balanced
                 .map(|sandbox| kept_port_rules(sandbox, network))
                 .unwrap_or_default(),

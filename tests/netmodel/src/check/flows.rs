@@ -37,7 +37,6 @@ impl Checker {
                     ..
                 })
             ) && case.prediction.outcome.is_answered()
-                && !self.meets_known_fault(&case.probe)
         };
         let suitable = candidates.iter().filter(is_suitable).cloned().collect();
         let cases = self.select(suitable, OPEN_FLOWS - flows.len());

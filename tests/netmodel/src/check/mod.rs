@@ -92,11 +92,6 @@ impl Checker {
         wanted.map(|probe| Case::new(&self.rig.model, probe)).collect()
     }
 
-    /// Whether a known fault decides the probe. Traces and the checks during changes leave such probes out.
-    fn meets_known_fault(&self, probe: &Probe) -> bool {
-        known_faults::target_behind_host(&self.rig.model, probe).is_some()
-    }
-
     fn select(&mut self, candidates: Vec<Case>, count: usize) -> Vec<Case> {
         probes::select(&self.rig.model, candidates, count, &mut self.random)
     }

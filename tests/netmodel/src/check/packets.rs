@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 
-use super::known_faults::{Verdict, verdict};
+use super::judge::judge;
 use super::mismatch::{Mismatch, Subject, Symptom};
 use super::{Checker, SHOWN_OF_A_KIND};
 use crate::plan::probes::Case;
@@ -34,7 +34,10 @@ impl Checker {
         // A floating address may have moved meanwhile, towards a node that serves it better.
         let holders = self.rig.model.placement.holders.clone();
         std::thread::sleep(SETTLING);
-        self.rig.wait_for_rest()?;
+        if let Err(error) = self.rig.wait_for_rest() {
+            let unrepeated = suspects.into_iter().map(|(_, mismatch)| mismatch);
+            return Ok(unrepeated.chain([Mismatch::not_at_rest(&error)]).collect());
+        }
 
         // A lost packet may be bad luck on a busy machine. A leak cannot, so it needs no second proof.
         let is_leak = |(_, mismatch): &mut Failure| mismatch.symptom == Symptom::Leak;
@@ -69,12 +72,9 @@ impl Checker {
         let (mut failed, mut passed) = (Vec::new(), Vec::new());
         for (case, observed) in cases.iter().zip(observations) {
             let model = &self.rig.model;
-            match verdict(model, case, &observed) {
-                Verdict::Agrees => passed.push(case.clone()),
-                Verdict::KnownFault(name) => *self.totals.excused.entry(name).or_default() += 1,
-                Verdict::Differs(symptom) => {
-                    failed.push((case.probe, Mismatch::of_case(model, case, symptom, &observed)))
-                }
+            match judge(&case.prediction.outcome, &observed) {
+                None => passed.push(case.clone()),
+                Some(symptom) => failed.push((case.probe, Mismatch::of_case(model, case, symptom, &observed))),
             }
         }
         Ok((failed, passed))

@@ -23,9 +23,7 @@ const CONCURRENT_TRACES: usize = 6;
 impl Checker {
     /// Traces up to `count` of the cases.
     pub(super) fn check_traces(&mut self, cases: &[Case], count: usize) -> Result<Vec<Mismatch>> {
-        let traceable = cases
-            .iter()
-            .filter(|case| trace_request(case).is_some() && !self.meets_known_fault(&case.probe));
+        let traceable = cases.iter().filter(|case| trace_request(case).is_some());
         let cases = self.select(traceable.cloned().collect(), count);
         self.totals.traces += cases.len();
 

@@ -158,7 +158,7 @@ impl Checker {
     ) -> Result<Vec<Mismatch>> {
         let before = self.rig.model.clone();
         let mut forbidden = self.candidates_around(service, 4 * FORBIDDEN_PROBES);
-        forbidden.retain(|case| case.prediction.outcome == Outcome::Blocked && !self.meets_known_fault(&case.probe));
+        forbidden.retain(|case| case.prediction.outcome == Outcome::Blocked);
         let forbidden = self.select(forbidden, FORBIDDEN_PROBES);
 
         let mut passed: Vec<(&Case, Observation)> = Vec::new();
@@ -178,7 +178,7 @@ impl Checker {
             return Ok(vec![Mismatch::not_at_rest(&error)]);
         }
 
-        passed.retain(|(case, _)| forbids(&self.rig.model, &case.probe) && !self.meets_known_fault(&case.probe));
+        passed.retain(|(case, _)| forbids(&self.rig.model, &case.probe));
         let leaks = passed
             .iter()
             .map(|(case, seen)| Mismatch::of_case(&before, case, Symptom::LeakDuringChange, seen));

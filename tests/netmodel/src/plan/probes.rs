@@ -203,21 +203,27 @@ fn connections(client: Place, source: Source, to: SocketAddr) -> [Probe; 2] {
     })
 }
 
-/// Connections to the outside from a port of a service's wide range. Their replies look like clients of that service.
+/// Connections from a port of a service's wide range, to the outside and to that range. If a node masquerades them,
+/// their replies look like clients of that service.
 ///
 /// A host's own programs are left out. The manual reserves published ports against them.
 fn from_published_ports(model: &Model, client: Place, random: &mut Random) -> Vec<Probe> {
-    if !matches!(client, Place::Task(_) | Place::Container) {
+    if !matches!(client, Place::Task(_) | Place::Container | Place::Neighbour) {
         return Vec::new();
     }
 
     let mut probes = Vec::new();
     for service in model.cluster.services.keys() {
         let range = Ports::of(*service).wide_range;
-        for address in INTERNET.iter().filter(|address| can_call(client, *address)) {
-            // The tasks listen on the last port.
-            let port = random.random_range(*range.start()..*range.end());
-            probes.extend(connections(client, Source::Port(port), SocketAddr::new(address, 80)));
+        let outside = INTERNET.iter().map(|address| SocketAddr::new(address, 80));
+        let nodes = Node::ALL.into_iter().flat_map(|node| node.first_addresses().iter());
+        let destinations = outside.chain(nodes.map(|address| SocketAddr::new(address, *range.end())));
+        let destinations = Vec::from_iter(destinations.filter(|to| can_call(client, to.ip())));
+
+        // Each probe binds a port of its own. The tasks listen on the last one.
+        let first_port = random.random_range(*range.start()..*range.end() - destinations.len() as u16);
+        for (port, to) in (first_port..).zip(destinations) {
+            probes.extend(connections(client, Source::Port(port), to));
         }
     }
     probes

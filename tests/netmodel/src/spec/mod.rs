@@ -33,7 +33,6 @@ pub use egress::GATEWAY_IS_CLOSED;
 pub use placement::*;
 pub use prediction::*;
 pub use probe::*;
-pub use published::{NEIGHBOUR_KEEPS_ADDRESS, NEIGHBOUR_NEEDS_RULE};
 
 /// A cluster at rest: every task is ready, and every node has applied the last change.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -17,10 +17,6 @@ const TRANSLATED_CLIENTS: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(240, 64, 0
 /// With eBPF, a translated client of a service that masquerades has one of these.
 const TRANSLATED_PORTS: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(240, 0, 0, 0), 8);
 
-/// The two rules for a task on one of the service's networks that calls its own node.
-pub const NEIGHBOUR_KEEPS_ADDRESS: &str = "a neighbour that calls its own node keeps its address";
-pub const NEIGHBOUR_NEEDS_RULE: &str = "a neighbour that calls its own node needs a rule of policy";
-
 /// A connection that a published port of `node` has taken.
 struct Request<'a> {
     connection: &'a Connection,
@@ -175,9 +171,12 @@ impl Model {
                 port: request.target,
             };
             if !self.may_enter(request.service, network, flow) {
-                return Prediction::blocked(NEIGHBOUR_NEEDS_RULE);
+                return Prediction::blocked("a neighbour that calls its own node needs a rule of policy");
             }
-            return answered(NEIGHBOUR_KEEPS_ADDRESS, request.sources.clone());
+            return answered(
+                "a neighbour that calls its own node keeps its address",
+                request.sources.clone(),
+            );
         }
 
         let own_addresses = || ranges_of(request.node.addresses(connection.family()).chain([connection.to.ip()]));

@@ -197,6 +197,7 @@ fn each_ingress_node_has_its_own_flow() {
         prefix: "nv".to_owned(),
         up: "nvup".to_owned(),
         is_vacant: false,
+        ranges: Default::default(),
         kept: Default::default(),
         marks: [(destination, mark)].into(),
     };

@@ -1,6 +1,10 @@
 //! Publishes single ports on this node's addresses, and chooses the VIP or the local task to which they lead.
 
-use std::{cmp::Reverse, collections::BTreeSet, net::IpAddr};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use ebpf_abi::nat64;
 use model::{Vni, intent::Vip, spec::SourceIp};
@@ -67,12 +71,13 @@ impl Lowering {
                 };
                 entry.port = service.target(best.id, port);
 
-                let vni = best.backend.vni;
-                let mut candidates = targets.local.clone();
-                candidates.retain(|candidate| candidate.backend.vni == vni);
-                let ipvs_service = build_service(service, &candidates, family, Some(port), port.proto);
-                self.add_port_service(vni, mark, family, port, ipvs_service);
-                (best.address, vec![(vni, mark)])
+                let mut marks = Vec::new();
+                for (&vni, candidates) in &targets.local_by_network {
+                    let ipvs_service = build_service(service, candidates, family, Some(port), port.proto);
+                    self.add_port_service(vni, mark, family, port, ipvs_service);
+                    marks.push((vni, mark));
+                }
+                (best.address, marks)
             } else {
                 let Some(vip) = targets.vip else { continue };
                 (vip, self.marks_on_vips(service, port, family))
@@ -135,17 +140,27 @@ impl Lowering {
 
 /// Where the published ports of a service lead, in one address family.
 pub(super) struct PortTargets<'w> {
-    family: Family,
+    pub(super) family: Family,
     /// The destination of ordinary ports.
     pub(super) vip: Option<IpAddr>,
     /// The destinations of ports in host mode: one backend of each local task.
     pub(super) local: Vec<Candidate<'w>>,
+    /// All local backends. A task that calls a port in host mode reaches one on its own network.
+    pub(super) local_by_network: BTreeMap<Vni, Vec<Candidate<'w>>>,
 }
 
 impl<'w> PortTargets<'w> {
     pub(super) fn new(service: &MeshService, backends: &UsableBackends<'w>, family: Family) -> Self {
         let candidates: Vec<_> = candidates_in(backends, family).collect();
         let vip = choose_vip(service, &candidates, family, |_| true);
+
+        let mut local_by_network: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for candidate in candidates.iter().filter(|candidate| candidate.backend.is_local()) {
+            local_by_network
+                .entry(candidate.backend.vni)
+                .or_default()
+                .push(*candidate);
+        }
 
         // A task has a backend on each of its networks, all with its slot. Keep the one from which it replies.
         let mut tasks = BTreeSet::new();
@@ -154,7 +169,12 @@ impl<'w> PortTargets<'w> {
         local.retain(|Candidate { id, backend, .. }| {
             backend.is_local() && backend.slot.is_none_or(|slot| tasks.insert((id.node, slot)))
         });
-        PortTargets { family, vip, local }
+        PortTargets {
+            family,
+            vip,
+            local,
+            local_by_network,
+        }
     }
 
     fn can_serve(&self, port: &MeshPort) -> bool {
@@ -209,6 +229,6 @@ pub(super) fn choose_vip(
     best
 }
 
-fn vip_address(vip: &Vip, family: Family) -> Option<IpAddr> {
+pub(super) fn vip_address(vip: &Vip, family: Family) -> Option<IpAddr> {
     vip_addresses(vip).find(|address| Family::of(*address) == family)
 }

@@ -8,7 +8,10 @@ use std::{
 use ipnet::Ipv4Net;
 use model::Proto;
 
-use super::super::table::{BY_ADDRESS, DestKey, Family, IpvsTable, Mark, ServiceKey, Target};
+use super::super::{
+    rules::NodeRange,
+    table::{BY_ADDRESS, DestKey, Family, IpvsTable, Mark, ServiceKey, Target},
+};
 
 /// The IPVS table and packet marks of one network's namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -18,6 +21,8 @@ pub struct Sandbox {
     pub vips: BTreeMap<IpAddr, VipMarks>,
     /// Marks of packets that tasks of this network send to published ports of this very node.
     pub near: BTreeMap<(IpAddr, Proto, u16), Mark>,
+    /// Like `near`, for ranges.
+    pub near_ranges: BTreeMap<NodeRange, Mark>,
     /// VIPs with a range of SCTP ports. Their other ports are marked for SCTP too.
     pub sctp_vips: BTreeSet<IpAddr>,
     /// The destinations that keep their UDP flows at weight 0.
@@ -28,7 +33,10 @@ pub struct Sandbox {
 
 impl Sandbox {
     pub(super) fn differs_in_backends_alone(&self, other: &Sandbox) -> bool {
-        let same_marks = self.vips == other.vips && self.near == other.near && self.sctp_vips == other.sctp_vips;
+        let same_marks = self.vips == other.vips
+            && self.near == other.near
+            && self.near_ranges == other.near_ranges
+            && self.sctp_vips == other.sctp_vips;
         same_marks
             && self.table.timeouts == other.table.timeouts
             && self.table.services.keys().eq(other.table.services.keys())

@@ -20,7 +20,7 @@ pub use rule::{
     Action, Device, Hook, List, ListEntry, ListKey, ListValue, Match, Rule, Rules, TableName, Transport, ValueKind,
     families_of,
 };
-pub use sandbox::{Destination, KeptPortRules, SandboxRules};
+pub use sandbox::{Destination, KeptPortRules, NodeRange, SandboxRules};
 
 /// The hash in the comment of a rule or chain: 64-bit FNV-1a (draft-eastlake-fnv), as text.
 fn fingerprint<'a>(parts: impl IntoIterator<Item = &'a str>) -> String {

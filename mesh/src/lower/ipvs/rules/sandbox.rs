@@ -11,13 +11,14 @@ use std::{
     net::IpAddr,
 };
 
-use ebpf_abi::ipvs::mark::BEHIND_GATEWAY;
+use ebpf_abi::ipvs::mark::{BEHIND_GATEWAY, REPLY_TO_HOST};
 use ipnet::IpNet;
 
 use super::{
     super::{Family, Mark},
     rule::{Action, Device, Hook, List, ListEntry, ListKey, ListValue, Match, Rules, TableName, Transport, ValueKind},
 };
+use crate::desired::MeshRange;
 
 /// The input for a sandbox's rules.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -31,6 +32,8 @@ pub struct SandboxRules {
     /// Marks by destination, for packets from tasks or the host. Covers VIPs, and the ports that this network's
     /// services publish on the node's addresses.
     pub marks: BTreeMap<Destination, Mark>,
+    /// Marks for the ranges that this network's services publish on the node's addresses.
+    pub ranges: BTreeMap<NodeRange, Mark>,
     pub kept: KeptPortRules,
 }
 
@@ -52,6 +55,27 @@ pub struct Destination {
     pub port: Option<u16>,
 }
 
+/// A published range of ports at this node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct NodeRange {
+    /// One address of the node, or the prefix of a `local` route.
+    pub addresses: IpNet,
+    pub transport: Transport,
+    pub first: u16,
+    pub last: u16,
+}
+
+impl NodeRange {
+    pub(crate) fn new(addresses: IpNet, range: &MeshRange) -> NodeRange {
+        NodeRange {
+            addresses,
+            transport: range.proto.into(),
+            first: range.first,
+            last: range.last,
+        }
+    }
+}
+
 /// The list of marks by address, protocol and port.
 const MARKS: &str = "marks";
 /// The list of marks by address and protocol, for all other ports.
@@ -71,6 +95,12 @@ impl SandboxRules {
         // Only packets from tasks and from the host are balanced here, not those from the tunnel.
         rules.add(Raw, hook, [NotIn(Device::prefix(&self.prefix))], Action::Return);
 
+        // A masqueraded client has the node's address, and may have a published port as its own. The flow program
+        // marks the replies to it, after it has checked their source.
+        if !self.is_vacant {
+            rules.add(Raw, hook, [Marked(REPLY_TO_HOST)], Action::Return);
+        }
+
         // The marks are set in `raw` too, because each further table adds hooks for every packet.
         self.kept.add_to(&mut rules, hook, Family::V4);
         let lists = self.mark_lists();
@@ -88,6 +118,14 @@ impl SandboxRules {
         self.kept.add_to(&mut rules, hook, Family::V6);
         for (name, _) in &lists {
             rules.add(Raw, hook, [InFamily(Family::V6)], Action::MarkBy(name));
+        }
+
+        // Ranges are few, so each gets a rule of its own. Only tasks send to the node's addresses here.
+        if !self.is_vacant {
+            for (range, mark) in &self.ranges {
+                let ports = Ports(range.transport, range.first, range.last);
+                rules.add(Raw, hook, [To(range.addresses), ports], Action::Mark(*mark));
+            }
         }
 
         rules.lists.extend(lists);

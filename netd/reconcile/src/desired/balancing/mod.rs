@@ -188,6 +188,9 @@ impl Draft {
         if !self.sticky_over_tcp.is_empty() && self.prefer.is_empty() {
             service.udp_marks.clear();
         }
+        if service.ranges.iter().any(|range| range.host) {
+            service.backend_marks = local_backend_marks(intent, me, &service);
+        }
         if !self.prefer.is_empty() {
             let nodes = service.backends.keys().map(|id| id.node);
             service.distances = nodes
@@ -490,6 +493,16 @@ fn has_listener(endpoint: EndpointFact<'_>, proto: Proto) -> bool {
 fn udp_mark(network: &Network, vip: Vip) -> Option<u32> {
     let mark = (mesh::ipvs::VIP_MARKS - 1).checked_sub(network.offset(vip.v4)?)?;
     (mark / BLOCK >= network.block_numbers().end).then_some(mark)
+}
+
+/// Computes [`mesh::MeshService::backend_marks`]. As for a VIP, the index is the address's offset in its network.
+fn local_backend_marks(intent: &Intent, me: NodeId, service: &mesh::MeshService) -> BTreeMap<BackendId, u32> {
+    let local = service.backends.iter().filter(|(id, _)| id.node == me);
+    let marks = local.filter_map(|(id, backend)| {
+        let (_, network) = intent.network_by_vni(backend.vni)?;
+        Some((id.clone(), network.offset(backend.v4?)?))
+    });
+    marks.collect()
 }
 
 /// Computes [`mesh::MeshService::reply_networks`]. TCP replies from the address that was asked, so it needs none.

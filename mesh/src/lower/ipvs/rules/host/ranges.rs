@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use super::{
     super::{
         super::Family,
-        rule::{Action, Device, Hook, Match, Rules, TableName},
+        rule::{Action, Hook, Match, Rules, TableName},
     },
     Allow, HostRules, PublishedRange,
 };
@@ -43,14 +43,10 @@ impl HostRules {
         }
     }
 
-    /// Drops new flows to a range unless they come from an allowed source, or from one of the service's networks.
+    /// Drops new flows to a range unless they come from an allowed source.
     fn enforce_range_allow_list(&self, rules: &mut Rules, range: &PublishedRange, destination: &Match) {
         let Allow::Only(sources) = &range.allow else { return };
-        let tasks = range
-            .networks
-            .iter()
-            .map(|vni| Match::In(Device::Named(format!("{}{vni}", self.prefix))));
-        for allowed in sources.iter().copied().map(Match::From).chain(tasks) {
+        for allowed in sources.iter().copied().map(Match::From) {
             rules.add(
                 TableName::Mangle,
                 Hook::Prerouting,
@@ -89,7 +85,9 @@ impl HostRules {
         }
 
         for own in self.default_sources() {
-            rules.add(TableName::Nat, Hook::Postrouting, translated(), Action::Source(own));
+            // A task that IPVS leads to itself has this destination too in host mode, but the host has not translated it.
+            let matches = translated().chain([Match::Translated]);
+            rules.add(TableName::Nat, Hook::Postrouting, matches, Action::Source(own));
         }
     }
 }

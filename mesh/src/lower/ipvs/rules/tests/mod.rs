@@ -101,10 +101,17 @@ fn sandbox() -> SandboxRules {
         (to("198.18.0.1", Tcp, Some(8080)), 1),
         (to("fd18::1", Tcp, Some(8080)), 1),
     ];
+    let range = NodeRange {
+        addresses: "198.18.0.1/32".parse().unwrap(),
+        transport: Tcp,
+        first: 10_000,
+        last: 20_000,
+    };
     SandboxRules {
         prefix: "nv".into(),
         up: "nvup".into(),
         is_vacant: false,
+        ranges: [(range, super::super::MARK_BASE + 4)].into(),
         kept: Default::default(),
         marks: marks
             .into_iter()

@@ -1,0 +1,118 @@
+//! Balances a range in the sandbox for the service's *neighbours*: the tasks on its networks that call their own node.
+//!
+//! On a way through the host, a neighbour would get the node's address, and policy could no longer tell who it is.
+
+use ipnet::IpNet;
+use model::{Proto, Vni};
+
+use super::{
+    super::{
+        rules::NodeRange,
+        table::{Family, Mark},
+    },
+    Lowering, PortTargets,
+    ports::vip_address,
+    service::build_service,
+    vip_mark,
+};
+use crate::desired::{DesiredMesh, MeshProblem, MeshRange, MeshService, is_publishable};
+
+impl Lowering {
+    /// Marks the packets to each range at the node's addresses, in the sandboxes of the service's networks.
+    pub(super) fn mark_ranges_for_neighbours(
+        &mut self,
+        wanted: &DesiredMesh,
+        index: u32,
+        service: &MeshService,
+        by_family: &[PortTargets<'_>; 2],
+    ) {
+        for range in &service.ranges {
+            for targets in by_family {
+                let marks = if range.host {
+                    self.add_local_backend_services(index, service, targets)
+                } else if targets.vip.is_some() {
+                    self.marks_of_unpublished_ports(service, range.proto, targets.family)
+                } else {
+                    continue;
+                };
+
+                let at_node = native_ranges_at_node(wanted, service, range, targets.family);
+                for (vni, mark) in marks {
+                    let sandbox = self.networks.entry(vni).or_default();
+                    sandbox.near_ranges.extend(at_node.iter().map(|range| (*range, mark)));
+                }
+            }
+        }
+    }
+
+    /// The marks that the service's VIPs of one family have for their unpublished ports.
+    fn marks_of_unpublished_ports(&self, service: &MeshService, proto: Proto, family: Family) -> Vec<(Vni, Mark)> {
+        let marks = service.vips.iter().filter_map(|(vni, vip)| {
+            let marks = self.networks.get(vni)?.vips.get(&vip_address(vip, family)?)?;
+            let for_udp = marks.other_udp.filter(|_| proto == Proto::Udp);
+            Some((*vni, for_udp.or(marks.other)?))
+        });
+        marks.collect()
+    }
+
+    /// Adds an IPVS service for each local backend, which leaves the port as it is. Returns one mark for each network,
+    /// if possible that of an active backend. A draining one keeps its IPVS service, and with it its connections.
+    fn add_local_backend_services(
+        &mut self,
+        index: u32,
+        service: &MeshService,
+        targets: &PortTargets<'_>,
+    ) -> Vec<(Vni, Mark)> {
+        let mut chosen = Vec::new();
+        for (&vni, candidates) in &targets.local_by_network {
+            let mut marks = Vec::new();
+            for candidate in candidates {
+                let Some(&mark_index) = service.backend_marks.get(candidate.id) else {
+                    continue;
+                };
+                let Some(mark) = vip_mark(mark_index) else {
+                    let what = format!("backend {}", candidate.id);
+                    self.problems.insert(MeshProblem::NoMark(index, what, mark_index));
+                    continue;
+                };
+
+                // The protocols share this IPVS service, since its only backend has no sibling for UDP to move to.
+                let ipvs_service = build_service(service, &[*candidate], targets.family, None, Proto::Tcp);
+                self.add_service(vni, mark, targets.family, ipvs_service);
+                marks.push((candidate.backend.state, mark));
+            }
+
+            let best = marks.into_iter().min_by_key(|(state, _)| *state);
+            chosen.extend(best.map(|(_, mark)| (vni, mark)));
+        }
+        chosen
+    }
+}
+
+/// The parts of `range` that NAT64 does not translate, at each address of `family` under which a task reaches them.
+fn native_ranges_at_node(
+    wanted: &DesiredMesh,
+    service: &MeshService,
+    range: &MeshRange,
+    family: Family,
+) -> Vec<NodeRange> {
+    let single_addresses = wanted.local.iter().copied().filter(is_publishable).map(IpNet::from);
+    let of_node = Vec::from_iter(single_addresses.chain(wanted.local_prefixes.iter().copied()));
+    let mut published_on = match &range.on {
+        None => of_node,
+        Some(bound) => {
+            let bound = bound.iter().copied().map(IpNet::from);
+            bound
+                .filter(|address| of_node.iter().any(|own| own.contains(address)))
+                .collect()
+        }
+    };
+    // A task has its own loopback, and cannot reach the node's.
+    published_on.retain(|addresses| Family::of(addresses.addr()) == family && !addresses.addr().is_loopback());
+
+    let mut ranges = Vec::new();
+    for part in service.native_parts(range, family) {
+        ranges.extend(published_on.iter().map(|addresses| NodeRange::new(*addresses, &part)));
+    }
+    ranges
+}
