@@ -6,8 +6,8 @@
 //! service's scheduler ([`schedule`]). A *cell* is an index into the array `backends`.
 
 use ebpf_abi::{
-    BACKEND_EARLY, Backend, D_NOT_ALLOWED, D_SPOOF_WIRE, Flow, MARK_COLLIDING_CLIENT, ROUTE_NODE, ROUTE_VIP, RouteVal,
-    SVC_NETWORKS, SVC_TARGETS, SvcKey, SvcVal, TARGET_HERE, TARGET_KEPT_AT_VIP, TargetKey, TargetVal,
+    BACKEND_EARLY, Backend, D_NOT_ALLOWED, D_SPOOF_WIRE, Flow, MARK_COLLIDING_CLIENT, ROUTE_NODE, RouteVal,
+    SVC_NETWORKS, SVC_TARGETS, SvcKey, SvcVal, TARGET_HERE, TargetKey, TargetVal,
     multicast::is_endpoint_link_local,
     nat64::{self, SVC_NAT64},
     options::{SVC_ALLOW, SVC_IN_TURN, SVC_LEAST_LOADED, SVC_STICKY},
@@ -24,7 +24,6 @@ use crate::{
     masqueraded, options,
     parse::{Packet, TCP, UDP, addr_of_family},
     port_ranges, probation,
-    proxy_ports::is_overlay_address,
     routes::{in_pools, route_of},
     schedule::{self, NO_BACKEND},
     service_lookup::destination_key,
@@ -73,18 +72,20 @@ pub(crate) fn find_published_port(flow: &Flow, vni: u32) -> Option<&'static SvcV
     Some(service)
 }
 
-/// The backend's target port for this flow, as on the wire; 0 means unchanged.
+/// The backend's override of the service's target port, if it has one.
 #[inline(always)]
-pub(crate) fn target_port(service: &SvcVal, flow: &Flow, backend: &Backend, v6: bool) -> u16 {
-    if service.flags & SVC_TARGETS != 0 {
-        if let Some(target) = find_target_override(flow, backend, v6) {
-            return port_of_target(target, flow);
-        }
+pub(crate) fn target_override(
+    service: &SvcVal,
+    flow: &Flow,
+    backend: &Backend,
+    v6: bool,
+) -> Option<&'static TargetVal> {
+    if service.flags & SVC_TARGETS == 0 {
+        return None;
     }
-    service.tport
+    find_target_override(flow, backend, v6)
 }
 
-/// The backend's override of the service's target port.
 #[inline(never)]
 fn find_target_override(flow: &Flow, backend: &Backend, v6: bool) -> Option<&'static TargetVal> {
     let key = TargetKey {
@@ -95,29 +96,6 @@ fn find_target_override(flow: &Flow, backend: &Backend, v6: bool) -> Option<&'st
     };
     // SAFETY: the kernel frees a removed map entry only after an RCU grace period, so it outlives this run.
     TARGETS.get_ptr(key).map(|target| unsafe { &*target })
-}
-
-/// The backend's port for this flow by its entry in `targets`, as on the wire; 0 means unchanged.
-#[inline(always)]
-pub(crate) fn port_of_target(target: &TargetVal, flow: &Flow) -> u16 {
-    if target.flags & TARGET_KEPT_AT_VIP != 0 && is_to_vip(flow) {
-        flow.dport
-    } else {
-        target.tport
-    }
-}
-
-/// Whether a flow to a service goes to its VIP, and not to a node's address.
-///
-/// The HTTPS proxy may dial a VIP outside the flow's network. No client of a node's address has both ends in overlays.
-#[inline(always)]
-fn is_to_vip(flow: &Flow) -> bool {
-    is_overlay_address(&flow.daddr) && (is_overlay_address(&flow.saddr) || is_to_vip_of_own_network(flow))
-}
-
-#[inline(never)]
-fn is_to_vip_of_own_network(flow: &Flow) -> bool {
-    route_of(flow.vni(), &flow.daddr).is_some_and(|route| route.kind == ROUTE_VIP)
 }
 
 /// Whether this node must translate packets for a remote backend.

@@ -47,7 +47,7 @@ pub(crate) fn translate(
         client.flags |= REV_HAIRPIN;
     }
 
-    if !reverse_nat::track_request(packet, &mut reply_flow, &client) {
+    if !reverse_nat::track_request(skb, packet, &mut reply_flow, &client) {
         return Err(SHOT);
     }
 
@@ -55,7 +55,7 @@ pub(crate) fn translate(
         saddr: reply_flow.daddr,
         daddr: target.addr,
         sport: reply_flow.dport,
-        dport: target_port,
+        dport: reply_flow.sport,
         net_proto: 0,
     };
     if !nat::rewrite(skb, packet, &translated) {

@@ -27,7 +27,9 @@ pub(crate) fn translate(skb: Skb, packet: &Packet, parsed: Parsed, vtep: u32) ->
             if !pass_packet(packet) || direct_flows::track_direct(vtep) == 0 {
                 return true;
             }
-            prepare_entry(skb, packet, vtep) && reverse_nat::record_reverse() != 0 && rewrite_request(skb, packet)
+            prepare_entry(skb, packet, vtep)
+                && reverse_nat::record_reverse(skb.raw()) != 0
+                && rewrite_request(skb, packet)
         }
         Parsed::Icmp => translate_error(skb, packet, vtep),
         _ => true,

@@ -18,7 +18,7 @@ use ebpf_abi::{
 use crate::{
     balance,
     counters::{count, drop_packet},
-    deliver, icmp_quote,
+    deliver, icmp_quote, kept_ports,
     maps::{FORWARD, REVERSE},
     parse::{Packet, TCP, addr_of_family, same_addr},
     scratch::{Scratch, scratch},
@@ -73,7 +73,10 @@ fn backend_of(skb: Skb, packet: &Packet, vni: u32) -> Option<&'static Backend> {
         Some(backend) => backend,
         None => balance::predict_backend(flow, packet.v6, flow.proto() == TCP, service)?,
     };
-    scratch.recipient.port = balance::target_port(service, flow, backend, packet.v6);
+    scratch.recipient.port = match balance::target_override(service, flow, backend, packet.v6) {
+        Some(target) => kept_ports::first_port_for_error(target, flow),
+        None => service.tport,
+    };
     Some(backend)
 }
 
@@ -140,16 +143,12 @@ pub(crate) fn to_endpoint(skb: Skb, cfg: &NodeCfg, packet: &Packet) -> i32 {
         }
     }
 
-    let Some(reverse) = REVERSE.get(&scratch.reply_flow) else {
-        return NEXT;
-    };
-    let reverse = reverse.get();
-    // The entry may belong to another flow that reaches the same backend, such as through another service.
-    if !same_addr(&reverse.oaddr, &scratch.quoted.saddr)
-        || reverse.oport != scratch.quoted.sport
-        || reverse.cport != scratch.quoted.dport
-    {
-        return NEXT;
+    if !is_key_of_quoted_flow(scratch) {
+        // The connection may have begun while the backend kept the published port.
+        scratch.reply_flow.sport = scratch.quoted.sport;
+        if !is_key_of_quoted_flow(scratch) {
+            return NEXT;
+        }
     }
 
     scratch.outer.saddr = packet.flow.saddr;
@@ -166,6 +165,19 @@ pub(crate) fn to_endpoint(skb: Skb, cfg: &NodeCfg, packet: &Packet) -> i32 {
         skb.forget_route();
     }
     deliver::to_endpoint(skb, cfg, scratch.recipient.ifindex, &scratch.recipient.mac)
+}
+
+/// Whether `reverse` has the quoted flow under the key `scratch.reply_flow`.
+#[inline(never)]
+fn is_key_of_quoted_flow(scratch: &Scratch) -> bool {
+    let Some(reverse) = REVERSE.get(&scratch.reply_flow) else {
+        return false;
+    };
+    let reverse = reverse.get();
+    // The entry may belong to another flow that reaches the same backend, such as through another service.
+    same_addr(&reverse.oaddr, &scratch.quoted.saddr)
+        && reverse.oport == scratch.quoted.sport
+        && reverse.cport == scratch.quoted.dport
 }
 
 /// Reads the flow that a tunnelled error quotes into `scratch`, in the client's direction. Returns false if the

@@ -20,7 +20,7 @@
 //! |---|---|
 //! | reading packets | [`skb`], [`parse`], [`fragments`] |
 //! | choosing a backend | [`balance`], [`affinity`], [`schedule`] |
-//! | translation and delivery | [`deliver`], [`nat`], [`reverse_nat`], [`fib`] |
+//! | translation and delivery | [`deliver`], [`nat`], [`reverse_nat`], [`kept_ports`], [`fib`] |
 //! | flows straight to a task | [`direct_flows`], [`direct_nat`] |
 //! | VXLAN | [`tunnel_send`], [`direct_tunnel`], [`member_check`] |
 //! | ICMP and ARP | [`icmp_answer`], [`icmp_error`], [`neighbour`] |
@@ -69,6 +69,7 @@ mod icmp_answer;
 mod icmp_error;
 mod icmp_quote;
 mod ipvs_fragments;
+mod kept_ports;
 mod link_layer;
 mod loads;
 mod maps;

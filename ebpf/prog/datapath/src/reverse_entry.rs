@@ -5,7 +5,8 @@
 //! by which the entry expires.
 
 use ebpf_abi::{
-    Flow, REV_PORT, RevVal,
+    Addr, Flow, REV_PORT, RevVal,
+    client_ports::{hash_address, preferred_port},
     flow_state::{CLOSED, NEW, ticks_since},
     options::MASQUERADE,
 };
@@ -16,9 +17,24 @@ use crate::{
     clock::now,
     maps::{FORWARD, REVERSE},
     options,
-    parse::{Packet, RST, TCP},
+    parse::{Packet, RST, TCP, same_addr},
     scratch,
 };
+
+/// Whether `entry` is the reverse entry of `packet`'s flow.
+#[inline(always)]
+pub(crate) fn is_entry_of(entry: Entry<RevVal>, packet: &Packet, vtep: u32) -> bool {
+    same_addr(&entry.get().oaddr, &packet.flow.daddr)
+        && entry.get().oport == packet.flow.dport
+        && entry.get().vtep == vtep
+        && entry.get().cport == packet.flow.sport
+}
+
+/// The client port that a flow to `address` and `port` through the node `vtep` gets if it cannot keep its own.
+#[inline(always)]
+pub(crate) fn preferred_client_port(client_port: u16, address: &Addr, port: u16, vtep: u32) -> u16 {
+    preferred_port(client_port, hash_address(&address.w, u32::from(port) ^ vtep))
+}
 
 /// Records a client's packet in `entry`, whose key is `reply_flow`.
 ///

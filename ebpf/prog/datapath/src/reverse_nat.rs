@@ -7,30 +7,31 @@
 //!
 //! A *vtep* is a node's tunnel address. The steps pass their data in the per-CPU [`Scratch`].
 
-use aya_ebpf::helpers::generated::bpf_get_prandom_u32;
+use aya_ebpf::{bindings::__sk_buff, helpers::generated::bpf_get_prandom_u32};
 use ebpf_abi::{
     C_PORT_REWRITTEN, C_REVERSE_NEW, D_NO_PORT, D_SPOOF_MEMBER, Flow, FwdVal, Mac, REV_HAIRPIN, REV_HOST, REV_PORT,
     ROUTE_LOCAL, ROUTE_NODE, ROUTE_VIP, RevVal, SvcKey, TARGET_EARLY, TargetKey,
-    client_ports::{REV_DIRECT, hash_address, preferred_port},
+    client_ports::REV_DIRECT,
     flow_state::{CLOSED, NEW, ticks_since},
     multicast::is_endpoint_link_local,
     options::MASQUERADE,
 };
-use packet::{field, map_entry::Entry};
+use packet::field;
 
 use crate::{
     arguments,
     budget::Account,
     clock::now,
     counters::count,
-    direct_flows, flow_counters, gateway_maps,
+    direct_flows, flow_counters, gateway_maps, kept_ports,
     maps::{FORWARD, REVERSE, SERVICES, TARGETS, config},
     options,
-    parse::{Packet, TCP, same_addr},
-    probation, proxy_ports, reverse_entry,
+    parse::{Packet, TCP, UDP, same_addr},
+    probation, proxy_ports,
+    reverse_entry::{self, is_entry_of},
     routes::{in_pools, route_of},
     scratch::{self, Scratch, scratch},
-    skb::same_mac,
+    skb::{Skb, same_mac},
 };
 
 const BPF_NOEXIST: u64 = 1;
@@ -55,40 +56,39 @@ pub(crate) struct Client {
     pub(crate) flags: u16,
 }
 
-/// Whether `entry` is the reverse entry of `packet`'s flow.
-#[inline(always)]
-fn is_entry_of(entry: Entry<RevVal>, packet: &Packet, vtep: u32) -> bool {
-    same_addr(&entry.get().oaddr, &packet.flow.daddr)
-        && entry.get().oport == packet.flow.dport
-        && entry.get().vtep == vtep
-        && entry.get().cport == packet.flow.sport
-}
-
 /// Records the reverse entry of `packet` under the reply flow `reply_flow`. Sets the destination of `reply_flow`
-/// to the client that the backend will see. On false, the caller must drop the packet; the drop is already
-/// counted.
+/// to the client that the backend will see, and its source port to the one at which the connection began
+/// ([`kept_ports`]). On false, the caller must drop the packet; the drop is already counted.
 #[inline(always)]
-pub(crate) fn track_request(packet: &Packet, reply_flow: &mut Flow, client: &Client) -> bool {
+pub(crate) fn track_request(skb: Skb, packet: &Packet, reply_flow: &mut Flow, client: &Client) -> bool {
     if let Some(entry) = REVERSE.get(reply_flow)
         && is_entry_of(entry, packet, client.vtep)
         && reverse_entry::on_request(entry, packet, reply_flow, client.flags)
     {
+        // SAFETY: a reference is readable. Without the volatile read, the compiler carries a packed copy of the MAC
+        // across the lookup, and every packet pays for spilling and unpacking it.
+        let mac = client
+            .mac
+            .each_ref()
+            .map(|part| unsafe { core::ptr::read_volatile(part) });
         // A node that has joined anew, or a task's successor, may use the same address and port.
-        if entry.get().ifindex != client.ifindex || !same_mac(&entry.get().cmac, &client.mac) {
+        if entry.get().ifindex != client.ifindex || !same_mac(&entry.get().cmac, &mac) {
             field!(entry.ifindex).set(client.ifindex);
-            field!(entry.cmac).set(client.mac);
+            field!(entry.cmac).set(mac);
         }
         return true;
     }
 
-    if !prepare_entry(packet, reply_flow, client) || record_reverse() == 0 {
+    if !prepare_entry(packet, reply_flow, client) || record_reverse(skb.raw()) == 0 {
         return false;
     }
     // SAFETY: both steps have returned.
     let Some(scratch) = (unsafe { scratch() }) else {
         return false;
     };
-    (reply_flow.daddr, reply_flow.dport) = (scratch.reply_flow.daddr, scratch.reply_flow.dport);
+    reply_flow.daddr = scratch.reply_flow.daddr;
+    reply_flow.sport = scratch.reply_flow.sport;
+    reply_flow.dport = scratch.reply_flow.dport;
     true
 }
 
@@ -96,7 +96,7 @@ pub(crate) fn track_request(packet: &Packet, reply_flow: &mut Flow, client: &Cli
 /// so that their stack frames do not add up.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(crate) extern "C" fn record_reverse() -> u32 {
+pub(crate) extern "C" fn record_reverse(context: *mut __sk_buff) -> u32 {
     // SAFETY: this is a global function, and nothing that it calls borrows the scratch.
     let (Some(scratch), Some(arguments)) = (unsafe { (scratch(), arguments::get()) }) else {
         return 0;
@@ -104,6 +104,18 @@ pub(crate) extern "C" fn record_reverse() -> u32 {
 
     let visible_client = scratch.reply_flow.daddr;
     let mut step = resume_rewritten_flow(&arguments.packet, scratch);
+    if step == Step::Recorded {
+        return 1;
+    }
+    let may_be_open = !arguments.packet.syn && arguments.packet.proto() != UDP;
+    if may_be_open && kept_ports::resume_at_dialed_port(Skb::new(context), &arguments.packet, scratch) {
+        return 1;
+    }
+
+    if step == Step::Outdated {
+        FORWARD.remove(&scratch.arrived);
+        step = Step::Unknown;
+    }
     if step == Step::Unknown {
         (scratch.reply_flow.daddr, scratch.reply_flow.dport) = (visible_client, scratch.reverse.cport);
         step = recover_preferred_port(&arguments.packet, scratch);
@@ -132,6 +144,8 @@ enum Step {
     Unknown,
     /// It may take the key `Scratch::reply_flow`.
     Free,
+    /// Its record in `forward` names a port that it cannot use.
+    Outdated,
     Recorded,
     Dropped,
 }
@@ -210,17 +224,13 @@ fn resume_rewritten_flow(packet: &Packet, scratch: &mut Scratch) -> Step {
     }
 
     // Another flow holds that port by now, or `--source-ip` has changed.
-    FORWARD.remove(&scratch.arrived);
-    Step::Unknown
+    Step::Outdated
 }
 
 /// The port that the flow gets if it cannot keep its own.
 #[inline(always)]
 fn preferred_port_of(entry: &RevVal) -> u16 {
-    preferred_port(
-        entry.cport,
-        hash_address(&entry.oaddr.w, u32::from(entry.oport) ^ entry.vtep),
-    )
+    reverse_entry::preferred_client_port(entry.cport, &entry.oaddr, entry.oport, entry.vtep)
 }
 
 /// Continues a flow at its preferred port, after many short flows have evicted its entry from `forward`.

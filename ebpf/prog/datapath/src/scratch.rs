@@ -46,6 +46,8 @@ pub(crate) struct Scratch {
     pub(crate) quoted: Flow,
     /// The flow's key in `reverse`.
     pub(crate) reply_flow: Flow,
+    /// A key in `reverse` under which [`crate::kept_ports`] looks for the flow.
+    pub(crate) candidate_key: Flow,
     /// The new addresses of the error itself.
     pub(crate) outer: Flow,
     /// The new addresses and ports of the quoted packet.

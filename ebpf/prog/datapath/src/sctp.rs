@@ -12,11 +12,19 @@ use crate::{
 
 /// Bytes before the first chunk.
 const COMMON_HEADER_LEN: u32 = 12;
+const VERIFICATION_TAG_OFFSET: u32 = 4;
 const CHECKSUM_OFFSET: u32 = 8;
 const CHUNK_LENGTH_OFFSET: u32 = 2;
 
 #[btf_map(name = "crc_factors")]
 static FACTORS: Array<u32, { crc32c::FACTORS as usize }> = Array::new();
+
+/// Whether an SCTP packet opens an association. Only an INIT has the verification tag 0 (RFC 9260 8.5.1).
+#[inline(never)]
+pub(crate) fn is_init(skb: Skb, packet: &Packet) -> bool {
+    let mut tag = 0u32;
+    !packet.is_later_fragment && skb.load(packet.l4 + VERIFICATION_TAG_OFFSET, &mut tag) && tag == 0
+}
 
 /// Updates the checksum, and returns false on failure. `changed` is the XOR of the old and the new ports, as
 /// on the wire.

@@ -7,6 +7,7 @@ mod flow_counters;
 mod flows;
 mod guards;
 mod ipvs_peer;
+mod kept_ports;
 mod lab;
 mod lifecycle;
 mod migration;

@@ -15,9 +15,9 @@ use ebpf_abi::{
 };
 
 use crate::{
-    balance::{is_early, route_to_node, target_port},
+    balance::{is_early, route_to_node, target_override},
     counters::{count, drop_packet},
-    deliver, flow_counters, ipvs_fragments,
+    deliver, flow_counters, ipvs_fragments, kept_ports,
     maps::Target,
     parse::{Packet, UDP, addr_of_family},
     reverse_nat::Client,
@@ -49,9 +49,17 @@ fn forward<const CHECK_MTU: bool>(
 
     let mut dst_mac = &backend.mac;
     if backend.vtep == 0 || early {
+        let port = match target_override(service, &packet.flow, backend, packet.v6) {
+            Some(target) if kept_ports::is_kept(target, &packet.flow) => {
+                kept_ports::prepare_choice(packet, client.vtep, backend.addr4, &backend.addr6, backend.vni);
+                kept_ports::choose_kept_port(skb.raw(), target.tport.into()) as u16
+            }
+            Some(target) => target.tport,
+            None => service.tport,
+        };
         let target = Target {
             addr: addr_of_family(packet.v6, backend.addr4, &backend.addr6),
-            port: target_port(service, &packet.flow, backend, packet.v6),
+            port,
             ifindex: backend.ifindex,
             vni: backend.vni,
             mac: backend.mac,

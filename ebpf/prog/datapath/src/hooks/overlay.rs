@@ -18,11 +18,11 @@ use ebpf_abi::{
 
 use crate::{
     affinity,
-    balance::{has_published_source, port_of_target},
+    balance::has_published_source,
     counters::{count, drop_packet},
     deliver, detour, direct_nat,
     direct_tunnel::Sender,
-    fib, flow_counters, gateway, groups, icmp_error,
+    fib, flow_counters, gateway, groups, icmp_error, kept_ports,
     maps::{EP_BY_ADDR, EP_BY_MAC, REVERSE, TARGETS, Target, config},
     member_check, mss, nat,
     parse::{Packet, Parsed, addr_of_family, parse},
@@ -116,9 +116,15 @@ pub(super) fn handle_inner_packet(skb: Skb, cfg: &NodeCfg, vni: u32, vtep: u32, 
         };
         count(C_OVERLAY_SERVICE);
         flags |= port_mapping.flags & MASQUERADE;
+        let port = if kept_ports::is_kept(port_mapping, &packet.flow) {
+            kept_ports::prepare_choice(packet, vtep, endpoint.addr4, &endpoint.addr6, vni);
+            kept_ports::choose_kept_port(skb.raw(), port_mapping.tport.into()) as u16
+        } else {
+            port_mapping.tport
+        };
         Target {
             addr,
-            port: port_of_target(port_mapping, &packet.flow),
+            port,
             ifindex: endpoint.ifindex,
             vni,
             mac: dst_mac,
@@ -399,7 +405,8 @@ fn handle_late_error(skb: Skb, cfg: &NodeCfg, packet: &Packet, vtep: u32, endpoi
     let Some(port_mapping) = find_target(&scratch.arrived.flow, &addr, scratch.arrived.flow.dport) else {
         return drop_packet(D_NO_TARGET);
     };
-    (scratch.recipient.addr, scratch.recipient.port) = (addr, port_of_target(port_mapping, &scratch.arrived.flow));
+    scratch.recipient.addr = addr;
+    scratch.recipient.port = kept_ports::first_port_for_error(port_mapping, &scratch.arrived.flow);
     (scratch.recipient.ifindex, scratch.recipient.vni, scratch.recipient.mac) =
         (endpoint.ifindex, packet.flow.vni(), mac);
     match icmp_error::to_endpoint(skb, cfg, packet) {
