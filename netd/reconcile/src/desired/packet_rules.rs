@@ -113,7 +113,7 @@ pub(crate) fn sandbox_rules(
 ) -> BTreeMap<Vni, rules::SandboxRules> {
     let rules_for_network = |(vni, network): (&Vni, &overlay::OverlayNetwork)| {
         let balanced = lowered.networks.get(vni);
-        let sandbox = rules::SandboxRules {
+        let mut sandbox = rules::SandboxRules {
             prefix: names::VETH_PREFIX.to_owned(),
             up: names::SANDBOX_END.to_owned(),
             is_vacant: desired.endpoints.values().all(|endpoint| endpoint.vni != *vni),
@@ -123,6 +123,12 @@ pub(crate) fn sandbox_rules(
                 .map(|sandbox| kept_port_rules(sandbox, network))
                 .unwrap_or_default(),
         };
+
+        // An internal network reaches no address of the node. Unmarked packets go to the host, which drops them.
+        if let Some(balanced) = balanced.filter(|_| network.internal) {
+            sandbox.marks.retain(|to, _| balanced.vips.contains_key(&to.address));
+            sandbox.ranges.clear();
+        }
         (*vni, sandbox)
     };
     desired.networks.iter().map(rules_for_network).collect()
@@ -336,5 +342,11 @@ mod tests {
         ];
         assert_eq!(found.len(), wanted.len());
         assert!(wanted.iter().all(|w| found.contains(w)), "{found:?}");
+
+        let on_internal_network = &sandbox_rules(&desired(true), &lowered)[&vni].marks;
+        assert_eq!(
+            Vec::from_iter(on_internal_network.keys().map(|to| to.address)),
+            [vip; 3]
+        );
     }
 }
