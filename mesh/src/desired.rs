@@ -98,7 +98,7 @@ pub struct MeshService {
     pub vip_marks: BTreeMap<Vni, u32>,
     /// A second such index for UDP, whose flows can then leave a backend that keeps its TCP connections.
     pub udp_marks: BTreeMap<Vni, u32>,
-    /// Such an index for each local backend, if the service has a range in host mode.
+    /// Index of the mark of each local backend, if the service has a range in host mode.
     pub backend_marks: BTreeMap<BackendId, u32>,
     /// The user's balancing options, such as the scheduler and the allowed sources.
     pub traffic: Traffic,

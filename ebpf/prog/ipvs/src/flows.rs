@@ -12,13 +12,14 @@ use ebpf_abi::{
     port_ranges::PortBlock,
 };
 use packet::{
-    FIN, RST, SYN, TCP, field,
+    ACK, FIN, RST, SYN, TCP, field,
     map_entry::{Entries as _, Entry},
 };
 
 use crate::{
     clock::now,
     maps::{DATAGRAMS, Flow, FlowKey, NEW_KEY, REWRITTEN, STREAMS, TARGET_RANGES, TARGETS, TRANSIENT, read_value},
+    port_claims,
 };
 
 pub(crate) use ebpf_abi::ipvs::HERE;
@@ -29,8 +30,8 @@ const PORT_COUNT: u32 = 32_768 - FIRST_PORT;
 const PORT_ATTEMPTS: u32 = 16;
 /// Seconds for which a TCP connection that is not established keeps its port. The task's TIME-WAIT lasts 60.
 const TRANSIENT_TCP_S: u32 = 64;
-/// Seconds after which an idle flow yields its port to a gateway's flow: the default timeout of TCP.
-const GATEWAY_IDLE_S: u32 = 7440;
+/// Seconds after which an idle flow yields its port to one that has passed no published port, such as a gateway's.
+const DEFAULT_TCP_IDLE_S: u32 = 7440;
 
 /// The result of tracking a client's packet.
 pub(crate) enum Admission {
@@ -192,6 +193,13 @@ pub(crate) fn track_reply(key: &FlowKey, tcp_flags: u8) -> ReturnPath {
     let return_path = found.return_path();
     let Some(flow) = found.flow else { return return_path };
 
+    // The task opens a connection of its own, with the ports of a former client. As a reply it would miss IPVS.
+    if return_path.ingress == HERE && tcp_flags & (SYN | ACK) == SYN {
+        remove_established(key);
+        let _ = TRANSIENT.remove(key);
+        return ReturnPath::default();
+    }
+
     field!(flow.last_seen).set(now());
     field!(flow.answered).set(1);
     if tcp_flags & (FIN | RST) != 0 {
@@ -240,6 +248,11 @@ fn idle_timeout(key: &FlowKey, ingress: u32) -> Option<u32> {
         if let Some(seconds) = TARGET_RANGES.get(&Key::new(range.prefix_len, range.data)) {
             return Some(*seconds);
         }
+
+        // The host may have connected to a task before its source port was published. The replies must still reach it.
+        if is_tcp(key) && port_claims::find_range_of_node(&key.client, TCP, key.client_port).is_some() {
+            return Some(DEFAULT_TCP_IDLE_S);
+        }
     }
 
     // A routed port admits only the proxy's network. Otherwise the programs on every IPVS host would reach it.
@@ -251,7 +264,7 @@ fn idle_timeout(key: &FlowKey, ingress: u32) -> Option<u32> {
     }
 
     if crate::gateway::admits_balanced_flow(key, ingress) {
-        return Some(GATEWAY_IDLE_S);
+        return Some(DEFAULT_TCP_IDLE_S);
     }
 
     // Until netd has written all targets, every port is admitted.

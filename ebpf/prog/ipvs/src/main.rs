@@ -92,12 +92,13 @@ pub fn netd_flows(ctx: TcContext) -> i32 {
         }
         role::FROM_MEMBER if packet.mark() & mark::KIND == mark::OUTSIDE => ingress = packet.mark() & !mark::KIND,
         role::FROM_MEMBER | role::FROM_HOST | role::TO_HOST => {
-            if packet.class_id() == role::FROM_HOST {
+            // A task that IPVS has led to itself gets its own replies through the host. They are no client's packets.
+            if packet.class_id() == role::FROM_HOST && !is_to_sender(&headers) {
                 packet.set_from_host();
             }
             return client_ports::translate(packet, &headers, content, NEXT);
         }
-        role::FROM_HERE if content == Content::Ports && is_reply_to_neighbour(packet, &headers) => return PASS,
+        role::FROM_HERE if content == Content::Ports && is_reply_from_own_node(packet, &headers) => return PASS,
         role::FROM_TASK | role::FROM_RESTRICTED_TASK => {
             let verdict = from_task(packet, &headers, content);
             // A reply in a known flow has lost this mark. It returns the way that it came, whatever its next hop.
@@ -149,9 +150,15 @@ pub fn netd_flows(ctx: TcContext) -> i32 {
 /// It then answers the task's call of a port that its own node publishes. It must open no flow from outside, even if
 /// the task has called from one of its own targets: the task's next packet would count as a reply, and miss IPVS.
 #[inline(always)]
-fn is_reply_to_neighbour(packet: Packet, headers: &Headers) -> bool {
+fn is_reply_from_own_node(packet: Packet, headers: &Headers) -> bool {
     // Other addresses may share the cell of a watched one. The filter at `nvup` notes their packets too.
     !packet.is_from_host() && port_claims::is_watched(headers.source[3])
+}
+
+#[inline(always)]
+fn is_to_sender(headers: &Headers) -> bool {
+    let differs = |word: usize| headers.source[word] ^ headers.destination[word];
+    differs(0) | differs(1) | differs(2) | differs(3) == 0
 }
 
 /// Whether [`multicast`] carries the packet. Only the first filter of a veth or a tunnel offers it one.

@@ -162,6 +162,17 @@ pub(crate) fn is_watched(last_word: u32) -> bool {
     WATCHED.get(address_cell(last_word)).is_some_and(|cell| *cell != 0)
 }
 
+/// Looks for an address and port among the ranges that this node publishes.
+#[inline(always)]
+pub(crate) fn find_range_of_node(address: &[u32; 4], protocol: u8, port: u16) -> Option<&'static Destination> {
+    // The node's addresses are all watched, and the array costs less than the trie.
+    if !is_watched(address[3]) {
+        return None;
+    }
+    let range = TargetRangeKey::new(address, PortBlock::single(protocol, port));
+    NODE_RANGES.get(&Key::new(range.prefix_len, range.data))
+}
+
 /// Whether a flow through the host was moved while this peer was watched. Such a flow must go on afterwards.
 ///
 /// The host's own flows to other peers do not count, since its address finds them. So they do not slow down these
@@ -513,7 +524,7 @@ impl Work {
         let destination = match found {
             // SAFETY: the kernel frees a removed entry only after an RCU grace period, so it outlives this run.
             Some(found) => unsafe { &*found },
-            None => self.find_range_of_node()?,
+            None => find_range_of_node(&self.key.task, self.key.protocol as u8, self.key.task_port)?,
         };
 
         self.flow.service = destination.service;
@@ -527,14 +538,6 @@ impl Work {
             _ => TASKS,
         };
         Some(destination)
-    }
-
-    /// Looks for the flow's destination among the ranges that this node publishes.
-    #[inline(always)]
-    fn find_range_of_node(&self) -> Option<&'static Destination> {
-        let port = PortBlock::single(self.key.protocol as u8, self.key.task_port);
-        let range = TargetRangeKey::new(&self.key.task, port);
-        NODE_RANGES.get(&Key::new(range.prefix_len, range.data))
     }
 
     /// Sets `other_key` to the flow from another port of this client to the same peer.

@@ -7,7 +7,7 @@
 //! leads to the VIP of the network with the most backends.
 
 mod kept_ports;
-mod neighbour_ranges;
+mod near_ranges;
 mod outline;
 mod ports;
 mod proxy;
@@ -125,7 +125,7 @@ pub fn lower(wanted: &DesiredMesh) -> Lowered {
             lowering.publish_port(wanted, *index, service, port, &by_family);
         }
         lowering.publish_ranges(service, &by_family);
-        lowering.mark_ranges_for_neighbours(wanted, *index, service, &by_family);
+        lowering.mark_near_ranges(wanted, *index, service, &by_family);
         lowering.add_proxy_ports(service, &backends);
         lowering.note_udp_listeners(service);
     }

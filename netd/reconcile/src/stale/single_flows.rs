@@ -4,12 +4,13 @@
 //!   Likewise, it still leads to port 5353 when the backend has begun to listen on 53.
 //! - A VIP's *shared* service has TCP connections, and may have UDP flows: those of a sticky service, and those that
 //!   release 0.4 has balanced.
+//! - A task's flow to a range at its own node stays with its backend when the range gets another mark.
 //!
-//! The table of flows is slow to read, so only these two cases cause a sweep, and a thread reads it.
+//! The table of flows is slow to read, so only these cases cause a sweep, and a thread reads it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     path::Path,
     sync::mpsc::{self, Receiver, RecvTimeoutError},
     time::{Duration, Instant},
@@ -23,8 +24,8 @@ use kernel::{
     netns::{self, Netns},
 };
 use mesh::ipvs::{
-    BY_ADDRESS, DestKey, Family, IpvsTable, Sandbox, ServiceKey, Target, is_refusing_address,
-    rules::{Destination, SandboxRules, Transport},
+    BY_ADDRESS, DestKey, Family, IpvsTable, Mark, Sandbox, ServiceKey, Target, is_refusing_address,
+    rules::{Destination, NodeRange, SandboxRules, Transport},
 };
 use model::{Proto, error::chain};
 
@@ -44,6 +45,9 @@ type FlowListing = Result<Vec<Connection>, KernelError>;
 pub(crate) struct SingleFlowSweep {
     udp_ports: BTreeSet<Destination>,
     kept_udp_ports: BTreeSet<Destination>,
+    udp_ranges: BTreeMap<NodeRange, Mark>,
+    /// The backends of ranges in host mode that keep their flows, even if the range leads to another one.
+    staying: BTreeMap<IpAddr, ServiceKey>,
     shared: BTreeMap<ServiceKey, SharedService>,
     due_at: BTreeSet<Instant>,
     sweeps_left: u32,
@@ -71,10 +75,19 @@ impl SingleFlowSweep {
         }
         self.udp_ports = ports;
         self.kept_udp_ports = kept_ports;
+
+        let mut ranges = rules.ranges.clone();
+        ranges.retain(|range, _| range.transport == Transport::Udp);
+        if ranges != self.udp_ranges {
+            self.due_at.insert(Instant::now() + REPLY_GRACE);
+            self.udp_ranges = ranges;
+        }
     }
 
     /// Notes the backends that will be written. `sandbox` may have only some of the `installed` services.
     pub(crate) fn note_backends(&mut self, sandbox: &Sandbox, installed: &IpvsTable, now: Instant) {
+        self.note_backends_of_host_ranges(sandbox, installed, now);
+
         for (vip, marks) in &sandbox.vips {
             let Some(mark) = marks.other else { continue };
             let key = ServiceKey::by_mark(mark, Family::of(*vip));
@@ -106,6 +119,23 @@ impl SingleFlowSweep {
                     if due > now {
                         self.due_at.insert(due);
                     }
+                }
+            }
+        }
+    }
+
+    fn note_backends_of_host_ranges(&mut self, sandbox: &Sandbox, installed: &IpvsTable, now: Instant) {
+        self.staying.retain(|_, key| installed.services.contains_key(key));
+
+        for key in &sandbox.backend_services {
+            let Some(service) = sandbox.table.services.get(key) else {
+                continue;
+            };
+            for (dest, value) in &service.dests {
+                if value.weight > 0 || sandbox.keeps_udp_flows.contains(dest) {
+                    self.staying.insert(dest.address, *key);
+                } else if self.staying.remove(&dest.address).is_some() {
+                    self.due_at.insert(now + REPLY_GRACE);
                 }
             }
         }
@@ -204,6 +234,14 @@ impl SingleFlowSweep {
             return false;
         }
 
+        let is_staying = self
+            .staying
+            .get(&exact.address)
+            .is_some_and(|own| table.services.contains_key(own));
+        if is_staying && find_range_mark(rules, to).is_some() {
+            return false;
+        }
+
         let any_port = DestKey { port: 0, ..exact };
         let leaves_at = self.shared.get(key).and_then(|shared| shared.leaving.get(&any_port));
         !service.dests.contains_key(&any_port) || leaves_at.is_some_and(|due| *due <= now)
@@ -273,21 +311,84 @@ fn find_udp_service(rules: &SandboxRules, to: SocketAddr) -> Option<ServiceKey> 
         ..published
     };
 
-    Some(
-        match *rules.marks.get(&published).or_else(|| rules.marks.get(&unpublished))? {
-            BY_ADDRESS => ServiceKey::by_address(Target {
-                address,
-                proto: Proto::Udp,
-                port: to.port(),
-            }),
-            mark => ServiceKey::by_mark(mark, Family::of(address)),
-        },
-    )
+    let listed = rules.marks.get(&published).or_else(|| rules.marks.get(&unpublished));
+    Some(match listed.copied().or_else(|| find_range_mark(rules, to))? {
+        BY_ADDRESS => ServiceKey::by_address(Target {
+            address,
+            proto: Proto::Udp,
+            port: to.port(),
+        }),
+        mark => ServiceKey::by_mark(mark, Family::of(address)),
+    })
+}
+
+fn find_range_mark(rules: &SandboxRules, to: SocketAddr) -> Option<Mark> {
+    let mut udp_ranges = rules
+        .ranges
+        .iter()
+        .filter(|(range, _)| range.transport == Transport::Udp);
+    udp_ranges
+        .find(|(range, _)| range.addresses.contains(&to.ip()) && (range.first..=range.last).contains(&to.port()))
+        .map(|(_, mark)| *mark)
 }
 
 #[cfg(test)]
 mod tests {
+    use mesh::ipvs::{Dest, Forward, IpvsService, MARK_BASE, Scheduler};
+
     use super::*;
+
+    fn backend(number: u8) -> DestKey {
+        DestKey {
+            address: [10, 0, 1, number].into(),
+            port: 0,
+        }
+    }
+
+    /// The backends 1 and 2 of a range in host mode, with these weights.
+    fn sandbox_with(weights: [u32; 2]) -> Sandbox {
+        let mut sandbox = Sandbox::default();
+        for (number, weight) in (1..).zip(weights) {
+            let forward = Forward::Masquerade;
+            let service = IpvsService {
+                scheduler: Scheduler::Rr,
+                flags: Default::default(),
+                timeout: 0,
+                dests: [(backend(number), Dest { weight, forward })].into(),
+            };
+            let key = ServiceKey::by_mark(MARK_BASE + u32::from(number), Family::V4);
+            sandbox.table.services.insert(key, service);
+            sandbox.backend_services.insert(key);
+        }
+        sandbox
+    }
+
+    #[test]
+    fn a_flow_to_a_range_in_host_mode_moves_when_its_backend_gives_it_up() {
+        let to = SocketAddr::from(([198, 18, 0, 1], 15_000));
+        let range = NodeRange {
+            addresses: to.ip().into(),
+            transport: Transport::Udp,
+            first: 10_000,
+            last: 20_000,
+        };
+        let rules = SandboxRules {
+            ranges: [(range, MARK_BASE + 2)].into(),
+            ..SandboxRules::default()
+        };
+        let former = SocketAddr::new(backend(1).address, to.port());
+
+        let now = Instant::now();
+        let mut sweep = SingleFlowSweep::default();
+        for (weight, keeps_flows, moves) in [(1, false, false), (0, true, false), (0, false, true)] {
+            let mut sandbox = sandbox_with([weight, 1]);
+            sandbox.keeps_udp_flows.extend(keeps_flows.then(|| backend(1)));
+            sweep.note_backends(&sandbox, &sandbox.table, now);
+
+            assert_eq!(sweep.is_stale(&rules, &sandbox.table, to, former, now), moves);
+            assert_eq!(sweep.due_at.contains(&(now + REPLY_GRACE)), moves);
+        }
+    }
 
     #[test]
     fn a_slow_listing_blocks_no_poll_and_starts_no_second_one() {

@@ -3,7 +3,7 @@
 //! The host translates a range's packets to the service's virtual address (VIP). There the IPVS service for the
 //! VIP's unpublished ports balances them, so a range needs no IPVS service of its own.
 //!
-//! The tasks on the service's own networks do not pass the host: see [`super::neighbour_ranges`].
+//! The tasks on the service's own networks do not pass the host: see [`super::near_ranges`].
 
 use std::{collections::BTreeMap, net::IpAddr};
 

@@ -1,5 +1,5 @@
-mod neighbours;
 mod outline;
+mod own_node;
 mod steady;
 
 use std::{fmt::Write, net::Ipv4Addr};

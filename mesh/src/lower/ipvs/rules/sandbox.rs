@@ -95,7 +95,7 @@ impl SandboxRules {
         // Only packets from tasks and from the host are balanced here, not those from the tunnel.
         rules.add(Raw, hook, [NotIn(Device::prefix(&self.prefix))], Action::Return);
 
-        // A masqueraded client has the node's address, and may have a published port as its own. The flow program
+        // A masqueraded client has the node's address, and its source port may be a published one. The flow program
         // marks the replies to it, after it has checked their source.
         if !self.is_vacant {
             rules.add(Raw, hook, [Marked(REPLY_TO_HOST)], Action::Return);

@@ -1,6 +1,6 @@
-//! Balances a range in the sandbox for the service's *neighbours*: the tasks on its networks that call their own node.
+//! Balances a range in the sandbox for the tasks on the service's networks that call their own node.
 //!
-//! On a way through the host, a neighbour would get the node's address, and policy could no longer tell who it is.
+//! On a way through the host, such a task would get the node's address, and policy could no longer tell who it is.
 
 use ipnet::IpNet;
 use model::{Proto, Vni};
@@ -8,7 +8,7 @@ use model::{Proto, Vni};
 use super::{
     super::{
         rules::NodeRange,
-        table::{Family, Mark},
+        table::{Family, Mark, ServiceKey},
     },
     Lowering, PortTargets,
     ports::vip_address,
@@ -19,7 +19,7 @@ use crate::desired::{DesiredMesh, MeshProblem, MeshRange, MeshService, is_publis
 
 impl Lowering {
     /// Marks the packets to each range at the node's addresses, in the sandboxes of the service's networks.
-    pub(super) fn mark_ranges_for_neighbours(
+    pub(super) fn mark_near_ranges(
         &mut self,
         wanted: &DesiredMesh,
         index: u32,
@@ -76,9 +76,13 @@ impl Lowering {
                     continue;
                 };
 
-                // The protocols share this IPVS service, since its only backend has no sibling for UDP to move to.
+                // The protocols share this IPVS service, so a sweep must move the UDP flows of a draining backend.
                 let ipvs_service = build_service(service, &[*candidate], targets.family, None, Proto::Tcp);
                 self.add_service(vni, mark, targets.family, ipvs_service);
+                let sandbox = self.networks.entry(vni).or_default();
+                sandbox
+                    .backend_services
+                    .insert(ServiceKey::by_mark(mark, targets.family));
                 marks.push((candidate.backend.state, mark));
             }
 
