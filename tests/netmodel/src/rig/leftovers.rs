@@ -8,7 +8,7 @@ use lab::{Host, eventually};
 
 use crate::plan::probes::is_port_of_a_service;
 
-/// netd puts off the removal of an unused network's objects for a while.
+/// netd puts off some removals for a while.
 const LIMIT: Duration = Duration::from_secs(120);
 
 /// Prints the objects of the host's namespace, and the names of netd's other ones. A kernel lacks some of these tools'
@@ -41,6 +41,12 @@ const TRACES: &[&str] = &[
     "/run/netd/netns/",
 ];
 
+/// The names that IPVS gives to the objects of the network `default`, which every cluster keeps.
+const OF_DEFAULT_NETWORK: [&str; 2] = ["netd:net:4096", "/net-4096"];
+/// IPVS loads these maps only for the first task, and each keeps one entry: the subnet of `default`, and the sign that
+/// the targets are complete.
+const MAPS_WITH_ONE_ENTRY: [&str; 2] = ["netd-ipvs/map_gateways_", "netd-ipvs/map_targets_"];
+
 /// Prints the name and the number of entries of each pinned hash map and trie. The other types of maps have a fixed
 /// size, or hold flows that the kernel evicts by itself.
 const COUNT_MAP_ENTRIES: &str = r#"
@@ -67,9 +73,11 @@ pub(super) fn wait_until_none(host: &Host, empty_maps: &MapSizes) -> Result<()> 
         let objects = host.script(LIST_OBJECTS, &[])?.stdout;
         let is_left = |line: &&str| TRACES.iter().any(|trace| line.contains(trace)) || has_published_port(line);
         let mut left = Vec::from_iter(objects.lines().filter(is_left).map(str::to_owned));
+        left.retain(|line| !OF_DEFAULT_NETWORK.iter().any(|name| line.ends_with(name)));
 
         for (map, size) in map_sizes(host)? {
-            let before = empty_maps.get(&map).copied().unwrap_or_default();
+            let keeps_one = MAPS_WITH_ONE_ENTRY.iter().any(|name| map.contains(name));
+            let before = empty_maps.get(&map).copied().unwrap_or(keeps_one.into());
             left.extend((size > before).then(|| format!("{map} has {size} entries, and had {before}")));
         }
         ensure!(left.is_empty(), "it still has:\n{}", left.join("\n"));
