@@ -112,7 +112,7 @@ pub(crate) extern "C" fn record_reverse(context: *mut __sk_buff) -> u32 {
         return 1;
     }
 
-    // The search at the dialed port reads this record too, so it goes only now.
+    // The search at the dialed port reads this record too, so it is removed only after that search.
     if step == Step::Outdated {
         FORWARD.remove(&scratch.arrived);
         step = Step::Unknown;

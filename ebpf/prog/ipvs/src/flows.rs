@@ -193,7 +193,8 @@ pub(crate) fn track_reply(key: &FlowKey, tcp_flags: u8) -> ReturnPath {
     let return_path = found.return_path();
     let Some(flow) = found.flow else { return return_path };
 
-    // The task opens a connection of its own, with the ports of a former client. As a reply it would miss IPVS.
+    // The task opens a connection of its own, with the ports of a former client. If that client had this node's
+    // address, the SYN is for a published port, and as a reply it would miss IPVS.
     if return_path.ingress == HERE && tcp_flags & (SYN | ACK) == SYN {
         remove_established(key);
         let _ = TRANSIENT.remove(key);
@@ -223,7 +224,7 @@ fn close(key: &FlowKey, flow: Entry<Flow>, established: bool, tcp_flags: u8) {
 }
 
 /// Returns the idle timeout of the key's task and port in seconds, or `None` if no published port, no route of the
-/// HTTPS proxy and no gateway of node `ingress` leads there.
+/// HTTPS proxy and no gateway of node `ingress` leads there, and it is no connection with the host.
 #[inline(always)]
 fn idle_timeout(key: &FlowKey, ingress: u32) -> Option<u32> {
     let mut target = TargetKey {
@@ -249,8 +250,9 @@ fn idle_timeout(key: &FlowKey, ingress: u32) -> Option<u32> {
             return Some(*seconds);
         }
 
-        // The host may have connected to a task before its source port was published. The replies must still reach it.
-        if is_tcp(key) && port_claims::find_range_of_node(&key.client, TCP, key.client_port).is_some() {
+        // The host's own port in a connection with a task may be published later. The task's segments must still reach
+        // the host then, so all connections with a node's address are tracked, whichever end has opened them.
+        if is_tcp(key) && port_claims::is_watched(key.client[3]) {
             return Some(DEFAULT_TCP_IDLE_S);
         }
     }

@@ -164,7 +164,7 @@ pub(crate) fn is_watched(last_word: u32) -> bool {
 
 /// Looks for an address and port among the ranges that this node publishes.
 #[inline(always)]
-pub(crate) fn find_range_of_node(address: &[u32; 4], protocol: u8, port: u16) -> Option<&'static Destination> {
+fn find_range_of_node(address: &[u32; 4], protocol: u8, port: u16) -> Option<&'static Destination> {
     // The node's addresses are all watched, and the array costs less than the trie.
     if !is_watched(address[3]) {
         return None;

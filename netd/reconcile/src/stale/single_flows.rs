@@ -4,7 +4,7 @@
 //!   Likewise, it still leads to port 5353 when the backend has begun to listen on 53.
 //! - A VIP's *shared* service has TCP connections, and may have UDP flows: those of a sticky service, and those that
 //!   release 0.4 has balanced.
-//! - A task's flow to a range at its own node stays with its backend when the range gets another mark.
+//! - A task's flow to a range at its own node would still lead to its former backend when the range gets another mark.
 //!
 //! The table of flows is slow to read, so only these cases cause a sweep, and a thread reads it.
 
@@ -46,14 +46,20 @@ pub(crate) struct SingleFlowSweep {
     udp_ports: BTreeSet<Destination>,
     kept_udp_ports: BTreeSet<Destination>,
     udp_ranges: BTreeMap<NodeRange, Mark>,
-    /// The backends of ranges in host mode that keep their flows, even if the range leads to another one.
-    staying: BTreeMap<IpAddr, ServiceKey>,
+    host_range_backends: BTreeMap<IpAddr, HostRangeBackend>,
     shared: BTreeMap<ServiceKey, SharedService>,
     due_at: BTreeSet<Instant>,
     sweeps_left: u32,
     /// The result of the thread that is reading the table.
     listing: Option<Receiver<FlowListing>>,
     warning: Option<String>,
+}
+
+/// A local backend of a range in host mode. It keeps its flows even if the range leads to another one.
+struct HostRangeBackend {
+    service: ServiceKey,
+    /// The end of its [`REPLY_GRACE`], once it must lose them.
+    leaves_at: Option<Instant>,
 }
 
 struct SharedService {
@@ -64,7 +70,7 @@ struct SharedService {
 }
 
 impl SingleFlowSweep {
-    /// Notes the rules that were written. A new port makes a sweep due.
+    /// Notes the rules that were written. A new port or a changed range makes a sweep due.
     pub(crate) fn note_rules(&mut self, rules: &SandboxRules) {
         let marked = rules.marks.keys().copied();
         let ports = BTreeSet::from_iter(marked.filter(|to| to.transport == Transport::Udp && to.port.is_some()));
@@ -125,16 +131,23 @@ impl SingleFlowSweep {
     }
 
     fn note_backends_of_host_ranges(&mut self, sandbox: &Sandbox, installed: &IpvsTable, now: Instant) {
-        self.staying.retain(|_, key| installed.services.contains_key(key));
+        self.host_range_backends
+            .retain(|_, backend| installed.services.contains_key(&backend.service));
 
         for key in &sandbox.backend_services {
             let Some(service) = sandbox.table.services.get(key) else {
                 continue;
             };
             for (dest, value) in &service.dests {
+                let new = HostRangeBackend {
+                    service: *key,
+                    leaves_at: None,
+                };
+                let backend = self.host_range_backends.entry(dest.address).or_insert(new);
                 if value.weight > 0 || sandbox.keeps_udp_flows.contains(dest) {
-                    self.staying.insert(dest.address, *key);
-                } else if self.staying.remove(&dest.address).is_some() {
+                    backend.leaves_at = None;
+                } else if backend.leaves_at.is_none() {
+                    backend.leaves_at = Some(now + REPLY_GRACE);
                     self.due_at.insert(now + REPLY_GRACE);
                 }
             }
@@ -234,12 +247,13 @@ impl SingleFlowSweep {
             return false;
         }
 
-        let is_staying = self
-            .staying
-            .get(&exact.address)
-            .is_some_and(|own| table.services.contains_key(own));
-        if is_staying && find_range_mark(rules, to).is_some() {
-            return false;
+        if let Some(own) = self.host_range_backends.get(&exact.address)
+            && own.service != *key
+            && table.services.contains_key(&own.service)
+            && find_range_mark(rules, to).is_some()
+        {
+            // A draining backend is better than none.
+            return service.has_active_backend() && own.leaves_at.is_some_and(|due| due <= now);
         }
 
         let any_port = DestKey { port: 0, ..exact };
@@ -385,9 +399,16 @@ mod tests {
             sandbox.keeps_udp_flows.extend(keeps_flows.then(|| backend(1)));
             sweep.note_backends(&sandbox, &sandbox.table, now);
 
-            assert_eq!(sweep.is_stale(&rules, &sandbox.table, to, former, now), moves);
+            assert!(!sweep.is_stale(&rules, &sandbox.table, to, former, now));
+            assert_eq!(
+                sweep.is_stale(&rules, &sandbox.table, to, former, now + REPLY_GRACE),
+                moves
+            );
             assert_eq!(sweep.due_at.contains(&(now + REPLY_GRACE)), moves);
         }
+
+        let without_successor = sandbox_with([0, 0]).table;
+        assert!(!sweep.is_stale(&rules, &without_successor, to, former, now + REPLY_GRACE));
     }
 
     #[test]

@@ -29,7 +29,7 @@ impl Lowering {
         for range in &service.ranges {
             for targets in by_family {
                 let marks = if range.host {
-                    self.add_local_backend_services(index, service, targets)
+                    self.add_local_backend_services(index, service, range.proto, targets)
                 } else if targets.vip.is_some() {
                     self.marks_of_unpublished_ports(service, range.proto, targets.family)
                 } else {
@@ -61,6 +61,7 @@ impl Lowering {
         &mut self,
         index: u32,
         service: &MeshService,
+        proto: Proto,
         targets: &PortTargets<'_>,
     ) -> Vec<(Vni, Mark)> {
         let mut chosen = Vec::new();
@@ -79,10 +80,12 @@ impl Lowering {
                 // The protocols share this IPVS service, so a sweep must move the UDP flows of a draining backend.
                 let ipvs_service = build_service(service, &[*candidate], targets.family, None, Proto::Tcp);
                 self.add_service(vni, mark, targets.family, ipvs_service);
-                let sandbox = self.networks.entry(vni).or_default();
-                sandbox
-                    .backend_services
-                    .insert(ServiceKey::by_mark(mark, targets.family));
+                if proto == Proto::Udp {
+                    let sandbox = self.networks.entry(vni).or_default();
+                    sandbox
+                        .backend_services
+                        .insert(ServiceKey::by_mark(mark, targets.family));
+                }
                 marks.push((candidate.backend.state, mark));
             }
 

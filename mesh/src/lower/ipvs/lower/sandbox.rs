@@ -23,7 +23,7 @@ pub struct Sandbox {
     pub near: BTreeMap<(IpAddr, Proto, u16), Mark>,
     /// Like `near`, for ranges.
     pub near_ranges: BTreeMap<NodeRange, Mark>,
-    /// The IPVS services behind ranges in host mode. Each has one local backend.
+    /// The IPVS services behind UDP ranges in host mode. Each has one local backend.
     pub backend_services: BTreeSet<ServiceKey>,
     /// VIPs with a range of SCTP ports. Their other ports are marked for SCTP too.
     pub sctp_vips: BTreeSet<IpAddr>,
