@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use lab::{Host, Lab, eventually};
+use lab::{Host, Lab, eventually, time_until};
 use model::api::NodeView;
 use model::row::Datapath;
 use tests::{SERVICE, address_kept, all_answered, create_app_network, create_web, in_lab, inspect_service, status};
@@ -64,22 +64,38 @@ fn drained(lab: &Lab) -> anyhow::Result<()> {
     n2.kill_netd()?;
     let took = n2.start_netd()?;
     same(&KernelObjects::of(n2)?, &ipvs)?;
-    let mut midst = 0;
+    let mut was_interrupted = false;
     for (mode, wanted, seen) in [("ebpf", Datapath::Ebpf, &ebpf), ("ipvs", Datapath::Ipvs, &ipvs)] {
-        for part in 2..6 {
-            n2.kill_netd()?;
-            // Alternate the mode, so that an interrupted switch is either finished or undone.
-            n2.use_data_path(if part % 2 == 0 { "ebpf" } else { "ipvs" })?;
-            n2.begin_netd()?;
-            std::thread::sleep(took * part / 6);
-            let memory = std::fs::read_to_string(n2.folder().join("state/datapath"))?;
-            midst += u32::from(memory.contains("after"));
+        // Each start undoes the switch before it, and is killed earlier. `restart` then finishes the last one.
+        for third in (0..3).rev() {
+            begin_switch(n2)?;
+            std::thread::sleep(took * third / 3);
         }
+        was_interrupted |= record(n2)?.contains("after");
         restart(n2, mode, wanted)?;
         same(&KernelObjects::of(n2)?, seen)?;
     }
-    ensure!(midst > 0, "none was killed between the two");
+    ensure!(was_interrupted, "no kill came during a switch");
     Ok(())
+}
+
+/// Kills netd, and starts it on the other data path. Returns when it has begun the switch.
+fn begin_switch(host: &Host) -> anyhow::Result<()> {
+    host.kill_netd()?;
+    let other = if record(host)?.starts_with("ebpf") {
+        "ipvs"
+    } else {
+        "ebpf"
+    };
+    host.use_data_path(other)?;
+    host.begin_netd()?;
+
+    time_until("the switch to begin", SOON, || Ok(record(host)?.starts_with(other))).map(drop)
+}
+
+/// The data path that netd has recorded, such as `ipvs`, or `ipvs after ebpf` during a switch.
+fn record(host: &Host) -> std::io::Result<String> {
+    std::fs::read_to_string(host.folder().join("state/datapath"))
 }
 
 /// An explicit switch works with running tasks, which keep their addresses.

@@ -101,9 +101,14 @@ fn the_first_task_costs_little_memory(n1: &Host) -> Result<()> {
     };
     let before = heap_kib()?;
     n1.attach("t1", "app", None)?;
-    let after = heap_kib()?;
-    ensure!(after < before + (8 << 10), "netd grew from {before} to {after} KiB");
-    Ok(())
+
+    // The loader parses the kernel's BTF, and netd returns that memory only every 5 s.
+    eventually("netd to return the loader's memory", LIMIT, || {
+        let after = heap_kib()?;
+        ensure!(after < before + (8 << 10), "netd grew from {before} to {after} KiB");
+        Ok(true)
+    })
+    .map(drop)
 }
 
 fn the_kernel_follows_changes(n1: &Host) -> Result<()> {

@@ -70,6 +70,9 @@ const KERNEL: [(&str, &str, &str); 5] = [
 const SMOKE: [&str; 4] = ["mesh", "dns", "policy", "walks"];
 /// Stories that need both data paths.
 const BOTH: [&str; 4] = ["datapath_switch", "multicast_mixed", "policy_mixed", "two_datapaths"];
+/// This story loads the eBPF programs a dozen times. On emulated CPUs of a busy machine, one load outlasts the lab's
+/// limit for netd's start. So its guest has a clock that counts instructions.
+const ON_COUNTED_TIME: &str = "datapath_switch";
 /// For each eBPF object, a test of `kernel` that loads all of its programs.
 const LOADS: [&str; 6] = [
     "kernel::bpf::nat64::tests::packets_are_translated_both_ways",
@@ -206,10 +209,18 @@ fn run_in_guests(stock: &Stock, work: Vec<Work>) -> anyhow::Result<()> {
     println!("... Linux {} under emulation", linux.release);
     let visible = visible()?;
     let visible: Vec<&Path> = visible.iter().map(PathBuf::as_path).collect();
-    // A guest has all of this machine's CPUs that it can use.
-    parallel_guests::run(work, 1, &|script, each| {
-        guest::run(stock.lane, &linux, guest::FAST, script, &visible, LIMIT, each)
-    })
+
+    let (counted, fast): (Vec<_>, Vec<_>) = work.into_iter().partition(|work| work.name == ON_COUNTED_TIME);
+    let mut result = Ok(());
+    for (work, cpus) in [(fast, guest::FAST), (counted, guest::COUNTING_LEAN)] {
+        if !work.is_empty() {
+            // A guest has all of this machine's CPUs that it can use.
+            result = result.and(parallel_guests::run(work, 1, &|script, each| {
+                guest::run(stock.lane, &linux, cpus, script, &visible, LIMIT, each)
+            }));
+        }
+    }
+    result
 }
 
 fn kernel_tests(wanted: &str, sieve: &mut Sieve) -> anyhow::Result<Vec<Work>> {
