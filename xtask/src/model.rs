@@ -1,6 +1,6 @@
 //! `cargo xtask model`: holds a real cluster against the model of the network, on this kernel or in a guest.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -39,14 +39,18 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
     );
     packages::ensure(packages::MODEL)?;
 
-    let programs = match build::given_programs()? {
-        Some(folder) => folder,
-        None => build::programs(Profile::Debug, &[build::WITHOUT_DOCKER, PROGRAMS].concat())?,
-    };
-    let program = programs.join("netmodel");
+    let program = programs()?.join("netmodel");
     match args.lane {
         None => Err(process::exec(Command::new(&program).args(&args.mode))),
         Some(lane) => run_in_guest(lane, &program, &Vec::from_iter(args.mode.iter().map(String::as_str))),
+    }
+}
+
+/// Builds the model's programs and netd's, unless `NETD_BIN_DIR` has them. Returns their folder.
+pub(crate) fn programs() -> anyhow::Result<PathBuf> {
+    match build::given_programs()? {
+        Some(folder) => Ok(folder),
+        None => build::programs(Profile::Debug, &[build::WITHOUT_DOCKER, PROGRAMS].concat()),
     }
 }
 

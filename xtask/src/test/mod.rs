@@ -2,6 +2,7 @@
 
 mod arm64;
 mod distributions;
+mod further;
 mod host;
 mod lanes;
 mod report;
@@ -80,7 +81,7 @@ pub struct Args {
     /// The tests that the short run leaves out: other stories, planted faults, IPVS, a cluster on Linux 6.1.
     #[arg(long, conflicts_with_all = ["e2e", "unit", "lane", "old_release", "filter"])]
     long: bool,
-    /// Only those stories of the long run that guard a landing, on this machine's kernel.
+    /// What guards a landing in addition to the short run: most other stories, the model's table, and IPVS on Linux 6.1.
     #[arg(long, conflicts_with_all = ["long", "e2e", "unit", "lane", "old_release", "filter"])]
     further: bool,
     /// Only the stories, of both runs.
@@ -144,7 +145,7 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
         Some(Lane::Operations) => lanes::OPERATIONS.run(filter, &report)?,
         Some(Lane::Packets) => lanes::PACKETS.run(filter, &report)?,
         _ if args.long => long_run(args, &report)?,
-        _ if args.further => further_stories(args, &report)?,
+        _ if args.further => further::run(args, &report)?,
         _ if args.e2e || args.unit || filter.is_some() => selected_run(args, &report)?,
         _ => short_run(args, &report)?,
     }
@@ -174,14 +175,6 @@ fn short_run(args: &Args, report: &Report) -> anyhow::Result<()> {
         },
         || report.check("unit and property tests", || run_suites(&units, &[], report)),
     );
-    Ok(())
-}
-
-fn further_stories(args: &Args, report: &Report) -> anyhow::Result<()> {
-    let stories = build_while_installing(|| packages::ensure(packages::STORIES), report)?;
-    let mut further = stories.clone();
-    further.retain(schedule::is_further);
-    report.check("further stories", || run_stories(&further, &stories, args, report));
     Ok(())
 }
 

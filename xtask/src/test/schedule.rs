@@ -22,27 +22,6 @@ const MAIN: &[&str] = &[
     "services",
     "stored_formats",
 ];
-/// The stories of `cargo xtask test --further`, which guard a landing beside the main ones.
-const FURTHER: &[&str] = &[
-    "cluster_address",
-    "cluster_upgrade",
-    "colliding_flows",
-    "egress",
-    "gateways",
-    "ipv6_clients",
-    "last_task",
-    "masqueraded_flows",
-    "multicast",
-    "node_failures",
-    "outside_clients",
-    "policy",
-    "port_ranges",
-    "rolling_updates",
-    "several_networks",
-    "task_namespaces",
-    "traffic_options",
-    "volumes",
-];
 /// These measure short times, load containers, or start 50 nodes, so they run alone.
 const ALONE: &[&str] = &["node_failures", "mesh", "page", "docker_under_load", "docker_https"];
 /// These make hundreds of connections per second for minutes, so they start first and run one at a time.
@@ -87,8 +66,8 @@ pub(super) fn is_main(story: &Suite) -> bool {
     MAIN.contains(&story.name.as_str())
 }
 
-pub(super) fn is_further(story: &Suite) -> bool {
-    FURTHER.contains(&story.name.as_str())
+pub(super) fn runs_alone(story: &Suite) -> bool {
+    ALONE.contains(&story.name.as_str())
 }
 
 pub(super) fn runs_on_ipvs(story: &Suite) -> bool {
@@ -97,7 +76,7 @@ pub(super) fn runs_on_ipvs(story: &Suite) -> bool {
 
 /// The names in this file's lists that are no story.
 pub(super) fn unknown_stories(all: &[Suite]) -> Vec<&'static str> {
-    let mut listed = [MAIN, FURTHER, ALONE, LOADED, UNDIVIDED, ON_IPVS].concat();
+    let mut listed = [MAIN, ALONE, LOADED, UNDIVIDED, ON_IPVS].concat();
     listed.retain(|name| !all.iter().any(|story| story.name == *name));
     listed
 }
@@ -129,7 +108,7 @@ impl Schedule {
         jobs.sort_by_key(|job| std::cmp::Reverse(job.tests.iter().map(|test| usual(&test.name)).sum::<u64>()));
         let mut schedule = Schedule::default();
         for job in jobs {
-            if ALONE.contains(&job.name.as_str()) {
+            if runs_alone(&job) {
                 schedule.alone.push_back(job);
             } else if LOADED.contains(&job.name.as_str()) {
                 schedule.loaded.push_back(job);

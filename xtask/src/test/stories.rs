@@ -127,7 +127,11 @@ impl Run<'_> {
             print!("{output}");
         }
         let word = if sums.failed == 0 { "ok" } else { "FAILED" };
-        println!("[{}/{}] {name}: {word}, {seconds} s", progress.finished, self.jobs);
+        let of_cpu = cpu.map(|cpu| format!(", {cpu} CPU-seconds")).unwrap_or_default();
+        println!(
+            "[{}/{}] {name}: {word}, {seconds} s{of_cpu}",
+            progress.finished, self.jobs
+        );
         if sums.failed > 0 {
             progress.failed.push(name);
         } else if let [test] = &job.tests[..] {
