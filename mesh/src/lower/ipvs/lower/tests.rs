@@ -310,6 +310,10 @@ fn ports_of_mode_host_lead_to_a_task_of_this_node() {
             [fd00::1:1]:8080 1
           node 198.18.0.1 80/tcp -> +1
           node 2001:db8::1 80/tcp -> +1
+        network 4097
+          fwm +1 v4 mh port,fallback
+            10.78.1.1:8080 1
+          node 198.18.0.1 80/tcp -> +1
         published 80/tcp -> 10.77.1.1:8080 [fd00::1:1]:8080
         ",
     );
