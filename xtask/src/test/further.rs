@@ -26,10 +26,10 @@ pub(super) fn run(args: &Args, report: &Report) -> anyhow::Result<()> {
     let (alone, shared): (Vec<_>, Vec<_>) = chosen.into_iter().partition(schedule::runs_alone);
     let default_datapath = suite::named(DEFAULT_DATAPATH, &all)?;
 
-    // The guests' clocks count instructions, so the work beside them causes no timeout there.
+    // The guests' clocks count instructions, so the daemons there keep their timers however busy this machine is.
     let in_guests = || {
         if HAS_GUESTS {
-            // This guest has a limit in real time, so it comes before the stories take most of the CPUs.
+            // xtask ends this guest after a limit in real time, so it comes before the stories take most of the CPUs.
             check_default_datapath(&default_datapath, report);
             report.check("model on IPVS", || run_xtask(MODEL_ON_IPVS));
         } else {
