@@ -4,9 +4,14 @@
 //! the published port still get its mark, and reach its target. Those in the network get a second mark, whose IPVS
 //! service leaves the port as it is.
 
+use model::Proto;
+
 use super::{
-    super::table::{Family, mark_of},
-    Lowering, VIP_MARKS, VipMarks,
+    super::{
+        is_refusing_address,
+        table::{Dest, DestKey, Family, IpvsService, IpvsTable, MARK_BASE, Mark, ServiceKey, mark_of},
+    },
+    Lowering, Sandbox, VIP_MARKS, VipMarks,
     service::{Candidate, build_service},
 };
 use crate::desired::{MeshPort, MeshService};
@@ -30,7 +35,7 @@ impl Lowering {
         }
         let mut keepers = candidates.to_vec();
         keepers.retain(|candidate| service.keeps_port(candidate.id, port));
-        let Some((keeper, mark)) = keepers.first().zip(mark_of(port.mark ^ SECOND_MARK)) else {
+        let Some((keeper, mark)) = keepers.first().zip(mark_of(port.mark).map(second_mark)) else {
             return;
         };
 
@@ -44,4 +49,42 @@ impl Lowering {
             marks.proxy_subnets.clone_from(&service.proxy.client_subnets);
         }
     }
+}
+
+impl Sandbox {
+    /// Retains at weight 0 the backends that kept a port in `observed`, and have closed its listener since. Removing
+    /// them would end the connections that they have accepted there.
+    ///
+    /// Such a destination goes with its backend, and its IPVS service with the published port.
+    pub(super) fn retain_former_keepers(&mut self, observed: &IpvsTable) {
+        for (vip, marks) in &self.vips {
+            let family = Family::of(*vip);
+            // A UDP flow has no socket of its own that could outlast the listener.
+            for (_, mark) in marks.ports.iter().filter(|((proto, _), _)| *proto != Proto::Udp) {
+                let kept_key = ServiceKey::by_mark(second_mark(*mark), family);
+                let Some(installed) = observed.services.get(&kept_key) else {
+                    continue;
+                };
+                let Some(of_target) = self.table.services.get(&ServiceKey::by_mark(*mark, family)) else {
+                    continue;
+                };
+
+                let backends = of_target.dests.keys().filter(|dest| !is_refusing_address(dest.address));
+                let backends = Vec::from_iter(backends.map(|dest| DestKey { port: 0, ..*dest }));
+                let wanted = self.table.services.entry(kept_key).or_insert_with(|| IpvsService {
+                    dests: Default::default(),
+                    ..*installed
+                });
+                for backend in backends {
+                    if let Some(dest) = installed.dests.get(&backend) {
+                        wanted.dests.entry(backend).or_insert(Dest { weight: 0, ..*dest });
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn second_mark(mark_of_port: Mark) -> Mark {
+    MARK_BASE + ((mark_of_port - MARK_BASE) ^ SECOND_MARK)
 }

@@ -21,7 +21,7 @@ pub struct Sandbox {
     pub vips: BTreeMap<IpAddr, VipMarks>,
     /// Marks of packets that tasks of this network send to published ports of this very node.
     pub near: BTreeMap<(IpAddr, Proto, u16), Mark>,
-    /// Like `near`, for ranges.
+    /// Like `near`, for ranges, and for all ports at the prefix of a `local` route.
     pub near_ranges: BTreeMap<NodeRange, Mark>,
     /// The IPVS services behind UDP ranges in host mode. Each has one local backend.
     pub backend_services: BTreeSet<ServiceKey>,
@@ -111,6 +111,7 @@ impl Sandbox {
         {
             self.copy_to_addresses(|_, by_address| observed.services.contains_key(&by_address));
         }
+        self.retain_former_keepers(observed);
         self.table
     }
 }

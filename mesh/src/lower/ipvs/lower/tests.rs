@@ -1,3 +1,4 @@
+mod kept_ports;
 mod outline;
 mod own_node;
 mod steady;
