@@ -43,6 +43,9 @@ impl KernelHandles {
             DatapathHandles::Ipvs(ipvs) => ipvs.follow_backends(intent, facts, &mut outcome),
         };
         self.datapath.report_changed_ports(&mut self.conntrack);
+        if is_done {
+            self.conntrack.note_rows(intent, facts);
+        }
         let policy_writes = self.guards.follow_rows(facts)?;
         if is_done && let Some(groups) = self.datapath.groups() {
             outcome.writes += self.multicast.follow_rows(groups, intent, facts)?;

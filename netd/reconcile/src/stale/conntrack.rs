@@ -6,16 +6,20 @@
 use std::{
     collections::BTreeSet,
     net::IpAddr,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
-use cluster::view::egress::networks_by_default_route;
+use cluster::{
+    rows::Facts,
+    view::{changed_endpoints, egress::networks_by_default_route},
+};
 use kernel::conntrack::ConntrackError;
 use mesh::{
     ipvs::rules::Transport,
     stale::{AddressHolder, Ends, ForwardedPorts, HostTranslations, StaleReason},
 };
-use model::{EndpointState, Intent, Proto, PublishMode, error::chain, intent::Service, row::Datapath};
+use model::{EndpointRow, EndpointState, Intent, Proto, PublishMode, error::chain, intent::Service, row::Datapath};
 use netd_agent::endpoints::Endpoint;
 
 use crate::desired::{ViewInputs, publishes_udp};
@@ -80,6 +84,9 @@ impl ConntrackSweep {
                 self.released.extend(old.difference(&new));
                 acquired.extend(new.difference(&old));
             }
+            if may_change_main_vips(&before, now) {
+                self.schedule();
+            }
         }
 
         if !self.released.is_disjoint(&acquired) {
@@ -88,6 +95,13 @@ impl ConntrackSweep {
             self.released.retain(|address| !acquired.contains(address));
         } else if !self.released.is_empty() || before.host.addresses != now.host.addresses {
             self.schedule();
+        }
+    }
+
+    /// Notes the rows of other nodes that were applied without a pass.
+    pub(crate) fn note_rows(&mut self, intent: &Arc<Intent>, facts: &Arc<Facts>) {
+        if let Some(view) = &self.view {
+            self.note_view(&view.with(intent, facts));
         }
     }
 
@@ -218,6 +232,25 @@ impl ConntrackSweep {
         }
         translations
     }
+}
+
+/// Whether some service may reply to UDP on another network now. The flows at its former main VIP must then move, even
+/// if its ports have led new flows to the other network already.
+fn may_change_main_vips(before: &ViewInputs, now: &ViewInputs) -> bool {
+    for (_, old, new) in before.intent.services.diff(&now.intent.services) {
+        // A change of a gateway's networks also moves the default routes of its clients.
+        if let Some((old, new)) = old.zip(new)
+            && networks_by_default_route(&before.intent, old) != networks_by_default_route(&now.intent, new)
+        {
+            return true;
+        }
+    }
+
+    let is_bound = |row: Option<&EndpointRow>| row.is_some_and(|row| row.has_bound_udp_target);
+    let changes = changed_endpoints(&before.facts, &now.facts, &BTreeSet::new());
+    changes
+        .iter()
+        .any(|change| is_bound(change.before) != is_bound(change.now))
 }
 
 fn add_vips(translations: &mut HostTranslations, view: &ViewInputs) {
