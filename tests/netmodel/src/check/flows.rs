@@ -1,19 +1,23 @@
 //! Holds connections open during a walk. A change must not break those that it does not concern.
 
+use std::time::{Duration, Instant};
+
 use anyhow::Result;
 
 use super::Checker;
 use super::judge::judge;
 use super::mismatch::{Mismatch, Symptom};
-use crate::plan::probes::{Case, client_service};
+use crate::plan::probes::{Case, client_service, server_service};
 use crate::protocol::Ending;
 use crate::rig::Observation;
-use crate::spec::{Connection, Egress, Model, Node, Probe, PublishedPorts, ServiceId, Source};
+use crate::spec::{Connection, Egress, Family, Model, Node, Probe, Protocol, PublishedPorts, ServiceId, Source};
 
 /// The number of flows that are open at a time.
 const OPEN_FLOWS: usize = 40;
 /// The oldest flows are closed after each operation, so that new services get their share.
 const REPLACED_FLOWS: usize = 6;
+/// netd moves a UDP flow within a second. The rest is for a busy machine.
+const MOVE_LIMIT: Duration = Duration::from_secs(5);
 
 /// An answered connection whose socket is still open.
 pub(super) struct Flow {
@@ -70,7 +74,10 @@ impl Checker {
                 round.close_flow(&flow.opened)?;
             }
         }
-        *flows = unrelated;
+        let moving;
+        (moving, *flows) = unrelated
+            .into_iter()
+            .partition(|flow| must_move(before, &after, &flow.case.probe));
 
         let observations = round.repeat(&Vec::from_iter(flows.iter().map(|flow| (&flow.case, &flow.opened))))?;
         let broken = flows.iter().zip(observations).filter(|(flow, observed)| {
@@ -79,11 +86,53 @@ impl Checker {
         });
         let mismatches =
             broken.map(|(flow, observed)| Mismatch::of_case(&after, &flow.case, Symptom::BrokenFlow, &observed));
-        let mismatches = mismatches.collect();
+        let mut mismatches = Vec::from_iter(mismatches);
+        mismatches.extend(self.wait_until_moved(moving)?);
 
         self.totals.surviving_flows += flows.len();
         Ok(mismatches)
     }
+
+    /// Repeats each flow until some task answers it again, and closes it.
+    fn wait_until_moved(&mut self, flows: Vec<Flow>) -> Result<Vec<Mismatch>> {
+        let start = Instant::now();
+        let mut mismatches = Vec::new();
+        for flow in flows {
+            // The change may have given the service further tasks.
+            let case = Case::new(&self.rig.model, flow.case.probe);
+            loop {
+                let is_overdue = start.elapsed() > MOVE_LIMIT;
+                let observed = self.rig.round().repeat(&[(&case, &flow.opened)])?.remove(0);
+                if judge(&case.prediction.outcome, &observed).is_none() {
+                    break;
+                }
+                if is_overdue {
+                    mismatches.push(Mismatch::of_case(
+                        &self.rig.model,
+                        &case,
+                        Symptom::BrokenFlow,
+                        &observed,
+                    ));
+                    break;
+                }
+            }
+            self.rig.round().close_flow(&flow.opened)?;
+        }
+        Ok(mismatches)
+    }
+}
+
+/// Whether a UDP flow through a published port must follow its server's default route to another network. It is
+/// balanced anew then, and loses its replies until that has happened.
+fn must_move(before: &Model, after: &Model, probe: &Probe) -> bool {
+    let (Probe::Connection(connection), Some(server)) = (probe, server_service(after, probe)) else {
+        return false;
+    };
+    let address = connection.to.ip();
+    let is_at_node = address.is_loopback() || after.placement.node_at(address).is_some();
+
+    let default_networks = |model: &Model| Family::BOTH.map(|family| model.default_network(server, family));
+    connection.protocol == Protocol::Udp && is_at_node && default_networks(before) != default_networks(after)
 }
 
 /// Whether a change may end a flow whose client and server still run.

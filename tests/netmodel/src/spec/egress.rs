@@ -23,7 +23,7 @@ impl Model {
     ///
     /// A gateway can answer only on its own networks. If the service's gateway is not on that network, the route
     /// moves to the first one that both share, which may be internal.
-    pub(super) fn default_network(&self, service: ServiceId, family: Family) -> Option<NetworkId> {
+    pub fn default_network(&self, service: ServiceId, family: Family) -> Option<NetworkId> {
         let service = self.service(service);
         let networks = service.networks.iter().copied();
         let mut networks = networks.filter(|network| self.carries(network, family));

@@ -109,9 +109,14 @@ impl Client {
         self.kept.remove(&flow);
     }
 
-    /// Closes the sockets of all probes that still wait.
+    /// Closes the sockets of all probes that still wait, except those of open flows.
     pub(crate) fn give_up(&mut self) {
-        self.pending.clear();
+        for probe in self.pending.drain(..) {
+            // A flow has the id of its first probe, and is open once that was answered.
+            if let Some(flow) = probe.flow.filter(|flow| *flow != probe.id) {
+                self.kept.insert(flow, probe.socket);
+            }
+        }
     }
 
     pub(crate) fn sockets(&self) -> impl Iterator<Item = PollFd<'_>> {
