@@ -2,6 +2,7 @@
 
 use std::{path::PathBuf, time::Duration};
 
+pub use lab::wireguard::{kernel_has_wireguard, provide_wireguard, start_wireguard_go};
 use lab::{Host, Lab, Process, eventually};
 use model::api::EncryptionView;
 
@@ -9,36 +10,6 @@ use model::api::EncryptionView;
 pub const MARKER: &str = "secret-marker";
 /// Longest wait for a switch or a repair.
 pub const SWITCHED: Duration = Duration::from_secs(100);
-
-/// Starts wireguard-go for netd, unless the kernel has WireGuard.
-pub fn provide_wireguard(host: &Host) -> anyhow::Result<()> {
-    if kernel_has_wireguard(host)? {
-        return Ok(());
-    }
-    start_wireguard_go(host, "nw0")
-}
-
-pub fn kernel_has_wireguard(host: &Host) -> anyhow::Result<bool> {
-    Ok(host.sh("unshare --net ip link add trial type wireguard")?.success())
-}
-
-/// Waits for the end of an earlier one, which follows the deletion of its device.
-pub fn start_wireguard_go(host: &Host, device: &str) -> anyhow::Result<()> {
-    let argv = ["wireguard-go", "--foreground", device];
-    eventually("the former wireguard-go to end", SWITCHED, || {
-        Ok(host.processes(&argv.join(" "))?.is_empty())
-    })?;
-    host.keep(host.spawn(device, &argv)?)?;
-    eventually("wireguard-go to listen", SWITCHED, || {
-        // `wg` deletes a socket that is bound but does not listen yet.
-        let listens = host
-            .sh("ss -Hx state listening")?
-            .stdout
-            .contains(&format!("/{device}.sock"));
-        Ok(listens && host.sh(&format!("wg show {device} listen-port"))?.success())
-    })?;
-    Ok(())
-}
 
 /// `value` is `on` or `off`.
 pub fn set_encryption(manager: &Host, value: &str) -> anyhow::Result<()> {

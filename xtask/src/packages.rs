@@ -296,7 +296,15 @@ pub const PIPE: &[Package] = &[BUSYBOX];
 /// Packages for the demo.
 pub const DEMO: &[Package] = &[IPROUTE2, UTIL_LINUX, CURL, DIG, PING];
 /// Packages for `cargo xtask model`.
-pub const MODEL: &[Package] = &[IPROUTE2, UTIL_LINUX, NFTABLES, IPTABLES, BPFTOOL, WIREGUARD_GO];
+pub const MODEL: &[Package] = &[
+    IPROUTE2,
+    UTIL_LINUX,
+    NFTABLES,
+    IPTABLES,
+    BPFTOOL,
+    WIREGUARD_GO,
+    WIREGUARD,
+];
 /// Extra packages for the story `discovery`.
 pub const REGISTRIES: &[Package] = &[ETCD_SERVER, ETCD_CLIENT, ZOOKEEPER, JAVA];
 /// Packages for the tests.

@@ -42,6 +42,7 @@ mod reach;
 mod tool;
 pub mod traffic;
 mod wait;
+pub mod wireguard;
 
 pub use cluster::Attached;
 pub use distribution::Distribution;

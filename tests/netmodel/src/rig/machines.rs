@@ -1,10 +1,9 @@
 //! Makes the lab's hosts into the machines that the model describes.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
-use anyhow::{Context, Result};
-use lab::{Host, Lab, Options, eventually};
+use anyhow::Result;
+use lab::{Lab, Options, wireguard::provide_wireguard};
 
 use super::host;
 use crate::plan::commands::AGENT;
@@ -94,16 +93,4 @@ fn start_agent(lab: &Lab, place: Place, name: &str) -> Result<()> {
         Place::Task(task) => anyhow::bail!("netd starts the agent of {task}"),
     };
     machine.keep(machine.spawn(&format!("agent-{name}"), &Vec::from_iter(line.split(' ')))?)
-}
-
-/// Starts wireguard-go for netd, unless the kernel has WireGuard.
-fn provide_wireguard(host: &Host) -> Result<()> {
-    if host.sh("unshare --net ip link add trial type wireguard")?.success() {
-        return Ok(());
-    }
-
-    host.keep(host.spawn("wireguard-go", &["wireguard-go", "--foreground", "nw0"])?)?;
-    let listens = || Ok(host.sh("ss -Hx state listening")?.stdout.contains("/nw0.sock"));
-    let started = eventually("wireguard-go to listen", Duration::from_secs(60), listens);
-    started.map(drop).with_context(|| format!("on {}", host.name()))
 }
