@@ -13,6 +13,9 @@ use crate::wire::{QName, Reader, flag, rcode, rtype};
 /// The addresses of the full stub and of the proxy stub. See systemd-resolved.service(8).
 const ADDRESSES: [Ipv4Addr; 2] = [Ipv4Addr::new(127, 0, 0, 53), Ipv4Addr::new(127, 0, 0, 54)];
 
+/// Seconds for which a denial from the servers behind the stub holds.
+const DENIAL_TTL: u32 = 5;
+
 /// Whether a resolver of the host is a stub of systemd-resolved.
 pub fn is_stub(server: IpAddr) -> bool {
     ADDRESSES.iter().any(|address| server == *address)
@@ -53,6 +56,25 @@ pub fn judge(query: &UpstreamQuery, answer: Option<&UpstreamAnswer>) -> StubVerd
         Some(other) if is_own_and_empty => StubVerdict::DependsOn(other),
         _ => StubVerdict::PassOn,
     }
+}
+
+/// Shortens the TTLs of a denial that [`StubVerdict::AskServersToo`] has brought. Other answers stay as they are.
+///
+/// The stub may have failed only for a moment, on a name that a VPN's server knows. A public server denies such a name
+/// for an hour or more.
+pub fn shorten_denial(mut answer: UpstreamAnswer) -> UpstreamAnswer {
+    if answer.flags & flag::RCODE != u16::from(rcode::NXDOMAIN) && answer.counts[ANSWER] > 0 {
+        return answer;
+    }
+
+    answer.ttl = answer.ttl.min(DENIAL_TTL);
+    for offset in &answer.ttl_offsets {
+        let rest = answer.records.get_mut(usize::from(*offset)..);
+        if let Some(ttl) = rest.and_then(|rest| rest.first_chunk_mut()) {
+            *ttl = u32::from_be_bytes(*ttl).min(DENIAL_TTL).to_be_bytes();
+        }
+    }
+    answer
 }
 
 /// Whether the answer has a loopback address that the stub has made up. Such records have a TTL of 0.
@@ -106,4 +128,78 @@ fn for_other_family(query: &UpstreamQuery) -> Option<UpstreamQuery> {
         *bytes.get_mut(type_offset..)?.first_chunk_mut()? = other_type.to_be_bytes();
     }
     Some(other)
+}
+
+#[cfg(test)]
+mod tests {
+    use hickory_proto::{
+        op::{Message, MessageType, OpCode, Query, ResponseCode},
+        rr::{Name, RData, Record, RecordType, rdata::SOA},
+    };
+
+    use super::*;
+    use crate::{Transport, upstream::UpstreamReply};
+
+    /// Returns a query for the IPv4 addresses of `name`, and the answer that `fill` makes of an empty one.
+    fn exchange(name: &str, fill: impl FnOnce(&mut Message)) -> (UpstreamQuery, UpstreamAnswer) {
+        let mut message = Message::new(7, MessageType::Query, OpCode::Query);
+        message.add_query(Query::query(name.parse().unwrap(), RecordType::A));
+        let query = UpstreamQuery::parse(&message.to_vec().unwrap(), Transport::Tcp).unwrap();
+
+        message.metadata.message_type = MessageType::Response;
+        message.metadata.recursion_available = true;
+        fill(&mut message);
+        match query.classify_response(7, &message.to_vec().unwrap()) {
+            UpstreamReply::Answer(answer) => (query, answer),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn deny(message: &mut Message) {
+        message.metadata.response_code = ResponseCode::NXDomain;
+        let soa = SOA::new(Name::root(), Name::root(), 1, 1800, 900, 604_800, 86_400);
+        message.add_authority(Record::from_rdata(Name::root(), 86_400, RData::SOA(soa)));
+    }
+
+    #[test]
+    fn only_a_loopback_address_that_the_stub_has_made_up_is_replaced() {
+        const NAME: &str = "cloud.example.org.";
+        for (address, ttl, verdict) in [
+            ("127.0.1.1", 0, StubVerdict::Replace),
+            ("127.0.1.1", 60, StubVerdict::PassOn),
+            ("192.0.2.1", 0, StubVerdict::PassOn),
+        ] {
+            let record = Record::from_rdata(NAME.parse().unwrap(), ttl, RData::A(address.parse().unwrap()));
+            let (query, answer) = exchange(NAME, |message| message.answers.push(record));
+            assert_eq!(judge(&query, Some(&answer)), verdict, "{address} for {ttl} s");
+            assert_eq!(shorten_denial(answer.clone()), answer);
+        }
+
+        let (query, empty) = exchange(NAME, |message| message.metadata.authoritative = true);
+        assert!(matches!(judge(&query, Some(&empty)), StubVerdict::DependsOn(_)));
+    }
+
+    #[test]
+    fn a_denial_is_doubted_only_for_names_that_the_stub_keeps_from_its_servers() {
+        for (name, verdict) in [
+            ("db.corp.local.", StubVerdict::AskServersToo),
+            ("db.", StubVerdict::AskServersToo),
+            ("db.example.org.", StubVerdict::PassOn),
+        ] {
+            let (query, denial) = exchange(name, deny);
+            assert_eq!(judge(&query, Some(&denial)), verdict, "{name}");
+            assert_eq!(judge(&query, None), verdict, "{name}");
+        }
+    }
+
+    #[test]
+    fn neither_netd_nor_a_task_caches_the_servers_denial_for_long() {
+        let (query, denial) = exchange("db.corp.local.", deny);
+        let denial = shorten_denial(denial);
+        assert_eq!(denial.ttl(), DENIAL_TTL);
+
+        let mut reply = Vec::new();
+        query.reply(&denial, 0, &mut reply);
+        assert_eq!(Message::from_vec(&reply).unwrap().authorities[0].ttl, DENIAL_TTL);
+    }
 }

@@ -276,7 +276,7 @@ impl DnsForwarder {
             StubVerdict::Replace => self.ask_behind_stub(query, stats).await,
             StubVerdict::AskServersToo => {
                 match timeout(SECOND_OPINION_TIMEOUT, self.ask_behind_stub(query, stats)).await {
-                    Ok(Ok(answer)) => Ok(answer),
+                    Ok(Ok(answer)) => Ok(systemd_stub::shorten_denial(answer)),
                     _ => result,
                 }
             }

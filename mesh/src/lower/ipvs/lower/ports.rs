@@ -7,12 +7,11 @@ use std::{
 };
 
 use ebpf_abi::nat64;
-use ipnet::IpNet;
 use model::{Vni, intent::Vip, spec::SourceIp};
 
 use super::{
     super::{
-        rules::{Allow, NodeRange},
+        rules::Allow,
         table::{Family, Mark},
     },
     Lowering, PublishedKey, PublishedTarget,
@@ -96,23 +95,15 @@ impl Lowering {
     /// Marks packets to a published port of this node inside the given networks' sandboxes. Tasks on these networks
     /// then reach a backend on their own network. Other tasks go through the host.
     fn mark_node_addresses(&mut self, wanted: &DesiredMesh, key: &PublishedKey, family: Family, marks: &[(Vni, Mark)]) {
-        for addresses in addresses_for_tasks(wanted, key.on.as_ref(), family) {
+        for ip in wanted.local.iter().filter(|ip| Family::of(**ip) == family) {
+            let port_answers = desired::is_publishable(ip) && key.on.as_ref().is_none_or(|on| on.contains(ip));
+            // A task has its own loopback, and cannot reach the node's.
+            if !port_answers || ip.is_loopback() {
+                continue;
+            }
             for (vni, mark) in marks {
-                let Some(sandbox) = self.networks.get_mut(vni) else {
-                    continue;
-                };
-
-                if addresses.prefix_len() == addresses.max_prefix_len() {
-                    sandbox.near.insert((addresses.addr(), key.proto, key.port), *mark);
-                } else {
-                    // The list of marks takes no prefixes, so the port becomes a range of its own there.
-                    let range = NodeRange {
-                        addresses,
-                        transport: key.proto.into(),
-                        first: key.port,
-                        last: key.port,
-                    };
-                    sandbox.near_ranges.insert(range, *mark);
+                if let Some(sandbox) = self.networks.get_mut(vni) {
+                    sandbox.near.insert((*ip, key.proto, key.port), *mark);
                 }
             }
         }
@@ -145,35 +136,6 @@ impl Lowering {
             })
             .collect()
     }
-}
-
-/// The addresses and prefixes of `family` at which a task reaches a port of its own node. `bound` has the addresses
-/// on which the port is published, or is `None` for all.
-pub(super) fn addresses_for_tasks(
-    wanted: &DesiredMesh,
-    bound: Option<&BTreeSet<IpAddr>>,
-    family: Family,
-) -> Vec<IpNet> {
-    let single_addresses = wanted
-        .local
-        .iter()
-        .copied()
-        .filter(desired::is_publishable)
-        .map(IpNet::from);
-    let of_node = Vec::from_iter(single_addresses.chain(wanted.local_prefixes.iter().copied()));
-    let mut published_on = match bound {
-        None => of_node,
-        Some(bound) => {
-            let bound = bound.iter().copied().map(IpNet::from);
-            bound
-                .filter(|address| of_node.iter().any(|own| own.contains(address)))
-                .collect()
-        }
-    };
-
-    // A task has its own loopback, and cannot reach the node's.
-    published_on.retain(|addresses| Family::of(addresses.addr()) == family && !addresses.addr().is_loopback());
-    published_on
 }
 
 /// Where the published ports of a service lead, in one address family.

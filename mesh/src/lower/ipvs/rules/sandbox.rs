@@ -32,8 +32,7 @@ pub struct SandboxRules {
     /// Marks by destination, for packets from tasks or the host. Covers VIPs, and the ports that this network's
     /// services publish on the node's addresses.
     pub marks: BTreeMap<Destination, Mark>,
-    /// Marks for the ranges that this network's services publish on the node's addresses. At the prefix of a `local`
-    /// route, a single port counts as a range.
+    /// Marks for the ranges that this network's services publish on the node's addresses.
     pub ranges: BTreeMap<NodeRange, Mark>,
     pub kept: KeptPortRules,
 }

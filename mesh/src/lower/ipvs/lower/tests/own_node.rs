@@ -68,18 +68,3 @@ fn a_range_is_marked_at_the_addresses_that_publish_it() {
         }
     }
 }
-
-#[test]
-fn a_single_port_is_marked_in_the_prefix_of_a_local_route() {
-    let mut mesh = wanted([on_two_networks(&[("80", 1), ("192.0.2.7:81:81", 2)])]);
-    mesh.local_prefixes.insert("192.0.2.0/24".parse().unwrap());
-    let sandbox = &lower(&mesh).networks[&vni(DB)];
-
-    let ranges = sandbox.near_ranges.iter();
-    let ranges = ranges.map(|(range, mark)| (range.addresses.to_string(), range.first..=range.last, *mark));
-    assert_eq!(
-        Vec::from_iter(ranges),
-        [("192.0.2.0/24".to_owned(), 80..=80, MARK_BASE + 1)]
-    );
-    assert_eq!(sandbox.near[&([192, 0, 2, 7].into(), Proto::Tcp, 81)], MARK_BASE + 2);
-}
