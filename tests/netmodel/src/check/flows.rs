@@ -7,10 +7,10 @@ use anyhow::Result;
 use super::Checker;
 use super::judge::judge;
 use super::mismatch::{Mismatch, Symptom};
-use crate::plan::probes::{Case, client_service, server_service};
+use crate::plan::probes::{Case, client_service};
 use crate::protocol::Ending;
 use crate::rig::Observation;
-use crate::spec::{Connection, Egress, Family, Model, Node, Probe, Protocol, PublishedPorts, ServiceId, Source};
+use crate::spec::{Connection, Egress, Family, Model, Node, Place, Probe, Protocol, PublishedPorts, ServiceId, Source};
 
 /// The number of flows that are open at a time.
 const OPEN_FLOWS: usize = 40;
@@ -74,10 +74,8 @@ impl Checker {
                 round.close_flow(&flow.opened)?;
             }
         }
-        let moving;
-        (moving, *flows) = unrelated
-            .into_iter()
-            .partition(|flow| must_move(before, &after, &flow.case.probe));
+        let (moving, staying) = unrelated.into_iter().partition(|flow| must_move(before, &after, flow));
+        *flows = staying;
 
         let observations = round.repeat(&Vec::from_iter(flows.iter().map(|flow| (&flow.case, &flow.opened))))?;
         let broken = flows.iter().zip(observations).filter(|(flow, observed)| {
@@ -106,7 +104,8 @@ impl Checker {
                 if judge(&case.prediction.outcome, &observed).is_none() {
                     break;
                 }
-                if is_overdue {
+                // After an error, the agent has closed the socket.
+                if is_overdue || matches!(observed.ending, Some(Ending::Failed(_))) {
                     mismatches.push(Mismatch::of_case(
                         &self.rig.model,
                         &case,
@@ -124,15 +123,25 @@ impl Checker {
 
 /// Whether a UDP flow through a published port must follow its server's default route to another network. It is
 /// balanced anew then, and loses its replies until that has happened.
-fn must_move(before: &Model, after: &Model, probe: &Probe) -> bool {
-    let (Probe::Connection(connection), Some(server)) = (probe, server_service(after, probe)) else {
+fn must_move(before: &Model, after: &Model, flow: &Flow) -> bool {
+    let (Probe::Connection(connection), Some(heard)) = (flow.case.probe, flow.opened.heard.first()) else {
         return false;
     };
+    let Place::Task(server) = heard.server else {
+        return false;
+    };
+
     let address = connection.to.ip();
     let is_at_node = address.is_loopback() || after.placement.node_at(address).is_some();
+    // The server reaches a task on one of its networks without the default route.
+    let networks = &after.cluster.services[&server.service].networks;
+    let is_neighbour = after
+        .network_at(heard.source)
+        .is_some_and(|network| networks.contains(&network));
 
-    let default_networks = |model: &Model| Family::BOTH.map(|family| model.default_network(server, family));
-    connection.protocol == Protocol::Udp && is_at_node && default_networks(before) != default_networks(after)
+    let family = Family::of(heard.source);
+    let has_moved = before.default_network(server.service, family) != after.default_network(server.service, family);
+    connection.protocol == Protocol::Udp && is_at_node && !is_neighbour && has_moved
 }
 
 /// Whether a change may end a flow whose client and server still run.

@@ -31,7 +31,7 @@ impl Model {
         }
     }
 
-    fn network_at(&self, address: IpAddr) -> Option<NetworkId> {
+    pub fn network_at(&self, address: IpAddr) -> Option<NetworkId> {
         let mut networks = self.cluster.networks.iter();
         let found = networks.find(|(_, network)| network.subnets.iter().any(|subnet| subnet.contains(&address)));
         found.map(|(name, _)| *name)

@@ -166,6 +166,12 @@ impl Pending {
         let reply = &buffer[..length];
         let ending = if self.stage == Stage::AwaitingRecords {
             dns::ending(reply)
+        } else if payload::decode(reply)
+            .zip(self.flow)
+            .is_some_and(|(id, flow)| flow < id && id < self.id)
+        {
+            // This is the late reply to an earlier request of this flow.
+            return Ok(None);
         } else {
             (payload::decode(reply) == Some(self.id)).then_some(Ending::Answered)
         };
