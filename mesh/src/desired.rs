@@ -106,8 +106,8 @@ pub struct MeshService {
     pub ports: BTreeSet<MeshPort>,
     pub ranges: BTreeSet<MeshRange>,
     /// The networks in the order in which a task chooses its default route. Published ports prefer the earlier ones,
-    /// because a UDP socket on `0.0.0.0` replies from the address of that route. The networks at whose address a server
-    /// has bound a target come before all others. Empty if no UDP port is published.
+    /// because a UDP socket on `0.0.0.0` replies from the address of that route. An egress gateway does not count
+    /// if a server has bound a target to its first address. Empty if no UDP port is published.
     pub reply_networks: Vec<Vni>,
     /// The subnets of those networks. A client in one of them gets its replies from the task's address there.
     pub reply_subnets: Vec<ipnet::IpNet>,

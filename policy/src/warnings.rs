@@ -98,7 +98,7 @@ impl RuleSet<'_> {
             .flat_map(|network| self.translated_ports(name, network));
         let (published, target) = translated.find(|(published, _)| published.narrowest_ports() == rule.ports)?;
         Some(format!(
-            "{} is a published port; rules name its target, {}",
+            "{0} is a published port; rules name its target, {1}, unless the tasks listen on {0} too",
             published.number, target.number
         ))
     }

@@ -66,13 +66,14 @@ fn drained(lab: &Lab) -> anyhow::Result<()> {
     same(&KernelObjects::of(n2)?, &ipvs)?;
     let mut was_interrupted = false;
     for (mode, wanted, seen) in [("ebpf", Datapath::Ebpf, &ebpf), ("ipvs", Datapath::Ipvs, &ipvs)] {
-        // Each start undoes the switch before it, and is killed earlier. `restart` then finishes the last one.
+        // Each start undoes the switch before it, and is killed earlier. `start_with` then finishes the last one.
         for third in (0..3).rev() {
             begin_switch(n2)?;
             std::thread::sleep(took * third / 3);
         }
+        n2.kill_netd()?;
         was_interrupted |= record(n2)?.contains("after");
-        restart(n2, mode, wanted)?;
+        start_with(n2, mode, wanted)?;
         same(&KernelObjects::of(n2)?, seen)?;
     }
     ensure!(was_interrupted, "no kill came during a switch");
@@ -142,6 +143,10 @@ fn automatic(lab: &Lab) -> anyhow::Result<()> {
 /// Ends netd by force and starts it with another setting.
 fn restart(host: &Host, mode: &str, wanted: Datapath) -> anyhow::Result<()> {
     host.kill_netd()?;
+    start_with(host, mode, wanted)
+}
+
+fn start_with(host: &Host, mode: &str, wanted: Datapath) -> anyhow::Result<()> {
     host.use_data_path(mode)?;
     host.start_netd()?;
     let seen = inspect(host)?;

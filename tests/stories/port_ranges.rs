@@ -195,7 +195,7 @@ fn on_local_routes_and_on_loopback() {
         refused(client, "198.19.0.129:81")?;
         all_answered(n1, None, "--to 198.19.0.1:80 -n 3")?;
 
-        // A task on the server's network keeps its address there too, so that policy can judge it.
+        // A task on the server's network reaches the prefixes too.
         n1.attach("t1", "app", None)?;
         for to in [
             "198.19.0.200:80",
@@ -203,9 +203,9 @@ fn on_local_routes_and_on_loopback() {
             "[fd19::7]:80",
             "198.19.0.128:81",
         ] {
-            address_kept(n1, Some("t1"), &format!("--to {to} -n 3"))?;
+            all_answered(n1, Some("t1"), &format!("--to {to} -n 3"))?;
         }
-        address_kept(n1, Some("t1"), "--to 198.19.0.200:80 -n 3 --udp")?;
+        all_answered(n1, Some("t1"), "--to 198.19.0.200:80 -n 3 --udp")?;
 
         let trace = n1.netctl("trace n1 198.19.0.200:30000")?.ok()?.stdout;
         ensure!(trace.contains("web.1"), "{trace}");

@@ -129,7 +129,7 @@ pub(super) fn endpoint(net: u32, service: &str, slot: Option<u32>, host: u8, sta
         probe_key: None,
         namespace_fault: None,
         unlisted_ports: Vec::new(),
-        has_bound_udp_target: false,
+        has_bound_target: false,
         extras: Default::default(),
     }
 }

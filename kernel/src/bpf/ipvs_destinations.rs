@@ -124,7 +124,7 @@ fn encode_entries(destinations: &Destinations) -> BTreeMap<TargetKey, Destinatio
 fn encode_ranges(destinations: &Destinations) -> BTreeMap<TargetRangeKey, Destination> {
     let mut entries = BTreeMap::new();
     for (range, destination) in &destinations.ranges {
-        let address = address_words(range.addresses.addr());
+        let address = address_words(range.address);
         for block in PortBlock::covering(range.transport.number(), range.first, range.last) {
             entries.insert(TargetRangeKey::new(&address, block), *destination);
         }

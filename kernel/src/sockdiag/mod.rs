@@ -255,9 +255,7 @@ pub struct ListeningPorts {
     pub ipv4_only: bool,
     /// The reachable ports that accept IPv6.
     pub ipv6: BTreeSet<(Proto, u16)>,
-    /// The reachable UDP sockets that are bound to one address.
-    pub bound_udp: BTreeSet<SocketAddr>,
-    /// The reachable ports without a wildcard listener, once for each address that they are bound to.
+    /// The reachable listeners that are bound to one address, unless their port has a wildcard listener of that family.
     pub bound_only: BTreeSet<(Proto, SocketAddr)>,
 }
 
@@ -272,11 +270,8 @@ pub fn listening_ports(resolver: Ipv4Addr) -> Result<ListeningPorts, SockDiagErr
         if address.is_ipv6() && !address.is_loopback() {
             ports.ipv6.insert((listener.proto, listener.at.port()));
         }
-        if listener.proto == Proto::Udp && !address.is_loopback() && !address.is_unspecified() {
-            ports.bound_udp.insert(SocketAddr::new(address, listener.at.port()));
-        }
         if address.is_unspecified() {
-            wildcards.insert((listener.proto, listener.at.port()));
+            wildcards.insert((listener.proto, listener.at.port(), address.is_ipv4()));
         } else if !address.is_loopback() && listener.proto != Proto::Sctp {
             // An SCTP socket may have further addresses.
             ports
@@ -293,7 +288,7 @@ pub fn listening_ports(resolver: Ipv4Addr) -> Result<ListeningPorts, SockDiagErr
 
     ports
         .bound_only
-        .retain(|(proto, at)| !wildcards.contains(&(*proto, at.port())));
+        .retain(|(proto, at)| !wildcards.contains(&(*proto, at.port(), at.is_ipv4())));
     ports.loopback.retain(|port| !ports.reachable.contains(port));
     ports.ipv4_only = ports.ipv6.is_empty() && !ports.reachable.is_empty();
     Ok(ports)

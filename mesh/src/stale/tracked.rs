@@ -292,6 +292,7 @@ mod tests {
             on: None,
             to: address_of("vip"),
             allow: Allow::All,
+            networks: BTreeSet::new(),
             masquerade: false,
         };
         HostTranslations {

@@ -28,7 +28,7 @@ const TAG_PROBE_KEY: u16 = 7;
 const TAG_IPV4_PORTS: u16 = 12;
 const TAG_NAMESPACE_FAULT: u16 = 13;
 const TAG_UNLISTED_PORTS: u16 = 14;
-const TAG_BOUND_UDP_TARGET: u16 = 15;
+const TAG_BOUND_TARGET: u16 = 15;
 
 /// One version of a record.
 ///
@@ -96,8 +96,8 @@ impl From<RowBody> for PackedBody {
                 if !row.unlisted_ports.is_empty() {
                     fields.push((TAG_UNLISTED_PORTS, encode_ports(&row.unlisted_ports)));
                 }
-                if row.has_bound_udp_target {
-                    fields.push((TAG_BOUND_UDP_TARGET, Vec::new()));
+                if row.has_bound_target {
+                    fields.push((TAG_BOUND_TARGET, Vec::new()));
                 }
                 PackedBody::ExtendedEndpoint(row, fields)
             }
@@ -138,7 +138,7 @@ impl TryFrom<PackedBody> for RowBody {
                     .find(|(tag, _)| *tag == TAG_UNLISTED_PORTS)
                     .map(|(_, bytes)| decode_ports(bytes))
                     .unwrap_or_default(),
-                has_bound_udp_target: fields.iter().any(|(tag, _)| *tag == TAG_BOUND_UDP_TARGET),
+                has_bound_target: fields.iter().any(|(tag, _)| *tag == TAG_BOUND_TARGET),
                 ..row
             }),
         })
@@ -200,10 +200,10 @@ pub struct EndpointRow {
     /// their listeners, or that list had no room. At most [`EndpointRow::MAX_UNLISTED`]. Encoded by [`RowBody`].
     #[serde(skip)]
     pub unlisted_ports: Vec<(Proto, u16)>,
-    /// Its task has bound the target of a published UDP port to this endpoint's address, instead of to all addresses.
+    /// Its task has bound the target of a published port to this endpoint's address, instead of to all addresses.
     /// Encoded by [`RowBody`].
     #[serde(skip)]
-    pub has_bound_udp_target: bool,
+    pub has_bound_target: bool,
 }
 
 /// The key with which other nodes prove to a node's policy program that a connection is a probe of netd. Tasks must not
@@ -234,7 +234,7 @@ impl EndpointRow {
             || self.probe_key.is_some()
             || self.namespace_fault.is_some()
             || !self.unlisted_ports.is_empty()
-            || self.has_bound_udp_target
+            || self.has_bound_target
     }
 
     /// The ports at which the endpoint's IPv6 address is known to refuse clients that IPv4 would serve.

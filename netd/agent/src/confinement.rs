@@ -46,7 +46,7 @@ pub(crate) fn check_aliases(
         probe_key: None,
         namespace_fault: None,
         unlisted_ports: Vec::new(),
-        has_bound_udp_target: false,
+        has_bound_target: false,
         extras: EndpointExtras {
             aliases: aliases.clone(),
             ..EndpointExtras::default()

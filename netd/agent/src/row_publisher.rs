@@ -148,7 +148,7 @@ impl RowPublisher<'_> {
             state: endpoint.state(&intent),
             unlisted_ports: endpoint.unlisted_ports(&intent, &listening),
             listening,
-            has_bound_udp_target: endpoint.has_bound_udp_target(&intent, network),
+            has_bound_target: endpoint.has_bound_target(&intent, network),
             ipv4_only: endpoint.ipv4_only && v6.is_some(),
             ipv4_ports: if v6.is_some() && !endpoint.ipv4_only {
                 endpoint.ports_without_ipv6(&intent)

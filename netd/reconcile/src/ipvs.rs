@@ -10,6 +10,7 @@ mod firewall;
 mod incremental;
 mod objects;
 mod port_moves;
+mod reply_networks;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,7 +34,7 @@ use model::{Vni, error::chain};
 use netd_agent::datapath::RuleLocations;
 use overlay::{DesiredOverlay, names};
 
-use self::{firewall::NamespaceFirewall, port_moves::PortDestinations};
+use self::{firewall::NamespaceFirewall, port_moves::PortDestinations, reply_networks::ReplyNetworks};
 use crate::{
     collisions,
     conntrack::Conntrack,
@@ -63,6 +64,7 @@ pub(crate) struct Ipvs {
     port_destinations: PortDestinations,
     /// The last result of [`Self::take_changed_ports`].
     reported_ports: Option<ForwardedPorts>,
+    reply_networks: ReplyNetworks,
     networks: BTreeMap<Vni, SandboxHandles>,
     /// Schedulers that the kernel lacks, with the number of virtual servers affected.
     missing_schedulers: BTreeMap<Scheduler, usize>,
@@ -116,6 +118,7 @@ impl Ipvs {
             host,
             port_destinations: PortDestinations::default(),
             reported_ports: None,
+            reply_networks: ReplyNetworks::default(),
             networks: BTreeMap::new(),
             missing_schedulers: BTreeMap::new(),
             omitted_sctp_ports: Vec::new(),
@@ -169,17 +172,19 @@ impl Ipvs {
         changed
     }
 
-    /// Returns the ports that the host forwards, if they have changed or were repaired since the last call.
+    /// Returns the ports that the host forwards, if they have changed or were repaired since the last call,
+    /// or if a service replies on another network.
     pub(crate) fn take_changed_ports(&mut self) -> Option<ForwardedPorts> {
         let rules = self.host.installed.as_ref()?;
-        if !std::mem::take(&mut self.host.has_changed) {
+        let replies_have_moved = self.reply_networks.take_change();
+        if !std::mem::take(&mut self.host.has_changed) && !replies_have_moved {
             return None;
         }
 
         let ports = ForwardedPorts::new(&rules.published, &rules.ranges);
         let was_repaired = std::mem::take(&mut self.host.was_repaired);
         let former = self.reported_ports.replace(ports.clone());
-        (was_repaired || former != self.reported_ports).then_some(ports)
+        (was_repaired || replies_have_moved || former != self.reported_ports).then_some(ports)
     }
 
     /// Moves the UDP flows that are due. Returns whether a pass must repair a table or update a warning.

@@ -290,6 +290,7 @@ pub enum NodeQuery {
     /// Whether the node is on the link of an address, and no machine has it there. From release 0.3 on.
     AddressFree(IpAddr),
     /// Whether the node has a device on which a provider could deliver an address. From release 0.6 on.
+    /// [`NodeAnswer::Free`] means yes, and [`NodeAnswer::NotHere`] no.
     HasUplink(IpAddr),
     /// Where it would serve the managers' RPC, if it were a manager.
     ManagerAddress,

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use cluster::{
     outage,
-    view::{node_row, service_at, trusted_node_addresses},
+    view::{node_row, service_at, trusted_addresses::trusted_node_addresses},
 };
 use model::{
     NodeId, Proto,
@@ -40,7 +40,8 @@ pub(crate) fn add_policy_hops(view: View<'_>, observations: &Observations, hops:
         return;
     }
 
-    let rules = RuleSet::new(view.intent).with_node_addresses(trusted_node_addresses(view.intent, view.facts));
+    let of_nodes = trusted_node_addresses(view.intent, view.facts, observations.plan.source.node());
+    let rules = RuleSet::new(view.intent).with_node_addresses(of_nodes);
     let has_failed = !matches!(observations.response, Response::Answer(_));
     if let Some(verdict) = judge_outward(view, observations, &rules) {
         let direction = if observations.plan.entry_gateway.is_some() {

@@ -102,7 +102,6 @@ fn the_address_leaves_a_holder_without_wireguard() {
 
 /// Each of two nodes sees one broken tunnel, so only the holder itself can tell whose fault that is.
 #[test]
-#[ignore = "lane packets"]
 fn the_address_leaves_one_of_two_nodes_without_wireguard() {
     in_cluster("nowireguard2", 2, end_wireguard_of_holder);
 }

@@ -41,6 +41,7 @@ const ON_IPVS: &[&str] = &[
     "moved_ports",
     "multicast",
     "network_move",
+    "port_ranges",
     "proxy_reach",
     "stale_flows",
     "task_namespaces",

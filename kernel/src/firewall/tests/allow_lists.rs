@@ -47,6 +47,7 @@ fn with_guarded_range() -> HostRules {
         on: None,
         to: ip(vip),
         allow: allow_list(),
+        networks: BTreeSet::new(),
         masquerade: false,
     });
     HostRules {

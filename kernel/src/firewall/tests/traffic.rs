@@ -206,6 +206,7 @@ fn a_range_keeps_its_ports_and_has_the_options_of_one() {
                     on: masquerade.then(|| [ip(node), ip("127.0.0.1")].into()),
                     to: ip(vip),
                     allow: Allow::Only(nets(&["198.18.0.10/32", "fd18::10/128"])),
+                    networks: [model::Vni::try_from(100).unwrap()].into(),
                     masquerade,
                 });
                 assert!(fw.apply(&wanted.rules()).unwrap());

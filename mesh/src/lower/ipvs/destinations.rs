@@ -88,7 +88,7 @@ impl Destinations {
                 .iter()
                 .filter(|ip| range.on.as_ref().is_none_or(|on| on.contains(ip)));
             self.ranges
-                .extend(addresses.map(|address| (NodeRange::new((*address).into(), range), same_port)));
+                .extend(addresses.map(|address| (NodeRange::new(*address, range), same_port)));
         }
 
         // A port that is published on several addresses appears once for each.

@@ -23,7 +23,7 @@ pub struct NodeRow {
     pub datapath: Datapath,
     /// Version of netd, for example `0.1.0`.
     pub version: String,
-    /// The host's other addresses, from which no gateway may send. Empty unless the cluster has a gateway.
+    /// The host's other addresses, from which no gateway may send. Empty unless gateways, egress or policy need them.
     /// Encoded by [`super::RowBody`].
     #[serde(skip)]
     pub other_addresses: Vec<IpAddr>,

@@ -280,7 +280,6 @@ impl Agent {
             ipv4_only: false,
             listeners_by_family: Default::default(),
             closed_listeners: Default::default(),
-            bound_udp: Default::default(),
             bound_only: Default::default(),
             awaits_ack: false,
             served: false,

@@ -23,6 +23,8 @@ use crate::dns_address::ADDRESS;
 
 /// How many closed listeners of each protocol an endpoint remembers. Clients' UDP sockets come and go without end.
 const MAX_CLOSED_LISTENERS: usize = 64;
+/// From here on, a new namespace gives ports to clients (`net.ipv4.ip_local_port_range`).
+const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 
 /// Stores each namespace's listening ports in its endpoints. Those of an unreadable namespace keep their last ports.
 pub async fn refresh(endpoints: &Mutex<Endpoints>) {
@@ -109,18 +111,29 @@ impl Endpoint {
         whole.into_iter().chain(partial).collect()
     }
 
-    /// Computes [`EndpointRow::has_bound_udp_target`]. `network` must be the endpoint's.
-    pub(crate) fn has_bound_udp_target(&self, intent: &Intent, network: &Network) -> bool {
-        let Some(service) = self.find_service(intent).filter(|_| !self.bound_udp.is_empty()) else {
+    /// Computes [`EndpointRow::has_bound_target`]. `network` must be the endpoint's.
+    pub(crate) fn has_bound_target(&self, intent: &Intent, network: &Network) -> bool {
+        let Some(service) = self.find_service(intent).filter(|_| !self.bound_only.is_empty()) else {
             return false;
         };
         let targets = self.published(intent);
         let ranges = &service.spec.fields.port_ranges;
+        let is_in_range = |(proto, port): (Proto, u16)| ranges.iter().any(|range| range.has(proto, port));
 
-        self.bound_udp.iter().any(|socket| {
-            let is_target = targets.contains(&(Proto::Udp, socket.port()))
-                || ranges.iter().any(|range| range.has(Proto::Udp, socket.port()));
-            is_target && network.offset_of(socket.ip()) == Some(self.offset)
+        let is_server = |(proto, port): (Proto, u16)| {
+            let may_be_client = proto == Proto::Udp && port >= FIRST_EPHEMERAL_PORT;
+            targets.contains(&(proto, port)) || (is_in_range((proto, port)) && !may_be_client)
+        };
+
+        // A client's socket may get a port of a range by chance. It must not take the ports from a wildcard server.
+        let bound_ports = BTreeSet::from_iter(self.bound_only.iter().map(|(proto, at)| (*proto, at.port())));
+        let mut wildcards = self.listening.difference(&bound_ports);
+        let has_wildcard_server = wildcards.any(|&(proto, port)| proto == Proto::Udp && is_server((proto, port)));
+
+        self.bound_only.iter().any(|(proto, at)| {
+            let port = (*proto, at.port());
+            let is_target = is_server(port) || (is_in_range(port) && !has_wildcard_server);
+            is_target && network.offset_of(at.ip()) == Some(self.offset)
         })
     }
 
@@ -220,15 +233,16 @@ impl Endpoints {
         self.update_volatile(id, |endpoint| {
             changed = endpoint.listening != ports.reachable
                 || endpoint.loopback != ports.loopback
-                || endpoint.bound_udp != ports.bound_udp
                 || endpoint.ipv4_only != ports.ipv4_only;
             endpoint.ipv4_only = ports.ipv4_only;
+
             let former = std::mem::replace(&mut endpoint.listening, ports.reachable.clone());
-            endpoint.note_closed_listeners(former.into_iter());
+            endpoint.note_closed_listeners(former.difference(&ports.reachable).copied());
+            // The task may have opened one of them again.
             endpoint.closed_listeners.retain(|port| !ports.reachable.contains(port));
             endpoint.loopback = ports.loopback.clone();
-            endpoint.bound_udp = ports.bound_udp.clone();
 
+            // A closed listener still counts only on the network to whose address it was bound.
             let mut bound_only = endpoint.bound_only.clone();
             bound_only.retain(|(proto, at)| endpoint.closed_listeners.contains(&(*proto, at.port())));
             bound_only.extend(&ports.bound_only);

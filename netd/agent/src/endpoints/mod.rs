@@ -137,9 +137,6 @@ pub struct Endpoint {
     /// start to translate those connections. Restored from its last row after a restart.
     #[serde(skip)]
     pub closed_listeners: BTreeSet<(Proto, u16)>,
-    /// The UDP sockets in its namespace that are bound to one address, other than a loopback address.
-    #[serde(skip)]
-    pub bound_udp: BTreeSet<SocketAddr>,
     /// The addresses of its listeners, open or in `closed_listeners`, whose ports have no wildcard listener.
     #[serde(skip)]
     pub bound_only: BTreeSet<(Proto, SocketAddr)>,

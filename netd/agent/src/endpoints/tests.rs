@@ -36,7 +36,6 @@ pub(super) fn endpoint(vni: Vni, offset: u32) -> Endpoint {
         ipv4_only: false,
         listeners_by_family: Default::default(),
         closed_listeners: Default::default(),
-        bound_udp: Default::default(),
         bound_only: Default::default(),
         awaits_ack: false,
         served: false,
@@ -248,7 +247,7 @@ fn a_port_waits_for_its_own_listener_and_everything_else_goes_on() {
             probe_key: None,
             namespace_fault: None,
             unlisted_ports: Vec::new(),
-            has_bound_udp_target: false,
+            has_bound_target: false,
             extras: Default::default(),
         };
         Row {
@@ -464,5 +463,52 @@ fn a_row_remembers_a_closed_listener_only_for_connections_to_a_redirected_port()
         let listed = task.listed_ports(&intent);
         assert_eq!(listed.contains(&(Proto::Tcp, 9092)), is_listed, "{address}");
         assert!(task.unlisted_ports(&intent, &listed).is_empty());
+    }
+}
+
+#[test]
+fn a_stray_socket_in_a_range_is_no_bound_target() {
+    use Proto::{Tcp, Udp};
+
+    let (mut intent, vni) = intent();
+    let mut phone = Service::default();
+    for text in ["5060/udp", "5060"] {
+        let port = PublishedPort {
+            spec: text.parse().unwrap(),
+            auto: false,
+            mark: 1,
+        };
+        phone.ports.insert(port.spec.key(), port);
+    }
+    phone.spec.fields.port_ranges.push(model::PortRange {
+        first: 30_000,
+        last: 56_000,
+        proto: Udp,
+        mode: Default::default(),
+        on: Default::default(),
+    });
+    intent.services.insert("phone".parse().unwrap(), phone);
+    let (_, network) = intent.network_by_vni(vni).unwrap();
+
+    for (wildcard, (proto, bound_port), expected) in [
+        (None, (Udp, 5060), true),
+        (None, (Udp, 55_000), true),
+        (None, (Udp, 57_000), false),
+        (Some((Udp, 5060)), (Udp, 30_000), true),
+        (Some((Udp, 54_000)), (Udp, 55_000), true),
+        (Some((Udp, 5060)), (Tcp, 5060), true),
+        (Some((Udp, 5060)), (Udp, 55_000), false),
+    ] {
+        let task = Endpoint {
+            service: Some("phone".parse().unwrap()),
+            listening: wildcard.into_iter().chain([(proto, bound_port)]).collect(),
+            bound_only: [(proto, (network.v4(32), bound_port).into())].into(),
+            ..endpoint(vni, 32)
+        };
+        assert_eq!(
+            task.has_bound_target(&intent, network),
+            expected,
+            "{bound_port}/{proto} beside {wildcard:?}"
+        );
     }
 }

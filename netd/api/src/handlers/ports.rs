@@ -343,7 +343,7 @@ mod tests {
                 probe_key: None,
                 namespace_fault: None,
                 unlisted_ports: Vec::new(),
-                has_bound_udp_target: false,
+                has_bound_target: false,
                 extras: Default::default(),
             }),
         };

@@ -89,7 +89,7 @@ pub(crate) fn endpoint() -> EndpointRow {
         probe_key: None,
         namespace_fault: None,
         unlisted_ports: Vec::new(),
-        has_bound_udp_target: false,
+        has_bound_target: false,
         extras: Default::default(),
     }
 }
@@ -179,7 +179,7 @@ fn the_largest_row_fits_a_packet() {
         probe_key: Some(model::row::ProbeKey([7; 16])),
         namespace_fault: Some(model::row::NamespaceFault::NoWayOut),
         unlisted_ports: vec![(Proto::Tcp, 65_000); EndpointRow::MAX_UNLISTED],
-        has_bound_udp_target: true,
+        has_bound_target: true,
         extras,
         service: Some(name(&"s".repeat(63))),
         ..endpoint()

@@ -77,7 +77,7 @@ impl World {
                 probe_key: None,
                 namespace_fault: None,
                 unlisted_ports: Vec::new(),
-                has_bound_udp_target: false,
+                has_bound_target: false,
                 extras: Default::default(),
             });
             let key = RowKey::Endpoint(EndpointId::task(service, slot));

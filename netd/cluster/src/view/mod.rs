@@ -10,6 +10,7 @@ pub mod gateways;
 pub mod holders;
 pub mod kept_ports;
 mod locality;
+pub mod trusted_addresses;
 pub mod ways_out;
 
 use std::{
@@ -104,19 +105,6 @@ pub fn node_row(facts: &Facts, node: NodeId) -> Option<&NodeRow> {
         RowBody::Node(row) => Some(row),
         _ => None,
     }
-}
-
-/// The addresses that the nodes name as their own in their rows, and to which a rule of policy for `nodes` leads.
-///
-/// A confined worker's word does not count. It could otherwise open any address to the tasks that have such a rule.
-pub fn trusted_node_addresses(intent: &Intent, facts: &Facts) -> BTreeSet<IpAddr> {
-    let trusted = intent.nodes.keys().filter(|node| !intent.is_confined(**node));
-    let mut addresses = BTreeSet::new();
-    for row in trusted.filter_map(|node| node_row(facts, *node)) {
-        addresses.extend([row.datapath_addr, row.gossip.ip()]);
-        addresses.extend(&row.other_addresses);
-    }
-    addresses
 }
 
 /// Whether any member lacks late translation, so that senders must translate packets for its backends.

@@ -62,13 +62,6 @@ pub(crate) fn all_identities(
     peers
 }
 
-/// The addresses of nodes that a rule for `nodes` covers only as destinations.
-pub(crate) fn further_node_addresses(intent: &Intent, facts: &Facts) -> BTreeSet<IpAddr> {
-    let trusted = intent.nodes.keys().filter(|node| !intent.is_confined(**node));
-    let rows = trusted.filter_map(|node| node_row(facts, *node));
-    rows.flat_map(|row| row.other_addresses.iter().copied()).collect()
-}
-
 /// Returns the identities of one node's endpoints on `networks`, from the rows that it has gossiped.
 ///
 /// A row counts only while the intent assigns its address to that node. Otherwise the next holder of a dead node's

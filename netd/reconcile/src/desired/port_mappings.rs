@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cluster::view::egress::leads_to_gateway;
 use mesh::{Backend, BackendId, BackendLocation, BackendState, MeshPort, MeshService, ipvs::VIP_MARKS};
-use model::{EndpointId, Intent, Map, api::PortMapping, intent::Network};
+use model::{EndpointId, Intent, Map, Proto, api::PortMapping, intent::Network};
 use netd_agent::endpoints::{Endpoint, attachment::answers_on, endpoint_mac};
 
 use super::{HostFacts, nat64};
@@ -26,6 +26,15 @@ struct MappedEndpoint<'a> {
 }
 
 impl MappedEndpoint<'_> {
+    /// Whether the endpoint maps a UDP port, and no mapping's target is bound to an address on another network.
+    fn may_follow_default_route(&self) -> bool {
+        let targets = BTreeSet::from_iter(self.endpoint.mapped_ports().map(|(_, port)| (port.proto, port.target)));
+        let is_bound_elsewhere = self.endpoint.bound_only.iter().any(|(proto, at)| {
+            targets.contains(&(*proto, at.port())) && self.network.offset_of(at.ip()) != Some(self.endpoint.offset)
+        });
+        targets.iter().any(|(proto, _)| *proto == Proto::Udp) && !is_bound_elsewhere
+    }
+
     /// Describes the endpoint as the only backend of its service.
     fn to_backend(&self) -> Backend {
         let offset = self.endpoint.offset;
@@ -71,9 +80,8 @@ pub(super) fn add_services(
         return;
     }
 
-    // A container has the same mappings on each of its networks. The one with its default route gets them: the first
-    // interface that leads to its gateway, or else to a network that is not internal. Comparing lengths first puts
-    // `eth2` before `eth10`.
+    // A container has the same mappings on each of its networks. Its first interface that is not internal gets them,
+    // unless its replies follow the default route to a gateway. Comparing lengths first puts `eth2` before `eth10`.
     mapped.sort_by_key(|mapped| {
         let interface = &mapped.endpoint.interface;
         let service = mapped
@@ -83,7 +91,7 @@ pub(super) fn add_services(
             .and_then(|name| intent.services.get(name));
         let has_gateway = service.is_some_and(|service| leads_to_gateway(intent, service, &mapped.endpoint.network));
         (
-            !has_gateway,
+            !(has_gateway && mapped.may_follow_default_route()),
             mapped.network.internal,
             interface.len(),
             interface.clone(),

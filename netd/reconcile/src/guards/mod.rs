@@ -17,7 +17,10 @@ use std::{
 
 use cluster::{
     rows::Facts,
-    view::{changed_endpoints, changed_node_rows, gateways::node_addresses, kept_ports},
+    view::{
+        changed_endpoints, changed_node_rows, gateways::node_addresses, kept_ports,
+        trusted_addresses::further_node_addresses,
+    },
 };
 use ebpf_abi::policy::{Guard, MAX_EDGES, MAX_STREAMS};
 use kernel::bpf::{
@@ -206,7 +209,7 @@ impl Guards {
                 &intent,
                 &locals,
                 &node_addresses(&intent, facts),
-                &peers::further_node_addresses(&intent, facts),
+                &further_node_addresses(&intent, facts),
                 &kept_ports,
             );
             self.shut_in = wanted::shut_in(&intent, &locals);

@@ -43,6 +43,7 @@ impl Ipvs {
             .warnings
             .extend(self.omitted_sctp_ports.iter().map(|problem| problem.to_string()));
 
+        self.reply_networks.note_all(&wanted.services);
         let mut lowered = lower(&wanted);
         outcome.record_mesh(&lowered.problems);
         self.apply_targets(&lowered, extent, outcome);

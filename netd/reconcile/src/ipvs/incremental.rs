@@ -172,6 +172,7 @@ impl Ipvs {
         outcome: &mut PassOutcome,
     ) -> Option<AppliedServices> {
         let change = mesh.follow(now)?;
+        self.reply_networks.note_some(&change.after.services);
         let LoweredChange {
             meshes,
             mut before,

@@ -10,16 +10,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster::{
-    rows::Facts,
-    view::{changed_endpoints, egress::networks_by_default_route},
-};
+use cluster::{rows::Facts, view::egress::networks_by_default_route};
 use kernel::conntrack::ConntrackError;
 use mesh::{
     ipvs::rules::Transport,
     stale::{AddressHolder, Ends, ForwardedPorts, HostTranslations, StaleReason},
 };
-use model::{EndpointRow, EndpointState, Intent, Proto, PublishMode, error::chain, intent::Service, row::Datapath};
+use model::{EndpointState, Intent, Proto, PublishMode, error::chain, intent::Service, row::Datapath};
 use netd_agent::endpoints::Endpoint;
 
 use crate::desired::{ViewInputs, publishes_udp};
@@ -35,7 +32,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(1);
 /// The changes since the last sweep.
 #[derive(Default)]
 pub(crate) struct ConntrackSweep {
-    /// The view of the last pass.
+    /// The view that was last applied.
     view: Option<ViewInputs>,
     ports: ForwardedPorts,
     /// The addresses of the local endpoints and VIPs that have gone.
@@ -83,9 +80,6 @@ impl ConntrackSweep {
                 let new = service_addresses(new);
                 self.released.extend(old.difference(&new));
                 acquired.extend(new.difference(&old));
-            }
-            if may_change_main_vips(&before, now) {
-                self.schedule();
             }
         }
 
@@ -232,25 +226,6 @@ impl ConntrackSweep {
         }
         translations
     }
-}
-
-/// Whether some service may reply to UDP on another network now. The flows at its former main VIP must then move, even
-/// if its ports have led new flows to the other network already.
-fn may_change_main_vips(before: &ViewInputs, now: &ViewInputs) -> bool {
-    for (_, old, new) in before.intent.services.diff(&now.intent.services) {
-        // A change of a gateway's networks also moves the default routes of its clients.
-        if let Some((old, new)) = old.zip(new)
-            && networks_by_default_route(&before.intent, old) != networks_by_default_route(&now.intent, new)
-        {
-            return true;
-        }
-    }
-
-    let is_bound = |row: Option<&EndpointRow>| row.is_some_and(|row| row.has_bound_udp_target);
-    let changes = changed_endpoints(&before.facts, &now.facts, &BTreeSet::new());
-    changes
-        .iter()
-        .any(|change| is_bound(change.before) != is_bound(change.now))
 }
 
 fn add_vips(translations: &mut HostTranslations, view: &ViewInputs) {

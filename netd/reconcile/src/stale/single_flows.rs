@@ -342,7 +342,7 @@ fn find_range_mark(rules: &SandboxRules, to: SocketAddr) -> Option<Mark> {
         .iter()
         .filter(|(range, _)| range.transport == Transport::Udp);
     udp_ranges
-        .find(|(range, _)| range.addresses.contains(&to.ip()) && (range.first..=range.last).contains(&to.port()))
+        .find(|(range, _)| range.address == to.ip() && (range.first..=range.last).contains(&to.port()))
         .map(|(_, mark)| *mark)
 }
 
@@ -381,7 +381,7 @@ mod tests {
     fn a_flow_to_a_range_in_host_mode_moves_when_its_backend_gives_it_up() {
         let to = SocketAddr::from(([198, 18, 0, 1], 15_000));
         let range = NodeRange {
-            addresses: to.ip().into(),
+            address: to.ip(),
             transport: Transport::Udp,
             first: 10_000,
             last: 20_000,

@@ -101,7 +101,7 @@ fn sample_rows() -> Vec<Row> {
         probe_key: None,
         namespace_fault: None,
         unlisted_ports: Vec::new(),
-        has_bound_udp_target: false,
+        has_bound_target: false,
         extras: Default::default(),
     };
     let mut extended = endpoint.clone();

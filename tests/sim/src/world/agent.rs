@@ -293,7 +293,7 @@ fn endpoint_row(host: usize, view: &Intent, service: &Name, slot: u32, e: SimEnd
         probe_key: None,
         namespace_fault: None,
         unlisted_ports: Vec::new(),
-        has_bound_udp_target: false,
+        has_bound_target: false,
         extras: Default::default(),
     })
 }

@@ -80,7 +80,7 @@ fn endpoint(n: usize, offset: u32, service: &str, slot: u32) -> EndpointRow {
         probe_key: None,
         namespace_fault: None,
         unlisted_ports: Vec::new(),
-        has_bound_udp_target: false,
+        has_bound_target: false,
         extras: Default::default(),
     }
 }

@@ -62,6 +62,7 @@ impl TranslatedPorts {
                     on: range.on.as_ref().map(publishable_addresses),
                     to: embed(range_address(*index)).into(),
                     allow: Allow::of_translated(service),
+                    networks: BTreeSet::new(),
                     masquerade: false,
                 });
             }

@@ -65,6 +65,7 @@ fn whole_table(ports: &BTreeSet<Published>) -> NftTable {
         on: None,
         to: "64:ff9b:1::1".parse().unwrap(),
         allow: Allow::Only(["2001:db8:3::/48".parse().unwrap()].into()),
+        networks: BTreeSet::new(),
         masquerade: false,
     };
     table_of(ports, [range].into())

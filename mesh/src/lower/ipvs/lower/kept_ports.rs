@@ -55,7 +55,7 @@ impl Sandbox {
     /// Retains at weight 0 the backends that kept a port in `observed`, and have closed its listener since. Removing
     /// them would end the connections that they have accepted there.
     ///
-    /// Such a destination goes with its backend, and its IPVS service with the published port.
+    /// Such a destination is removed when its task ends, and its IPVS service when the port is unpublished.
     pub(super) fn retain_former_keepers(&mut self, observed: &IpvsTable) {
         for (vip, marks) in &self.vips {
             let family = Family::of(*vip);
@@ -71,6 +71,8 @@ impl Sandbox {
 
                 let backends = of_target.dests.keys().filter(|dest| !is_refusing_address(dest.address));
                 let backends = Vec::from_iter(backends.map(|dest| DestKey { port: 0, ..*dest }));
+
+                // The service stays even without a destination here, since a narrowed change lacks some backends.
                 let wanted = self.table.services.entry(kept_key).or_insert_with(|| IpvsService {
                     dests: Default::default(),
                     ..*installed

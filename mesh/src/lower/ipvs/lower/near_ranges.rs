@@ -2,7 +2,6 @@
 //!
 //! On a way through the host, such a task would get the node's address, and policy could no longer tell who it is.
 
-use ipnet::IpNet;
 use model::{Proto, Vni};
 
 use super::{
@@ -11,11 +10,11 @@ use super::{
         table::{Family, Mark, ServiceKey},
     },
     Lowering, PortTargets,
-    ports::vip_address,
+    ports::{addresses_for_tasks, vip_address},
     service::build_service,
     vip_mark,
 };
-use crate::desired::{DesiredMesh, MeshProblem, MeshRange, MeshService, is_publishable};
+use crate::desired::{DesiredMesh, MeshProblem, MeshRange, MeshService};
 
 impl Lowering {
     /// Marks the packets to each range at the node's addresses, in the sandboxes of the service's networks.
@@ -103,23 +102,10 @@ fn native_ranges_at_node(
     range: &MeshRange,
     family: Family,
 ) -> Vec<NodeRange> {
-    let single_addresses = wanted.local.iter().copied().filter(is_publishable).map(IpNet::from);
-    let of_node = Vec::from_iter(single_addresses.chain(wanted.local_prefixes.iter().copied()));
-    let mut published_on = match &range.on {
-        None => of_node,
-        Some(bound) => {
-            let bound = bound.iter().copied().map(IpNet::from);
-            bound
-                .filter(|address| of_node.iter().any(|own| own.contains(address)))
-                .collect()
-        }
-    };
-    // A task has its own loopback, and cannot reach the node's.
-    published_on.retain(|addresses| Family::of(addresses.addr()) == family && !addresses.addr().is_loopback());
-
     let mut ranges = Vec::new();
     for part in service.native_parts(range, family) {
-        ranges.extend(published_on.iter().map(|addresses| NodeRange::new(*addresses, &part)));
+        let addresses = addresses_for_tasks(wanted, range.on.as_ref(), family);
+        ranges.extend(addresses.map(|address| NodeRange::new(address, &part)));
     }
     ranges
 }

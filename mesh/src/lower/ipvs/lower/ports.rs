@@ -95,15 +95,10 @@ impl Lowering {
     /// Marks packets to a published port of this node inside the given networks' sandboxes. Tasks on these networks
     /// then reach a backend on their own network. Other tasks go through the host.
     fn mark_node_addresses(&mut self, wanted: &DesiredMesh, key: &PublishedKey, family: Family, marks: &[(Vni, Mark)]) {
-        for ip in wanted.local.iter().filter(|ip| Family::of(**ip) == family) {
-            let port_answers = desired::is_publishable(ip) && key.on.as_ref().is_none_or(|on| on.contains(ip));
-            // A task has its own loopback, and cannot reach the node's.
-            if !port_answers || ip.is_loopback() {
-                continue;
-            }
+        for ip in addresses_for_tasks(wanted, key.on.as_ref(), family) {
             for (vni, mark) in marks {
                 if let Some(sandbox) = self.networks.get_mut(vni) {
-                    sandbox.near.insert((*ip, key.proto, key.port), *mark);
+                    sandbox.near.insert((ip, key.proto, key.port), *mark);
                 }
             }
         }
@@ -136,6 +131,23 @@ impl Lowering {
             })
             .collect()
     }
+}
+
+/// The addresses of `family` at which a sandbox balances its tasks' calls of a port of this node. `bound` has the
+/// addresses on which the port is published, or is `None` for all.
+///
+/// Calls to the prefix of a `local` route go through the host. The flow program's tables and the sticky services of
+/// IPVS take only single addresses.
+pub(super) fn addresses_for_tasks(
+    wanted: &DesiredMesh,
+    bound: Option<&BTreeSet<IpAddr>>,
+    family: Family,
+) -> impl Iterator<Item = IpAddr> {
+    wanted.local.iter().copied().filter(move |ip| {
+        let is_published = desired::is_publishable(ip) && bound.is_none_or(|bound| bound.contains(ip));
+        // A task has its own loopback, and cannot reach the node's.
+        is_published && Family::of(*ip) == family && !ip.is_loopback()
+    })
 }
 
 /// Where the published ports of a service lead, in one address family.

@@ -3,7 +3,7 @@
 //! The host translates a range's packets to the service's virtual address (VIP). There the IPVS service for the
 //! VIP's unpublished ports balances them, so a range needs no IPVS service of its own.
 //!
-//! The tasks on the service's own networks do not pass the host: see [`super::near_ranges`].
+//! The tasks on the service's own networks usually do not pass the host: see [`super::near_ranges`].
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -24,6 +24,7 @@ impl Lowering {
     pub(super) fn publish_ranges(&mut self, service: &MeshService, by_family: &[PortTargets<'_>; 2]) {
         for range in &service.ranges {
             for (part, to) in split_by_destination(service, range, by_family) {
+                let backend_networks = service.backends.values().map(|backend| backend.vni);
                 let mut published = PublishedRange {
                     transport: range.proto.into(),
                     first: part.first,
@@ -31,10 +32,12 @@ impl Lowering {
                     on: range.on.clone(),
                     to,
                     allow: Allow::of(&service.traffic),
+                    networks: service.vips.keys().copied().chain(backend_networks).collect(),
                     masquerade: service.traffic.source_ip == SourceIp::Masquerade,
                 };
                 if nat64::extract(to).is_some() {
                     published.allow = Allow::of_translated(service);
+                    published.networks.clear();
                 }
                 self.ranges.insert(published);
             }

@@ -21,7 +21,7 @@ pub struct Sandbox {
     pub vips: BTreeMap<IpAddr, VipMarks>,
     /// Marks of packets that tasks of this network send to published ports of this very node.
     pub near: BTreeMap<(IpAddr, Proto, u16), Mark>,
-    /// Like `near`, for ranges, and for all ports at the prefix of a `local` route.
+    /// Like `near`, for ranges.
     pub near_ranges: BTreeMap<NodeRange, Mark>,
     /// The IPVS services behind UDP ranges in host mode. Each has one local backend.
     pub backend_services: BTreeSet<ServiceKey>,
@@ -100,7 +100,8 @@ impl Sandbox {
     }
 
     /// The table that replaces `observed`. A service by address stays as long as its port is published, even if no
-    /// packet is marked for it any more. Removing it would end its connections.
+    /// packet is marked for it any more. Removing it would end its connections. For the same reason, a
+    /// kept port retains the backends that have closed its listener.
     pub fn table_after(mut self, observed: &IpvsTable) -> IpvsTable {
         // Services by address sort first, so the first key shows whether there are any.
         if observed

@@ -112,6 +112,8 @@ pub struct PublishedRange {
     /// The service's VIP, or in host mode its local task.
     pub to: IpAddr,
     pub allow: Allow,
+    /// The service's networks, whose tasks are always allowed.
+    pub networks: BTreeSet<model::Vni>,
     pub masquerade: bool,
 }
 

@@ -55,20 +55,19 @@ pub struct Destination {
     pub port: Option<u16>,
 }
 
-/// A published range of ports at this node.
+/// A published range of ports at one address of this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NodeRange {
-    /// One address of the node, or the prefix of a `local` route.
-    pub addresses: IpNet,
+    pub address: IpAddr,
     pub transport: Transport,
     pub first: u16,
     pub last: u16,
 }
 
 impl NodeRange {
-    pub(crate) fn new(addresses: IpNet, range: &MeshRange) -> NodeRange {
+    pub(crate) fn new(address: IpAddr, range: &MeshRange) -> NodeRange {
         NodeRange {
-            addresses,
+            address,
             transport: range.proto.into(),
             first: range.first,
             last: range.last,
@@ -124,7 +123,7 @@ impl SandboxRules {
         if !self.is_vacant {
             for (range, mark) in &self.ranges {
                 let ports = Ports(range.transport, range.first, range.last);
-                rules.add(Raw, hook, [To(range.addresses), ports], Action::Mark(*mark));
+                rules.add(Raw, hook, [To(range.address.into()), ports], Action::Mark(*mark));
             }
         }
 

@@ -156,7 +156,7 @@ fn table(endpoints: u8) -> Arc<NameTable> {
             probe_key: None,
             namespace_fault: None,
             unlisted_ports: Vec::new(),
-            has_bound_udp_target: false,
+            has_bound_target: false,
             extras: Default::default(),
         })
         .collect();

@@ -186,7 +186,7 @@ fn endpoint(block: u32, state: EndpointState) -> RowBody {
         probe_key: None,
         namespace_fault: None,
         unlisted_ports: Vec::new(),
-        has_bound_udp_target: false,
+        has_bound_target: false,
         extras: Default::default(),
     })
 }

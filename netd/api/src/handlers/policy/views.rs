@@ -177,7 +177,8 @@ pub(crate) async fn check(
     let verdict = run_blocking(move || {
         let frozen = frozen::find_guards(&intent, outage::frozen_endpoints(&facts));
         let service_at = |address| view::service_at(&intent, &facts, address).cloned();
-        let rules = current_rules(&intent, &facts).with_node_addresses(view::trusted_node_addresses(&intent, &facts));
+        let of_nodes = view::trusted_addresses::trusted_node_addresses(&intent, &facts, None);
+        let rules = current_rules(&intent, &facts).with_node_addresses(of_nodes);
         rules.check(&question, service_at, &frozen, &route.unwrap_or(Route::Unknown))
     });
     Ok(Answer(verdict.await??))

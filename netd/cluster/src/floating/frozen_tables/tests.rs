@@ -41,7 +41,7 @@ fn set_task(view: &mut ChangingView, service: &str, node: u8, state: Option<Endp
         probe_key: None,
         namespace_fault: None,
         unlisted_ports: Vec::new(),
-        has_bound_udp_target: false,
+        has_bound_target: false,
         extras: Default::default(),
     });
     let row = Row {

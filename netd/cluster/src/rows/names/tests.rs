@@ -66,7 +66,7 @@ fn a_confined_worker_names_its_own_tasks_and_plain_containers() {
             probe_key: None,
             namespace_fault: None,
             unlisted_ports: Vec::new(),
-            has_bound_udp_target: false,
+            has_bound_target: false,
             extras: EndpointExtras {
                 aliases: [names(allowed), names(refused)].concat().try_into().unwrap(),
                 ..EndpointExtras::default()

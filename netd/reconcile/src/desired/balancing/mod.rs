@@ -27,7 +27,7 @@ use netd_agent::endpoints::{Endpoint, endpoint_mac};
 
 use super::{HostFacts, nat64, port_mappings, proxy, routed_addresses, underlay};
 
-/// The first release whose nodes report [`model::EndpointRow::has_bound_udp_target`].
+/// The first release whose nodes report [`model::EndpointRow::has_bound_target`].
 const REPORTS_BOUND_TARGETS: Release = Release(0, 6);
 
 /// The desired mesh. This node's endpoints (`own`) enter the maps as soon as they are attached, before their rows say
@@ -65,12 +65,12 @@ pub(super) struct Draft {
     not_listening: BTreeSet<BackendId>,
     /// The backends that may listen on a UDP port.
     listening_on_udp: BTreeSet<BackendId>,
-    /// The backends to whose own address a published UDP port's target is bound.
+    /// The backends to whose own address a published port's target is bound.
     bound_to_address: BTreeSet<BackendId>,
     /// The backends whose node is too old to report such a binding.
     binding_unknown: BTreeSet<BackendId>,
-    /// The service's `reply_networks` as such nodes order them.
-    older_reply_networks: Vec<Vni>,
+    /// The service's `reply_networks` as they would be without an egress gateway, and as release 0.5 orders them.
+    order_ignoring_gateway: Vec<Vni>,
     /// The backends of a sticky service that listen on a TCP port.
     sticky_over_tcp: BTreeSet<BackendId>,
     /// The endpoints that listen but are no backends, for example because their node does not answer.
@@ -175,13 +175,13 @@ impl Draft {
         service.may_reset = self.withheld.is_empty();
         service.has_udp_listener = !self.listening_on_udp.is_empty();
 
-        // A server that has bound one address gets datagrams only there, whichever network has the default route.
-        if self.binding_unknown.is_empty() {
-            let bound = self.bound_to_address.iter().filter_map(|id| service.backends.get(id));
-            let bound_networks = BTreeSet::from_iter(bound.map(|backend| backend.vni));
-            service.reply_networks.sort_by_key(|vni| !bound_networks.contains(vni));
-        } else {
-            service.reply_networks = self.older_reply_networks;
+        // A server that has bound its first address gets packets only there, whichever network has the default route.
+        // On a node that cannot report bindings, any server may have done so.
+        let mut bound = self.bound_to_address.iter().filter_map(|id| service.backends.get(id));
+        let first_networks = first_of_each_family(intent, &self.order_ignoring_gateway);
+        let is_bound_to_first = bound.any(|backend| first_networks.contains(&Some(backend.vni)));
+        if is_bound_to_first || !self.binding_unknown.is_empty() {
+            service.reply_networks = self.order_ignoring_gateway;
         }
 
         // IPVS remembers a sticky client for each mark. Its TCP and UDP must reach the same task, so they share one.
@@ -267,7 +267,7 @@ impl<'a> MeshInputs<'a> {
             }
         }
 
-        let older_reply_networks = if wanted.reply_networks.is_empty() {
+        let order_ignoring_gateway = if wanted.reply_networks.is_empty() {
             Vec::new()
         } else {
             networks_with_internal_last(self.intent, service)
@@ -280,7 +280,7 @@ impl<'a> MeshInputs<'a> {
             listening_on_udp: BTreeSet::new(),
             bound_to_address: BTreeSet::new(),
             binding_unknown: BTreeSet::new(),
-            older_reply_networks,
+            order_ignoring_gateway,
             sticky_over_tcp: BTreeSet::new(),
             prefer: service.spec.fields.prefer.clone(),
         }
@@ -359,7 +359,7 @@ impl<'a> MeshInputs<'a> {
         if may_listen_on_udp(endpoint) {
             draft.listening_on_udp.insert(id.clone());
         }
-        if endpoint.row.has_bound_udp_target {
+        if endpoint.row.has_bound_target {
             draft.bound_to_address.insert(id.clone());
         }
         if draft.service.reply_networks.len() > 1 && cannot_report_binding(facts, endpoint.node) {
@@ -527,6 +527,16 @@ fn networks_with_internal_last(intent: &Intent, service: &Service) -> Vec<Vni> {
     let mut networks = Vec::from_iter(names.filter_map(|name| intent.networks.get(name)));
     networks.sort_by_key(|network| network.internal);
     networks.iter().map(|network| network.vni).collect()
+}
+
+/// The first of `networks`, and the first of them that has IPv6.
+fn first_of_each_family(intent: &Intent, networks: &[Vni]) -> [Option<Vni>; 2] {
+    let has_ipv6 = |vni: &Vni| {
+        intent
+            .network_by_vni(*vni)
+            .is_some_and(|(_, network)| network.subnet6.is_some())
+    };
+    [networks.first().copied(), networks.iter().copied().find(has_ipv6)]
 }
 
 fn cannot_report_binding(facts: &Facts, node: NodeId) -> bool {

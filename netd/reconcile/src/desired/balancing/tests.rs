@@ -42,7 +42,6 @@ fn an_endpoint_of_ours_is_in_the_maps_before_its_row_is() {
         ipv4_only: false,
         listeners_by_family: Default::default(),
         closed_listeners: Default::default(),
-        bound_udp: Default::default(),
         bound_only: Default::default(),
         awaits_ack: false,
         served: false,
@@ -205,7 +204,7 @@ fn a_port_without_a_listener_is_reported_and_holds_up_nothing_else() {
         probe_key: None,
         namespace_fault: None,
         unlisted_ports: Vec::new(),
-        has_bound_udp_target: false,
+        has_bound_target: false,
         extras: Default::default(),
     };
     let ports = |state, on: &[u16]| served_ports(&intent, &row(state, on)).map(Vec::from_iter);
@@ -317,7 +316,7 @@ fn a_task_elsewhere_is_asked_where_it_listens_until_it_is_replaced() {
             probe_key: None,
             namespace_fault: None,
             unlisted_ports: Vec::new(),
-            has_bound_udp_target: false,
+            has_bound_target: false,
             extras: Default::default(),
         };
         remote_target_port(&service, &row, &port)

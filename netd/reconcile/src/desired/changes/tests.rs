@@ -62,7 +62,7 @@ fn endpoint(id: &str, of: &str, state: EndpointState) -> (RowKey, Shared<Row>) {
         probe_key: None,
         namespace_fault: None,
         unlisted_ports: Vec::new(),
-        has_bound_udp_target: false,
+        has_bound_target: false,
         extras: Default::default(),
     };
     row(2, RowKey::Endpoint(id.parse().unwrap()), RowBody::Endpoint(body))
@@ -170,7 +170,6 @@ fn local_endpoint() -> Endpoint {
         ipv4_only: false,
         listeners_by_family: Default::default(),
         closed_listeners: Default::default(),
-        bound_udp: Default::default(),
         bound_only: Default::default(),
         awaits_ack: false,
         served: false,
@@ -469,7 +468,7 @@ fn udp_ports_follow_the_default_route_to_the_network_of_a_gateway() {
     let RowBody::Endpoint(body) = &mut task.body else {
         panic!()
     };
-    body.has_bound_udp_target = true;
+    body.has_bound_target = true;
     set(Arc::make_mut(&mut before.facts), (key, task));
 
     let change = follower.follow(&before).unwrap();

@@ -49,3 +49,10 @@ fn udp_flows_leave_a_former_keeper() {
     assert_eq!(weights_at_kept_port(&listening), [1]);
     assert!(weights_at_kept_port(&plan_table(Proto::Udp, &[1], &[], &listening)).is_empty());
 }
+
+#[test]
+fn an_unpublished_port_leaves_no_service() {
+    let listening = plan_table(Proto::Tcp, &[1], &[1], &IpvsTable::default());
+    let unpublished = &lower(&wanted([service(&[], [backend(1, APP, 2)])])).networks[&vni(APP)];
+    assert_eq!(unpublished.clone().table_after(&listening), unpublished.table);
+}

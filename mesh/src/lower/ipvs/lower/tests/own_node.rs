@@ -39,10 +39,10 @@ fn a_range_is_marked_at_the_addresses_that_publish_it() {
 
     // Each row: host mode, the bound address, the marked addresses, and the backends on the second network.
     for (host, bound, marked, backends) in [
-        (false, None, &["192.0.2.0/24", "198.18.0.1/32"][..], all),
-        (true, None, &["192.0.2.0/24", "198.18.0.1/32"], local),
-        (false, Some("198.18.0.1"), &["198.18.0.1/32"], all),
-        (false, Some("192.0.2.7"), &["192.0.2.7/32"], all),
+        (false, None, &["198.18.0.1"][..], all),
+        (true, None, &["198.18.0.1"], local),
+        (false, Some("198.18.0.1"), &["198.18.0.1"], all),
+        (false, Some("192.0.2.7"), &[], all),
         (false, Some("198.18.0.2"), &[], all),
         (false, Some("127.0.0.1"), &[], all),
     ] {
@@ -58,13 +58,11 @@ fn a_range_is_marked_at_the_addresses_that_publish_it() {
         mesh.local_prefixes.insert("192.0.2.0/24".parse().unwrap());
 
         let sandbox = &lower(&mesh).networks[&vni(DB)];
-        let addresses = sandbox.near_ranges.keys().map(|range| range.addresses.to_string());
+        let addresses = sandbox.near_ranges.keys().map(|range| range.address.to_string());
         assert_eq!(Vec::from_iter(addresses), marked, "{bound:?}");
         for (range, mark) in &sandbox.near_ranges {
             assert_eq!(backends_of(sandbox, *mark), backends, "{range:?}");
-            if mesh.local.contains(&range.addresses.addr()) {
-                assert!(Destinations::of(&mesh).ranges.contains_key(range), "{range:?}");
-            }
+            assert!(Destinations::of(&mesh).ranges.contains_key(range), "{range:?}");
         }
     }
 }

@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use super::{
     super::{
         super::Family,
-        rule::{Action, Hook, Match, Rules, TableName},
+        rule::{Action, Device, Hook, Match, Rules, TableName},
     },
     Allow, HostRules, PublishedRange,
 };
@@ -43,10 +43,14 @@ impl HostRules {
         }
     }
 
-    /// Drops new flows to a range unless they come from an allowed source.
+    /// Drops new flows to a range unless they come from an allowed source, or from one of the service's networks.
     fn enforce_range_allow_list(&self, rules: &mut Rules, range: &PublishedRange, destination: &Match) {
         let Allow::Only(sources) = &range.allow else { return };
-        for allowed in sources.iter().copied().map(Match::From) {
+        let tasks = range
+            .networks
+            .iter()
+            .map(|vni| Match::In(Device::Named(format!("{}{vni}", self.prefix))));
+        for allowed in sources.iter().copied().map(Match::From).chain(tasks) {
             rules.add(
                 TableName::Mangle,
                 Hook::Prerouting,

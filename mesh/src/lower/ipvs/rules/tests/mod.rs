@@ -102,7 +102,7 @@ fn sandbox() -> SandboxRules {
         (to("fd18::1", Tcp, Some(8080)), 1),
     ];
     let range = NodeRange {
-        addresses: "198.18.0.1/32".parse().unwrap(),
+        address: "198.18.0.1".parse().unwrap(),
         transport: Tcp,
         first: 10_000,
         last: 20_000,
