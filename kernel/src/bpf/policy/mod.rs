@@ -34,7 +34,7 @@ pub use self::{
     counters::Counters,
     error::GuardError,
     probes::{GuardedProbe, Probe},
-    queries::admit_query,
+    queries::{admit_query, read_guard_tags},
 };
 use super::{BpfError, MirroredMap, bpffs, clock, pinned_program};
 

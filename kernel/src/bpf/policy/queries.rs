@@ -16,18 +16,12 @@ use crate::bpf::{
     sys,
 };
 
-/// Lets one flow pass the guards of `endpoints` for [`probe::LIFETIME`]. Call it before the first packet.
+/// Returns the tags of the guards that `endpoints` have. That takes milliseconds, since it reads the whole map.
 ///
-/// `dir` has the pins of the policy program. An endpoint without a guard needs nothing.
-pub fn admit_query(
-    dir: &Path,
-    endpoints: &[u64],
-    proto: Proto,
-    from: SocketAddr,
-    to: SocketAddr,
-) -> Result<(), BpfError> {
+/// `dir` has the pins of the policy program.
+pub fn read_guard_tags(dir: &Path, endpoints: &[u64]) -> Result<Vec<u32>, BpfError> {
     if !PINNED.map_pin(dir, "guards").exists() {
-        return Ok(());
+        return Ok(Vec::new());
     }
 
     let mut tags = Vec::new();
@@ -37,7 +31,11 @@ pub fn admit_query(
         }
     })
     .map_err(map_error("guards", "read"))?;
+    Ok(tags)
+}
 
+/// Lets one flow pass the guards with these `tags` for [`probe::LIFETIME`]. Call it before the first packet.
+pub fn admit_query(dir: &Path, tags: &[u32], proto: Proto, from: SocketAddr, to: SocketAddr) -> Result<(), BpfError> {
     let flow = Flow {
         last_seen: clock::now(),
         direction: OUT,

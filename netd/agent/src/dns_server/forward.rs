@@ -457,23 +457,41 @@ impl DnsForwarder {
     ) -> AttemptResult {
         let mut attempt = std::pin::pin!(self.ask_server(query, server, mode, stats));
         let early = timeout(TASK_HEAD_START, &mut attempt).await;
-        if !matches!(early, Ok(Ok(Some(_))))
-            && let Some(from_host) = server.on_this_host(&query.encode(self.random_id()?)).await
-            && let Ok(Some(answer)) = self.ask_server(query, &from_host, mode, stats).await
-        {
-            return Ok(Some(answer));
-        }
-
+        let mut from_host = std::pin::pin!(self.ask_on_this_host(query, server, mode, stats));
         let result = match early {
-            Ok(result) => result,
-            Err(_) => attempt.await,
+            Ok(Ok(Some(answer))) => return Ok(Some(answer)),
+            Ok(result) => from_host.await.map_or(result, |answer| Ok(Some(answer))),
+            // The first attempt must go on meanwhile, since it may hold a thread for which the second one waits.
+            Err(_) => tokio::select! {
+                answer = &mut from_host => match answer {
+                    Some(answer) => Ok(Some(answer)),
+                    None => attempt.await,
+                },
+                result = &mut attempt => match result {
+                    Ok(Some(answer)) => return Ok(Some(answer)),
+                    result => from_host.await.map_or(result, |answer| Ok(Some(answer))),
+                },
+            },
         };
+
         if let Err(error) = &result
             && let Some(from_host) = server.fallback(error).await
         {
             return self.ask_server(query, &from_host, mode, stats).await;
         }
         result
+    }
+
+    /// Asks a task's server from the host, if it runs there. Returns `None` without an answer.
+    async fn ask_on_this_host(
+        &self,
+        query: &UpstreamQuery,
+        server: &Resolver,
+        mode: QueryMode,
+        stats: &Counters,
+    ) -> Option<UpstreamAnswer> {
+        let from_host = server.on_this_host(&query.encode(self.random_id().ok()?)).await?;
+        self.ask_server(query, &from_host, mode, stats).await.ok()?
     }
 
     /// Makes one attempt, falling back to TCP if the answer is truncated.

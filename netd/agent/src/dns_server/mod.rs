@@ -22,6 +22,7 @@ mod quota;
 mod resolv_conf;
 mod resolvers;
 mod serve;
+mod shared_read;
 mod silent_servers;
 mod sockets;
 mod stats;

@@ -11,22 +11,30 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
+    time::Instant,
 };
 
 use dns::NameTable;
 use kernel::{
-    bpf::policy::admit_query,
+    bpf::policy::{admit_query, read_guard_tags},
     netns::{Netns, visit},
     rtnl::{Rtnl, RtnlError},
 };
 use model::Proto;
-use tokio::net::{TcpSocket, TcpStream, UdpSocket};
+use tokio::{
+    net::{TcpSocket, TcpStream, UdpSocket},
+    sync::Semaphore,
+};
 
-use super::silent_servers::SilentServers;
+use super::{shared_read::SharedRead, silent_servers::SilentServers};
 use crate::dns_address::DNS_PORT;
 
 /// Stands for the outside in a lookup of the task's routes (RFC 5737). Nothing is sent there.
 const OUTSIDE: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
+
+/// The threads that the queries of one namespace may use at a time. A thread for each query of a burst would keep the
+/// node from answering its peers.
+const MAX_THREADS: usize = 2;
 
 /// A namespace's settings for foreign names.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -57,7 +65,9 @@ pub(super) struct TaskSide {
     listen_address: Ipv4Addr,
     has_way_out: bool,
     guards: Vec<u64>,
+    guard_tags: SharedRead<Vec<u32>>,
     policy_pins: Option<PathBuf>,
+    threads: Semaphore,
 }
 
 impl OwnServers {
@@ -76,7 +86,9 @@ impl OwnServers {
             listen_address,
             has_way_out: settings.has_way_out,
             guards: settings.guards.clone(),
+            guard_tags: SharedRead::default(),
             policy_pins,
+            threads: Semaphore::new(MAX_THREADS),
         };
         OwnServers {
             settings,
@@ -105,15 +117,30 @@ impl TaskSide {
         self: Arc<Self>,
         f: impl FnOnce(&TaskSide) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        netd_sync::spawn_blocking(move || visit(&self.netns, || f(&self)).map_err(io::Error::other)?).await?
+        let task = self.clone();
+        self.run_on_host(move || visit(&task.netns, || f(&task)).map_err(io::Error::other)?)
+            .await
+    }
+
+    /// Runs `f` on a thread that may block.
+    async fn run_on_host<T: Send + 'static>(
+        &self,
+        f: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let _thread = self.threads.acquire().await.map_err(io::Error::other)?;
+        netd_sync::spawn_blocking(f).await?
     }
 
     /// Takes one query past the task's outward policy, which has no rule for it.
-    fn admit(&self, proto: Proto, from: SocketAddr, to: SocketAddr) -> io::Result<()> {
-        match &self.policy_pins {
-            Some(pins) => admit_query(pins, &self.guards, proto, from, to).map_err(io::Error::other),
-            None => Ok(()),
-        }
+    fn admit(&self, asked_at: Instant, proto: Proto, from: SocketAddr, to: SocketAddr) -> io::Result<()> {
+        let Some(pins) = &self.policy_pins else {
+            return Ok(());
+        };
+        let tags = self
+            .guard_tags
+            .read_after(asked_at, || read_guard_tags(pins, &self.guards));
+        tags.and_then(|tags| admit_query(pins, &tags, proto, from, to))
+            .map_err(io::Error::other)
     }
 }
 
@@ -164,8 +191,11 @@ impl Resolver {
     pub(super) async fn on_this_host(&self, query: &[u8]) -> Option<Resolver> {
         let task = self.task.clone().filter(|task| !task.has_way_out)?;
         let server = self.address.ip();
-        let from_host = netd_sync::spawn_blocking(move || Rtnl::open()?.route_to(server));
-        if !from_host.await.ok()?.ok()?.local {
+        let from_host = task.run_on_host(move || {
+            let route = Rtnl::open().and_then(|mut rtnl| rtnl.route_to(server));
+            route.map_err(io::Error::other)
+        });
+        if !from_host.await.ok()?.local {
             return None;
         }
 
@@ -189,9 +219,10 @@ impl Resolver {
             return UdpSocket::from_std(open_udp(server)?);
         };
 
+        let asked_at = Instant::now();
         let opened = task.run(move |task| {
             let socket = open_udp(server)?;
-            task.admit(Proto::Udp, socket.local_addr()?, server)?;
+            task.admit(asked_at, Proto::Udp, socket.local_addr()?, server)?;
             Ok(socket)
         });
         UdpSocket::from_std(opened.await?)
@@ -203,6 +234,7 @@ impl Resolver {
             return TcpStream::connect(server).await;
         };
 
+        let asked_at = Instant::now();
         let opened = task.run(move |task| {
             let socket = match server {
                 SocketAddr::V4(_) => TcpSocket::new_v4()?,
@@ -211,7 +243,7 @@ impl Resolver {
             // Policy must know the source before the SYN leaves. A connected UDP socket shows the kernel's choice.
             socket.bind(wildcard_for(server))?;
             let source = SocketAddr::new(open_udp(server)?.local_addr()?.ip(), socket.local_addr()?.port());
-            task.admit(Proto::Tcp, source, server)?;
+            task.admit(asked_at, Proto::Tcp, source, server)?;
             Ok(socket)
         });
         opened.await?.connect(server).await
