@@ -106,6 +106,14 @@ impl RuleSet<'_> {
                 is_shut_in || matches!(route, Route::Gateway { .. }) || self.is_behind_gateway(server, port);
             add_passages(&mut answer, &passages, needs_gateway);
         }
+        if answer.passes
+            && server.is_node
+            && let Some(rule) = self.find_missing_rule_at_own_node(client, port)
+        {
+            answer.why += &format!(
+                "; but that port is published, and a task that calls its own node there needs the rule `{rule}`"
+            );
+        }
         if let Some(guard) = frozen
             .iter()
             .find(|guard| guard.belongs_to(client) || guard.belongs_to(server))
@@ -141,6 +149,33 @@ impl RuleSet<'_> {
             }
         }
         judgements
+    }
+
+    /// The rule that `client` lacks, if a service on its network publishes `port` and enforces its policy-in.
+    fn find_missing_rule_at_own_node(&self, client: &Party, port: Port) -> Option<Rule> {
+        let network = client.network.as_ref()?;
+        let mut neighbours = self
+            .intent
+            .services
+            .iter()
+            .filter(|(_, service)| service.spec.networks.contains(network));
+        neighbours.find_map(|(name, service)| {
+            let mut single_ports = service.ports.values().map(|published| published.spec);
+            let mut ranges = service.spec.fields.port_ranges.iter();
+            let target = match single_ports.find(|spec| Port::new(spec.proto, spec.published) == port) {
+                Some(spec) => Port::new(spec.proto, spec.target),
+                None if ranges.any(|range| {
+                    range.has(range.proto, port.number) && Port::new(range.proto, port.number) == port
+                }) =>
+                {
+                    port
+                }
+                None => return None,
+            };
+
+            let verdict = self.judge(client, &Party::of_service(name, network), target);
+            (verdict.inward == Enforce && verdict.permit.is_none()).then_some(verdict.needed)
+        })
     }
 
     fn is_on_internal_network(&self, party: &Party) -> bool {

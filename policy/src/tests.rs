@@ -24,6 +24,8 @@ use crate::{
     modes::{self, Modes},
 };
 
+mod published_ports;
+
 fn name(text: &str) -> Name {
     text.parse().unwrap()
 }
@@ -790,63 +792,5 @@ fn the_rule_of_a_route_needs_no_shared_network() {
     ] {
         let rules = Rule::parse(text).unwrap();
         assert_eq!(set.problem(&rules[0]).is_some(), has_problem, "{text}");
-    }
-}
-
-#[test]
-fn a_port_of_a_vip_is_judged_by_the_port_that_it_reaches() {
-    for (is_kept, allowed, passes) in [
-        (false, 9094, true),
-        (false, 9092, false),
-        (true, 9094, false),
-        (true, 9092, true),
-    ] {
-        let mut intent = publishing_cluster("9092:9094", &[], false);
-        let vip = model::intent::Vip {
-            v4: Ipv4Addr::new(10, 1, 0, 200),
-            v6: None,
-        };
-        intent
-            .services
-            .get_mut(&name("db"))
-            .unwrap()
-            .vips
-            .insert(name("app"), vip);
-        add(&mut intent, "web", &[(labels::OUT, "enforce")]);
-        intent.fields.cluster.policy_rules = [format!("web db:{allowed}")].into();
-        let kept = BTreeSet::from_iter(is_kept.then(|| model::kept_ports::KeptPort {
-            service: name("db"),
-            vni: 4100.try_into().unwrap(),
-            proto: model::Proto::Tcp,
-            number: 9092,
-        }));
-
-        let set = RuleSet::new(&intent).with_kept_ports(kept.clone());
-        let question = model::api::PolicyQuestion {
-            from: "web".to_owned(),
-            to: "db:9092".to_owned(),
-        };
-        let answer = set.check(&question, |_| None, &[], &crate::Route::Unknown).unwrap();
-        assert_eq!(answer.passes, passes, "{is_kept} {allowed}: {answer:?}");
-        assert_eq!(set.problem(&set.rules[0].0).is_some(), !is_kept && allowed == 9092);
-
-        let web = Local {
-            service: Some(name("web")),
-            network: name("app"),
-            v4: Ipv4Addr::new(10, 1, 0, 1),
-            v6: None,
-            modes: modes::of_endpoint(&intent, Some(&name("web")), &name("app"), &[]),
-            mapped: Vec::new(),
-        };
-        let tables = lower::build_tables(&intent, &[(1, web)].into(), &BTreeSet::new(), &BTreeSet::new(), &kept);
-
-        // The program tries the VIP's own identity first, and then that of its service.
-        let guard = &tables.guards[&1];
-        let port = PortBlock::single(6, 9092_u16.to_be());
-        let db = identity::of(name("db"));
-        let rule = [db | ebpf_abi::policy::VIP, db]
-            .into_iter()
-            .find_map(|peer| tables.rules.get(&RuleKey::new(guard.class, OUT, peer, port)));
-        assert_eq!(rule.is_some_and(|rule| *rule != NO_RULE), passes, "{is_kept} {allowed}");
     }
 }

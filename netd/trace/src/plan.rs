@@ -57,6 +57,8 @@ enum AddressMatch {
 pub(crate) struct TargetService {
     pub name: Name,
     pub traffic: Traffic,
+    /// The subnets of its networks.
+    pub subnets: Vec<IpNet>,
     /// Its preferences, each with its nodes as the balancing node sees them.
     pub prefer: Vec<(Locality, BTreeSet<NodeId>)>,
     /// Why it may lack tasks.
@@ -237,9 +239,12 @@ impl TargetService {
         } else {
             service.problem.clone().or_else(|| describe_unstarted_task(view, name))
         };
+
+        let networks = service.networks().filter_map(|name| view.intent.networks.get(name));
         Self {
             name: name.clone(),
             traffic: service.spec.traffic.clone(),
+            subnets: networks.flat_map(|network| network.subnets()).collect(),
             prefer,
             problem,
         }

@@ -190,7 +190,7 @@ impl<'a> Walk<'a> {
     }
 
     /// Returns the client's address if `--allow-from` excludes it. The list applies only to published ports, and not
-    /// to clients on the node itself.
+    /// to the node's own host, or to its tasks on the service's networks.
     pub(super) fn disallowed_client(
         &self,
         node: NodeId,
@@ -198,11 +198,15 @@ impl<'a> Walk<'a> {
         report: &Report,
     ) -> Option<std::net::IpAddr> {
         let allowed = &service.traffic.allow_from;
-        if allowed.is_empty() || self.service_kind() != HopKind::Port || self.plan.source.node() == Some(node) {
+        if allowed.is_empty() || self.service_kind() != HopKind::Port {
             return None;
         }
+
         let client = report.requests.first()?.packet.from.ip();
-        let is_allowed = allowed.iter().any(|subnet| subnet.contains(&client));
+        let is_from_other_network =
+            self.plan.source.task().is_some() && !service.subnets.iter().any(|subnet| subnet.contains(&client));
+        let is_exempt = self.plan.source.node() == Some(node) && !is_from_other_network;
+        let is_allowed = is_exempt || allowed.iter().any(|subnet| subnet.contains(&client));
         if is_allowed { None } else { Some(client) }
     }
 

@@ -45,6 +45,7 @@ fn plan() -> Plan {
         service: Some(TargetService {
             name: of("web"),
             traffic: Traffic::default(),
+            subnets: vec![of("10.0.0.0/16")],
             prefer: Vec::new(),
             problem: None,
         }),
@@ -294,4 +295,20 @@ fn a_closed_way_is_the_cause_only_if_the_probe_did_not_leave() {
 
     add_departure(&mut seen, "@1", "198.18.0.1:40000");
     assert_eq!(last(&seen), (Forward, "n1 wrong_way_out".to_owned()));
+}
+
+#[test]
+fn an_allow_list_is_blamed_for_a_local_task_only_on_another_network() {
+    for (subnet, is_blamed) in [("10.0.0.0/16", false), ("10.9.0.0/16", true)] {
+        let mut seen = ends_after(1);
+        seen.plan.network = None;
+        seen.probe.to = of("198.18.0.1:80");
+        report(&mut seen, "@1").backend = None;
+        report(&mut seen, "@1").requests[0].packet.to = of("198.18.0.1:80");
+
+        let service = seen.plan.service.as_mut().unwrap();
+        service.traffic.allow_from = [of("198.18.0.1/32")].into();
+        service.subnets = vec![of(subnet)];
+        assert_eq!(last(&seen).1.contains("not_allowed"), is_blamed, "{:?}", last(&seen));
+    }
 }
