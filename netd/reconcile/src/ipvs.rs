@@ -6,6 +6,7 @@
 //! [`incremental`] has the cheaper updates.
 
 mod balancing;
+mod closing_ports;
 mod firewall;
 mod incremental;
 mod objects;

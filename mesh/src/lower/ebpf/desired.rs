@@ -16,7 +16,9 @@ use std::{
 
 use ebpf_abi::{
     Addr, BACKEND_ACTIVE, BACKEND_DRAINING, BACKEND_EARLY, Backend as Cell, SVC_NETWORKS, SVC_TARGETS, SvcKey,
-    TARGET_EARLY, TARGET_HERE, TARGET_KEPT_AT_VIP, TargetKey, TargetVal, options::OptionKey, port_ranges,
+    TARGET_EARLY, TARGET_HERE, TARGET_KEPT_AT_VIP, TargetKey, TargetVal,
+    options::{OptionKey, SVC_ALLOW},
+    port_ranges,
 };
 use model::{Feature, Proto, Vni, spec::Lb};
 
@@ -271,11 +273,28 @@ impl ServiceBuilder<'_> {
 
         // Send a client task to the backend on the network they share. A UDP reply leaves through that network and
         // takes its interface's address.
-        let networks = networks_of_other_backends(self.backends, &default_backends, family);
-        let flags = if networks.is_empty() { 0 } else { SVC_NETWORKS };
+        let mut networks = networks_of_other_backends(self.backends, &default_backends, family);
+
+        // An allow list does not apply to the service's own networks, so each of them needs entries of its own.
+        let has_allow_list = !self.service.traffic.allow_from.is_empty();
+        let mut flags = 0;
+        if has_allow_list {
+            networks.extend(self.service.vips.keys());
+            networks.extend(self.backends.iter().map(|(_, backend)| backend.vni));
+            flags |= SVC_ALLOW;
+        }
+        if !networks.is_empty() {
+            flags |= SVC_NETWORKS;
+        }
         self.add_published_for_clients(family, ANY_NETWORK, flags, &default_backends);
+
         for vni in networks {
-            let backends = one_backend_per_task(self.service, self.backends, family, Some(vni));
+            let mut backends = one_backend_per_task(self.service, self.backends, family, Some(vni));
+            if has_allow_list {
+                // During a move, a task on another network would take the client for one from outside. Then neither
+                // the list nor policy would have judged it.
+                backends.retain(|(_, backend)| backend.vni == vni);
+            }
             self.add_published_for_clients(family, vni.get(), 0, &backends);
         }
     }

@@ -4,7 +4,7 @@
 //! map `options`, a prefix trie.
 
 use ebpf_abi::Addr;
-use ebpf_abi::options::{MASQUERADE, OptionKey, SVC_ALLOW, SVC_LEAST_LOADED, SVC_NEAREST, SVC_STICKY};
+use ebpf_abi::options::{MASQUERADE, OptionKey, SVC_LEAST_LOADED, SVC_NEAREST, SVC_STICKY};
 use ipnet::IpNet;
 use model::spec::{SourceIp, Traffic};
 
@@ -26,13 +26,12 @@ pub(super) fn vip_flags(service: &MeshService) -> u16 {
     flags
 }
 
-/// The flags of the entries for a port that is published on the node's addresses.
+/// The flags of the entries for a port that is published on the node's addresses, whoever their clients are.
 pub(super) fn published_flags(service: &MeshService, host_mode: bool) -> u16 {
     let traffic = &service.traffic;
     // A port in host mode leads to the local task, so a sticky client must not return to one on another node.
     let balancing = if host_mode { 0 } else { vip_flags(service) };
-    let allow = if traffic.allow_from.is_empty() { 0 } else { SVC_ALLOW };
-    balancing | allow | target_flags(traffic)
+    balancing | target_flags(traffic)
 }
 
 /// The flags of a service's entries in the map `targets`.
@@ -55,18 +54,8 @@ pub(super) fn service_entries(
     let traffic = &service.traffic;
     let mut entries = Vec::new();
 
-    if !traffic.allow_from.is_empty() {
-        for net in &traffic.allow_from {
-            entries.push((allowed_source_key(index, net), PRESENT));
-        }
-        // Tasks on the service's own networks are always allowed.
-        for vni in service
-            .vips
-            .keys()
-            .chain(backends.iter().map(|(_, backend)| &backend.vni))
-        {
-            entries.push((OptionKey::allowed_network(index, vni.get()), PRESENT));
-        }
+    for net in &traffic.allow_from {
+        entries.push((allowed_source_key(index, net), PRESENT));
     }
     if let Some(sticky) = traffic.sticky {
         entries.push((OptionKey::sticky_time(index), sticky.timeout_s));

@@ -124,7 +124,7 @@ pub fn lower(wanted: &DesiredMesh) -> Lowered {
         for port in &service.ports {
             lowering.publish_port(wanted, *index, service, port, &by_family);
         }
-        lowering.publish_ranges(service, &by_family);
+        lowering.publish_ranges(wanted, service, &by_family);
         lowering.mark_near_ranges(wanted, *index, service, &by_family);
         lowering.add_proxy_ports(service, &backends);
         lowering.note_udp_listeners(service);

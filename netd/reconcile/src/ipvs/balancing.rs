@@ -57,11 +57,12 @@ impl Ipvs {
         let losing = self
             .port_destinations
             .networks_that_lose_clients(&destinations, &lowered);
-        let (after_host, before_host) = desired::sandbox_rules(desired, &lowered)
+        let (after_host, mut before_host) = desired::sandbox_rules(desired, &lowered)
             .into_iter()
             .filter(|(vni, _)| sandboxes_present.contains(vni))
             .partition(|(vni, _)| losing.contains(vni));
 
+        let final_rules = self.retain_closing_ports(&mut before_host, &pass.host.addresses);
         self.apply_sandboxes(before_host, &mut lowered, extent, outcome);
         let host_writes = self.host.apply(host_rules, extent, |host| host.rules());
         // Even if the host's rules have failed, the other services of these networks must follow their tasks.
@@ -71,6 +72,7 @@ impl Ipvs {
         if extent == Extent::All {
             self.port_destinations = destinations;
         }
+        outcome.writes += self.unmark_closed_ports(final_rules, extent)?;
         Ok(outline)
     }
 

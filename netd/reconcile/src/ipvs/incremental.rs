@@ -215,16 +215,18 @@ impl Ipvs {
             let host_rules = desired::host_rules(desired, &outline, &now.host);
             let destinations = PortDestinations::of(&host_rules);
             let losing = self.port_destinations.networks_that_lose_clients(&destinations, &after);
-            let (after_host, before_host) = desired::sandbox_rules(desired, &outline)
+            let (after_host, mut before_host) = desired::sandbox_rules(desired, &outline)
                 .into_iter()
                 .partition(|(vni, _)| losing.contains(vni));
 
+            let final_rules = self.retain_closing_ports(&mut before_host, &now.host.addresses);
             self.apply_changed_sandboxes(before_host, &mut before, &mut after, outcome)
                 .ok()?;
             outcome.writes += self.host.apply(host_rules, Extent::All, |host| host.rules()).ok()?;
             self.port_destinations = destinations;
             self.apply_changed_sandboxes(after_host, &mut before, &mut after, outcome)
                 .ok()?;
+            outcome.writes += self.unmark_closed_ports(final_rules, Extent::All).ok()?;
         } else {
             // `before` and `after` differ in backends alone, so they have the same networks.
             for vni in Vec::from_iter(after.networks.keys().copied()) {

@@ -178,7 +178,13 @@ impl Checker {
             return Ok(vec![Mismatch::not_at_rest(&error)]);
         }
 
-        passed.retain(|(case, _)| forbids(&self.rig.model, &case.probe));
+        let after = &self.rig.model;
+        passed.retain(|(case, seen)| {
+            let is_excused = [&before, after]
+                .iter()
+                .any(|model| has_reached_allowed_target(model, &case.probe, seen));
+            forbids(after, &case.probe) && !is_excused
+        });
         let leaks = passed
             .iter()
             .map(|(case, seen)| Mismatch::of_case(&before, case, Symptom::LeakDuringChange, seen));
@@ -190,4 +196,22 @@ impl Checker {
 fn forbids(model: &Model, probe: &Probe) -> bool {
     let has_gone = matches!(probe.client(), Place::Task(task) if !model.placement.tasks.contains_key(&task));
     has_gone || model.predict(probe).outcome == Outcome::Blocked
+}
+
+/// Whether a VIP has led a published port to its target, and the client may call that target itself.
+///
+/// A task opens its listeners one by one. Until it listens on the published number too, its VIP translates that port.
+fn has_reached_allowed_target(model: &Model, probe: &Probe, seen: &Observation) -> bool {
+    let (Probe::Connection(mut connection), [heard]) = (*probe, &seen.heard[..]) else {
+        return false;
+    };
+    let port = connection.to.port();
+    let service = model.placement.service_at(connection.to.ip());
+    let published = service.and_then(|id| model.cluster.services[&id].publication_of(connection.protocol, port));
+    if published.is_none_or(|ports| ports.target_of(port) != heard.port) {
+        return false;
+    }
+
+    connection.to.set_port(heard.port);
+    !forbids(model, &Probe::Connection(connection))
 }

@@ -6,10 +6,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use ebpf_abi::{
-    nat64::{SVC_NAT64, embed, port_address, range_address},
-    options::SVC_ALLOW,
-};
+use ebpf_abi::nat64::{SVC_NAT64, embed, port_address, range_address};
 use model::Map;
 
 use super::{
@@ -168,7 +165,7 @@ impl<'a> ServiceBuilder<'a> {
     }
 
     fn translator_flags(&self, host_mode: bool) -> u16 {
-        (options::published_flags(self.service, host_mode) & !SVC_ALLOW) | SVC_NAT64
+        options::published_flags(self.service, host_mode) | SVC_NAT64
     }
 
     /// The flag for the entries at the node's addresses. IPv6 has it while a backend may have translated connections.

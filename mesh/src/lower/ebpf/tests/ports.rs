@@ -1,6 +1,6 @@
 //! Which backends the published ports and VIPs of a service lead to, and to which port there.
 
-use ebpf_abi::{SVC_NETWORKS, SVC_TARGETS, TARGET_HERE};
+use ebpf_abi::{SVC_NETWORKS, SVC_TARGETS, TARGET_HERE, options::SVC_ALLOW};
 
 use super::*;
 
@@ -314,4 +314,24 @@ fn a_range_costs_the_keys_of_one_port_and_changes_without_them() {
             .iter()
             .all(|step| matches!(step, MapStep::Option { .. } | MapStep::RemoveOption { .. }))
     );
+}
+
+#[test]
+fn during_a_move_a_network_passes_the_allow_list_only_to_its_own_tasks() {
+    let (id, task) = backend(2, 2);
+    let moved = (id, Backend { vni: vni(4097), ..task });
+    let mut web = service(&["80"], [backend(1, 2), moved]);
+    web.traffic.allow_from = ["192.0.2.0/24".parse().unwrap()].into();
+    let wanted = DesiredMesh {
+        services: [(7, web)].into(),
+        ..nothing()
+    };
+
+    let mut maps = small();
+    settle(&wanted, &mut maps);
+    for (network, has_list, tasks) in [(0, true, &[1, 2][..]), (4096, false, &[1]), (4097, false, &[2])] {
+        let key = key("198.18.0.1", network, 80, 6);
+        assert_eq!(maps.services[&key].flags & SVC_ALLOW != 0, has_list, "{network}");
+        assert_eq!(Vec::from_iter(leads_to(&maps, &key).unwrap()), tasks, "{network}");
+    }
 }

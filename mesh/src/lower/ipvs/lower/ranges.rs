@@ -5,7 +5,10 @@
 //!
 //! The tasks on the service's own networks usually do not pass the host: see [`super::near_ranges`].
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use ebpf_abi::nat64;
 use model::{Proto, Vni, spec::SourceIp};
@@ -21,10 +24,21 @@ use crate::desired::{DesiredMesh, MeshRange, MeshService, vip_addresses};
 
 impl Lowering {
     /// Publishes each range of `service` in the address families in which it has a destination.
-    pub(super) fn publish_ranges(&mut self, service: &MeshService, by_family: &[PortTargets<'_>; 2]) {
+    pub(super) fn publish_ranges(
+        &mut self,
+        wanted: &DesiredMesh,
+        service: &MeshService,
+        by_family: &[PortTargets<'_>; 2],
+    ) {
+        // Only at the prefix of a `local` route do the service's own networks reach a range through the host.
+        let mut networks = BTreeSet::new();
+        if !wanted.local_prefixes.is_empty() {
+            networks.extend(service.vips.keys());
+            networks.extend(service.backends.values().map(|backend| backend.vni));
+        }
+
         for range in &service.ranges {
             for (part, to) in split_by_destination(service, range, by_family) {
-                let backend_networks = service.backends.values().map(|backend| backend.vni);
                 let mut published = PublishedRange {
                     transport: range.proto.into(),
                     first: part.first,
@@ -32,7 +46,7 @@ impl Lowering {
                     on: range.on.clone(),
                     to,
                     allow: Allow::of(&service.traffic),
-                    networks: service.vips.keys().copied().chain(backend_networks).collect(),
+                    networks: networks.clone(),
                     masquerade: service.traffic.source_ip == SourceIp::Masquerade,
                 };
                 if nat64::extract(to).is_some() {

@@ -112,7 +112,7 @@ pub struct PublishedRange {
     /// The service's VIP, or in host mode its local task.
     pub to: IpAddr,
     pub allow: Allow,
-    /// The service's networks, whose tasks are always allowed.
+    /// The networks whose tasks need no entry in the allow list.
     pub networks: BTreeSet<model::Vni>,
     pub masquerade: bool,
 }
