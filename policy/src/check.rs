@@ -6,8 +6,9 @@
 use std::net::IpAddr;
 
 use model::{
-    ApiError, Code, Name,
+    ApiError, Code, Name, Proto, PublishAddress,
     api::{PolicyAnswer, PolicyQuestion},
+    intent::Service,
     spec::PolicyMode::{Enforce, Off},
 };
 
@@ -108,7 +109,7 @@ impl RuleSet<'_> {
         }
         if answer.passes
             && server.is_node
-            && let Some(rule) = self.find_missing_rule_at_own_node(client, port)
+            && let Some(rule) = self.find_missing_rule_at_own_node(client, server, port)
         {
             answer.why += &format!(
                 "; but that port is published, and a task that calls its own node there needs the rule `{rule}`"
@@ -152,7 +153,7 @@ impl RuleSet<'_> {
     }
 
     /// The rule that `client` lacks, if a service on its network publishes `port` and enforces its policy-in.
-    fn find_missing_rule_at_own_node(&self, client: &Party, port: Port) -> Option<Rule> {
+    fn find_missing_rule_at_own_node(&self, client: &Party, node: &Party, port: Port) -> Option<Rule> {
         let network = client.network.as_ref()?;
         let mut neighbours = self
             .intent
@@ -160,19 +161,7 @@ impl RuleSet<'_> {
             .iter()
             .filter(|(_, service)| service.spec.networks.contains(network));
         neighbours.find_map(|(name, service)| {
-            let mut single_ports = service.ports.values().map(|published| published.spec);
-            let mut ranges = service.spec.fields.port_ranges.iter();
-            let target = match single_ports.find(|spec| Port::new(spec.proto, spec.published) == port) {
-                Some(spec) => Port::new(spec.proto, spec.target),
-                None if ranges.any(|range| {
-                    range.has(range.proto, port.number) && Port::new(range.proto, port.number) == port
-                }) =>
-                {
-                    port
-                }
-                None => return None,
-            };
-
+            let target = target_at_node(service, node, port)?;
             let verdict = self.judge(client, &Party::of_service(name, network), target);
             (verdict.inward == Enforce && verdict.permit.is_none()).then_some(verdict.needed)
         })
@@ -212,6 +201,29 @@ impl RuleSet<'_> {
             ))),
         }
     }
+}
+
+/// The port of its tasks to which `service` leads a task's call of `port` at `node`.
+fn target_at_node(service: &Service, node: &Party, port: Port) -> Option<Port> {
+    let answers = |proto: Proto, on: PublishAddress| {
+        let has_address = match on {
+            PublishAddress::Address(bound) => {
+                !bound.is_loopback() && node.addresses.iter().all(|asked| *asked == bound)
+            }
+            PublishAddress::All | PublishAddress::Device(_) => true,
+        };
+        has_address && proto.number() == port.protocol
+    };
+
+    for spec in service.ports.values().map(|published| published.spec) {
+        if spec.published == port.number && answers(spec.proto, spec.on) {
+            return Some(Port::new(spec.proto, spec.target));
+        }
+    }
+    let mut ranges = service.spec.fields.port_ranges.iter();
+    let is_in_range =
+        ranges.any(|range| (range.first..=range.last).contains(&port.number) && answers(range.proto, range.on));
+    is_in_range.then_some(port)
 }
 
 /// The client's service, if the question names that or the address of one of its tasks.

@@ -17,7 +17,7 @@ use std::{
 use ebpf_abi::{
     Addr, BACKEND_ACTIVE, BACKEND_DRAINING, BACKEND_EARLY, Backend as Cell, SVC_NETWORKS, SVC_TARGETS, SvcKey,
     TARGET_EARLY, TARGET_HERE, TARGET_KEPT_AT_VIP, TargetKey, TargetVal,
-    options::{OptionKey, SVC_ALLOW},
+    options::{OptionKey, SVC_ALLOW, SVC_STICKY},
     port_ranges,
 };
 use model::{Feature, Proto, Vni, spec::Lb};
@@ -279,28 +279,48 @@ impl ServiceBuilder<'_> {
         let has_allow_list = !self.service.traffic.allow_from.is_empty();
         let mut flags = 0;
         if has_allow_list {
-            networks.extend(self.service.vips.keys());
-            networks.extend(self.backends.iter().map(|(_, backend)| backend.vni));
+            networks.extend(with_family(self.backends, family).map(|(_, backend)| backend.vni));
             flags |= SVC_ALLOW;
         }
         if !networks.is_empty() {
             flags |= SVC_NETWORKS;
         }
-        self.add_published_for_clients(family, ANY_NETWORK, flags, &default_backends);
+        let service = self.service;
+        let flags_for = |host_mode| options::published_flags(service, host_mode) | flags;
+        self.add_published_for_clients(family, ANY_NETWORK, &flags_for, &default_backends);
 
         for vni in networks {
             let mut backends = one_backend_per_task(self.service, self.backends, family, Some(vni));
-            if has_allow_list {
-                // During a move, a task on another network would take the client for one from outside. Then neither
-                // the list nor policy would have judged it.
+            let is_moving = backends.iter().any(|(_, backend)| backend.vni != vni);
+            let mut omitted_flags = 0;
+            if has_allow_list && is_moving {
+                // A task on another network would take the client for one from outside. Then neither the list nor
+                // policy would have judged it. A sticky client could return to such a task by a reused cell.
                 backends.retain(|(_, backend)| backend.vni == vni);
+                omitted_flags = SVC_STICKY;
+
+                // Without a task for it here, a client that the list admits may still reach the others.
+                if backends
+                    .iter()
+                    .all(|(_, backend)| backend.state != BackendState::Active)
+                {
+                    continue;
+                }
             }
-            self.add_published_for_clients(family, vni.get(), 0, &backends);
+            let flags_for = |host_mode| options::published_flags(service, host_mode) & !omitted_flags;
+            self.add_published_for_clients(family, vni.get(), &flags_for, &backends);
         }
     }
 
     /// Adds the published ports and ranges for the clients on the network `vni`, or on [`ANY_NETWORK`].
-    fn add_published_for_clients(&mut self, family: Family, vni: u32, flags: u16, all: &[Candidate<'_>]) {
+    /// `flags_for` gets whether a port's mode is `host`, and returns the flags of its entries.
+    fn add_published_for_clients(
+        &mut self,
+        family: Family,
+        vni: u32,
+        flags_for: &dyn Fn(bool) -> u16,
+        all: &[Candidate<'_>],
+    ) {
         let local: Vec<_> = all.iter().copied().filter(|(_, backend)| backend.is_local()).collect();
         let all_set = self.intern_set(all);
         let local_set = self.intern_set(&local);
@@ -316,7 +336,7 @@ impl ServiceBuilder<'_> {
             }
             let mut entry = self.port_entry(port, candidates, set, family);
             entry.flags |= self.nat64_flag(port, family);
-            entry.flags |= flags | options::published_flags(self.service, port.host);
+            entry.flags |= flags_for(port.host);
             for addr in published_keys::listen_addresses(self.wanted, port.on.as_ref(), family, vni) {
                 self.maps.add_entry(WirePort::of(port).service_key(addr, vni), entry);
             }
@@ -334,7 +354,7 @@ impl ServiceBuilder<'_> {
             let entry = ServiceEntry {
                 service: self.index,
                 tport: KEEP_PORT,
-                flags: flags | options::published_flags(self.service, range.host),
+                flags: flags_for(range.host),
                 set,
             };
             for part in self.service.native_parts(range, family) {

@@ -5,7 +5,10 @@
 
 use std::collections::BTreeSet;
 
-use ebpf_abi::{BACKEND_ACTIVE, BACKEND_DRAINING, Backend, SvcKey, SvcVal, TargetKey, options::OptionKey};
+use ebpf_abi::{
+    BACKEND_ACTIVE, BACKEND_DRAINING, Backend, SvcKey, SvcVal, TargetKey,
+    options::{OptionKey, SVC_ALLOW},
+};
 
 use super::{
     backend_cells::{self, Cells},
@@ -13,6 +16,7 @@ use super::{
     free_ranges::FreeRanges,
     maglev_rows::{self, LutRow},
     maps::{MapStep, ObservedMaps, PurgedBackend},
+    published_keys::ANY_NETWORK,
     purge_queue::purge_steps,
 };
 use crate::desired::{DesiredMesh, MeshProblem};
@@ -65,7 +69,12 @@ impl MapPlan {
                 let end = start.saturating_add(value.lut_len);
                 let row_is_usable =
                     value.lut_len == 0 || live_rows.contains(&(start, end)) || !overlaps_live_row(start, end);
-                !observed.services.contains_key(key) && row_is_usable
+                let for_all_clients = observed.services.get(&SvcKey {
+                    vni: ANY_NETWORK,
+                    ..*key
+                });
+                let bypasses_allow_list = for_all_clients.is_some_and(|entry| entry.flags & SVC_ALLOW != 0);
+                !observed.services.contains_key(key) && row_is_usable && !bypasses_allow_list
             }
         });
         self
@@ -199,7 +208,11 @@ fn write_services(
     problems: &mut BTreeSet<MeshProblem>,
 ) {
     let mut room = FreeEntries::new("services", observed.sizes.services, observed.services.len());
-    for (&key, entry) in &desired.services {
+
+    // An allow list takes effect only after the entries that exempt the service's own networks.
+    let mut entries = Vec::from_iter(&desired.services);
+    entries.sort_by_key(|(_, entry)| entry.flags & SVC_ALLOW != 0);
+    for (&key, entry) in entries {
         let row = entry.set.and_then(|index| rows.get(index)).and_then(Option::as_ref);
         let value = SvcVal {
             id: entry.service,

@@ -457,19 +457,19 @@ impl DnsForwarder {
     ) -> AttemptResult {
         let mut attempt = std::pin::pin!(self.ask_server(query, server, mode, stats));
         let early = timeout(TASK_HEAD_START, &mut attempt).await;
-        let mut from_host = std::pin::pin!(self.ask_on_this_host(query, server, mode, stats));
+        let mut second_attempt = std::pin::pin!(self.ask_on_this_host(query, server, mode, stats));
         let result = match early {
             Ok(Ok(Some(answer))) => return Ok(Some(answer)),
-            Ok(result) => from_host.await.map_or(result, |answer| Ok(Some(answer))),
+            Ok(result) => second_attempt.await.map_or(result, |answer| Ok(Some(answer))),
             // The first attempt must go on meanwhile, since it may hold a thread for which the second one waits.
             Err(_) => tokio::select! {
-                answer = &mut from_host => match answer {
+                answer = &mut second_attempt => match answer {
                     Some(answer) => Ok(Some(answer)),
                     None => attempt.await,
                 },
                 result = &mut attempt => match result {
                     Ok(Some(answer)) => return Ok(Some(answer)),
-                    result => from_host.await.map_or(result, |answer| Ok(Some(answer))),
+                    result => second_attempt.await.map_or(result, |answer| Ok(Some(answer))),
                 },
             },
         };

@@ -118,12 +118,12 @@ impl TaskSide {
         f: impl FnOnce(&TaskSide) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         let task = self.clone();
-        self.run_on_host(move || visit(&task.netns, || f(&task)).map_err(io::Error::other)?)
+        self.run_blocking(move || visit(&task.netns, || f(&task)).map_err(io::Error::other)?)
             .await
     }
 
     /// Runs `f` on a thread that may block.
-    async fn run_on_host<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         &self,
         f: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
@@ -191,7 +191,7 @@ impl Resolver {
     pub(super) async fn on_this_host(&self, query: &[u8]) -> Option<Resolver> {
         let task = self.task.clone().filter(|task| !task.has_way_out)?;
         let server = self.address.ip();
-        let from_host = task.run_on_host(move || {
+        let from_host = task.run_blocking(move || {
             let route = Rtnl::open().and_then(|mut rtnl| rtnl.route_to(server));
             route.map_err(io::Error::other)
         });

@@ -137,7 +137,8 @@ pub struct Endpoint {
     /// start to translate those connections. Restored from its last row after a restart.
     #[serde(skip)]
     pub closed_listeners: BTreeSet<(Proto, u16)>,
-    /// The addresses of its listeners, open or in `closed_listeners`, whose ports have no wildcard listener.
+    /// The addresses of its listeners, open or in `closed_listeners`, whose ports have no wildcard listener of that
+    /// family.
     #[serde(skip)]
     pub bound_only: BTreeSet<(Proto, SocketAddr)>,
     /// See [`model::EndpointRow::awaits_ack`].

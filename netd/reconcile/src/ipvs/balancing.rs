@@ -72,7 +72,7 @@ impl Ipvs {
         if extent == Extent::All {
             self.port_destinations = destinations;
         }
-        outcome.writes += self.unmark_closed_ports(final_rules, extent)?;
+        self.unmark_closed_ports(final_rules, extent, outcome);
         Ok(outline)
     }
 

@@ -2,7 +2,8 @@
 //!
 //! A sandbox marks its tasks' calls of such a port, and balances them with their own addresses. Without the mark, a call
 //! goes to the host. If that still forwarded the port, the server would take the task for a client from outside. So the
-//! mark goes only after the host's rules have changed.
+//! mark goes only after the host's rules have changed. Its IPVS service may be gone by then, and the sandbox refuses
+//! the call. A pass that does not know the installed rules, as after a restart, retains nothing.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,10 +12,10 @@ use std::{
 
 use kernel::fabric::Extent;
 use mesh::ipvs::rules::SandboxRules;
-use model::Vni;
+use model::{Vni, error::chain};
 
 use super::Ipvs;
-use crate::error::KernelError;
+use crate::outcome::PassOutcome;
 
 impl Ipvs {
     /// Adds the marks of closing ports to `wanted`. Returns the rules without them, for [`Self::unmark_closed_ports`].
@@ -37,19 +38,26 @@ impl Ipvs {
         final_rules
     }
 
-    /// Writes the result of [`Self::retain_closing_ports`], after the host's rules. Returns the number of writes.
+    /// Writes the result of [`Self::retain_closing_ports`], after the host's rules.
     pub(super) fn unmark_closed_ports(
         &mut self,
         final_rules: BTreeMap<Vni, SandboxRules>,
         extent: Extent,
-    ) -> Result<u64, KernelError> {
-        let mut writes = 0;
+        outcome: &mut PassOutcome,
+    ) {
         for (vni, rules) in final_rules {
-            if let Some(network) = self.networks.get_mut(&vni) {
-                writes += network.filter.apply(rules, extent, |sandbox| sandbox.rules())?;
+            let Some(network) = self.networks.get_mut(&vni) else {
+                continue;
+            };
+            match network.filter.apply(rules, extent, |sandbox| sandbox.rules()) {
+                Ok(writes) => outcome.writes += writes,
+                Err(e) => {
+                    // The next pass reopens the sandbox, and reads it afresh.
+                    self.networks.remove(&vni);
+                    outcome.problems.push(format!("network {vni}: {}", chain(&e)));
+                }
             }
         }
-        Ok(writes)
     }
 }
 

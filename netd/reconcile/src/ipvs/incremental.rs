@@ -226,7 +226,7 @@ impl Ipvs {
             self.port_destinations = destinations;
             self.apply_changed_sandboxes(after_host, &mut before, &mut after, outcome)
                 .ok()?;
-            outcome.writes += self.unmark_closed_ports(final_rules, Extent::All).ok()?;
+            self.unmark_closed_ports(final_rules, Extent::All, outcome);
         } else {
             // `before` and `after` differ in backends alone, so they have the same networks.
             for vni in Vec::from_iter(after.networks.keys().copied()) {

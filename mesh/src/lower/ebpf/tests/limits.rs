@@ -60,7 +60,11 @@ fn an_allow_list_that_does_not_fit_closes_the_ports() {
     assert!(matches!(problems[..], [MeshProblem::Full { map: "options", .. }]));
     assert!(o.services.contains_key(&key("198.18.0.1", 0, 81, 6)));
     for (key, value) in &o.services {
-        assert_eq!(value.flags & SVC_ALLOW != 0, key.vni == 0, "VIPs stay open");
+        assert_eq!(
+            value.flags & SVC_ALLOW != 0,
+            key.vni == 0,
+            "the service's own networks need no list"
+        );
     }
     o.sizes.options = 10;
     assert!(!plan(&w, &o).is_empty());

@@ -334,4 +334,19 @@ fn during_a_move_a_network_passes_the_allow_list_only_to_its_own_tasks() {
         assert_eq!(maps.services[&key].flags & SVC_ALLOW != 0, has_list, "{network}");
         assert_eq!(Vec::from_iter(leads_to(&maps, &key).unwrap()), tasks, "{network}");
     }
+
+    // Once the former network's last task drains, the list judges that network. An outdated view cannot undo that.
+    let mut drained = wanted.clone();
+    let backends = &mut drained.services.get_mut(&7).unwrap().backends;
+    backends.get_mut(&backend(1, 2).0).unwrap().state = BackendState::Draining;
+    settle(&drained, &mut maps);
+
+    let exempt = key("198.18.0.1", 4096, 80, 6);
+    assert!(!maps.services.contains_key(&exempt));
+    let steps = plan(&wanted, &maps).additions(&maps).steps;
+    assert!(
+        !steps
+            .iter()
+            .any(|step| matches!(step, MapStep::Service { key, .. } if *key == exempt))
+    );
 }
