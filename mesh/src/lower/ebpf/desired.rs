@@ -279,6 +279,7 @@ impl ServiceBuilder<'_> {
         let has_allow_list = !self.service.traffic.allow_from.is_empty();
         let mut flags = 0;
         if has_allow_list {
+            networks.extend(self.service.vips.keys());
             networks.extend(with_family(self.backends, family).map(|(_, backend)| backend.vni));
             flags |= SVC_ALLOW;
         }

@@ -6,6 +6,7 @@
 //! A pass first plans: it derives the tables of rules from the intent (the cluster's configuration). Then it
 //! writes those, the guards, and the *identities*, which tell the program who is behind a peer's address.
 
+mod new_gateways;
 mod wanted;
 
 use std::{

@@ -133,6 +133,11 @@ impl KernelHandles {
             self.foreign_chains.set_bypassing(&observed_host.ingress_devices);
         }
 
+        match self.guards.prepare_for_gateways(intent) {
+            Ok(writes) => outcome.writes += writes,
+            Err(e) => outcome.problems.push(chain(&e)),
+        }
+
         let devices = veth_prefixes(self.chosen.datapath, &observed_host.ingress_devices);
         let phase = host.protection.phase;
         let (uplink, _) = observed_host.underlay.clone().unwrap_or_default();
