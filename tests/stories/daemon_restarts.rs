@@ -124,3 +124,19 @@ fn a_new_name_is_shown_after_the_restart() {
         Ok(())
     });
 }
+
+#[test]
+fn an_update_goes_on_after_the_restart_of_the_only_manager() {
+    in_cluster("resumed", 1, |lab: &Lab| {
+        let n1 = lab.host("n1")?;
+        n1.netctl("service create idle --replicas 2 --update-delay 4s -- sleep 9998")?
+            .ok()?;
+        n1.netctl("service update idle --detach -- sleep 9999")?.ok()?;
+        let count_new_tasks = || anyhow::Ok(n1.processes("sleep 9999")?.len());
+        eventually("the first new task", BACK, || Ok(count_new_tasks()? > 0))?;
+
+        n1.kill_netd()?;
+        n1.start_netd()?;
+        eventually("the second new task", BACK, || Ok(count_new_tasks()? == 2)).map(drop)
+    });
+}

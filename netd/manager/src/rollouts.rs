@@ -52,6 +52,8 @@ pub(crate) async fn run(weak: Weak<Manager>) {
     let started = Instant::now();
     let mut open = OpenRollouts::default();
     let mut driver = RolloutDriver::default();
+    // A lone manager leads before this loop starts, so no event would tell it of the rollouts in its log.
+    driver.wake_by(Duration::ZERO);
     loop {
         let timer = started + driver.due.unwrap_or_default();
         let leads = *leader.borrow() == Leader::Me;
