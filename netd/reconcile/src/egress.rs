@@ -69,6 +69,9 @@ impl EgressState {
         if self.users.is_empty() && orphans.is_empty() {
             return Arc::default();
         }
+
+        // A stopping task keeps its default route. On another network, it would have other rights.
+        let beside_gateway = stopping.select_beside_gateway(intent, own, &orphans);
         let inputs = EgressInputs {
             intent,
             facts,
@@ -77,7 +80,9 @@ impl EgressState {
             users: &self.users,
             orphans,
         };
-        Arc::new(inputs.plan())
+        let mut plan = inputs.plan();
+        plan.beside_gateway.extend(beside_gateway);
+        Arc::new(plan)
     }
 
     /// Makes the next pass read conntrack, because the rules may have been missing for a moment.

@@ -105,6 +105,25 @@ impl StoppingServices {
             .collect()
     }
 
+    /// Those of `orphans` that are on a network of their removed service's egress gateway.
+    pub(crate) fn select_beside_gateway(
+        &self,
+        intent: &Arc<Intent>,
+        own: &Map<EndpointId, Endpoint>,
+        orphans: &BTreeSet<EndpointId>,
+    ) -> Vec<EndpointId> {
+        let extended = self.extend_intent(intent);
+        let is_beside_gateway = |endpoint: &Endpoint| {
+            let service = endpoint.service.as_ref().and_then(|name| self.services.get(name));
+            service.is_some_and(|service| view::egress::leads_to_gateway(&extended, service, &endpoint.network))
+        };
+        orphans
+            .iter()
+            .filter(|id| own.get(*id).is_some_and(is_beside_gateway))
+            .cloned()
+            .collect()
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.services.is_empty()
     }
