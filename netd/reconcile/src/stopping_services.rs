@@ -64,7 +64,8 @@ impl StoppingServices {
         self.read_error.is_some() && service.is_some_and(|name| !intent.services.contains_key(name))
     }
 
-    /// Follows the intent. A node without guards, as `has_guards` says, remembers only the services with `--egress`.
+    /// Follows the intent. A node without guards, as `has_guards` says, remembers only gateways and the services with
+    /// `--egress`.
     pub(crate) fn update(
         &mut self,
         intent: &Arc<Intent>,
@@ -132,7 +133,7 @@ impl StoppingServices {
     fn add_removed(&mut self, now: &Intent, has_guards: bool) {
         for (name, old, new) in self.intent.services.diff(&now.services) {
             if let (Some(old), None) = (old, new)
-                && (has_guards || old.spec.fields.egress.is_some())
+                && (has_guards || old.spec.fields.egress.is_some() || old.spec.fields.gateway)
                 && !self.services.contains_key(name)
             {
                 let mut stopping = Service::clone(old);
@@ -152,9 +153,17 @@ impl StoppingServices {
                     endpoint.row.service.as_ref() == Some(name) && view::is_forwarding(facts, endpoint.node)
                 })
         };
+
+        // A gateway's networks decide where its stopping clients have their default route.
+        let mut needed = BTreeSet::new();
+        for (name, service) in self.services.iter().filter(|(name, _)| has_tasks(name)) {
+            needed.insert(name.clone());
+            needed.extend(model::egress::gateway_of(&service.spec).cloned());
+        }
+
         let count = self.services.len();
         self.services
-            .retain(|name, _| !now.services.contains_key(name) && has_tasks(name));
+            .retain(|name, _| !now.services.contains_key(name) && needed.contains(name));
         if self.services.len() != count {
             self.is_saved = false;
         }

@@ -37,7 +37,12 @@ impl Guards {
         self.is_written = false;
 
         // The entries for the allow list's clients come before the one for everybody goes.
-        let added = program.rules.add(&rules)?.writes() + program.ranges.add(&ranges)?.writes();
+        // The sync writes whatever could not be added, so only its result counts.
+        let added = [
+            program.rules.add(&rules).map(|added| added.writes()),
+            program.ranges.add(&ranges).map(|added| added.writes()),
+        ];
+        let added: u64 = added.into_iter().flatten().sum();
         Ok(added + program.ranges.sync(&ranges)?.writes() + program.rules.sync(&rules)?.writes())
     }
 }
