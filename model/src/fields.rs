@@ -143,6 +143,9 @@ field_set! {
         /// Their holders, which the leader chooses.
         #[since(0, 5)]
         pub address_moves: BTreeMap<IpAddr, MoveProgress>,
+        /// Whether the setting `protection` is `strict`.
+        #[since(0, 6)]
+        pub strict_protection: bool,
     }
 }
 

@@ -4,7 +4,7 @@
 //! The others are the released [`Key`](model::settings::Key)s, to which none can be added.
 
 use model::{
-    ApiError, Code, Intent,
+    ApiError, Code, Intent, Release,
     api::{CallerRole, worker_access},
     encryption::DEFAULT_PORT,
     fields::ClusterFields,
@@ -94,6 +94,23 @@ pub(super) const TABLE: &[Setting] = &[
         show: |fields| Some(if fields.deny_privileged_tasks { "deny" } else { "allow" }.to_owned()),
         // The state machine checks this setting against the existing services.
         check: |_, _| Ok(()),
+    },
+    Setting {
+        key: "protection",
+        range: "standard or strict",
+        default: "standard",
+        example: "strict",
+        help: "whether netd also closes the ways past a guard that working programs may rely on",
+        set: |fields, value| {
+            fields.strict_protection = match value.to_ascii_lowercase().as_str() {
+                "standard" | "off" => false,
+                "strict" => true,
+                _ => return None,
+            };
+            Some(())
+        },
+        show: |fields| Some(if fields.strict_protection { "strict" } else { "standard" }.to_owned()),
+        check: check_protection,
     },
     Setting {
         key: "volumes",
@@ -384,4 +401,12 @@ fn check_encryption_port(fields: &ClusterFields, intent: &Intent) -> Result<(), 
     }
     let message = format!("encryption-port must differ from data-path-port, {taken}");
     Err(ApiError::new(Code::Invalid, message, "choose another port"))
+}
+
+/// Refuses `protection=strict` while a node may run release 0.5, which would not enforce it.
+fn check_protection(fields: &ClusterFields, intent: &Intent) -> Result<(), ApiError> {
+    if !fields.strict_protection {
+        return Ok(());
+    }
+    crate::upgrade::require(intent, Release(0, 6), "protection=strict")
 }
