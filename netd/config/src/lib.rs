@@ -14,6 +14,7 @@ mod help;
 mod metrics;
 mod pasted;
 pub mod registry_url;
+mod secrets;
 #[cfg(test)]
 mod tests;
 
@@ -32,6 +33,7 @@ pub use address_name::AddressName;
 pub use atomic_file::write_atomic;
 pub use dns::{DnsSection, KernelDns};
 pub use metrics::MetricsSection;
+pub use secrets::hide_secrets;
 
 /// The accepted values of `datapath.flows`.
 const FLOWS_RANGE: std::ops::RangeInclusive<u32> = 8192..=16_777_216;
@@ -43,17 +45,19 @@ const MAX_FILE_BYTES: u64 = 1 << 20;
 pub enum ConfigError {
     #[error("cannot read the configuration {path}")]
     Read { path: PathBuf, source: std::io::Error },
-    #[error("configuration {path} is not TOML")]
+    /// The parser's own error is not kept, because it prints the line, which may hold a secret.
+    #[error("configuration {path} is not TOML: line {line}, column {column}: {why}")]
     Syntax {
         path: PathBuf,
-        /// Cause, with line and column.
-        source: Box<toml::de::Error>,
+        line: usize,
+        column: usize,
+        why: String,
     },
     /// A key is unknown or a value has the wrong shape.
-    #[error("configuration: {0}")]
+    #[error("configuration: {}", hide_secrets(.0))]
     Shape(String),
     /// A value contradicts another or is out of range.
-    #[error("configuration: {key} {why}; use {hint}")]
+    #[error("configuration: {key} {}; use {hint}", hide_secrets(.why))]
     Value {
         /// Dotted key.
         key: &'static str,
@@ -493,13 +497,23 @@ fn read_toml(path: &Path) -> Result<toml::Table, ConfigError> {
     let bytes = read_bounded(path).map_err(read_error)?;
     let text = model::text::decode(&bytes).map_err(|e| read_error(std::io::Error::other(e)))?;
 
-    let parsed = text
-        .parse::<toml::Table>()
-        .or_else(|_| pasted::normalize(&text).parse());
-    parsed.map_err(|source| ConfigError::Syntax {
+    if let Ok(table) = text.parse() {
+        return Ok(table);
+    }
+    let text = pasted::normalize(&text);
+    text.parse().map_err(|error| syntax_error(path, &text, &error))
+}
+
+/// Locates `error` in `text`. Lines and columns count from 1, and columns count characters.
+fn syntax_error(path: &Path, text: &str, error: &toml::de::Error) -> ConfigError {
+    let offset = error.span().map_or(0, |span| span.start);
+    let before = &text[..text.floor_char_boundary(offset)];
+    ConfigError::Syntax {
         path: path.into(),
-        source: Box::new(source),
-    })
+        line: before.matches('\n').count() + 1,
+        column: before.chars().rev().take_while(|c| *c != '\n').count() + 1,
+        why: hide_secrets(error.message()),
+    }
 }
 
 /// Resolves symbolic links in the part of the path that exists.

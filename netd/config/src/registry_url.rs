@@ -7,6 +7,8 @@ use std::{fmt, net::Ipv6Addr, str::FromStr, time::Duration};
 
 use model::settings::parse_time;
 
+use crate::hide_secrets;
+
 /// Most addresses that a URL, a file or a registry may yield.
 pub const MAX_ADDRESSES: usize = 4096;
 const MAX_URL_BYTES: usize = 2048;
@@ -19,14 +21,12 @@ const MAX_TTL: Duration = Duration::from_secs(86_400);
 /// The limits of a DNS name in text form, and of each of its labels.
 const MAX_NAME_BYTES: usize = 253;
 const MAX_LABEL_BYTES: usize = 63;
-/// Begins every join token, in either case. A hyphen follows, or in pasted text a typographic dash.
-const TOKEN_PREFIX: &str = "NETD1";
 
 /// Why a registry URL is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} {why}")]
 pub struct BadUrl {
-    /// The offending part, cut to 80 characters, or where a join token begins.
+    /// The offending part, without secrets, and cut to 80 characters.
     pub text: String,
     pub why: &'static str,
     /// An example of a valid URL.
@@ -35,18 +35,8 @@ pub struct BadUrl {
 
 /// Creates the error for `text`. It never quotes a join token, since errors reach logs.
 pub fn bad_url(text: &str, why: &'static str, hint: &'static str) -> BadUrl {
-    let mut text: String = text.chars().take(80).collect();
-    if let Some(start) = find_token(&text) {
-        text.replace_range(start.., "...");
-    }
+    let text = hide_secrets(text).chars().take(80).collect();
     BadUrl { text, why, hint }
-}
-
-/// Returns the offset at which the first join token in `text` begins.
-fn find_token(text: &str) -> Option<usize> {
-    let upper = text.to_ascii_uppercase();
-    let mut starts = upper.match_indices(TOKEN_PREFIX).map(|(start, _)| start);
-    starts.find(|start| upper[start + TOKEN_PREFIX.len()..].starts_with(|c: char| c == '-' || !c.is_ascii()))
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

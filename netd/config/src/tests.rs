@@ -26,13 +26,36 @@ fn environment_wins_over_the_file() {
 #[test]
 fn an_error_is_told_once() {
     for (text, part) in [
-        ("[node", "TOML parse error"),
+        ("[node", "line 1, column 6"),
         ("[datapath]\nport = \"x\"", "expected u16"),
     ] {
         let e = anyhow::Error::from(load(text, &[]).unwrap_err());
         let told = format!("{e:#}");
         assert_eq!(told.matches(part).count(), 1, "{told}");
         assert!(!told.contains("README"), "{told}");
+    }
+}
+
+#[test]
+fn no_error_quotes_a_secret() {
+    for (line, part) in [
+        ("join = ['token://a/NETD1-hush' 'b']", "line 2, column 32"),
+        ("join = ['ü'] hush", "line 2, column 14"),
+        ("announce = “token://a/NETD1-hush", "line 2, column"),
+        ("NETD1-hush", "line 2, column"),
+        ("NETD1-hush = 1", "unknown field"),
+        ("join = 'token://a/NETD1-hush'", "cluster.join"),
+        ("join = 'token://a/netd1–a hush'", "it takes"),
+        ("node_grace = 'NETD1-hush'", "is not a time"),
+        ("announce = 'etcd://me:hush@a/b'", "cluster.announce"),
+        ("join = ['a']\ntoken_file = 'NETD1-hush'", "No such file"),
+    ] {
+        let error = match load(&format!("[cluster]\n{line}\n[node]\nstate_dir = '/nowhere'"), &[]) {
+            Ok(config) => config.token_file_error(netd_identity::read_token).unwrap(),
+            Err(error) => error,
+        };
+        let message = model::error::chain(&error);
+        assert!(message.contains(part) && !message.contains("hush"), "{line}: {message}");
     }
 }
 

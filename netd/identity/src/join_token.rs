@@ -239,7 +239,9 @@ impl TokenLimiter {
 
 /// Reads a token file. Also used by `netd --check`.
 pub fn read_token(path: &Path) -> Result<JoinToken, String> {
-    let describe_error = |why: &dyn std::fmt::Display| format!("the token file {}: {why}", path.display());
+    // The user may have written the token itself in place of a path.
+    let shown_path = netd_config::hide_secrets(&path.to_string_lossy());
+    let describe_error = |why: &dyn std::fmt::Display| format!("the token file {shown_path}: {why}");
     let bytes = std::fs::read(path).map_err(|e| describe_error(&e))?;
     let text = model::text::decode(&bytes).map_err(|e| describe_error(&e))?;
     text.parse().map_err(|e| describe_error(&e))

@@ -29,7 +29,7 @@ use crate::{
 /// Variable that holds the passphrase.
 const PASSPHRASE_ENV: &str = "NETD_BACKUP_PASSPHRASE";
 /// Maximum size of a key file, in bytes.
-const MAX_KEY_BYTES: u64 = 64 << 10;
+const MAX_KEY_BYTES: usize = 64 << 10;
 /// In Base64, this fills the 256 MiB that netd accepts in a request to restore.
 const MAX_BACKUP_BYTES: u64 = 192 << 20;
 
@@ -83,16 +83,41 @@ fn file_error(action: &str, path: &Path, e: &io::Error) -> ApiError {
     )
 }
 
+/// What to do with a key file of more than [`MAX_KEY_BYTES`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LongKey {
+    /// It is probably the wrong file, or a device such as /dev/urandom, which never gives the same key again.
+    Refuse,
+    /// Releases before 0.6 sealed backups with the start of such a file.
+    Truncate,
+}
+
+fn read_key(path: &Path, long_key: LongKey) -> Result<Vec<u8>, ApiError> {
+    let mut key = Vec::new();
+    File::open(path)
+        .and_then(|file| file.take(MAX_KEY_BYTES as u64 + 1).read_to_end(&mut key))
+        .map_err(|e| file_error("read", path, &e))?;
+
+    if key.len() > MAX_KEY_BYTES && long_key == LongKey::Refuse {
+        return Err(ApiError::new(
+            Code::Invalid,
+            format!(
+                "the key file {} is larger than {} KiB",
+                path.display(),
+                MAX_KEY_BYTES >> 10
+            ),
+            "make a key with: head -c 32 /dev/urandom > NEW-FILE",
+        ));
+    }
+    key.truncate(MAX_KEY_BYTES);
+    Ok(key)
+}
+
 impl Secret {
     /// Returns the secret in Base64.
-    fn read(&self) -> Result<String, ApiError> {
+    fn read(&self, long_key: LongKey) -> Result<String, ApiError> {
         if let Some(path) = &self.key_file {
-            let mut key = Vec::new();
-            let file = File::open(path).map_err(|e| file_error("read", path, &e))?;
-            file.take(MAX_KEY_BYTES)
-                .read_to_end(&mut key)
-                .map_err(|e| file_error("read", path, &e))?;
-            return Ok(BASE64.encode(key));
+            return Ok(BASE64.encode(read_key(path, long_key)?));
         }
 
         let text = match &self.passphrase_file {
@@ -123,7 +148,7 @@ pub(crate) async fn backup(cx: &Context, args: BackupArgs) -> CommandResult {
         ));
     }
 
-    let secret = args.secret.read()?;
+    let secret = args.secret.read(LongKey::Refuse)?;
     let mut progress = Progress::new(cx.out);
     progress.set_status("sealing a backup");
     let client = cx.client.clone().with_timeout(args.timeout);
@@ -173,7 +198,7 @@ fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
 pub(crate) async fn restore(cx: &Context, args: RestoreArgs) -> CommandResult {
     let file = input::read_file(&args.file, MAX_BACKUP_BYTES).map_err(|e| file_error("read", &args.file, &e))?;
     let body = Restore {
-        secret: args.secret.read()?,
+        secret: args.secret.read(LongKey::Truncate)?,
         file: BASE64.encode(file),
         advertise_addr: args.advertise_addr,
         force: args.force,
@@ -219,4 +244,20 @@ fn print_sole_manager(cx: &Context, answer: &AloneAnswer) -> CommandResult {
         ));
     }
     cx.out.print_result(&sentence, &answer.node.to_string(), answer)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_key_opens_an_old_backup_but_seals_no_new_one() {
+        let path = std::env::temp_dir().join(format!("netctl-backup-key-{}", std::process::id()));
+        for (length, seals) in [(MAX_KEY_BYTES, true), (MAX_KEY_BYTES + 1, false)] {
+            fs::write(&path, vec![7; length]).unwrap();
+            assert_eq!(read_key(&path, LongKey::Refuse).is_ok(), seals);
+            assert_eq!(read_key(&path, LongKey::Truncate).unwrap(), vec![7; MAX_KEY_BYTES]);
+        }
+        fs::remove_file(path).unwrap();
+    }
 }
