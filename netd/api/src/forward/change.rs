@@ -1,4 +1,4 @@
-//! Runs a write on the leader: confirms the lead if the route requires it, and applies each request id only once.
+//! Runs a write on the leader: confirms the lead unless the log does, and applies each request id only once.
 
 use axum::{
     extract::Request,
@@ -33,12 +33,13 @@ use crate::http::answer::Fail;
 /// This type has no default, so that the author of each route must decide.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Leadership {
-    /// The lead is confirmed first. Every route whose command is such a difference needs this.
+    /// The lead is confirmed first. Every route whose command is such a difference needs this, and so does a
+    /// handler that gives the lead away.
     Confirmed,
     /// The body is a [`ClusterUpdate`]. The lead is confirmed unless all of its settings enter the log as they are.
     ConfirmedBySetting,
-    /// The handler runs without confirmation. This suits reads, commands that do not depend on this manager's
-    /// state or that the log checks again, and handlers that confirm the lead themselves.
+    /// The handler runs without confirmation. This suits reads, and commands that do not depend on this manager's
+    /// state or that the log checks again. If a write adds nothing to the log, the lead is confirmed afterwards.
     Assumed,
 }
 
@@ -63,6 +64,7 @@ pub(crate) async fn run_write(
     req: Request,
     next: Next,
 ) -> Result<Response, Fail> {
+    let term = manager.store.watch_status().borrow().term;
     match manager.settle_term().await {
         Ok(()) => {}
         Err(ProposeError::NotLeader { .. } | ProposeError::Unknown(_)) => return Ok(not_leader()),
@@ -75,19 +77,37 @@ pub(crate) async fn run_write(
     // `Repeatable::read` has already limited the body's size.
     let body = axum::body::to_bytes(body, usize::MAX).await;
     let body = body.map_err(|e| ApiError::internal("reading the body", e))?;
-    if leadership.needs_confirmation(&body) && !manager.store.status().disk_full && manager.settle().await.is_err() {
+    let confirms_first = leadership.needs_confirmation(&body);
+    if confirms_first && !manager.store.status().disk_full && manager.settle().await.is_err() {
         return Ok(not_leader());
     }
 
     let content = canonical_request(&head, &body);
-    let response = manager
-        .bind_request(id, &content, next.run(Request::from_parts(head, body.into())))
-        .await;
+    let handler = async {
+        let response = next.run(Request::from_parts(head, body.into())).await;
+
+        // An answer such as "it is a manager already" or "there is no such service" rests on this manager's state
+        // alone. A successor may have changed that state.
+        let is_final = response.status().is_success() || response.status().is_client_error();
+        let is_unconfirmed = is_final && !confirms_first && manager.took_effect().is_none();
+        if is_unconfirmed && !manager.store.status().disk_full && !still_leads(manager, term).await {
+            return not_leader();
+        }
+        response
+    };
+    let response = manager.bind_request(id, &content, handler).await;
     response.ok_or_else(|| {
         let message = format!("the id in {REQUEST_HEADER} was used for another request; nothing was changed");
         let error = ApiError::new(Code::Conflict, message, "send a new id with each new request");
         Fail(error.because("request_id_reused").about("request", "self"))
     })
+}
+
+/// Asks a majority whether this manager has led without a break since `term`.
+///
+/// [`Manager::settle`] would not do, because it also succeeds on a manager that has become a follower meanwhile.
+async fn still_leads(manager: &Manager, term: u64) -> bool {
+    manager.store.settle().await.is_ok() && manager.leads() && manager.store.watch_status().borrow().term == term
 }
 
 /// Returns whether all settings of a [`ClusterUpdate`] enter the log as they are, rather than as a difference.

@@ -74,6 +74,7 @@ const FEATURES: &[&str] = &[
     "drain-delay", "read-metrics", "task-bytes", "https", "images", "policy", "status-summary",
     "stay-all", "gateway", "https-routes", "https-traffic", "site-update-order",
     "egress", "moved-addresses", "forward",
+    "guards",
 ];
 
 /// Lists the public routes. The columns are: request, answering node, required role, handler and summary.
@@ -116,7 +117,7 @@ fn socket_routes() -> Vec<Route> {
         route("POST /v1/cluster/unlock-key", Leader(Assumed), Administer, cluster::rotate_unlock_key,
             "Replace the unlock key"),
         route("GET /v1/cluster/quorum", AnyManager, Read, cluster::quorum, "Whether the managers can agree"),
-        route("POST /v1/cluster/transfer", Leader(Assumed), Administer, cluster::transfer, "Hand over the lead"),
+        route("POST /v1/cluster/transfer", Leader(Confirmed), Administer, cluster::transfer, "Hand over the lead"),
         route("POST /v1/cluster/recover", Here, Administer, cluster::recover, "Continue as the only manager"),
         route("POST /v1/cluster/backup", Leader(Assumed), Administer, cluster::backup, "Make a backup"),
         route("POST /v1/cluster/restore", Here, Administer, cluster::restore, "Restore a backup")
@@ -361,6 +362,7 @@ mod tests {
         assert_eq!(
             confirming,
             [
+                "POST /v1/cluster/transfer: Confirmed",
                 "POST /v1/cluster/update: ConfirmedBySetting",
                 "POST /v1/nodes/{id}/rekey: Confirmed",
                 "DELETE /v1/addresses/{address}: Confirmed",
